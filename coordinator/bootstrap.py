@@ -77,13 +77,13 @@ class BootstrapPlan(msgspec.Struct, frozen=True):
     in_batches: frozenset[str] = frozenset()
 
 
-async def existing(registry: KeyValueStore, cluster: str) -> Configuration | None:
+async def existing(etcd_client: KeyValueStore, cluster: str) -> Configuration | None:
     """Read the cluster's configuration, if it has one.
 
     Raises `InitialiseError` if it is invalid, or `EtcdRequestError` if etcd is unavailable.
     """
     key = Keys(cluster).configuration
-    pair = (await registry.transact((), (Get(key),))).found.get(key)
+    pair = (await etcd_client.transact((), (Get(key),))).found.get(key)
     try:
         return Configuration.from_json(pair.value) if pair is not None else None
     except ConfigurationError as problem:
@@ -91,7 +91,7 @@ async def existing(registry: KeyValueStore, cluster: str) -> Configuration | Non
 
 
 async def initialise(
-    registry: KeyValueStore,
+    etcd_client: KeyValueStore,
     cluster: str,
     plan: BootstrapPlan,
     wait_ms: int = WAIT_MS,
@@ -114,22 +114,22 @@ async def initialise(
     keys = Keys(cluster)
     planned = {keys.node(name): name for names in plan.sites.values() for name in names}
     while True:
-        found = await existing(registry, cluster)
+        found = await existing(etcd_client, cluster)
         if found is not None:
             return found
-        pairs = [pair for pair in (await registry.list(keys.nodes)).pairs if pair.key in planned]
+        pairs = [pair for pair in (await etcd_client.list(keys.nodes)).pairs if pair.key in planned]
         records = (NodeRecord.from_json(pair.value) for pair in pairs)
         nodes = {record.node: record for record in records if record is not None}
         missing = [name for name in planned.values() if name not in nodes]
         if not missing:
             if former_id and not any(node.last_index for node in nodes.values()):
                 raise LedgerLost(cluster, former_id)
-            put = Put(keys.configuration, _configuration(plan, nodes).to_json())
+            put = Put(keys.configuration, _initial_configuration(plan, nodes).to_json())
             # If there is still none, and no node has said anything new meanwhile.
             guards = [Unchanged(pair.key, pair.mod_revision) for pair in pairs]
             # The next iteration reads the result, even if the outcome is unknown.
             with contextlib.suppress(OutcomeUnknown):
-                await registry.transact([Unchanged(keys.configuration, 0), *guards], (put,))
+                await etcd_client.transact([Unchanged(keys.configuration, 0), *guards], (put,))
         elif clock() >= until:
             raise InitialiseError(
                 f"not registered under {keys.nodes} in etcd: {', '.join(missing)}; "
@@ -139,8 +139,8 @@ async def initialise(
             await asyncio.sleep(_POLL_S)
 
 
-def _configuration(plan: BootstrapPlan, nodes: Mapping[str, NodeRecord]) -> Configuration:
-    """The first configuration. Raises `InitialiseError` unless every node fits and is empty."""
+def _initial_configuration(plan: BootstrapPlan, nodes: Mapping[str, NodeRecord]) -> Configuration:
+    """Build the first configuration. Raises `InitialiseError` for an unsuitable node."""
     sites = {site: [nodes[name] for name in names] for site, names in plan.sites.items()}
     planned = [node for there in sites.values() for node in there]
     cluster_id = _restored_cluster_id(planned) or plan.cluster_id
@@ -196,13 +196,14 @@ class BootstrapRequest(msgspec.Struct, frozen=True):
 
 
 async def _bootstrap(order: BootstrapRequest) -> Configuration:
-    registry = EtcdClient(order.etcd, order.deadline_ms, credentials(order.tls))
+    """Connect to etcd, initialise the cluster, and record its id in the id file."""
+    etcd_client = EtcdClient(order.etcd, order.deadline_ms, credentials(order.tls))
     record = ClusterIdFile(Path(order.id_file)) if order.id_file else None
     try:
         former_id = record.read() if record else ""
-        made = await initialise(registry, order.cluster, order.plan, former_id=former_id)
+        made = await initialise(etcd_client, order.cluster, order.plan, former_id=former_id)
     finally:
-        await registry.close()
+        await etcd_client.close()
     if record:
         record.write(made.cluster_id)
     return made

@@ -48,5 +48,5 @@ class ClusterIdFile:
             os.close(directory)
 
     def delete(self) -> None:
-        """Permit a new ledger. Raises `OSError`."""
+        """Delete the recorded id, which permits a new ledger. Raises `OSError`."""
         self.path.unlink(missing_ok=True)

@@ -82,7 +82,7 @@ class Configuration(msgspec.Struct, frozen=True):
         return next((site for site in sorted(self.in_sync) if site != self.active_site), None)
 
     def copies(self) -> int:
-        """How many disks hold a settlement before it is acknowledged (S6)."""
+        """The number of disks that hold a commit before it is acknowledged (S6)."""
         return sum(majority(len(members)) for members in self.in_sync.values())
 
     def to_json(self) -> bytes:
@@ -105,9 +105,9 @@ class Configuration(msgspec.Struct, frozen=True):
             return cls(
                 written.cluster_id,
                 written.active_site,
-                {site: _replicas(members) for site, members in written.in_sync.items()},
+                {site: _parse_replicas(members) for site, members in written.in_sync.items()},
                 written.copies_min,
-                _replicas(written.given_up),
+                _parse_replicas(written.given_up),
                 written.log_format,
             )
         except ConfigurationError:
@@ -127,7 +127,7 @@ class _StoredConfiguration(msgspec.Struct, frozen=True):
     log_format: int = 1
 
 
-def _replicas(written: Set[str]) -> frozenset[ReplicaId]:
+def _parse_replicas(written: Set[str]) -> frozenset[ReplicaId]:
     return frozenset(map(ReplicaId.parse, written))
 
 

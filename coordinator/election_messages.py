@@ -82,7 +82,7 @@ class LeaderSeen(msgspec.Struct, frozen=True):
     revision: int
 
     def ends(self, epoch: int) -> bool:
-        """Does this view of the leader key, not an older one, say that `epoch` is over? (T8)"""
+        """Whether this event shows that the leader of `epoch` has lost the leader key (T8)."""
         return self.epoch > epoch or (self.epoch == 0 and self.revision > epoch)
 
     @property

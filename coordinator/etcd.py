@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import re
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
@@ -21,6 +20,7 @@ from aetcd import rpc
 
 from coordinator.etcd_credentials import EtcdCredentials
 from coordinator.etcd_endpoints import STALE_LOGIN, MemberSelector, describe_error, failure
+from coordinator.etcd_version import VERSION_MIN, is_supported_version
 from coordinator.external_etcd import ExternalEtcd
 from coordinator.keyvalue import (
     Changed,
@@ -73,6 +73,7 @@ class Member:
         return (*_HAS_LEADER, *self.token)
 
     def _open(self) -> None:
+        """Create the gRPC channel and stubs."""
         self._version = self._tls and self._tls.version
         self.channel = dial(self.endpoint, self._tls, _OPTIONS)
         self.kv: Any = rpc.KVStub(self.channel)
@@ -106,38 +107,39 @@ class Member:
 class Stream:
     """A bidirectional etcd stream that ends when the client moves to another member."""
 
-    def __init__(self, call: Any, finder: MemberSelector[Member], member: Member) -> None:
+    def __init__(self, call: Any, selector: MemberSelector[Member], member: Member) -> None:
         self._call = call
-        self._finder = finder
+        self._selector = selector
         self._member = member
-        self._left = finder.left
+        self._switched = selector.switched
 
-    async def _answer(self, work: Awaitable[Any], within_s: float) -> Any:
-        """Await one write or read, as long as its member is in use. Names what goes wrong."""
+    async def _complete(self, work: Awaitable[Any], within_s: float) -> Any:
+        """Await one stream read or write. Raises `Unavailable` on error, timeout or failover."""
         task = asyncio.ensure_future(work)
         try:
             await self._wait(task, within_s)
             if not task.done():
-                raise self._lost("timed out")
-            answer = task.result()
+                raise self._stream_error("timed out")
+            response = task.result()
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError) as problem:
-            raise self._lost(describe_error(problem)) from problem
+            raise self._stream_error(describe_error(problem)) from problem
         finally:
             task.cancel()
-        if answer is grpc.aio.EOF:
-            raise self._lost("closed the stream")
-        return answer
+        if response is grpc.aio.EOF:
+            raise self._stream_error("closed the stream")
+        return response
 
     async def _wait(self, task: asyncio.Future[Any], within_s: float) -> None:
         """Wait for `task`, `within_s` seconds at most, as long as its member is in use."""
         await asyncio.wait(
-            {task, self._left}, timeout=within_s, return_when=asyncio.FIRST_COMPLETED
+            {task, self._switched}, timeout=within_s, return_when=asyncio.FIRST_COMPLETED
         )
-        if self._left.done() and not task.done():
+        if self._switched.done() and not task.done():
             raise Unavailable(f"etcd at {self._member.endpoint}: switched to another member")
 
-    def _lost(self, why: str) -> Unavailable:
-        self._finder.doubt(self._member)
+    def _stream_error(self, why: str) -> Unavailable:
+        """Mark the member as suspect, and return the error to raise."""
+        self._selector.record_failure(self._member)
         return Unavailable(f"etcd at {self._member.endpoint}: {why}")
 
     def close(self) -> None:
@@ -149,46 +151,53 @@ class WatchStream(Stream):
     """An etcd watch stream that delivers events from revision `start` on."""
 
     def __init__(
-        self, call: Any, finder: MemberSelector[Member], member: Member, start: int, namespace: str
+        self,
+        call: Any,
+        selector: MemberSelector[Member],
+        member: Member,
+        start: int,
+        namespace: str,
     ) -> None:
-        super().__init__(call, finder, member)
+        super().__init__(call, selector, member)
         self._start = start
         self._namespace = namespace
         self._reading: asyncio.Task[Any] | None = None
 
     async def open(self, create: Any, within_s: float) -> None:
         """Send the request for the watch. Raises `Unavailable`."""
-        await self._answer(self._call.write(rpc.WatchRequest(create_request=create)), within_s)
+        await self._complete(self._call.write(rpc.WatchRequest(create_request=create)), within_s)
 
-    async def ask_progress(self, within_s: float) -> None:
+    async def request_progress(self, within_s: float) -> None:
+        """Request a progress notification."""
         asked = rpc.WatchRequest(progress_request=rpc.WatchProgressRequest())
-        await self._answer(self._call.write(asked), within_s)
+        await self._complete(self._call.write(asked), within_s)
 
     async def read(self, within_s: float) -> tuple[Changed, ...] | None:
+        """Return the next changes, or None on timeout."""
         if self._reading is None:
             self._reading = asyncio.ensure_future(self._call.read())
         await self._wait(self._reading, within_s)
         if not self._reading.done():
             return None
         reading, self._reading = self._reading, None
-        answer = await self._answer(reading, within_s)
-        self._finder.heard(self._member)
-        if answer.compact_revision:
-            raise Compacted(f"compacted up to {answer.compact_revision}")
-        if answer.canceled:
-            raise self._lost(answer.cancel_reason)
+        response = await self._complete(reading, within_s)
+        self._selector.record_success(self._member)
+        if response.compact_revision:
+            raise Compacted(f"compacted up to {response.compact_revision}")
+        if response.canceled:
+            raise self._stream_error(response.cancel_reason)
         return tuple(
             Changed(
                 key=event.kv.key.decode(errors="replace").removeprefix(self._namespace),
                 value=None if event.type else bytes(event.kv.value),
                 mod_revision=int(event.kv.mod_revision),
             )
-            for event in answer.events
+            for event in response.events
             if event.kv.mod_revision >= self._start
         )
 
-    def silent(self) -> None:
-        self._finder.doubt(self._member)
+    def report_unresponsive(self) -> None:
+        self._selector.record_failure(self._member)
 
     def close(self) -> None:
         super().close()
@@ -201,21 +210,18 @@ class RenewalStream(Stream):
     """The keep-alive stream of one etcd lease."""
 
     def __init__(
-        self, call: Any, finder: MemberSelector[Member], member: Member, lease: int
+        self, call: Any, selector: MemberSelector[Member], member: Member, lease: int
     ) -> None:
-        super().__init__(call, finder, member)
+        super().__init__(call, selector, member)
         self._renewal = rpc.LeaseKeepAliveRequest(ID=lease)
 
     async def renew(self, within_s: float) -> int:
         """Return the new TTL in seconds, 0 or less if expired. Raises `Unavailable`."""
-        await self._answer(self._call.write(self._renewal), within_s)
-        answer = await self._answer(self._call.read(), within_s)
-        self._finder.heard(self._member)
-        return int(answer.TTL)
+        await self._complete(self._call.write(self._renewal), within_s)
+        response = await self._complete(self._call.read(), within_s)
+        self._selector.record_success(self._member)
+        return int(response.TTL)
 
-
-VERSION_MIN: Final = (3, 5, 16)
-"""Older members revoke leases they should not, or lose data (etcd#15247; docs/decisions)."""
 
 _HAS_LEADER: Final = (("hasleader", "true"),)
 """Makes a member without a leader reject the request before executing it."""
@@ -258,23 +264,25 @@ class EtcdClient:
             self._login = own if external.username else None
         self._members = [Member(endpoint, tls) for endpoint in endpoints]
         self._deadline_s = deadline_ms / 1000
-        self._finder = MemberSelector(self._members, self._look, self._deadline_s * _HEDGE_FRACTION)
+        self._selector = MemberSelector(
+            self._members, self._check_health, self._deadline_s * _HEDGE_FRACTION
+        )
         self._next_full_report = 0.0
         self.on_full: Callable[[str], None] = lambda reason: None
         """Called when etcd rejects a request for lack of space, at most once a minute."""
 
     @property
     def endpoint(self) -> str:
-        return self._finder.in_use.endpoint
+        return self._selector.in_use.endpoint
 
-    def watch_closely(self, closely: bool) -> None:
-        self._finder.watch_closely(closely)
+    def set_health_checks(self, enabled: bool) -> None:
+        self._selector.set_health_checks(enabled)
 
-    async def tend(self) -> None:
-        await self._finder.tend()
+    async def run_health_checks(self) -> None:
+        await self._selector.run_health_checks()
 
     async def close(self) -> None:
-        await self._finder.close()
+        await self._selector.close()
         await asyncio.gather(*(member.channel.close() for member in self._members))
 
     async def check_versions(self) -> None:
@@ -284,9 +292,10 @@ class EtcdClient:
         """
 
         async def ask(member: Member) -> None:
+            """Check one member's version if it is reachable."""
             if await member.connect(self._deadline_s / 3):
                 with contextlib.suppress(grpc.aio.AioRpcError):
-                    await self._check(member)
+                    await self._check_version(member)
 
         await asyncio.gather(*(ask(member) for member in self._members))
 
@@ -306,44 +315,46 @@ class EtcdClient:
                 )
                 for guard in guards
             ],
-            success=[_operation(operation, self._namespace) for operation in then],
-            failure=[_operation(operation, self._namespace) for operation in otherwise],
+            success=[_encode_operation(operation, self._namespace) for operation in then],
+            failure=[_encode_operation(operation, self._namespace) for operation in otherwise],
         )
         only_reads = all(isinstance(operation, Get) for operation in (*then, *otherwise))
-        answer = await self._ask(lambda member: member.kv.Txn, request, repeat=only_reads)
+        response = await self._call(lambda member: member.kv.Txn, request, repeat=only_reads)
         pairs = [
-            _pair(pair, self._namespace)
-            for part in answer.responses
+            _decode_pair(pair, self._namespace)
+            for part in response.responses
             for pair in part.response_range.kvs
         ]
         return Outcome(
-            succeeded=bool(answer.succeeded),
-            revision=int(answer.header.revision),
+            succeeded=bool(response.succeeded),
+            revision=int(response.header.revision),
             found={pair.key: pair for pair in pairs},
         )
 
     async def put(self, key: str, value: bytes, lease: int = 0) -> int:
         request = rpc.PutRequest(key=(self._namespace + key).encode(), value=value, lease=lease)
-        answer = await self._ask(lambda member: member.kv.Put, request, repeat=False)
-        return int(answer.header.revision)
+        response = await self._call(lambda member: member.kv.Put, request, repeat=False)
+        return int(response.header.revision)
 
     async def list(self, prefix: str) -> Listing:
         prefix = self._namespace + prefix
         request = rpc.RangeRequest(key=prefix.encode(), range_end=range_end(prefix))
-        answer = await self._ask(lambda member: member.kv.Range, request, repeat=True)
+        response = await self._call(lambda member: member.kv.Range, request, repeat=True)
         return Listing(
-            revision=int(answer.header.revision),
-            pairs=tuple(_pair(pair, self._namespace) for pair in answer.kvs),
+            revision=int(response.header.revision),
+            pairs=tuple(_decode_pair(pair, self._namespace) for pair in response.kvs),
         )
 
     async def grant(self, ttl_s: int) -> tuple[int, int]:
+        """Create a lease; return its id and TTL in seconds."""
         request = rpc.LeaseGrantRequest(TTL=ttl_s)
-        answer = await self._ask(lambda member: member.lease.LeaseGrant, request, repeat=False)
-        return int(answer.ID), int(answer.TTL)
+        response = await self._call(lambda member: member.lease.LeaseGrant, request, repeat=False)
+        return int(response.ID), int(response.TTL)
 
     async def revoke(self, lease: int) -> None:
+        """Revoke a lease, which deletes its keys."""
         request = rpc.LeaseRevokeRequest(ID=lease)
-        await self._ask(lambda member: member.lease.LeaseRevoke, request, repeat=False)
+        await self._call(lambda member: member.lease.LeaseRevoke, request, repeat=False)
 
     async def watch(self, prefix: str, start: int) -> WatchStream:
         # Since 3.5.22, etcd ignores progress requests on a watch that starts at a future revision,
@@ -353,9 +364,9 @@ class EtcdClient:
         create = rpc.WatchCreateRequest(
             key=prefix.encode(), range_end=range_end(prefix), start_revision=first
         )
-        member = await self._finder.serving()
+        member = await self._selector.healthy_member()
         call = member.watch.Watch(metadata=member.metadata)
-        stream = WatchStream(call, self._finder, member, start, self._namespace)
+        stream = WatchStream(call, self._selector, member, start, self._namespace)
         try:
             await stream.open(create, self._deadline_s)
         except BaseException:
@@ -364,11 +375,12 @@ class EtcdClient:
         return stream
 
     async def renewals(self, lease: int) -> RenewalStream:
-        member = await self._finder.serving()
+        """Open the keep-alive stream of `lease`."""
+        member = await self._selector.healthy_member()
         call = member.lease.LeaseKeepAlive(metadata=member.metadata)
-        return RenewalStream(call, self._finder, member, lease)
+        return RenewalStream(call, self._selector, member, lease)
 
-    async def _look(self, member: Member) -> None:
+    async def _check_health(self, member: Member) -> None:
         """Health-check a member within the deadline. Raises `EtcdRequestError`."""
         member.renew()
         try:
@@ -392,15 +404,15 @@ class EtcdClient:
         if self._login is not None and not member.token:
             user, password = self._login.settings.username, self._login.password()
             login = rpc.AuthenticateRequest(name=user, password=password)
-            answer = await rpc.AuthStub(member.channel).Authenticate(login)
-            member.token = (("token", answer.token),)
-        await self._check(member)
+            response = await rpc.AuthStub(member.channel).Authenticate(login)
+            member.token = (("token", response.token),)
+        await self._check_version(member)
         read = rpc.RangeRequest(key=(self._namespace + HEALTH_KEY).encode(), count_only=True)
         # etcd confirms its quorum before it checks permissions.
         await _unless_denied(member.kv.Range(read, metadata=member.metadata))
 
-    async def _check(self, member: Member) -> None:
-        """Ask for the version, once. Raises `UnsupportedVersion`, or `AioRpcError`."""
+    async def _check_version(self, member: Member) -> None:
+        """Check the member's version once. Raises `UnsupportedVersion` or `AioRpcError`."""
         if member.refusal is not None:
             raise member.refusal
         if member.checked:
@@ -409,7 +421,7 @@ class EtcdClient:
             rpc.StatusRequest(), timeout=self._deadline_s, metadata=member.token
         )
         status = await _unless_denied(call)  # some later versions restrict it to root
-        if status is not None and not _new_enough(status.version):
+        if status is not None and not is_supported_version(status.version):
             least = ".".join(map(str, VERSION_MIN))
             member.refusal = UnsupportedVersion(
                 f"etcd at {member.endpoint} is version {status.version}: {least} or newer is needed"
@@ -417,30 +429,32 @@ class EtcdClient:
             raise member.refusal
         member.checked = True
 
-    async def _ask(self, method: Callable[[Member], Any], request: Any, *, repeat: bool) -> Any:
-        trouble: EtcdRequestError = Unavailable("no etcd member was asked")
+    async def _call(self, method: Callable[[Member], Any], request: Any, *, repeat: bool) -> Any:
+        """Call a healthy member, retrying on another only if that is safe or `repeat` is set."""
+        error: EtcdRequestError = Unavailable("no etcd member was asked")
         for _ in range(_TRIES):
-            member = await self._finder.serving()
+            member = await self._selector.healthy_member()
             try:
-                answer = await method(member)(
+                response = await method(member)(
                     request, timeout=self._deadline_s, metadata=member.metadata
                 )
             except grpc.aio.AioRpcError as problem:
-                trouble = failure(problem, member.endpoint)
-                if not isinstance(trouble, Unavailable | OutcomeUnknown):
-                    raise trouble from problem
-                if isinstance(trouble, QuotaExceeded):  # cluster-wide: no other member would help
-                    self._report_full(trouble)
+                error = failure(problem, member.endpoint)
+                if not isinstance(error, Unavailable | OutcomeUnknown):
+                    raise error from problem
+                if isinstance(error, QuotaExceeded):  # cluster-wide: no other member would help
+                    self._report_full(error)
                 else:
-                    self._finder.doubt(member)
-                if isinstance(trouble, OutcomeUnknown) and not repeat:
-                    raise trouble from problem
+                    self._selector.record_failure(member)
+                if isinstance(error, OutcomeUnknown) and not repeat:
+                    raise error from problem
             else:
-                self._finder.heard(member)
-                return answer
-        raise Unavailable(str(trouble)) from trouble
+                self._selector.record_success(member)
+                return response
+        raise Unavailable(str(error)) from error
 
     def _report_full(self, problem: QuotaExceeded) -> None:
+        """Call `on_full` for an exceeded etcd quota, at most once a minute."""
         now = asyncio.get_running_loop().time()
         if now >= self._next_full_report:
             self._next_full_report = now + _FULL_REPORT_INTERVAL_S
@@ -448,6 +462,7 @@ class EtcdClient:
 
 
 async def _unless_denied(call: Awaitable[Any]) -> Any:
+    """Await a gRPC call; return None if permission is denied."""
     try:
         return await call
     except grpc.aio.AioRpcError as problem:
@@ -456,22 +471,14 @@ async def _unless_denied(call: Awaitable[Any]) -> Any:
         return None
 
 
-def _new_enough(text: str) -> bool:
-    """A release candidate of the least version is not that version yet."""
-    match = re.match(r"(\d+)\.(\d+)\.(\d+)(-(?:rc|alpha|beta))?", text)
-    if match is None:
-        return False
-    version = (int(match[1]), int(match[2]), int(match[3]))
-    return version > VERSION_MIN or (version == VERSION_MIN and match[4] is None)
-
-
 def range_end(prefix: str) -> bytes:
     """The first key after everything that starts with `prefix` (which never ends in 0xff)."""
     start = prefix.encode()
     return start[:-1] + bytes([start[-1] + 1])
 
 
-def _pair(pair: Any, namespace: str) -> KeyValue:
+def _decode_pair(pair: Any, namespace: str) -> KeyValue:
+    """Convert a protobuf key-value pair, removing the namespace from its key."""
     return KeyValue(
         key=pair.key.decode(errors="replace").removeprefix(namespace),
         value=bytes(pair.value),
@@ -480,7 +487,8 @@ def _pair(pair: Any, namespace: str) -> KeyValue:
     )
 
 
-def _operation(operation: Operation, namespace: str) -> Any:
+def _encode_operation(operation: Operation, namespace: str) -> Any:
+    """Convert a transaction operation to protobuf, adding the namespace to its key."""
     key = (namespace + operation.key).encode()
     match operation:
         case Put(_, value, lease):

@@ -116,10 +116,11 @@ class EtcdAdmin:
         self._auth("UserDelete", rpc.AuthUserDeleteRequest(name=user), done="not found")
 
     def _auth(self, method: str, request: Any, done: str = "") -> Any:
+        """Call a method of etcd's authentication service."""
         return self._call(rpc.AuthStub, method, request, done)
 
     def _call(self, stub: Any, method: str, request: Any, done: str = "") -> Any:
-        """The response; None after an error containing `done`, which means "nothing to do"."""
+        """Call the first endpoint that responds; return None for an error containing `done`."""
         problems = []
         for endpoint in tuple(self._endpoints):
             try:

@@ -27,7 +27,7 @@ class EtcdCredentials:
 
     @property
     def version(self) -> object:
-        """Changes when the files do."""
+        """A token that changes whenever a credential file changes."""
         with suppress(OSError):
             return [os.stat(path).st_ctime_ns for path in self.settings.files().values()]
         return None
@@ -45,8 +45,9 @@ class EtcdCredentials:
         return self._password
 
     def _load(self) -> None:
+        """Read and validate the certificate and password files."""
         settings = self.settings
-        read = {key: _read(path) for key, path in settings.files().items()}
+        read = {key: _read_file(path) for key, path in settings.files().items()}
         if settings.ca_file:
             read_certificates(Path(settings.ca_file))
         if settings.cert_file:
@@ -57,7 +58,7 @@ class EtcdCredentials:
         self._password = read.get("password_file", b"").decode(errors="replace").rstrip("\r\n")
 
 
-def _read(path: str) -> bytes:
+def _read_file(path: str) -> bytes:
     try:
         return Path(path).read_bytes()
     except OSError as problem:
@@ -65,7 +66,7 @@ def _read(path: str) -> bytes:
 
 
 def _check_key(cert_file: str, key_file: str) -> None:
-    """gRPC would report a wrong key only as a failed connection."""
+    """Verify that the private key matches the certificate; gRPC gives no clear error."""
     try:
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(cert_file, key_file, password="")
     except OSError as problem:

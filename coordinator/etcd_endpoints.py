@@ -45,22 +45,24 @@ STALE_LOGIN: Final = ("invalid auth token", "revision of auth store is old")
 
 
 def failure(problem: grpc.aio.AioRpcError, endpoint: str) -> EtcdRequestError:
-    """Map a gRPC error to a `EtcdRequestError`, by default `OutcomeUnknown`."""
+    """Map a gRPC error to an `EtcdRequestError`, by default `OutcomeUnknown`."""
     code, details = problem.code(), problem.details() or ""
-    words = f"etcd at {endpoint}: {details or code.name}"
+    description = f"etcd at {endpoint}: {details or code.name}"
     if code is grpc.StatusCode.NOT_FOUND and "lease not found" in details:
-        return LeaseGone(words)
+        return LeaseGone(description)
     if code is grpc.StatusCode.OUT_OF_RANGE and "compacted" in details:
-        return Compacted(words)
+        return Compacted(description)
     if code is grpc.StatusCode.RESOURCE_EXHAUSTED and "database space exceeded" in details:
-        return QuotaExceeded(f"{words} (NOSPACE); failover is impossible until etcd has space")
+        return QuotaExceeded(
+            f"{description} (NOSPACE); failover is impossible until etcd has space"
+        )
     if details.endswith(STALE_LOGIN):
-        return Unavailable(words)
+        return Unavailable(description)
     if code not in _TRANSIENT_CODES:
-        return Refused(words)
+        return Refused(description)
     if details in _NOT_EXECUTED:
-        return Unavailable(words)
-    return OutcomeUnknown(words)
+        return Unavailable(description)
+    return OutcomeUnknown(description)
 
 
 def describe_error(problem: Exception) -> str:
@@ -84,59 +86,59 @@ reports are more frequent.
 class MemberSelector(Generic[M]):
     """Chooses the etcd member to use, and fails over when it stops responding.
 
-    `look` is a health check that returns or raises `EtcdRequestError` in bounded time. The other
+    `check_health` returns or raises `EtcdRequestError` in bounded time. The other
     members are checked `soon_s` after the current one. Create and use it on one running event loop.
     """
 
     def __init__(
         self,
         members: Sequence[M],
-        look: Callable[[M], Coroutine[Any, Any, None]],
+        check_health: Callable[[M], Coroutine[Any, Any, None]],
         soon_s: float,
     ) -> None:
         self._members = members
-        self._look = look
+        self._check_health = check_health
         self._soon_s = soon_s
         self._loop = asyncio.get_running_loop()
-        self._heard_at = -math.inf
-        self._doubted = False
+        self._last_success_at = -math.inf
+        self._suspected = False
         self._search: asyncio.Task[M] | None = None
-        self._closely = asyncio.Event()
+        self._checks_enabled = asyncio.Event()
         self.in_use = members[0]
         """The member that answered last."""
-        self.left: asyncio.Future[None] = self._loop.create_future()
+        self.switched: asyncio.Future[None] = self._loop.create_future()
         """Done as soon as another member is in use than now."""
 
-    async def serving(self) -> M:
+    async def healthy_member(self) -> M:
         """Return a recently responsive member. Raises `Unavailable` if all health checks fail."""
-        if not self._doubted and self._loop.time() - self._heard_at <= FRESH_S:
+        if not self._suspected and self._loop.time() - self._last_success_at <= FRESH_S:
             return self.in_use
-        return await self._found()
+        return await self._join_search()
 
-    def watch_closely(self, closely: bool) -> None:
+    def set_health_checks(self, enabled: bool) -> None:
         """Turn continuous health checks on or off."""
-        if closely:
-            self._closely.set()
+        if enabled:
+            self._checks_enabled.set()
         else:
-            self._closely.clear()
+            self._checks_enabled.clear()
 
-    async def tend(self) -> None:
+    async def run_health_checks(self) -> None:
         """Run the continuous health checks until cancelled."""
         while True:
-            await self._closely.wait()
+            await self._checks_enabled.wait()
             with contextlib.suppress(Unavailable):
-                await self._found()
+                await self._join_search()
             await asyncio.sleep(CHECK_INTERVAL_S)
 
-    def heard(self, member: M) -> None:
+    def record_success(self, member: M) -> None:
         """Record a successful response, which counts as a health check."""
         if member is self.in_use:
-            self._heard_at = self._loop.time()
+            self._last_success_at = self._loop.time()
 
-    def doubt(self, member: M) -> None:
+    def record_failure(self, member: M) -> None:
         """Record a failure, so that the next call searches for a healthy member."""
         if member is self.in_use:
-            self._doubted = True
+            self._suspected = True
 
     async def close(self) -> None:
         """Cancel the running search and its waiters."""
@@ -144,32 +146,35 @@ class MemberSelector(Generic[M]):
             self._search.cancel()
             await asyncio.gather(self._search, return_exceptions=True)
 
-    async def _found(self) -> M:
+    async def _join_search(self) -> M:
         """Join the shared search, which survives the cancellation of a waiter."""
         if self._search is None or self._search.done():
-            self._search = asyncio.ensure_future(self._find())
-            self._search.add_done_callback(_ended)
+            self._search = asyncio.ensure_future(self._find_healthy())
+            self._search.add_done_callback(_consume_exception)
         return await asyncio.shield(self._search)
 
-    async def _find(self) -> M:
-        """Look at the member in use, or at all but that one if it is in doubt; then at the rest."""
-        in_use, doubted = self.in_use, self._doubted
-        looks: dict[asyncio.Task[None], M] = {}
+    async def _find_healthy(self) -> M:
+        """Health-check the members, the current one first unless it failed, and select one."""
+        in_use, suspected = self.in_use, self._suspected
+        checks: dict[asyncio.Task[None], M] = {}
 
         def begin(members: Iterable[M]) -> None:
-            looks.update({asyncio.ensure_future(self._look(each)): each for each in members})
+            """Start a health check for each of `members`."""
+            checks.update(
+                {asyncio.ensure_future(self._check_health(each)): each for each in members}
+            )
 
         try:
-            begin(each for each in self._members if (each is in_use) is not doubted)
-            found = await _first(looks, self._soon_s)
+            begin(each for each in self._members if (each is in_use) is not suspected)
+            found = await _first_healthy(checks, self._soon_s)
             if found is None:
-                self._heard_at = -math.inf  # new callers wait for the search
-                begin(each for each in self._members if (each is in_use) is doubted)
-                found = await _first(looks, None)
+                self._last_success_at = -math.inf  # new callers wait for the search
+                begin(each for each in self._members if (each is in_use) is suspected)
+                found = await _first_healthy(checks, None)
         finally:
-            for task in looks:
+            for task in checks:
                 task.cancel()
-            ended = await asyncio.gather(*looks, return_exceptions=True)
+            ended = await asyncio.gather(*checks, return_exceptions=True)
         if found is None:
             reasons = [str(problem) for problem in ended if isinstance(problem, EtcdRequestError)]
             raise Unavailable("; ".join(reasons))
@@ -177,17 +182,18 @@ class MemberSelector(Generic[M]):
         return found
 
     def _use(self, member: M) -> None:
-        self._heard_at = self._loop.time()
-        self._doubted = False
+        """Make `member` the current one, and notify the streams on the previous member."""
+        self._last_success_at = self._loop.time()
+        self._suspected = False
         if member is not self.in_use:
             self.in_use = member
-            self.left.set_result(None)
-            self.left = self._loop.create_future()
+            self.switched.set_result(None)
+            self.switched = self._loop.create_future()
 
 
-async def _first(looks: dict[asyncio.Task[None], M], within_s: float | None) -> M | None:
-    """The first member whose look succeeds; None when all have failed, or after `within_s`."""
-    waiting = set(looks)
+async def _first_healthy(checks: dict[asyncio.Task[None], M], within_s: float | None) -> M | None:
+    """The first member whose health check succeeds; None if all fail or time runs out."""
+    waiting = set(checks)
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(within_s):
             while waiting:
@@ -195,13 +201,13 @@ async def _first(looks: dict[asyncio.Task[None], M], within_s: float | None) -> 
                 for task in done:
                     problem = task.exception()
                     if problem is None:
-                        return looks[task]
+                        return checks[task]
                     if not isinstance(problem, EtcdRequestError):
                         raise problem
     return None
 
 
-def _ended(search: asyncio.Task[M]) -> None:
+def _consume_exception(search: asyncio.Task[M]) -> None:
     """Retrieve the exception of a search that may have no waiters left."""
     if not search.cancelled():
         search.exception()

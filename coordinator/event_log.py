@@ -46,18 +46,18 @@ _TRIES: Final = 3
 class EventRecorder:
     """Queues one process's events and writes them to etcd in the background.
 
-    Call `run` and `say` on the same event loop. `clock_ms` returns Unix milliseconds.
+    Call `run` and `record` on the same event loop. `clock_ms` returns Unix milliseconds.
     """
 
     def __init__(
         self,
-        registry: KeyValueStore,
+        etcd: KeyValueStore,
         keys: Keys,
         source: str,
         site: str,
         clock_ms: Callable[[], int],
     ) -> None:
-        self._registry = registry
+        self._etcd = etcd
         self._keys = keys
         self._source = source
         self._site = site
@@ -66,12 +66,12 @@ class EventRecorder:
         self._last_ms = 0
         self._waiting: deque[Put] = deque()
         self._dropped = 0
-        self._news = asyncio.Event()
+        self._has_events = asyncio.Event()
         self._empty = asyncio.Event()
         self._empty.set()
         self._written = _PRUNE_EVERY - 1  # prune after the first event too
 
-    def say(self, kind: str, why: str, epoch: int = 0, index: int = 0) -> None:
+    def record(self, kind: str, why: str, epoch: int = 0, index: int = 0) -> None:
         """Queue an event without blocking. If the queue is full, drop and count it."""
         if len(self._waiting) >= WAITING_MAX:
             self._dropped += 1
@@ -80,13 +80,13 @@ class EventRecorder:
         self._queue(kind, why, epoch, index)
 
     async def run(self) -> None:
-        """Write until cancelled."""
+        """Write queued events to etcd in batches until cancelled."""
         failures = 0
         while True:
-            await self._news.wait()
+            await self._has_events.wait()
             batch = tuple(islice(self._waiting, _BATCH))
             try:
-                await self._registry.transact((), batch)
+                await self._etcd.transact((), batch)
             except EtcdRequestError:
                 await asyncio.sleep(_RETRY_S[min(failures, len(_RETRY_S) - 1)])
                 failures += 1
@@ -96,12 +96,12 @@ class EventRecorder:
                 self._waiting.popleft()
             self._report_dropped()
             if not self._waiting:
-                self._news.clear()
+                self._has_events.clear()
                 self._empty.set()
             self._written += len(batch)
             if self._written >= _PRUNE_EVERY:
                 with contextlib.suppress(EtcdRequestError):
-                    await _prune(self._registry, self._keys)
+                    await _prune(self._etcd, self._keys)
                     self._written = 0
 
     async def flush(self, within_s: float = FLUSH_S) -> bool:
@@ -116,6 +116,7 @@ class EventRecorder:
             self._queue("events-dropped", why, 0, 0)
 
     def _queue(self, kind: str, why: str, epoch: int, index: int) -> None:
+        """Timestamp an event and add it to the write queue."""
         # A clock that is set back must not turn the order round.
         self._last_ms = max(self._last_ms, self._clock_ms())
         self._serial += 1
@@ -124,39 +125,39 @@ class EventRecorder:
             self._last_ms, self._source, self._site, kind, epoch, index, why[:WHY_MAX]
         )
         self._waiting.append(Put(key, record.to_json()))
-        self._news.set()
+        self._has_events.set()
         self._empty.clear()
 
 
-async def events(registry: KeyValueStore, cluster: str) -> list[EventRecord]:
+async def events(etcd: KeyValueStore, cluster: str) -> list[EventRecord]:
     """The newest events, oldest first; invalid ones are skipped. Raises `EtcdRequestError`."""
-    pairs = (await _all(registry, Keys(cluster)))[-EVENTS_KEPT:]
+    pairs = (await _list_events(etcd, Keys(cluster)))[-EVENTS_KEPT:]
     return [event for pair in pairs if (event := EventRecord.from_json(pair.value)) is not None]
 
 
-async def record(registry: KeyValueStore, cluster: str, event: EventRecord) -> None:
+async def record(etcd: KeyValueStore, cluster: str, event: EventRecord) -> None:
     """Write one event directly, retrying an unknown outcome. Raises `EtcdRequestError`."""
     keys = Keys(cluster)
     key = keys.event(event.at_ms, event.source, secrets.token_hex(8))
     for attempt in range(_TRIES):
         try:
-            await registry.put(key, event.to_json())
+            await etcd.put(key, event.to_json())
             break
         except OutcomeUnknown:
             if attempt == _TRIES - 1:
                 raise
             await asyncio.sleep(_RETRY_S[attempt])
     with contextlib.suppress(EtcdRequestError):
-        await _prune(registry, keys)
+        await _prune(etcd, keys)
 
 
-async def _prune(registry: KeyValueStore, keys: Keys) -> None:
+async def _prune(etcd: KeyValueStore, keys: Keys) -> None:
     """Delete all but the newest `EVENTS_KEPT`."""
-    old = [Delete(pair.key) for pair in (await _all(registry, keys))[:-EVENTS_KEPT]]
+    old = [Delete(pair.key) for pair in (await _list_events(etcd, keys))[:-EVENTS_KEPT]]
     for start in range(0, len(old), _BATCH):
-        await registry.transact((), old[start : start + _BATCH])
+        await etcd.transact((), old[start : start + _BATCH])
 
 
-async def _all(registry: KeyValueStore, keys: Keys) -> list[KeyValue]:
-    """In the order of time, with which the keys begin."""
-    return sorted((await registry.list(keys.events)).pairs, key=lambda pair: pair.key)
+async def _list_events(etcd: KeyValueStore, keys: Keys) -> list[KeyValue]:
+    """List the event keys in etcd, oldest first."""
+    return sorted((await etcd.list(keys.events)).pairs, key=lambda pair: pair.key)

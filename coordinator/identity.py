@@ -65,7 +65,7 @@ class Identity:
 
     @cached_property
     def holder(self) -> str:
-        """`ROLE/NAME`."""
+        """The certificate's holder, written `ROLE/NAME`."""
         return f"{self.role}/{self.name}"
 
     @cached_property
@@ -110,6 +110,7 @@ def read_identity(certificate: x509.Certificate) -> Identity:
 
 
 def _issued_at(certificate: x509.Certificate) -> datetime:
+    """The exact issue time in the certificate's subject if plausible; otherwise notBefore."""
     start = certificate.not_valid_before_utc
     for attribute in certificate.subject.get_attributes_for_oid(ISSUED_AT):
         with suppress(TypeError, ValueError):

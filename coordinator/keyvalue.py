@@ -114,10 +114,10 @@ class Watch(Protocol):
         Raises `Compacted`, or `Unavailable` if the stream is broken.
         """
 
-    async def ask_progress(self, within_s: float) -> None:
+    async def request_progress(self, within_s: float) -> None:
         """Request a progress notification. Raises `Unavailable`."""
 
-    def silent(self) -> None:
+    def report_unresponsive(self) -> None:
         """Report the member as unresponsive, so that the client fails over."""
 
     def close(self) -> None:
@@ -139,12 +139,12 @@ class KeyValueStore(Protocol):
 
     @property
     def endpoint(self) -> str:
-        """The member in use."""
+        """The address of the etcd member in use."""
 
-    def watch_closely(self, closely: bool) -> None:
-        """Turn the continuous health checks of `tend` on or off."""
+    def set_health_checks(self, enabled: bool) -> None:
+        """Turn the continuous health checks of `run_health_checks` on or off."""
 
-    async def tend(self) -> None:
+    async def run_health_checks(self) -> None:
         """Run health checks until cancelled. A failover ends the old member's streams."""
 
     async def check_versions(self) -> None:
@@ -156,23 +156,23 @@ class KeyValueStore(Protocol):
         then: Sequence[Operation],
         otherwise: Sequence[Operation] = (),
     ) -> Outcome:
-        """`then` if all guards hold, else `otherwise`; sent at most once.
+        """Run `then` atomically if all guards hold, else `otherwise`. It is sent at most once.
 
         Raises `Unavailable` or `Refused` (definitely not done), or `OutcomeUnknown`. One that only
         reads never ends in `OutcomeUnknown`.
         """
 
     async def put(self, key: str, value: bytes, lease: int = 0) -> int:
-        """Write `key` without a guard; its new `mod_revision`. Raises as `transact`."""
+        """Write `key` unconditionally and return its `mod_revision`. Raises as `transact` does."""
 
     async def list(self, prefix: str) -> Listing:
         """All keys under `prefix` (linearizable). Raises `Unavailable` or `Refused`."""
 
     async def grant(self, ttl_s: int) -> tuple[int, int]:
-        """A new lease: its id, and the seconds granted (maybe more). Raises as `transact`."""
+        """Create a lease; return its id and granted TTL in seconds. Raises as `transact` does."""
 
     async def revoke(self, lease: int) -> None:
-        """End a lease and all keys bound to it. Raises as `transact`; `LeaseGone` if it had."""
+        """Revoke a lease and delete its keys. Raises `LeaseGone`, or as `transact` does."""
 
     async def watch(self, prefix: str, start: int) -> Watch:
         """Watch `prefix` from revision `start` on. Raises `Unavailable`."""

@@ -23,12 +23,12 @@ class LeaseKeeper:
 
     def __init__(
         self,
-        registry: KeyValueStore,
+        etcd: KeyValueStore,
         ttl_s: int,
         granted: Callable[[int], None],
         gone: Callable[[int], None],
     ) -> None:
-        self._registry = registry
+        self._etcd = etcd
         self._ttl_s = ttl_s
         self._granted = granted
         self._gone = gone
@@ -38,7 +38,7 @@ class LeaseKeeper:
         self.reachable = False
         """Whether etcd answered the last grant or renewal."""
 
-    def deny(self, lease: int) -> None:
+    def report_expired(self, lease: int) -> None:
         """Report that another request found `lease` expired, so that it is replaced at once."""
         if lease == self.lease:
             self._denied.set()
@@ -46,9 +46,9 @@ class LeaseKeeper:
     async def run(self) -> None:
         """Hold a lease until cancelled."""
         while True:
-            ttl_s = await self._grant()
+            ttl_s = await self._acquire()
             self._granted(self.lease)
-            await self._keep(ttl_s)
+            await self._renew_until_expired(ttl_s)
             lost, self.lease = self.lease, 0
             self._gone(lost)
 
@@ -56,13 +56,14 @@ class LeaseKeeper:
         """Revoke the lease, which deletes its keys. Raises `EtcdRequestError`."""
         lease, self.lease = self.lease, 0
         if lease:
-            await self._registry.revoke(lease)
+            await self._etcd.revoke(lease)
 
-    async def _grant(self) -> float:
+    async def _acquire(self) -> float:
+        """Request a lease until etcd grants one, and return its TTL in seconds."""
         failures = 0
         while True:
             try:
-                self.lease, ttl_s = await self._registry.grant(self._ttl_s)
+                self.lease, ttl_s = await self._etcd.grant(self._ttl_s)
             except EtcdRequestError:
                 self.reachable = False
                 # If the grant succeeded without a response, that lease simply expires.
@@ -73,8 +74,8 @@ class LeaseKeeper:
                 self._denied.clear()
                 return ttl_s
 
-    async def _keep(self, ttl_s: float) -> None:
-        """Renew until etcd says that the lease is gone."""
+    async def _renew_until_expired(self, ttl_s: float) -> None:
+        """Renew the lease until etcd reports that it has expired."""
         stream: LeaseRenewals | None = None
         failures = 0
         pause_s = ttl_s / 3
@@ -83,7 +84,7 @@ class LeaseKeeper:
                 if await wait_for_event(self._denied, pause_s):
                     return
                 try:
-                    stream = stream or await self._registry.renewals(self.lease)
+                    stream = stream or await self._etcd.renewals(self.lease)
                     left_s = await stream.renew(ttl_s / 4)
                 except EtcdRequestError:
                     self.reachable = False

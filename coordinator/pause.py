@@ -12,25 +12,24 @@ from coordinator.keyvalue import Delete, KeyValueStore, Put, Unchanged
 from coordinator.records import EventRecord, Keys, PauseRecord
 
 
-async def pause(
-    registry: KeyValueStore, cluster: str, by: str, reason: str, stamp: EventStamp
-) -> bool:
-    """Returns False if failover was already paused. Raises `EtcdRequestError`."""
+async def pause(etcd: KeyValueStore, cluster: str, by: str, reason: str, stamp: EventStamp) -> bool:
+    """Pause automatic failover; False if it was already paused. Raises `EtcdRequestError`."""
     keys, reason = Keys(cluster), reason[:WHY_MAX]
     writes = (
         Put(keys.pause, PauseRecord(by, stamp.at_ms, reason).to_json()),
-        _event(keys, by, "failover-paused", reason or "no reason given", stamp),
+        _put_event(keys, by, "failover-paused", reason or "no reason given", stamp),
     )
-    return (await registry.transact((Unchanged(keys.pause, 0),), writes)).succeeded
+    return (await etcd.transact((Unchanged(keys.pause, 0),), writes)).succeeded
 
 
-async def resume(registry: KeyValueStore, cluster: str, by: str, stamp: EventStamp) -> bool:
-    """Returns False if failover was not paused. Raises `EtcdRequestError`."""
+async def resume(etcd: KeyValueStore, cluster: str, by: str, stamp: EventStamp) -> bool:
+    """Resume automatic failover; False if it was not paused. Raises `EtcdRequestError`."""
     keys = Keys(cluster)
-    writes = (Delete(keys.pause), _event(keys, by, "failover-resumed", "pause removed", stamp))
-    return not (await registry.transact((Unchanged(keys.pause, 0),), (), writes)).succeeded
+    writes = (Delete(keys.pause), _put_event(keys, by, "failover-resumed", "pause removed", stamp))
+    return not (await etcd.transact((Unchanged(keys.pause, 0),), (), writes)).succeeded
 
 
-def _event(keys: Keys, by: str, kind: str, why: str, stamp: EventStamp) -> Put:
+def _put_event(keys: Keys, by: str, kind: str, why: str, stamp: EventStamp) -> Put:
+    """Build the etcd write that records a pause or resume event."""
     event = EventRecord(stamp.at_ms, by, "", kind, 0, 0, why)
     return Put(keys.event(stamp.at_ms, by, stamp.serial), event.to_json())

@@ -26,7 +26,7 @@ class Keys:
     """The etcd key layout of one cluster. Raises `RecordError` for an invalid name."""
 
     def __init__(self, cluster: str) -> None:
-        self.prefix = f"/kessai/{_part(cluster)}/"
+        self.prefix = f"/kessai/{_key_segment(cluster)}/"
         """Everything of this cluster, and of no other."""
         self.configuration = f"{self.prefix}configuration"
         """The cluster configuration (E1)."""
@@ -52,32 +52,32 @@ class Keys:
         """The prefix of coordinators' reports."""
 
     def event(self, at_ms: int, source: str, serial: str) -> str:
-        """Where one event is written: keys sort by time, then source, then serial.
+        """The etcd key of one event. Keys sort by time, then source, then serial.
 
         Raises `RecordError` for a time below 0 and for names with a slash, or none.
         """
         if at_ms < 0:
             raise RecordError(f"not an event's time: {at_ms}")
-        return f"{self.events}{at_ms:014d}.{_part(source)}.{_part(serial)}"
+        return f"{self.events}{at_ms:014d}.{_key_segment(source)}.{_key_segment(serial)}"
 
     def report(self, place: str) -> str:
-        """Where `place` reports. Raises `RecordError` for a name with a slash, or none."""
-        return self.reports + _part(place)
+        """The etcd key of a coordinator's report. Raises `RecordError` for an invalid name."""
+        return self.reports + _key_segment(place)
 
     def node(self, name: str) -> str:
-        """Where node `name` publishes. Raises `RecordError` for a name with a slash, or none."""
-        return self.nodes + _part(name)
+        """The etcd key of a node's registration. Raises `RecordError` for an invalid name."""
+        return self.nodes + _key_segment(name)
 
 
-def _part(name: str) -> str:
-    """`name`, which may stand between two slashes of a key."""
+def _key_segment(name: str) -> str:
+    """Return `name` if it is a valid segment of an etcd key. Raises `RecordError`."""
     if not name or "/" in name:
         raise RecordError(f"a name must be non-empty and contain no slash: {name!r}")
     return name
 
 
 def written(keys: Keys, key: str, value: bytes) -> tuple[str, int] | None:
-    """Who wrote an event or a report, and when by its own wall clock; None for other records."""
+    """The source and wall-clock time of an event or report; None for other records."""
     if key.startswith(keys.events):
         at_ms, _, rest = key.removeprefix(keys.events).partition(".")
         return (rest.rpartition(".")[0], int(at_ms)) if at_ms.isdecimal() else None

@@ -87,6 +87,7 @@ class Revocations:
                 save_revocations(self._path, self._all)
 
     def _merge(self, key: str, cutoff: datetime) -> bool:
+        """Merge one revocation, keeping the later cutoff; return whether the list changed."""
         before, last_valid = self._all.get(key), f"{key}#last-valid"
         if cutoff == before:
             return False

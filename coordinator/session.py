@@ -40,42 +40,42 @@ class Publisher:
     """
 
     def __init__(
-        self, registry: KeyValueStore, key: str, record: NodeRecord, deny: Callable[[int], None]
+        self, etcd: KeyValueStore, key: str, record: NodeRecord, deny: Callable[[int], None]
     ) -> None:
-        self._registry = registry
+        self._etcd = etcd
         self._key = key
         self._record = record
         self._deny = deny
         self._lease = 0
-        self._news = asyncio.Event()
+        self._changed = asyncio.Event()
 
-    def say(self, last_index: int, health: str) -> None:
+    def update(self, last_index: int, health: str) -> None:
         """Update the published last index and health."""
-        said = msgspec.structs.replace(self._record, last_index=last_index, health=health)
-        if said != self._record:
-            self._record = said
-            self._news.set()
+        record = msgspec.structs.replace(self._record, last_index=last_index, health=health)
+        if record != self._record:
+            self._record = record
+            self._changed.set()
 
     def bind(self, lease: int) -> None:
         """Republish under `lease`, or pause if it is 0."""
         self._lease = lease
-        self._news.set()
+        self._changed.set()
 
     async def run(self) -> None:
-        """Write until cancelled."""
+        """Write the node's record to etcd whenever it or the lease changes, until cancelled."""
         while True:
-            await self._news.wait()
-            self._news.clear()
+            await self._changed.wait()
+            self._changed.clear()
             lease = self._lease
             if not lease:
                 continue
             try:
-                await self._registry.put(self._key, self._record.to_json(), lease)
+                await self._etcd.put(self._key, self._record.to_json(), lease)
             except LeaseGone:
                 self._deny(lease)  # bind() follows
             except EtcdRequestError:
                 # Writing the same once more does no harm, whatever became of this one.
-                self._news.set()
+                self._changed.set()
                 await asyncio.sleep(RETRY_S)
 
 
@@ -89,45 +89,47 @@ RETRY_MS: Final = 100
 class Session:
     """A node's etcd session: runs its lease, watch, election, registration and event log.
 
-    Create and use it on one running event loop. The caller closes `registry` after `stop`.
-    `on_event` is called in order and may re-enter the session. `life` is a random incarnation id;
+    Create and use it on one running event loop. The caller closes `etcd` after `stop`.
+    `on_event` is called in order and may re-enter the session. `incarnation` is a random id;
     `clock_ms` is the wall clock, used only for records. A campaign completes within
     `CAMPAIGN_DEADLINES` times `deadline_ms`, or twice that after a late win.
     """
 
     def __init__(
         self,
-        registry: KeyValueStore,
+        etcd: KeyValueStore,
         cluster: str,
         me: NodeRecord,
         lease_ms: int,
         deadline_ms: int,
         on_event: Callable[[ElectionEvent], None],
         *,
-        life: str,
+        incarnation: str,
         clock_ms: Callable[[], int],
     ) -> None:
         self._keys = Keys(cluster)
         self._node = me.node
-        self._registry = registry
+        self._etcd = etcd
         self._loop = asyncio.get_running_loop()
         self._election = Election(
             ReplicaId(me.node, me.disk),
             me.site,
             me.terminals,
-            life=life,
+            incarnation=incarnation,
             campaign_ms=CAMPAIGN_DEADLINES * deadline_ms,
             retry_ms=RETRY_MS,
         )
         self._on_event = on_event
-        self._lease = LeaseKeeper(registry, -(-lease_ms // 1000), self._granted, self._lost)
-        self._watcher = Watcher(self._registry, self._keys.prefix, self._deliver, deadline_ms)
-        self._publisher = Publisher(registry, self._keys.node(me.node), me, self._lease.deny)
-        self._recorder = EventRecorder(registry, self._keys, me.node, me.site, clock_ms)
+        self._lease = LeaseKeeper(
+            etcd, -(-lease_ms // 1000), self._on_lease_granted, self._on_lease_lost
+        )
+        self._watcher = Watcher(self._etcd, self._keys.prefix, self._on_watch_events, deadline_ms)
+        self._publisher = Publisher(etcd, self._keys.node(me.node), me, self._lease.report_expired)
+        self._recorder = EventRecorder(etcd, self._keys, me.node, me.site, clock_ms)
         self._deadline_s = deadline_ms / 1000
         self._inbox: deque[Input] = deque()
         self._stepping = False
-        self._alarm: asyncio.TimerHandle | None = None
+        self._timer: asyncio.TimerHandle | None = None
         # In the order they began, in which they are ended too.
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._over: asyncio.Future[None] | None = None
@@ -150,11 +152,11 @@ class Session:
 
         Raises `UnsupportedVersion` if a reachable member is too old.
         """
-        await self._registry.check_versions()
+        await self._etcd.check_versions()
         self._over = self._loop.create_future()
         for loop in (self._lease, self._watcher, self._publisher, self._recorder):
             self._spawn(loop.run())
-        self._spawn(self._registry.tend())
+        self._spawn(self._etcd.run_health_checks())
 
     async def wait(self) -> None:
         """Wait for `stop`. Re-raises a failure of a background task or of `on_event`."""
@@ -170,8 +172,8 @@ class Session:
             await self._recorder.flush()
         if not self._over.done():
             self._over.set_result(None)
-        if self._alarm is not None:
-            self._alarm.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
@@ -180,8 +182,8 @@ class Session:
             async with asyncio.timeout(self._deadline_s):
                 await self._lease.release()
 
-    def ask(self, request: ElectionRequest) -> None:
-        """Carry out what the replica asks; `coordinator.election_messages` tells what follows."""
+    def submit(self, request: ElectionRequest) -> None:
+        """Submit an election request. Its result is delivered to `on_event`."""
         self._step(request)
 
     async def promotion_epoch(self) -> int:
@@ -189,27 +191,27 @@ class Session:
 
         Raises `EtcdRequestError`.
         """
-        outcome = await self._registry.transact((), (Get(self._keys.leader),))
-        seen = transactions.seen_in_outcome(self._keys, outcome)
+        outcome = await self._etcd.transact((), (Get(self._keys.leader),))
+        seen = transactions.state_from_outcome(self._keys, outcome)
         return seen.epoch if seen.leader is not None and not seen.leader.node else 0
 
-    def watch_closely(self, closely: bool) -> None:
+    def set_health_checks(self, enabled: bool) -> None:
         """Health-check etcd continuously, so that a failed member cannot delay an election."""
-        self._registry.watch_closely(closely)
+        self._etcd.set_health_checks(enabled)
 
     def publish(self, last_index: int, health: str) -> None:
         """Update this node's record. Each change costs an etcd write."""
-        self._publisher.say(last_index, health)
+        self._publisher.update(last_index, health)
 
     def record(self, kind: str, why: str, epoch: int, index: int) -> None:
-        """Put an event on the operators' record in etcd; never blocks."""
-        self._recorder.say(kind, why, epoch, index)
+        """Queue an event for the cluster's event log in etcd, without blocking."""
+        self._recorder.record(kind, why, epoch, index)
 
     # --- Election requests ---- ---------------------------------------------------------------
 
-    def _step(self, said: Input) -> None:
-        """Step the election; inputs that come up meanwhile wait their turn."""
-        self._inbox.append(said)
+    def _step(self, input: Input) -> None:
+        """Pass an input to the election, and perform its output. Re-entrant calls are queued."""
+        self._inbox.append(input)
         if self._stepping or self._over is None or self._over.done():
             return
         self._stepping = True
@@ -222,64 +224,68 @@ class Session:
                     self._on_event(event)
         finally:
             self._stepping = False
-        self._set_alarm()
+        self._schedule_tick()
 
-    def _set_alarm(self) -> None:
-        if self._alarm is not None:
-            self._alarm.cancel()
-            self._alarm = None
+    def _schedule_tick(self) -> None:
+        """Set the timer for the election's next timeout."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
         wake_ms = self._election.wake_ms
         if wake_ms is not None:
             wait_s = max(0, wake_ms - self._now_ms() + 1) / 1000
-            self._alarm = self._loop.call_later(wait_s, self._on_alarm)
+            self._timer = self._loop.call_later(wait_s, self._on_timer)
 
-    def _on_alarm(self) -> None:
+    def _on_timer(self) -> None:
+        """Tick the election, and fail the session on an exception."""
         try:
             self._step(Ticked())
         except Exception as problem:
-            self._die(problem)
+            self._fail(problem)
 
     async def _perform(self, request: Request) -> None:
+        """Run an election request as an etcd transaction, and pass the result to the election."""
         guards, then, otherwise = transactions.transaction(self._keys, request)
         result: Input
         try:
-            outcome = await self._registry.transact(guards, then, otherwise)
-            seen = transactions.seen_in_outcome(self._keys, outcome)
+            outcome = await self._etcd.transact(guards, then, otherwise)
+            seen = transactions.state_from_outcome(self._keys, outcome)
             result = Answered(request, outcome.succeeded, seen)
         except OutcomeUnknown as problem:
             result = Unknown(request, str(problem))
         except EtcdRequestError as problem:
             if isinstance(problem, LeaseGone) and isinstance(request, PutLeader):
-                self._lease.deny(request.lease)
+                self._lease.report_expired(request.lease)
             result = NotDone(request, str(problem))
         self._step(result)
 
-    def _granted(self, lease: int) -> None:
+    def _on_lease_granted(self, lease: int) -> None:
         self._publisher.bind(lease)
         self._step(LeaseGranted(lease))
 
-    def _lost(self, lease: int) -> None:
+    def _on_lease_lost(self, lease: int) -> None:
         self._publisher.bind(0)
         self._step(LeaseLost(lease))
 
-    def _deliver(self, news: Listing | tuple[Changed, ...]) -> None:
+    def _on_watch_events(self, news: Listing | tuple[Changed, ...]) -> None:
+        """Apply a listing or watch events to the node records and the election."""
         self.on_news(news)
         if isinstance(news, Listing):
             self.nodes = {}
             for pair in news.pairs:
-                self._note_node(pair.key, pair.value)
-            self._step(transactions.seen_in_listing(self._keys, news))
+                self._update_node_record(pair.key, pair.value)
+            self._step(transactions.state_from_listing(self._keys, news))
             return
         for change in news:
-            self._note_node(change.key, change.value)
+            self._update_node_record(change.key, change.value)
             clock = written(self._keys, change.key, change.value) if change.value else None
             if clock is not None and clock[0] != self._node:
                 self.on_clock(*clock)
-            said = transactions.seen_in_change(self._keys, change)
-            if said is not None:
-                self._step(said)
+            input = transactions.input_from_change(self._keys, change)
+            if input is not None:
+                self._step(input)
 
-    def _note_node(self, key: str, value: bytes | None) -> None:
+    def _update_node_record(self, key: str, value: bytes | None) -> None:
         if key.startswith(self._keys.nodes):
             record = NodeRecord.from_json(value) if value is not None else None
             if record is not None:
@@ -290,16 +296,17 @@ class Session:
     # --- Tasks --------------------------------------------------------------------------------
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run a coroutine as a background task of the session."""
         task = asyncio.ensure_future(work)
         self._tasks[task] = None
-        task.add_done_callback(self._finished)
+        task.add_done_callback(self._on_task_done)
 
-    def _finished(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.pop(task, None)
         if not task.cancelled() and (problem := task.exception()) is not None:
-            self._die(problem)
+            self._fail(problem)
 
-    def _die(self, problem: BaseException) -> None:
+    def _fail(self, problem: BaseException) -> None:
         """Fail the session after an unexpected exception, since its state may be inconsistent."""
         if self._over is not None and not self._over.done():
             self._over.set_exception(problem)

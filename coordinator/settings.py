@@ -21,7 +21,7 @@ class SettingsError(ValueError):
 
 
 def read(path: Path, of: type[Settings]) -> Settings:
-    """The settings in this file. Raises `SettingsError` saying what is wrong and where."""
+    """Parse a JSON settings file. Raises `SettingsError` with the file name and the cause."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=of)
     except OSError as problem:
@@ -31,7 +31,7 @@ def read(path: Path, of: type[Settings]) -> Settings:
 
 
 def dump(settings: msgspec.Struct) -> bytes:
-    """The JSON that `read` reads.
+    """Serialise settings to the JSON that `read` accepts.
 
     Earlier releases reject unknown keys, so the fields that a struct lists in its class variable
     `OMIT_IF_DEFAULT` are written only when they are set.
@@ -40,6 +40,7 @@ def dump(settings: msgspec.Struct) -> bytes:
 
 
 def _to_builtins(value: object) -> object:
+    """Convert settings to dicts and lists, omitting unset and optional default fields."""
     if isinstance(value, tuple):
         return [_to_builtins(each) for each in value]
     if not isinstance(value, msgspec.Struct):

@@ -24,7 +24,7 @@ from coordinator.keyvalue import (
     Unchanged,
 )
 from coordinator.records import EventRecord, Keys, LeaderRecord
-from coordinator.transactions import EtcdState, seen_in_outcome
+from coordinator.transactions import EtcdState, state_from_outcome
 
 _ATTEMPTS: Final = 5
 """Attempts before the outcome is reported as unknown."""
@@ -40,7 +40,7 @@ class Switched(msgspec.Struct, frozen=True):
 
 
 async def switch(
-    registry: KeyValueStore,
+    etcd: KeyValueStore,
     cluster: str,
     to: str,
     *,
@@ -59,22 +59,22 @@ async def switch(
     before anything else). An `automatic` switch is refused while failover is paused.
     """
     keys = Keys(cluster)
-    seen = seen_in_outcome(keys, await registry.transact((), (Get(keys.configuration),)))
+    seen = state_from_outcome(keys, await etcd.transact((), (Get(keys.configuration),)))
     if seen.configuration is None:
         raise SwitchRefused(
             f"the cluster {cluster} was never initialised, or its configuration cannot be read"
         )
     planned = plan(seen.configuration, to)
     if revision not in (0, seen.configuration_revision):
-        raise SwitchRefused(_moved_on(revision, seen.configuration_revision))
+        raise SwitchRefused(_stale_revision_error(revision, seen.configuration_revision))
     why = f"site {to} is active instead of {seen.configuration.active_site}: {why}"
     event = EventRecord(stamp.at_ms, by, place or to, "site-switch", 0, 0, why)
     guards = (Unchanged(keys.pause, 0),) if automatic else ()
-    return await _send(registry, keys, seen.configuration_revision, planned, event, stamp, *guards)
+    return await _send(etcd, keys, seen.configuration_revision, planned, event, stamp, *guards)
 
 
 async def take_key(
-    registry: KeyValueStore, cluster: str, site: str, *, by: str, stamp: EventStamp
+    etcd: KeyValueStore, cluster: str, site: str, *, by: str, stamp: EventStamp
 ) -> int:
     """Overwrite the leader key, and return its revision as the fencing epoch (X4).
 
@@ -85,7 +85,7 @@ async def take_key(
     key = Keys(cluster).leader
     for attempt in range(1, _ATTEMPTS + 1):
         try:
-            return await registry.put(key, record.to_json())
+            return await etcd.put(key, record.to_json())
         except OutcomeUnknown:
             # Written twice it has another revision: the second is the one to fence with.
             if attempt == _ATTEMPTS:
@@ -94,14 +94,14 @@ async def take_key(
     raise AssertionError("the last attempt returns or raises")
 
 
-async def return_key(registry: KeyValueStore, cluster: str, epoch: int) -> None:
+async def return_key(etcd: KeyValueStore, cluster: str, epoch: int) -> None:
     """Delete the leader key if it is still at `epoch`. Raises `EtcdRequestError`."""
     key = Keys(cluster).leader
-    await registry.transact((Unchanged(key, epoch),), (Delete(key),))
+    await etcd.transact((Unchanged(key, epoch),), (Delete(key),))
 
 
 async def promote_with_loss(
-    registry: KeyValueStore,
+    etcd: KeyValueStore,
     cluster: str,
     revision: int,
     configuration: Configuration,
@@ -121,11 +121,11 @@ async def promote_with_loss(
     to = configuration.active_site
     event = EventRecord(stamp.at_ms, by, to, "promotion-with-loss", 0, 0, why)
     held = Unchanged(keys.leader, epoch)
-    return await _send(registry, keys, revision, configuration, event, stamp, held)
+    return await _send(etcd, keys, revision, configuration, event, stamp, held)
 
 
 async def _send(
-    registry: KeyValueStore,
+    etcd: KeyValueStore,
     keys: Keys,
     revision: int,
     planned: Configuration,
@@ -145,14 +145,14 @@ async def _send(
         Put(note, event.to_json()),
     )
     look = (Get(keys.configuration), Get(note), *(Get(guard.key) for guard in more))
-    trouble: EtcdRequestError | None = None
+    error: EtcdRequestError | None = None
     for _ in range(_ATTEMPTS):
         try:
-            outcome = await registry.transact(guards, make, look)
+            outcome = await etcd.transact(guards, make, look)
         except (OutcomeUnknown, Unavailable) as problem:
-            if trouble is None and isinstance(problem, Unavailable):
+            if error is None and isinstance(problem, Unavailable):
                 raise  # no copy was ever sent
-            trouble = problem
+            error = problem
             await asyncio.sleep(_PAUSE_S)
             continue
         if outcome.succeeded:
@@ -162,24 +162,26 @@ async def _send(
             return Switched(planned, made.mod_revision)
         if keys.pause in outcome.found:
             raise SwitchRefused("automatic failover is paused")
-        raise SwitchRefused(_overtaken(planned, revision, seen_in_outcome(keys, outcome)))
+        raise SwitchRefused(
+            _describe_conflict(planned, revision, state_from_outcome(keys, outcome))
+        )
     raise OutcomeUnknown(
         f"the switchover to site {planned.active_site} has an unknown outcome and may still "
-        f"commit: check `kessai status` before you continue ({trouble})"
-    ) from trouble
+        f"commit: check `kessai status` before you continue ({error})"
+    ) from error
 
 
-def _overtaken(planned: Configuration, revision: int, seen: EtcdState) -> str:
-    """Why the guard failed: somebody else's switch, or any other change."""
+def _describe_conflict(planned: Configuration, revision: int, seen: EtcdState) -> str:
+    """Describe the concurrent change that made the transaction's guard fail."""
     now = seen.configuration_revision
     if now == revision:
         return "another leader was elected concurrently: check the status and retry"
     if seen.configuration is not None and seen.configuration.active_site == planned.active_site:
         return f"a concurrent switchover made site {planned.active_site} active at revision {now}"
-    return _moved_on(revision, now)
+    return _stale_revision_error(revision, now)
 
 
-def _moved_on(revision: int, found: int) -> str:
+def _stale_revision_error(revision: int, found: int) -> str:
     return (
         f"concurrent membership change: the configuration is at revision {found}, not {revision}; "
         "check the status and retry"

@@ -71,7 +71,7 @@ class Credentials:
 
     @property
     def version(self) -> object:
-        """Changes when the files do."""
+        """A token that changes whenever a certificate file changes."""
         seen = []
         for name in (CERTIFICATE, *BUNDLES):
             with suppress(OSError):
@@ -80,8 +80,10 @@ class Credentials:
         return tuple(seen)
 
     def channel(self) -> grpc.ChannelCredentials:
-        """Credentials for a channel; the previous ones while the files are unreadable. gRPC does
-        not reload them, so reopen a long-lived channel when `version` changes."""
+        """gRPC client credentials, or the previous ones while the files are unreadable.
+
+        gRPC does not reload them, so reopen a long-lived channel when `version` changes.
+        """
         try:
             own, trusted = self._read(CERTIFICATE), self._read(CLUSTER_CA)
         except CertificateError:
@@ -96,6 +98,7 @@ class Credentials:
         trusted = BUNDLES if shops else (CLUSTER_CA,)
 
         def configuration() -> grpc.ServerCertificateConfiguration:
+            """Build the gRPC server's TLS configuration from the current files."""
             own = self._read(CERTIFICATE)
             return grpc.ssl_server_certificate_configuration(
                 [(own, own)], b"\n".join(self._read(name) for name in trusted)
@@ -104,6 +107,7 @@ class Credentials:
         used = self.version
 
         def renewed() -> Any:  # None keeps the current configuration
+            """Return a new TLS configuration if the files have changed; otherwise None."""
             nonlocal used
             if (version := self.version) == used:
                 return None
@@ -126,6 +130,7 @@ class Credentials:
         """Make a server context reload changed files at each handshake."""
 
         def renew(connection: ssl.SSLObject, name: str | None, _: ssl.SSLContext) -> None:
+            """Switch a connection to the current TLS context during its handshake."""
             connection.context = self._context(ssl.Purpose.CLIENT_AUTH)
 
         context.sni_callback = renew  # called whether the client sends a name or not
@@ -133,6 +138,7 @@ class Credentials:
         context.num_tickets = 0  # a resumed session would present no certificate
 
     def _context(self, purpose: ssl.Purpose) -> ssl.SSLContext:
+        """The cached SSL context for `purpose`, rebuilt when the files change."""
         version = self.version
         kept, before = self._contexts.get(purpose, (None, None))
         if before is not None and kept == version:
@@ -152,8 +158,10 @@ class Credentials:
         return context
 
     def check(self) -> None:
-        """Check the private key, the issuer and the separation of the two CAs, but not the
-        validity period. Raises `CertificateError`."""
+        """Validate the private key, the issuer and the separation of the two CAs.
+
+        The validity period is not checked. Raises `CertificateError`.
+        """
         trust, (own, *intermediates) = self.reload(), self._chain()
         trust.check_separation(intermediates if self.identity.role in MERCHANT_ROLES else ())
         trust.verify(own)
@@ -194,7 +202,7 @@ class Credentials:
                 end()
 
     def opened(self, holder: Identity, end: Callable[[], None]) -> None:
-        """`end` is called if the holder's certificate is revoked before `closed(end)`."""
+        """Register a stream, so that `end` is called if its holder's certificate is revoked."""
         self._open[end] = holder
 
     def closed(self, end: Callable[[], None]) -> None:
@@ -216,8 +224,11 @@ class Credentials:
         return ""
 
     def reload(self) -> TrustStore:
-        """Update `identity` and the trusted CAs if the files changed. While a file is unreadable
-        the previous contents stay in use; without any, raises `CertificateError`."""
+        """Reload this process's identity and the trusted CAs if the files have changed.
+
+        While a file is unreadable, the previous contents stay in use. If there are none, this
+        raises `CertificateError`.
+        """
         version = self.version
         if self._trust is None or version != self._loaded_version:
             try:
@@ -233,6 +244,7 @@ class Credentials:
         return self._trust
 
     def _verify(self, pem: bytes | str) -> Identity:
+        """Verify a peer's certificate against the trusted CAs, and cache its identity."""
         try:
             certificate = x509.load_pem_x509_certificate(
                 pem.encode() if isinstance(pem, str) else pem
@@ -247,9 +259,11 @@ class Credentials:
         return peer
 
     def _chain(self) -> list[x509.Certificate]:
+        """Read this process's certificate and its intermediates."""
         return read_certificates(self.folder / CERTIFICATE)
 
     def _read(self, name: str) -> bytes:
+        """Read one PEM file of the certificate directory."""
         return read_pem(self.folder / name)
 
 
@@ -259,7 +273,7 @@ def credentials(folder: str) -> Credentials | None:
 
 
 def checked_credentials(folder: str) -> Credentials | None:
-    """`credentials`, followed by `Credentials.check`: for the start-up of a server process."""
+    """Load and validate a certificate directory at server start-up; None if there is none."""
     if tls := credentials(folder):
         tls.check()
     return tls
@@ -292,8 +306,7 @@ def dial(
     tls: ClientCredentials | None = None,
     options: Sequence[tuple[str, int | str]] = (),
 ) -> grpc.aio.Channel:
-    """A channel to `host:port`, with our certificate if there is one, that connects again within
-    200 ms of the other side's return."""
+    """Open a gRPC channel to `host:port` that reconnects quickly, with mutual TLS if given."""
     merged = tuple({**_OPTIONS, **dict(options)}.items())
     if tls is None:
         return grpc.aio.insecure_channel(address, options=merged)

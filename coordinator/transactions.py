@@ -138,45 +138,45 @@ class Unknown(msgspec.Struct, frozen=True):
     reason: str
 
 
-def seen_in_outcome(keys: Keys, outcome: Outcome) -> EtcdState:
-    """What a transaction's reads found."""
+def state_from_outcome(keys: Keys, outcome: Outcome) -> EtcdState:
+    """Extract the leader and configuration from a transaction's reads."""
     leader = outcome.found.get(keys.leader)
     configuration = outcome.found.get(keys.configuration)
     return EtcdState(
         revision=outcome.revision,
         epoch=leader.mod_revision if leader else 0,
-        leader=_leader(leader.value, leader.mod_revision) if leader else None,
+        leader=_parse_leader(leader.value, leader.mod_revision) if leader else None,
         configuration_revision=configuration.mod_revision if configuration else 0,
-        configuration=_configuration(configuration.value) if configuration else None,
+        configuration=_parse_configuration(configuration.value) if configuration else None,
     )
 
 
-def seen_in_listing(keys: Keys, listing: Listing) -> EtcdState:
-    """What a listing of the cluster's prefix shows."""
+def state_from_listing(keys: Keys, listing: Listing) -> EtcdState:
+    """Extract the leader and configuration from a listing of the cluster's keys."""
     found = {pair.key: pair for pair in listing.pairs}
-    return seen_in_outcome(keys, Outcome(True, listing.revision, found))
+    return state_from_outcome(keys, Outcome(True, listing.revision, found))
 
 
-def seen_in_change(keys: Keys, change: Changed) -> LeaderChanged | ConfigurationSeen | None:
-    """What a watched change means to the election; None where it means nothing."""
+def input_from_change(keys: Keys, change: Changed) -> LeaderChanged | ConfigurationSeen | None:
+    """Convert a watch event to an election input; None if it concerns another key."""
     if change.key == keys.leader:
         if change.value is None:
             return LeaderChanged(change.mod_revision, 0, None)
         epoch = change.mod_revision
-        return LeaderChanged(epoch, epoch, _leader(change.value, epoch))
+        return LeaderChanged(epoch, epoch, _parse_leader(change.value, epoch))
     if change.key == keys.configuration and change.value is not None:
-        configuration = _configuration(change.value)
+        configuration = _parse_configuration(change.value)
         if configuration is not None:
             return ConfigurationSeen(configuration, change.mod_revision)
     return None
 
 
-def _leader(value: bytes, epoch: int) -> LeaderRecord | None:
+def _parse_leader(value: bytes, epoch: int) -> LeaderRecord | None:
     record = LeaderRecord.from_json(value)
     return record and msgspec.structs.replace(record, epoch=epoch)
 
 
-def _configuration(value: bytes) -> Configuration | None:
+def _parse_configuration(value: bytes) -> Configuration | None:
     try:
         return Configuration.from_json(value)
     except ConfigurationError:

@@ -31,12 +31,12 @@ class Watcher:
 
     def __init__(
         self,
-        registry: KeyValueStore,
+        etcd: KeyValueStore,
         prefix: str,
         deliver: Callable[[Listing | tuple[Changed, ...]], None],
         deadline_ms: int,
     ) -> None:
-        self._registry = registry
+        self._etcd = etcd
         self._prefix = prefix
         self._deliver = deliver
         self._deadline_s = deadline_ms / 1000
@@ -47,35 +47,37 @@ class Watcher:
         """Watch until cancelled."""
         while True:
             try:
-                await self._follow(await self._start())
+                await self._follow(await self._resume_revision())
             except Compacted:
                 self._next = None
             except EtcdRequestError:
                 await asyncio.sleep(BACKOFF_S[min(self._failures, len(BACKOFF_S) - 1)])
                 self._failures += 1
 
-    async def _start(self) -> int:
+    async def _resume_revision(self) -> int:
+        """The revision to watch from. Lists the keys first if there is none to resume at."""
         if self._next is None:
-            listing = await self._registry.list(self._prefix)
+            listing = await self._etcd.list(self._prefix)
             self._deliver(listing)
             self._next = listing.revision + 1
         return self._next
 
     async def _follow(self, start: int) -> None:
-        stream = await self._registry.watch(self._prefix, start)
+        """Deliver one watch stream's events until it fails or stays idle for too long."""
+        stream = await self._etcd.watch(self._prefix, start)
         quiet_s = 0.0
         try:
             while quiet_s < IDLE_TIMEOUT_S:
                 changes = await stream.read(PROGRESS_INTERVAL_S)
                 if changes is None:
                     quiet_s += PROGRESS_INTERVAL_S
-                    await stream.ask_progress(self._deadline_s)
+                    await stream.request_progress(self._deadline_s)
                     continue
                 quiet_s = 0.0
                 self._failures = 0
                 if changes:
                     self._deliver(changes)
                     self._next = changes[-1].mod_revision + 1
-            stream.silent()
+            stream.report_unresponsive()
         finally:
             stream.close()

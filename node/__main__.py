@@ -23,8 +23,8 @@ import uvloop
 
 from coordinator.etcd_credentials import EtcdCredentials
 from coordinator.installation import install_advice
-from coordinator.journal import print_error
 from coordinator.settings import SettingsError
+from coordinator.structured_log import print_error
 from coordinator.tls import CertificateError, Credentials, checked_credentials
 from node.damaged_process import DamagedNode
 from node.process import DISK_FULL, REBUILD, Node

@@ -17,9 +17,9 @@ import grpc.aio
 from coordinator.clocks import wall_ms
 from coordinator.etcd import EtcdClient
 from coordinator.event_log import EventRecorder
-from coordinator.journal import Journal, print_error
 from coordinator.records import Keys
 from coordinator.revocations import REVOKED_FILE, Revocations
+from coordinator.structured_log import StructuredLog, print_error
 from coordinator.tls import CertificateError, Credentials
 from coordinator.watch import Watcher
 from kessai_wire.control_pb2 import NodeStatus, StatusRequest
@@ -49,7 +49,7 @@ class DamagedNode:
         self._tls = tls
         self._damage = f"storage failed: {DAMAGED}: {problem}"
         self._disk = read_identity(Path(settings.folder))
-        self._journal = Journal("node", settings.node)
+        self._log = StructuredLog("node", settings.node)
         self._expiry = ExpiryMonitor(tls) if tls else None
 
     async def run(self) -> int:
@@ -63,7 +63,7 @@ class DamagedNode:
         self._events = EventRecorder(etcd, keys, settings.node, settings.site, wall_ms)
         self._rebuilder = Rebuilder(settings, etcd, self._report)
         self._report("halted", self._damage)
-        background = [self._events.run(), etcd.tend(), self._keep_alive()]
+        background = [self._events.run(), etcd.run_health_checks(), self._keep_alive()]
         tasks: list[asyncio.Task[object]] = [asyncio.create_task(each) for each in background]
         server = None
         try:
@@ -89,7 +89,7 @@ class DamagedNode:
             if server is not None:
                 await server.stop(0.2)
             await etcd.close()
-        self._journal.say("stopped", "")
+        self._log.write("stopped", "")
         return 0 if stopping.is_set() else REBUILD
 
     async def _serve(self) -> grpc.aio.Server:
@@ -136,8 +136,8 @@ class DamagedNode:
         return status
 
     def _report(self, kind: str, detail: str) -> None:
-        self._journal.say(kind, detail)
-        self._events.say(kind, detail)
+        self._log.write(kind, detail)
+        self._events.record(kind, detail)
 
     async def _keep_alive(self) -> None:
         """Touch the liveness file: a restart would only find the same damage."""

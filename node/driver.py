@@ -82,16 +82,16 @@ class Driver:
         store: Storage,
         *,
         send: Callable[[str, Message], None],
-        journal: Callable[[Event], None],
-        say: Callable[[str, str], None],
+        on_event: Callable[[Event], None],
+        log: Callable[[str, str], None],
         fetch_file: FetchFile,
         readers: Executor,
     ) -> None:
-        """`send` queues a message for a node; `readers` runs reads of the log off the loop."""
+        """`send` queues a message for a node; `readers` runs log reads off the event loop."""
         self.replica = replica
         self.session: Session | None = None
         """With etcd; none while the node is only starting."""
-        self.snapshots = Snapshots(store, fetch_file, self.feed, say)
+        self.snapshots = Snapshots(store, fetch_file, self.feed, log)
         self.on_answer: Callable[[Answer], None] = lambda answer: None
         self.on_receipts: Callable[[Receipts], None] = lambda receipts: None
         self.on_abandon: Callable[[], None] = lambda: None
@@ -102,7 +102,7 @@ class Driver:
         self.on_health: Callable[[str, HealthReport], None] = lambda node, report: None
         self._store = store
         self._send = send
-        self._journal = journal
+        self._on_event = on_event
         self._loop = loop = asyncio.get_running_loop()
         self._readers = readers
         self._append_bytes = replica.state.timings.append_bytes
@@ -122,11 +122,11 @@ class Driver:
     # -- in -------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Begin to tick."""
+        """Start the replica's periodic timer."""
         self._tick()
 
     def stop(self) -> None:
-        """Stop ticking; what still comes in is taken as before."""
+        """Stop the timer and apply committed entries. Later inputs are still processed."""
         if self._ticking is not None:
             self._ticking.cancel()
             self._ticking = None
@@ -137,7 +137,7 @@ class Driver:
         return self._awake.now_ms()
 
     def feed(self, *inputs: Input) -> None:
-        """Step the replica with these inputs, in order, and perform what it says."""
+        """Step the replica with each input in order, and perform the resulting I/O."""
         self._inbox.extend(inputs)
         if self._busy:
             return  # called from inside a step: the loop below takes it
@@ -149,10 +149,10 @@ class Driver:
                     self.on_step()  # may feed more
         finally:
             self._busy = False
-        self._hurry()
+        self._tick_sooner_if_urgent()
 
-    def hear(self, sender: ReplicaId, messages: Sequence[PeerMessage]) -> None:
-        """Feed a peer's messages. A follower also runs a nearly due tick, saving a wake-up."""
+    def receive(self, sender: ReplicaId, messages: Sequence[PeerMessage]) -> None:
+        """Pass a peer's messages to the replica. A follower also runs a tick that is nearly due."""
         received = []
         for message in messages:
             if isinstance(message, HealthReport):
@@ -187,7 +187,7 @@ class Driver:
         return self.replica.fail(f"{type(problem).__name__} at {type(input).__name__}: {problem}")
 
     def propose(self, ticket: int, payload: bytes) -> None:
-        """Hand a batch to the replica; `ticket` comes back with its place, or with a refusal."""
+        """Propose a batch for the log. The response carries `ticket` and an index or a refusal."""
         if self._inbox and isinstance(previous := self._inbox[-1], Proposed):
             self._inbox[-1] = Proposed(previous.ticket, previous.payload, more=True)
         self.feed(Proposed(ticket, payload))
@@ -202,26 +202,28 @@ class Driver:
         self._reports.append(partial(self._on_applied, index, receipts))
         # No caller waits on a follower: wake its loop once, when the pending write is durable.
         if self._persisted >= self._written or not isinstance(self.replica.role, Follower):
-            self._loop.call_soon_threadsafe(self._take_reports)
+            self._loop.call_soon_threadsafe(self._run_store_callbacks)
 
     def persisted(self, number: int) -> None:
         """Store listener: everything up to write `number` is on disk."""
         self._persisted = number
         self._reports.append(partial(self.feed, Persisted(number)))
-        self._loop.call_soon_threadsafe(self._take_reports)
+        self._loop.call_soon_threadsafe(self._run_store_callbacks)
 
     def failed(self, reason: str) -> None:
         """Store listener: the store has failed permanently."""
         self._reports.append(partial(self.feed, StorageFailed(reason)))
-        self._loop.call_soon_threadsafe(self._take_reports)
+        self._loop.call_soon_threadsafe(self._run_store_callbacks)
 
-    def _take_reports(self) -> None:
+    def _run_store_callbacks(self) -> None:
+        """Process, on the event loop, the notifications queued by the store's thread."""
         while self._reports:
             self._reports.popleft()()
         if self._apply_due and self._persisted >= self._written:
             self._apply()
 
     def _on_applied(self, index: int, receipts: Receipts) -> None:
+        """Deliver the receipts of applied entries, then notify the replica."""
         applied = Applied(index)
         try:
             self.on_receipts(receipts)
@@ -232,6 +234,7 @@ class Driver:
     # -- out ------------------------------------------------------------------------------------
 
     def _perform(self, out: Output) -> None:
+        """Perform the sends, writes and other actions of one replica step."""
         # Messages go first: a commit waits longer for the peers than for the local disk.
         for send in out.send:
             self._send(send.node, send.message)
@@ -258,16 +261,16 @@ class Driver:
             self.snapshots.fetch(node, offer)
         if out.abandon:
             self.on_abandon()
-        for answer in out.answer:
+        for answer in out.responses:
             self.on_answer(answer)
         if self.session is not None:
-            for request in out.ask_registry:
-                self.session.ask(request)
+            for request in out.etcd_requests:
+                self.session.submit(request)
         for event in out.events:
-            self._journal(event)
+            self._on_event(event)
 
     def _may_defer_apply(self) -> bool:
-        """No caller waits for a follower's ledger, so it is updated once per tick."""
+        """Whether applying can wait for the next tick, as on a follower with little backlog."""
         return (
             isinstance(self.replica.role, Follower)
             and self._ticking is not None
@@ -283,7 +286,10 @@ class Driver:
         self._store.apply(entries, inline=is_awaited)
 
     def _load(self, load: Load) -> None:
+        """Read log entries on a worker thread, and pass them to the replica."""
+
         def read() -> None:
+            """Read the requested log entries, reporting any error as a storage failure."""
             try:
                 entries = self._store.read_log(load.first, self._append_bytes)
             except StoreFailed as problem:
@@ -297,6 +303,7 @@ class Driver:
         self._readers.submit(read)
 
     def _tick(self, heartbeats: float = 1.0) -> None:
+        """Tick the replica, run deferred applies and pruning, and schedule the next tick."""
         self._ticking = self._loop.call_later(heartbeats * self._heartbeat_ms / 1000, self._tick)
         self.feed(Tick())
         # The store applies before it writes, so let a pending write and its Ack go first, once.
@@ -306,10 +313,10 @@ class Driver:
         while self._prunes and self._prunes[0][0] <= self._loop.time():
             self._store.prune(self._prunes.popleft()[1])
         if self.session is not None:
-            self.session.watch_closely(self.replica.misses_somebody(self.now_ms()))
+            self.session.set_health_checks(self.replica.has_late_peer(self.now_ms()))
 
-    def _hurry(self) -> None:
-        """Have the next tick come soon, if the replica waits for it."""
+    def _tick_sooner_if_urgent(self) -> None:
+        """Bring the next tick forward if the replica is waiting for a timeout."""
         ticking = self._ticking
         if ticking is None or not self.replica.is_urgent(self._awake.now_ms()):
             return
@@ -330,48 +337,50 @@ class Snapshots:
         store: Storage,
         fetch_file: FetchFile,
         feed: Callable[[Input], None],
-        say: Callable[[str, str], None],
+        log: Callable[[str, str], None],
     ) -> None:
         self._store = store
         self._fetch_file = fetch_file
         self._feed = feed
-        self._say = say
+        self._log = log
         self._loop = asyncio.get_running_loop()
         self._task: asyncio.Task[None] | None = None
-        self.words = ""
+        self.progress_text = ""
         """Download progress for status output; empty when there is none."""
 
     def make(self, node: str) -> None:
         """Create a snapshot for `node`; `SnapshotMade` follows."""
 
         def made(future: Future[SnapshotFile]) -> None:
+            """Pass the finished snapshot to the replica, or log why it failed."""
             problem = future.exception()
             if problem is not None:
-                self._say("snapshot", f"could not be created for {node}: {problem}")
+                self._log("snapshot", f"could not be created for {node}: {problem}")
                 return
             file = future.result()
             self._feed(SnapshotMade(node, file.index, file.epoch, file.hash))
 
         def relay(future: Future[SnapshotFile]) -> None:
+            """Move the completion callback from the store's thread to the event loop."""
             self._loop.call_soon_threadsafe(made, future)
 
         try:
             making = self._store.make_snapshot()
         except (StoreFailed, StoreClosed) as problem:
-            self._say("snapshot", f"could not be created for {node}: {problem}")
+            self._log("snapshot", f"could not be created for {node}: {problem}")
         else:
             making.add_done_callback(relay)
 
     def fetch(self, node: str, offer: Offer) -> None:
-        """Fetch this offer from `node`; `SnapshotFetched` or `SnapshotMissed` follows."""
+        """Start downloading a snapshot; `SnapshotFetched` or `SnapshotMissed` follows."""
         if self._task is not None:
             self._task.cancel()
         self._task = self._loop.create_task(self._fetch(node, offer))
 
     def install(self, install: Install) -> None:
-        """Queue the durable step with the file that was fetched for it."""
+        """Queue the installation of a downloaded snapshot in the store."""
         try:
-            self._store.install(install, self._part(install.offer))
+            self._store.install(install, self._download_path(install.offer))
         except OSError as problem:
             # The core has numbered this write, so a later completion would confirm it (D2).
             self._feed(StorageFailed(f"the snapshot's file cannot be found: {problem}"))
@@ -382,21 +391,24 @@ class Snapshots:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
 
-    def _part(self, offer: Offer) -> Path:
+    def _download_path(self, offer: Offer) -> Path:
         return self._store.snapshot_part(offer.index, offer.hash)
 
     async def _fetch(self, node: str, offer: Offer) -> None:
+        """Download and verify a snapshot, and report the result to the replica."""
+
         def progress(here: int, total: int) -> None:
-            self.words = (
+            """Update the download progress shown in the node's status."""
+            self.progress_text = (
                 f"index {offer.index} from {node}: {here / 1e6:.1f} of {total / 1e6:.1f} MB"
             )
 
         try:
-            part = self._part(offer)
+            part = self._download_path(offer)
             await self._fetch_file(node, offer, part, progress)
             await asyncio.to_thread(self._store.check_snapshot, part, offer)
         except Exception as problem:  # report any error, or no later snapshot would be fetched
             self._feed(SnapshotMissed(offer, str(problem) or repr(problem)))
         else:
             self._feed(SnapshotFetched(offer))
-        self.words = ""
+        self.progress_text = ""

@@ -19,12 +19,12 @@ from coordinator.clocks import steady_ms, wall_ms
 from coordinator.configuration import ReplicaId
 from coordinator.election_messages import ConfigurationSeen, ElectionEvent
 from coordinator.etcd import EtcdClient
-from coordinator.journal import Journal, print_error
 from coordinator.keyvalue import UnsupportedVersion
 from coordinator.records import Keys, NodeRecord
 from coordinator.revocations import REVOKED_FILE, Revocations
 from coordinator.session import Session
 from coordinator.settings import path_addresses
+from coordinator.structured_log import StructuredLog, print_error
 from coordinator.tls import CertificateError, Credentials
 from kessai_wire.control_pb2 import NodeStatus
 from node.api import http, sales
@@ -51,7 +51,7 @@ from node.stages import LogTimer, StageRecorder
 from node.status import add_damage
 from node.storage import DAMAGED, Recovered, Store, StoreRefused
 from node.storage.sales import READ_ERRORS, SalesReader
-from node.transport.handshake import Hello, SnapshotRequest, cannot_read
+from node.transport.handshake import Hello, SnapshotRequest, log_format_error
 from node.transport.listener import Listener
 from node.transport.peers import PeerLink, Peers
 from node.transport.snapshot_transfer import SnapshotSender, fetch
@@ -92,7 +92,7 @@ class Node:
         self._tls = tls
         self._store = store
         self._recovered = recovered
-        self._journal = Journal("node", settings.node)
+        self._log = StructuredLog("node", settings.node)
         self._expiry = ExpiryMonitor(tls) if tls else None
         self._damage = ""
         self._damage_found = asyncio.Event()
@@ -121,7 +121,7 @@ class Node:
             settings,
             self._recovered,
             loop.time() * 1000,
-            life=secrets.token_hex(4),
+            incarnation=secrets.token_hex(4),
             random=random.SystemRandom().random,
         )
         self._engine = engine = make_engine(
@@ -131,8 +131,8 @@ class Node:
             self._recovered,
             readers=readers,
             send=self._peers.send,
-            journal=self._on_event,
-            say=self._journal.say,
+            on_event=self._on_event,
+            log=self._log.write,
             fetch_file=self._fetch_snapshot,
             connected=self._peers.connected,
             clock_ms=wall_ms,
@@ -161,21 +161,21 @@ class Node:
 
         for signum in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(signum, self._on_signal)
-        registry = EtcdClient(
+        etcd = EtcdClient(
             settings.etcd, settings.timings.etcd_deadline_ms, self._tls, settings.external_etcd
         )
-        registry.on_full = lambda reason: self._journal.say("etcd-full", reason)
+        etcd.on_full = lambda reason: self._log.write("etcd-full", reason)
         self._session = session = Session(
-            registry,
+            etcd,
             settings.cluster,
             self._me,
             settings.timings.lease_ms,
             settings.timings.etcd_deadline_ms,
             self._on_election,
-            life=secrets.token_hex(8),
+            incarnation=secrets.token_hex(8),
             clock_ms=wall_ms,
         )
-        self._rebuilder = Rebuilder(settings, registry, self._record)
+        self._rebuilder = Rebuilder(settings, etcd, self._record)
         self._listener = self._make_listener()
         servers: tuple[grpc.aio.Server, ...] = ()
         try:
@@ -207,9 +207,9 @@ class Node:
                 await self._listener.listen(address)
             self._peers.start()
             await session.start()
-            self._journal.say("started", f"disk {self._me.disk}, log ends at {self._me.last_index}")
+            self._log.write("started", f"disk {self._me.disk}, log ends at {self._me.last_index}")
             for note in self._recovered.notes:
-                self._journal.say("recovered", note)
+                self._log.write("recovered", note)
             telling = asyncio.create_task(self._publish_liveness(session))
             reporting = asyncio.create_task(report_overload(engine.admission, self._record))
             following = asyncio.create_task(self._follow_moved_peers())
@@ -227,11 +227,11 @@ class Node:
             return 2
         finally:
             await self._shut_down(session, servers)
-            await registry.close()
+            await etcd.close()
             # While the loop still runs: the store tells what it finishes on the way.
             await asyncio.to_thread(self._store.close)
             readers.shutdown(wait=False, cancel_futures=True)
-        self._journal.say("stopped", "")
+        self._log.write("stopped", "")
         return self._exit_code
 
     # -- identity ------------------------------------------------------------------------------
@@ -251,7 +251,7 @@ class Node:
             path_addresses(peer.replication, peer.paths),
             self._hello,
             lambda node: self._driver.feed(PeerRefused(node)),
-            lambda node, why: self._journal.say("rejected", f"by {node}: {why}"),
+            lambda node, why: self._log.write("rejected", f"by {node}: {why}"),
             tls=self._tls,
         )
 
@@ -262,7 +262,7 @@ class Node:
             self._nodes[:] = [peer if each.node == peer.node else each for each in self._nodes]
             self._engine.set_endpoint(peer.node, peer.terminals)
             await self._peers.replace(self._link_to(peer))
-            self._journal.say("peer-moved", f"{peer.node} is now at {peer.replication}")
+            self._log.write("peer-moved", f"{peer.node} is now at {peer.replication}")
 
     def _make_listener(self) -> Listener:
         sites = {peer.node: peer.site for peer in self._settings.others}
@@ -277,8 +277,8 @@ class Node:
         return Listener(
             self._hello,
             sites,
-            lambda sender, heard: self._driver.hear(sender, heard),
-            lambda problem: self._journal.say("stranger", problem),
+            lambda sender, heard: self._driver.receive(sender, heard),
+            lambda problem: self._log.write("stranger", problem),
             snapshots.send,
             tls=self._tls,
         )
@@ -313,7 +313,7 @@ class Node:
         )
 
     def _on_event(self, event: Event) -> None:
-        self._journal.say(event.kind, event.detail, event.facts)
+        self._log.write(event.kind, event.detail, event.facts)
         if event.kind in RECORDED:
             state = self._driver.replica.state
             self._session.record(event.kind, event.detail, state.promised, state.commit)
@@ -334,7 +334,7 @@ class Node:
         newest = newest_format()
         if isinstance(event, ConfigurationSeen) and event.configuration.log_format > newest:
             log_format = event.configuration.log_format
-            self._refuse(cannot_read(self._settings.node, newest, log_format))
+            self._refuse(log_format_error(self._settings.node, newest, log_format))
             return
         try:
             self._engine.on_election(event)
@@ -344,7 +344,7 @@ class Node:
             self._configured.set()
 
     def _refuse(self, why: str) -> None:
-        self._journal.say("refused", why)
+        self._log.write("refused", why)
         self._stop(1)
 
     # -- damaged data ---------------------------------------------------------------------------
@@ -391,7 +391,7 @@ class Node:
         standing = asyncio.ensure_future(session.wait())
         await asyncio.wait((told, standing), return_when=asyncio.FIRST_COMPLETED)
         if standing.done() and (problem := standing.exception()) is not None:
-            self._journal.say("broken", f"the session with etcd ended: {problem!r}")
+            self._log.write("broken", f"the session with etcd ended: {problem!r}")
             self._exit_code = 1
         for waiting in (told, standing):
             waiting.cancel()

@@ -90,7 +90,7 @@ class ReplicatedLedger:
         cluster_id: str,
         terminals: Mapping[str, str],
         connected: Callable[[], Mapping[str, bool]],
-        journal: Callable[[core.Event], None],
+        on_event: Callable[[core.Event], None],
     ) -> None:
         """`cluster_id` is the one on disk; `terminals` maps every node's name to its
         terminal-facing endpoint; `connected` reports which peers are connected.
@@ -108,7 +108,7 @@ class ReplicatedLedger:
         self.cluster_id = cluster_id
         self._terminals = terminals
         self._connected = connected
-        self._journal = journal
+        self._on_event = on_event
         self.windows = Windows()
         """The service windows, as of the last order that this leader has applied."""
         self.registry = RegistryView(lambda table, keys: {})  # loaded when this node leads
@@ -412,7 +412,7 @@ class ReplicatedLedger:
         self.registry = self.registry.refreshed()
         before, self.windows = self.windows, self._store.windows()
         for kind, detail in order_events(self.windows, key, changed=self.windows != before):
-            self._journal(core.Event(kind, detail))
+            self._on_event(core.Event(kind, detail))
 
     def _mark_edge(self) -> None:
         """Have it in the log that a window has begun or ended (node/ledger/windows.py)."""

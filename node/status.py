@@ -53,7 +53,7 @@ def node_status(
         last_set_change=state.last_set_change,
         prune_index=store.prune_index,
         audit_progress=store.audit_progress,
-        snapshot=driver.snapshots.words,
+        snapshot=driver.snapshots.progress_text,
         log_format_max=newest_format(),
         index_used=serial / SERIAL_LIMIT,
     )
@@ -74,9 +74,9 @@ def node_status(
                 disk_id=peer.replica.disk if peer.replica is not None else "",
                 connected=connected.get(peer.node, False),
                 lag=state.log.last_index - peer.match,
-                silent_ms=int(now - peer.heard_at),
+                silent_ms=int(now - peer.last_contact_at),
                 site=state.identity.peers[peer.node],
-                feed=peer.feed_state,
+                feed=peer.replication_state,
             )
             for peer in role.peers.values()
         )

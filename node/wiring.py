@@ -46,13 +46,13 @@ def make_replica(
     recovered: Recovered,
     now: float,
     *,
-    life: str,
+    incarnation: str,
     random: Callable[[], float],
     build: Callable[..., Replica] = Replica,
 ) -> Replica:
     """Build a replica from its recovered state.
 
-    `now` is the loop's time in milliseconds, `life` a random incarnation id, and `random` draws
+    `now` is the loop's time in milliseconds, `incarnation` a random id, and `random` draws
     from [0, 1).
     """
     meta = recovered.meta
@@ -61,7 +61,7 @@ def make_replica(
             ReplicaId(settings.node, meta.disk_id),
             settings.site,
             {peer.node: peer.site for peer in settings.others},
-            life,
+            incarnation,
             _batches(settings),
         ),
         core_timings(settings.timings, settings.limits),
@@ -106,8 +106,8 @@ def make_engine(
     *,
     readers: Executor,
     send: Callable[[str, PeerMessage], None],
-    journal: Callable[[Event], None],
-    say: Callable[[str, str], None],
+    on_event: Callable[[Event], None],
+    log: Callable[[str, str], None],
     fetch_file: FetchFile,
     connected: Callable[[], Mapping[str, bool]],
     clock_ms: Callable[[], int],
@@ -130,12 +130,12 @@ def make_engine(
         replica,
         store,
         send=tell,
-        journal=FailoverReporter(settings.node, journal, steady_ms),
-        say=say,
+        on_event=FailoverReporter(settings.node, on_event, steady_ms),
+        log=log,
         fetch_file=fetch_file,
         readers=readers,
     )
-    stamps = TimestampSource(clock_ms, steady_ms, lambda words: journal(Event("alarm", words)))
+    stamps = TimestampSource(clock_ms, steady_ms, lambda words: on_event(Event("alarm", words)))
     driver.on_clock = stamps.told
     # A later stamp must not be less than the newest there (C3).
     stamps.seen(newest_stamp(reversed(recovered.entries), recovered.meta.prune_stamp_ms))
@@ -161,7 +161,7 @@ def make_engine(
     )
     threshold_ms = settings.timings.slow_node_ms
     health = HealthMonitor(
-        driver, store, processor or HostProcessor(), threshold_ms, send=send, journal=journal
+        driver, store, processor or HostProcessor(), threshold_ms, send=send, on_event=on_event
     )
     driver.on_health = health.receive
     engine = ReplicatedLedger(
@@ -176,7 +176,7 @@ def make_engine(
             **{peer.node: peer.terminals for peer in settings.others},
         },
         connected=connected,
-        journal=journal,
+        on_event=on_event,
     )
     return engine
 

@@ -17,13 +17,13 @@ from coordinator.clocks import stamp, wall_ms
 from coordinator.etcd import EtcdClient
 from coordinator.etcd_credentials import EtcdCredentials
 from coordinator.event_log import EventRecorder
-from coordinator.journal import Journal, print_error
 from coordinator.keyvalue import UnsupportedVersion
 from coordinator.monitor.monitor import Monitor
 from coordinator.monitor.probe import GrpcProbeChannel
 from coordinator.monitor.settings import CoordinatorSettings, load
 from coordinator.records import Keys
 from coordinator.settings import SettingsError
+from coordinator.structured_log import StructuredLog, print_error
 from coordinator.tls import CertificateError, Credentials, checked_credentials
 
 
@@ -43,48 +43,48 @@ def main() -> int:
 
 
 async def _run(settings: CoordinatorSettings, tls: Credentials | None) -> int:
+    """Run the coordinator until a signal or a failure, and return the exit code."""
     stopping = asyncio.Event()
     for signum in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(signum, stopping.set)
-    journal = Journal("coordinator", settings.name)
-    registry = EtcdClient(settings.etcd, settings.etcd_deadline_ms, tls, settings.external_etcd)
+    log = StructuredLog("coordinator", settings.name)
+    etcd = EtcdClient(settings.etcd, settings.etcd_deadline_ms, tls, settings.external_etcd)
     try:
-        await registry.check_versions()
+        await etcd.check_versions()
     except UnsupportedVersion as problem:
         print_error(f"refused to start: {problem}")
-        await registry.close()
+        await etcd.close()
         return 2
-    recorder = EventRecorder(
-        registry, Keys(settings.cluster), settings.name, settings.place, wall_ms
-    )
+    recorder = EventRecorder(etcd, Keys(settings.cluster), settings.name, settings.place, wall_ms)
     monitor = Monitor(
-        settings, registry, recorder, journal.say, lambda at: GrpcProbeChannel(at, tls), stamp
+        settings, etcd, recorder, log.write, lambda at: GrpcProbeChannel(at, tls), stamp
     )
-    told = asyncio.ensure_future(stopping.wait())
+    stop_signal = asyncio.ensure_future(stopping.wait())
     work = [
-        asyncio.ensure_future(each) for each in (registry.tend(), recorder.run(), monitor.run())
+        asyncio.ensure_future(each)
+        for each in (etcd.run_health_checks(), recorder.run(), monitor.run())
     ]
     started = (
         f"in {settings.place}, {settings.switching.mode}, monitoring {len(settings.nodes)} nodes"
     )
-    journal.say("started", started)
-    recorder.say("coordinator-started", started)
+    log.write("started", started)
+    recorder.record("coordinator-started", started)
     exit_code = 0
     try:
-        await asyncio.wait((told, *work), return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait((stop_signal, *work), return_when=asyncio.FIRST_COMPLETED)
         for task in work:
             if task.done() and (defect := task.exception()) is not None:
-                journal.say("broken", repr(defect))
+                log.write("broken", repr(defect))
                 exit_code = 1
-        recorder.say("coordinator-stopped", f"in {settings.place}")
+        recorder.record("coordinator-stopped", f"in {settings.place}")
         await recorder.flush()
     finally:
-        told.cancel()
+        stop_signal.cancel()
         for task in work:
             task.cancel()
-        await asyncio.gather(told, *work, return_exceptions=True)
-        await registry.close()
-    journal.say("stopped", "")
+        await asyncio.gather(stop_signal, *work, return_exceptions=True)
+        await etcd.close()
+    log.write("stopped", "")
     return exit_code
 
 

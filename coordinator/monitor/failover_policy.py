@@ -69,22 +69,22 @@ def decide(
     if standby is None:
         return Decision(f"site {active} is the only one")
     reports = {mine.place: mine}
-    for heard in others:
-        if heard.age_ms is not None and heard.age_ms <= switching.fresh_ms:
-            reports.setdefault(heard.report.place, heard.report)
-    complaints = [
-        f"{place} ({words})"
+    for aged in others:
+        if aged.age_ms is not None and aged.age_ms <= switching.fresh_ms:
+            reports.setdefault(aged.report.place, aged.report)
+    outages = [
+        f"{place} ({description})"
         for place, report in sorted(reports.items())
         if report.revision == revision
-        and (words := describe_outage(report, configuration, switching))
+        and (description := describe_outage(report, configuration, switching))
     ]
-    if not complaints:
+    if not outages:
         return Decision(f"site {active} needs no failover")
-    told = " and ".join(complaints)
+    locations = " and ".join(outages)
     needed = majority(len(configuration.in_sync) + 1)  # of the sites and the witness (X5)
-    if len(complaints) < needed:
-        return Decision(f"site {active} is unavailable only from {told}; {needed} must agree")
-    evidence = f"site {active} is unavailable from {told}"
+    if len(outages) < needed:
+        return Decision(f"site {active} is unavailable only from {locations}; {needed} must agree")
+    evidence = f"site {active} is unavailable from {locations}"
     refusal = switch_refusal(configuration, standby)
     if refusal:
         return Decision(f"{evidence}; failover blocked: {refusal}", event="switch-blocked")
@@ -106,7 +106,7 @@ def describe_outage(report: View, configuration: Configuration, switching: Switc
         return ""
     if 0 <= report.failover_ms < FAILOVER_COOLDOWN_MS:
         return ""
-    if not any(_answers(node) and node.site != active for node in report.nodes):
+    if not any(_is_reachable(node) and node.site != active for node in report.nodes):
         return ""
     there = ", ".join(
         f"{node.node} {node.reach}{f' ({node.reason})' if node.reason else ''}"
@@ -127,7 +127,9 @@ def site_silence_ms(report: View, configuration: Configuration) -> int:
     standby = configuration.standby_site
     if standby is None or report.awaited:
         return 0
-    responding = [node for node in report.nodes if _answers(node) and node.reason != NO_RESPONSE]
+    responding = [
+        node for node in report.nodes if _is_reachable(node) and node.reason != NO_RESPONSE
+    ]
     if any(node.site == configuration.active_site for node in responding):
         return 0
     members = {member.node for member in configuration.in_sync[standby]}
@@ -146,13 +148,13 @@ def patience_ms(report: View, configuration: Configuration, switching: Switching
         if len(configuration.active_set) > 1 and site_silence_ms(report, configuration) >= hung_ms:
             return min(hung_ms, stalled_ms)
         return stalled_ms
-    answering = {node.node for node in there if _answers(node)}
+    reachable = {node.node for node in there if _is_reachable(node)}
     members = {member.node for member in configuration.active_set}
     takeover = takeover_size(len(members))
-    if takeover is not None and len(members & answering) >= takeover:
+    if takeover is not None and len(members & reachable) >= takeover:
         return ELECTION_MS + switching.agree_ms
     return switching.agree_ms
 
 
-def _answers(node: NodeObservation) -> bool:
+def _is_reachable(node: NodeObservation) -> bool:
     return node.reach is not Reach.SILENT

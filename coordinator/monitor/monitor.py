@@ -19,7 +19,6 @@ import msgspec
 from coordinator.clocks import AwakeClock, EventStamp, wait_for_event
 from coordinator.configuration import Configuration, SwitchRefused
 from coordinator.event_log import EventRecorder
-from coordinator.journal import NO_FACTS
 from coordinator.keyvalue import EtcdRequestError, Get, KeyValueStore, Outcome, OutcomeUnknown, Put
 from coordinator.monitor.failover_policy import (
     HUNG_FACTOR,
@@ -34,7 +33,8 @@ from coordinator.monitor.site_health import ProbeResult, ReportTracker, SiteHeal
 from coordinator.records import Keys, ReportRecord
 from coordinator.settings import path_addresses
 from coordinator.site_switch import switch
-from coordinator.transactions import seen_in_outcome
+from coordinator.structured_log import NO_FACTS
+from coordinator.transactions import state_from_outcome
 
 REPORT_MS: Final = 300
 """Interval between rounds while a fault is suspected, unless etcd takes longer."""
@@ -61,14 +61,14 @@ CLOCK_POLL_MS: Final = 50
 class Monitor:
     """A coordinator's main loop: probes the nodes, reports to etcd and triggers site failover.
 
-    Call `run` once, on the event loop that created it. `log` is `Journal.say`, and `dial` connects
-    to a node's payment port.
+    Call `run` once, on the event loop that created it. `log` is `StructuredLog.write`, and
+    `dial` connects to a node's payment port.
     """
 
     def __init__(
         self,
         settings: CoordinatorSettings,
-        registry: KeyValueStore,
+        etcd: KeyValueStore,
         recorder: EventRecorder,
         log: Callable[..., None],
         dial: Callable[[str], ProbeChannel],
@@ -76,7 +76,7 @@ class Monitor:
     ) -> None:
         self._settings = settings
         self._switching = settings.switching
-        self._registry = registry
+        self._etcd = etcd
         self._recorder = recorder
         self._log = log
         self._dial = dial
@@ -89,54 +89,59 @@ class Monitor:
             self._awake.now_ms(),
         )
         self._reports = ReportTracker(self._switching.fresh_ms)
-        self._away_since_ms: float | None = None
+        self._etcd_down_since_ms: float | None = None
         self._configuration: Configuration | None = None
-        self._trouble = asyncio.Event()
+        self._fault_suspected = asyncio.Event()
         self._urgent = asyncio.Event()
-        self._says = "monitoring started"
+        self._summary = "monitoring started"
         self._proposal = ""
-        self._told = ""  # the event kind last recorded
-        self._complained = False
+        self._last_event = ""  # the event kind last recorded
+        self._outage_reported = False
         self._paused = False
 
     async def run(self) -> None:
         """Probe, report and act until cancelled. Any exception is a bug."""
         async with asyncio.TaskGroup() as tasks:
             for node in self._settings.nodes:
-                tasks.create_task(self._watch(node))
-            tasks.create_task(self._rounds())
-            tasks.create_task(self._stay_awake())
+                tasks.create_task(self._probe_loop(node))
+            tasks.create_task(self._run_rounds())
+            tasks.create_task(self._poll_clock())
 
-    async def _watch(self, node: MonitoredNode) -> None:
+    async def _probe_loop(self, node: MonitoredNode) -> None:
         """Probe one node repeatedly."""
 
-        def late(answer: ProbeResult) -> None:
+        def late(result: ProbeResult) -> None:
+            """Record a probe response that arrived after its deadline."""
             now_ms = self._awake.now_ms()
-            self._health.saw(node.node, answer, now_ms, now_ms)
-            self._weigh()
+            self._health.record_probe(node.node, result, now_ms, now_ms)
+            self._update_probe_rate()
 
-        lines = [self._dial(each) for each in path_addresses(node.terminals, node.paths)]
-        probe = Probe(lines, self._switching.probe_deadline_ms, late)
+        channels = [self._dial(each) for each in path_addresses(node.terminals, node.paths)]
+        probe = Probe(channels, self._switching.probe_deadline_ms, late)
         loop = asyncio.get_running_loop()
         try:
             while True:
-                begun_ms, asked_ms = _now_ms(), self._awake.now_ms()
+                begun_ms, sent_ms = _now_ms(), self._awake.now_ms()
                 serves = self._health.serves(node.node)
-                alarm = loop.call_later(probe.late_s, self._warn, True) if serves else None
-                answer = await probe.ask(all_paths=self._is_in_doubt(node))
+                alarm = (
+                    loop.call_later(probe.late_s, self._set_fast_probing, True) if serves else None
+                )
+                result = await probe.check(all_paths=self._is_in_doubt(node))
                 if alarm is not None:
                     alarm.cancel()
-                self._health.saw(node.node, answer, asked_ms, self._awake.now_ms())
-                self._weigh()
-                await _until(begun_ms + max(self._probe_interval_ms(answer), 2000 * probe.usual_s))
+                self._health.record_probe(node.node, result, sent_ms, self._awake.now_ms())
+                self._update_probe_rate()
+                await _sleep_until(
+                    begun_ms + max(self._probe_interval_ms(result), 2000 * probe.recent_latency_s)
+                )
                 if not self._health.serves(node.node):
-                    await _until(begun_ms + FOLLOWER_PROBE_MS, self._trouble)
+                    await _sleep_until(begun_ms + FOLLOWER_PROBE_MS, self._fault_suspected)
         finally:
             await probe.close()
 
     def _is_in_doubt(self, node: MonitoredNode) -> bool:
         """Whether the node may have failed together with a leader that is late or unavailable."""
-        return self._trouble.is_set() and node.site == self._health.active_site
+        return self._fault_suspected.is_set() and node.site == self._health.active_site
 
     def _probe_interval_ms(self, last: ProbeResult) -> float:
         """`probe_ms`, or less if the silence that a follower reported reaches a timeout sooner."""
@@ -146,50 +151,56 @@ class Monitor:
                 return min(probe_ms, timeout_ms - last.leader_silent_ms + CLOCK_POLL_MS / 10)
         return probe_ms
 
-    def _weigh(self) -> None:
+    def _update_probe_rate(self) -> None:
         """Adjust the probe and health-check rates to the current state."""
-        self._warn(not self._health.served or self._away_since_ms is not None)
-        self._registry.watch_closely(self._trouble.is_set())
+        self._set_fast_probing(not self._health.served or self._etcd_down_since_ms is not None)
+        self._etcd.set_health_checks(self._fault_suspected.is_set())
         self._check_outage()
 
-    def _warn(self, trouble: bool) -> None:
+    def _set_fast_probing(self, enabled: bool) -> None:
         """Turn frequent probing on or off."""
-        if trouble:
-            self._trouble.set()
+        if enabled:
+            self._fault_suspected.set()
         else:
-            self._trouble.clear()
+            self._fault_suspected.clear()
 
     def _check_outage(self) -> None:
         """Start a round at once if this location has a new vote for failover."""
-        if self._trouble.is_set() and not self._complained and self._configuration is not None:
+        if (
+            self._fault_suspected.is_set()
+            and not self._outage_reported
+            and self._configuration is not None
+        ):
             now_ms = self._awake.now_ms()
             if describe_outage(self._health.view(now_ms), self._configuration, self._switching):
                 self._health.record_vote(now_ms)
                 self._urgent.set()
 
     def _has_recent_vote(self) -> bool:
+        """Whether this coordinator voted for a failover within the last `VOTE_RUSH_MS`."""
         return self._health.voting_ms(self._awake.now_ms()) < VOTE_RUSH_MS
 
-    async def _stay_awake(self) -> None:
+    async def _poll_clock(self) -> None:
         """Poll the pause-aware clock, and start a round as soon as an outage is detected."""
         while True:
             begun_ms = _now_ms()
             self._awake.now_ms()
             self._check_outage()
             await asyncio.sleep(CLOCK_POLL_MS / 1000)
-            await _until(begun_ms + 2 * CLOCK_POLL_MS, self._trouble)
+            await _sleep_until(begun_ms + 2 * CLOCK_POLL_MS, self._fault_suspected)
 
-    async def _rounds(self) -> None:
+    async def _run_rounds(self) -> None:
+        """Run report rounds until cancelled, more often while a fault is suspected."""
         while True:
             begun_ms = _now_ms()
             self._urgent.clear()
             try:
                 await self._round()
             except EtcdRequestError as problem:
-                self._etcd_is_away(str(problem), begun_ms)
-                await _until(begun_ms + self._round_interval_ms())
-            await _until(begun_ms + self._round_interval_ms(), self._urgent)
-            await _until(begun_ms + HEALTHY_REPORT_MS, self._trouble)
+                self._on_etcd_unreachable(str(problem), begun_ms)
+                await _sleep_until(begun_ms + self._round_interval_ms())
+            await _sleep_until(begun_ms + self._round_interval_ms(), self._urgent)
+            await _sleep_until(begun_ms + HEALTHY_REPORT_MS, self._fault_suspected)
 
     def _round_interval_ms(self) -> float:
         return VOTE_REPORT_MS if self._has_recent_vote() else REPORT_MS
@@ -203,8 +214,8 @@ class Monitor:
             while not (done := [each for each in requests if each.done()]):
                 if not requests or self._has_recent_vote():
                     self._check_outage()
-                    operations = (Put(own, self._report().to_json()), *reads)
-                    requests.append(asyncio.create_task(self._registry.transact((), operations)))
+                    operations = (Put(own, self._build_report().to_json()), *reads)
+                    requests.append(asyncio.create_task(self._etcd.transact((), operations)))
                 await asyncio.wait(
                     requests, timeout=VOTE_REPORT_MS / 1000, return_when=asyncio.FIRST_COMPLETED
                 )
@@ -219,32 +230,33 @@ class Monitor:
         keys = self._keys
         outcome = await self._publish()
         self._paused = keys.pause in outcome.found
-        listing = await self._registry.list(keys.reports)
-        self._etcd_is_back()
-        seen = seen_in_outcome(keys, outcome)
+        listing = await self._etcd.list(keys.reports)
+        self._on_etcd_reachable()
+        seen = state_from_outcome(keys, outcome)
         configuration = self._configuration = seen.configuration
         if configuration is not None:
-            self._health.configured(
+            self._health.record_configuration(
                 seen.configuration_revision, configuration.active_site, self._awake.now_ms()
             )
-            self._weigh()
-        heard = self._reports.look(listing.pairs, _now_ms())
-        mine = self._report()
-        self._note_complaint(mine, configuration, seen.epoch)
+            self._update_probe_rate()
+        reports = self._reports.update(listing.pairs, _now_ms())
+        mine = self._build_report()
+        self._record_outage_change(mine, configuration, seen.epoch)
         revision = seen.configuration_revision
         decision = decide(
-            configuration, revision, mine, heard, self._switching, paused=self._paused
+            configuration, revision, mine, reports, self._switching, paused=self._paused
         )
         await self._act(decision, revision)
 
-    def _report(self) -> ReportRecord:
+    def _build_report(self) -> ReportRecord:
+        """Build this coordinator's current health report."""
         return ReportRecord(
             place=self._settings.place,
             source=self._settings.name,
             at_ms=self._stamp().at_ms,
             mode="paused" if self._paused else self._switching.mode,
-            etcd=self._registry.endpoint,
-            says=self._says,
+            etcd=self._etcd.endpoint,
+            says=self._summary,
             proposal=self._proposal,
             **msgspec.structs.asdict(self._health.view(self._awake.now_ms())),
         )
@@ -252,21 +264,22 @@ class Monitor:
     # --- Acting -------------------------------------------------------------------------------
 
     async def _act(self, decision: Decision, revision: int) -> None:
-        self._says = decision.why
+        """Perform the failover that the policy decided on, or record its event."""
+        self._summary = decision.why
         self._proposal = decision.why if decision.event == "switch-proposed" else ""
         if decision.to:
-            self._says = f"failing over to site {decision.to}: {decision.why}"
+            self._summary = f"failing over to site {decision.to}: {decision.why}"
             await self._switch(decision.to, decision.why, revision)
             return
-        if decision.event not in ("", self._told):  # only when it changes
-            self._note(decision.event, decision.why)
-        self._told = decision.event
+        if decision.event not in ("", self._last_event):  # only when it changes
+            self._record_event(decision.event, decision.why)
+        self._last_event = decision.event
 
     async def _switch(self, to: str, evidence: str, revision: int) -> None:
-        """Send the guarded switch; in the next round it is seen what came of it."""
+        """Attempt the guarded failover transaction, and log its outcome."""
         try:
             done = await switch(
-                self._registry,
+                self._etcd,
                 self._settings.cluster,
                 to,
                 by=self._settings.name,
@@ -283,52 +296,56 @@ class Monitor:
         else:
             self._log("site-switch", f"revision {done.revision}: {evidence}")
 
-    def _note(
+    def _record_event(
         self, kind: str, why: str, epoch: int = 0, facts: Mapping[str, int | str] = NO_FACTS
     ) -> None:
         """Write an event to the log, and to the operators' events in etcd."""
         self._log(kind, why, facts)
-        self._recorder.say(kind, why, epoch)
+        self._recorder.record(kind, why, epoch)
 
-    def _note_complaint(
+    def _record_outage_change(
         self, mine: ReportRecord, configuration: Configuration | None, epoch: int
     ) -> None:
         """Record the start and end of an outage as seen from this location."""
-        if self._complained:
+        if self._outage_reported:
             if mine.awaited or mine.unserved_ms:
                 return
             kind, what, facts = "served", "available again from this location", NO_FACTS
-        elif configuration and (words := describe_outage(mine, configuration, self._switching)):
-            kind, what = "unserved", f"unavailable from this location for {words}"
+        elif configuration and (
+            description := describe_outage(mine, configuration, self._switching)
+        ):
+            kind, what = "unserved", f"unavailable from this location for {description}"
             facts = {"patience_ms": int(patience_ms(mine, configuration, self._switching))}
         else:
             return
-        self._complained = not self._complained
-        self._note(kind, f"site {mine.active_site} is {what}", epoch, facts)
+        self._outage_reported = not self._outage_reported
+        self._record_event(kind, f"site {mine.active_site} is {what}", epoch, facts)
 
     # --- etcd ---------------------------------------------------------------------------------
 
-    def _etcd_is_away(self, why: str, since_ms: float) -> None:
-        if self._away_since_ms is None:
-            self._away_since_ms = since_ms
-            self._weigh()
+    def _on_etcd_unreachable(self, why: str, since_ms: float) -> None:
+        """Log the start of an etcd outage, once."""
+        if self._etcd_down_since_ms is None:
+            self._etcd_down_since_ms = since_ms
+            self._update_probe_rate()
             self._log("etcd-away", why)
 
-    def _etcd_is_back(self) -> None:
-        if self._away_since_ms is not None:
-            away_ms = int(_now_ms() - self._away_since_ms)
-            self._away_since_ms = None
-            self._weigh()
+    def _on_etcd_reachable(self) -> None:
+        """Record the end and duration of an etcd outage, if there was one."""
+        if self._etcd_down_since_ms is not None:
+            away_ms = int(_now_ms() - self._etcd_down_since_ms)
+            self._etcd_down_since_ms = None
+            self._update_probe_rate()
             place = self._settings.place
-            self._note("etcd-back", f"etcd was unreachable from {place} for {away_ms} ms")
+            self._record_event("etcd-back", f"etcd was unreachable from {place} for {away_ms} ms")
 
 
 def _now_ms() -> float:
     return asyncio.get_running_loop().time() * 1000
 
 
-async def _until(at_ms: float, event: asyncio.Event | None = None) -> None:
-    """Sleep until `at_ms`, or until `event`; gives others a turn in any case."""
+async def _sleep_until(at_ms: float, event: asyncio.Event | None = None) -> None:
+    """Sleep until `at_ms` or until `event` is set. Always yields to the event loop."""
     left_s = max(0.0, at_ms - _now_ms()) / 1000
     if event is None or not left_s:
         await asyncio.sleep(left_s)

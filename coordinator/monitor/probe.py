@@ -37,12 +37,12 @@ class ProbeChannel(Protocol):
     """A coordinator's connection to a node's payment port, real or simulated."""
 
     async def inquire(self, key: str, within_s: float) -> ProbeResult:
-        """How the node answers an inquiry for `key`; SILENT after `within_s` seconds."""
+        """Send an inquiry for `key` and classify the response; SILENT on timeout."""
 
-    async def is_there(self, within_s: float) -> bool:
+    async def accepts_connections(self, within_s: float) -> bool:
         """Whether the port accepts TCP connections, which it does even if the node is busy."""
 
-    async def anew(self) -> None:
+    async def reconnect(self) -> None:
         """Reconnect, cancelling the calls in flight."""
 
     async def close(self) -> None:
@@ -58,6 +58,7 @@ class GrpcProbeChannel:
         self._channel = dial(endpoint, tls, _OPTIONS)
 
     async def inquire(self, key: str, within_s: float) -> ProbeResult:
+        """Send an inquiry for `key` and classify the response."""
         call = self._channel.unary_unary(
             _INQUIRE,
             request_serializer=settlement_pb2.InquireRequest.SerializeToString,
@@ -67,10 +68,10 @@ class GrpcProbeChannel:
         try:
             await call(request, timeout=within_s, metadata=(PROBE_HEADER,))
         except grpc.aio.AioRpcError as problem:
-            return classify_failure(problem.code(), _details(problem))
+            return classify_failure(problem.code(), _status_details(problem))
         return ProbeResult(Reach.SERVES)
 
-    async def is_there(self, within_s: float) -> bool:
+    async def accepts_connections(self, within_s: float) -> bool:
         host, port = split_address(self._endpoint)
         try:
             async with asyncio.timeout(within_s):
@@ -80,7 +81,7 @@ class GrpcProbeChannel:
         writer.close()
         return True
 
-    async def anew(self) -> None:
+    async def reconnect(self) -> None:
         former, self._channel = self._channel, dial(self._endpoint, self._tls, _OPTIONS)
         await former.close()
 
@@ -109,7 +110,8 @@ def classify_failure(code: grpc.StatusCode, details: bytes) -> ProbeResult:
     return UNREACHABLE if code in _TRANSPORT_CODES else ProbeResult(Reach.ANSWERS, code.name)
 
 
-def _details(problem: grpc.aio.AioRpcError) -> bytes:
+def _status_details(problem: grpc.aio.AioRpcError) -> bytes:
+    """The serialized google.rpc.Status in a gRPC error's trailers, or empty."""
     for key, value in problem.trailing_metadata() or ():
         if key == "grpc-status-details-bin" and not isinstance(value, str):
             return value
@@ -137,119 +139,125 @@ _LATE: Final = 4
 class _Path(msgspec.Struct):
     """The probe state of one network path to a node."""
 
-    line: ProbeChannel
+    channel: ProbeChannel
     newest: int = 0  # the newest inquiry over it that came to an end
-    unanswered: int = 0
+    timeouts: int = 0
 
 
 class Probe:
     """Health-checks one node, with hedged requests over its network paths.
 
     It uses the path that responded last. If that is slow, it tries all paths and takes the first
-    response. `late` receives responses that arrive after `ask` has timed out.
+    response. `late` receives responses that arrive after `check` has timed out.
     """
 
     def __init__(
-        self, lines: Sequence[ProbeChannel], deadline_ms: int, late: Callable[[ProbeResult], None]
+        self,
+        channels: Sequence[ProbeChannel],
+        deadline_ms: int,
+        late: Callable[[ProbeResult], None],
     ) -> None:
-        self._paths = tuple(_Path(line) for line in lines)
+        self._paths = tuple(_Path(channel) for channel in channels)
         self._in_use = self._paths[0]
         self._least_s = deadline_ms / 1000
         self._late = late
-        self.usual_s = 0.0
+        self.recent_latency_s = 0.0
         """What the slowest answer of late took."""
-        self._asked = 0
-        self._answered = 0  # the newest inquiry that brought an answer, over any line
+        self._last_sent = 0
+        self._last_responded = 0  # the newest inquiry that brought an answer, over any line
         self._tasks: set[asyncio.Task[Any]] = set()
 
     @property
     def late_s(self) -> float:
-        """An answer that takes longer is late."""
-        return self._patience_s(LATE_S)
+        """The delay after which a probe is also sent over the other network paths."""
+        return self._adaptive_timeout_s(LATE_S)
 
     @property
     def _deadline_s(self) -> float:
-        return self._patience_s(self._least_s)
+        return self._adaptive_timeout_s(self._least_s)
 
-    def _patience_s(self, least_s: float) -> float:
+    def _adaptive_timeout_s(self, least_s: float) -> float:
         """A timeout of at least `least_s`, scaled to recent latency."""
-        return max(least_s, min(LATENCY_FACTOR * self.usual_s, _LATE * self._least_s))
+        return max(least_s, min(LATENCY_FACTOR * self.recent_latency_s, _LATE * self._least_s))
 
-    async def ask(self, *, all_paths: bool = False) -> ProbeResult:
+    async def check(self, *, all_paths: bool = False) -> ProbeResult:
         """Probe the node, in about one deadline at most. Never raises.
 
         With `all_paths`, the other paths are tried at once instead of after a delay.
         """
-        self._asked += 1
+        self._last_sent += 1
         first = self._in_use
-        asked = [self._begin(self._ask_over(first, self._asked))]
+        probes = [self._spawn(self._probe_path(first, self._last_sent))]
         others = [path for path in self._paths if path is not first]
         if others:
-            done, _ = await asyncio.wait(asked, timeout=0 if all_paths else self.late_s)
+            done, _ = await asyncio.wait(probes, timeout=0 if all_paths else self.late_s)
             if not done or done.pop().result().reach is Reach.SILENT:
-                asked += [self._begin(self._ask_over(path, self._asked)) for path in others]
-        answer = UNREACHABLE
-        for each in asyncio.as_completed(asked):
-            answer = await each
-            if answer.reach is not Reach.SILENT:
+                probes += [self._spawn(self._probe_path(path, self._last_sent)) for path in others]
+        result = UNREACHABLE
+        for each in asyncio.as_completed(probes):
+            result = await each
+            if result.reach is not Reach.SILENT:
                 break
-        return answer
+        return result
 
     async def close(self) -> None:
         """Cancel all probes and close the channels."""
         for task in tuple(self._tasks):
             task.cancel()
         for path in self._paths:
-            await path.line.close()
+            await path.channel.close()
 
-    async def _ask_over(self, path: _Path, number: int) -> ProbeResult:
-        """What one line brings within the deadline."""
-        heard: asyncio.Future[ProbeResult] = asyncio.get_running_loop().create_future()
-        self._begin(self._inquire(path, number, heard))
-        await asyncio.wait({heard}, timeout=self._deadline_s / 2)
-        there = False
-        if not heard.done():
-            there, _ = await asyncio.gather(
-                path.line.is_there(self._deadline_s / 2),
-                asyncio.wait({heard}, timeout=self._deadline_s / 2),
+    async def _probe_path(self, path: _Path, number: int) -> ProbeResult:
+        """Probe the node over one path within the deadline, reconnecting the path if stuck."""
+        response: asyncio.Future[ProbeResult] = asyncio.get_running_loop().create_future()
+        self._spawn(self._inquire(path, number, response))
+        await asyncio.wait({response}, timeout=self._deadline_s / 2)
+        reachable = False
+        if not response.done():
+            reachable, _ = await asyncio.gather(
+                path.channel.accepts_connections(self._deadline_s / 2),
+                asyncio.wait({response}, timeout=self._deadline_s / 2),
             )
-        if heard.done():
-            path.unanswered = 0
-            return heard.result()
-        heard.cancel()
-        path.unanswered += 1
+        if response.done():
+            path.timeouts = 0
+            return response.result()
+        response.cancel()
+        path.timeouts += 1
         # If another path responded, this one is not probed until needed, so reconnect now.
-        if path.unanswered >= _STUCK or (self._answered >= number and not there):
-            path.unanswered = 0
-            await path.line.anew()
-        if there:
+        if path.timeouts >= _STUCK or (self._last_responded >= number and not reachable):
+            path.timeouts = 0
+            await path.channel.reconnect()
+        if reachable:
             return ProbeResult(Reach.STALLS, NO_RESPONSE)
         return ProbeResult(Reach.SILENT, "timed out")
 
-    async def _inquire(self, path: _Path, number: int, heard: asyncio.Future[ProbeResult]) -> None:
-        """Hand the answer to whoever waits for it, or say that it came late."""
+    async def _inquire(
+        self, path: _Path, number: int, response: asyncio.Future[ProbeResult]
+    ) -> None:
+        """Send one inquiry, and pass its response to the waiter or to the `late` callback."""
         loop = asyncio.get_running_loop()
         begun_s = loop.time()
-        answer = await path.line.inquire(PROBE_KEY, self._least_s * _LATE)
-        answered = answer.reach is not Reach.SILENT
+        result = await path.channel.inquire(PROBE_KEY, self._least_s * _LATE)
+        answered = result.reach is not Reach.SILENT
         if answered:
             took_s = loop.time() - begun_s
-            if answer.reach is Reach.ANSWERS:
+            if result.reach is Reach.ANSWERS:
                 # A follower is probed rarely, so one hang would stretch its deadline for a minute,
                 # and delay the failover of its whole site.
                 took_s = min(took_s, self._least_s / 2)
-            self.usual_s = max(took_s, 0.8 * self.usual_s)
-        if not heard.done():
-            heard.set_result(answer)
-        elif answered and number > max(path.newest, self._answered):
-            path.unanswered = 0
-            self._late(answer)
+            self.recent_latency_s = max(took_s, 0.8 * self.recent_latency_s)
+        if not response.done():
+            response.set_result(result)
+        elif answered and number > max(path.newest, self._last_responded):
+            path.timeouts = 0
+            self._late(result)
         path.newest = max(path.newest, number)
-        if answered and number > self._answered:
-            self._answered = number
+        if answered and number > self._last_responded:
+            self._last_responded = number
             self._in_use = path
 
-    def _begin(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def _spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        """Run a coroutine as a task that `close` cancels."""
         task = asyncio.ensure_future(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

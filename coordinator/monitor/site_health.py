@@ -23,7 +23,7 @@ class _NodeState(msgspec.Struct):
     """A node's latest probe result and how long it has applied."""
 
     site: str
-    answer: ProbeResult
+    result: ProbeResult
     for_ms: float = 0.0
     leader_silent_ms: int = 0
 
@@ -36,8 +36,8 @@ class SiteHealth:
     """
 
     def __init__(self, nodes: Mapping[str, str], agree_ms: float, now_ms: float) -> None:
-        unasked = ProbeResult(Reach.SILENT, "not probed yet")
-        self._nodes = {node: _NodeState(site, unasked) for node, site in sorted(nodes.items())}
+        unprobed = ProbeResult(Reach.SILENT, "not probed yet")
+        self._nodes = {node: _NodeState(site, unprobed) for node, site in sorted(nodes.items())}
         self._agree_ms = agree_ms
         self._at_ms = now_ms
         self._revision = 0
@@ -56,7 +56,7 @@ class SiteHealth:
     def serves(self, node: str) -> bool:
         """Whether this node is serving and in the active site."""
         seen = self._nodes[node]
-        return seen.site == self.active_site and seen.answer.reach is Reach.SERVES
+        return seen.site == self.active_site and seen.result.reach is Reach.SERVES
 
     def record_vote(self, now_ms: float) -> None:
         """Record that this coordinator votes for a failover."""
@@ -67,7 +67,7 @@ class SiteHealth:
         """The time since the first vote in the current outage; infinite without one."""
         return math.inf if self._voted_at_ms is None else now_ms - self._voted_at_ms
 
-    def configured(self, revision: int, active_site: str, now_ms: float) -> None:
+    def record_configuration(self, revision: int, active_site: str, now_ms: float) -> None:
         """Record the current configuration. A new active site resets the downtime."""
         self._advance(now_ms)
         self._revision = revision
@@ -80,23 +80,23 @@ class SiteHealth:
             self._unserved_ms = 0.0
             self._awaited = not self.served
 
-    def saw(self, node: str, answer: ProbeResult, asked_ms: float, now_ms: float) -> None:
-        """Record the result of a probe that started at `asked_ms`.
+    def record_probe(self, node: str, result: ProbeResult, sent_ms: float, now_ms: float) -> None:
+        """Record the result of a probe that started at `sent_ms`.
 
         Downtime counts from the start of the failed probe or the last success, whichever is later.
         """
         self._advance(now_ms)
-        took_ms = now_ms - asked_ms
+        took_ms = now_ms - sent_ms
         was_served = self.served
         seen = self._nodes[node]
-        if answer.reach is not seen.answer.reach:
+        if result.reach is not seen.result.reach:
             seen.for_ms = took_ms
-        seen.answer, seen.leader_silent_ms = answer, answer.leader_silent_ms
+        seen.result, seen.leader_silent_ms = result, result.leader_silent_ms
         if self.served:
             self._unserved_ms = 0.0
             self._awaited = False
             self._voted_at_ms = None
-            if answer.reach is Reach.SERVES and seen.site == self.active_site:
+            if result.reach is Reach.SERVES and seen.site == self.active_site:
                 self._served_at_ms = now_ms
                 for each in self._nodes.values():
                     each.leader_silent_ms = 0
@@ -116,9 +116,9 @@ class SiteHealth:
                 NodeObservation(
                     node,
                     seen.site,
-                    seen.answer.reach,
+                    seen.result.reach,
                     int(seen.for_ms),
-                    seen.answer.reason,
+                    seen.result.reason,
                     seen.leader_silent_ms,
                 )
                 for node, seen in self._nodes.items()
@@ -126,6 +126,7 @@ class SiteHealth:
         )
 
     def _advance(self, now_ms: float) -> None:
+        """Add the elapsed time to the downtime and the other durations."""
         step_ms, self._at_ms = now_ms - self._at_ms, now_ms
         if self.active_site and not self.served:
             self._unserved_ms += step_ms
@@ -153,12 +154,12 @@ class ReportTracker:
         self._looked_ms = float("-inf")
         self._seen: dict[str, tuple[int, float | None]] = {}  # key: revision, when it changed
 
-    def look(self, pairs: Iterable[KeyValue], now_ms: float) -> tuple[AgedReport, ...]:
-        """All reports as etcd has them now; what cannot be read is left out."""
+    def update(self, pairs: Iterable[KeyValue], now_ms: float) -> tuple[AgedReport, ...]:
+        """Record the reports now in etcd, and return the valid ones with their ages."""
         kept_looking = now_ms - self._looked_ms <= self._fresh_ms
         self._looked_ms = now_ms
         before, self._seen = self._seen, {}
-        heard: list[AgedReport] = []
+        aged: list[AgedReport] = []
         for pair in pairs:
             revision, changed_ms = before.get(pair.key, (0, None))
             if pair.mod_revision != revision:
@@ -166,7 +167,5 @@ class ReportTracker:
             self._seen[pair.key] = (pair.mod_revision, changed_ms)
             report = ReportRecord.from_json(pair.value)
             if report is not None:
-                heard.append(
-                    AgedReport(report, None if changed_ms is None else now_ms - changed_ms)
-                )
-        return tuple(heard)
+                aged.append(AgedReport(report, None if changed_ms is None else now_ms - changed_ms))
+        return tuple(aged)

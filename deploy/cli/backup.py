@@ -15,7 +15,7 @@ import click
 import msgspec
 
 from coordinator.clocks import wall_ms
-from coordinator.journal import Journal
+from coordinator.structured_log import StructuredLog
 from coordinator.tls import CERTIFICATE, Role
 from deploy.backup import keys
 from deploy.backup.listing import TimelineSummary, summarise
@@ -136,7 +136,7 @@ def run(
     """
     with cli_errors():
         repository = options.open_repository(to, instance_credentials)
-        log = _print_event if once else Journal("backup", topology.cluster).say
+        log = _print_event if once else StructuredLog("backup", topology.cluster).write
         schedule, encryptor = Schedule(interval, snapshot_every, keep), keys.Encryptor(recipients)
         service = BackupService(
             topology.cluster, _endpoints(topology), repository, encryptor, schedule, log, scratch

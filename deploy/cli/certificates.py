@@ -241,10 +241,10 @@ def _sync(topology: Topology, folder: Path, *new_keys: str) -> RevocationList:
     list into the copy there and return the result."""
     prefix, now = Keys(topology.cluster).revoked, datetime.now(UTC).isoformat().encode()
 
-    async def update(registry: KeyValueStore) -> Listing:
+    async def update(etcd: KeyValueStore) -> Listing:
         if new_keys:
-            await registry.transact((), [Put(prefix + key, now) for key in new_keys])
-        return await registry.list(prefix)
+            await etcd.transact((), [Put(prefix + key, now) for key in new_keys])
+        return await etcd.list(prefix)
 
     listing = with_etcd(msgspec.structs.replace(topology, tls=str(folder.absolute())), update)
     merged: dict[str, datetime] = {}

@@ -332,7 +332,7 @@ def events(topology: Topology, as_json: bool, lines: int, follow: bool) -> None:
 
 
 def _read_events(topology: Topology) -> list[EventRecord]:
-    return with_etcd(topology, lambda registry: recorded(registry, topology.cluster))
+    return with_etcd(topology, lambda etcd: recorded(etcd, topology.cluster))
 
 
 def _new_events(topology: Topology, known: list[EventRecord]) -> Iterator[EventRecord]:

@@ -23,7 +23,7 @@ from coordinator.records import (
     PauseRecord,
     ReportRecord,
 )
-from coordinator.transactions import seen_in_outcome
+from coordinator.transactions import state_from_outcome
 from deploy.clusters import etcd_client, etcd_health
 from deploy.clusters.database import DatabaseStatus, Members, poll_members
 from deploy.clusters.node_client import NodeStatus, StatusPoll, leader_of
@@ -53,11 +53,11 @@ def with_etcd(
 
     async def asked() -> _Result:
         asyncio.get_running_loop().set_exception_handler(ignore_late_completion)
-        registry = etcd_client.connect(topology, role)
+        etcd = etcd_client.connect(topology, role)
         try:
-            return await request(registry)
+            return await request(etcd)
         finally:
-            await registry.close()
+            await etcd.close()
 
     return asyncio.run(asked())
 
@@ -71,21 +71,17 @@ def ignore_late_completion(loop: asyncio.AbstractEventLoop, context: dict[str, A
 
 def read(topology: Topology, role: Role = Role.OPERATOR) -> EtcdRecords:
     """Reads the cluster's records. Raises `EtcdRequestError` if etcd is unavailable."""
-    return with_etcd(topology, lambda registry: read_records(registry, topology.cluster), role)
+    return with_etcd(topology, lambda etcd: read_records(etcd, topology.cluster), role)
 
 
-async def read_records(registry: KeyValueStore, cluster: str) -> EtcdRecords:
+async def read_records(etcd: KeyValueStore, cluster: str) -> EtcdRecords:
     """Like `read`, over an existing connection. Raises `EtcdRequestError`."""
     keys = Keys(cluster)
-    outcome = await registry.transact(
-        (), (Get(keys.configuration), Get(keys.leader), Get(keys.pause))
-    )
+    outcome = await etcd.transact((), (Get(keys.configuration), Get(keys.leader), Get(keys.pause)))
     pause = outcome.found.get(keys.pause)
-    seen = seen_in_outcome(keys, outcome)
-    nodes = [NodeRecord.from_json(pair.value) for pair in (await registry.list(keys.nodes)).pairs]
-    reports = [
-        ReportRecord.from_json(pair.value) for pair in (await registry.list(keys.reports)).pairs
-    ]
+    seen = state_from_outcome(keys, outcome)
+    nodes = [NodeRecord.from_json(pair.value) for pair in (await etcd.list(keys.nodes)).pairs]
+    reports = [ReportRecord.from_json(pair.value) for pair in (await etcd.list(keys.reports)).pairs]
     return EtcdRecords(
         seen.configuration,
         seen.configuration_revision,
@@ -101,7 +97,7 @@ def record_event(
 ) -> None:
     """Writes an event for `kessai events`. Raises `EtcdRequestError`."""
     event = EventRecord(time.time_ns() // 1_000_000, by, site, kind, epoch, index, why)
-    with_etcd(topology, lambda registry: record(registry, topology.cluster, event))
+    with_etcd(topology, lambda etcd: record(etcd, topology.cluster, event))
 
 
 Statuses = Mapping[str, NodeStatus | None]

@@ -400,8 +400,8 @@ class CutoverRunner:
         """The stored cutover, if any, and its etcd revision."""
         key = Keys(self.cluster.topology.cluster).cutover
 
-        async def read(registry: KeyValueStore) -> tuple[Cutover | None, int]:
-            found = (await registry.transact((), (Get(key),))).found.get(key)
+        async def read(etcd: KeyValueStore) -> tuple[Cutover | None, int]:
+            found = (await etcd.transact((), (Get(key),))).found.get(key)
             if found is None:
                 return None, 0
             return msgspec.json.decode(found.value, type=Cutover), found.mod_revision
@@ -414,7 +414,7 @@ class CutoverRunner:
         put = Put(key, msgspec.json.encode(cutover))
         outcome = cluster_status.with_etcd(
             self.cluster.topology,
-            lambda registry: registry.transact((Unchanged(key, revision),), (put,)),
+            lambda etcd: etcd.transact((Unchanged(key, revision),), (put,)),
         )
         if not outcome.succeeded:
             raise ClusterError("another operator changed the cutover: see `kessai cutover status`")

@@ -140,7 +140,7 @@ class PromotionResult:
 
 
 async def promote(
-    registry: KeyValueStore,
+    etcd: KeyValueStore,
     fence: Fence,
     cluster: str,
     sites: Mapping[str, str],
@@ -163,7 +163,7 @@ async def promote(
         The key blocks elections, so nothing can commit after the fence and escape the loss report.
         """
         fencing = split_by_site(await fence(epoch), sites, to)
-        found = await cluster_status.read_records(registry, cluster)
+        found = await cluster_status.read_records(etcd, cluster)
         configuration = check_loss(found.configuration, to)
         old = configuration.active_site
         fenced = fencing.holds(configuration)
@@ -182,7 +182,7 @@ async def promote(
         )
         try:
             switched = await site_switch.promote_with_loss(
-                registry,
+                etcd,
                 cluster,
                 found.revision,
                 after,
@@ -204,13 +204,13 @@ async def promote(
         )
 
     for attempt in range(1, _MAX_ATTEMPTS + 1):
-        epoch = await site_switch.take_key(registry, cluster, to, by=by, stamp=stamp())
+        epoch = await site_switch.take_key(etcd, cluster, to, by=by, stamp=stamp())
         try:
             return await promote_at(epoch)
         except (Exception, asyncio.CancelledError) as problem:
             # Release the key so that the old site can resume immediately.
             with suppress(EtcdRequestError):
-                await site_switch.return_key(registry, cluster, epoch)
+                await site_switch.return_key(etcd, cluster, epoch)
             if not isinstance(problem, ConcurrentChange):
                 raise
             if attempt == _MAX_ATTEMPTS:
@@ -264,8 +264,8 @@ class Promotion:
         sites = {node.name: site.name for site in topology.sites for node in site.nodes}
         return cluster_status.with_etcd(
             topology,
-            lambda registry: promote(
-                registry,
+            lambda etcd: promote(
+                etcd,
                 self._fence,
                 topology.cluster,
                 sites,

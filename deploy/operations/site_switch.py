@@ -144,8 +144,8 @@ def _direct(
     try:
         made = with_etcd(
             topology,
-            lambda registry: site_switch.switch(
-                registry, topology.cluster, to, by=by, why=why, stamp=stamp()
+            lambda etcd: site_switch.switch(
+                etcd, topology.cluster, to, by=by, why=why, stamp=stamp()
             ),
         )
     except SwitchRefused as problem:

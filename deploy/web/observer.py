@@ -57,7 +57,7 @@ class ClusterPoller:
 
     async def run(self) -> None:
         """Polls until cancelled."""
-        registry = connect(self._topology)
+        etcd = connect(self._topology)
         try:
             while True:
                 self._topology = self._reload()
@@ -67,7 +67,7 @@ class ClusterPoller:
                     while self._reload() == self._topology and self.polls < until:
                         began = time.monotonic()
                         try:
-                            await self._poll(registry, poll)
+                            await self._poll(etcd, poll)
                         except CertificateError:  # the cluster's directory was removed
                             unreachable = dict.fromkeys(self._topology.control_endpoints)
                             gone = replace(
@@ -76,14 +76,14 @@ class ClusterPoller:
                             self.snapshot = replace(self.snapshot, cluster=gone)
                         await asyncio.sleep(max(0.0, POLL_INTERVAL_S - (time.monotonic() - began)))
         finally:
-            await registry.close()
+            await etcd.close()
 
-    async def _poll(self, registry: Etcd, poll: StatusPoll) -> None:
+    async def _poll(self, etcd: Etcd, poll: StatusPoll) -> None:
         full_poll = self.polls % _FULL_POLL_EVERY == 0
         asked_ms = time.time_ns() // 1_000_000
         statuses, records, members = await asyncio.gather(
             asyncio.to_thread(poll.ask, 0.8),
-            self._read(registry),
+            self._read(etcd),
             asyncio.to_thread(poll_members, self._topology.database_servers, 0.8),
         )
         now_ms = time.time_ns() // 1_000_000
@@ -124,12 +124,12 @@ class ClusterPoller:
         self.snapshot = snapshot
         self.polls += 1
 
-    async def _read(self, registry: Etcd) -> ConsoleSnapshot:
+    async def _read(self, etcd: Etcd) -> ConsoleSnapshot:
         """The last snapshot, updated with the records and events in etcd."""
         name = self._topology.cluster
         try:
-            records = await read_records(registry, name)
-            found = tuple(await events(registry, name))
+            records = await read_records(etcd, name)
+            found = tuple(await events(etcd, name))
         except EtcdRequestError as problem:
             cluster = replace(self.snapshot.cluster, records=None, etcd_problem=str(problem))
             return replace(self.snapshot, cluster=cluster)

@@ -16,8 +16,8 @@ from node.replication.state import State
 from node.storage import Recovered, log_table, recovery
 from node.storage.database import Database
 
-_accept: Final = follower.accept
-_vow: Final = State.vow
+_accept: Final = follower.handle_append
+_vow: Final = State.send_when_durable
 _install: Final = State.install
 _verify: Final = recovery.verify
 
@@ -36,7 +36,7 @@ def promise_before_fsync(state: State, leader: str) -> None:
     state.send(leader, promise)
 
 
-@mutant("D2", "vow", State)
+@mutant("D2", "send_when_durable", State)
 def ack_before_fsync(state: State, node: str, message: Promise | Ack | Mismatch) -> None:
     """A follower acknowledges entries before they are on disk."""
     if isinstance(message, Ack):
@@ -45,7 +45,7 @@ def ack_before_fsync(state: State, node: str, message: Promise | Ack | Mismatch)
         _vow(state, node, message)
 
 
-@mutant("M1", "vow", State)
+@mutant("M1", "send_when_durable", State)
 def ack_of_the_last_index(state: State, node: str, message: Promise | Ack | Mismatch) -> None:
     """A follower acknowledges its last index instead of the matched index."""
     if isinstance(message, Ack):
@@ -53,7 +53,7 @@ def ack_of_the_last_index(state: State, node: str, message: Promise | Ack | Mism
     _vow(state, node, message)
 
 
-@mutant("M2", "accept", follower)
+@mutant("M2", "handle_append", follower)
 def truncation_below_commit(state: State, leader: str, append: Append) -> None:
     """An Append truncates all later entries on the follower, even committed ones."""
     log = state.log
@@ -69,7 +69,7 @@ def fence_in_words(state: State, asked: FenceAsked) -> None:
     """A replica confirms a fence without recording the promise."""
     log = state.log
     promise = Promise(asked.epoch, log.last.epoch, log.last_index, state.commit, state.pruned)
-    state.vow_answer(Fenced(asked.ticket, promise))
+    state.respond_when_durable(Fenced(asked.ticket, promise))
 
 
 @mutant("M4", "install", State)

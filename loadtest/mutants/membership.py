@@ -55,10 +55,10 @@ def standby_back_too_early(
     state: State, seen: membership.MembershipView, peer: Progress, now: float
 ) -> Configuration | None:
     """A standby is readmitted as soon as it responds, before it has caught up."""
-    if peer.replica is None or peer.is_silent(peer.replica, now):
+    if peer.replica is None or peer.is_unresponsive(peer.replica, now):
         return None
     former = [m for m in seen.configuration.members if m.node == peer.node]
-    if not all(peer.is_silent(disk, now) for disk in former):
+    if not all(peer.is_unresponsive(disk, now) for disk in former):
         return None
     site = state.identity.peers[peer.node]
     return membership.admitting(seen.configuration, site, peer.replica)
@@ -104,7 +104,7 @@ def epoch_resumed(replica: Replica, input: Input, now: float) -> None:
 
 @mutant("X4", "_send", site_switch, profiles=("promotion",))
 async def promotion_not_guarded(
-    registry: KeyValueStore,
+    etcd: KeyValueStore,
     keys: Keys,
     revision: int,
     planned: Configuration,
@@ -113,4 +113,4 @@ async def promotion_not_guarded(
     *more: Unchanged,
 ) -> Switched:
     """A promotion with loss does not check that the leader key is unchanged since the fence."""
-    return await _send(registry, keys, revision, planned, event, stamp)
+    return await _send(etcd, keys, revision, planned, event, stamp)

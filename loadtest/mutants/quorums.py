@@ -23,15 +23,15 @@ from node.replication.progress import Progress
 from node.replication.replica import Replica
 from node.replication.takeover import Takeover
 
-_durable: Final = Leader.durable
+_durable: Final = Leader.durable_indexes
 _receive: Final = Replica._on_message
 _hear: Final = Replica._on_etcd
 
 
-@mutant("T7", "count", Leader)
+@mutant("T7", "advance_commit", Leader)
 def older_epoch_counts(role: Leader, now: float) -> None:
     """An entry of an older epoch is committed by counting its copies."""
-    durable = role.durable()
+    durable = role.durable_indexes()
     role.state.advance_commit(min(quorum_index(c, durable) for c in role._configurations()))
     if role.change is not None:
         role.change.advance(durable, max(role.state.commit, role.start_index), now)
@@ -39,7 +39,7 @@ def older_epoch_counts(role: Leader, now: float) -> None:
         role.move.advance(now)
 
 
-@mutant("D4", "durable", Leader)
+@mutant("D4", "durable_indexes", Leader)
 def own_fsync_not_waited_for(role: Leader) -> dict[ReplicaId, int]:
     """The leader counts itself before its own fsync."""
     return _durable(role) | {role.state.me: role.state.log.last_index}
@@ -89,7 +89,7 @@ def takeover_quorum_too_small(
     return len(members & frozenset(replicas)) >= max(1, needed - 1)
 
 
-@mutant("T5", "_choose", Takeover)
+@mutant("T5", "_choose_log", Takeover)
 def own_log_kept(role: Takeover, now: float) -> None:
     """A new leader keeps its own log even if another replica's is newer."""
     site = role.state.identity.site
@@ -103,9 +103,9 @@ def new_set_counts_early(role: Leader) -> Iterable[Configuration]:
     return (role.configuration if role.change is None else role.change.target,)
 
 
-@mutant("D6", "_hear", Progress)
+@mutant("D6", "_record_contact", Progress)
 def lost_disk_counted(peer: Progress, sender: ReplicaId, now: float) -> None:
     """A node that returns with a new disk is credited with the old disk's entries."""
-    peer.heard_at = now
+    peer.last_contact_at = now
     if peer.replica is None:
         peer.replica, peer.replica_since = sender, now

@@ -121,7 +121,7 @@ def read_without_proof(role: Leader, read: int, now: float) -> None:
     """A leader serves a read without confirming its leadership with a quorum."""
     if role.serving:
         role.reads.append(Read(read, 0, role.state.commit))
-        role._answer_reads()
+        role._release_reads()
     else:
         _inquire(role, read, now)
 

@@ -8,12 +8,12 @@ from functools import partial
 
 from coordinator.clocks import EventStamp
 from coordinator.event_log import EventRecorder
-from coordinator.journal import NO_FACTS
 from coordinator.monitor.monitor import Monitor
 from coordinator.monitor.probe import UNREACHABLE, classify_failure
 from coordinator.monitor.settings import CoordinatorSettings, MonitoredNode
 from coordinator.monitor.site_health import ProbeResult
 from coordinator.records import Keys, Reach
+from coordinator.structured_log import NO_FACTS
 from kessai_client.wire import METHODS
 from kessai_wire import settlement_pb2
 from loadtest.client.request import Call
@@ -103,7 +103,7 @@ class SimProbeChannel:
             timer.cancel()
             del self._waiting[response]
 
-    async def is_there(self, within_s: float) -> bool:
+    async def accepts_connections(self, within_s: float) -> bool:
         """Whether a TCP connect would succeed, as it does even for a paused process."""
         both = {(self._caller, self._node), (self._node, self._caller)}
         if both & self._sim.network.cut:
@@ -111,13 +111,13 @@ class SimProbeChannel:
             return False
         return self._sim.nodes[self._node].loop is not None
 
-    async def anew(self) -> None:
+    async def reconnect(self) -> None:
         for response in list(self._waiting):
             if not response.done():
                 response.set_result(UNREACHABLE)
 
     async def close(self) -> None:
-        await self.anew()
+        await self.reconnect()
 
 
 def _to_probe_result(result: Told) -> ProbeResult:

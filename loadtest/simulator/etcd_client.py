@@ -78,10 +78,10 @@ class SimWatchStream:
             raise self._error
         return None
 
-    async def ask_progress(self, within_s: float) -> None:
+    async def request_progress(self, within_s: float) -> None:
         self._request_progress()
 
-    def silent(self) -> None:
+    def report_unresponsive(self) -> None:
         self._client.drop_connection()
 
     def close(self) -> None:
@@ -153,11 +153,11 @@ class SimEtcdClient:
         """The simulated server's address."""
         return self.etcd.name
 
-    def watch_closely(self, closely: bool) -> None:
+    def set_health_checks(self, enabled: bool) -> None:
         """Do nothing: there is no other endpoint to fail over to."""
 
-    async def tend(self) -> None:
-        """See `watch_closely`."""
+    async def run_health_checks(self) -> None:
+        """See `set_health_checks`."""
         await self.loop.create_future()
 
     async def check_versions(self) -> None:

@@ -21,7 +21,7 @@ from coordinator.keyvalue import (
     Unchanged,
 )
 from coordinator.records import Keys, LeaderRecord
-from coordinator.transactions import LeaderChanged, seen_in_change
+from coordinator.transactions import LeaderChanged, input_from_change
 from loadtest.simulator.etcd_state import Keyspace, Lease, Lessor, Watches
 from loadtest.simulator.events import EventKind, EventSink
 from loadtest.simulator.loop import SeededRandom, Timeline, VirtualLoop
@@ -202,7 +202,7 @@ class SimEtcd:
     def _on_keys_changed(self, who: str, changes: tuple[Changed, ...]) -> None:
         """Track the configuration and leader key, and notify watchers."""
         for change in changes:
-            match seen_in_change(self.keys, change):
+            match input_from_change(self.keys, change):
                 case ConfigurationSeen(configuration, revision):
                     self._on_configuration(who, configuration, revision)
                 case LeaderChanged(_, epoch, leader):

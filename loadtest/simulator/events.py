@@ -182,7 +182,7 @@ def summarise(replica: Replica) -> ReplicaSummary:
         if role.change is not None:
             change = ProtocolPoint.COVERING if role.change.sent_at is None else ProtocolPoint.SENT
         if role.move is not None:
-            sent = role.move.asked_at is not None
+            sent = role.move.requested_at is not None
             switch = ProtocolPoint.SWITCH_SENT if sent else ProtocolPoint.SWITCH_DRAINING
             move = switch if role.move.site else ProtocolPoint.DRAINING
     ends = state.promised, state.commit, state.applied, state.log.last_index
@@ -262,7 +262,7 @@ def _input_points(step: Step, found: list[ProtocolPoint]) -> None:
 
 
 def _has_read_response(output: Output) -> bool:
-    return any(isinstance(answer, ReadReady) for answer in output.answer)
+    return any(isinstance(answer, ReadReady) for answer in output.responses)
 
 
 def _output_points(step: Step, found: list[ProtocolPoint]) -> None:
@@ -283,7 +283,7 @@ def _output_points(step: Step, found: list[ProtocolPoint]) -> None:
             found.append(ProtocolPoint.SNAPSHOT_INSTALLING)
         elif isinstance(write, Write) and write.truncate_after is not None:
             found.append(ProtocolPoint.REPLACING)
-    for answer in output.answer:
+    for answer in output.responses:
         if isinstance(answer, Fenced) and isinstance(answer.promise, Promise):
             found.append(ProtocolPoint.FENCED)
     if output.make_snapshot:
@@ -292,5 +292,5 @@ def _output_points(step: Step, found: list[ProtocolPoint]) -> None:
         found.append(ProtocolPoint.SNAPSHOT_FETCHING)
     if output.prune:
         found.append(ProtocolPoint.PRUNING)
-    if any(isinstance(request, Campaign) for request in output.ask_registry):
+    if any(isinstance(request, Campaign) for request in output.etcd_requests):
         found.append(ProtocolPoint.CAMPAIGN)

@@ -39,8 +39,8 @@ def check(replica: Replica, *, chain: bool = True) -> None:
     """
     state, role, log = replica.state, replica.role, replica.state.log
     _require(
-        state.applied <= state.apply_asked <= state.commit <= log.last_index,
-        f"applied {state.applied} <= asked {state.apply_asked} <= commit {state.commit} "
+        state.applied <= state.apply_requested <= state.commit <= log.last_index,
+        f"applied {state.applied} <= asked {state.apply_requested} <= commit {state.commit} "
         f"<= last {log.last_index}",
     )
     _require(
@@ -275,7 +275,7 @@ class InvariantChecker:
     ) -> None:
         """Record and check one replica step. `promised` and `disk` are its durable state."""
         role = replica.role
-        for request in output.ask_registry:
+        for request in output.etcd_requests:
             if isinstance(request, ChangeConfiguration) and not request.switches:
                 self.changes[request.epoch] = request
         if isinstance(role, Leader):
@@ -299,7 +299,7 @@ class InvariantChecker:
                 self._record_commit(role.epoch, entry)
             elif known is None:
                 raise Violation("M1", f"{name} applies {entry.index}, which no leader committed")
-        for answer in output.answer:
+        for answer in output.responses:
             if isinstance(answer, ReadReady):
                 self._check_read(name, incarnation, answer.read, replica)
             elif isinstance(answer, Fenced):

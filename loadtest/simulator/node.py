@@ -149,7 +149,7 @@ class NodeIncarnation:
             settings,
             disk,
             loop.time() * 1000,
-            life=f"{node.name}.{node.incarnation}",
+            incarnation=f"{node.name}.{node.incarnation}",
             random=self._rng.random,
             build=partial(ObservedReplica, on_step=self._on_step),
         )
@@ -160,8 +160,8 @@ class NodeIncarnation:
             disk,
             readers=loop.threads,
             send=self._send,
-            journal=self._on_event,
-            say=lambda kind, words: None,
+            on_event=self._on_event,
+            log=lambda kind, words: None,
             fetch_file=self._fetch_file,
             connected=self._connected,
             clock_ms=node.wall_ms,
@@ -187,7 +187,7 @@ class NodeIncarnation:
             settings.timings.lease_ms,
             settings.timings.etcd_deadline_ms,
             self._on_election,
-            life=f"{node.name}.{node.incarnation}",
+            incarnation=f"{node.name}.{node.incarnation}",
             clock_ms=node.wall_ms,
         )
         self.session.on_clock = self.engine.batcher.stamps.told
@@ -208,7 +208,7 @@ class NodeIncarnation:
 
         def receive() -> None:
             if node.running is not None:
-                node.running.driver.hear(me, (message,))
+                node.running.driver.receive(me, (message,))
 
         self._sim.network.send(
             self._node.name,

@@ -70,7 +70,7 @@ def _check_leader(
     if leader.epoch not in invariants.leaders and not _any_disk_ignored_fsync(sim):
         promised = {replica: disk.promised for replica, disk in _disks(sim).items()}
         invariants.check_takeover_quorum(node, leader.epoch, leader.configuration, promised)
-    for request in output.ask_registry:
+    for request in output.etcd_requests:
         if (
             isinstance(request, ChangeConfiguration)
             and not request.switches

@@ -50,7 +50,7 @@ def _step_lines(step: Step) -> Iterator[str]:
     output = step.output
     for event in output.events:
         yield f"{event.kind}: {event.detail}"
-    for request in output.ask_registry:
+    for request in output.etcd_requests:
         if isinstance(request, ChangeConfiguration) and not request.switches:
             yield f"asks etcd for change {request.change}"
         elif isinstance(request, Resign):

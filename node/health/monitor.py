@@ -42,14 +42,14 @@ class HealthMonitor:
         threshold_ms: int,
         *,
         send: Callable[[str, PeerMessage], None],
-        journal: Callable[[Event], None],
+        on_event: Callable[[Event], None],
     ) -> None:
         """With a `threshold_ms` of 0 the monitor does nothing."""
         self._driver = driver
         self._store = store
         self._processor = processor
         self._send = send
-        self._journal = journal
+        self._on_event = on_event
         self._loop = asyncio.get_running_loop()
         self._state = driver.replica.state
         identity = self._state.identity
@@ -111,9 +111,9 @@ class HealthMonitor:
         before = detector.diagnosis
         detector.observe(self._take_sample(now), now)
         if before is None and (found := detector.diagnosis) is not None:
-            self._journal(Event("alarm", f"{self._node} is slow: {found}", {"cause": found.cause}))
+            self._on_event(Event("alarm", f"{self._node} is slow: {found}", {"cause": found.cause}))
         elif before is not None and detector.diagnosis is None:
-            self._journal(Event("healthy", f"{self._node} is no longer slow"))
+            self._on_event(Event("healthy", f"{self._node} is no longer slow"))
         self._send_reports(now)
         previous, self._assessed = self._assessed, detector.assess(now)
         if not previous == self._assessed == _HEALTHY:
@@ -151,7 +151,8 @@ class HealthMonitor:
             or (
                 isinstance(role, Leader)
                 and any(
-                    peer.wants_snapshot and not peer.is_silent(peer.replica, self._driver.now_ms())
+                    peer.wants_snapshot
+                    and not peer.is_unresponsive(peer.replica, self._driver.now_ms())
                     for peer in role.peers.values()
                     if peer.replica is not None
                 )

@@ -13,10 +13,10 @@ from typing import Any, Final
 from coordinator.clocks import wall_ms
 from coordinator.etcd import EtcdClient
 from coordinator.event_log import EventRecorder
-from coordinator.journal import Journal, print_error
 from coordinator.keyvalue import EtcdRequestError, Get
 from coordinator.records import Keys
 from coordinator.revocations import REVOKED_FILE, Revocations
+from coordinator.structured_log import StructuredLog, print_error
 from coordinator.tls import CertificateError, Credentials
 from coordinator.watch import Watcher
 from node.api import http, sales
@@ -46,7 +46,7 @@ class PostgresNode:
         self._database = database
         self._tls = tls
         self._keys = Keys(settings.cluster)
-        self._journal = Journal("node", settings.node)
+        self._log = StructuredLog("node", settings.node)
         self._cleanup = AsyncExitStack()
         self._tasks: list[asyncio.Task[object]] = []
         self._recorder: EventRecorder | None = None
@@ -67,7 +67,7 @@ class PostgresNode:
             done, _ = await asyncio.wait(self._tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
                 task.result()  # a background task ends only by failing
-        self._journal.say("stopped", "")
+        self._log.write("stopped", "")
         return 0
 
     async def _start(self) -> None:
@@ -100,7 +100,7 @@ class PostgresNode:
         http.serve(metrics, engine.status, settings.bound(settings.metrics)[0], tls)
         self._spawn(report_overload(engine.admission, self._record))
         self._spawn(self._publish_liveness())
-        self._journal.say("started", "PostgreSQL engine")
+        self._log.write("started", "PostgreSQL engine")
 
     def _connect_etcd(self) -> None:
         """Apply the saved revocations, then follow those in etcd and record events there."""
@@ -114,16 +114,16 @@ class PostgresNode:
         etcd = EtcdClient(settings.etcd, deadline_ms, self._tls, settings.external_etcd)
         self._cleanup.push_async_callback(etcd.close)
         self._recorder = EventRecorder(etcd, self._keys, settings.node, settings.site, wall_ms)
-        for work in (etcd.tend(), self._recorder.run(), self._check_etcd(etcd)):
+        for work in (etcd.run_health_checks(), self._recorder.run(), self._check_etcd(etcd)):
             self._spawn(work)
         if revocations is not None:
             self._spawn(Watcher(etcd, prefix, revocations.deliver, deadline_ms).run())
         self._cleanup.push_async_callback(self._recorder.flush)
 
     def _record(self, kind: str, detail: str) -> None:
-        self._journal.say(kind, detail)
+        self._log.write(kind, detail)
         if self._recorder is not None:
-            self._recorder.say(kind, detail)
+            self._recorder.record(kind, detail)
 
     async def _check_etcd(self, etcd: EtcdClient) -> None:
         while True:

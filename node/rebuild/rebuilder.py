@@ -21,7 +21,7 @@ from typing import Final
 from coordinator.configuration import ReplicaId
 from coordinator.keyvalue import Delete, EtcdRequestError, Get, KeyValueStore, Put, Unchanged
 from coordinator.records import Keys, NodeRecord, RebuildRecord
-from coordinator.transactions import seen_in_outcome
+from coordinator.transactions import state_from_outcome
 from node.rebuild import files, policy
 from node.rebuild.policy import ClusterView, DiskIdentity
 from node.settings import Settings
@@ -138,7 +138,7 @@ class Rebuilder:
         keys = self._keys
         reads = (Get(keys.configuration), Get(keys.leader), Get(keys.rebuild))
         outcome = await self._etcd.transact((), reads)
-        state, lock = seen_in_outcome(keys, outcome), outcome.found.get(keys.rebuild)
+        state, lock = state_from_outcome(keys, outcome), outcome.found.get(keys.rebuild)
         pairs = (await self._etcd.list(keys.nodes)).pairs
         records = (NodeRecord.from_json(pair.value) for pair in pairs)
         return ClusterView(

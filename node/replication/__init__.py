@@ -20,7 +20,7 @@ The caller's contract:
 
 1. Feed inputs one at a time. Perform each Output before the next step, in this order: `persist`
    (queue in order), `send`, `apply`, `load`, `prune`, `make_snapshot`, `fetch_snapshot`, `abandon`,
-   `answer`, `ask_registry`, `events`.
+   `responses`, `etcd_requests`, `events`.
 2. Send only what is in `send`, which may go out at once. The core withholds promises and
    acknowledgements until `Persisted`.
 3. After each durable transaction, feed `Persisted` with its highest write number, which covers all
@@ -30,7 +30,7 @@ The caller's contract:
 6. Messages may be lost, duplicated, delayed and reordered, but their sender must be authentic.
 7. Feed `Tick` every heartbeat, and every few milliseconds while `is_urgent`. `now` must be
    monotonic and exclude process pauses, which would look like peer or disk failures.
-8. At each process start, create a new `Replica` from disk with a new `life`.
+8. At each process start, create a new `Replica` from disk with a new `incarnation`.
 9. Reply to `load` with what is on disk; queued writes need not be included.
 10. Reply to `make_snapshot` with `SnapshotMade` on success, and to `fetch_snapshot` with
     `SnapshotFetched` after verification, or `SnapshotMissed`.

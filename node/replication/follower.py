@@ -19,9 +19,9 @@ def on_offer(state: State, sender: ReplicaId, offer: Offer) -> None:
     """Fetch a needed snapshot of the promised epoch, unless one is downloading or installing."""
     busy = state.fetching is not None and state.fetching.epoch == state.promised
     installing = state.durable_index < state.log.base_index
-    if offer.epoch == state.promised and not (busy or installing) and _is_wanted(state, offer):
+    if offer.epoch == state.promised and not (busy or installing) and _needs_snapshot(state, offer):
         state.fetching = offer
-        _tell(state, f"fetching index {offer.index} from {sender.node}")
+        _log_download_event(state, f"fetching index {offer.index} from {sender.node}")
         state.out.fetch_snapshot.append((sender.node, offer))
 
 
@@ -31,7 +31,7 @@ def on_snapshot_fetched(state: State, fetched: SnapshotFetched, *, follows: bool
     if state.fetching != offer:
         return
     state.fetching, state.missed = None, 0
-    if not (follows and _is_wanted(state, offer)):
+    if not (follows and _needs_snapshot(state, offer)):
         return
     if offer.epoch == state.promised:
         state.install(offer)
@@ -41,20 +41,20 @@ def on_snapshot_fetched(state: State, fetched: SnapshotFetched, *, follows: bool
 
 
 def on_snapshot_missed(state: State, missed: SnapshotMissed) -> None:
-    """Handle a failed download. The leader will repeat its offer."""
+    """Handle a failed snapshot download. The leader will repeat its offer."""
     if state.fetching == missed.offer:
         state.fetching = None
         state.missed += 1
-        _tell(state, f"not fetched: {missed.reason}")
+        _log_download_event(state, f"not fetched: {missed.reason}")
 
 
-def _tell(state: State, words: str) -> None:
-    """Log with exponential backoff. A full disk fails twice a second and would flood the log."""
+def _log_download_event(state: State, description: str) -> None:
+    """Log a snapshot download event, with exponential backoff after repeated failures."""
     if not state.missed & (state.missed - 1):
-        state.event("snapshot", words)
+        state.event("snapshot", description)
 
 
-def _is_wanted(state: State, offer: Offer) -> bool:
+def _needs_snapshot(state: State, offer: Offer) -> bool:
     """Whether the snapshot's entry is beyond the commit index and not in the log.
 
     Any local entry at that index is then an uncommitted one of an older epoch, and safe to drop.
@@ -81,8 +81,8 @@ STAGGER = 0.25
 """The largest random addition to a candidate's timeout, as a fraction of `suspicion_ms`."""
 
 
-def accept(state: State, leader: str, append: Append) -> None:
-    """Check an Append (M1, M2), persist its new entries, and reply once they are durable.
+def handle_append(state: State, leader: str, append: Append) -> None:
+    """Validate an Append (M1, M2), persist its new entries, and reply once they are durable.
 
     The caller has rejected lower epochs and promised a higher one in memory; the same write
     persists that promise. Raises `PeerViolation` for an invalid message, before changing anything.
@@ -92,33 +92,35 @@ def accept(state: State, leader: str, append: Append) -> None:
     if append.prev_index > log.last_index or append.prev_index < log.base_index:
         # Below what memory holds everything is committed here: meet at the own commit index.
         hint = log.last_index if append.prev_index > log.last_index else state.commit
-        _mismatch(state, leader, append, hint, promise_is_new)
+        _send_mismatch(state, leader, append, hint, promise_is_new)
         return
     if not log.matches(append.prev_index, append.prev_epoch, append.prev_hash):
         if append.prev_index <= state.commit:
-            raise _contradiction(state, f"disagrees at committed index {append.prev_index}")
-        _mismatch(state, leader, append, _before_epoch(state, append.prev_index), promise_is_new)
+            raise _log_conflict_error(state, f"disagrees at committed index {append.prev_index}")
+        _send_mismatch(
+            state, leader, append, _index_before_epoch(state, append.prev_index), promise_is_new
+        )
         return
     if not is_chain(append.prev_index, append.prev_hash, append.entries):
         raise PeerViolation(f"entries after {append.prev_index} do not form a chain")
 
     matched = append.prev_index + len(append.entries)
-    new = append.entries[log.agrees(append.entries) :]
+    new = append.entries[log.matching_prefix_length(append.entries) :]
     if new and new[0].index <= log.last_index:
         if new[0].index <= state.commit:
-            raise _contradiction(state, f"would replace committed index {new[0].index}")
+            raise _log_conflict_error(state, f"would replace committed index {new[0].index}")
         if log.at(new[0].index).epoch == new[0].epoch:
-            raise _contradiction(
+            raise _log_conflict_error(
                 state, f"has another entry of epoch {new[0].epoch} at index {new[0].index}"
             )
     if new or promise_is_new:
-        state.take(new)
-    state.vow(leader, Ack(append.epoch, append.round, matched))
+        state.append_entries(new)
+    state.send_when_durable(leader, Ack(append.epoch, append.round, matched))
     state.advance_commit(min(append.commit_index, matched))
     state.prune(append.floor)
 
 
-def _contradiction(state: State, what: str) -> PeerViolation | ProtocolViolation:
+def _log_conflict_error(state: State, what: str) -> PeerViolation | ProtocolViolation:
     """Decide which side is at fault when two logs conflict in a way that the protocol forbids.
 
     A member with an intact log blames the leader. A non-member may have entries that a forced
@@ -133,13 +135,16 @@ def _contradiction(state: State, what: str) -> PeerViolation | ProtocolViolation
     )
 
 
-def _mismatch(state: State, leader: str, append: Append, hint: int, promise_is_new: bool) -> None:
+def _send_mismatch(
+    state: State, leader: str, append: Append, hint: int, promise_is_new: bool
+) -> None:
+    """Reject an Append with a retry hint, after persisting any new promise."""
     if promise_is_new:
         state.write()
-    state.vow(leader, Mismatch(append.epoch, append.round, hint))
+    state.send_when_durable(leader, Mismatch(append.epoch, append.round, hint))
 
 
-def _before_epoch(state: State, index: int) -> int:
+def _index_before_epoch(state: State, index: int) -> int:
     """The last index before the run of entries that share the conflicting epoch (Raft 5.3)."""
     epoch = state.log.at(index).epoch
     while index > state.commit and state.log.at(index).epoch == epoch:
@@ -150,56 +155,60 @@ def _before_epoch(state: State, index: int) -> int:
 class Follower(msgspec.Struct):
     """The follower role: monitors the leader and campaigns when it fails.
 
-    `usual_ms` is the longest recent gap between the leader's messages. `jitter_ms` is the most by
-    which a recent gap exceeded two heartbeat intervals, the longest that a healthy leader leaves.
-    `patience` is a random factor from 1 to 2. `called` is the epoch whose leader requested a
-    transfer to us (H1, H2). The leader of epoch `distrusted` is ignored until `distrusted_until`
-    (M2). Times are milliseconds.
+    - `recent_gap_ms`: the longest recent gap between the leader's messages.
+    - `jitter_ms`: the most by which a recent gap exceeded two heartbeat intervals, the longest
+      that a healthy leader leaves.
+    - `stagger_factor`: a random factor from 1 to 2.
+    - `handover_epoch`: the epoch whose leader requested a transfer to us (H1, H2).
+    - `distrusted`: the epoch whose leader is ignored until `distrusted_until` (M2).
+
+    Times are milliseconds.
     """
 
     state: State
     since: float
     leader: str = ""
     leader_epoch: int = 0
-    heard_at: float = 0.0
-    usual_ms: float = 0.0
+    last_contact_at: float = 0.0
+    recent_gap_ms: float = 0.0
     jitter_ms: float = 0.0
     refused: bool = False
     key_absent_since: float | None = None
     key_absent_at: int = 0
-    patience: float = 1.0
+    stagger_factor: float = 1.0
     losses: int = 0
-    quiet_until: float = 0.0
+    backoff_until: float = 0.0
     campaigning: str = ""
-    called: int = 0
+    handover_epoch: int = 0
     distrusted: int = 0
     distrusted_until: float = 0.0
-    asked_at: float = -1e18
+    votes_requested_at: float = -1e18
     votes: dict[ReplicaId, float] = msgspec.field(default_factory=dict)
 
     role = "follower"
 
     def __post_init__(self) -> None:
-        self.heard_at = self.since
-        self.patience = 1.0 + self.state.random()
+        self.last_contact_at = self.since
+        self.stagger_factor = 1.0 + self.state.random()
 
     # -- what it hears --------------------------------------------------------------------------
 
-    def on_leader_sign(self, leader: str, epoch: int, now: float) -> None:
-        """A Fence or Append of `epoch` came from `leader`."""
+    def on_leader_contact(self, leader: str, epoch: int, now: float) -> None:
+        """Reset the failure detector after a Fence or Append from the leader of `epoch`."""
         if epoch < self.leader_epoch:
             return  # says nothing about the liveness of the newer leader (T2)
         if epoch != self.leader_epoch or leader != self.leader:
-            self._new_epoch(leader, epoch)
+            self._follow_epoch(leader, epoch)
         else:
-            self._record_gap(now - self.heard_at)
-        self.usual_ms = max(now - self.heard_at, 0.95 * self.usual_ms)
-        self.heard_at = now
+            self._record_gap(now - self.last_contact_at)
+        self.recent_gap_ms = max(now - self.last_contact_at, 0.95 * self.recent_gap_ms)
+        self.last_contact_at = now
         self.refused = False
         self.losses = 0
         self.votes.clear()
 
     def _record_gap(self, gap_ms: float) -> None:
+        """Update the jitter estimate with the time between two messages from the leader."""
         timings = self.state.timings
         late_ms = min(gap_ms - 2 * timings.heartbeat_ms, timings.suspicion_ms / 2)
         self.jitter_ms = max(late_ms, self.jitter_ms * 0.5 ** (gap_ms / JITTER_HALF_LIFE_MS))
@@ -210,35 +219,35 @@ class Follower(msgspec.Struct):
         suspicion_ms = self.state.timings.suspicion_ms
         return suspicion_ms + min(JITTER_FACTOR * self.jitter_ms, 2 * suspicion_ms)
 
-    def distrust(self, leader: ReplicaId, epoch: int, breach: PeerViolation, now: float) -> None:
+    def distrust(self, leader: ReplicaId, epoch: int, violation: PeerViolation, now: float) -> None:
         """Ignore this leader. It is replaced if the others agree (T1), or else evicts us (S6)."""
         self.distrusted = epoch
         self.distrusted_until = now + DISTRUST * self.state.timings.eviction_ms
         self.state.fetching = None
-        self.state.event("breach", f"rejected leader {leader} of epoch {epoch}: {breach}")
+        self.state.event("breach", f"rejected leader {leader} of epoch {epoch}: {violation}")
 
     def distrusts(self, epoch: int, now: float) -> bool:
         """Whether messages from the leader of `epoch` are being ignored."""
         return epoch == self.distrusted and now < self.distrusted_until
 
     def on_leader_seen(self, seen: LeaderSeen, now: float) -> None:
-        """etcd says who holds the leader key."""
+        """Update the known leader from an etcd event about the leader key."""
         if seen.epoch == 0:
             if seen.revision > self.leader_epoch:
                 self.key_absent_at = seen.revision
                 if self.key_absent_since is None:
                     self.key_absent_since = now
-            self.answer_call(now)
+            self.campaign_if_requested(now)
             return
         self.key_absent_since = None
         if seen.epoch > self.leader_epoch:  # below the promise, too: after a fence (X4)
-            self._new_epoch(seen.node, seen.epoch)
-            self.heard_at = now  # T2: from first learning of it
+            self._follow_epoch(seen.node, seen.epoch)
+            self.last_contact_at = now  # T2: from first learning of it
         elif seen.epoch == self.leader_epoch:
             self.leader = seen.node  # a Suspect gave us only the epoch
 
     def on_peer_refused(self, node: str) -> None:
-        """A refused connection from the leader's process counts at once (T2)."""
+        """Suspect the leader immediately if its process refused a connection (T2)."""
         if node == self.leader:
             self.refused = True
 
@@ -248,10 +257,10 @@ class Follower(msgspec.Struct):
         If the epoch is new to us, its suspicion timeout starts now.
         """
         if epoch > self.leader_epoch:
-            self._new_epoch("", epoch)
-            self.heard_at = now
+            self._follow_epoch("", epoch)
+            self.last_contact_at = now
         agreed = epoch == self.leader_epoch and (
-            self.refused or now - self.heard_at > self.timeout_ms
+            self.refused or now - self.last_contact_at > self.timeout_ms
         )
         self.state.send(asker.node, Suspicion(epoch, agreed))
 
@@ -265,31 +274,36 @@ class Follower(msgspec.Struct):
         """Back off with jitter after a lost or timed-out campaign (T2)."""
         if lost.attempt == self.campaigning:
             self.campaigning = ""
-            self._be_quiet(now)
+            self._back_off(now)
 
     def on_handover(self, epoch: int, now: float) -> None:
-        """The leader has drained and asks us to campaign without votes or waits (H1).
+        """Campaign without votes or delay, because the leader requested a handover (H1).
 
         In the other site there is nothing to campaign for before the site is switched (H2).
         """
         if epoch == self.leader_epoch == self.state.promised:
-            self.called = epoch
+            self.handover_epoch = epoch
             identity = self.state.identity
             here = identity.peers.get(self.leader) == identity.site
             fit = self.state.is_member() and not self.state.disk_hangs(now)  # T10
             if here and fit and self.key_absent_since is None:
                 self._campaign(epoch, f"handed over by {self.leader}", "handover", now)
             else:
-                self.answer_call(now)  # the etcd event may have arrived before this message
+                self.campaign_if_requested(
+                    now
+                )  # the etcd event may have arrived before this message
 
-    def step_back(self, now: float) -> None:
+    def delay_campaign(self, now: float) -> None:
         """Delay the next campaign after a failed takeover, so that another replica goes first."""
-        self.quiet_until = now + self.state.timings.suspicion_ms * self.patience
+        self.backoff_until = now + self.state.timings.suspicion_ms * self.stagger_factor
 
     def on_tick(self, now: float) -> None:
-        """Ask for agreement, or campaign, where it is time to."""
-        if self.suspects(now) and now - self.asked_at >= self.state.timings.heartbeat_ms:
-            self.asked_at = now
+        """Request votes if the leader is suspected, and campaign once a quorum agrees."""
+        if (
+            self.suspects_leader(now)
+            and now - self.votes_requested_at >= self.state.timings.heartbeat_ms
+        ):
+            self.votes_requested_at = now
             if self.state.is_member() and self.leader_epoch:
                 for member in sorted(self._active_set() - {self.state.me}):
                     self.state.send(member.node, Suspect(self.leader_epoch))
@@ -297,54 +311,65 @@ class Follower(msgspec.Struct):
 
     def is_urgent(self, now: float) -> bool:
         """Whether the leader may have failed and this replica is eligible to replace it."""
-        late = now - self.heard_at > self.timeout_ms - self.state.timings.heartbeat_ms
+        late = now - self.last_contact_at > self.timeout_ms - self.state.timings.heartbeat_ms
         missed = self.refused or self.key_absent_since is not None or late
         return missed and self.state.is_member()
 
-    def misses_leader(self, now: float) -> bool:
+    def is_leader_late(self, now: float) -> bool:
         """Whether the leader is unusually late. Adaptive, since fast ticks slow a busy host."""
-        return now - self.heard_at > max(self.state.timings.watchful_ms, 2 * self.usual_ms)
+        return now - self.last_contact_at > max(
+            self.state.timings.watchful_ms, 2 * self.recent_gap_ms
+        )
 
     # -- what it concludes ----------------------------------------------------------------------
 
-    def suspects(self, now: float) -> bool:
+    def suspects_leader(self, now: float) -> bool:
         """Whether the leader has timed out or refused a connection (T2)."""
         if not self.leader_epoch:
             return False
         if self.refused:
             return True
         timings = self.state.timings
-        limit = self.timeout_ms + STAGGER * timings.suspicion_ms * (self.patience - 1)
+        limit = self.timeout_ms + STAGGER * timings.suspicion_ms * (self.stagger_factor - 1)
         if takeover_size(len(self._active_set())) == 1:
             # Our vote alone is a quorum, so give a live leader time to evict us first.
             limit = timings.eviction_ms + limit + timings.etcd_deadline_ms
-        return now - self.heard_at > limit
+        return now - self.last_contact_at > limit
 
     def _active_set(self) -> frozenset[ReplicaId]:
+        """The active site's in-sync set, or an empty set before a configuration is known."""
         configuration = self.state.configuration
         return configuration.active_set if configuration is not None else frozenset()
 
     def _campaign_if_due(self, now: float) -> None:
-        if self.campaigning or now < self.quiet_until or not self.state.is_member():
+        """Campaign if the leader key is absent or a takeover quorum suspects the leader."""
+        if self.campaigning or now < self.backoff_until or not self.state.is_member():
             return
         if self.state.disk_hangs(now):
             return  # T10
         if self.key_absent_since is not None:
-            if self.called and self.called == self.leader_epoch:
+            if self.handover_epoch and self.handover_epoch == self.leader_epoch:
                 self._campaign(0, f"{self.leader} has switched to this site", "switch", now)
                 return
             # Spread the candidates a little: the first one usually spares the others the try.
-            if now - self.key_absent_since >= self.state.timings.heartbeat_ms * self.patience / 2:
+            if (
+                now - self.key_absent_since
+                >= self.state.timings.heartbeat_ms * self.stagger_factor / 2
+            ):
                 self._campaign(0, "the leader key is absent", "no leader", now)
             return
-        if not self.suspects(now):
+        if not self.suspects_leader(now):
             return
         configuration = self.state.configuration
         assert configuration is not None  # is_member()
         horizon = now - self.state.timings.suspicion_ms
         agreeing = {voter for voter, at in self.votes.items() if at >= horizon} | {self.state.me}
         if is_takeover_quorum(configuration, self.state.identity.site, agreeing):
-            why = "refuses connections" if self.refused else f"silent {now - self.heard_at:.0f} ms"
+            why = (
+                "refuses connections"
+                if self.refused
+                else f"silent {now - self.last_contact_at:.0f} ms"
+            )
             self._campaign(
                 self.leader_epoch,
                 f"{self.leader or 'the leader'} {why}, agreed by {len(agreeing)}",
@@ -352,31 +377,34 @@ class Follower(msgspec.Struct):
                 now,
             )
 
-    def answer_call(self, now: float) -> None:
+    def campaign_if_requested(self, now: float) -> None:
         """Campaign if a requested transfer has now become possible (H1, H2)."""
-        if self.called:
+        if self.handover_epoch:
             self._campaign_if_due(now)
 
     def _campaign(self, suspected: int, why: str, cause: str, now: float) -> None:
+        """Log the reason, and request the leader key from etcd."""
         identity = self.state.identity
-        self.campaigning = f"{self.state.me}/{identity.life}/{self.state.next_attempt()}"
-        silent_ms = round(now - self.heard_at)
+        self.campaigning = f"{self.state.me}/{identity.incarnation}/{self.state.next_attempt()}"
+        silent_ms = round(now - self.last_contact_at)
         self.state.event("campaign", why, cause=cause, previous=self.leader, silent_ms=silent_ms)
-        self.state.out.ask_registry.append(
+        self.state.out.etcd_requests.append(
             Campaign(self.campaigning, suspected, self.state.revision)
         )
 
-    def _be_quiet(self, now: float) -> None:
+    def _back_off(self, now: float) -> None:
+        """Delay the next campaign with randomised exponential backoff."""
         self.losses = min(self.losses + 1, 6)
         base = self.state.timings.heartbeat_ms * 2.0**self.losses
-        self.quiet_until = now + base * (0.5 + self.state.random())
+        self.backoff_until = now + base * (0.5 + self.state.random())
         self.votes.clear()
 
-    def _new_epoch(self, leader: str, epoch: int) -> None:
+    def _follow_epoch(self, leader: str, epoch: int) -> None:
+        """Start monitoring a new leader, and discard the votes about the previous one."""
         self.leader, self.leader_epoch = leader, epoch
         self.refused = False
         if epoch > self.key_absent_at:  # otherwise a late message about a deleted key
             self.key_absent_since = None
-        self.called = 0
+        self.handover_epoch = 0
         self.votes.clear()
-        self.patience = 1.0 + self.state.random()
+        self.stagger_factor = 1.0 + self.state.random()

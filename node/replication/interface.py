@@ -118,8 +118,8 @@ class Output(msgspec.Struct):
     send: list[Send] = msgspec.field(default_factory=list)
     apply: list[Entry] = msgspec.field(default_factory=list)
     load: list[Load] = msgspec.field(default_factory=list)
-    answer: list[Answer] = msgspec.field(default_factory=list)
-    ask_registry: list[ElectionRequest] = msgspec.field(default_factory=list)
+    responses: list[Answer] = msgspec.field(default_factory=list)
+    etcd_requests: list[ElectionRequest] = msgspec.field(default_factory=list)
     events: list[Event] = msgspec.field(default_factory=list)
     make_snapshot: list[str] = msgspec.field(default_factory=list)
     fetch_snapshot: list[tuple[str, Offer]] = msgspec.field(default_factory=list)
@@ -171,8 +171,8 @@ class Loaded(msgspec.Struct, frozen=True):
     entries: tuple[Entry, ...]
 
     @property
-    def lasting(self) -> tuple[Entry, ...]:
-        """Those up to `load.last`: only they are sure to be in the log still."""
+    def valid_entries(self) -> tuple[Entry, ...]:
+        """The entries up to `load.last`, which no pending truncation can have replaced."""
         return self.entries[: max(0, self.load.last - self.load.first + 1)]
 
 

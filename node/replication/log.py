@@ -48,7 +48,7 @@ class Log:
     __slots__ = ("_entries",)
 
     def __init__(self, base: Entry, entries: Iterable[Entry] = ()) -> None:
-        """Of `base` only the payload may be missing."""
+        """Start with `entries` after `base`, whose payload may be empty."""
         self._entries = [base, *entries]
 
     @property
@@ -67,7 +67,7 @@ class Log:
         return self._entries[-1].index
 
     def holds(self, index: int) -> bool:
-        """Is the entry at `index` in the window, or the base?"""
+        """Whether the entry at `index` is in memory, including the base entry."""
         return self.base_index <= index <= self.last_index
 
     def at(self, index: int) -> Entry:
@@ -80,8 +80,8 @@ class Log:
         """Does the log hold exactly this entry (and so everything before it) at `index`?"""
         return self.holds(index) and self.at(index).epoch == epoch and self.at(index).hash == chain
 
-    def agrees(self, entries: Sequence[Entry]) -> int:
-        """How many of these, from the first on, are in the log already."""
+    def matching_prefix_length(self, entries: Sequence[Entry]) -> int:
+        """The number of leading `entries` that the log already contains."""
         count = 0
         while (
             count < len(entries)
@@ -107,8 +107,8 @@ class Log:
             taken.append(entry)
         return tuple(taken)
 
-    def follow(self, epoch: int, payload: bytes) -> Entry:
-        """Make, append and return the next entry: only a leader does."""
+    def append_new(self, epoch: int, payload: bytes) -> Entry:
+        """Create, append and return the next hash-chained entry. Only a leader calls this."""
         last = self.last
         index = last.index + 1
         entry = Entry(index, epoch, payload, chain_hash(last.hash, index, epoch, payload))
@@ -129,7 +129,7 @@ class Log:
 
 
 def is_chain(previous_index: int, previous_hash: bytes, entries: Iterable[Entry]) -> bool:
-    """Do `entries` follow an entry at `previous_index`, each hashed over the one before?"""
+    """Whether `entries` continue the hash chain from the entry at `previous_index`."""
     index, chain = previous_index, previous_hash
     for entry in entries:
         index += 1

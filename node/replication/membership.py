@@ -41,18 +41,19 @@ class Change(msgspec.Struct):
             self._send(now)
 
     def resend(self, now: float) -> None:
-        """Outcome unknown: the transaction may still arrive, so only the very same one is safe."""
+        """Resend the identical etcd transaction if its outcome is unknown at the deadline (S4)."""
         deadline_ms = self.state.timings.etcd_deadline_ms
         if self.sent_at is not None and now - self.sent_at >= deadline_ms:
             self._send(now)
 
-    def may_be_given_up(self, now: float) -> bool:
+    def is_expired_unsent(self, now: float) -> bool:
         """Whether the change timed out before it was ever sent (S4)."""
         return self.sent_at is None and now - self.started_at > self.state.timings.eviction_ms
 
     def _send(self, now: float) -> None:
+        """Request the guarded etcd transaction that stores the target configuration."""
         self.sent_at = now
-        self.state.out.ask_registry.append(
+        self.state.out.etcd_requests.append(
             ChangeConfiguration(self.number, self.epoch, self.revision, self.target)
         )
 
@@ -82,33 +83,33 @@ def admitting(configuration: Configuration, site: str, replica: ReplicaId) -> Co
 class MembershipView(msgspec.Struct, frozen=True):
     """The leader's view of its peers, from which it decides evictions and admissions.
 
-    `answering` replied within the suspicion timeout, and `live` within the eviction timeout.
+    `responsive` replied within the suspicion timeout, and `live` within the eviction timeout.
     `live` may include others that already satisfy S2 (S7).
     Admission requires at least index `caught_up_at`.
     """
 
     configuration: Configuration
     peers: Mapping[str, Progress]
-    answering: Set[ReplicaId]
+    responsive: Set[ReplicaId]
     live: Set[ReplicaId]
     caught_up_at: int
 
 
 def next_change(state: State, seen: MembershipView, now: float) -> tuple[Configuration, str] | None:
-    """The change of the in-sync sets that is due, and why: evictions first."""
+    """The next eviction or admission that is due, with its reason. Evictions come first."""
     configuration = seen.configuration
     others = configuration.members - {state.me}
     silent = {
         member
         for member in others
-        if (peer := seen.peers.get(member.node)) is None or peer.is_silent(member, now)
+        if (peer := seen.peers.get(member.node)) is None or peer.is_unresponsive(member, now)
     }
     # X6: a switch back from a site leaves those in their set that are to be fed in batches.
     batched = {member for member in others if state.identity.batch_every_ms(member.node)}
     target = evicting(configuration, silent) or evicting(configuration, batched)
     # A partitioned leader sees its peers time out one by one. It must not evict them in turn:
     # evicted replicas cannot campaign, and the remaining ones are unreachable too.
-    if target is not None and is_write_quorum(target, seen.answering):
+    if target is not None and is_write_quorum(target, seen.responsive):
         gone = configuration.members - target.members
         return target, "evict " + " ".join(sorted(str(member) for member in gone))
     for peer in seen.peers.values():
@@ -126,13 +127,13 @@ def _admission(
 
     It must have every entry that others may have pruned. S2 covers the rest.
     """
-    caught_up = peer.close and peer.match >= seen.caught_up_at
-    if peer.replica is None or not caught_up or peer.is_silent(peer.replica, now):
+    caught_up = peer.caught_up and peer.match >= seen.caught_up_at
+    if peer.replica is None or not caught_up or peer.is_unresponsive(peer.replica, now):
         return None
     if state.identity.batch_every_ms(peer.node):
         return None  # X6
     former = [m for m in seen.configuration.members if m.node == peer.node]
-    if not all(peer.is_silent(disk, now) for disk in former):
+    if not all(peer.is_unresponsive(disk, now) for disk in former):
         return None  # a member already, or its former disk is not given up yet
     site = state.identity.peers[peer.node]
     if site not in seen.configuration.in_sync:
@@ -147,11 +148,11 @@ def report_standby_mode(state: State, before: Configuration, after: Configuratio
         return
     counted, counts = len(before.in_sync[standby]), len(after.in_sync[standby])
     if counts and not counted:
-        words = f"site {standby} is in sync again; in-sync replicas: {counts}"
-        state.event("in-sync", words, mode="in sync")
+        description = f"site {standby} is in sync again; in-sync replicas: {counts}"
+        state.event("in-sync", description, mode="in sync")
     elif counted and not counts and standby in state.identity.batches:
-        words = f"site {standby} now uses asynchronous batch replication"
-        state.event("batches", words, mode="batches")
+        description = f"site {standby} now uses asynchronous batch replication"
+        state.event("batches", description, mode="batches")
     elif counted and not counts:
-        words = f"degraded: standby site {standby} is not in sync"
-        state.event("alarm", words, mode="degraded")
+        description = f"degraded: standby site {standby} is not in sync"
+        state.event("alarm", description, mode="degraded")

@@ -20,12 +20,12 @@ class Progress(msgspec.Struct):
 
     - `next`: the next index to send.
     - `before`: the last entry read from disk for it, which the next read must follow.
-    - `vouched`: the last entry that it acknowledged, to this or an earlier leader.
-    - `doubted_round`: later rounds probe at `vouched` to test for a rollback (D5).
+    - `last_acked`: the last entry that it acknowledged, to this or an earlier leader.
+    - `rollback_check_round`: later rounds probe at `last_acked` to test for a rollback (D5).
     - `wants_snapshot`: its next entries are pruned, so it is sent only `offer` (M4).
-    - `kept`: the log after this index is retained until it catches up from the snapshot.
-    - `close`: it reached the commit index of at most one retransmission timeout ago (S6).
-    - `patience`: the adaptive retransmission timeout, which spares a busy peer.
+    - `retain_after`: the log after this index is retained until it catches up from the snapshot.
+    - `caught_up`: it reached the commit index of at most one retransmission timeout ago (S6).
+    - `retransmit_timeout_ms`: the adaptive retransmission timeout, which spares a busy peer.
     - `until`: the last index to send before `batch_at`; None if synchronous (X6).
     """
 
@@ -33,16 +33,16 @@ class Progress(msgspec.Struct):
     node: str
     epoch: int
     next: int
-    heard_at: float
+    last_contact_at: float
     replica: ReplicaId | None = None
     replica_since: float = 0.0
     match: int = 0
     round_acked: int = 0
     proven_round: int = 0
-    deaf_until_round: int = 0
-    vouched: Entry = BEGINNING
-    doubted_round: int = 0
-    under_way: list[int] = msgspec.field(default_factory=list)
+    ignore_until_round: int = 0
+    last_acked: Entry = BEGINNING
+    rollback_check_round: int = 0
+    in_flight: list[int] = msgspec.field(default_factory=list)
     sent_at: float = -1e18
     advanced_at: float = 0.0
     probing: bool = False
@@ -52,33 +52,35 @@ class Progress(msgspec.Struct):
     offer: Offer | None = None
     offered_at: float = -1e18
     wants_snapshot: bool = False
-    kept: int | None = None
+    retain_after: int | None = None
     goal: int = 0
     goal_at: float = -1e18
-    close: bool = False
+    caught_up: bool = False
     until: int | None = None
     batch_at: float = -1e18
-    patience: float = 0.0
+    retransmit_timeout_ms: float = 0.0
 
     def on_ack(self, sender: ReplicaId, ack: Ack, round_now: int, now: float) -> None:
-        """Durable up to `ack.index` on the sender's disk, matched against us (M1)."""
-        self._hear(sender, now)
+        """Advance the peer's match index and release acknowledged in-flight Appends (M1)."""
+        self._record_contact(sender, now)
         if self.rolled_back:
             return  # D6: it may have lost its promise, too, so it proves no read either
         self.round_acked = max(self.round_acked, ack.round)
         if ack.index > self.match:
             self.match = ack.index
-            if ack.index > self.vouched.index and self.state.log.holds(ack.index):
-                self.vouched = self.state.log.at(ack.index)
+            if ack.index > self.last_acked.index and self.state.log.holds(ack.index):
+                self.last_acked = self.state.log.at(ack.index)
             self.next = max(self.next, ack.index + 1)
-            self._reached(ack.index)
+            self._cancel_unneeded_snapshot(ack.index)
             self.proven_round = round_now
-            self.patience = max(2 * (now - self.advanced_at), 0.9 * self.patience)
+            self.retransmit_timeout_ms = max(
+                2 * (now - self.advanced_at), 0.9 * self.retransmit_timeout_ms
+            )
             self.advanced_at = now
-        self.under_way = [last for last in self.under_way if last > self.match]
+        self.in_flight = [last for last in self.in_flight if last > self.match]
         if self.probing:
             self.probing = False
-            self.doubted_round = 0
+            self.rollback_check_round = 0
             self.next = self.match + 1
 
     def on_mismatch(
@@ -90,52 +92,55 @@ class Progress(msgspec.Struct):
         one may have crossed the Ack, and one at a later index may hit a stale suffix whose epoch
         starts below the match.
         """
-        self._hear(sender, now)
+        self._record_contact(sender, now)
         if self.rolled_back:
             return True  # it stays in doubt: it is sent nothing but heartbeats
-        doubtful = mismatch.hint_index < self.vouched.index and mismatch.round > self.proven_round
-        if doubtful and 0 < self.doubted_round < mismatch.round:
+        doubtful = (
+            mismatch.hint_index < self.last_acked.index and mismatch.round > self.proven_round
+        )
+        if doubtful and 0 < self.rollback_check_round < mismatch.round:
             self.rolled_back = True
             self.match = self.round_acked = 0
             self.offer, self.wants_snapshot = None, False
             return False
-        if mismatch.round <= self.deaf_until_round:
+        if mismatch.round <= self.ignore_until_round:
             return True  # one of several for the same gap
-        self.deaf_until_round = round_now
+        self.ignore_until_round = round_now
         # The log of a disk that is left behind (X4) may end, or be committed, beyond ours.
         self.next = min(max(mismatch.hint_index, self.match), self.state.log.last_index) + 1
-        self._reached(mismatch.hint_index)
-        self.under_way.clear()
-        # On a suspected rollback, send only heartbeats at `vouched` until one gets a reply.
+        self._cancel_unneeded_snapshot(mismatch.hint_index)
+        self.in_flight.clear()
+        # On a suspected rollback, send only heartbeats at `last_acked` until one gets a reply.
         self.probing = doubtful
-        self.doubted_round = round_now if doubtful else 0
+        self.rollback_check_round = round_now if doubtful else 0
         self.advanced_at = now
         return True
 
-    def is_silent(self, member: ReplicaId, now: float) -> bool:
+    def is_unresponsive(self, member: ReplicaId, now: float) -> bool:
         """Whether `member`, a replica of this node, has exceeded the eviction timeout (S6).
 
         A rolled-back replica is treated as permanently unresponsive (D5).
         """
         if self.replica is not None and self.replica != member:
             return now - self.replica_since > self.state.timings.eviction_ms
-        return self.rolled_back or now - self.heard_at > self.state.timings.eviction_ms
+        return self.rolled_back or now - self.last_contact_at > self.state.timings.eviction_ms
 
-    def _hear(self, sender: ReplicaId, now: float) -> None:
-        self.heard_at = now
+    def _record_contact(self, sender: ReplicaId, now: float) -> None:
+        """Record a reply from the peer, and reset its progress if it has a different disk."""
+        self.last_contact_at = now
         if sender != self.replica:
             # Another disk is another replica: what the former one had counts for nothing.
             self.replica, self.replica_since = sender, now
-            self.match = self.round_acked = self.doubted_round = 0
+            self.match = self.round_acked = self.rollback_check_round = 0
             configuration = self.state.configuration
             counts = configuration is not None and sender in configuration.members
-            self.vouched = self.state.floor if counts else BEGINNING
+            self.last_acked = self.state.floor if counts else BEGINNING
             self.rolled_back = False
-            self.offer, self.wants_snapshot, self.kept = None, False, None
-            self.goal_at, self.close = -1e18, False
+            self.offer, self.wants_snapshot, self.retain_after = None, False, None
+            self.goal_at, self.caught_up = -1e18, False
 
     @property
-    def feed_state(self) -> str:
+    def replication_state(self) -> str:
         """The replication state, for status output."""
         if self.wants_snapshot:
             return "snapshot"
@@ -144,64 +149,67 @@ class Progress(msgspec.Struct):
         return "streaming" if self.until is None else "in batches"
 
     @property
-    def end(self) -> int:
-        """The last index it may be sent now."""
+    def last_sendable_index(self) -> int:
+        """The highest log index that may be sent to the peer now."""
         last = self.state.log.last_index
         return last if self.until is None else min(last, self.until)
 
-    def pursue(self, commit: int, now: float) -> None:
-        """Update `close`: whether the peer reaches `commit` within a retransmission timeout (S6).
+    def update_catch_up(self, commit: int, now: float) -> None:
+        """Update whether the peer is caught up: reaching `commit` within a timeout (S6).
 
         Under load only quorum members have the current commit index, so catch-up is measured in
         rounds (Ongaro 2014, 4.2.1). An asynchronous standby is never close.
         """
         if self.until is not None:
-            self.close = False
+            self.caught_up = False
         elif self.match >= self.goal:
-            self.close = now - self.goal_at <= self.state.timings.retransmit_ms
+            self.caught_up = now - self.goal_at <= self.state.timings.retransmit_ms
             self.goal, self.goal_at = commit, now
         elif now - self.goal_at > self.state.timings.retransmit_ms:
-            self.close = False
-        if self.close or (self.until is not None and self.match >= self.until):
-            self.kept = None
+            self.caught_up = False
+        if self.caught_up or (self.until is not None and self.match >= self.until):
+            self.retain_after = None
 
     def on_snapshot_made(self, offer: Offer, now: float) -> None:
         """Offer the snapshot if the peer still needs it."""
         if self.wants_snapshot:
-            self.offer, self.offered_at, self.kept = offer, now, offer.index
+            self.offer, self.offered_at, self.retain_after = offer, now, offer.index
             self.state.send(self.node, offer)
 
-    def tend_snapshot(self, now: float) -> None:
+    def request_snapshot_if_due(self, now: float) -> None:
         """Request a snapshot periodically while one is needed, since a download can fail."""
         if self.wants_snapshot and now - self.offered_at > self.state.timings.eviction_ms:
             self.offered_at = now
             self.state.out.make_snapshot.append(self.node)
 
-    def _reached(self, index: int) -> None:
+    def _cancel_unneeded_snapshot(self, index: int) -> None:
+        """Stop offering a snapshot once the peer, now at `index`, can be served from the log."""
         # A peer that has what it is offered does not answer: what it needs may just be at hand.
         has_it = self.offer is not None and index >= self.offer.index
         if self.wants_snapshot and (has_it or self.next > self.state.log.base_index):
             self.wants_snapshot, self.offer = False, None
 
     def check_stall(self, now: float) -> None:
-        """No progress for a retransmission time: stop pipelining and probe from what is matched."""
+        """Stop pipelining and probe from the match index after a retransmission timeout."""
         timings = self.state.timings
-        patience = min(max(timings.retransmit_ms, self.patience), 2 * timings.eviction_ms)
+        patience = min(
+            max(timings.retransmit_ms, self.retransmit_timeout_ms), 2 * timings.eviction_ms
+        )
         stalled = now - self.advanced_at >= patience
-        if self.under_way and stalled and not self.probing:
+        if self.in_flight and stalled and not self.probing:
             self.probing = True
-            self.under_way.clear()
+            self.in_flight.clear()
             self.next = self.match + 1
 
-    def feed(self, next_round: int, floor: int, now: float) -> int:
-        """Send what the peer lacks, within the bounds. Returns the last round number used.
+    def replicate(self, next_round: int, floor: int, now: float) -> int:
+        """Send the entries that the peer lacks, subject to flow control; return the last round.
 
-        `floor`: what every in-sync replica has (pruning).
+        `floor` is the index that is durable on every member, and permits pruning.
         """
         log, timings = self.state.log, self.state.timings
         held = self.probing or self.loading or self.wants_snapshot
-        while not held and self.next <= self.end:
-            if len(self.under_way) >= timings.appends_under_way:
+        while not held and self.next <= self.last_sendable_index:
+            if len(self.in_flight) >= timings.max_appends_in_flight:
                 break
             if self.next <= log.base_index:
                 self.loading = True
@@ -209,56 +217,57 @@ class Progress(msgspec.Struct):
                     self.before = BEGINNING
                 # One entry earlier, unless it is known: the peer must match its epoch and hash.
                 first = self.next if self.before.index == self.next - 1 else self.next - 1
-                last = self.state.settled_on_disk
+                last = self.state.stable_disk_index
                 self.state.out.load.append(Load(self.node, first, last, self.epoch, fetch=False))
                 break
-            entries = self._due(log.from_index(self.next, timings.append_bytes))
+            entries = self._sendable(log.from_index(self.next, timings.append_bytes))
             next_round += 1
             self._send(next_round, log.at(self.next - 1), entries, floor, now)
         return next_round
 
-    def heartbeat(self, round_: int, floor: int, now: float) -> None:
-        """An empty Append, matched at the last index sent or, below that, at the log's base."""
+    def send_heartbeat(self, round_: int, floor: int, now: float) -> None:
+        """Send an empty Append that refers to the last entry sent."""
         log = self.state.log
         before = log.at(max(self.next - 1, log.base_index))
-        self._send(round_, self.vouched if self.doubted_round else before, (), floor, now)
+        self._send(round_, self.last_acked if self.rollback_check_round else before, (), floor, now)
 
-    def knock(self, round_: int, now: float) -> None:
+    def send_probe(self, round_: int, now: float) -> None:
         """Send an empty Append at index 0, which identifies the peer but changes no log (X4)."""
         self._send(round_, BEGINNING, (), 0, now)
 
     def on_loaded(self, entries: tuple[Entry, ...], round_: int, floor: int, now: float) -> None:
-        """Entries read from disk for this peer: send those it lacks. None: they are pruned."""
+        """Send entries read from disk to the peer, or request a snapshot if they were pruned."""
         self.loading = False
         if not entries:
             if self.next <= self.state.log.base_index:  # else it has got further meanwhile
                 # The one that is made now will hold what is applied now, or more.
-                self.wants_snapshot, self.kept = True, self.state.applied
-                self.tend_snapshot(now)
+                self.wants_snapshot, self.retain_after = True, self.state.applied
+                self.request_snapshot_if_due(now)
             return
         if self.probing:
             return
         if entries[0].index == self.next - 1:
             self.before, entries = entries[0], entries[1:]
-        previous, entries = self.before, self._due(entries)
+        previous, entries = self.before, self._sendable(entries)
         if entries and entries[0].index == self.next == previous.index + 1:
             self.before = entries[-1]
             self._send(round_, previous, entries, floor, now)
 
-    def _due(self, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
-        """Those of `entries`, which follow one another, that it may be sent now."""
-        beyond = entries[-1].index - self.end if entries else 0
+    def _sendable(self, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
+        """The prefix of `entries` up to `last_sendable_index`."""
+        beyond = entries[-1].index - self.last_sendable_index if entries else 0
         return entries[:-beyond] if beyond > 0 else entries
 
     def _send(
         self, round_: int, previous: Entry, entries: tuple[Entry, ...], floor: int, now: float
     ) -> None:
-        if previous.index == self.match > self.vouched.index:
-            self.vouched = previous  # it had left memory when the acknowledgement came
+        """Send one Append, and track it as in flight if it has entries."""
+        if previous.index == self.match > self.last_acked.index:
+            self.last_acked = previous  # it had left memory when the acknowledgement came
         if entries:
-            if not self.under_way:
+            if not self.in_flight:
                 self.advanced_at = now
-            self.under_way.append(entries[-1].index)
+            self.in_flight.append(entries[-1].index)
             self.next = entries[-1].index + 1
         self.sent_at = now
         self.state.send(

@@ -75,21 +75,21 @@ class Halted:
         self.reason = reason
 
     def is_urgent(self, now: float) -> bool:
-        """Never: time changes nothing here."""
+        """Always false, because a halted replica has no timeouts."""
         return False
 
     def refuse(self, input: Input) -> None:
         """Reject requests, resign a late election win, and ignore everything else."""
         match input:
             case Proposed(ticket, _):
-                self.state.out.answer.append(NotProposed(ticket, ""))
+                self.state.out.responses.append(NotProposed(ticket, ""))
             case Inquired(read):
-                self.state.out.answer.append(ReadRefused(read, ""))
+                self.state.out.responses.append(ReadRefused(read, ""))
             case FenceAsked(ticket, epoch):
                 refuse = Refuse(epoch, self.state.promised, self.state.revision)
-                self.state.out.answer.append(Fenced(ticket, refuse))
+                self.state.out.responses.append(Fenced(ticket, refuse))
             case Won(_, epoch, _, _):
-                self.state.out.ask_registry.append(Resign(epoch))
+                self.state.out.etcd_requests.append(Resign(epoch))
             case _:
                 pass
 
@@ -132,7 +132,7 @@ class Replica:
             bound=bound,
             commit=applied,
             applied=applied,
-            apply_asked=applied,
+            apply_requested=applied,
             durable_index=log.last_index,
             writes_promised=promised,
             pruned=pruned,
@@ -144,18 +144,18 @@ class Replica:
 
     @property
     def serving(self) -> bool:
-        """Is this the leader, with everything before it committed and applied? (T6)"""
+        """Whether this is the leader and its EpochStart entry is committed and applied (T6)."""
         return isinstance(self.role, Leader) and self.role.serving
 
     @property
     def accepting(self) -> bool:
-        """May proposals be stepped in now? Not during a planned move (H1, H2): keep them queued."""
+        """Whether proposals are accepted now: serving, with no leadership transfer in progress."""
         role = self.role
         return isinstance(role, Leader) and role.serving and role.move is None
 
     @property
     def leader(self) -> str:
-        """The node thought to lead, "" when none is known."""
+        """The name of the presumed leader, or "" if none is known."""
         if isinstance(self.role, Leader):
             return self.state.me.node
         if isinstance(self.role, Follower):
@@ -163,25 +163,30 @@ class Replica:
         return ""
 
     def is_urgent(self, now: float) -> bool:
-        """Does something wait for time to pass? Then ticks should come faster than heartbeats."""
+        """Whether a timeout is pending that needs ticks more frequent than heartbeats."""
         starting = isinstance(self.role, Leader) and not self.role.serving
         return starting or self.role.is_urgent(now)
 
     def leader_silent_ms(self, now: float) -> int:
         """The time since this follower's last contact with a leader; 0 in any other case."""
         role = self.role
-        return int(now - role.heard_at) if isinstance(role, Follower) and role.leader_epoch else 0
+        return (
+            int(now - role.last_contact_at)
+            if isinstance(role, Follower) and role.leader_epoch
+            else 0
+        )
 
-    def misses_somebody(self, now: float) -> bool:
+    def has_late_peer(self, now: float) -> bool:
         """Whether the leader or a member is so late that etcd may soon be needed."""
         role, watchful_ms = self.role, self.state.timings.watchful_ms
         if isinstance(role, Leader):
             return any(
-                now - peer.heard_at > max(watchful_ms, peer.patience) and role.counts(peer.node)
+                now - peer.last_contact_at > max(watchful_ms, peer.retransmit_timeout_ms)
+                and role.is_member(peer.node)
                 for peer in role.peers.values()
             )
         return isinstance(role, Takeover) or (
-            isinstance(role, Follower) and role.misses_leader(now)
+            isinstance(role, Follower) and role.is_leader_late(now)
         )
 
     # -- the one way in -------------------------------------------------------------------------
@@ -194,9 +199,9 @@ class Replica:
         self.state.out = Output()
         try:
             self.dispatch(input, now)
-            self._settle_role(now)
-        except ProtocolViolation as breach:
-            self.halt(f"protocol violation: {breach}")
+            self._update_role(now)
+        except ProtocolViolation as violation:
+            self.halt(f"protocol violation: {violation}")
         return self.state.out
 
     def fail(self, reason: str) -> Output:
@@ -206,7 +211,7 @@ class Replica:
         return self.state.out
 
     def dispatch(self, input: Input, now: float) -> None:
-        """Give one input to whom it concerns; `step` does the rest."""
+        """Route one input to the current role's handler."""
         role, state = self.role, self.state
         if isinstance(role, Halted):
             role.refuse(input)
@@ -231,12 +236,12 @@ class Replica:
                 if isinstance(role, Leader) and self.accepting:
                     role.propose(ticket, payload, now, more=more)
                 else:
-                    state.out.answer.append(NotProposed(ticket, self.leader))
+                    state.out.responses.append(NotProposed(ticket, self.leader))
             case Inquired(read):
                 if isinstance(role, Leader):
                     role.inquire(read, now)
                 else:
-                    state.out.answer.append(ReadRefused(read, self.leader))
+                    state.out.responses.append(ReadRefused(read, self.leader))
             case Loaded(load):
                 if load.fetch:
                     takeover.on_fetch_loaded(state, input)
@@ -250,7 +255,7 @@ class Replica:
                 role.on_health(input, now)
             case HealthAssessed() if isinstance(role, Follower):
                 if state.me.node in input.slow and not role.is_urgent(now):
-                    role.step_back(now)  # H3: if the leader fails, a healthy peer goes first
+                    role.delay_campaign(now)  # H3: if the leader fails, a healthy peer goes first
             case StorageFailed(reason):
                 self.halt(f"storage failed: {reason}")
             case SwitchAsked(site) if isinstance(role, Leader):
@@ -259,7 +264,7 @@ class Replica:
                 role.upgrade(input, now)
             case FenceAsked():
                 if isinstance(role, Leader | Takeover) and input.epoch > state.promised:
-                    self._be_fenced(role.epoch, now)
+                    self._step_down_for_fence(role.epoch, now)
                 takeover.on_fence_asked(state, input)
             case SnapshotMade() if isinstance(role, Leader):
                 role.on_snapshot_made(input, now)
@@ -273,7 +278,7 @@ class Replica:
     # -- what peers and etcd say, and what it means to each role -----------------------------------
 
     def _on_message(self, sender: ReplicaId, message: Message, now: float) -> None:
-        """Give a message to the role it concerns, or refuse it."""
+        """Route a peer's message to the current role's handler, or refuse it."""
         role, state = self.role, self.state
         if not state.bound and isinstance(message, Fence | Append | Fetch | Offer):
             return  # E1: the cluster id comes before the first promise
@@ -284,12 +289,12 @@ class Replica:
                     return
                 if isinstance(role, Follower) and role.distrusts(message.epoch, now):
                     return
-                followed = self.obey(sender, message.epoch, now)
+                followed = self.follow_leader(sender, message.epoch, now)
                 if followed is not None:
                     try:
-                        follower.accept(state, sender.node, message)
-                    except PeerViolation as breach:
-                        followed.distrust(sender, message.epoch, breach, now)
+                        follower.handle_append(state, sender.node, message)
+                    except PeerViolation as violation:
+                        followed.distrust(sender, message.epoch, violation, now)
             case Ack() if isinstance(role, Leader):
                 role.on_ack(sender, message, now)
             case Mismatch() if isinstance(role, Leader):
@@ -317,13 +322,14 @@ class Replica:
                 follower.on_offer(state, sender, message)
 
     def _on_fence(self, sender: ReplicaId, fence: Fence, now: float) -> None:
+        """Reply to a Fence with a promise or a refusal (T4)."""
         if not takeover.may_promise(self.state, fence):
             takeover.send_refusal(self.state, sender, fence.epoch)
-        elif self.obey(sender, fence.epoch, now) is not None:
+        elif self.follow_leader(sender, fence.epoch, now) is not None:
             takeover.send_promise(self.state, sender.node)
 
     def _on_etcd(self, input: Input, now: float) -> None:
-        """Give what etcd said to the role it concerns."""
+        """Route an election event from etcd to the current role's handler."""
         role = self.role
         match input:
             case Won():
@@ -346,24 +352,25 @@ class Replica:
                 pass  # S4: stay joint; the same transaction is sent again in time
 
     def _on_configuration(self, seen: ConfigurationSeen, now: float) -> None:
+        """Apply a configuration from etcd, and halt if it discards this replica (X4)."""
         role, state = self.role, self.state
         if isinstance(role, Leader):
             role.on_configuration_seen(seen)
-        news = state.see_configuration(seen.configuration, seen.revision)
+        is_new = state.update_configuration(seen.configuration, seen.revision)
         if state.me in seen.configuration.given_up:
             self.halt(
                 "this replica was discarded by a forced failover of the other site: keep its "
                 "files for reconciliation, and replace it with `kessai new-disk`"
             )
-        elif news and isinstance(role, Takeover):
+        elif is_new and isinstance(role, Takeover):
             # It cannot change while we hold the leader key, so we have lost the key.
-            self.give_up(role.epoch, "the configuration has changed", now)
-        elif news and isinstance(role, Follower):
-            role.answer_call(now)
+            self.resign(role.epoch, "the configuration has changed", now)
+        elif is_new and isinstance(role, Follower):
+            role.campaign_if_requested(now)
 
     # -- transitions ----------------------------------------------------------------------------
 
-    def obey(self, sender: ReplicaId, epoch: int, now: float) -> Follower | None:
+    def follow_leader(self, sender: ReplicaId, epoch: int, now: float) -> Follower | None:
         """Promise `epoch` in memory and follow its leader. None if it is our own epoch."""
         state = self.state
         role = self.role
@@ -373,22 +380,22 @@ class Replica:
             self.become_follower(now, f"{sender.node} leads epoch {epoch}")
         state.promise(epoch)
         assert isinstance(self.role, Follower)
-        self.role.on_leader_sign(sender.node, epoch, now)
+        self.role.on_leader_contact(sender.node, epoch, now)
         return self.role
 
     def on_won(self, won: Won, now: float) -> None:
         """Start the takeover, or resign if the win is stale or we are not a member."""
         role, state = self.role, self.state
         expected = isinstance(role, Follower) and role.campaigning == won.attempt
-        state.see_configuration(won.configuration, won.revision)
+        state.update_configuration(won.configuration, won.revision)
         member = state.me in won.configuration.active_set and won.revision >= state.revision
         if not expected or won.epoch <= state.promised or not member:
             # The win is stale (E3), or we are not a member (T3).
             why = "no longer a member" if expected and not member else "won too late"
-            self.give_up(won.epoch, why, now)
+            self.resign(won.epoch, why, now)
             return
         assert isinstance(role, Follower)
-        last_contact = (role.leader, role.heard_at)
+        last_contact = (role.leader, role.last_contact_at)
         self.role = Takeover(state, won.epoch, won.configuration, now, last_contact=last_contact)
         self.role.begin(now)
 
@@ -402,21 +409,21 @@ class Replica:
         if not state.disk_hangs(now):
             role.resigning = False
             return
-        others = role.answering(now) - {state.me}
+        others = role.responsive_replicas(now) - {state.me}
         if not role.resigning and is_takeover_quorum(
             role.configuration, state.identity.site, others
         ):
             role.resigning = True
-            state.event("alarm", f"{state.hang_words(now)}: resigning epoch {role.epoch}")
-            state.out.ask_registry.append(Resign(role.epoch))
+            state.event("alarm", f"{state.describe_disk_hang(now)}: resigning epoch {role.epoch}")
+            state.out.etcd_requests.append(Resign(role.epoch))
 
-    def _be_fenced(self, epoch: int, now: float) -> None:
+    def _step_down_for_fence(self, epoch: int, now: float) -> None:
         """Step down and time out our own epoch, so an aborted failover ends in a new election."""
         self.become_follower(now, "fenced for a promotion of the other site")
         assert isinstance(self.role, Follower)
-        self.role.on_leader_sign(self.state.me.node, epoch, now)
+        self.role.on_leader_contact(self.state.me.node, epoch, now)
 
-    def _settle_role(self, now: float) -> None:
+    def _update_role(self, now: float) -> None:
         """Make any role transition that the step has caused."""
         role = self.role
         if isinstance(role, Takeover) and role.ready:
@@ -424,18 +431,18 @@ class Replica:
             self.role = leader
             leader.begin(now)
             for node, since in role.silent_since().items():
-                leader.peers[node].heard_at = since
-        elif isinstance(role, Takeover) and role.unfit:
-            self.give_up(role.epoch, role.unfit, now)
+                leader.peers[node].last_contact_at = since
+        elif isinstance(role, Takeover) and role.abort_reason:
+            self.resign(role.epoch, role.abort_reason, now)
             if isinstance(self.role, Follower):
-                self.role.step_back(now)
+                self.role.delay_campaign(now)
         elif isinstance(role, Leader) and role.deposed:
             # Release the key if we still hold it, so that peers need not wait for a timeout.
-            self.give_up(role.epoch, role.deposed, now)
+            self.resign(role.epoch, role.deposed, now)
 
-    def give_up(self, epoch: int, why: str, now: float) -> None:
+    def resign(self, epoch: int, why: str, now: float) -> None:
         """Release the leader key of `epoch`, and step down unless we hold a later epoch."""
-        self.state.out.ask_registry.append(Resign(epoch))
+        self.state.out.etcd_requests.append(Resign(epoch))
         if isinstance(self.role, Leader | Takeover) and epoch < self.role.epoch:
             return  # late news of an attempt before the one that won
         self.become_follower(now, f"resigned epoch {epoch}: {why}")
@@ -461,11 +468,12 @@ class Replica:
         self.state.out.persist.clear()
         self.state.out.send.clear()
         if isinstance(role, Leader | Takeover):
-            self.state.out.ask_registry.append(Resign(role.epoch))
+            self.state.out.etcd_requests.append(Resign(role.epoch))
         self.state.event("halted", reason)
         self.role = Halted(self.state, reason)
 
     def _end_leadership(self, leader: Leader) -> None:
+        """Abandon pending proposals and refuse pending reads (T9)."""
         self.state.out.abandon = True
         for waiting in leader.reads:
-            self.state.out.answer.append(ReadRefused(waiting.read, ""))
+            self.state.out.responses.append(ReadRefused(waiting.read, ""))

@@ -42,7 +42,7 @@ class SlowNodes(msgspec.Struct):
             for peer in peers
             if peer.node in self.health.successors
             and peer.replica in configuration.active_set
-            and not peer.is_silent(peer.replica, now)
+            and not peer.is_unresponsive(peer.replica, now)
         ]
         if not fit:
             return None

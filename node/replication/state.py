@@ -1,7 +1,7 @@
 """The replica state that all roles share: promise, log, durability and configuration.
 
-`State.vow` withholds a Promise, Ack or Mismatch until all earlier writes are durable (D2, D3).
-Roles never send these messages in any other way.
+`State.send_when_durable` withholds a Promise, Ack or Mismatch until all earlier writes are
+durable (D2, D3). Roles never send these messages in any other way.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Timings(msgspec.Struct, frozen=True):
     handover_ms: int = 200
     retransmit_ms: int = 300
     append_bytes: int = 1_048_576
-    appends_under_way: int = 8
+    max_appends_in_flight: int = 8
     entries_in_memory: int = 4096
     log_keep_entries: int = 20_000
 
@@ -56,14 +56,14 @@ class Timings(msgspec.Struct, frozen=True):
 class Identity(msgspec.Struct, frozen=True):
     """A replica's id, site and peers, fixed for the lifetime of the process.
 
-    `life` is a random incarnation id. `peers` maps node names to sites. `batches` maps asynchronous
+    `incarnation` is a random id. `peers` maps node names to sites. `batches` maps asynchronous
     standby sites to their replication interval in milliseconds (X6).
     """
 
     replica: ReplicaId
     site: str
     peers: Mapping[str, str]
-    life: str
+    incarnation: str
     batches: Mapping[str, int] = msgspec.field(default_factory=dict)
 
     def batch_every_ms(self, node: str) -> int:
@@ -94,7 +94,7 @@ class State(msgspec.Struct):
     configuration: Configuration | None = None
     commit: int = 0
     applied: int = 0
-    apply_asked: int = 0
+    apply_requested: int = 0
     durable_index: int = 0
     writes_issued: int = 0
     writes_persisted: int = 0
@@ -108,18 +108,17 @@ class State(msgspec.Struct):
     missed: int = 0
     disk_done_at: float = 0.0
     out: Output = msgspec.field(default_factory=Output)
-    _under_way: deque[tuple[int, int]] = msgspec.field(default_factory=deque)
-    _vows: deque[tuple[int, Send | Fenced]] = msgspec.field(default_factory=deque)
+    _writes_in_flight: deque[tuple[int, int]] = msgspec.field(default_factory=deque)
+    _withheld: deque[tuple[int, Send | Fenced]] = msgspec.field(default_factory=deque)
 
     @property
     def me(self) -> ReplicaId:
-        """This replica."""
+        """This replica's node name and disk id."""
         return self.identity.replica
 
     @property
-    def settled_on_disk(self) -> int:
-        """The last index below the window in memory that is on disk: committed, so it stays. What
-        follows may be replaced in memory and not on disk yet."""
+    def stable_disk_index(self) -> int:
+        """The highest index that can safely be read from disk; later entries may be stale there."""
         return min(self.log.base_index, self.durable_index)
 
     def check_log(self) -> None:
@@ -140,7 +139,7 @@ class State(msgspec.Struct):
         return len(self.configuration.given_up) if self.configuration is not None else 0
 
     def is_member(self) -> bool:
-        """Is this replica in the active site's in-sync set, as far as it knows? (T1)"""
+        """Whether this replica is in the active site's in-sync set, as far as it knows (T1)."""
         return self.configuration is not None and self.me in self.configuration.active_set
 
     def next_attempt(self) -> int:
@@ -153,7 +152,7 @@ class State(msgspec.Struct):
         self.last_change = f"{kind}: {detail}"
         self.out.events.append(Event(kind, detail, facts))
 
-    def tell_rolled_back(self, replica: ReplicaId) -> None:
+    def report_rolled_back(self, replica: ReplicaId) -> None:
         """Report a replica that has lost acknowledged entries (D5)."""
         self.event("rolled-back", f"{replica} lost acknowledged entries: excluded from quorums")
 
@@ -161,17 +160,18 @@ class State(msgspec.Struct):
         """Send a message that makes no claim about durability."""
         self.out.send.append(Send(node, message))
 
-    def vow(self, node: str, message: Promise | Ack | Mismatch) -> None:
-        """Send once every write issued so far is on disk (D2, D3)."""
+    def send_when_durable(self, node: str, message: Promise | Ack | Mismatch) -> None:
+        """Send a message once every write issued so far is on disk (D2, D3)."""
         self._withhold(Send(node, message))
 
-    def vow_answer(self, fenced: Fenced) -> None:
+    def respond_when_durable(self, fenced: Fenced) -> None:
         """Reply to a forced failover's fence once all earlier writes are durable (X4)."""
         self._withhold(fenced)
 
-    def _withhold(self, vow: Send | Fenced) -> None:
-        self._vows.append((self.writes_issued, vow))
-        self._release()
+    def _withhold(self, reply: Send | Fenced) -> None:
+        """Queue a reply until every write issued so far is durable."""
+        self._withheld.append((self.writes_issued, reply))
+        self._release_replies()
 
     def write(self, truncate_after: int | None = None, entries: Sequence[Entry] = ()) -> int:
         """Issue an atomic write of the current promise and revision, a truncation and entries.
@@ -182,18 +182,18 @@ class State(msgspec.Struct):
         if truncate_after is not None:
             # Late completions must not mark truncated entries as durable (D2).
             self.durable_index = min(self.durable_index, truncate_after)
-            self._under_way = deque(
-                (number, min(index, truncate_after)) for number, index in self._under_way
+            self._writes_in_flight = deque(
+                (number, min(index, truncate_after)) for number, index in self._writes_in_flight
             )
         if entries:
-            self._under_way.append((self.writes_issued, entries[-1].index))
+            self._writes_in_flight.append((self.writes_issued, entries[-1].index))
         self.writes_promised = self.promised
         self.out.persist.append(
             Write(self.writes_issued, self.promised, self.revision, truncate_after, tuple(entries))
         )
         return self.writes_issued
 
-    def take(self, entries: Sequence[Entry]) -> None:
+    def append_entries(self, entries: Sequence[Entry]) -> None:
         """Append entries, truncating any conflicting suffix in the same write."""
         cut = None
         if entries and entries[0].index <= self.log.last_index:
@@ -212,45 +212,46 @@ class State(msgspec.Struct):
         """
         self.writes_issued += 1
         self.durable_index = min(self.durable_index, self.commit)
-        self._under_way = deque(
-            (number, min(index, self.commit)) for number, index in self._under_way
+        self._writes_in_flight = deque(
+            (number, min(index, self.commit)) for number, index in self._writes_in_flight
         )
         self.log = Log(offer.entry)
-        self.commit = self.applied = self.apply_asked = self.pruned = offer.index
-        self._under_way.append((self.writes_issued, offer.index))
+        self.commit = self.applied = self.apply_requested = self.pruned = offer.index
+        self._writes_in_flight.append((self.writes_issued, offer.index))
         self.writes_promised = self.promised
         self.out.persist.append(Install(self.writes_issued, self.promised, self.revision, offer))
 
     def on_persisted(self, number: int, now: float) -> None:
-        """Every write up to `number` is on disk: release what waited for it."""
+        """Record that writes up to `number` are durable, and send the replies waiting for them."""
         self.disk_done_at = now
         self.writes_persisted = max(self.writes_persisted, number)
-        while self._under_way and self._under_way[0][0] <= number:
-            self.durable_index = max(self.durable_index, self._under_way.popleft()[1])
-        self._release()
+        while self._writes_in_flight and self._writes_in_flight[0][0] <= number:
+            self.durable_index = max(self.durable_index, self._writes_in_flight.popleft()[1])
+        self._release_replies()
 
     def watch_disk(self, now: float) -> None:
         """Reset the hung-disk timer if the disk is idle. Called on every tick."""
-        if self.writes_persisted == self.writes_issued and self.applied == self.apply_asked:
+        if self.writes_persisted == self.writes_issued and self.applied == self.apply_requested:
             self.disk_done_at = now
 
     def disk_hangs(self, now: float) -> bool:
         """Whether the disk has pending work but completed none within the timeout (T10)."""
         return now - self.disk_done_at > max(self.timings.eviction_ms, BUSY_DISK_MS)
 
-    def hang_words(self, now: float) -> str:
+    def describe_disk_hang(self, now: float) -> str:
         """Describe the disk hang, for events and status."""
         waited_ms = now - self.disk_done_at
         return f"the disk of {self.me.node} hangs: nothing was written for {waited_ms:.0f} ms"
 
-    def _release(self) -> None:
-        while self._vows and self._vows[0][0] <= self.writes_persisted:
-            vow = self._vows.popleft()[1]
-            if isinstance(vow, Fenced):
-                self.out.answer.append(vow)
+    def _release_replies(self) -> None:
+        """Emit the withheld replies whose writes are now durable."""
+        while self._withheld and self._withheld[0][0] <= self.writes_persisted:
+            reply = self._withheld.popleft()[1]
+            if isinstance(reply, Fenced):
+                self.out.responses.append(reply)
             # Drop replies to a leader that has been fenced since.
-            elif vow.message.epoch >= self.promised:
-                self.out.send.append(vow)
+            elif reply.message.epoch >= self.promised:
+                self.out.send.append(reply)
 
     def promise(self, epoch: int) -> None:
         """Promise `epoch` in memory; the caller issues the write that makes it durable."""
@@ -258,7 +259,7 @@ class State(msgspec.Struct):
             raise ProtocolViolation(f"promise of epoch {epoch} after {self.promised}")
         self.promised = epoch
 
-    def see_configuration(self, configuration: Configuration, revision: int) -> bool:
+    def update_configuration(self, configuration: Configuration, revision: int) -> bool:
         """Adopt a configuration from etcd unless it is stale; return whether it was new."""
         self.bound = True
         known = self.revision if self.configuration is not None else self.revision - 1
@@ -271,14 +272,14 @@ class State(msgspec.Struct):
         return True
 
     def advance_commit(self, index: int) -> None:
-        """Entries up to `index` are committed: have them applied, in order, once."""
+        """Raise the commit index to `index`, and request that the new entries be applied."""
         if index <= self.commit:
             return
         if index > self.log.last_index:
             raise ProtocolViolation(f"commit index {index} beyond the log's end")
         self.commit = index
-        self.out.apply.extend(self.log.between(self.apply_asked + 1, index))
-        self.apply_asked = index
+        self.out.apply.extend(self.log.between(self.apply_requested + 1, index))
+        self.apply_requested = index
 
     def on_applied(self, index: int, now: float) -> None:
         """Record the applied index, and trim old entries from memory."""

@@ -38,34 +38,34 @@ def make_promise(state: State) -> Promise:
 
 
 def send_promise(state: State, leader: str) -> None:
-    """Tell `leader` what is promised and where the log ends, once all of it is on disk (D3)."""
+    """Send `leader` a Promise once the promised epoch and the log are durable (D3)."""
     if state.promised > state.writes_promised:
         state.write()
-    state.vow(leader, make_promise(state))
+    state.send_when_durable(leader, make_promise(state))
 
 
-def on_fence_asked(state: State, asked: FenceAsked) -> None:
+def on_fence_asked(state: State, request: FenceAsked) -> None:
     """Durably promise a forced failover's epoch (X4).
 
     That epoch has no leader. The replica rejects its old leader and accepts only a later epoch.
     """
-    if asked.epoch <= state.promised:
-        refuse = Refuse(asked.epoch, state.promised, state.revision)
-        state.out.answer.append(Fenced(asked.ticket, refuse))
+    if request.epoch <= state.promised:
+        refuse = Refuse(request.epoch, state.promised, state.revision)
+        state.out.responses.append(Fenced(request.ticket, refuse))
         return
-    state.promise(asked.epoch)
+    state.promise(request.epoch)
     state.write()
-    state.vow_answer(Fenced(asked.ticket, make_promise(state)))
-    state.event("fenced", f"at {asked.epoch}, for a promotion of the other site")
+    state.respond_when_durable(Fenced(request.ticket, make_promise(state)))
+    state.event("fenced", f"at {request.epoch}, for a promotion of the other site")
 
 
 def on_fetch(state: State, sender: ReplicaId, fetch: Fetch) -> None:
-    """Answer from memory, or have older entries read from disk. Only for the promised epoch."""
+    """Send a new leader the entries that it requested, reading older ones from disk (T5)."""
     log = state.log
     if fetch.epoch != state.promised:
         send_refusal(state, sender, fetch.epoch)
     elif fetch.prev_index < log.base_index:
-        first, last = fetch.prev_index + 1, state.settled_on_disk
+        first, last = fetch.prev_index + 1, state.stable_disk_index
         state.out.load.append(Load(sender.node, first, last, fetch.epoch, fetch=True))
     else:
         matched = log.matches(fetch.prev_index, fetch.prev_epoch, fetch.prev_hash)
@@ -86,12 +86,12 @@ def on_fetch_loaded(state: State, loaded: Loaded) -> None:
     if load.epoch == state.promised:
         state.send(
             load.node,
-            Entries(load.epoch, load.first - 1, True, loaded.lasting, state.log.last_index),
+            Entries(load.epoch, load.first - 1, True, loaded.valid_entries, state.log.last_index),
         )
 
 
 def send_refusal(state: State, sender: ReplicaId, epoch: int) -> None:
-    """Tell a fenced sender what is promised here (T8)."""
+    """Reject a message from a stale epoch, reporting the promised epoch (T8)."""
     state.send(sender.node, Refuse(epoch, state.promised, state.revision))
 
 
@@ -119,33 +119,33 @@ class Takeover(msgspec.Struct):
     fetch_tries: int = 0
     fetch_at: float = 0.0
     ready: bool = False
-    unfit: str = ""
+    abort_reason: str = ""
     resigning: bool = False
     last_contact: tuple[str, float] = ("", 0.0)
 
     role = "takeover"
 
     def begin(self, now: float) -> None:
-        """Promise the own epoch and fence everybody (T4)."""
+        """Promise the new epoch locally, and send Fence to all peers (T4)."""
         self.state.promise(self.epoch)
         self.own_write = self.state.write()
         self.state.event("takeover", f"won epoch {self.epoch}, fencing the previous leader")
-        self._fence(now)
+        self._send_fences(now)
 
     def on_tick(self, now: float) -> None:
         """Repeat Fence, which doubles as a heartbeat (T2), and retry a slow Fetch."""
         if now - self.fenced_at >= self.state.timings.heartbeat_ms:
-            self._fence(now)
+            self._send_fences(now)
         if self.donor is not None and now - self.fetch_at >= self.state.timings.retransmit_ms:
-            self._chase(now)
-        self._choose(now)
+            self._retry_fetch(now)
+        self._choose_log(now)
 
     def is_urgent(self, now: float) -> bool:
         """Always true, because the cluster is unavailable during a takeover."""
         return True
 
-    def answering(self, now: float) -> Set[ReplicaId]:
-        """Who has promised."""
+    def responsive_replicas(self, now: float) -> Set[ReplicaId]:
+        """The replicas whose promise has arrived."""
         return self.promises.keys()
 
     def silent_since(self) -> dict[str, float]:
@@ -154,7 +154,7 @@ class Takeover(msgspec.Struct):
         These are the previous leader and, after a site failover, the rest of its site, if no write
         quorum remains without them. Each has at least one heartbeat interval to respond to Fence.
         """
-        (previous, heard_at), sites = self.last_contact, self.state.identity.peers
+        (previous, last_contact_at), sites = self.last_contact, self.state.identity.peers
         if previous not in sites:
             return {}
         lost = {previous}
@@ -166,14 +166,14 @@ class Takeover(msgspec.Struct):
             return {}
         timings = self.state.timings
         earliest = self.started_at - max(0, timings.eviction_ms - timings.heartbeat_ms)
-        return dict.fromkeys(lost, max(heard_at, earliest))
+        return dict.fromkeys(lost, max(last_contact_at, earliest))
 
     def on_persisted(self, now: float) -> None:
-        """The own promise counts once it is on disk, like anybody's (D3, D4)."""
+        """Count this replica's own promise once it is durable (D3, D4)."""
         if self.state.me in self.promises or self.state.writes_persisted < self.own_write:
             return
         self.promises[self.state.me] = make_promise(self.state)
-        self._choose(now)
+        self._choose_log(now)
 
     def on_promise(self, sender: ReplicaId, promise: Promise, now: float) -> None:
         """Record a member's promise.
@@ -193,13 +193,13 @@ class Takeover(msgspec.Struct):
             )
         if promise.last_index >= self.state.floor.index:
             self.promises[sender] = promise
-            self._choose(now)
+            self._choose_log(now)
         elif sender not in self.rolled_back:
             self.rolled_back.add(sender)
-            self.state.tell_rolled_back(sender)
+            self.state.report_rolled_back(sender)
 
     def on_entries(self, sender: ReplicaId, reply: Entries, now: float) -> None:
-        """The donor's entries; several chunks may be needed (T5)."""
+        """Validate a chunk of the donor's log, then fetch the next or install the result (T5)."""
         if reply.epoch != self.epoch or sender != self.donor:
             return
         last = self.fetched[-1] if self.fetched else None
@@ -210,36 +210,38 @@ class Takeover(msgspec.Struct):
         follows = not reply.entries or is_chain(expected, chain, reply.entries[:1])
         if expected > self.state.commit and not last and not (reply.matched and follows):
             # What is committed there and pruned is another entry here: we cannot be brought level.
-            self._pass_over(f"the log of {sender} diverges from ours at its prune point", now)
+            self._skip_donor(f"the log of {sender} diverges from ours at its prune point", now)
             return
         if not reply.matched:
-            self._refuse(f"has another entry at index {expected}, which is committed", now)
+            self._reject_donor(f"has another entry at index {expected}, which is committed", now)
             return
         if not is_chain(expected, chain, reply.entries):
-            self._refuse("sent entries that do not form a chain", now)
+            self._reject_donor("sent entries that do not form a chain", now)
             return
         self.fetched.extend(reply.entries)
         promised = self.promises[sender]
         reached = self.fetched[-1].index if self.fetched else expected
         if reached >= promised.last_index:
-            self._install()
+            self._install_fetched()
         elif reply.entries:
             self.fetch_tries = 0
-            self._ask(now)
+            self._send_fetch(now)
 
-    def _fence(self, now: float) -> None:
+    def _send_fences(self, now: float) -> None:
+        """Send Fence for the new epoch to every peer."""
         self.fenced_at = now
         for node in self.state.identity.peers:
             # Those who have promised hear it too: it keeps them from suspecting us.
             self.state.send(node, Fence(self.epoch, self.state.revision))
 
-    def _choose(self, now: float) -> None:
-        """With a takeover quorum of promises, take the greatest log of all members that promised
-        (T5)."""
+    def _choose_log(self, now: float) -> None:
+        """Select the most up-to-date promised log once a takeover quorum has promised (T5)."""
         if self.donor is not None or self.ready or self.state.me not in self.promises:
             return
         site = self.state.identity.site
-        if not is_takeover_quorum(self.configuration, site, self.promises) or self._is_unsure(now):
+        if not is_takeover_quorum(
+            self.configuration, site, self.promises
+        ) or self._needs_second_promise(now):
             return
         best = max(
             self.promises,
@@ -258,18 +260,19 @@ class Takeover(msgspec.Struct):
         self.fetched = []
         self.fetch_tries = 0
         if self.promises[best].prune_index > log.last_index:
-            self._pass_over(f"the log of {best} begins after ours ends", now)
+            self._skip_donor(f"the log of {best} begins after ours ends", now)
             return
         self.state.event("fetch", f"log of {best} is newer: {greatest}")
-        self._ask(now)
+        self._send_fetch(now)
 
-    def _is_unsure(self, now: float) -> bool:
+    def _needs_second_promise(self, now: float) -> bool:
         """Whether to wait for a second promise, which could reveal a local rollback (D5)."""
         alone = len(self.promises) == 1 < len(self.configuration.members)
         waited = now - self.started_at
         return alone and not self.state.floor.index and waited < self.state.timings.suspicion_ms
 
-    def _ask(self, now: float) -> None:
+    def _send_fetch(self, now: float) -> None:
+        """Request the next chunk of log entries from the donor."""
         assert self.donor is not None
         self.fetch_at = now
         if self.fetched:
@@ -283,37 +286,39 @@ class Takeover(msgspec.Struct):
             fetch = Fetch(self.epoch, index, log.at(index).epoch, log.at(index).hash)
         self.state.send(self.donor.node, fetch)
 
-    def _chase(self, now: float) -> None:
+    def _retry_fetch(self, now: float) -> None:
         """Retry the Fetch, or skip an unresponsive donor if a quorum remains without it (T5)."""
         self.fetch_tries += 1
-        if self.fetch_tries > FETCH_TRIES and self._quorum_without_donor():
-            self._pass_over(f"{self.donor} is unresponsive", now)
+        if self.fetch_tries > FETCH_TRIES and self._has_quorum_without_donor():
+            self._skip_donor(f"{self.donor} is unresponsive", now)
         else:
-            self._ask(now)
+            self._send_fetch(now)
 
-    def _quorum_without_donor(self) -> bool:
+    def _has_quorum_without_donor(self) -> bool:
         others = {replica for replica in self.promises if replica != self.donor}
         return is_takeover_quorum(self.configuration, self.state.identity.site, others)
 
-    def _refuse(self, what: str, now: float) -> None:
+    def _reject_donor(self, what: str, now: float) -> None:
         """Reject a donor that sent invalid data. Raises `ProtocolViolation` if our log is bad."""
         self.state.check_log()
         self.state.event("breach", f"{self.donor} {what}: its log is refused")
-        self._pass_over(f"the log of {self.donor} is refused", now)
+        self._skip_donor(f"the log of {self.donor} is refused", now)
 
-    def _pass_over(self, why: str, now: float) -> None:
+    def _skip_donor(self, why: str, now: float) -> None:
         """Skip the donor if a quorum remains without it; otherwise abandon the takeover."""
         assert self.donor is not None
-        if not self._quorum_without_donor():
-            self.unfit = why
+        if not self._has_quorum_without_donor():
+            self.abort_reason = why
             return
         self.state.event("fetch", f"{why}, choosing another log")
         del self.promises[self.donor]
         self.donor = None
-        self._choose(now)
+        self._choose_log(now)
 
-    def _install(self) -> None:
-        """Keep the prefix that agrees, replace the rest: one write, durable together (T5)."""
-        self.state.take(self.fetched[self.state.log.agrees(self.fetched) :])
+    def _install_fetched(self) -> None:
+        """Replace the conflicting log suffix with the fetched entries in one write (T5)."""
+        self.state.append_entries(
+            self.fetched[self.state.log.matching_prefix_length(self.fetched) :]
+        )
         self.donor = None
         self.ready = True

@@ -33,7 +33,7 @@ class Transfer(msgspec.Struct):
     target: Progress
     site: str
     started_at: float
-    asked_at: float | None = None
+    requested_at: float | None = None
     slow_reason: str = ""
 
     @property
@@ -44,38 +44,38 @@ class Transfer(msgspec.Struct):
     @property
     def phase(self) -> str:
         """The phase of a switchover, for status output."""
-        return "draining" if self.asked_at is None else "asking etcd"
+        return "draining" if self.requested_at is None else "asking etcd"
 
     def advance(self, now: float) -> None:
-        """Ask the target once it has everything and everything is committed.
+        """Send Handover to the target once all entries are committed and it has them.
 
         A slow leader asks at once, because draining may need its own disk or link. The target
         obtains any committed entry that it lacks as in every takeover (T5).
         """
         is_drained = self.state.commit == self.state.log.last_index == self.target.match
-        if self.asked_at is not None or not (is_drained or self.slow_reason):
+        if self.requested_at is not None or not (is_drained or self.slow_reason):
             return
-        self.asked_at = now
+        self.requested_at = now
         # Safe before the transaction, because the target also waits for the change in etcd.
         self.state.send(self.target.node, Handover(self.epoch))
-        words = f"transferring leadership to {self.target.node}"
+        description = f"transferring leadership to {self.target.node}"
         if self.slow_reason:
-            words += f" because {self.state.me.node} is slow: {self.slow_reason}"
+            description += f" because {self.state.me.node} is slow: {self.slow_reason}"
         if self.site:
-            words = f"switching over to site {self.site}, new leader {self.target.node}"
+            description = f"switching over to site {self.site}, new leader {self.target.node}"
             switched = msgspec.structs.replace(self.configuration, active_site=self.site)
-            self.state.out.ask_registry.append(
+            self.state.out.etcd_requests.append(
                 ChangeConfiguration(self.number, self.epoch, self.revision, switched, switches=True)
             )
-        self.state.event(self.kind, words, to=self.target.node)
+        self.state.event(self.kind, description, to=self.target.node)
 
-    def is_over(self, now: float) -> bool:
+    def has_timed_out(self, now: float) -> bool:
         """Whether the current phase has timed out."""
         timings = self.state.timings
-        if self.asked_at is None:
+        if self.requested_at is None:
             return now - self.started_at > timings.handover_ms
         limit = timings.etcd_deadline_ms if self.site else timings.handover_ms
-        return now - self.asked_at > limit
+        return now - self.requested_at > limit
 
 
 def choose_target(
@@ -108,7 +108,7 @@ def choose_target(
         if peer.replica in members and wanted in ("", peer.node) and not peer.probing
     ]
     if fit:
-        return max(fit, key=lambda peer: (peer.node not in avoid, peer.match, peer.heard_at))
+        return max(fit, key=lambda peer: (peer.node not in avoid, peer.match, peer.last_contact_at))
     if site:
         return f"no replica of site {site} is caught up"
     return f"no in-sync peer {wanted or 'at all'} to hand over to"

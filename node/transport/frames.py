@@ -43,29 +43,29 @@ class WireFormatMismatch(FrameError):
 class FrameReader:
     """Splits a byte stream into length-prefixed frames, buffering incomplete ones."""
 
-    def __init__(self, most: int) -> None:
-        """`most`: the longest body that is taken; it may be changed between two reads."""
-        self.most = most
+    def __init__(self, max_bytes: int) -> None:
+        """`max_bytes` limits a frame's body, and may be changed between reads."""
+        self.max_bytes = max_bytes
         self._begun = False
         self._rest = bytearray()
         self._needed = 0
 
     def feed(self, data: Body) -> list[Body]:
-        """The bodies that `data` completes. Raises `FrameError`; then the connection is over."""
+        """Add received bytes and return the completed frame bodies. Raises `FrameError`."""
         if self._rest:
             self._rest += data
             if len(self._rest) < self._needed:
                 return []
             data, self._rest = self._rest, bytearray()
-        at = 0 if self._begun else self._begin(data)
+        at = 0 if self._begun else self._check_preface(data)
         end = len(data)
         found = []
         self._needed = 4
         while self._begun and at + 4 <= end:
             start = at + 4
             length = int.from_bytes(data[at:start], "big")
-            if length > self.most:
-                raise FrameError(f"a frame of {length} bytes (the limit is {self.most})")
+            if length > self.max_bytes:
+                raise FrameError(f"a frame of {length} bytes (the limit is {self.max_bytes})")
             if start + length > end:
                 self._needed = 4 + length
                 break
@@ -75,8 +75,8 @@ class FrameReader:
             self._rest = bytearray(data[at:])
         return found
 
-    def _begin(self, data: Body) -> int:
-        """Where the first frame begins; 0 while the preface is not whole."""
+    def _check_preface(self, data: Body) -> int:
+        """Validate the preface and return its length, or 0 while it is incomplete."""
         if data[: len(MAGIC)] != MAGIC[: len(data)]:
             raise FrameError("an invalid protocol preface")
         if len(data) < len(PREFACE):
@@ -96,12 +96,12 @@ class Codec(Generic[T]):
         self._decode = msgspec.msgpack.Decoder(kinds).decode
 
     def encode(self, message: T) -> bytes:
-        """The frame that carries `message`."""
+        """Encode `message` as a length-prefixed frame."""
         body = _pack(message)
         return len(body).to_bytes(4, "big") + body
 
     def decode(self, body: Body) -> T:
-        """What a frame carries. Raises `FrameError`."""
+        """Decode a frame's body into a message. Raises `FrameError`."""
         try:
             return cast(T, self._decode(body))
         except msgspec.MsgspecError as problem:

@@ -81,7 +81,7 @@ ANSWER: Final[Codec[Welcome | Refusal]] = Codec(Welcome | Refusal)
 """What a Hello is answered with."""
 
 
-def other_format(theirs: int, who: str, us: str) -> str:
+def wire_format_error(theirs: int, who: str, us: str) -> str:
     """The error message for a wire format mismatch between `who` and `us`."""
     older = us if theirs > WIRE_FORMAT else who
     return (
@@ -90,7 +90,7 @@ def other_format(theirs: int, who: str, us: str) -> str:
     )
 
 
-def cannot_read(node: str, newest: int, written: int) -> str:
+def log_format_error(node: str, newest: int, written: int) -> str:
     """The error message for a node that does not support its cluster's log format."""
     return (
         f"{node} reads log entries up to format {newest}, its cluster writes format {written}: "
@@ -98,7 +98,7 @@ def cannot_read(node: str, newest: int, written: int) -> str:
     )
 
 
-def wrong_certificate(tls: Credentials | None, transport: asyncio.Transport, node: str) -> str:
+def check_peer_certificate(tls: Credentials | None, transport: asyncio.Transport, node: str) -> str:
     """Return an error unless the peer has the certificate of `node`; otherwise "".
 
     An accepted connection is closed if that certificate is later revoked.
@@ -124,17 +124,17 @@ class LogRateLimiter:
     def __init__(self, now_s: Callable[[], float], every_s: float = LOG_INTERVAL_S) -> None:
         self._now_s = now_s
         self._every_s = every_s
-        self._said: dict[Hashable, float] = {}
+        self._logged_at: dict[Hashable, float] = {}
 
     def allow(self, subject: Hashable) -> bool:
         """Whether `subject` may be logged now; if so, its interval restarts."""
         now = self._now_s()
-        said = self._said.get(subject)
-        if said is not None and now - said < self._every_s:
+        logged_at = self._logged_at.get(subject)
+        if logged_at is not None and now - logged_at < self._every_s:
             return False
-        if len(self._said) >= _SUBJECTS:
-            self._said.clear()  # bounds memory, at the cost of some repeated messages
-        self._said[subject] = now
+        if len(self._logged_at) >= _SUBJECTS:
+            self._logged_at.clear()  # bounds memory, at the cost of some repeated messages
+        self._logged_at[subject] = now
         return True
 
 
@@ -144,25 +144,26 @@ class HandshakeValidator:
     def __init__(
         self, hello: Callable[[], Hello], sites: Mapping[str, str], now_s: Callable[[], float]
     ) -> None:
-        """`hello` says who we are; `sites` maps every other node's name to its site."""
+        """`hello` returns this node's identity; `sites` maps each peer's name to its site."""
         self._hello = hello
         self._sites = sites
         self._now_s = now_s
-        self._heard_s: dict[ReplicaId, float] = {}
+        self._last_active_s: dict[ReplicaId, float] = {}
 
-    def problem(self, hello: Hello) -> str:
+    def rejection_reason(self, hello: Hello) -> str:
         """The reason for rejecting this peer, or ""."""
-        return self._stranger(hello) or self._double(hello)
+        return self._identity_error(hello) or self._duplicate_error(hello)
 
-    def heard(self, replica: ReplicaId) -> None:
+    def record_activity(self, replica: ReplicaId) -> None:
         """Record activity from an accepted peer."""
-        self._heard_s[replica] = self._now_s()
+        self._last_active_s[replica] = self._now_s()
 
-    def left(self, replica: ReplicaId) -> None:
+    def forget(self, replica: ReplicaId) -> None:
         """Forget a peer whose connection has closed."""
-        self._heard_s.pop(replica, None)
+        self._last_active_s.pop(replica, None)
 
-    def _stranger(self, hello: Hello) -> str:
+    def _identity_error(self, hello: Hello) -> str:
+        """Describe a mismatch in the peer's cluster, name, log format or site; otherwise ""."""
         us = self._hello()
         if hello.cluster != us.cluster:
             return (
@@ -181,7 +182,7 @@ class HandshakeValidator:
             )
         for one, other in ((hello, us), (us, hello)):
             if one.log_format_max < other.log_format:
-                return cannot_read(one.node, one.log_format_max, other.log_format)
+                return log_format_error(one.node, one.log_format_max, other.log_format)
         site = self._sites.get(hello.node)
         if site is None:
             return (
@@ -195,12 +196,17 @@ class HandshakeValidator:
             )
         return ""
 
-    def _double(self, hello: Hello) -> str:
+    def _duplicate_error(self, hello: Hello) -> str:
+        """Describe the conflict if the node is already active with another disk; otherwise ""."""
         # After a disk replacement the old incarnation is silent; a duplicate process is not. With
         # the same disk it is the same replica, whose old connection has not ended yet.
         now = self._now_s()
-        for other, heard_s in self._heard_s.items():
-            if other.node == hello.node and other.disk != hello.disk_id and now - heard_s < ALIVE_S:
+        for other, active_s in self._last_active_s.items():
+            if (
+                other.node == hello.node
+                and other.disk != hello.disk_id
+                and now - active_s < ALIVE_S
+            ):
                 return (
                     f"duplicate node name {hello.node}: disk {hello.disk_id} is refused "
                     f"while disk {other.disk} is connected: stop one of them, or correct "

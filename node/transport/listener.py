@@ -31,8 +31,8 @@ from node.transport.handshake import (
     Refusal,
     SnapshotRequest,
     Welcome,
-    other_format,
-    wrong_certificate,
+    check_peer_certificate,
+    wire_format_error,
 )
 from node.transport.peers import enable_keepalive
 
@@ -89,10 +89,10 @@ class Listener:
             sending.cancel()
         await asyncio.gather(*self.sending, return_exceptions=True)
 
-    def say(self, subject: Hashable, words: str) -> None:
+    def report_rejection(self, subject: Hashable, description: str) -> None:
         """Report a rejected peer, rate-limited per `subject`."""
         if self._log_limiter.allow(subject):
-            self._on_stranger(words)
+            self._on_stranger(description)
 
 
 class _InboundConnection(asyncio.Protocol):
@@ -118,60 +118,64 @@ class _InboundConnection(asyncio.Protocol):
         if self._listener.tls is not None:
             self._listener.tls.closed(self._transport.abort)
         if self._sender is not None:
-            self._listener.validator.left(self._sender)
+            self._listener.validator.forget(self._sender)
 
     def data_received(self, data: bytes) -> None:
         """Validate the handshake, then deliver messages."""
         try:
             bodies = self._frames.feed(data)
             if self._sender is None and bodies:
-                self._begin(OPENING.decode(bodies.pop(0)))
+                self._handle_handshake(OPENING.decode(bodies.pop(0)))
             if self._sender is not None and bodies:
-                self._hear(self._sender, bodies)
+                self._receive(self._sender, bodies)
         except WireFormatMismatch as other:
-            words = other_format(other.number, self._host(), self._listener.hello().node)
-            self._listener.say(words, words)
+            description = wire_format_error(
+                other.number, self._peer_host(), self._listener.hello().node
+            )
+            self._listener.report_rejection(description, description)
             self._transport.write(PREFACE)  # from which it learns the same
             self._transport.close()
         except FrameError as problem:
-            who = self._sender.node if self._sender is not None else self._host()
-            self._listener.say(who, f"{who} sent {problem}: its connection is closed")
+            who = self._sender.node if self._sender is not None else self._peer_host()
+            self._listener.report_rejection(who, f"{who} sent {problem}: its connection is closed")
             self._transport.abort()
 
-    def _host(self) -> str:
+    def _peer_host(self) -> str:
         return str(self._transport.get_extra_info("peername")[0])
 
-    def _begin(self, opening: Hello | SnapshotRequest) -> None:
+    def _handle_handshake(self, opening: Hello | SnapshotRequest) -> None:
+        """Accept or refuse the peer, or start a snapshot transfer, based on its first frame."""
         self._handshake_timer.cancel()
         self._transport.write(PREFACE)
         listener = self._listener
-        problem = wrong_certificate(listener.tls, self._transport, opening.node)
+        problem = check_peer_certificate(listener.tls, self._transport, opening.node)
         if isinstance(opening, SnapshotRequest) and not problem:
-            self._hand_over(opening)
+            self._serve_snapshot(opening)
             return
         if isinstance(opening, Hello):
-            problem = problem or listener.validator.problem(opening)
+            problem = problem or listener.validator.rejection_reason(opening)
         if problem:
-            listener.say((opening.node, problem), problem)
+            listener.report_rejection((opening.node, problem), problem)
             self._transport.write(ANSWER.encode(Refusal(problem)))
             self._transport.close()
             return
         assert isinstance(opening, Hello)
         us = listener.hello()
         self._sender = ReplicaId(opening.node, opening.disk_id)
-        listener.validator.heard(self._sender)
-        self._frames.most = FRAME_BYTES
+        listener.validator.record_activity(self._sender)
+        self._frames.max_bytes = FRAME_BYTES
         self._transport.write(ANSWER.encode(Welcome(us.node, us.disk_id, accepts_health=True)))
 
-    def _hear(self, sender: ReplicaId, bodies: Sequence[Body]) -> None:
+    def _receive(self, sender: ReplicaId, bodies: Sequence[Body]) -> None:
+        """Decode and deliver a peer's messages, and reply to its pings."""
         messages = [MESSAGES.decode(body) for body in bodies if body]
-        self._listener.validator.heard(sender)
+        self._listener.validator.record_activity(sender)
         if len(messages) < len(bodies):
             self._transport.write(PING)  # its own answer
         if messages:
             self._listener.on_messages(sender, messages)
 
-    def _hand_over(self, request: SnapshotRequest) -> None:
+    def _serve_snapshot(self, request: SnapshotRequest) -> None:
         """Pass the connection to the snapshot sender."""
         listener, transport = self._listener, self._transport
         loop = asyncio.get_running_loop()
@@ -184,6 +188,7 @@ class _InboundConnection(asyncio.Protocol):
         listener.sending.add(sending)
 
         def sent(_: object) -> None:
+            """Unregister the connection when the snapshot transfer ends."""
             listener.sending.discard(sending)
             listener.transports.discard(transport)
             if listener.tls is not None:

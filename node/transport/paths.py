@@ -36,32 +36,33 @@ restored path.
 class Path(msgspec.Struct):
     """The connection state and latency of one network path to a peer.
 
-    `stands` means connected. `asked_at` is the time of the outstanding ping, if any. `carries`
+    `ping_sent_at` is the time of the outstanding ping, if any. `has_traffic`
     means that messages were sent since the last ping.
     """
 
-    stands: bool = False
-    carries: bool = False
-    asked_at: float | None = None
-    last_asked_at: float = -math.inf
+    connected: bool = False
+    has_traffic: bool = False
+    ping_sent_at: float | None = None
+    last_ping_at: float = -math.inf
     slowest: float = 0.0
     slowest_at: float = 0.0
 
-    def awaited(self, now: float) -> float:
-        """For how long an answer has been awaited; 0 if none is."""
-        return 0.0 if self.asked_at is None else now - self.asked_at
+    def ping_age_ms(self, now: float) -> float:
+        """The time since the outstanding ping was sent, or 0 if there is none."""
+        return 0.0 if self.ping_sent_at is None else now - self.ping_sent_at
 
     def cost(self, now: float) -> float:
         """The estimated latency in milliseconds; infinite if disconnected."""
-        if not self.stands:
+        if not self.connected:
             return math.inf
-        return max(self._remembered(now), self.awaited(now))
+        return max(self._decayed_latency_ms(now), self.ping_age_ms(now))
 
-    def answers(self, took: float, now: float) -> None:
+    def record_round_trip(self, took: float, now: float) -> None:
         """Record a round-trip time."""
-        self.slowest, self.slowest_at = max(took, self._remembered(now)), now
+        self.slowest, self.slowest_at = max(took, self._decayed_latency_ms(now)), now
 
-    def _remembered(self, now: float) -> float:
+    def _decayed_latency_ms(self, now: float) -> float:
+        """The slowest recent round trip, decayed exponentially with its age."""
         return self.slowest * math.exp2((self.slowest_at - now) / HALF_LIFE_MS)
 
 
@@ -74,78 +75,81 @@ class PathSelector:
         self._refused_at = -math.inf
 
     @property
-    def stand(self) -> bool:
-        """Is there a connection at all?"""
-        return any(path.stands for path in self._paths)
+    def is_connected(self) -> bool:
+        """Whether any path is connected."""
+        return any(path.connected for path in self._paths)
 
-    def busy(self, now: float) -> bool:
+    def needs_polling(self, now: float) -> bool:
         """Whether any ping is needed or outstanding."""
         return now - self._refused_at < REFUSED_MS or any(
-            path.stands and (path.carries or path.asked_at is not None) for path in self._paths
+            path.connected and (path.has_traffic or path.ping_sent_at is not None)
+            for path in self._paths
         )
 
     # What happened
 
-    def began(self, number: int) -> None:
+    def mark_connected(self, number: int) -> None:
         """Mark a path as connected, keeping its latency history."""
-        self._paths[number].stands = True
+        self._paths[number].connected = True
 
-    def ended(self, number: int) -> None:
+    def mark_disconnected(self, number: int) -> None:
         """Mark a path as disconnected and drop its outstanding ping."""
         path = self._paths[number]
-        path.stands, path.asked_at = False, None
+        path.connected, path.ping_sent_at = False, None
 
-    def answered(self, number: int, now: float) -> None:
+    def record_ping_reply(self, number: int, now: float) -> None:
         """Record a ping reply."""
         path = self._paths[number]
-        if path.asked_at is not None:
-            path.answers(path.awaited(now), now)
-            path.asked_at = None
+        if path.ping_sent_at is not None:
+            path.record_round_trip(path.ping_age_ms(now), now)
+            path.ping_sent_at = None
 
-    def refused(self, now: float) -> bool:
+    def record_refusal(self, now: float) -> bool:
         """Record a refused connection, and return whether it shows that the peer is down.
 
         It does not while another path may respond. Idle paths are pinged now, and the next refusal
         decides.
         """
         self._refused_at = now
-        return all(not path.stands or path.awaited(now) > SWITCH_MARGIN_MS for path in self._paths)
+        return all(
+            not path.connected or path.ping_age_ms(now) > SWITCH_MARGIN_MS for path in self._paths
+        )
 
     # What to do
 
     def choose(self, now: float) -> int:
-        """Over which path to send now: the one in use, unless another is much better."""
+        """Return the path to send on: the current one, unless another is much faster."""
         costs = [path.cost(now) for path in self._paths]
         best = min(range(len(costs)), key=costs.__getitem__)
         if costs[self._used] > SWITCH_MARGIN_MS + 2 * costs[best]:
             self._used = best
-        self._paths[self._used].carries = True
+        self._paths[self._used].has_traffic = True
         return self._used
 
-    def ask(self, now: float) -> tuple[int, ...]:
+    def take_due_pings(self, now: float) -> tuple[int, ...]:
         """Return the paths due for a ping, and mark them as pinged."""
-        due = [number for number, path in enumerate(self._paths) if self._is_due(path, now)]
+        due = [number for number, path in enumerate(self._paths) if self._is_ping_due(path, now)]
         for number in due:
             path = self._paths[number]
-            path.asked_at = path.last_asked_at = now
-            path.carries = False
+            path.ping_sent_at = path.last_ping_at = now
+            path.has_traffic = False
         return tuple(due)
 
-    def stuck(self, now: float) -> tuple[int, ...]:
-        """The paths that should reconnect."""
+    def stuck_paths(self, now: float) -> tuple[int, ...]:
+        """The paths whose ping has timed out while another path works, and should reconnect."""
         if min(path.cost(now) for path in self._paths) > SWITCH_MARGIN_MS:
             return ()  # the peer may be at fault, and not its paths
         return tuple(
-            number for number, path in enumerate(self._paths) if path.awaited(now) > STUCK_MS
+            number for number, path in enumerate(self._paths) if path.ping_age_ms(now) > STUCK_MS
         )
 
-    def _is_due(self, path: Path, now: float) -> bool:
+    def _is_ping_due(self, path: Path, now: float) -> bool:
         if (
-            not path.stands
-            or path.asked_at is not None
-            or now - path.last_asked_at < PING_INTERVAL_MS
+            not path.connected
+            or path.ping_sent_at is not None
+            or now - path.last_ping_at < PING_INTERVAL_MS
         ):
             return False
         used = self._paths[self._used]
-        doubtful = not used.stands or used.awaited(now) > PING_LATE_MS
-        return path.carries or doubtful or now - self._refused_at < REFUSED_MS
+        doubtful = not used.connected or used.ping_age_ms(now) > PING_LATE_MS
+        return path.has_traffic or doubtful or now - self._refused_at < REFUSED_MS

@@ -34,8 +34,8 @@ from node.transport.handshake import (
     LogRateLimiter,
     Refusal,
     Welcome,
-    other_format,
-    wrong_certificate,
+    check_peer_certificate,
+    wire_format_error,
 )
 from node.transport.paths import PathSelector
 
@@ -90,68 +90,70 @@ class PeerLink:
             for number, address in enumerate(addresses)
         )
         self._used = self._connections[0]
-        self._tending: asyncio.TimerHandle | None = None
+        self._check_timer: asyncio.TimerHandle | None = None
 
     @property
     def connected(self) -> bool:
         """Whether any path is connected."""
-        return self.paths.stand
+        return self.paths.is_connected
 
     @property
     def address(self) -> str:
-        """The peer's address over which messages go now."""
+        """The peer's address on the path currently in use."""
         return self._used.address
 
     def send(self, message: PeerMessage) -> None:
-        """Send a message; without a connection it is dropped (M3). Where the path changes, it may
-        come before what was sent earlier.
+        """Send a message over the best path, or drop it if none is connected (M3).
+
+        Messages may be reordered when the path changes.
         """
         if len(self._connections) > 1:
             self._used = self._connections[self.paths.choose(self._now_ms())]
-            self._tend()
+            self._start_path_checks()
         self._used.send(message)
 
     def start(self) -> None:
-        """Begin to connect."""
+        """Start connecting over every path."""
         for connection in self._connections:
             connection.start()
 
     async def stop(self) -> None:
         """Close the connections and stop."""
-        if self._tending is not None:
-            self._tending.cancel()
+        if self._check_timer is not None:
+            self._check_timer.cancel()
         await asyncio.gather(*(connection.stop() for connection in self._connections))
 
-    def _tend(self) -> None:
+    def _start_path_checks(self) -> None:
         """Start the path health checks unless they are running."""
-        if self._tending is None:
-            self._look()
+        if self._check_timer is None:
+            self._check_paths()
 
-    def _look(self) -> None:
+    def _check_paths(self) -> None:
+        """Send due pings, reconnect stuck paths, and schedule the next check if needed."""
         now = self._now_ms()
-        for number in self.paths.ask(now):
-            self._connections[number].ask()
-        for number in self.paths.stuck(now):
-            self._connections[number].anew()
-        busy = self.paths.busy(now)
-        self._tending = (
-            asyncio.get_running_loop().call_later(PATH_CHECK_S, self._look) if busy else None
+        for number in self.paths.take_due_pings(now):
+            self._connections[number].ping()
+        for number in self.paths.stuck_paths(now):
+            self._connections[number].reconnect()
+        busy = self.paths.needs_polling(now)
+        self._check_timer = (
+            asyncio.get_running_loop().call_later(PATH_CHECK_S, self._check_paths) if busy else None
         )
 
     # -- what its connections tell --------------------------------------------------------------
 
-    def answered(self, number: int) -> None:
-        """The peer has answered over this path."""
-        self.paths.answered(number, self._now_ms())
+    def on_ping_reply(self, number: int) -> None:
+        """Record a ping reply on path `number`."""
+        self.paths.record_ping_reply(number, self._now_ms())
 
-    def refused(self) -> None:
-        """Nothing listens at an address."""
-        if self.paths.refused(self._now_ms()):
+    def on_connection_refused(self) -> None:
+        """Report the peer as down after a refused connection, unless another path works."""
+        if self.paths.record_refusal(self._now_ms()):
             self._on_refused(self.node)
         if len(self._connections) > 1:
-            self._tend()
+            self._start_path_checks()
 
-    def rejected(self, reason: str) -> None:
+    def on_handshake_failed(self, reason: str) -> None:
         """Report a failed handshake, rate-limited."""
         if self._log_limiter.allow(reason):
             self._on_rejected(self.node, reason)
@@ -172,7 +174,7 @@ class Connection(asyncio.Protocol):
         number: int,
         tls: Credentials | None,
     ) -> None:
-        """`link` is told what becomes of it, as its path `number`."""
+        """The connection reports its state to `link`, as path `number`."""
         self.address = address
         self._node = node
         self._hello = hello
@@ -182,32 +184,32 @@ class Connection(asyncio.Protocol):
         self._frames = FrameReader(OPENING_BYTES)
         self._opened: asyncio.Transport | None = None
         self._transport: asyncio.Transport | None = None  # the same, once we are welcome
-        self._answered = asyncio.Event()
+        self._handshake_done = asyncio.Event()
         self._ended = asyncio.Event()
         self._problem = ""
         self._accepts_health = False
         self._task: asyncio.Task[None] | None = None
 
     def send(self, message: PeerMessage) -> None:
-        """Send a message. Without a connection, or where too much waits, it is dropped (M3)."""
+        """Send a message, or drop it if disconnected or the write buffer is full (M3)."""
         if not self._accepts_health and isinstance(message, HealthReport):
             return
         transport = self._transport
         if transport is not None and transport.get_write_buffer_size() <= WAITING_BYTES:
             transport.write(MESSAGES.encode(message))
 
-    def ask(self) -> None:
+    def ping(self) -> None:
         """Send a ping."""
         if self._transport is not None:
             self._transport.write(PING)
 
-    def anew(self) -> None:
+    def reconnect(self) -> None:
         """Abort the connection so that it is reopened."""
         if self._opened is not None:
             self._opened.abort()
 
     def start(self) -> None:
-        """Begin to connect."""
+        """Start the background task that connects and reconnects."""
         self._task = asyncio.get_running_loop().create_task(self._run())
 
     async def stop(self) -> None:
@@ -218,6 +220,7 @@ class Connection(asyncio.Protocol):
                 await self._task
 
     async def _run(self) -> None:
+        """Keep the connection open, reconnecting with exponential backoff."""
         loop, pause_s = asyncio.get_running_loop(), RETRY_S
         while True:
             self._problem = ""
@@ -229,24 +232,24 @@ class Connection(asyncio.Protocol):
                     if loop.time() - began_s > RETRY_MAX_S:  # else it may be ended at once again
                         pause_s = 0.0
             except ConnectionRefusedError:
-                self._link.refused()
+                self._link.on_connection_refused()
             except ssl.SSLError as problem:
                 self._problem = f"{self.address} failed the TLS handshake: {problem}"
             except OSError:
                 pass  # a time-out is one, too
             finally:
-                self.anew()
+                self.reconnect()
             if self._problem:
                 # A person must put it right: tell one, and do not knock as fast as one could.
-                self._link.rejected(self._problem)
+                self._link.on_handshake_failed(self._problem)
                 pause_s = REJECTED_S
             await asyncio.sleep(pause_s)
             pause_s = min(max(RETRY_S, 2 * pause_s), RETRY_MAX_S)
 
     async def _open(self) -> None:
-        """Connect, and wait for an answer or the end. Raises `OSError`."""
+        """Connect, and wait for the handshake reply or a disconnection. Raises `OSError`."""
         self._frames = FrameReader(OPENING_BYTES)
-        self._answered.clear()
+        self._handshake_done.clear()
         self._ended.clear()
         host, port = split_address(self.address)
         async with asyncio.timeout(CONNECT_S):
@@ -254,7 +257,7 @@ class Connection(asyncio.Protocol):
                 lambda: self, host, port, ssl=self._tls.to_connect() if self._tls else None
             )
         async with asyncio.timeout(WELCOME_S):
-            await self._answered.wait()
+            await self._handshake_done.wait()
 
     # -- called by the transport ----------------------------------------------------------------
 
@@ -267,43 +270,43 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Handle the handshake reply; any later data is a ping reply."""
         if self._transport is not None:
-            self._link.answered(self._number)
+            self._link.on_ping_reply(self._number)
             return
         try:
             bodies = self._frames.feed(data)
             if not bodies:
                 return
-            self._problem = self._judge(ANSWER.decode(bodies[0]))
+            self._problem = self._check_handshake_reply(ANSWER.decode(bodies[0]))
         except WireFormatMismatch as other:
-            self._problem = other_format(other.number, self._node, self._hello().node)
+            self._problem = wire_format_error(other.number, self._node, self._hello().node)
         except FrameError:
-            self._problem = self._misled("is not a replication port")
+            self._problem = self._wrong_address_error("is not a replication port")
         if not self._problem:
             self._transport = self._opened
-            self._link.paths.began(self._number)
-        self._answered.set()
+            self._link.paths.mark_connected(self._number)
+        self._handshake_done.set()
 
     def connection_lost(self, problem: Exception | None) -> None:
         """Wake the reconnect loop."""
         if self._transport is not None:
-            self._link.paths.ended(self._number)
+            self._link.paths.mark_disconnected(self._number)
         if self._tls is not None and self._opened is not None:
             self._tls.closed(self._opened.abort)
         self._opened = self._transport = None
-        self._answered.set()
+        self._handshake_done.set()
         self._ended.set()
 
-    def _judge(self, answer: Welcome | Refusal) -> str:
+    def _check_handshake_reply(self, answer: Welcome | Refusal) -> str:
         """The reason why the handshake failed, or ""."""
         if isinstance(answer, Refusal):
             return answer.reason
         if answer.node != self._node:
-            return self._misled(f"is {answer.node}, not {self._node}")
+            return self._wrong_address_error(f"is {answer.node}, not {self._node}")
         self._accepts_health = answer.accepts_health
         assert self._opened is not None, "it answers over a connection"
-        return wrong_certificate(self._tls, self._opened, self._node)
+        return check_peer_certificate(self._tls, self._opened, self._node)
 
-    def _misled(self, found: str) -> str:
+    def _wrong_address_error(self, found: str) -> str:
         return f"{self.address} {found}: correct the addresses in the settings"
 
 
@@ -339,14 +342,14 @@ class Peers:
         await previous.stop()
 
     async def stop(self) -> None:
-        """Close all."""
+        """Close the links to all peers."""
         await asyncio.gather(*(link.stop() for link in self._links.values()))
 
 
-def enable_keepalive(transport: asyncio.Transport, unheard_ms: int = 0) -> None:
-    """Enable TCP keepalive, and a user timeout of `unheard_ms`, to detect a dead host."""
+def enable_keepalive(transport: asyncio.Transport, user_timeout_ms: int = 0) -> None:
+    """Enable TCP keepalive, and a user timeout of `user_timeout_ms`, to detect a dead host."""
     ours = transport.get_extra_info("socket")
     ours.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for name, value in (*_KEPT_ALIVE.items(), ("TCP_USER_TIMEOUT", unheard_ms)):
+    for name, value in (*_KEPT_ALIVE.items(), ("TCP_USER_TIMEOUT", user_timeout_ms)):
         if hasattr(socket, name):  # not everywhere, and a connection works without
             ours.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

@@ -55,8 +55,9 @@ class SnapshotSender:
         guard: Callable[[], AbstractContextManager[None]] = nullcontext,
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
     ) -> None:
-        """`known` names the nodes that may ask; `find(index, hash)` is a snapshot offered here;
-        `on_sent` is told the bytes of each chunk that left. `guard` is `Storage.guard`.
+        """`known` lists the permitted nodes, and `find(index, hash)` looks up a snapshot.
+
+        `on_sent` receives the size of each chunk sent. `guard` is `Storage.guard`.
         """
         self._cluster_id = cluster_id
         self._known = known
@@ -68,7 +69,7 @@ class SnapshotSender:
         self._turn = asyncio.Lock()
 
     async def send(self, request: SnapshotRequest, writer: asyncio.StreamWriter) -> None:
-        """Send one asker's file when its turn comes, or say why not; then close its connection."""
+        """Wait for earlier transfers, send the snapshot or a refusal, and close the connection."""
         try:
             async with self._turn:
                 if not writer.is_closing():  # else it has tired of waiting
@@ -82,17 +83,17 @@ class SnapshotSender:
             writer.transport.abort()
 
     async def _send(self, request: SnapshotRequest, writer: asyncio.StreamWriter) -> None:
-        """Raises `OSError`."""
+        """Stream the snapshot from the requested offset, or refuse. Raises `OSError`."""
         found = self._find(request.index, request.hash)
-        problem = self._problem(request)
+        problem = self._rejection_reason(request)
         if problem or found is None:
-            words = problem or f"the snapshot at index {request.index} is no longer available"
-            writer.write(ANSWER.encode(Refusal(words)))
+            description = problem or f"the snapshot at index {request.index} is no longer available"
+            writer.write(ANSWER.encode(Refusal(description)))
             return
         writer.write(ANSWER.encode(SnapshotSize(found.size)))
         with await asyncio.to_thread(found.path.open, "rb") as file:
             offset = request.offset
-            while data := await asyncio.to_thread(self._read, found, file, offset):
+            while data := await asyncio.to_thread(self._read_chunk, found, file, offset):
                 offset += len(data)
                 writer.write(len(data).to_bytes(4, "big") + data)
                 async with asyncio.timeout(STALLED_S):
@@ -100,11 +101,11 @@ class SnapshotSender:
                 self._on_sent(len(data))
                 await self._sleep(len(data) / self._bytes_s)
 
-    def _read(self, snapshot: SnapshotFile, file: IO[bytes], offset: int) -> bytes:
+    def _read_chunk(self, snapshot: SnapshotFile, file: IO[bytes], offset: int) -> bytes:
         with self._guard():
             return snapshot.read(file, offset)
 
-    def _problem(self, request: SnapshotRequest) -> str:
+    def _rejection_reason(self, request: SnapshotRequest) -> str:
         """The reason for rejecting this request, or ""."""
         cluster_id = self._cluster_id()
         if not cluster_id or request.cluster_id != cluster_id:
@@ -132,8 +133,10 @@ async def fetch(
     try:
         await _fetch(address, request, part, progress, on_received, tls)
     except TimeoutError as problem:
-        words = f"no data from {address} for {STALLED_S:.0f} s: it serves one snapshot at a time"
-        raise TimeoutError(words) from problem
+        description = (
+            f"no data from {address} for {STALLED_S:.0f} s: it serves one snapshot at a time"
+        )
+        raise TimeoutError(description) from problem
 
 
 async def _fetch(
@@ -144,6 +147,7 @@ async def _fetch(
     on_received: Callable[[int], None],
     tls: Credentials | None,
 ) -> None:
+    """Request the rest of the snapshot, and append its chunks to `part`."""
     host, port = split_address(address)
     secured = tls.to_connect() if tls else None
     async with asyncio.timeout(STALLED_S):

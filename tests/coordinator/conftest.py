@@ -62,14 +62,14 @@ class Replica:
     """A session and all it has been told."""
 
     def __init__(
-        self, registry: EtcdClient, session: Session, me: ReplicaId, told: list[ElectionEvent]
+        self, etcd_client: EtcdClient, session: Session, me: ReplicaId, told: list[ElectionEvent]
     ) -> None:
-        self.registry = registry
+        self.etcd_client = etcd_client
         self.session = session
         self.me = me
-        self.told = told
+        self.events = told
 
-    async def hears(self, kind: type[Wanted]) -> Wanted:
+    async def wait_for(self, kind: type[Wanted]) -> Wanted:
         """The first event of `kind`; waits for it."""
         await soon(lambda: self.all(kind))
         return self.all(kind)[0]
@@ -78,7 +78,7 @@ class Replica:
         def told(event: ElectionEvent) -> bool:
             return isinstance(event, Won | CampaignLost) and event.attempt == attempt
 
-        outcome = await self._asks(Campaign(attempt, suspected, revision), told)
+        outcome = await self._submit_and_wait(Campaign(attempt, suspected, revision), told)
         assert isinstance(outcome, Won | CampaignLost)
         return outcome
 
@@ -86,28 +86,28 @@ class Replica:
         self, change: int, epoch: int, revision: int, configuration: Configuration
     ) -> ElectionEvent:
         """Make a guarded change, and hear what became of it."""
-        return await self._asks(
+        return await self._submit_and_wait(
             ChangeConfiguration(change, epoch, revision, configuration),
             lambda event: isinstance(event, GuardPassed | GuardFailed | GuardUnknown),
         )
 
-    async def _asks(
+    async def _submit_and_wait(
         self, request: ElectionRequest, told: Callable[[ElectionEvent], bool]
     ) -> ElectionEvent:
-        place = len(self.told)
-        self.session.ask(request)
-        await soon(lambda: any(map(told, self.told[place:])))
-        return next(filter(told, self.told[place:]))
+        place = len(self.events)
+        self.session.submit(request)
+        await soon(lambda: any(map(told, self.events[place:])))
+        return next(filter(told, self.events[place:]))
 
     async def sees_epoch(self, epoch: int) -> None:
         await soon(lambda: [seen.epoch for seen in self.all(LeaderSeen)][-1:] == [epoch])
 
     def all(self, kind: type[Wanted]) -> list[Wanted]:
-        return [event for event in self.told if isinstance(event, kind)]
+        return [event for event in self.events if isinstance(event, kind)]
 
 
-def a_session(
-    registry: EtcdClient,
+def new_session(
+    etcd_client: EtcdClient,
     cluster: str,
     node: str,
     tell: Callable[[ElectionEvent], None],
@@ -115,32 +115,32 @@ def a_session(
 ) -> Session:
     """A session that has not been started."""
     return Session(
-        registry,
+        etcd_client,
         cluster,
         NodeRecord(node, f"disk-{node}", SITE, f"{node}:7101", f"{node}:7201", 0, "starting"),
         5000,
         deadline_ms,
         tell,
-        life=secrets.token_hex(8),
+        incarnation=secrets.token_hex(8),
         clock_ms=wall_ms,
     )
 
 
-class World:
+class SessionHarness:
     """Sessions of one cluster on the shared etcd, ended with the test."""
 
     def __init__(self, etcd: EtcdCluster) -> None:
         self.etcd = etcd
         self.cluster = f"test{next(_names)}"
         self.keys = Keys(self.cluster)
-        self.registry = EtcdClient(etcd.endpoints, 800)
+        self.etcd_client = EtcdClient(etcd.endpoints, 800)
         self._sessions: list[Session] = []
-        self._registries = [self.registry]
+        self._clients = [self.etcd_client]
 
     async def configure(self, *nodes: str) -> tuple[Configuration, int]:
         members = frozenset(ReplicaId(node, f"disk-{node}") for node in nodes)
         configuration = Configuration("cluster-id", SITE, {SITE: members}, 1)
-        outcome = await self.registry.transact(
+        outcome = await self.etcd_client.transact(
             (), (Put(self.keys.configuration, configuration.to_json()),)
         )
         return configuration, outcome.revision
@@ -149,21 +149,21 @@ class World:
         self, node: str, *, endpoints: list[str] | None = None, deadline_ms: int = 800
     ) -> Replica:
         told: list[ElectionEvent] = []
-        registry = EtcdClient(endpoints or self.etcd.endpoints, deadline_ms)
-        self._registries.append(registry)
-        session = a_session(registry, self.cluster, node, told.append, deadline_ms)
+        etcd_client = EtcdClient(endpoints or self.etcd.endpoints, deadline_ms)
+        self._clients.append(etcd_client)
+        session = new_session(etcd_client, self.cluster, node, told.append, deadline_ms)
         await session.start()
         self._sessions.append(session)
-        return Replica(registry, session, ReplicaId(node, f"disk-{node}"), told)
+        return Replica(etcd_client, session, ReplicaId(node, f"disk-{node}"), told)
 
     async def close(self) -> None:
         await asyncio.gather(*(session.stop() for session in self._sessions))
-        await asyncio.gather(*(registry.close() for registry in self._registries))
+        await asyncio.gather(*(etcd_client.close() for etcd_client in self._clients))
 
 
 @pytest_asyncio.fixture
-async def world(etcd: EtcdCluster) -> AsyncIterator[World]:
+async def world(etcd: EtcdCluster) -> AsyncIterator[SessionHarness]:
     """A cluster of its own for the test."""
-    world = World(etcd)
+    world = SessionHarness(etcd)
     yield world
     await world.close()

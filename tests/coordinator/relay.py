@@ -19,7 +19,7 @@ class Relay:
         self._kept: list[tuple[asyncio.StreamWriter, bytes]] = []
         self._keeping = False
         self._keep_until = 0.0
-        self._deaf = False
+        self._dropping = False
         self.endpoint = ""
 
     async def __aenter__(self) -> Self:
@@ -35,9 +35,9 @@ class Relay:
             pump.cancel()
         await asyncio.gather(*self._pumps, return_exceptions=True)
 
-    def swallow_answers(self) -> None:
+    def drop_responses(self) -> None:
         """From now on requests arrive, and their answers are lost."""
-        self._deaf = True
+        self._dropping = True
 
     def keep_requests(self, within_s: float) -> None:
         """Keep what clients send `within_s` from now; what they send after that is lost."""
@@ -46,14 +46,14 @@ class Relay:
 
     async def deliver_kept(self) -> None:
         """Hand over what was kept; its answers are lost."""
-        self._deaf = True
+        self._dropping = True
         for writer, data in self._kept:
             writer.write(data)
             await writer.drain()
         self._kept.clear()
 
     def hang_up(self) -> None:
-        self._deaf = self._keeping = False
+        self._dropping = self._keeping = False
         for pair in self._pairs:
             for writer in pair:
                 writer.close()
@@ -79,6 +79,6 @@ class Relay:
     async def _answers(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(OSError):
             while data := await reader.read(65536):
-                if not self._deaf:
+                if not self._dropping:
                     writer.write(data)
                     await writer.drain()

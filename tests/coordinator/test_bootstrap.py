@@ -10,31 +10,31 @@ from coordinator.bootstrap import BootstrapPlan, InitialiseError, LedgerLost, ex
 from coordinator.cluster_id import UNKNOWN, ClusterIdFile
 from coordinator.configuration import Configuration, ReplicaId, plan
 from coordinator.records import NodeRecord
-from tests.coordinator.conftest import SITE, World
+from tests.coordinator.conftest import SITE, SessionHarness
 
 PLAN = BootstrapPlan({SITE: ["a", "b"]}, SITE, 2, "id-1")
 
 
 async def publish(
-    world: World, node: str, last_index: int = 0, site: str = SITE, log_format: int = 1
+    world: SessionHarness, node: str, last_index: int = 0, site: str = SITE, log_format: int = 1
 ) -> None:
     """What a node's session would write."""
     record = NodeRecord(node, f"disk-{node}", site, "h:1", "h:2", last_index, "ok", log_format)
-    await world.registry.put(world.keys.node(node), record.to_json())
+    await world.etcd_client.put(world.keys.node(node), record.to_json())
 
 
-async def made(world: World, plan: BootstrapPlan = PLAN) -> Configuration:
+async def made(world: SessionHarness, plan: BootstrapPlan = PLAN) -> Configuration:
     """What is made of the plan without waiting for anybody."""
-    return await initialise(world.registry, world.cluster, plan, 0)
+    return await initialise(world.etcd_client, world.cluster, plan, 0)
 
 
 async def test_E6_new_cluster_uses_the_newest_log_format_that_all_nodes_support(
-    world: World,
+    world: SessionHarness,
 ) -> None:
     """E1: its in-sync sets contain every node of each site."""
     await publish_both(world, b1_reads=2)
     done = await made(world, TWO)
-    assert await existing(world.registry, world.cluster) == done
+    assert await existing(world.etcd_client, world.cluster) == done
     sets = {
         site: frozenset(ReplicaId(node, f"disk-{node}") for node in nodes)
         for site, nodes in TWO.sites.items()
@@ -43,24 +43,24 @@ async def test_E6_new_cluster_uses_the_newest_log_format_that_all_nodes_support(
     assert plan(done, "west").active_site == "west"
 
 
-async def test_E1_bootstrap_waits_for_all_nodes_to_register(world: World) -> None:
+async def test_E1_bootstrap_waits_for_all_nodes_to_register(world: SessionHarness) -> None:
     await publish(world, "a")
-    making = asyncio.ensure_future(initialise(world.registry, world.cluster, PLAN, 10_000))
+    making = asyncio.ensure_future(initialise(world.etcd_client, world.cluster, PLAN, 10_000))
     await asyncio.sleep(0.3)
-    assert await existing(world.registry, world.cluster) is None
+    assert await existing(world.etcd_client, world.cluster) is None
     await publish(world, "b")
     assert (await making).cluster_id == "id-1"
 
 
-async def test_E1_bootstrap_refuses_and_names_nodes_with_log_entries(world: World) -> None:
+async def test_E1_bootstrap_refuses_and_names_nodes_with_log_entries(world: SessionHarness) -> None:
     await publish(world, "a")
     await publish(world, "b", last_index=12)
     with pytest.raises(InitialiseError, match=r"b \(last index 12\)"):
         await made(world)
-    assert await existing(world.registry, world.cluster) is None
+    assert await existing(world.etcd_client, world.cluster) is None
 
 
-async def test_E1_concurrent_bootstraps_create_one_configuration(world: World) -> None:
+async def test_E1_concurrent_bootstraps_create_one_configuration(world: SessionHarness) -> None:
     """A later bootstrap returns it unchanged."""
     await publish(world, "a")
     await publish(world, "b")
@@ -77,7 +77,7 @@ TWO = BootstrapPlan({"east": ["a1", "a2", "a3"], "west": ["b1", "b2", "b3"]}, "e
 
 
 async def publish_both(
-    world: World, *, b1_reads: int = 3, astray: str = "", says: str = ""
+    world: SessionHarness, *, b1_reads: int = 3, astray: str = "", says: str = ""
 ) -> None:
     """All nodes of both sites; the node `astray` says that it is in another one."""
     for site, nodes in TWO.sites.items():
@@ -87,18 +87,18 @@ async def publish_both(
 
 
 async def test_E1_bootstrap_refuses_and_names_a_node_in_the_wrong_site(
-    world: World,
+    world: SessionHarness,
 ) -> None:
     await publish_both(world, astray="b1", says="east")
     with pytest.raises(InitialiseError, match="b1 reports site 'east', not 'west'"):
         await made(world, TWO)
-    assert await existing(world.registry, world.cluster) is None
+    assert await existing(world.etcd_client, world.cluster) is None
     await publish_both(world)  # started again where it belongs
     assert await made(world, TWO)
 
 
 async def test_E1_bootstrap_waits_for_an_async_standby_but_leaves_its_in_sync_set_empty(
-    world: World,
+    world: SessionHarness,
 ) -> None:
     legacy = BootstrapPlan(TWO.sites, "east", 1, "id-1", in_batches=frozenset({"west"}))
     await publish(world, "a1", site="east")
@@ -114,11 +114,11 @@ async def test_E1_bootstrap_waits_for_an_async_standby_but_leaves_its_in_sync_se
     ("cluster_id", "last_index"), [("restored", 70), ("another", 70), ("restored", 71)]
 )
 async def test_E1_only_identical_unused_restored_disks_are_accepted(
-    world: World, cluster_id: str, last_index: int
+    world: SessionHarness, cluster_id: str, last_index: int
 ) -> None:
     for node, origin, last in (("a", "restored", 70), ("b", cluster_id, last_index)):
         record = NodeRecord(node, node, SITE, "h:1", "h:2", last, "ok", restored=(origin, 70))
-        await world.registry.put(world.keys.node(node), record.to_json())
+        await world.etcd_client.put(world.keys.node(node), record.to_json())
     if (cluster_id, last_index) == ("restored", 70):
         assert (await made(world)).cluster_id == "restored"
     else:
@@ -126,19 +126,23 @@ async def test_E1_only_identical_unused_restored_disks_are_accepted(
             await made(world)
 
 
-async def test_E1_empty_nodes_are_refused_if_the_cluster_has_had_a_ledger(world: World) -> None:
+async def test_E1_empty_nodes_are_refused_if_the_cluster_has_had_a_ledger(
+    world: SessionHarness,
+) -> None:
     for node in ("a", "b"):
         await publish(world, node)
     with pytest.raises(LedgerLost, match="id-0"):
-        await initialise(world.registry, world.cluster, PLAN, 0, former_id="id-0")
-    assert await existing(world.registry, world.cluster) is None
+        await initialise(world.etcd_client, world.cluster, PLAN, 0, former_id="id-0")
+    assert await existing(world.etcd_client, world.cluster) is None
 
 
-async def test_E1_restored_nodes_are_accepted_if_the_cluster_has_had_a_ledger(world: World) -> None:
+async def test_E1_restored_nodes_are_accepted_if_the_cluster_has_had_a_ledger(
+    world: SessionHarness,
+) -> None:
     for node in ("a", "b"):
         record = NodeRecord(node, f"disk-{node}", SITE, "h:1", "h:2", 7, "ok", restored=("id-2", 7))
-        await world.registry.put(world.keys.node(node), record.to_json())
-    done = await initialise(world.registry, world.cluster, PLAN, 0, former_id="id-0")
+        await world.etcd_client.put(world.keys.node(node), record.to_json())
+    done = await initialise(world.etcd_client, world.cluster, PLAN, 0, former_id="id-0")
     assert done.cluster_id == "id-2"
 
 

@@ -34,9 +34,9 @@ from coordinator.transactions import (
     PutLeader,
     Request,
     Unknown,
-    seen_in_change,
-    seen_in_listing,
-    seen_in_outcome,
+    input_from_change,
+    state_from_listing,
+    state_from_outcome,
     transaction,
 )
 from loadtest.simulator.etcd_state import Keyspace
@@ -55,7 +55,7 @@ class Node:
     election: Election
     lease: int
     watched: int
-    under_way: list[Request] = field(default_factory=list)
+    in_flight: list[Request] = field(default_factory=list)
     attempts: dict[str, int] = field(default_factory=dict)  # -> when asked, if not answered
     won: dict[int, str] = field(default_factory=dict)
     changes: dict[int, ChangeConfiguration] = field(default_factory=dict)
@@ -85,20 +85,20 @@ class Elections(RuleBasedStateMachine):
         return self.count
 
     def seen(self) -> EtcdState:
-        return seen_in_listing(KEYS, self.etcd.list(KEYS.prefix))
+        return state_from_listing(KEYS, self.etcd.list(KEYS.prefix))
 
-    def be_born(self, me: ReplicaId) -> Node:
+    def start_node(self, me: ReplicaId) -> Node:
         life = f"life{self.number()}"
         election = Election(me, "east", "h:1", life, campaign_ms=CAMPAIGN_MS, retry_ms=RETRY_MS)
         node = Node(me, life, election, 1000 + self.number(), self.etcd.revision)
         self.leases.add(node.lease)
-        self.tell(node, self.seen())
-        self.tell(node, LeaseGranted(node.lease))
+        self.step_node(node, self.seen())
+        self.step_node(node, LeaseGranted(node.lease))
         return node
 
-    def tell(self, node: Node, said: Input) -> None:
+    def step_node(self, node: Node, said: Input) -> None:
         out = node.election.step(said, self.now_ms)
-        node.under_way += out.requests
+        node.in_flight += out.requests
         for event in out.events:
             match event:
                 case Won(attempt, epoch, configuration, _):
@@ -128,7 +128,7 @@ class Elections(RuleBasedStateMachine):
                         or self.seen().configuration != node.changes[change].configuration
                     )
 
-    def carry_out(self, request: Request) -> Input:
+    def execute(self, request: Request) -> Input:
         """As a session has it carried out."""
         before = self.etcd.revision
         try:
@@ -141,19 +141,19 @@ class Elections(RuleBasedStateMachine):
             if isinstance(request, ChangeConfiguration):
                 assert request.change not in self.failed_changes, "a failed change came through"
                 self.written[outcome.revision] = request
-        return Answered(request, outcome.succeeded, seen_in_outcome(KEYS, outcome))
+        return Answered(request, outcome.succeeded, state_from_outcome(KEYS, outcome))
 
-    def hear(self, node: Node, count: int | None = None) -> None:
+    def deliver_watch_events(self, node: Node, count: int | None = None) -> None:
         """Its watch brings the next changes, or all."""
         for change in self.etcd.since(node.watched, KEYS.prefix)[:count]:
             node.watched = change.mod_revision
-            news = seen_in_change(KEYS, change)
+            news = input_from_change(KEYS, change)
             assert news is not None
-            self.tell(node, news)
+            self.step_node(node, news)
 
     @initialize()
     def begin(self) -> None:
-        self.nodes = [self.be_born(me) for me in NODES]
+        self.nodes = [self.start_node(me) for me in NODES]
 
     @rule(who=st.integers(0, 2), of_old=st.booleans())
     def campaign(self, who: int, of_old: bool) -> None:
@@ -161,40 +161,40 @@ class Elections(RuleBasedStateMachine):
         attempt = f"t{self.number()}"
         node.attempts[attempt] = self.now_ms
         suspected = 0 if of_old else node.election.epoch
-        self.tell(node, Campaign(attempt, suspected, node.election.configuration_revision))
+        self.step_node(node, Campaign(attempt, suspected, node.election.configuration_revision))
 
     @rule(who=st.integers(0, 2), pick=st.integers(0, 9), fate=st.sampled_from("ddddluxx"))
     def answer(self, who: int, pick: int, fate: str) -> None:
         """d: done and answered; l: done, the answer lost; u: unknown, maybe later; x: not done."""
         node = self.nodes[who]
-        if not node.under_way:
+        if not node.in_flight:
             return
-        request = node.under_way.pop(pick % len(node.under_way))
+        request = node.in_flight.pop(pick % len(node.in_flight))
         if fate == "d":
-            self.tell(node, self.carry_out(request))
+            self.step_node(node, self.execute(request))
         elif fate == "l":
-            self.carry_out(request)
-            self.tell(node, Unknown(request, "the answer was lost"))
+            self.execute(request)
+            self.step_node(node, Unknown(request, "the answer was lost"))
         elif fate == "u":
             self.late.append(request)
-            self.tell(node, Unknown(request, "no answer"))
+            self.step_node(node, Unknown(request, "no answer"))
         else:
-            self.tell(node, NotDone(request, "away"))
+            self.step_node(node, NotDone(request, "away"))
 
     @rule(pick=st.integers(0, 9))
     def arrive_late(self, pick: int) -> None:
         if self.late:
-            self.carry_out(self.late.pop(pick % len(self.late)))
+            self.execute(self.late.pop(pick % len(self.late)))
 
     @rule(who=st.integers(0, 2), count=st.integers(1, 3))
     def watch(self, who: int, count: int) -> None:
-        self.hear(self.nodes[who], count)
+        self.deliver_watch_events(self.nodes[who], count)
 
     @rule(who=st.integers(0, 2))
     def list_again(self, who: int) -> None:
         node = self.nodes[who]
         node.watched = self.etcd.revision
-        self.tell(node, self.seen())
+        self.step_node(node, self.seen())
 
     @rule(ms=st.sampled_from([10, RETRY_MS, CAMPAIGN_MS]))
     def time_passes(self, ms: int) -> None:
@@ -202,13 +202,13 @@ class Elections(RuleBasedStateMachine):
         for node in self.nodes:
             wake_ms = node.election.wake_ms
             if wake_ms is not None and wake_ms <= self.now_ms:
-                self.tell(node, Ticked())
+                self.step_node(node, Ticked())
 
     @rule(who=st.integers(0, 2))
     def resign(self, who: int) -> None:
         node = self.nodes[who]
         if node.won:
-            self.tell(node, Resign(max(node.won)))
+            self.step_node(node, Resign(max(node.won)))
 
     @rule(who=st.integers(0, 2), members=st.sets(st.sampled_from(NODES), min_size=1))
     def change(self, who: int, members: set[ReplicaId]) -> None:
@@ -221,7 +221,7 @@ class Elections(RuleBasedStateMachine):
             self.number(), max(node.won), node.election.configuration_revision, configuration
         )
         node.changes[change.change] = change
-        self.tell(node, change)
+        self.step_node(node, change)
 
     @rule(who=st.integers(0, 2))
     def lose_lease(self, who: int) -> None:
@@ -229,18 +229,18 @@ class Elections(RuleBasedStateMachine):
         self.leases.discard(node.lease)
         for key in self.etcd.bound(node.lease):
             self.etcd.transact((), (Delete(key),))
-        self.tell(node, LeaseLost(node.lease))
+        self.step_node(node, LeaseLost(node.lease))
         node.lease = 1000 + self.number()
         self.leases.add(node.lease)
-        self.tell(node, LeaseGranted(node.lease))
+        self.step_node(node, LeaseGranted(node.lease))
 
     @rule(who=st.integers(0, 2), in_transit=st.booleans())
     def restart(self, who: int, in_transit: bool) -> None:
         """Killed: the lease stays, what was on its way may arrive later."""
         node = self.nodes[who]
         if in_transit:
-            self.late += node.under_way
-        self.nodes[who] = self.be_born(node.me)
+            self.late += node.in_flight
+        self.nodes[who] = self.start_node(node.me)
 
     @invariant()
     def outcomes_come_in_time(self) -> None:
@@ -255,16 +255,16 @@ class Elections(RuleBasedStateMachine):
         if not self.nodes:
             return
         for request in self.late:
-            self.carry_out(request)
+            self.execute(request)
         for _ in range(20):
             for node in self.nodes:
-                while node.under_way:
-                    self.tell(node, self.carry_out(node.under_way.pop()))
-                self.hear(node)
+                while node.in_flight:
+                    self.step_node(node, self.execute(node.in_flight.pop()))
+                self.deliver_watch_events(node)
             self.time_passes(RETRY_MS)
         for node in self.nodes:
             assert not node.attempts
-            assert not node.under_way
+            assert not node.in_flight
             assert node.election.wake_ms is None
             assert node.election.epoch == self.seen().epoch
             leader = self.seen().leader

@@ -14,7 +14,7 @@ from coordinator.etcd import EtcdClient
 from coordinator.event_log import EVENTS_KEPT, WAITING_MAX, EventRecorder, events, record
 from coordinator.keyvalue import OutcomeUnknown, Put
 from coordinator.records import EventRecord
-from tests.coordinator.conftest import PATIENCE_S, World
+from tests.coordinator.conftest import PATIENCE_S, SessionHarness
 from tests.ports import free_addresses
 
 
@@ -25,32 +25,34 @@ def an_event(at_ms: int, why: str = "") -> EventRecord:
 
 @asynccontextmanager
 async def recording(
-    world: World, clock_ms: Callable[[], int] = wall_ms, registry: EtcdClient | None = None
+    world: SessionHarness,
+    clock_ms: Callable[[], int] = wall_ms,
+    etcd_client: EtcdClient | None = None,
 ) -> AsyncIterator[EventRecorder]:
     """What a1 says is written down, to the end."""
-    recorder = EventRecorder(registry or world.registry, world.keys, "a1", "a", clock_ms)
+    recorder = EventRecorder(etcd_client or world.etcd_client, world.keys, "a1", "a", clock_ms)
     running = asyncio.ensure_future(recorder.run())
     yield recorder
-    assert registry or await recorder.flush(PATIENCE_S)
+    assert etcd_client or await recorder.flush(PATIENCE_S)
     running.cancel()
 
 
-async def test_event_is_recorded_with_time_source_site_and_reason(world: World) -> None:
+async def test_event_is_recorded_with_time_source_site_and_reason(world: SessionHarness) -> None:
     async with recording(world, lambda: 1_700_000_000_000) as recorder:
-        recorder.say("leader-lost", "it was silent", epoch=7, index=12)
-        recorder.say("leader-won", "it was asked to")
-    assert await events(world.registry, world.cluster) == [
+        recorder.record("leader-lost", "it was silent", epoch=7, index=12)
+        recorder.record("leader-won", "it was asked to")
+    assert await events(world.etcd_client, world.cluster) == [
         EventRecord(1_700_000_000_000, "a1", "a", "leader-lost", 7, 12, "it was silent"),
         EventRecord(1_700_000_000_000, "a1", "a", "leader-won", 0, 0, "it was asked to"),
     ]
 
 
-async def test_events_keep_their_order_if_the_clock_is_set_back(world: World) -> None:
+async def test_events_keep_their_order_if_the_clock_is_set_back(world: SessionHarness) -> None:
     clock = iter([5000, 4000, 6000])
     async with recording(world, lambda: next(clock)) as recorder:
         for why in ("first", "second", "third"):
-            recorder.say("kind", why)
-    told = await events(world.registry, world.cluster)
+            recorder.record("kind", why)
+    told = await events(world.etcd_client, world.cluster)
     assert [(event.why, event.at_ms) for event in told] == [
         ("first", 5000),
         ("second", 5000),
@@ -59,20 +61,20 @@ async def test_events_keep_their_order_if_the_clock_is_set_back(world: World) ->
 
 
 async def test_events_are_queued_during_an_etcd_outage_and_overflow_is_counted(
-    world: World,
+    world: SessionHarness,
 ) -> None:
-    registry = EtcdClient(free_addresses(1), 100)
-    async with recording(world, registry=registry) as recorder:
+    etcd_client = EtcdClient(free_addresses(1), 100)
+    async with recording(world, etcd_client=etcd_client) as recorder:
         for number in range(WAITING_MAX + 7):
-            recorder.say("kind", str(number))
+            recorder.record("kind", str(number))
         assert not await recorder.flush(0.3)
-    await registry.close()
+    await etcd_client.close()
     # etcd is back: the queue goes out in order, and the gap is owned up to.
-    recorder._registry = world.registry
+    recorder._etcd = world.etcd_client
     running = asyncio.ensure_future(recorder.run())
     assert await recorder.flush(PATIENCE_S)
     running.cancel()
-    told = await events(world.registry, world.cluster)
+    told = await events(world.etcd_client, world.cluster)
     assert [event.why for event in told[:-1]] == [
         str(number) for number in range(WAITING_MAX - len(told) + 1, WAITING_MAX)
     ]
@@ -80,40 +82,40 @@ async def test_events_are_queued_during_an_etcd_outage_and_overflow_is_counted(
     assert told[-1].why == "7 events of a1 were dropped: etcd was unreachable"
 
 
-async def test_the_events_in_etcd_stay_bounded(world: World) -> None:
+async def test_the_events_in_etcd_stay_bounded(world: SessionHarness) -> None:
     for start in range(0, EVENTS_KEPT, 100):
-        await world.registry.transact(
+        await world.etcd_client.transact(
             (),
             [
                 Put(world.keys.event(at_ms, "n", "1"), an_event(at_ms).to_json())
                 for at_ms in range(start, start + 100)
             ],
         )
-    await record(world.registry, world.cluster, an_event(EVENTS_KEPT, "the newest"))
-    assert len((await world.registry.list(world.keys.events)).pairs) == EVENTS_KEPT
+    await record(world.etcd_client, world.cluster, an_event(EVENTS_KEPT, "the newest"))
+    assert len((await world.etcd_client.list(world.keys.events)).pairs) == EVENTS_KEPT
     async with recording(world, lambda: EVENTS_KEPT + 1) as recorder:
         for number in range(2 * event_log._PRUNE_EVERY):
-            recorder.say("kind", str(number))
+            recorder.record("kind", str(number))
         assert await recorder.flush(PATIENCE_S)
-        recorder.say("kind", "the last")
-    told = await events(world.registry, world.cluster)
+        recorder.record("kind", "the last")
+    told = await events(world.etcd_client, world.cluster)
     assert len(told) == EVENTS_KEPT
     assert told[-1].why == "the last"
-    kept = len((await world.registry.list(world.keys.events)).pairs)
+    kept = len((await world.etcd_client.list(world.keys.events)).pairs)
     assert kept <= EVENTS_KEPT + event_log._PRUNE_EVERY
 
 
-async def test_invalid_event_record_is_skipped(world: World) -> None:
-    await world.registry.put(world.keys.events + "00000000000001.n.1", b"{")
-    await record(world.registry, world.cluster, an_event(2))
-    assert await events(world.registry, world.cluster) == [an_event(2)]
+async def test_invalid_event_record_is_skipped(world: SessionHarness) -> None:
+    await world.etcd_client.put(world.keys.events + "00000000000001.n.1", b"{")
+    await record(world.etcd_client, world.cluster, an_event(2))
+    assert await events(world.etcd_client, world.cluster) == [an_event(2)]
 
 
 async def test_event_write_with_unknown_outcome_is_retried_without_a_duplicate(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: SessionHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked: list[str] = []
-    put = world.registry.put
+    put = world.etcd_client.put
 
     async def deaf(key: str, value: bytes, lease: int = 0) -> int:
         asked.append(key)
@@ -122,7 +124,7 @@ async def test_event_write_with_unknown_outcome_is_retried_without_a_duplicate(
             raise OutcomeUnknown("the answer was lost")
         return 0
 
-    monkeypatch.setattr(world.registry, "put", deaf)
-    await record(world.registry, world.cluster, an_event(1))
+    monkeypatch.setattr(world.etcd_client, "put", deaf)
+    await record(world.etcd_client, world.cluster, an_event(1))
     assert len(asked) == 2
-    assert await events(world.registry, world.cluster) == [an_event(1)]
+    assert await events(world.etcd_client, world.cluster) == [an_event(1)]

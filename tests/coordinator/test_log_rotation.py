@@ -15,11 +15,11 @@ from tests.deploy.small import stub_cluster
 from tests.waiting import until
 
 WRITER = """
-from coordinator import journal, log_rotation
+from coordinator import structured_log, log_rotation
 log_rotation.MAX_MIB = 1000 / 2**20
-out = journal.Journal("node", "a1")
+out = structured_log.StructuredLog("node", "a1")
 for number in range(200):
-    out.say("count", str(number))
+    out.write("count", str(number))
 print('{"detail": "200"}')
 """
 

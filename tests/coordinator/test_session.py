@@ -27,27 +27,35 @@ from coordinator.keyvalue import Get, KeyValue, UnsupportedVersion
 from coordinator.records import LeaderRecord, NodeRecord
 from coordinator.session import Session
 from coordinator.site_switch import return_key, take_key
-from tests.coordinator.conftest import PATIENCE_S, SITE, Replica, World, a_session, eventually, soon
+from tests.coordinator.conftest import (
+    PATIENCE_S,
+    SITE,
+    Replica,
+    SessionHarness,
+    eventually,
+    new_session,
+    soon,
+)
 from tests.coordinator.relay import Relay
-from tests.coordinator.test_etcd import a_member_that_says
+from tests.coordinator.test_etcd import fake_etcd_member
 from tests.etcd_cluster import EtcdCluster
 from tests.ports import free_addresses
 
 
-async def pair_at(world: World, key: str) -> KeyValue | None:
+async def pair_at(world: SessionHarness, key: str) -> KeyValue | None:
     """What etcd has under `key`."""
-    return (await world.registry.transact((), (Get(key),))).found.get(key)
+    return (await world.etcd_client.transact((), (Get(key),))).found.get(key)
 
 
-async def leader(world: World, *, deadline_ms: int = 800) -> tuple[Replica, Won]:
+async def leader(world: SessionHarness, *, deadline_ms: int = 800) -> tuple[Replica, Won]:
     """The replica of node a, which has just won."""
     _, revision = await world.configure("a", "b", "c")
     replica = await world.replica("a", deadline_ms=deadline_ms)
-    replica.session.ask(Campaign("t1", 0, revision))
-    return replica, await replica.hears(Won)
+    replica.session.submit(Campaign("t1", 0, revision))
+    return replica, await replica.wait_for(Won)
 
 
-async def a_lease(world: World, replica: Replica) -> KeyValue:
+async def a_lease(world: SessionHarness, replica: Replica) -> KeyValue:
     """The replica's record in etcd, with the lease it holds."""
     return await eventually(lambda: pair_at(world, world.keys.node(replica.me.node)))
 
@@ -57,22 +65,24 @@ async def alone(
     endpoints: list[str], cluster: str, on_event: Callable[[ElectionEvent], None]
 ) -> AsyncIterator[Session]:
     """A session that has not been started."""
-    registry = EtcdClient(endpoints, 300)
+    etcd_client = EtcdClient(endpoints, 300)
     try:
-        yield a_session(registry, cluster, "a", on_event, 300)
+        yield new_session(etcd_client, cluster, "a", on_event, 300)
     finally:
-        await registry.close()
+        await etcd_client.close()
 
 
 # --- Campaigns --------------------------------------------------------------------------------
 
 
-async def test_election_winner_holds_the_leader_key_and_other_sessions_see_it(world: World) -> None:
+async def test_election_winner_holds_the_leader_key_and_other_sessions_see_it(
+    world: SessionHarness,
+) -> None:
     configuration, revision = await world.configure("a", "b")
     a, b = await world.replica("a"), await world.replica("b")
-    await a.hears(ConfigurationSeen)
-    a.session.ask(Campaign("t1", 0, revision))
-    won = await a.hears(Won)
+    await a.wait_for(ConfigurationSeen)
+    a.session.submit(Campaign("t1", 0, revision))
+    won = await a.wait_for(Won)
     assert (won.configuration, won.revision) == (configuration, revision)
     pair = await pair_at(world, world.keys.leader)
     assert pair is not None
@@ -86,11 +96,13 @@ async def test_election_winner_holds_the_leader_key_and_other_sessions_see_it(wo
     assert record.endpoint == "a:7101"
 
 
-async def test_stopping_a_session_deletes_its_leader_key_and_node_record(world: World) -> None:
+async def test_stopping_a_session_deletes_its_leader_key_and_node_record(
+    world: SessionHarness,
+) -> None:
     a, _ = await leader(world)
     await a_lease(world, a)
     b = await world.replica("b")
-    await b.hears(LeaderSeen)
+    await b.wait_for(LeaderSeen)
     await a.session.stop()
     await b.sees_epoch(0)
     assert await pair_at(world, world.keys.node("a")) is None
@@ -100,42 +112,42 @@ async def test_stopping_a_session_deletes_its_leader_key_and_node_record(world: 
 
 
 async def test_delayed_campaign_transaction_is_reported_as_a_win_after_the_timeout(
-    world: World, etcd: EtcdCluster
+    world: SessionHarness, etcd: EtcdCluster
 ) -> None:
     _, revision = await world.configure("a")
     async with Relay(etcd.endpoints[0]) as relay:
         a = await world.replica("a", endpoints=[relay.endpoint], deadline_ms=600)
-        await a.hears(LeaderSeen)
+        await a.wait_for(LeaderSeen)
         await a_lease(world, a)
         relay.keep_requests(within_s=0.3)
-        a.session.ask(Campaign("t1", 0, revision))
-        lost = await a.hears(CampaignLost)
+        a.session.submit(Campaign("t1", 0, revision))
+        lost = await a.wait_for(CampaignLost)
         assert lost.reason.startswith("campaign timed out")
         assert await pair_at(world, world.keys.leader) is None
         await relay.deliver_kept()
         await eventually(lambda: pair_at(world, world.keys.leader))
         relay.hang_up()
-        won = await a.hears(Won)
+        won = await a.wait_for(Won)
         assert won.attempt == "t1"
         # The owner has moved on, and says so.
-        a.session.ask(Resign(won.epoch))
+        a.session.submit(Resign(won.epoch))
         await a.sees_epoch(0)
 
 
-async def test_a_session_may_start_before_etcd(world: World, etcd: EtcdCluster) -> None:
+async def test_a_session_may_start_before_etcd(world: SessionHarness, etcd: EtcdCluster) -> None:
     for index in range(3):
         etcd.kill(index)
     a = await world.replica("a", deadline_ms=300)
     lost = await a.campaigns("t1", 0, 1)
     assert lost == CampaignLost("t1", "campaign timed out: there is no lease")
     await asyncio.to_thread(etcd.heal)
-    await a.hears(LeaderSeen)
+    await a.wait_for(LeaderSeen)
 
 
-async def test_a_lost_lease_is_replaced_and_the_node_publishes_again(world: World) -> None:
+async def test_a_lost_lease_is_replaced_and_the_node_publishes_again(world: SessionHarness) -> None:
     a, won = await leader(world)
     before = await a_lease(world, a)
-    await world.registry.revoke(before.lease)
+    await world.etcd_client.revoke(before.lease)
     await a.sees_epoch(0)
     again = await a.campaigns("t2", 0, won.revision)
     assert isinstance(again, Won)
@@ -147,25 +159,27 @@ async def test_a_lost_lease_is_replaced_and_the_node_publishes_again(world: Worl
 # --- Changes of the configuration -------------------------------------------------------------
 
 
-async def test_the_leader_changes_the_configuration_and_others_see_it(world: World) -> None:
+async def test_the_leader_changes_the_configuration_and_others_see_it(
+    world: SessionHarness,
+) -> None:
     a, won = await leader(world)
     b = await world.replica("b")
-    await b.hears(ConfigurationSeen)
+    await b.wait_for(ConfigurationSeen)
     smaller = won.configuration.with_set(SITE, [a.me])
     passed = await a.changes(1, won.epoch, won.revision, smaller)
     assert isinstance(passed, GuardPassed)
-    await soon(lambda: ConfigurationSeen(smaller, passed.revision) in b.told)
+    await soon(lambda: ConfigurationSeen(smaller, passed.revision) in b.events)
 
 
 async def test_configuration_change_is_unknown_without_etcd_quorum_and_passes_on_retry(
-    world: World, etcd: EtcdCluster
+    world: SessionHarness, etcd: EtcdCluster
 ) -> None:
     a, won = await leader(world, deadline_ms=300)
     smaller = won.configuration.with_set(SITE, [a.me])
     etcd.kill(0)
     etcd.kill(1)
-    a.session.ask(ChangeConfiguration(1, won.epoch, won.revision, smaller))
-    await a.hears(GuardUnknown)
+    a.session.submit(ChangeConfiguration(1, won.epoch, won.revision, smaller))
+    await a.wait_for(GuardUnknown)
     await asyncio.to_thread(etcd.heal)
     outcome: ElectionEvent = GuardUnknown(1)
     while isinstance(outcome, GuardUnknown):  # S4: the same again, until it is known
@@ -179,7 +193,7 @@ async def test_configuration_change_is_unknown_without_etcd_quorum_and_passes_on
 # --- Records, versions, ends ------------------------------------------------------------------
 
 
-async def test_published_node_record_is_visible_to_other_sessions(world: World) -> None:
+async def test_published_node_record_is_visible_to_other_sessions(world: SessionHarness) -> None:
     a, b = await world.replica("a"), await world.replica("b")
     a.session.publish(7, "ok")
 
@@ -191,12 +205,12 @@ async def test_published_node_record_is_visible_to_other_sessions(world: World) 
     assert record == NodeRecord("a", "disk-a", SITE, "a:7101", "a:7201", 7, "ok")
 
 
-async def test_stopping_a_session_flushes_its_queued_events(world: World) -> None:
+async def test_stopping_a_session_flushes_its_queued_events(world: SessionHarness) -> None:
     a = await world.replica("a")
     a.session.record("handover", "b leads", 7, 42)
     a.session.record("halted", "the disk is full", 7, 42)
     await a.session.stop()
-    found = await events(world.registry, world.cluster)
+    found = await events(world.etcd_client, world.cluster)
     assert [(event.kind, event.why) for event in found] == [
         ("handover", "b leads"),
         ("halted", "the disk is full"),
@@ -204,19 +218,19 @@ async def test_stopping_a_session_flushes_its_queued_events(world: World) -> Non
 
 
 async def test_X4_promotion_epoch_is_nonzero_only_while_a_forced_failover_holds_the_key(
-    world: World,
+    world: SessionHarness,
 ) -> None:
     a, _ = await leader(world)
     assert await a.session.promotion_epoch() == 0
-    epoch = await take_key(world.registry, world.cluster, "b", by="desk", stamp=stamp())
+    epoch = await take_key(world.etcd_client, world.cluster, "b", by="desk", stamp=stamp())
     assert await a.session.promotion_epoch() == epoch
-    await return_key(world.registry, world.cluster, epoch)
+    await return_key(world.etcd_client, world.cluster, epoch)
     assert await a.session.promotion_epoch() == 0
 
 
 async def test_session_refuses_to_start_on_an_unsupported_etcd_version() -> None:
     async with (
-        a_member_that_says("3.4.23") as endpoint,
+        fake_etcd_member("3.4.23") as endpoint,
         alone([endpoint], "x", lambda event: None) as session,
     ):
         with pytest.raises(UnsupportedVersion, match=rf"{endpoint} is version 3\.4\.23"):
@@ -224,7 +238,7 @@ async def test_session_refuses_to_start_on_an_unsupported_etcd_version() -> None
 
 
 async def test_exception_in_the_event_callback_ends_the_session_and_is_reraised(
-    world: World,
+    world: SessionHarness,
 ) -> None:
     class OwnerFailedError(Exception):
         pass

@@ -15,7 +15,7 @@ from coordinator.event_log import events
 from coordinator.keyvalue import Get, OutcomeUnknown, Put
 from coordinator.pause import pause, resume
 from coordinator.site_switch import Switched, promote_with_loss, return_key, switch, take_key
-from tests.coordinator.conftest import World
+from tests.coordinator.conftest import SessionHarness
 from tests.coordinator.relay import Relay
 
 
@@ -29,16 +29,18 @@ BOTH = Configuration(
 )
 
 
-async def put(world: World, configuration: Configuration) -> int:
+async def put(world: SessionHarness, configuration: Configuration) -> int:
     """Write the configuration, and a leader; the configuration's revision."""
-    await world.registry.put(world.keys.leader, b"{}")
-    return await world.registry.put(world.keys.configuration, configuration.to_json())
+    await world.etcd_client.put(world.keys.leader, b"{}")
+    return await world.etcd_client.put(world.keys.configuration, configuration.to_json())
 
 
-async def stored(world: World) -> tuple[Configuration, int, bool]:
+async def stored(world: SessionHarness) -> tuple[Configuration, int, bool]:
     """The configuration, its revision, and whether there is a leader."""
     keys = world.keys
-    found = (await world.registry.transact((), (Get(keys.configuration), Get(keys.leader)))).found
+    found = (
+        await world.etcd_client.transact((), (Get(keys.configuration), Get(keys.leader)))
+    ).found
     pair = found[keys.configuration]
     return Configuration.from_json(pair.value), pair.mod_revision, keys.leader in found
 
@@ -125,24 +127,28 @@ def test_X4_refused_forced_failover_states_the_reason(
 # --- The transaction --------------------------------------------------------------------------
 
 
-async def switched(world: World, registry: EtcdClient | None = None, **more: Any) -> Switched:
+async def switched(
+    world: SessionHarness, etcd_client: EtcdClient | None = None, **more: Any
+) -> Switched:
     said = {"by": "taro", "why": "", "stamp": stamp(), **more}
-    return await switch(registry or world.registry, world.cluster, "b", **said)
+    return await switch(etcd_client or world.etcd_client, world.cluster, "b", **said)
 
 
 async def test_E5_switchover_changes_the_site_deletes_the_leader_key_and_records_an_event(
-    world: World,
+    world: SessionHarness,
 ) -> None:
     await put(world, BOTH)
     done = await switched(world, why="a is on fire")
     assert done.configuration == plan(BOTH, "b")
     assert await stored(world) == (done.configuration, done.revision, False)
-    (event,) = await events(world.registry, world.cluster)
+    (event,) = await events(world.etcd_client, world.cluster)
     assert (event.kind, event.source, event.site) == ("site-switch", "taro", "b")
     assert event.why == "site b is active instead of a: a is on fire"
 
 
-async def test_E5_exactly_one_of_several_concurrent_switchovers_succeeds(world: World) -> None:
+async def test_E5_exactly_one_of_several_concurrent_switchovers_succeeds(
+    world: SessionHarness,
+) -> None:
     await put(world, BOTH)
     outcomes = await asyncio.gather(
         *(switched(world, by=f"by{number}") for number in range(4)), return_exceptions=True
@@ -152,11 +158,11 @@ async def test_E5_exactly_one_of_several_concurrent_switchovers_succeeds(world: 
     assert (len(made), len(told)) == (1, 3)
     assert all("made site b active" in words or "already active" in words for words in told)
     assert (await stored(world))[1] == made[0].revision
-    assert len(await events(world.registry, world.cluster)) == 1
+    assert len(await events(world.etcd_client, world.cluster)) == 1
 
 
 async def test_E5_switchover_based_on_a_stale_configuration_revision_is_refused(
-    world: World,
+    world: SessionHarness,
 ) -> None:
     older = await put(world, BOTH)
     newer = await put(world, BOTH.with_set("a", replicas("a1", "a2")))
@@ -167,7 +173,7 @@ async def test_E5_switchover_based_on_a_stale_configuration_revision_is_refused(
 
 async def test_a_pause_blocks_automatic_switches_but_not_manual_ones(world):
     await put(world, BOTH)
-    assert await pause(world.registry, world.cluster, "taro", "cabling", stamp())
+    assert await pause(world.etcd_client, world.cluster, "taro", "cabling", stamp())
     with pytest.raises(SwitchRefused, match="paused"):
         await switched(world, automatic=True)
     assert (await stored(world))[0] == BOTH
@@ -177,15 +183,17 @@ async def test_a_pause_blocks_automatic_switches_but_not_manual_ones(world):
 async def test_pause_and_resume_are_idempotent_and_name_the_operator(world):
     await put(world, BOTH)
     for changed in (True, False):
-        assert await pause(world.registry, world.cluster, "taro", "", stamp()) is changed
+        assert await pause(world.etcd_client, world.cluster, "taro", "", stamp()) is changed
     for changed in (True, False):
-        assert await resume(world.registry, world.cluster, "jiro", stamp()) is changed
-    found = sorted((each.kind, each.source) for each in await events(world.registry, world.cluster))
+        assert await resume(world.etcd_client, world.cluster, "jiro", stamp()) is changed
+    found = sorted(
+        (each.kind, each.source) for each in await events(world.etcd_client, world.cluster)
+    )
     assert found == [("failover-paused", "taro"), ("failover-resumed", "jiro")]
     assert (await switched(world, automatic=True)).configuration.active_site == "b"
 
 
-class Interfering(EtcdClient):
+class RacingEtcdClient(EtcdClient):
     """Before the first transaction that writes, somebody else writes `value` to `key`."""
 
     key = ""
@@ -206,61 +214,63 @@ class Interfering(EtcdClient):
     ],
 )
 async def test_E5_concurrent_configuration_change_makes_the_switchover_fail(
-    world: World, meanwhile: Configuration, why: str
+    world: SessionHarness, meanwhile: Configuration, why: str
 ) -> None:
     await put(world, BOTH)
-    registry = Interfering(world.etcd.endpoints, 800)
-    registry.key, registry.value = world.keys.configuration, meanwhile.to_json()
+    etcd_client = RacingEtcdClient(world.etcd.endpoints, 800)
+    etcd_client.key, etcd_client.value = world.keys.configuration, meanwhile.to_json()
     with pytest.raises(SwitchRefused, match=why):
-        await switched(world, registry)
-    await registry.close()
+        await switched(world, etcd_client)
+    await etcd_client.close()
     found, _, led = await stored(world)
     assert (found, led) == (meanwhile, True)
-    assert await events(world.registry, world.cluster) == []
+    assert await events(world.etcd_client, world.cluster) == []
 
 
-async def test_E5_switchover_is_refused_without_a_valid_configuration(world: World) -> None:
+async def test_E5_switchover_is_refused_without_a_valid_configuration(
+    world: SessionHarness,
+) -> None:
     with pytest.raises(SwitchRefused, match="never initialised"):
         await switched(world)
-    await world.registry.transact((), (Put(world.keys.configuration, b"{"),))
+    await world.etcd_client.transact((), (Put(world.keys.configuration, b"{"),))
     with pytest.raises(SwitchRefused, match="cannot be read"):
         await switched(world)
 
 
 async def test_E5_switchover_with_a_lost_response_is_confirmed_by_its_event_key(
-    world: World,
+    world: SessionHarness,
 ) -> None:
     revision = await put(world, BOTH)
     async with Relay(world.etcd.endpoints[0]) as relay:
-        registry = EtcdClient([relay.endpoint, world.etcd.endpoints[1]], 300)
-        await registry.transact((), (Get(world.keys.configuration),))  # connected and checked
+        etcd_client = EtcdClient([relay.endpoint, world.etcd.endpoints[1]], 300)
+        await etcd_client.transact((), (Get(world.keys.configuration),))  # connected and checked
         planned = plan(BOTH, "b")
 
         async def losing(guards, then, otherwise=()):  # type: ignore[no-untyped-def]
             if guards:
-                relay.swallow_answers()
-            return await EtcdClient.transact(registry, guards, then, otherwise)
+                relay.drop_responses()
+            return await EtcdClient.transact(etcd_client, guards, then, otherwise)
 
-        registry.transact = losing  # type: ignore[method-assign]
-        done = await switched(world, registry)
-        await registry.close()
+        etcd_client.transact = losing  # type: ignore[method-assign]
+        done = await switched(world, etcd_client)
+        await etcd_client.close()
     assert done.configuration == planned
     assert done.revision > revision
     assert await stored(world) == (planned, done.revision, False)
-    assert len(await events(world.registry, world.cluster)) == 1
+    assert len(await events(world.etcd_client, world.cluster)) == 1
 
 
 async def promote(
-    world: World,
+    world: SessionHarness,
     revision: int,
     planned: Configuration,
     epoch: int,
     *,
-    registry: EtcdClient | None = None,
+    etcd_client: EtcdClient | None = None,
     why: str = "",
 ) -> Switched:
     return await promote_with_loss(
-        registry or world.registry,
+        etcd_client or world.etcd_client,
         world.cluster,
         revision,
         planned,
@@ -272,39 +282,39 @@ async def promote(
 
 
 async def test_E5_site_change_reports_an_unknown_outcome_if_all_responses_are_lost(
-    world: World,
+    world: SessionHarness,
 ) -> None:
     await put(world, BOTH)
     async with Relay(world.etcd.endpoints[0]) as relay:
-        registry = EtcdClient([relay.endpoint], 200)
-        await registry.transact((), (Get(world.keys.configuration),))
-        told = asyncio.ensure_future(promote(world, 1, plan(BOTH, "b"), 1, registry=registry))
-        relay.swallow_answers()
+        etcd_client = EtcdClient([relay.endpoint], 200)
+        await etcd_client.transact((), (Get(world.keys.configuration),))
+        told = asyncio.ensure_future(promote(world, 1, plan(BOTH, "b"), 1, etcd_client=etcd_client))
+        relay.drop_responses()
         with pytest.raises(OutcomeUnknown, match="may still commit: check `kessai status`"):
             await told
-        await registry.close()
+        await etcd_client.close()
 
 
-async def promoting(world: World) -> tuple[int, Configuration, int]:
+async def promoting(world: SessionHarness) -> tuple[int, Configuration, int]:
     """b is not in sync, and the leader key is taken for its promotion: what `promote` needs."""
     degraded = BOTH.with_set("b", ())
     revision = await put(world, degraded)
-    epoch = await take_key(world.registry, world.cluster, "b", by="taro", stamp=stamp())
+    epoch = await take_key(world.etcd_client, world.cluster, "b", by="taro", stamp=stamp())
     return revision, plan_with_loss(degraded, "b", replicas("b1", "b2")), epoch
 
 
 async def test_X4_forced_failover_stores_the_configuration_and_records_an_event(
-    world: World,
+    world: SessionHarness,
 ) -> None:
     revision, planned, epoch = await promoting(world)
     done = await promote(world, revision, planned, epoch, why="a burnt down")
     assert await stored(world) == (planned, done.revision, False)
-    (event,) = await events(world.registry, world.cluster)
+    (event,) = await events(world.etcd_client, world.cluster)
     assert (event.kind, event.source, event.why) == ("promotion-with-loss", "taro", "a burnt down")
 
 
 async def test_X4_forced_failover_is_refused_after_a_concurrent_membership_change(
-    world: World,
+    world: SessionHarness,
 ) -> None:
     asked = await promoting(world)
     await put(world, BOTH)
@@ -313,14 +323,16 @@ async def test_X4_forced_failover_is_refused_after_a_concurrent_membership_chang
     assert (await stored(world))[0] == BOTH
 
 
-async def test_X4_forced_failover_is_refused_after_a_concurrent_election(world: World) -> None:
+async def test_X4_forced_failover_is_refused_after_a_concurrent_election(
+    world: SessionHarness,
+) -> None:
     """Even if that leader's key is gone again, its commits would be in no loss report."""
     revision, planned, epoch = await promoting(world)
-    later = await take_key(world.registry, world.cluster, "a", by="a1", stamp=stamp())
-    await return_key(world.registry, world.cluster, epoch)  # is another's: it stays
+    later = await take_key(world.etcd_client, world.cluster, "a", by="a1", stamp=stamp())
+    await return_key(world.etcd_client, world.cluster, epoch)  # is another's: it stays
     for led in (True, False):
         assert (await stored(world))[2] is led
         with pytest.raises(SwitchRefused, match="another leader was elected concurrently"):
             await promote(world, revision, planned, epoch)
-        await return_key(world.registry, world.cluster, later)
+        await return_key(world.etcd_client, world.cluster, later)
     assert (await stored(world))[0] == BOTH.with_set("b", ())

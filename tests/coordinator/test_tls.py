@@ -35,7 +35,7 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def begin_anew(folder: Path) -> None:
+def replace_authorities(folder: Path) -> None:
     """Other authorities, and certificates of theirs."""
     for path in [*folder.glob("*-ca.*"), *folder.glob("*/certificate.pem")]:
         path.unlink()
@@ -81,7 +81,7 @@ async def test_running_grpc_server_reloads_renewed_certificates(folder: Path) ->
         assert await _call(peers, Credentials(folder / "operator")) == b"operator/all"
         with pytest.raises(grpc.aio.AioRpcError):
             await _call(peers, Credentials(till))
-        begin_anew(folder)
+        replace_authorities(folder)
         assert await _call(peers, Credentials(folder / "operator")) == b"operator/all"
         with pytest.raises(grpc.aio.AioRpcError):
             await _call(terminals, Credentials(till))
@@ -100,7 +100,7 @@ async def test_previous_credentials_stay_in_use_while_certificate_files_are_unre
             spoil(path)
         assert await _call(peers, node) == b"node/a2"
         assert node.to_connect() is before
-        begin_anew(folder)
+        replace_authorities(folder)
         assert await _call(peers, node) == b"node/a2"
         assert node.to_connect() is not before
 
@@ -131,7 +131,7 @@ async def test_running_socket_server_reloads_renewed_certificates(folder: Path) 
     async with server:
         assert await let_in("a2")
         assert not await let_in("gateway")  # a shop's
-        begin_anew(folder)
+        replace_authorities(folder)
         assert await let_in("a2")
 
 
@@ -169,7 +169,7 @@ def test_tls_session_cannot_be_resumed_after_its_ca_is_replaced(folder: Path) ->
     answering.start()
     said, session = call(None)
     assert said == b"welcome"
-    begin_anew(folder)
+    replace_authorities(folder)
     try:
         said, _ = call(session)
     except OSError:
@@ -188,7 +188,7 @@ def test_cached_peer_certificate_is_rejected_once_its_ca_is_replaced(folder: Pat
     waited = time.monotonic() + 2 * RELOAD_S
     while time.monotonic() < waited:
         assert str(node.identify(operator)) == "operator/all"
-    begin_anew(folder)
+    replace_authorities(folder)
     with pytest.raises(CertificateError, match="not issued by"):
         all(node.identify(operator) for _ in itertools.count())
 

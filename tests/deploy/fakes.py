@@ -210,13 +210,13 @@ class FakeSites:
         return configuration.active_site
 
     def events(self) -> list[EventRecord]:
-        return with_etcd(self.topology, lambda registry: events(registry, self.topology.cluster))
+        return with_etcd(self.topology, lambda etcd: events(etcd, self.topology.cluster))
 
     def take_key(self, name: str) -> None:
         """The node wins the leader key, whoever has it."""
         record = LeaderRecord(name, f"d{name}", name[0], "", "nonce").to_json()
         key = Keys(self.topology.cluster).leader
-        with_etcd(self.topology, lambda registry: registry.put(key, record))
+        with_etcd(self.topology, lambda etcd: etcd.put(key, record))
 
     def leads(self, name: str, epoch: int) -> None:
         """Another node leads from now on, in an active site of its own."""
@@ -267,5 +267,5 @@ def two_sites(
             2,
         )
         key = Keys(topology.cluster).configuration
-        with_etcd(topology, lambda registry: registry.put(key, configuration.to_json()))
+        with_etcd(topology, lambda etcd: etcd.put(key, configuration.to_json()))
         yield FakeSites(nodes, topology)

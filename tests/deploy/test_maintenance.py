@@ -175,9 +175,7 @@ def test_payments_continue_and_revocations_hold_during_an_etcd_outage(tmp_path: 
 
         def revoke(terminal: str) -> None:
             key, now = f"{Keys('away').revoked}terminal/M42/{terminal}", datetime.now(UTC)
-            with_etcd(
-                cluster.topology, lambda registry: registry.put(key, now.isoformat().encode())
-            )
+            with_etcd(cluster.topology, lambda etcd: etcd.put(key, now.isoformat().encode()))
             until(lambda: settle(terminal, leading(cluster).node, 1) is OUT)
 
         revoke("T7")

@@ -29,7 +29,7 @@ def build_replica(name: str) -> Replica:
     """Build the replica of a node of the legacy topology, on an empty disk."""
     empty = Recovered(Meta("d"), BEGINNING, ())
     settings = LEGACY.settings(name, Path("nowhere"))
-    return make_replica(settings, empty, 0.0, life="one", random=lambda: 0.5)
+    return make_replica(settings, empty, 0.0, incarnation="one", random=lambda: 0.5)
 
 
 def test_active_site_leader_replicates_to_the_standby_in_batches_and_locally_at_once() -> None:
@@ -60,9 +60,9 @@ async def test_stopping_leader_hands_over_after_the_membership_change_in_progres
     told: list[str] = []
     asked: list[ElectionRequest] = []
     async with leading(
-        tmp_path, journal=lambda event: told.append(event.detail), peers=("a2", "a3")
+        tmp_path, on_event=lambda event: told.append(event.detail), peers=("a2", "a3")
     ) as engine:
-        monkeypatch.setattr(engine.driver.session, "ask", asked.append)
+        monkeypatch.setattr(engine.driver.session, "submit", asked.append)
         engine.driver.feed(UpgradeAsked(newest_format(), 2))
         stopping = asyncio.create_task(hand_over(engine.driver))
         await asyncio.sleep(0)

@@ -77,7 +77,7 @@ def lost(place: str, unserved_ms: int = AGREE_MS, revision: int = REVISION) -> R
     return report(place, A_SILENT, unserved_ms=unserved_ms, revision=revision)
 
 
-def judged(
+def decision_for(
     mine: ReportRecord,
     *others: ReportRecord | AgedReport,
     configuration: Configuration | None = BOTH,
@@ -93,7 +93,7 @@ def judged(
 
 
 def test_failover_is_decided_when_two_coordinators_agree() -> None:
-    decision = judged(lost("b", 1400), lost("witness", 1300))
+    decision = decision_for(lost("b", 1400), lost("witness", 1300))
     assert decision.to == "b"
     assert decision.why == (
         "site a is unavailable from "
@@ -119,7 +119,7 @@ TWO_SILENT = {"a1": Reach.SILENT, "a2": Reach.SILENT}
 @pytest.mark.parametrize(
     ("to", "seen"),
     [
-        # Two of three places must agree, whoever hears them.
+        # Two of three places must agree, whoever wait_for them.
         ("b", [report("a"), LOST_B, LOST_WITNESS]),
         ("b", [LOST_WITNESS, LOST_B]),
         ("b", [LOST_B, lost("a")]),
@@ -151,7 +151,7 @@ TWO_SILENT = {"a1": Reach.SILENT, "a2": Reach.SILENT}
 def test_failover_needs_a_majority_of_fresh_reports_past_the_outage_timeout(
     to: str, seen: list[Any]
 ) -> None:
-    decision = judged(*seen)
+    decision = decision_for(*seen)
     assert (decision.to, decision.event) == (to, "")
 
 
@@ -191,12 +191,12 @@ def with_silences(reaches, silences_ms, *, reason=NO_RESPONSE, **more):
     ],
 )
 def test_missed_heartbeats_trigger_failover_only_if_no_active_site_node_responds(to, seen):
-    assert judged(*seen).to == to
+    assert decision_for(*seen).to == to
 
 
 def test_leader_without_followers_is_not_taken_for_a_hung_site():
     alone = BOTH.with_set("a", {ReplicaId("a1", "disk-a1")})
-    assert judged(*with_silences(A_HUNG, [HUNG_MS] * 3), configuration=alone).to == ""
+    assert decision_for(*with_silences(A_HUNG, [HUNG_MS] * 3), configuration=alone).to == ""
 
 
 def test_failover_back_to_an_out_of_sync_site_is_blocked() -> None:
@@ -205,28 +205,30 @@ def test_failover_back_to_an_out_of_sync_site_is_blocked() -> None:
         report(place, A_SILENT | B_SILENT | {"a1": Reach.ANSWERS}, unserved_ms=60_000, active="b")
         for place in ("b", "witness")
     ]
-    decision = judged(*seen, configuration=switched)
+    decision = decision_for(*seen, configuration=switched)
     assert (decision.to, decision.event) == ("", "switch-blocked")
     assert "site a is not in sync" in decision.why
 
 
 def test_single_site_cluster_never_fails_over() -> None:
     one = Configuration("id", "a", {"a": BOTH.active_set}, 1)
-    assert judged(lost("b"), lost("witness"), configuration=one) == Decision(
+    assert decision_for(lost("b"), lost("witness"), configuration=one) == Decision(
         "site a is the only one"
     )
-    assert judged(lost("b"), lost("witness"), configuration=None).to == ""
+    assert decision_for(lost("b"), lost("witness"), configuration=None).to == ""
 
 
 def test_observe_only_records_the_switch_without_making_or_proposing_it():
     observing = replace(SWITCHING, mode=Mode.OBSERVE_ONLY)
-    decision = judged(lost("b"), lost("witness"), switching=observing)
+    decision = decision_for(lost("b"), lost("witness"), switching=observing)
     assert (decision.to, decision.event) == ("", "would-have-switched")
     assert decision.why.startswith("would have failed over to site b: site a is unavailable")
 
 
 def test_manual_mode_proposes_the_switch_command_instead_of_failing_over() -> None:
-    decision = judged(lost("b"), lost("witness"), switching=replace(SWITCHING, mode=Mode.MANUAL))
+    decision = decision_for(
+        lost("b"), lost("witness"), switching=replace(SWITCHING, mode=Mode.MANUAL)
+    )
     assert (decision.to, decision.event) == ("", "switch-proposed")
     assert decision.why.startswith("site a is unavailable")
     assert decision.why.endswith(": kessai site switch --to b")
@@ -235,7 +237,7 @@ def test_manual_mode_proposes_the_switch_command_instead_of_failing_over() -> No
 @pytest.mark.parametrize("mode", list(Mode))
 def test_failover_to_an_out_of_sync_standby_is_blocked_in_every_mode(mode: Mode) -> None:
     degraded, switching = BOTH.with_set("b", ()), replace(SWITCHING, mode=mode)
-    decision = judged(lost("b"), lost("witness"), configuration=degraded, switching=switching)
+    decision = decision_for(lost("b"), lost("witness"), configuration=degraded, switching=switching)
     assert (decision.to, decision.event) == ("", "switch-blocked")
     assert "site a is unavailable from b (" in decision.why
     assert "failover blocked: site b is not in sync" in decision.why

@@ -21,7 +21,7 @@ from coordinator.records import EventRecord, Keys, ReportRecord
 from coordinator.settings import dump
 from loadtest.simulator.events import EventKind
 from loadtest.simulator.plan import CLUSTER
-from tests.coordinator.conftest import World, eventually
+from tests.coordinator.conftest import SessionHarness, eventually
 from tests.loadtest.simulator.day import A, B, Day
 from tests.ports import free_port
 
@@ -30,7 +30,7 @@ KEYS = Keys(CLUSTER)
 Record = TypeVar("Record", EventRecord, ReportRecord)
 
 
-class Automatic(Day):
+class AutomaticFailoverCluster(Day):
     """A day on which coordinators switch, and what they have written to etcd."""
 
     def __init__(self) -> None:
@@ -45,13 +45,15 @@ class Automatic(Day):
 
 
 @pytest.fixture
-def day() -> Iterator[Automatic]:
-    made = Automatic()
+def day() -> Iterator[AutomaticFailoverCluster]:
+    made = AutomaticFailoverCluster()
     yield made
     made.close()
 
 
-def test_losing_a_site_and_its_coordinator_causes_exactly_one_failover(day: Automatic) -> None:
+def test_losing_a_site_and_its_coordinator_causes_exactly_one_failover(
+    day: AutomaticFailoverCluster,
+) -> None:
     day.coordinators["a"].crash()
     day.lose(A)
     day.go(10_000)
@@ -91,7 +93,9 @@ def test_paused_coordinators_propose_a_failover_and_make_it_when_resumed(day):
     assert day.events("failover")[0].why.startswith("a1 to b")
 
 
-def test_coordinator_report_lists_the_probe_result_of_each_node(day: Automatic) -> None:
+def test_coordinator_report_lists_the_probe_result_of_each_node(
+    day: AutomaticFailoverCluster,
+) -> None:
     day.lose(["b3"])
     day.go(5_000)
     (report,) = (each for each in day.records(ReportRecord, KEYS.reports) if each.place == "w")
@@ -104,7 +108,9 @@ def test_coordinator_report_lists_the_probe_result_of_each_node(day: Automatic) 
     assert seen["b3"] == ("silent", "no connection")
 
 
-def test_coordinators_record_an_etcd_outage_and_can_fail_over_afterwards(day: Automatic) -> None:
+def test_coordinators_record_an_etcd_outage_and_can_fail_over_afterwards(
+    day: AutomaticFailoverCluster,
+) -> None:
     day.etcd.begin_outage()
     day.go(5_000)
     day.etcd.end_outage()
@@ -119,7 +125,7 @@ def test_coordinators_record_an_etcd_outage_and_can_fail_over_afterwards(day: Au
 
 
 def test_coordinator_does_not_count_its_own_pauses_as_site_downtime(
-    day: Automatic,
+    day: AutomaticFailoverCluster,
 ) -> None:
     watch = day.coordinators["w"]
     day.network.cut_links({(watch.name, day.leader())}, "front")
@@ -142,7 +148,7 @@ def test_coordinator_does_not_count_its_own_pauses_as_site_downtime(
 
 
 async def test_coordinator_process_logs_and_records_its_start_and_stop(
-    world: World, tmp_path: Path
+    world: SessionHarness, tmp_path: Path
 ) -> None:
     nobody = MonitoredNode("a1", "a", f"127.0.0.1:{free_port()}")
     settings = CoordinatorSettings(world.cluster, "ca", "a", tuple(world.etcd.endpoints), (nobody,))
@@ -152,7 +158,7 @@ async def test_coordinator_process_logs_and_records_its_start_and_stop(
     running = await asyncio.create_subprocess_exec(*command, cwd=ROOT, stderr=PIPE)
 
     async def begun() -> list[EventRecord] | None:
-        return await events(world.registry, world.cluster) or None
+        return await events(world.etcd_client, world.cluster) or None
 
     await eventually(begun)
     running.terminate()
@@ -163,7 +169,7 @@ async def test_coordinator_process_logs_and_records_its_start_and_stop(
         ("started", "ca"),
         ("stopped", "ca"),
     ]
-    told = [event.kind for event in await events(world.registry, world.cluster)]
+    told = [event.kind for event in await events(world.etcd_client, world.cluster)]
     assert told == ["coordinator-started", "coordinator-stopped"]
 
 

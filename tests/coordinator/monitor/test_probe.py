@@ -49,25 +49,25 @@ def ignore(_: ProbeResult) -> None:
     """Nobody waits for what comes late."""
 
 
-async def answer_of(endpoint: str) -> ProbeResult:
+async def probe_once(endpoint: str) -> ProbeResult:
     probe = Probe([GrpcProbeChannel(endpoint)], DEADLINE_MS, ignore)
     try:
-        return await probe.ask()
+        return await probe.check()
     finally:
         await probe.close()
 
 
 async def serves(probe: Probe) -> bool | None:
-    return (await probe.ask()).reach is Reach.SERVES or None
+    return (await probe.check()).reach is Reach.SERVES or None
 
 
 async def test_probe_distinguishes_a_serving_leader_from_a_follower(
     node: str, engine: FakeEngine
 ) -> None:
-    assert await answer_of(node) == ProbeResult(Reach.SERVES)
+    assert await probe_once(node) == ProbeResult(Reach.SERVES)
     assert engine.reads == [PROBE_KEY]
     engine.read_error = NotLeader()
-    assert await answer_of(node) == ProbeResult(Reach.ANSWERS, "NOT_LEADER")
+    assert await probe_once(node) == ProbeResult(Reach.ANSWERS, "NOT_LEADER")
 
 
 @pytest.mark.parametrize(
@@ -94,26 +94,26 @@ async def test_probe_reports_a_stall_if_the_leadership_check_times_out(
     node: str, engine: FakeEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(engine, "inquire", lambda key: asyncio.Event().wait())
-    assert await answer_of(node) == ProbeResult(Reach.STALLS, "leadership check timed out")
+    assert await probe_once(node) == ProbeResult(Reach.STALLS, "leadership check timed out")
 
 
 async def test_probe_reports_a_host_as_silent_if_connecting_times_out() -> None:
-    with socket.socket() as full:  # who is not let in hears nothing
+    with socket.socket() as full:  # who is not let in wait_for nothing
         full.bind(("127.0.0.1", 0))
         full.listen(0)
         with socket.create_connection(full.getsockname()):
             endpoint = f"127.0.0.1:{full.getsockname()[1]}"
-            assert await answer_of(endpoint) == ProbeResult(Reach.SILENT, "timed out")
+            assert await probe_once(endpoint) == ProbeResult(Reach.SILENT, "timed out")
 
 
 async def test_probe_tracks_a_node_across_restarts(engine: FakeEngine) -> None:
     address = f"127.0.0.1:{free_port()}"
     probe = Probe([GrpcProbeChannel(address)], DEADLINE_MS, ignore)
-    assert await probe.ask() == UNREACHABLE
+    assert await probe.check() == UNREACHABLE
     for _ in range(2):
         async with served(engine, address=address):
             await eventually(lambda: serves(probe))
-        assert (await probe.ask()).reach is Reach.SILENT
+        assert (await probe.check()).reach is Reach.SILENT
     await probe.close()
 
 
@@ -123,11 +123,13 @@ async def test_probe_reconnects_after_repeated_timeouts(node: str) -> None:
         line = GrpcProbeChannel(relay.endpoint)
         probe = Probe([line], 100, ignore)
         await eventually(lambda: serves(probe))
-        relay.swallow_answers()
+        relay.drop_responses()
         former = line._channel
         while line._channel is former:
-            assert (await probe.ask()).reach is Reach.STALLS
-        relay._deaf = False  # the former connection stays as it was: nobody repeats what was lost
+            assert (await probe.check()).reach is Reach.STALLS
+        relay._dropping = (
+            False  # the former connection stays as it was: nobody repeats what was lost
+        )
         await eventually(lambda: serves(probe))
         await probe.close()
 
@@ -144,8 +146,8 @@ SHORT_MS = 40
 
 
 @dataclass
-class FakeLine:
-    """A way to the node. `answer`: what an inquiry hears; None: nothing, until `speak`.
+class FakeChannel:
+    """A way to the node. `answer`: what an inquiry wait_for; None: nothing, until `speak`.
 
     `there`: does anybody answer when asked whether anybody is there? None: nothing is heard.
     """
@@ -169,12 +171,12 @@ class FakeLine:
         except TimeoutError:
             return UNREACHABLE
 
-    async def is_there(self, within_s: float) -> bool:
+    async def accepts_connections(self, within_s: float) -> bool:
         if self.there is None:
             await asyncio.sleep(within_s)
         return bool(self.there)
 
-    async def anew(self) -> None:
+    async def reconnect(self) -> None:
         self.renewed += 1
 
     async def close(self) -> None:
@@ -188,11 +190,11 @@ class FakeLine:
 
 
 @dataclass
-class Ways:
+class TwoPathProbe:
     """Two ways to one node, and the probe that looks over both."""
 
-    first: FakeLine = field(default_factory=FakeLine)
-    second: FakeLine = field(default_factory=FakeLine)
+    first: FakeChannel = field(default_factory=FakeChannel)
+    second: FakeChannel = field(default_factory=FakeChannel)
     late: list[ProbeResult] = field(default_factory=list)
     probe: Probe | None = None
 
@@ -200,12 +202,12 @@ class Ways:
         """One probe; the first one makes it."""
         if self.probe is None:
             self.probe = Probe([self.first, self.second], deadline_ms, self.late.append)
-        return await self.probe.ask()
+        return await self.probe.check()
 
 
 @pytest_asyncio.fixture
-async def ways() -> AsyncIterator[Ways]:
-    made = Ways()
+async def ways() -> AsyncIterator[TwoPathProbe]:
+    made = TwoPathProbe()
     yield made
     if made.probe is not None:
         await made.probe.close()
@@ -216,7 +218,7 @@ async def ways() -> AsyncIterator[Ways]:
 @pytest.mark.parametrize("answer", [SERVES, ELSEWHERE, STALLS])
 @pytest.mark.parametrize("dead", ["first", "second"])
 async def test_unresponsive_network_path_does_not_delay_the_probe(
-    ways: Ways, dead: str, answer: ProbeResult
+    ways: TwoPathProbe, dead: str, answer: ProbeResult
 ) -> None:
     working = ways.second if dead == "first" else ways.first
     getattr(ways, dead).answer, working.answer = None, answer
@@ -226,7 +228,9 @@ async def test_unresponsive_network_path_does_not_delay_the_probe(
     assert len(getattr(ways, dead).asked) == (dead == "first")
 
 
-async def test_second_network_path_is_not_probed_while_the_first_responds(ways: Ways) -> None:
+async def test_second_network_path_is_not_probed_while_the_first_responds(
+    ways: TwoPathProbe,
+) -> None:
     assert [await ways.ask() for _ in range(3)] == [SERVES] * 3
     assert (len(ways.first.asked), len(ways.second.asked)) == (3, 0)
 
@@ -235,7 +239,7 @@ async def test_second_network_path_is_not_probed_while_the_first_responds(ways: 
     ("first", "speaks"), [(UNREACHABLE, "second"), (None, "first")], ids=["refused", "late"]
 )
 async def test_hedged_probe_waits_for_a_response_on_either_path(
-    ways: Ways, first: ProbeResult | None, speaks: str
+    ways: TwoPathProbe, first: ProbeResult | None, speaks: str
 ) -> None:
     ways.first.answer, ways.second.answer = first, None
     asking = asyncio.ensure_future(ways.ask())
@@ -244,7 +248,7 @@ async def test_hedged_probe_waits_for_a_response_on_either_path(
     assert await asking == SERVES
 
 
-async def test_node_is_reported_silent_if_no_network_path_responds(ways: Ways) -> None:
+async def test_node_is_reported_silent_if_no_network_path_responds(ways: TwoPathProbe) -> None:
     ways.first.answer, ways.second.answer = UNREACHABLE, None
     assert await ways.ask(SHORT_MS) == NO_ANSWER
     ways.second.answer = UNREACHABLE
@@ -252,21 +256,21 @@ async def test_node_is_reported_silent_if_no_network_path_responds(ways: Ways) -
 
 
 async def test_node_is_reported_stalled_if_it_accepts_connections_but_never_responds(
-    ways: Ways,
+    ways: TwoPathProbe,
 ) -> None:
     ways.first.answer = ways.second.answer = None
     ways.second.there = True
     assert await ways.ask(SHORT_MS) == ProbeResult(Reach.STALLS, "leadership check timed out")
 
 
-async def test_probe_returns_to_the_first_path_when_the_second_fails(ways: Ways) -> None:
+async def test_probe_returns_to_the_first_path_when_the_second_fails(ways: TwoPathProbe) -> None:
     ways.first.answer = None
     assert await ways.ask(SHORT_MS) == SERVES
     ways.first.answer, ways.second.answer = ELSEWHERE, None
     assert await ways.ask() == ELSEWHERE
 
 
-async def test_dead_path_is_reconnected_even_while_another_responds(ways: Ways) -> None:
+async def test_dead_path_is_reconnected_even_while_another_responds(ways: TwoPathProbe) -> None:
     ways.first.answer = None
 
     async def renewed() -> bool | None:
@@ -277,7 +281,7 @@ async def test_dead_path_is_reconnected_even_while_another_responds(ways: Ways) 
     assert ways.second.renewed == 0
 
 
-async def test_late_probe_response_is_reported_through_the_callback(ways: Ways) -> None:
+async def test_late_probe_response_is_reported_through_the_callback(ways: TwoPathProbe) -> None:
     ways.first.answer, ways.second.answer = UNREACHABLE, None
     assert await ways.ask(SHORT_MS) == NO_ANSWER
     ways.second.speak(SERVES)
@@ -285,7 +289,7 @@ async def test_late_probe_response_is_reported_through_the_callback(ways: Ways) 
     assert ways.late == [SERVES]
 
 
-async def test_late_probe_response_is_ignored_after_a_newer_response(ways: Ways) -> None:
+async def test_late_probe_response_is_ignored_after_a_newer_response(ways: TwoPathProbe) -> None:
     ways.first.answer = ways.second.answer = None
     assert await ways.ask(SHORT_MS) == NO_ANSWER
     ways.second.answer = ELSEWHERE
@@ -295,7 +299,7 @@ async def test_late_probe_response_is_ignored_after_a_newer_response(ways: Ways)
     assert ways.late == []
 
 
-async def test_hedging_delay_adapts_to_the_nodes_recent_latency(ways: Ways) -> None:
+async def test_hedging_delay_adapts_to_the_nodes_recent_latency(ways: TwoPathProbe) -> None:
     ways.first.answer = ways.second.answer = None
     asked = asyncio.ensure_future(ways.ask())
     await soon(lambda: ways.second.asked)  # the first one is late
@@ -314,4 +318,4 @@ async def test_late_follower_response_has_a_capped_effect_on_the_probe_deadline(
     assert await ways.ask(SHORT_MS) == NO_ANSWER
     ways.second.speak(ELSEWHERE)
     await soon(lambda: ways.late)
-    assert ways.probe.usual_s == pytest.approx(SHORT_MS / 2000)
+    assert ways.probe.recent_latency_s == pytest.approx(SHORT_MS / 2000)

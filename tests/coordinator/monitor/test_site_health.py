@@ -17,12 +17,12 @@ SILENT = ProbeResult(Reach.SILENT, "connection refused")
 STALLS = ProbeResult(Reach.STALLS, "NO_QUORUM")
 
 
-def sight() -> SiteHealth:
+def healthy_site() -> SiteHealth:
     """One that has seen site a served by a1 at 1000 ms."""
     made = SiteHealth(NODES, AGREE_MS, 0.0)
-    made.configured(10, "a", 500.0)
+    made.record_configuration(10, "a", 500.0)
     for node, answer in (("a1", SERVES), ("a2", ELSEWHERE), ("b1", ELSEWHERE)):
-        made.saw(node, answer, 990.0, 1000.0)
+        made.record_probe(node, answer, 990.0, 1000.0)
     return made
 
 
@@ -43,37 +43,37 @@ A1_SILENT = ("a1", SILENT, 1250.0, 1750.0)
 def test_downtime_runs_from_the_first_failed_probe_until_an_active_site_node_serves(
     seen: list[tuple[str, ProbeResult, float, float]], now_ms: float, unserved_ms: int
 ) -> None:
-    place = sight()
+    place = healthy_site()
     for each in seen:
-        place.saw(*each)
+        place.record_probe(*each)
     view = place.view(now_ms)
     assert (view.unserved_ms, view.awaited) == (unserved_ms, False)
     assert (view.revision, view.active_site) == (10, "a")
 
 
 def test_downtime_resets_when_the_active_site_changes() -> None:
-    seen = sight()
-    seen.saw("a1", SILENT, 1250.0, 1750.0)
-    seen.configured(11, "b", 2000.0)
+    seen = healthy_site()
+    seen.record_probe("a1", SILENT, 1250.0, 1750.0)
+    seen.record_configuration(11, "b", 2000.0)
     view = seen.view(2100.0)
     assert (view.active_site, view.unserved_ms, view.awaited) == ("b", 100, True)
-    seen.saw("b1", SERVES, 2100.0, 2200.0)
+    seen.record_probe("b1", SERVES, 2100.0, 2200.0)
     view = seen.view(2200.0)
     assert (view.unserved_ms, view.awaited) == (0, False)
 
 
 def test_membership_change_does_not_reset_downtime() -> None:
-    seen = sight()
-    seen.saw("a1", SILENT, 1250.0, 1750.0)
-    seen.configured(11, "a", 1750.0)
+    seen = healthy_site()
+    seen.record_probe("a1", SILENT, 1250.0, 1750.0)
+    seen.record_configuration(11, "a", 1750.0)
     view = seen.view(1750.0)
     assert (view.revision, view.unserved_ms, view.awaited) == (11, 500, False)
 
 
 def test_health_view_lists_every_node_with_its_probe_result_and_duration() -> None:
-    seen = sight()
-    seen.saw("a1", SILENT, 1250.0, 1750.0)
-    seen.saw("a2", ELSEWHERE, 1700.0, 1800.0)
+    seen = healthy_site()
+    seen.record_probe("a1", SILENT, 1250.0, 1750.0)
+    seen.record_probe("a2", ELSEWHERE, 1700.0, 1800.0)
     nodes = {node.node: node for node in seen.view(2000.0).nodes}
     assert list(nodes) == ["a1", "a2", "b1", "b2"]
     assert (nodes["a1"].reach, nodes["a1"].reason) == (Reach.SILENT, "connection refused")
@@ -82,33 +82,33 @@ def test_health_view_lists_every_node_with_its_probe_result_and_duration() -> No
 
 
 def test_late_probe_success_resets_downtime() -> None:
-    seen = sight()
+    seen = healthy_site()
     # Each probe is called silent after 500 ms, and answered after 900.
     for begun_ms in range(1000, 6000, 500):
-        seen.saw("a1", SILENT, begun_ms, begun_ms + 500.0)
-        seen.saw("a1", SERVES, begun_ms + 900.0, begun_ms + 900.0)
+        seen.record_probe("a1", SILENT, begun_ms, begun_ms + 500.0)
+        seen.record_probe("a1", SERVES, begun_ms + 900.0, begun_ms + 900.0)
         assert seen.view(begun_ms + 999.0).unserved_ms == 0
-        seen.saw("a1", SILENT, begun_ms + 500.0, begun_ms + 1000.0)
+        seen.record_probe("a1", SILENT, begun_ms + 500.0, begun_ms + 1000.0)
         # It counts from the last good answer, not from before it.
         assert seen.view(begun_ms + 1000.0).unserved_ms == 100
 
 
 def test_site_change_after_an_outage_counts_as_a_failover() -> None:
-    seen = sight()
+    seen = healthy_site()
     assert seen.view(1000.0).failover_ms == -1
-    seen.saw("a1", SILENT, 1250.0, 1750.0)
+    seen.record_probe("a1", SILENT, 1250.0, 1750.0)
     for now_ms in (2000.0, 2450.0):
         seen.view(now_ms)
-    seen.configured(11, "b", 2450.0)
+    seen.record_configuration(11, "b", 2450.0)
     assert seen.view(2950.0).failover_ms == 500
-    seen.saw("b1", SERVES, 2950.0, 2960.0)
+    seen.record_probe("b1", SERVES, 2950.0, 2960.0)
     assert seen.view(3200.0).failover_ms == 750
 
 
 def test_planned_switchover_does_not_count_as_a_failover() -> None:
-    seen = sight()
-    seen.saw("a1", ELSEWHERE, 1250.0, 1260.0)
-    seen.configured(11, "b", 1800.0)
+    seen = healthy_site()
+    seen.record_probe("a1", ELSEWHERE, 1250.0, 1260.0)
+    seen.record_configuration(11, "b", 1800.0)
     assert seen.view(2000.0).failover_ms == -1
 
 
@@ -140,29 +140,29 @@ def test_report_age_is_the_local_time_since_its_last_observed_change(
 ) -> None:
     book = ReportTracker(FRESH_MS)
     for revision, at_ms, age_ms in looks:
-        heard = book.look([pair(revision)] if revision else [], at_ms)
+        heard = book.update([pair(revision)] if revision else [], at_ms)
         assert heard == ((AgedReport(B, age_ms),) if revision else ())
 
 
 def test_report_ages_are_tracked_per_coordinator_and_invalid_reports_skipped() -> None:
     book = ReportTracker(FRESH_MS)
-    book.look([pair(5), pair(6, "witness"), KeyValue("reports/x", b"{", 7)], 0.0)
-    heard = book.look([pair(5), pair(8, "witness"), KeyValue("reports/x", b"{", 9)], 300.0)
+    book.update([pair(5), pair(6, "witness"), KeyValue("reports/x", b"{", 7)], 0.0)
+    heard = book.update([pair(5), pair(8, "witness"), KeyValue("reports/x", b"{", 9)], 300.0)
     assert [(each.report.place, each.age_ms) for each in heard] == [("b", None), ("witness", 0.0)]
 
 
 def test_reported_leader_silence_is_cleared_once_the_site_serves():
     health = SiteHealth({"a1": "a", "b1": "b"}, AGREE_MS, 0.0)
-    health.configured(1, "a", 0.0)
-    health.saw("b1", ProbeResult(Reach.ANSWERS, "NOT_LEADER", 900), 0.0, 1.0)
+    health.record_configuration(1, "a", 0.0)
+    health.record_probe("b1", ProbeResult(Reach.ANSWERS, "NOT_LEADER", 900), 0.0, 1.0)
     assert health.view(2.0).nodes[1].leader_silent_ms == 900
-    health.saw("a1", ProbeResult(Reach.SERVES), 2.0, 3.0)
+    health.record_probe("a1", ProbeResult(Reach.SERVES), 2.0, 3.0)
     assert health.view(4.0).nodes[1].leader_silent_ms == 0
 
 
 def test_site_change_after_a_vote_starts_the_cooldown_however_short_the_outage():
     health = SiteHealth({"a1": "a", "b1": "b"}, AGREE_MS, 0.0)
-    health.configured(1, "a", 0.0)
+    health.record_configuration(1, "a", 0.0)
     health.record_vote(10.0)
-    health.configured(2, "b", 20.0)
+    health.record_configuration(2, "b", 20.0)
     assert health.view(30.0).failover_ms == 10

@@ -2,7 +2,7 @@
 
 import io
 
-from coordinator.journal import Journal
+from coordinator.structured_log import StructuredLog
 from loadtest.evidence import events
 
 
@@ -16,7 +16,7 @@ def test_an_event_log_continues_after_a_torn_line(tmp_path):
 
 def test_a_restarted_process_loses_no_event_to_a_torn_line():
     log = io.BytesIO()
-    Journal("node", "a1", log).say("started", "起動")
+    StructuredLog("node", "a1", log).write("started", "起動")
     line = log.getvalue()
     for size in range(len(line)):
         assert [each.event for each in events.parse_process_log(line[:size] + line)] == ["started"]

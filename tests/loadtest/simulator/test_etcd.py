@@ -13,7 +13,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 import pytest
 
-from coordinator.etcd import EtcdClient as RealRegistry
+from coordinator.etcd import EtcdClient as RealEtcdClient
 from coordinator.keyvalue import (
     Changed,
     Compacted,
@@ -49,7 +49,7 @@ HONEST: Final = EtcdProfile(answer_lost=0.0, late=0.0)
 class Computer:
     name: str
     loop: VirtualLoop
-    registry: SimEtcdClient
+    etcd_client: SimEtcdClient
 
 
 class Scene:
@@ -85,7 +85,7 @@ class Scene:
         host = Computer(name, loop, SimEtcdClient(self.etcd, self.network, name, loop, DEADLINE_MS))
         self.network.attach(host)
         self.hosts.append(host)
-        self.do(host, host.registry.list("k"))
+        self.do(host, host.etcd_client.list("k"))
         return host
 
     def begin(self, host: Computer, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
@@ -134,7 +134,7 @@ def test_etcd_write_takes_effect_after_the_client_times_out(
 ) -> None:
     scene.etcd.profile = profile
     with pytest.raises(OutcomeUnknown):
-        scene.do(host, host.registry.put("k", b"1"))
+        scene.do(host, host.etcd_client.put("k", b"1"))
     scene.run(HONEST.late_ms + 100)
     assert scene.values() == [b"1"]
     assert scene.told == [(kind, host.name)]
@@ -145,13 +145,13 @@ def test_etcd_client_reports_unavailable_quickly_when_it_cannot_connect(
 ) -> None:
     scene.etcd.begin_outage(refusing=True)
     with pytest.raises(Unavailable):
-        scene.do(host, host.registry.put("k", b"2"), within_ms=50)
+        scene.do(host, host.etcd_client.put("k", b"2"), within_ms=50)
     scene.network.cut.add((host.name, "etcd"))
     scene.etcd.end_outage()
     with pytest.raises(Unavailable):  # who cannot connect knows that nothing was done
-        scene.do(host, host.registry.put("k", b"2"), within_ms=DEADLINE_MS / 2)
+        scene.do(host, host.etcd_client.put("k", b"2"), within_ms=DEADLINE_MS / 2)
     scene.network.cut.clear()
-    scene.do(host, host.registry.put("k", b"3"))
+    scene.do(host, host.etcd_client.put("k", b"3"))
     assert scene.values() == [b"3"]
 
 
@@ -160,7 +160,7 @@ def test_etcd_applies_no_write_during_a_silent_outage(scene: Scene) -> None:
     scene.etcd.begin_outage(refusing=False)
     for number, host in enumerate(hosts):
         with pytest.raises(OutcomeUnknown):
-            scene.do(host, host.registry.put(f"k/{number}", b"1"))
+            scene.do(host, host.etcd_client.put(f"k/{number}", b"1"))
     assert not scene.values("k/")
     scene.etcd.end_outage()
     scene.run(HONEST.late_ms + 100)
@@ -178,8 +178,8 @@ def test_etcd_applies_no_write_during_a_silent_outage(scene: Scene) -> None:
 def test_unrenewed_lease_expires_after_its_ttl_and_deletes_its_keys(
     scene: Scene, host: Computer
 ) -> None:
-    lease, ttl_s = scene.do(host, host.registry.grant(3))
-    scene.do(host, host.registry.put("k", b"1", lease))
+    lease, ttl_s = scene.do(host, host.etcd_client.grant(3))
+    scene.do(host, host.etcd_client.put("k", b"1", lease))
     scene.run(ttl_s * 1000 - 200)
     assert scene.values()
     scene.run(HONEST.slack_ms + 200)
@@ -188,13 +188,13 @@ def test_unrenewed_lease_expires_after_its_ttl_and_deletes_its_keys(
 
 
 def test_lease_ttl_is_reset_after_an_etcd_outage(scene: Scene, host: Computer) -> None:
-    lease, ttl_s = scene.do(host, host.registry.grant(3))
+    lease, ttl_s = scene.do(host, host.etcd_client.grant(3))
     scene.run(ttl_s * 1000 - 200)
     scene.etcd.begin_outage()
     scene.run(10_000)
     scene.etcd.end_outage()
     scene.run(ttl_s * 1000 - 200)
-    assert scene.do(host, scene.do(host, host.registry.renewals(lease)).renew(0.5)) == ttl_s
+    assert scene.do(host, scene.do(host, host.etcd_client.renewals(lease)).renew(0.5)) == ttl_s
 
 
 # --- watches --------------------------------------------------------------------------------------
@@ -213,7 +213,7 @@ def test_watcher_receives_all_changes_in_order_despite_loss_and_reordering(
         else:
             heard.extend(news)
 
-    scene.begin(host, Watcher(host.registry, "k/", deliver, DEADLINE_MS).run())
+    scene.begin(host, Watcher(host.etcd_client, "k/", deliver, DEADLINE_MS).run())
     scene.run(5_000)
     for number in range(100):
         scene.etcd.transact("", (), (Put("k/a", b"%d" % number), Put("k/b", b"%d" % number)))
@@ -232,7 +232,7 @@ KEYS: Final = tuple(f"/likeness/k{number}" for number in range(5))
 STEPS: Final = 250
 
 Ask = Callable[[KeyValueStore, Sequence[int]], Coroutine[Any, Any, Any]]
-"""Is given a registry, and its leases in the order they were granted; the first is none."""
+"""Is given an etcd client, and its leases in the order they were granted; the first is none."""
 
 
 class Twins:
@@ -247,9 +247,9 @@ class Twins:
     async def ask(self, ask: Ask) -> Any:
         """What both answer."""
         told: list[Any] = []
-        for which, registry in enumerate((self._real, self._host.registry)):
+        for which, etcd_client in enumerate((self._real, self._host.etcd_client)):
             leases = [each[which] for each in self.leases]
-            work = ask(registry, leases)
+            work = ask(etcd_client, leases)
             try:
                 answer = self.scene.do(self._host, work) if which else await work
             except (LeaseGone, Compacted) as refused:
@@ -260,7 +260,7 @@ class Twins:
 
     async def grant(self) -> None:
         real, _ = await self._real.grant(600)
-        simulated, _ = self.scene.do(self._host, self._host.registry.grant(600))
+        simulated, _ = self.scene.do(self._host, self._host.etcd_client.grant(600))
         self.leases.append((real, simulated))
 
 
@@ -297,21 +297,21 @@ def transaction(draw: random.Random, revision: int, leases: int) -> Ask:
     ]
     number, seed = draw.randrange(leases), draw.random()
 
-    def ask(registry: KeyValueStore, leases: Sequence[int]) -> Coroutine[Any, Any, Outcome]:
+    def ask(etcd_client: KeyValueStore, leases: Sequence[int]) -> Coroutine[Any, Any, Outcome]:
         again = random.Random(seed)
         then, otherwise = operations(again, leases[number]), operations(again, leases[number])
-        return registry.transact(guards, then, otherwise)
+        return etcd_client.transact(guards, then, otherwise)
 
     return ask
 
 
-async def revoke(number: int, registry: KeyValueStore, leases: Sequence[int]) -> None:
-    await registry.revoke(leases[number])
+async def revoke(number: int, etcd_client: KeyValueStore, leases: Sequence[int]) -> None:
+    await etcd_client.revoke(leases[number])
 
 
-async def history(start: int, registry: KeyValueStore, _: Sequence[int]) -> tuple[Changed, ...]:
+async def history(start: int, etcd_client: KeyValueStore, _: Sequence[int]) -> tuple[Changed, ...]:
     """All changes from a revision on."""
-    watching = await registry.watch("/likeness/", start)
+    watching = await etcd_client.watch("/likeness/", start)
     changes: tuple[Changed, ...] = ()
     while (more := await watching.read(0.5)) is not None:
         changes += more
@@ -326,7 +326,7 @@ async def test_simulated_etcd_matches_real_etcd_on_random_requests(
 ) -> None:
     draw = random.Random(seed)
     with EtcdCluster(tmp_path, size=1) as etcd:
-        real = RealRegistry(etcd.endpoints, 5_000)
+        real = RealEtcdClient(etcd.endpoints, 5_000)
         twins = Twins(real)
         outcomes: list[Outcome] = []
         refused = 0
@@ -337,7 +337,7 @@ async def test_simulated_etcd_matches_real_etcd_on_random_requests(
             elif step < 0.08 and len(twins.leases) > 1:
                 await twins.ask(partial(revoke, draw.randrange(1, len(twins.leases))))
             elif step < 0.2:
-                await twins.ask(lambda registry, _: registry.list("/likeness/"))
+                await twins.ask(lambda etcd_client, _: etcd_client.list("/likeness/"))
             else:
                 answer = await twins.ask(transaction(draw, last, len(twins.leases)))
                 if answer is LeaseGone:

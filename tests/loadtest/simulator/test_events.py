@@ -57,7 +57,7 @@ def with_move(move: ProtocolPoint) -> ReplicaSummary:
 @pytest.mark.parametrize(
     ("told", "point"),
     [
-        (step(FOLLOWER, ask_registry=[Campaign("x", 3, 1)]), ProtocolPoint.CAMPAIGN),
+        (step(FOLLOWER, etcd_requests=[Campaign("x", 3, 1)]), ProtocolPoint.CAMPAIGN),
         (step(FOLLOWER, FENCING), ProtocolPoint.WON),
         (step(FOLLOWER, send=[Send("a2", VOW)]), ProtocolPoint.VOWED),
         (step(FENCING, replace(FENCING, phase=ProtocolPoint.FETCHING)), ProtocolPoint.FETCHING),
@@ -94,7 +94,7 @@ def with_move(move: ProtocolPoint) -> ReplicaSummary:
             step(FOLLOWER, replace(FOLLOWER, promised=9), FenceAsked(1, 9)),
             ProtocolPoint.FENCING,
         ),
-        (step(FOLLOWER, answer=[Fenced(1, VOW)]), ProtocolPoint.FENCED),
+        (step(FOLLOWER, responses=[Fenced(1, VOW)]), ProtocolPoint.FENCED),
         (SimEvent(1.0, EventKind.SITE_SWITCHED, "watch-w"), ProtocolPoint.SWITCHED),
         (SimEvent(1.0, EventKind.PROMOTED, "desk"), ProtocolPoint.PROMOTED),
         (SimEvent(1.0, EventKind.CRASH, "a1"), ProtocolPoint.DOWN),

@@ -62,7 +62,7 @@ class _Elections:
         self._epoch = driver.replica.state.promised + 10
         self.nodes: dict[str, NodeRecord] = {}
 
-    def ask(self, request: ElectionRequest) -> None:
+    def submit(self, request: ElectionRequest) -> None:
         if isinstance(request, Resign):
             self._resign(request.epoch)
             return
@@ -77,7 +77,7 @@ class _Elections:
         ):
             asyncio.get_running_loop().call_soon(self._driver.feed, event)
 
-    def watch_closely(self, closely: bool) -> None:
+    def set_health_checks(self, enabled: bool) -> None:
         """There is no etcd."""
 
     async def promotion_epoch(self) -> int:
@@ -103,7 +103,7 @@ def _answer(message: Message) -> Message | None:
 async def leading(
     folder: Path,
     clock_ms: Callable[[], int] = wall_ms,
-    journal: Callable[[Event], None] = lambda event: None,
+    on_event: Callable[[Event], None] = lambda event: None,
     *,
     peers: Sequence[str] = (),
     eviction_ms: int = 1500,
@@ -123,11 +123,13 @@ async def leading(
     store, recovered = Store.open(folder, node="a1", fault_file=fault_file)
     store.bind_cluster(CLUSTER)
     loop, readers = asyncio.get_running_loop(), ThreadPoolExecutor(4)
-    replica = make_replica(settings, recovered, loop.time() * 1000, life="one", random=lambda: 0.5)
+    replica = make_replica(
+        settings, recovered, loop.time() * 1000, incarnation="one", random=lambda: 0.5
+    )
 
     def send(node: str, message: Message) -> None:
         if node in peers and (answer := _answer(message)):
-            loop.call_soon(engine.driver.hear, ReplicaId(node, f"d{node}"), (answer,))
+            loop.call_soon(engine.driver.receive, ReplicaId(node, f"d{node}"), (answer,))
 
     engine = make_engine(
         settings,
@@ -136,8 +138,8 @@ async def leading(
         recovered,
         readers=readers,
         send=send,
-        journal=journal,
-        say=lambda kind, detail: None,
+        on_event=on_event,
+        log=lambda kind, detail: None,
         fetch_file=no_snapshot,
         connected=dict,
         clock_ms=clock_ms,

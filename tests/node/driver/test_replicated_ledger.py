@@ -47,7 +47,7 @@ def follower(store: Store, readers: ThreadPoolExecutor) -> ReplicatedLedger:
         terminals={"a1": "127.0.0.1:7101"},
         cluster_id="tokyo",
         connected=dict,
-        journal=lambda event: None,
+        on_event=lambda event: None,
         health=SimpleNamespace(),
     )
 
@@ -134,7 +134,7 @@ async def test_exception_in_a_protocol_step_halts_the_replica_and_is_logged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     told: list[Event] = []
-    async with leading(tmp_path, journal=told.append, resign=lambda epoch: None) as engine:
+    async with leading(tmp_path, on_event=told.append, resign=lambda epoch: None) as engine:
         replica = engine.driver.replica
         step = replica.step
 

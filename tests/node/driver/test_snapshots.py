@@ -70,7 +70,7 @@ async def test_fetched_snapshot_is_verified_then_reported_then_installed() -> No
 
     async def fetch(node: str, offer: Offer, part: Path, progress: Progress) -> None:
         progress(1_500_000, 6_000_000)
-        words.append(harness.maker.words)
+        words.append(harness.maker.progress_text)
 
     harness.fetch_file.side_effect = fetch
     harness.maker.fetch("a1", OFFER)
@@ -81,7 +81,7 @@ async def test_fetched_snapshot_is_verified_then_reported_then_installed() -> No
     install = Install(3, 7, 9, OFFER)
     harness.maker.install(install)
     harness.store.install.assert_called_once_with(install, PART)
-    assert harness.maker.words == ""
+    assert harness.maker.progress_text == ""
 
 
 @pytest.mark.parametrize(

@@ -151,7 +151,7 @@ async def test_C3_promise_carries_the_peers_wall_clock_to_the_new_leader(
         receipt = await engine.submit(make_command(1))
         assert isinstance(receipt, Receipt)
         assert receipt.settled_at_ms < wall_ms() + DAY_MS
-        engine.driver.hear(ReplicaId("a2", "da2"), (Fence(1000, 5),))
+        engine.driver.receive(ReplicaId("a2", "da2"), (Fence(1000, 5),))
         async with asyncio.timeout(300):
             promise = await promised
     assert promise.wall_ms > wall_ms() + 7 * DAY_MS

@@ -65,11 +65,11 @@ async def leader_in_window(
     """Yield a leader after it has logged the window's start."""
     marked = asyncio.Event()
 
-    def journal(event: Event) -> None:
+    def on_event(event: Event) -> None:
         if event.detail == f"renewal-1 {what}":
             marked.set()
 
-    async with leading(folder, lambda: now_ms, journal) as engine:
+    async with leading(folder, lambda: now_ms, on_event) as engine:
         await marked.wait()
         yield engine
 
@@ -206,11 +206,11 @@ async def test_C6_window_start_is_logged_later_if_the_queue_is_full(
 ) -> None:
     marked, refused = asyncio.Event(), list[str]()
 
-    def journal(event: Event) -> None:
+    def on_event(event: Event) -> None:
         if event.detail == "renewal-1 begins":
             marked.set()
 
-    async with leading(tmp_path, lambda: START, journal) as engine:
+    async with leading(tmp_path, lambda: START, on_event) as engine:
         submit = engine.batcher.submit
 
         def full_once(command: Command) -> asyncio.Future[Receipt | Refusal]:

@@ -54,7 +54,7 @@ def append(
     return Append(epoch, round, index, of_epoch, hash_, tuple(entries), commit)
 
 
-class Solo:
+class ReplicaHarness:
     """A replica with its clock. `sent` and `unsynced` gather what its steps put out."""
 
     def __init__(
@@ -102,7 +102,7 @@ class Solo:
         promised: int = 0,
         configuration: Configuration = TWO_SITES,
         timings: Timings | None = None,
-    ) -> Solo:
+    ) -> ReplicaHarness:
         """One of `{a1, a2}` in the active site a, and `{b1, b2}` in b."""
         peers = {other.node: other.node[0] for other in (A1, A2, B1, B2) if other != me}
         return cls(
@@ -117,7 +117,7 @@ class Solo:
     def follow(self, epoch: int) -> None:
         """Hear of a1 as the leader of `epoch`, and obey it."""
         self.feed(LeaderSeen(epoch, "a1", "da1", epoch))
-        self.hear(A1, append(epoch))
+        self.receive(A1, append(epoch))
         self.persist()
 
     def feed(self, input: Input, ms: float = 0.0) -> Output:
@@ -128,7 +128,7 @@ class Solo:
         self.outputs.append(output)
         return output
 
-    def hear(self, sender: ReplicaId, message: Message, ms: float = 0.0) -> Output:
+    def receive(self, sender: ReplicaId, message: Message, ms: float = 0.0) -> Output:
         return self.feed(Received(sender, message), ms)
 
     def acked(self, *peers: ReplicaId, index: int | None = None) -> Output:
@@ -136,7 +136,7 @@ class Solo:
         reached = self.state.log.last_index if index is None else index
         output = Output()
         for peer in peers:
-            output = self.hear(peer, Ack(self.leader.epoch, self.leader.round, reached))
+            output = self.receive(peer, Ack(self.leader.epoch, self.leader.round, reached))
         return output
 
     def tick(self, ms: float = 0.0) -> Output:
@@ -167,7 +167,7 @@ class Solo:
     def next_campaign(self) -> Campaign:
         """Wait until it campaigns."""
         for _ in range(500):
-            for ask in self.tick(10).ask_registry:
+            for ask in self.tick(10).etcd_requests:
                 assert isinstance(ask, Campaign)
                 return ask
         raise AssertionError("it does not campaign")
@@ -181,7 +181,7 @@ class Solo:
         """Win, be promised by a2 with an empty log, and lead; nothing is committed yet."""
         self.win(epoch)
         self.persist()
-        self.hear(A2, Promise(epoch, 0, 0, 0))
+        self.receive(A2, Promise(epoch, 0, 0, 0))
         return self.leader
 
     def serve(self, epoch: int, *, acks: bool = True) -> Leader:
@@ -191,23 +191,23 @@ class Solo:
         self.persist()
         if acks:
             for peer in (A2, *sorted(self.configuration.in_sync.get("b", ()))):
-                self.hear(peer, Ack(epoch, leader.round, leader.start_index))
+                self.receive(peer, Ack(epoch, leader.round, leader.start_index))
         self.feed(Applied(leader.start_index))
         assert self.replica.serving
         return leader
 
 
-def won(entries: Iterable[Entry] = (), epoch: int = 10, **more: Any) -> Solo:
+def won(entries: Iterable[Entry] = (), epoch: int = 10, **more: Any) -> ReplicaHarness:
     """a1 has won `epoch`, and its own promise is on disk: it waits for those of the others."""
-    solo = Solo(entries, **{"promised": 3, **more})
+    solo = ReplicaHarness(entries, **{"promised": 3, **more})
     solo.win(epoch)
     solo.persist()
     return solo
 
 
-def serving(*payloads: bytes, **more: Any) -> Solo:
-    """a1 serves in epoch 10 (see `Solo.serve`), and is given these to settle."""
-    solo = Solo(**more)
+def serving(*payloads: bytes, **more: Any) -> ReplicaHarness:
+    """a1 serves in epoch 10 (see `ReplicaHarness.serve`), and is given these to settle."""
+    solo = ReplicaHarness(**more)
     solo.serve(10)
     for ticket, payload in enumerate(payloads, 1):
         solo.feed(Proposed(ticket, payload))

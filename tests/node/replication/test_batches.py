@@ -10,32 +10,32 @@ from coordinator.election_messages import Campaign, ChangeConfiguration
 from node.replication import Timings
 from node.replication.interface import Applied, Output, Proposed, SwitchAsked
 from node.replication.messages import Ack, Append, Fence, Mismatch, Suspect
-from tests.node.replication.solo import A1, A2, B1, Solo, sent, until
-from tests.node.replication.world import World, events, payloads
+from tests.node.replication.solo import A1, A2, B1, ReplicaHarness, sent, until
+from tests.node.replication.world import SimulatedCluster, events, payloads
 
 LEGACY = {"a": ["a1", "a2"], "b": ["b1"]}
 # The standby does not count.
 BESIDE = Configuration("cluster", "a", {"a": frozenset({A1, A2}), "b": frozenset()}, 1)
 
 
-def legacy() -> World:
+def legacy() -> SimulatedCluster:
     """a1 leads; a batch has just left for b1."""
-    world = World(LEGACY, copies_min=1, batches={"b": 1000})
+    world = SimulatedCluster(LEGACY, copies_min=1, batches={"b": 1000})
     world.elect("a1")
     wait_for_a_batch(world)
     return world
 
 
-def wait_for_a_batch(world: World) -> None:
+def wait_for_a_batch(world: SimulatedCluster) -> None:
     peer = world.leading("a1").peers["b1"]
     due = peer.batch_at
     world.run_until(lambda: peer.batch_at > due, 2_000)
     world.settle()
 
 
-def standby() -> tuple[Solo, Callable[[], Output]]:
+def standby() -> tuple[ReplicaHarness, Callable[[], Output]]:
     """a1 serves, and b1 has EpochStart; the other lets 50 ms pass in which a2 and b1 answer."""
-    solo = Solo(
+    solo = ReplicaHarness(
         peers={"a2": "a", "b1": "b"},
         configuration=BESIDE,
         batches={"b": 1000},
@@ -47,17 +47,17 @@ def standby() -> tuple[Solo, Callable[[], Output]]:
         out = solo.tick(50)
         last = solo.state.log.last_index
         solo.persist()
-        solo.hear(A2, Ack(10, leader.round, last))
+        solo.receive(A2, Ack(10, leader.round, last))
         solo.feed(Applied(last))
         b1 = leader.peers["b1"]
         # As a replica would: it has what it was sent.
         answer = Ack(10, leader.round, b1.next - 1) if b1.match else Mismatch(10, leader.round, 0)
-        out.send += solo.hear(B1, answer).send
+        out.send += solo.receive(B1, answer).send
         return out
 
     for _ in until(lambda: leader.peers["b1"].next == 2):
         work()
-    solo.hear(B1, Ack(10, leader.round, 1))
+    solo.receive(B1, Ack(10, leader.round, 1))
     return solo, work
 
 
@@ -88,7 +88,7 @@ def test_X6_async_standby_is_not_sent_uncommitted_entries() -> None:
     solo.persist()
     for _ in range(40):
         out = solo.tick(50)
-        solo.hear(B1, Ack(10, solo.leader.round, 1))
+        solo.receive(B1, Ack(10, solo.leader.round, 1))
         assert entries_for(out, "b1") == []
     assert solo.state.commit == 1
 
@@ -96,8 +96,8 @@ def test_X6_async_standby_is_not_sent_uncommitted_entries() -> None:
 def test_X6_async_standby_is_never_admitted_to_the_in_sync_set() -> None:
     world = legacy()
     world.run(5_000)
-    assert world.leading("a1").peers["b1"].match == world.witness.last_committed
-    assert world.registry.configuration.in_sync["b"] == frozenset()
+    assert world.leading("a1").peers["b1"].match == world.checker.last_committed
+    assert world.etcd.configuration.in_sync["b"] == frozenset()
 
 
 def test_X6_async_standby_delays_neither_commits_nor_pruning() -> None:
@@ -108,7 +108,7 @@ def test_X6_async_standby_delays_neither_commits_nor_pruning() -> None:
     for _ in range(10):
         solo.feed(Proposed(1, b"x"))
         solo.persist()
-        solo.hear(A2, Ack(10, leader.round, solo.state.log.last_index))
+        solo.receive(A2, Ack(10, leader.round, solo.state.log.last_index))
         solo.feed(Applied(solo.state.log.last_index))
     solo.tick(50)
     assert solo.state.commit == 11
@@ -151,11 +151,11 @@ def test_X6_standby_returns_to_async_replication_after_failback() -> None:
         world.crash(name)
         world.lose_disk(name)
         world.restart(name)
-    world.run_until(lambda: len(world.registry.configuration.in_sync["a"]) == 2, 5_000)
-    assert [p for p in payloads(world.witness.committed.values()) if p] == [b"p1"]
+    world.run_until(lambda: len(world.etcd.configuration.in_sync["a"]) == 2, 5_000)
+    assert [p for p in payloads(world.checker.committed.values()) if p] == [b"p1"]
     world.step("b1", SwitchAsked("a"))
     world.run_until(lambda: bool(world.serving()) and world.serving()[0][0] == "a", 500)
-    world.run_until(lambda: not world.registry.configuration.in_sync["b"], 500)
+    world.run_until(lambda: not world.etcd.configuration.in_sync["b"], 500)
     (name,) = world.serving()
     assert not events(world.nodes[name], "alarm")
     world.run(100)
@@ -163,11 +163,11 @@ def test_X6_standby_returns_to_async_replication_after_failback() -> None:
     before = b1.match
     world.propose(name)
     world.settle()
-    assert (world.witness.last_committed, b1.match) == (before + 1, before)
+    assert (world.checker.last_committed, b1.match) == (before + 1, before)
 
 
 def test_X6_async_standby_replicates_synchronously_while_it_is_still_a_member() -> None:
-    solo = Solo(
+    solo = ReplicaHarness(
         peers={"a2": "a", "b1": "b"},
         configuration=Configuration(
             "cluster", "a", {"a": frozenset({A1, A2}), "b": frozenset({B1})}, 1
@@ -176,16 +176,16 @@ def test_X6_async_standby_replicates_synchronously_while_it_is_still_a_member() 
     )
     leader = solo.lead(10)
     solo.persist()
-    out = solo.hear(B1, Mismatch(10, leader.round, 0))
+    out = solo.receive(B1, Mismatch(10, leader.round, 0))
     assert entries_for(out, "b1") == [1]
     assert leader.change is None
     changes = [
         ask
         for _ in range(3)
         for ask in (
-            *solo.tick(50).ask_registry,
-            *solo.hear(A2, Ack(10, leader.round, 1)).ask_registry,
-            *solo.hear(B1, Ack(10, leader.round, 1)).ask_registry,
+            *solo.tick(50).etcd_requests,
+            *solo.receive(A2, Ack(10, leader.round, 1)).etcd_requests,
+            *solo.receive(B1, Ack(10, leader.round, 1)).etcd_requests,
         )
     ]
     (change,) = changes

@@ -39,29 +39,29 @@ from tests.node.replication.solo import (
     A3,
     CONFIGURATION,
     REVISION,
-    Solo,
+    ReplicaHarness,
     append,
     chain,
     sent,
     serving,
 )
-from tests.node.replication.world import Packet, World, events
+from tests.node.replication.world import Packet, SimulatedCluster, events
 
 TIMINGS = Timings()
 
 
 def test_M1_follower_acknowledges_and_commits_only_up_to_the_matched_index() -> None:
     old = chain(3, 3, 3, 3)
-    solo = Solo(old, promised=3)
-    out = solo.hear(A2, append(5, after=old[1], commit=4))
+    solo = ReplicaHarness(old, promised=3)
+    out = solo.receive(A2, append(5, after=old[1], commit=4))
     assert (solo.state.commit, out.apply) == (2, list(old[:2]))
     assert sent(solo.persist()) == [Ack(5, 1, 2)]
 
 
 def test_M2_follower_keeps_matching_entries_beyond_the_end_of_an_append() -> None:
     entries = chain(3, 3, 3)
-    solo = Solo(entries, promised=3)
-    out = solo.hear(A2, append(3, entries[:1]))
+    solo = ReplicaHarness(entries, promised=3)
+    out = solo.receive(A2, append(3, entries[:1]))
     assert (out.persist, sent(out)) == ([], [Ack(3, 1, 1)])
     assert solo.state.log.last_index == 3
 
@@ -82,8 +82,8 @@ def test_M2_follower_rejects_invalid_append_without_changing_its_log(
     message: Append, why: str
 ) -> None:
     """In particular, the two committed entries are never replaced."""
-    solo = Solo(THREE, promised=3, applied=2)
-    out = solo.hear(A2, message)
+    solo = ReplicaHarness(THREE, promised=3, applied=2)
+    out = solo.receive(A2, message)
     (event,) = out.events
     assert out == Output(events=[event])
     assert event.kind == "breach"
@@ -95,28 +95,28 @@ def test_M2_follower_rejects_invalid_append_without_changing_its_log(
 def test_M2_follower_temporarily_ignores_a_leader_that_sent_an_invalid_append() -> None:
     """The limit matters because one corrupted bit in transit can cause this."""
     entries = chain(3, 3)
-    solo = Solo(promised=3)
+    solo = ReplicaHarness(promised=3)
     solo.follow(3)
-    solo.hear(A1, append(3, (entries[1],)))
-    assert solo.hear(A1, append(3, entries)) == Output()
-    assert solo.hear(A1, Offer(3, 9, 3, b"h" * 32)) == Output()
+    solo.receive(A1, append(3, (entries[1],)))
+    assert solo.receive(A1, append(3, entries)) == Output()
+    assert solo.receive(A1, Offer(3, 9, 3, b"h" * 32)) == Output()
     solo.tick(2 * solo.state.timings.suspicion_ms + 1)
-    assert solo.follower.suspects(solo.now)
-    solo.hear(A1, append(3, entries), ms=DISTRUST * solo.state.timings.eviction_ms)
+    assert solo.follower.suspects_leader(solo.now)
+    solo.receive(A1, append(3, entries), ms=DISTRUST * solo.state.timings.eviction_ms)
     assert solo.state.log.last_index == 2
-    assert not solo.follower.suspects(solo.now)
+    assert not solo.follower.suspects_leader(solo.now)
 
 
 def test_T8_distrusted_leader_is_still_notified_of_a_higher_epoch() -> None:
-    solo = Solo(promised=3)
+    solo = ReplicaHarness(promised=3)
     solo.follow(3)
-    solo.hear(A1, append(3, chain(3, 3)[1:]))
-    solo.hear(A2, append(5))
-    assert sent(solo.hear(A1, append(3))) == [Refuse(3, 5, REVISION)]
+    solo.receive(A1, append(3, chain(3, 3)[1:]))
+    solo.receive(A2, append(5))
+    assert sent(solo.receive(A1, append(3))) == [Refuse(3, 5, REVISION)]
 
 
 def test_M2_follower_halts_if_its_own_hash_chain_is_broken() -> None:
-    solo = Solo(chain(3, 3), promised=3, applied=2)
+    solo = ReplicaHarness(chain(3, 3), promised=3, applied=2)
     flipped = with_fields(solo.state.log.at(2), payload=b"flipped")
     solo.state.log.truncate_after(1)
     solo.state.log.extend([flipped])
@@ -127,8 +127,8 @@ def test_M2_follower_halts_if_its_own_hash_chain_is_broken() -> None:
 def test_M2_non_member_halts_on_conflicting_committed_entry() -> None:
     """A forced failover may have discarded its entries while it was offline (X4)."""
     without = Configuration("cluster", "a", {"a": frozenset({A2, A3})}, 2)
-    solo = Solo(chain(3, 3), promised=3, applied=2, configuration=without)
-    solo.hear(A2, append(5, after=chain(4, 4)[1]))
+    solo = ReplicaHarness(chain(3, 3), promised=3, applied=2, configuration=without)
+    solo.receive(A2, append(5, after=chain(4, 4)[1]))
     assert solo.replica.role.role == "halted"
 
 
@@ -136,7 +136,7 @@ def test_M2_leader_that_sends_corrupt_entries_is_replaced(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Simulates faulty memory on the leader. The followers keep running."""
-    world = World({"a": ["a1", "a2", "a3"]})
+    world = SimulatedCluster({"a": ["a1", "a2", "a3"]})
     world.elect("a1")
     deliver = world.deliver
 
@@ -151,10 +151,10 @@ def test_M2_leader_that_sends_corrupt_entries_is_replaced(
     monkeypatch.setattr(world, "deliver", flip)
     world.propose("a1")
     world.run_until(lambda: world.serving() in (["a2"], ["a3"]))
-    before = world.witness.last_committed
+    before = world.checker.last_committed
     world.propose(world.serving()[0])
     world.settle()
-    assert world.witness.last_committed > before
+    assert world.checker.last_committed > before
     assert any("a1/da1" in why for n in ("a2", "a3") for why in events(world.nodes[n], "breach"))
 
 
@@ -169,16 +169,16 @@ def test_M2_leader_that_sends_corrupt_entries_is_replaced(
 def test_M2_mismatch_reply_hints_at_the_last_index_where_logs_may_agree(
     own: tuple[Entry, ...], commit: int, theirs: tuple[Entry, ...], hint: int
 ) -> None:
-    solo = Solo(own, promised=4, applied=commit)
-    solo.hear(A2, append(5, after=theirs[3]))
+    solo = ReplicaHarness(own, promised=4, applied=commit)
+    solo.receive(A2, append(5, after=theirs[3]))
     assert sent(solo.persist()) == [Mismatch(5, 1, hint)]
     assert solo.state.log.last.hash == own[-1].hash
 
 
 def test_append_before_the_in_memory_log_gets_the_commit_index_as_hint() -> None:
     entries = chain(*[3] * 6)
-    solo = Solo(entries[3:], base=entries[2], applied=5, promised=3)
-    assert sent(solo.hear(A2, append(3, entries[1:], after=entries[0]))) == [Mismatch(3, 1, 5)]
+    solo = ReplicaHarness(entries[3:], base=entries[2], applied=5, promised=3)
+    assert sent(solo.receive(A2, append(3, entries[1:], after=entries[0]))) == [Mismatch(3, 1, 5)]
 
 
 def test_M3_a_heartbeat_is_an_empty_append() -> None:
@@ -190,18 +190,18 @@ def test_M3_a_heartbeat_is_an_empty_append() -> None:
 # -- T1, T2 -------------------------------------------------------------------------------------
 
 
-def following(epoch: int = 7, **more: Any) -> Solo:
+def following(epoch: int = 7, **more: Any) -> ReplicaHarness:
     """It has heard the Fence of a2, which leads `epoch`, just now."""
-    solo = Solo(**more)
+    solo = ReplicaHarness(**more)
     solo.feed(LeaderSeen(epoch, "a2", "da2", epoch))
-    solo.hear(A2, Fence(epoch, REVISION))
+    solo.receive(A2, Fence(epoch, REVISION))
     solo.persist()
     return solo
 
 
-def silence(solo: Solo, ms: float) -> list[Campaign]:
+def campaigns_within(solo: ReplicaHarness, ms: float) -> list[Campaign]:
     """Nothing but ticks for so long. Returns what it asked of etcd."""
-    asked = [a for _ in range(int(ms // 10)) for a in solo.tick(10).ask_registry]
+    asked = [a for _ in range(int(ms // 10)) for a in solo.tick(10).etcd_requests]
     return [a for a in asked if isinstance(a, Campaign)]
 
 
@@ -211,9 +211,9 @@ LIMIT = TIMINGS.suspicion_ms * 1.5 + 20
 
 def test_T1_follower_campaigns_when_a_takeover_quorum_suspects_the_leader() -> None:
     solo = following()
-    silence(solo, LIMIT)
-    out = solo.hear(A3, Suspicion(7, True))
-    (campaign,) = out.ask_registry
+    campaigns_within(solo, LIMIT)
+    out = solo.receive(A3, Suspicion(7, True))
+    (campaign,) = out.etcd_requests
     assert isinstance(campaign, Campaign)
     assert campaign.suspected == 7
     assert out.events[0].detail == f"a2 silent {LIMIT // 10 * 10:.0f} ms, agreed by 2"
@@ -221,8 +221,8 @@ def test_T1_follower_campaigns_when_a_takeover_quorum_suspects_the_leader() -> N
 
 def test_T1_early_vote_expires_after_one_suspicion_timeout() -> None:
     solo = following()
-    assert not solo.hear(A3, Suspicion(7, True)).ask_registry
-    assert not silence(solo, LIMIT)
+    assert not solo.receive(A3, Suspicion(7, True)).etcd_requests
+    assert not campaigns_within(solo, LIMIT)
 
 
 @pytest.mark.parametrize(
@@ -237,8 +237,8 @@ def test_T1_negative_stale_and_non_member_votes_do_not_start_a_campaign(
     sender: ReplicaId, vote: Suspicion
 ) -> None:
     solo = following()
-    silence(solo, LIMIT)
-    assert not solo.hear(sender, vote).ask_registry
+    campaigns_within(solo, LIMIT)
+    assert not solo.receive(sender, vote).etcd_requests
 
 
 @pytest.mark.parametrize(
@@ -252,28 +252,28 @@ def test_T1_negative_stale_and_non_member_votes_do_not_start_a_campaign(
 def test_T1_only_a_member_of_the_active_site_campaigns_when_the_key_is_absent(
     configuration: Configuration,
 ) -> None:
-    solo = Solo(configuration=configuration)
+    solo = ReplicaHarness(configuration=configuration)
     solo.feed(LeaderSeen(0, "", "", 8))
-    assert not silence(solo, 2000)
+    assert not campaigns_within(solo, 2000)
     solo.feed(ConfigurationSeen(CONFIGURATION, 9))
-    assert [campaign.suspected for campaign in silence(solo, 2000)] == [0]
+    assert [campaign.suspected for campaign in campaigns_within(solo, 2000)] == [0]
 
 
 def test_T2_suspicion_timeout_restarts_when_a_new_epoch_is_first_seen() -> None:
     solo = following()
-    silence(solo, 500)
+    campaigns_within(solo, 500)
     solo.feed(LeaderSeen(9, "a3", "da3", 9))
-    silence(solo, 500)
-    assert not solo.follower.suspects(solo.now)
-    silence(solo, 100)
-    assert solo.follower.suspects(solo.now)
+    campaigns_within(solo, 500)
+    assert not solo.follower.suspects_leader(solo.now)
+    campaigns_within(solo, 100)
+    assert solo.follower.suspects_leader(solo.now)
 
 
 def follower_after_gaps(*gaps_ms):
     solo = following()
     for gap_ms in gaps_ms:
         solo.tick(gap_ms)
-        solo.hear(A2, append(7))
+        solo.receive(A2, append(7))
     return solo
 
 
@@ -284,19 +284,19 @@ def follower_after_gaps(*gaps_ms):
 def test_T2_timeout_grows_with_the_leaders_recent_lateness(gaps_ms, timeout_ms):
     solo = follower_after_gaps(*gaps_ms)
     solo.tick(timeout_ms - 5)
-    assert not solo.follower.suspects(solo.now)
-    assert sent(solo.hear(A3, Suspect(7)), Suspicion, "a3") == [Suspicion(7, False)]
+    assert not solo.follower.suspects_leader(solo.now)
+    assert sent(solo.receive(A3, Suspect(7)), Suspicion, "a3") == [Suspicion(7, False)]
     solo.tick(10)
-    assert sent(solo.hear(A3, Suspect(7)), Suspicion, "a3") == [Suspicion(7, True)]
+    assert sent(solo.receive(A3, Suspect(7)), Suspicion, "a3") == [Suspicion(7, True)]
     solo.tick(TIMINGS.suspicion_ms / 4)
-    assert solo.follower.suspects(solo.now)
+    assert solo.follower.suspects_leader(solo.now)
 
 
 def test_T2_late_append_does_not_hide_that_the_leader_key_was_deleted() -> None:
     """After a restart, etcd reports no leader and then an older Append arrives."""
-    solo = Solo(promised=9)
+    solo = ReplicaHarness(promised=9)
     solo.feed(LeaderSeen(0, "", "", 16))
-    solo.hear(A2, append(15))
+    solo.receive(A2, append(15))
     assert solo.next_campaign().suspected == 0
 
 
@@ -305,11 +305,11 @@ def test_T2_append_from_an_older_epoch_is_not_a_heartbeat_of_the_new_leader() ->
     solo = following()
     solo.feed(LeaderSeen(9, "a3", "da3", 9))
     for _ in range(10):
-        silence(solo, 100)
-        solo.hear(A2, append(7))
+        campaigns_within(solo, 100)
+        solo.receive(A2, append(7))
         solo.persist()
     assert (solo.follower.leader, solo.follower.leader_epoch) == ("a3", 9)
-    (campaign,) = solo.hear(A2, Suspicion(9, True)).ask_registry
+    (campaign,) = solo.receive(A2, Suspicion(9, True)).etcd_requests
     assert isinstance(campaign, Campaign)
     assert campaign.suspected == 9
 
@@ -317,13 +317,13 @@ def test_T2_append_from_an_older_epoch_is_not_a_heartbeat_of_the_new_leader() ->
 def test_T2_refused_connection_makes_the_leader_suspect_until_its_next_message() -> None:
     solo = following()
     solo.feed(PeerRefused("a3"))
-    assert not solo.follower.suspects(solo.now)
+    assert not solo.follower.suspects_leader(solo.now)
     solo.feed(PeerRefused("a2"))
     assert sent(solo.tick(10), Suspect, "a3") == [Suspect(7)]
-    solo.hear(A2, append(7))
-    assert not solo.follower.suspects(solo.now)
+    solo.receive(A2, append(7))
+    assert not solo.follower.suspects_leader(solo.now)
     solo.feed(PeerRefused("a2"))
-    assert solo.hear(A3, Suspicion(7, True)).ask_registry
+    assert solo.receive(A3, Suspicion(7, True)).etcd_requests
 
 
 PAIR = Configuration("cluster", "a", {"a": frozenset({A1, A2})}, 1)
@@ -339,12 +339,12 @@ def test_T2_sole_follower_waits_out_the_eviction_timeout_before_campaigning(
         solo.feed(PeerRefused("a2"))
     else:
         wait = TIMINGS.eviction_ms + TIMINGS.suspicion_ms * 1.125 + TIMINGS.etcd_deadline_ms
-        assert not silence(solo, wait - 20)
-    assert [campaign.suspected for campaign in silence(solo, 50)] == [7]
+        assert not campaigns_within(solo, wait - 20)
+    assert [campaign.suspected for campaign in campaigns_within(solo, 50)] == [7]
 
 
 def test_T2_backoff_grows_after_each_lost_campaign() -> None:
-    solo = Solo()
+    solo = ReplicaHarness()
     solo.feed(LeaderSeen(0, "", "", 8))
     gaps = []
     for _ in range(4):
@@ -358,30 +358,30 @@ def test_T2_backoff_grows_after_each_lost_campaign() -> None:
 
 def test_T2_follower_votes_to_suspect_only_its_current_leader_after_the_timeout() -> None:
     solo = following()
-    assert sent(solo.hear(A3, Suspect(7))) == [Suspicion(7, False)]
-    silence(solo, TIMINGS.suspicion_ms + 20)
-    assert sent(solo.hear(A3, Suspect(7))) == [Suspicion(7, True)]
-    assert sent(solo.hear(A3, Suspect(6))) == [Suspicion(6, False)]
+    assert sent(solo.receive(A3, Suspect(7))) == [Suspicion(7, False)]
+    campaigns_within(solo, TIMINGS.suspicion_ms + 20)
+    assert sent(solo.receive(A3, Suspect(7))) == [Suspicion(7, True)]
+    assert sent(solo.receive(A3, Suspect(6))) == [Suspicion(6, False)]
 
 
 def test_T2_follower_learns_a_new_epoch_from_a_peers_vote_request() -> None:
     """Older etcd events do not undo this, and the matching one supplies the leader's name."""
     solo = following()
-    silence(solo, TIMINGS.suspicion_ms * 2)
-    assert sent(solo.hear(A3, Suspect(9))) == [Suspicion(9, False)]
-    assert not solo.follower.suspects(solo.now)
+    campaigns_within(solo, TIMINGS.suspicion_ms * 2)
+    assert sent(solo.receive(A3, Suspect(9))) == [Suspicion(9, False)]
+    assert not solo.follower.suspects_leader(solo.now)
     solo.feed(LeaderSeen(0, "", "", 8))
     solo.feed(LeaderSeen(8, "a2", "da2", 8))
     assert solo.follower.leader_epoch == 9
     solo.feed(LeaderSeen(9, "a3", "da3", 9))
     assert (solo.follower.leader, solo.follower.leader_epoch) == ("a3", 9)
-    silence(solo, TIMINGS.suspicion_ms + 20)
-    assert sent(solo.hear(A3, Suspect(9))) == [Suspicion(9, True)]
+    campaigns_within(solo, TIMINGS.suspicion_ms + 20)
+    assert sent(solo.receive(A3, Suspect(9))) == [Suspicion(9, True)]
 
 
 def test_T2_a_voter_that_is_cut_off_from_etcd_does_not_block_a_takeover() -> None:
     """a1 wins the key but is isolated; a2 and a3 are enough to replace it."""
-    world = World({"a": ["a1", "a2", "a3"]})
+    world = SimulatedCluster({"a": ["a1", "a2", "a3"]})
     world.elect("a2")
     world.isolate("a1")
     world.etcd_cut = {"a3"}
@@ -397,21 +397,21 @@ def test_T2_a_voter_that_is_cut_off_from_etcd_does_not_block_a_takeover() -> Non
 
 def test_H1_a_handover_makes_the_target_campaign_at_once() -> None:
     solo = following()
-    (campaign,) = solo.hear(A2, Handover(7)).ask_registry
+    (campaign,) = solo.receive(A2, Handover(7)).etcd_requests
     assert isinstance(campaign, Campaign)
     assert campaign.suspected == 7
 
 
 def test_H1_handover_is_ignored_for_another_epoch_or_by_a_non_member() -> None:
     solo = following()
-    assert not solo.hear(A2, Handover(6)).ask_registry
-    solo.hear(A3, Fence(8, REVISION))
-    assert not solo.hear(A2, Handover(7)).ask_registry
+    assert not solo.receive(A2, Handover(6)).etcd_requests
+    solo.receive(A3, Fence(8, REVISION))
+    assert not solo.receive(A2, Handover(7)).etcd_requests
     left = following(configuration=Configuration("cluster", "a", {"a": frozenset({A2, A3})}, 2))
-    assert not left.hear(A2, Handover(7)).ask_registry
+    assert not left.receive(A2, Handover(7)).etcd_requests
 
 
 def test_T9_follower_rejects_proposals_and_reads_with_the_leaders_name() -> None:
     solo = following()
-    assert solo.feed(Proposed(1, b"x")).answer == [NotProposed(1, "a2")]
-    assert solo.feed(Inquired(2)).answer == [ReadRefused(2, "a2")]
+    assert solo.feed(Proposed(1, b"x")).responses == [NotProposed(1, "a2")]
+    assert solo.feed(Inquired(2)).responses == [ReadRefused(2, "a2")]

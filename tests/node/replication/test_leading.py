@@ -21,8 +21,18 @@ from node.replication.interface import (
     Received,
 )
 from node.replication.messages import Ack, Fence, Handover, Promise, Refuse
-from tests.node.replication.solo import A1, A2, A3, REVISION, Solo, append, chain, sent, serving
-from tests.node.replication.world import World, events, payloads
+from tests.node.replication.solo import (
+    A1,
+    A2,
+    A3,
+    REVISION,
+    ReplicaHarness,
+    append,
+    chain,
+    sent,
+    serving,
+)
+from tests.node.replication.world import SimulatedCluster, events, payloads
 
 THREE = {"a": ["a1", "a2", "a3"]}
 
@@ -40,21 +50,21 @@ def test_D4_the_leader_counts_itself_only_after_its_own_fsync() -> None:
 
 def test_T7_older_epoch_entry_commits_only_with_an_entry_of_the_current_epoch() -> None:
     old = chain(3, 3)
-    solo = Solo(old, promised=3)
+    solo = ReplicaHarness(old, promised=3)
     solo.win(10)
     solo.persist()
-    solo.hear(A2, Promise(10, 3, 2, 0))
+    solo.receive(A2, Promise(10, 3, 2, 0))
     solo.persist()
-    out = solo.hear(A2, Ack(10, solo.leader.round, 2))
+    out = solo.receive(A2, Ack(10, solo.leader.round, 2))
     assert solo.state.commit == 0
-    out = solo.hear(A2, Ack(10, solo.leader.round, 3))
+    out = solo.receive(A2, Ack(10, solo.leader.round, 3))
     assert [entry.index for entry in out.apply] == [1, 2, 3]
 
 
 def test_T7_proposal_gets_a_log_index_but_does_not_commit_without_a_quorum() -> None:
     solo = serving()
-    assert solo.feed(Proposed(7, b"x")).answer == [Placed(7, 2, 10)]
-    assert solo.feed(Proposed(8, b"y")).answer == [Placed(8, 3, 10)]
+    assert solo.feed(Proposed(7, b"x")).responses == [Placed(7, 2, 10)]
+    assert solo.feed(Proposed(8, b"y")).responses == [Placed(8, 3, 10)]
     solo.persist()
     assert solo.state.commit == 1
 
@@ -78,10 +88,10 @@ def test_T8_leader_steps_down_permanently_on_evidence_of_a_higher_epoch(
     solo.feed(Inquired(5))
     out = solo.feed(end)
     assert out.abandon
-    assert [type(answer) for answer in out.answer] == [ReadRefused]
+    assert [type(answer) for answer in out.responses] == [ReadRefused]
     assert solo.replica.leader == leader
-    assert not solo.hear(A3, Refuse(10, 12, REVISION)).abandon
-    solo.hear(A3, Ack(10, 99, 2))
+    assert not solo.receive(A3, Refuse(10, 12, REVISION)).abandon
+    solo.receive(A3, Ack(10, 99, 2))
     solo.feed(LeaderSeen(10, "a1", "da1", 10))
     assert solo.state.commit == 1
     assert solo.replica.role.role == "follower"
@@ -89,7 +99,7 @@ def test_T8_leader_steps_down_permanently_on_evidence_of_a_higher_epoch(
 
 def test_T8_leader_keeps_serving_after_stale_refusals_and_etcd_events() -> None:
     solo = serving()
-    solo.hear(A2, Refuse(8, 10, REVISION))
+    solo.receive(A2, Refuse(8, 10, REVISION))
     solo.feed(LeaderSeen(0, "", "", 9))
     solo.feed(LeaderSeen(8, "a2", "da2", 8))
     solo.feed(LeaderSeen(10, "a1", "da1", 10))
@@ -99,7 +109,7 @@ def test_T8_leader_keeps_serving_after_stale_refusals_and_etcd_events() -> None:
 # -- H1 -----------------------------------------------------------------------------------------
 
 
-def drained(*payloads: bytes) -> Solo:
+def drained(*payloads: bytes) -> ReplicaHarness:
     """a1 serves, and the others have all there is; then it is given these to settle."""
     solo = serving()
     solo.acked(A2, A3)
@@ -112,7 +122,7 @@ def test_H1_handover_blocks_proposals_until_all_entries_are_committed_and_on_the
     solo = drained(b"x")
     assert not sent(solo.feed(HandoverAsked("a2")), Handover)
     assert not solo.replica.accepting
-    assert solo.feed(Proposed(2, b"y")).answer == [NotProposed(2, "a1")]
+    assert solo.feed(Proposed(2, b"y")).responses == [NotProposed(2, "a1")]
     solo.persist()
     assert not sent(solo.acked(A3), Handover)
     assert solo.state.commit == 2
@@ -130,11 +140,11 @@ def test_H1_leader_resumes_proposals_when_a_handover_times_out(payloads: tuple[b
     solo.tick(190)
     assert not solo.replica.accepting
     solo.tick(20)
-    assert solo.feed(Proposed(9, b"x")).answer == [Placed(9, 2 + len(payloads), 10)]
+    assert solo.feed(Proposed(9, b"x")).responses == [Placed(9, 2 + len(payloads), 10)]
 
 
 def test_H1_handover_to_an_unknown_node_or_the_other_site_is_refused() -> None:
-    solo = Solo.of_two_sites()
+    solo = ReplicaHarness.of_two_sites()
     solo.serve(10)
     for target in ("a9", "b1"):
         assert "no in-sync peer" in solo.feed(HandoverAsked(target)).events[-1].detail
@@ -142,23 +152,23 @@ def test_H1_handover_to_an_unknown_node_or_the_other_site_is_refused() -> None:
 
 
 def test_W1_leader_keeps_committing_during_an_etcd_outage() -> None:
-    world = World(THREE)
+    world = SimulatedCluster(THREE)
     world.elect("a1")
-    world.etcd_away = True
+    world.etcd_down = True
     world.run(10_000)
     world.propose("a1")
     world.run(50)
-    assert payloads([world.witness.committed[2]]) == [b"p1"]
+    assert payloads([world.checker.committed[2]]) == [b"p1"]
 
 
 def test_W1_new_epoch_is_elected_after_the_leaders_lease_expires() -> None:
-    world = World(THREE)
+    world = SimulatedCluster(THREE)
     world.elect("a1")
     first = world.leading("a1").epoch
-    world.etcd_away = True
+    world.etcd_down = True
     world.run(6_000)
     world.expire("a1")
-    world.etcd_away = False
+    world.etcd_down = False
     world.settle()
     assert not world.serving()
     world.run_until(lambda: bool(world.serving()), 2_000)
@@ -171,32 +181,32 @@ def test_W1_new_epoch_is_elected_after_the_leaders_lease_expires() -> None:
 EVICTION_MS = Timings().eviction_ms
 
 
-def pass_time(solo: Solo, ms: float, *answering: str) -> list[object]:
+def tick_for(solo: ReplicaHarness, ms: float, *answering: str) -> list[object]:
     """Ticks, each heard by these peers; what was asked of etcd."""
     asked: list[object] = []
     for _ in range(round(ms / 20)):
-        asked += solo.tick(20).ask_registry
+        asked += solo.tick(20).etcd_requests
         if solo.replica.role.role == "leader":
             for peer in (A2, A3):
                 if peer.node in answering:
-                    solo.hear(peer, Ack(10, solo.leader.round, solo.state.log.last_index))
+                    solo.receive(peer, Ack(10, solo.leader.round, solo.state.log.last_index))
     return asked
 
 
 def test_T10_leader_resigns_once_when_its_disk_hangs() -> None:
     """The followers commit without it (D4), but receipts need its storage thread."""
     solo = serving(b"x")
-    assert pass_time(solo, EVICTION_MS - 100, "a2", "a3") == []
+    assert tick_for(solo, EVICTION_MS - 100, "a2", "a3") == []
     assert solo.state.commit == 2
     assert solo.leader.missing_quorum(solo.now) == ""
-    assert pass_time(solo, EVICTION_MS, "a2", "a3") == [Resign(10)]
+    assert tick_for(solo, EVICTION_MS, "a2", "a3") == [Resign(10)]
     assert "the disk of a1 hangs" in solo.leader.missing_quorum(solo.now)
 
 
 def test_T10_resigning_leader_serves_until_etcd_confirms_the_key_deletion() -> None:
     """No peer can take over during an etcd outage, and the disk may recover first (W1)."""
     solo = serving(b"x")
-    assert pass_time(solo, 2 * EVICTION_MS, "a2", "a3") == [Resign(10)]
+    assert tick_for(solo, 2 * EVICTION_MS, "a2", "a3") == [Resign(10)]
     solo.persist()
     solo.feed(Applied(2))
     assert solo.replica.accepting
@@ -208,13 +218,13 @@ def test_T10_resigning_leader_serves_until_etcd_confirms_the_key_deletion() -> N
 def test_T10_leader_with_hung_disk_does_not_resign_without_responsive_peers() -> None:
     """Otherwise an isolated leader would resign and be re-elected forever."""
     solo = serving(b"x")
-    assert pass_time(solo, 3 * EVICTION_MS) == []
+    assert tick_for(solo, 3 * EVICTION_MS) == []
     assert "hangs" in solo.leader.missing_quorum(solo.now)
 
 
 def test_T10_leader_with_hung_disk_does_not_resign_to_a_rolled_back_peer() -> None:
     """In a two-node set, that peer could take over alone and lose acknowledged entries."""
-    world = World({"a": ["a1", "a2"]})
+    world = SimulatedCluster({"a": ["a1", "a2"]})
     world.elect("a1")
     image = copy.deepcopy(world.nodes["a2"].disk)
     for _ in range(3):
@@ -235,25 +245,25 @@ def test_T10_leader_does_not_resign_while_its_slow_disk_makes_progress() -> None
     for _ in range(5):
         solo.feed(Proposed(1, b"x"))
         solo.feed(Proposed(1, b"y"))
-        assert pass_time(solo, EVICTION_MS - 100, "a2", "a3") == []
+        assert tick_for(solo, EVICTION_MS - 100, "a2", "a3") == []
         solo.feed(Persisted(solo.last_write - 1))  # there is always something that waits
 
 
 def test_T10_follower_does_not_campaign_while_its_disk_hangs() -> None:
-    solo = Solo()
+    solo = ReplicaHarness()
     solo.follow(5)
     solo.state.write()
-    pass_time(solo, 2 * EVICTION_MS)
-    assert solo.hear(A1, Handover(5)).ask_registry == []
+    tick_for(solo, 2 * EVICTION_MS)
+    assert solo.receive(A1, Handover(5)).etcd_requests == []
     solo.feed(LeaderSeen(0, "", "", REVISION + 5))
-    assert pass_time(solo, 2 * EVICTION_MS) == []
+    assert tick_for(solo, 2 * EVICTION_MS) == []
     solo.persist()
     assert solo.next_campaign()
 
 
 def test_T10_another_node_takes_over_if_the_election_winners_disk_hangs() -> None:
     """The winner's repeated Fence messages would otherwise prevent suspicion (T2)."""
-    world = World(THREE)
+    world = SimulatedCluster(THREE)
     for name in world.nodes:
         world.watch(name)
     world.slow_disks.add("a1")

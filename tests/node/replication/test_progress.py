@@ -22,26 +22,26 @@ from node.replication.interface import (
 )
 from node.replication.log import BEGINNING
 from node.replication.messages import Ack, Append, Entries, Mismatch, Promise
-from tests.node.replication.solo import A2, A3, Solo, chain, sent, serving
-from tests.node.replication.world import World, events
+from tests.node.replication.solo import A2, A3, ReplicaHarness, chain, sent, serving
+from tests.node.replication.world import SimulatedCluster, events
 
 
 def test_M1_ack_from_another_epoch_or_disk_does_not_advance_the_commit_index() -> None:
-    solo = Solo()
+    solo = ReplicaHarness()
     leader = solo.lead(10)
     solo.persist()
-    solo.hear(A2, Ack(9, 1, 1))
-    solo.hear(A3, Ack(11, 1, 1))
-    solo.hear(ReplicaId("a2", "another"), Ack(10, 1, leader.start_index))
+    solo.receive(A2, Ack(9, 1, 1))
+    solo.receive(A3, Ack(11, 1, 1))
+    solo.receive(ReplicaId("a2", "another"), Ack(10, 1, leader.start_index))
     assert solo.state.commit == 0
-    solo.hear(A2, Ack(10, 1, leader.start_index))
+    solo.receive(A2, Ack(10, 1, leader.start_index))
     assert solo.state.commit == 1
 
 
 def test_M1_match_index_resets_when_a_peer_has_a_new_disk() -> None:
     solo = serving()
     assert solo.leader.peers["a2"].match == 1
-    solo.hear(ReplicaId("a2", "another"), Ack(10, solo.leader.round, 0))
+    solo.receive(ReplicaId("a2", "another"), Ack(10, solo.leader.round, 0))
     assert solo.leader.peers["a2"].match == 0
     assert solo.leader.peers["a2"].round_acked == solo.leader.round
 
@@ -51,7 +51,7 @@ def test_D5_rolled_back_peer_is_excluded_from_commit_and_read_quorums() -> None:
     a2 = solo.leader.peers["a2"]
     for _ in range(4):
         solo.tick(50)
-        solo.hear(A2, Mismatch(10, solo.leader.round, 0))
+        solo.receive(A2, Mismatch(10, solo.leader.round, 0))
     assert a2.rolled_back
     solo.feed(Proposed(1, b"x"))
     solo.persist()
@@ -65,20 +65,20 @@ def test_D5_rolled_back_peer_is_excluded_from_commit_and_read_quorums() -> None:
 def test_D5_a_conflict_below_the_match_is_not_a_rolled_back_disk() -> None:
     """A Mismatch hints far below the match when the peer's old suffix shares the match's epoch."""
     old = chain(3, 3, 3)
-    solo = Solo(old, promised=3)
+    solo = ReplicaHarness(old, promised=3)
     leader = solo.lead(10)
     solo.persist()
-    solo.hear(A2, Ack(10, leader.round, 3))
+    solo.receive(A2, Ack(10, leader.round, 3))
     for ticket in range(2):
         solo.feed(Proposed(ticket, b"x"))
     # a2 had 3.4 and 3.5 once; the Append of index 4 is lost, the next finds 3.4 before it.
     solo.tick(50)
-    solo.hear(A2, Mismatch(10, leader.round, 0))
+    solo.receive(A2, Mismatch(10, leader.round, 0))
     assert not leader.peers["a2"].rolled_back
     assert leader.peers["a2"].match == 3
     out = solo.tick(50)
     probe = sent(out, Append, "a2")[0]
-    solo.hear(A2, Ack(10, probe.round, 3))
+    solo.receive(A2, Ack(10, probe.round, 3))
     out = solo.tick(50)
     assert not leader.peers["a2"].rolled_back
     assert leader.peers["a2"].next == leader.state.log.last_index + 1
@@ -91,7 +91,7 @@ def test_D5_rollback_is_detected_on_a_peer_that_is_far_behind(keep: int) -> None
     Its acknowledged entries have left the leader's memory and, with `keep` 2, its log too.
     """
     timings = Timings(eviction_ms=400, entries_in_memory=4, log_keep_entries=keep)
-    world = World({"a": ["a1", "a2", "a3"]}, copies_min=1, timings=timings)
+    world = SimulatedCluster({"a": ["a1", "a2", "a3"]}, copies_min=1, timings=timings)
     world.elect("a1")
     image = copy.deepcopy(world.nodes["a3"].disk)
     for _ in range(5):
@@ -107,14 +107,14 @@ def test_D5_rollback_is_detected_on_a_peer_that_is_far_behind(keep: int) -> None
     world.run(3_000)
     assert len(events(world.nodes["a1"], "rolled-back")) == 1
     assert not events(world.nodes["a3"], "snapshot")
-    assert world.nodes["a3"].id not in world.registry.configuration.members
+    assert world.nodes["a3"].id not in world.etcd.configuration.members
 
 
 @pytest.mark.parametrize("keep", [100, 2])
 def test_D5_new_leader_detects_a_rollback_that_preceded_its_election(keep: int) -> None:
     """a3 never replied to a2, but as a member it must have every entry up to the floor."""
     timings = Timings(entries_in_memory=4, log_keep_entries=keep)
-    world = World({"a": ["a1", "a2", "a3"]}, timings=timings)
+    world = SimulatedCluster({"a": ["a1", "a2", "a3"]}, timings=timings)
     world.elect("a1")
     image = copy.deepcopy(world.nodes["a3"].disk)
     for _ in range(30):
@@ -132,7 +132,7 @@ def test_D5_new_leader_detects_a_rollback_that_preceded_its_election(keep: int) 
 
 
 def test_M3_in_flight_appends_per_peer_are_limited() -> None:
-    solo = serving(timings=Timings(appends_under_way=3))
+    solo = serving(timings=Timings(max_appends_in_flight=3))
     outs = [solo.feed(Proposed(ticket, b"x")) for ticket in range(6)]
     assert [len(sent(out, Append, "a2")) for out in outs] == [1, 1, 1, 0, 0, 0]
     (fed,) = sent(solo.acked(A2, index=2), Append, "a2")
@@ -154,7 +154,7 @@ def test_M3_lost_append_is_retransmitted_after_a_timeout() -> None:
     assert solo.leader.peers["a2"].probing
     (probe,) = sent(solo.tick(50), Append, "a2")
     assert (probe.prev_index, probe.entries) == (1, ())
-    (again,) = sent(solo.hear(A2, Ack(10, probe.round, 1)), Append, "a2")
+    (again,) = sent(solo.receive(A2, Ack(10, probe.round, 1)), Append, "a2")
     assert [entry.payload for entry in again.entries] == [b"x"]
 
 
@@ -162,10 +162,10 @@ def test_M3_lost_append_is_retransmitted_after_a_timeout() -> None:
 def test_M3_lagging_peer_catches_up_from_the_leaders_on_disk_log(hint: int, read: int) -> None:
     """Includes entries so large that each read returns only one."""
     old = chain(*[3] * 6)
-    solo = Solo(old[4:], base=old[3], applied=4, promised=3)
+    solo = ReplicaHarness(old[4:], base=old[3], applied=4, promised=3)
     solo.lead(10)
     solo.persist()
-    out = solo.hear(A2, Mismatch(10, solo.leader.round, hint))
+    out = solo.receive(A2, Mismatch(10, solo.leader.round, hint))
     fed: list[Append] = []
     while out.load:
         (load,) = out.load
@@ -192,11 +192,13 @@ def test_M3_leader_never_sends_stale_disk_entries_while_a_truncation_is_pending(
     """a2 acknowledges everything and a3 lags. Disk reads complete late, with old contents."""
     common = chain(*[1] * 6)
     old = common + chain(*[3] * 4, after=common[-1], mark="old")
-    solo = Solo(old[6:], promised=5, applied=6, base=old[5], timings=Timings(entries_in_memory=1))
+    solo = ReplicaHarness(
+        old[6:], promised=5, applied=6, base=old[5], timings=Timings(entries_in_memory=1)
+    )
     disk, log = list(old), {entry.index: entry.hash for entry in (BEGINNING, *common)}
     solo.win(7)
     solo.persist()
-    solo.hear(A2, Promise(7, 5, 7, 6))
+    solo.receive(A2, Promise(7, 5, 7, 6))
     writes: list[Write] = []
     loads: list[Load] = []
     found: list[Loaded] = []
@@ -211,11 +213,11 @@ def test_M3_leader_never_sends_stale_disk_entries_while_a_truncation_is_pending(
         writes.extend(write for write in output.persist if isinstance(write, Write))
         loads.extend(output.load)
 
-    see(solo.hear(A2, Entries(7, 6, True, chain(5, after=common[-1]), 7)))
+    see(solo.receive(A2, Entries(7, 6, True, chain(5, after=common[-1]), 7)))
     for step in steps:
         if step in ("settle", "settle and sync"):
             see(solo.feed(Proposed(1, b"x")))
-            see(solo.hear(A2, Ack(7, solo.leader.round, solo.state.log.last_index)))
+            see(solo.receive(A2, Ack(7, solo.leader.round, solo.state.log.last_index)))
         if step in ("sync", "settle and sync") and writes:
             for write in writes:
                 if write.truncate_after is not None:
@@ -226,7 +228,7 @@ def test_M3_leader_never_sends_stale_disk_entries_while_a_truncation_is_pending(
             see(solo.feed(Persisted(number)))
             see(solo.feed(Applied(solo.state.commit)))
         if step == "behind":
-            see(solo.hear(A3, Mismatch(7, solo.leader.round, hint)))
+            see(solo.receive(A3, Mismatch(7, solo.leader.round, hint)))
         if step == "read" and loads:
             load = loads.pop(0)
             found.append(Loaded(load, tuple(disk[load.first - 1 :][:read])))
@@ -240,7 +242,7 @@ def test_M3_retransmission_timeout_grows_for_a_slow_peer() -> None:
     solo.feed(Proposed(1, b"x"))
     solo.tick(timings.retransmit_ms)
     assert a2.probing, "so long without an answer"
-    solo.hear(A2, Ack(10, solo.leader.round, 2))
+    solo.receive(A2, Ack(10, solo.leader.round, 2))
     solo.feed(Proposed(2, b"y"))
     solo.tick(timings.retransmit_ms)
     assert not a2.probing, "it took as long before"

@@ -23,7 +23,7 @@ from tests.node.replication.solo import (
     A3,
     CONFIGURATION,
     REVISION,
-    Solo,
+    ReplicaHarness,
     append,
     chain,
     sent,
@@ -32,8 +32,8 @@ from tests.node.replication.solo import (
 
 
 def test_D2_an_ack_waits_for_the_fsync_of_its_entries() -> None:
-    solo = Solo(promised=7)
-    out = solo.hear(A2, append(7, chain(7, 7)))
+    solo = ReplicaHarness(promised=7)
+    out = solo.receive(A2, append(7, chain(7, 7)))
     assert not sent(out)
     out = solo.persist()
     assert sent(out) == [Ack(7, 1, 2)]
@@ -43,22 +43,22 @@ def test_D2_an_ack_waits_for_the_fsync_of_its_entries() -> None:
 def test_D2_an_ack_of_an_empty_or_repeated_append_waits_for_every_write_before_it(
     repeated: bool,
 ) -> None:
-    solo = Solo(promised=7)
+    solo = ReplicaHarness(promised=7)
     entries = chain(7, 7)
     again = append(7, entries, round=2) if repeated else append(7, after=entries[-1], round=2)
-    solo.hear(A2, append(7, entries))
-    assert not sent(solo.hear(A2, again))
+    solo.receive(A2, append(7, entries))
+    assert not sent(solo.receive(A2, again))
     assert sent(solo.persist()) == [Ack(7, 1, 2), Ack(7, 2, 2)]
-    assert sent(solo.hear(A2, again)) == [Ack(7, 2, 2)]
+    assert sent(solo.receive(A2, again)) == [Ack(7, 2, 2)]
 
 
 def test_D2_late_fsync_of_truncated_entries_releases_no_ack() -> None:
-    solo = Solo(promised=3)
+    solo = ReplicaHarness(promised=3)
     old = chain(3, 3, 3)
-    solo.hear(A2, append(3, old))
+    solo.receive(A2, append(3, old))
     late = solo.last_write
     new = chain(5, 5, after=old[0])
-    solo.hear(A3, append(5, new, after=old[0]))
+    solo.receive(A3, append(5, new, after=old[0]))
     assert not sent(solo.feed(Persisted(late)))
     assert solo.state.durable_index == 1
     assert sent(solo.persist()) == [Ack(5, 1, 3)]
@@ -68,14 +68,14 @@ def test_D2_late_fsync_of_truncated_entries_releases_no_ack() -> None:
 def test_D2_leaders_late_fsync_of_truncated_entries_does_not_advance_durable_index() -> None:
     """The takeover (T5) replaces entries whose write is still in flight."""
     old = chain(3)
-    solo = Solo(old, promised=3)
-    solo.hear(A2, append(3, chain(3, 3, after=old[0]), after=old[0]))
+    solo = ReplicaHarness(old, promised=3)
+    solo.receive(A2, append(3, chain(3, 3, after=old[0]), after=old[0]))
     late = solo.last_write
     solo.win(10)
     solo.persist()
     best = chain(4, 4, 4, after=old[0])
-    solo.hear(A3, Promise(10, 4, 4, 1))
-    solo.hear(A3, Entries(10, 0, True, old + best, 4))
+    solo.receive(A3, Promise(10, 4, 4, 1))
+    solo.receive(A3, Entries(10, 0, True, old + best, 4))
     assert solo.leader.start_index == 5
     assert solo.state.durable_index == 1
     solo.feed(Persisted(late))
@@ -84,19 +84,19 @@ def test_D2_leaders_late_fsync_of_truncated_entries_does_not_advance_durable_ind
 
 def test_D3_promise_covers_all_earlier_writes_and_waits_for_their_fsync() -> None:
     """The pending Ack to the fenced leader is dropped."""
-    solo = Solo(promised=3)
-    solo.hear(A2, append(3, chain(3, 3, 3), commit=2))
+    solo = ReplicaHarness(promised=3)
+    solo.receive(A2, append(3, chain(3, 3, 3), commit=2))
     entries_write = solo.last_write
-    solo.hear(A3, Fence(7, REVISION))
+    solo.receive(A3, Fence(7, REVISION))
     assert not sent(solo.feed(Persisted(entries_write)))
     assert sent(solo.persist()) == [Promise(7, 3, 3, 2)]
 
 
 def test_D3_lower_epochs_are_refused_before_the_promise_is_durable() -> None:
-    solo = Solo(promised=3)
-    solo.hear(A3, Fence(7, REVISION))
+    solo = ReplicaHarness(promised=3)
+    solo.receive(A3, Fence(7, REVISION))
     for message in (append(3, chain(3)), Fence(6, REVISION)):
-        assert sent(solo.hear(A2, message)) == [Refuse(message.epoch, 7, REVISION)]
+        assert sent(solo.receive(A2, message)) == [Refuse(message.epoch, 7, REVISION)]
     assert (solo.state.promised, solo.state.log.last_index) == (7, 0)
 
 
@@ -105,91 +105,91 @@ def test_D3_reply_to_an_append_of_a_new_epoch_waits_for_the_promise_fsync(
     own: int, answer: Ack | Mismatch
 ) -> None:
     entries = chain(3)
-    solo = Solo(entries[:own], promised=3)
-    out = solo.hear(A2, append(7, after=entries[0]))
+    solo = ReplicaHarness(entries[:own], promised=3)
+    out = solo.receive(A2, append(7, after=entries[0]))
     assert not sent(out)
     assert [write.promised for write in out.persist] == [7]
     assert sent(solo.persist()) == [answer]
 
 
 def test_repeated_fence_of_the_promised_epoch_gets_the_promise_again() -> None:
-    solo = Solo(promised=3)
-    solo.hear(A2, Fence(7, REVISION))
+    solo = ReplicaHarness(promised=3)
+    solo.receive(A2, Fence(7, REVISION))
     solo.persist()
-    assert sent(solo.hear(A2, Fence(7, REVISION))) == [Promise(7, 0, 0, 0)]
+    assert sent(solo.receive(A2, Fence(7, REVISION))) == [Promise(7, 0, 0, 0)]
 
 
 def test_fetch_returns_entries_only_for_the_promised_epoch_and_a_matching_prefix() -> None:
     entries, others = chain(3, 3), chain(3, mark="x")
-    solo = Solo(entries, promised=7)
+    solo = ReplicaHarness(entries, promised=7)
     for fetch, answer in (
         (Fetch(6, 1, 3, entries[0].hash), Refuse(6, 7, REVISION)),
         (Fetch(7, 1, 3, entries[0].hash), Entries(7, 1, True, entries[1:], 2)),
         (Fetch(7, 1, 3, others[0].hash), Entries(7, 1, False, (), 2)),
     ):
-        assert sent(solo.hear(A2, fetch)) == [answer]
+        assert sent(solo.receive(A2, fetch)) == [answer]
 
 
 def test_fetch_of_entries_no_longer_in_memory_is_read_from_disk() -> None:
     entries = chain(*[3] * 6)
-    solo = Solo(entries[4:], base=entries[3], applied=4, promised=7)
-    out = solo.hear(A2, Fetch(7, 1, 3, entries[0].hash))
+    solo = ReplicaHarness(entries[4:], base=entries[3], applied=4, promised=7)
+    out = solo.receive(A2, Fetch(7, 1, 3, entries[0].hash))
     (load,) = out.load
     assert (load.first, load.fetch) == (2, True)
     out = solo.feed(Loaded(load, entries[1:3]))
     assert sent(out) == [Entries(7, 1, True, entries[1:3], 6)]
-    solo.hear(A3, Fence(8, REVISION))
+    solo.receive(A3, Fence(8, REVISION))
     assert not sent(solo.feed(Loaded(load, entries[1:3])), Entries)
 
 
 def test_W2_a_fence_below_the_highest_configuration_revision_seen_is_refused() -> None:
-    solo = Solo(promised=3)
-    out = solo.hear(A2, Fence(7, REVISION - 1))
+    solo = ReplicaHarness(promised=3)
+    out = solo.receive(A2, Fence(7, REVISION - 1))
     assert sent(out) == [Refuse(7, 3, REVISION)]
     assert solo.state.promised == 3
-    assert solo.hear(A2, Fence(7, REVISION + 1)).persist
+    assert solo.receive(A2, Fence(7, REVISION + 1)).persist
 
 
 def test_W2_highest_configuration_revision_survives_a_restart() -> None:
     """An older configuration is still ignored after the restart."""
-    solo = Solo(promised=3)
+    solo = ReplicaHarness(promised=3)
     out = solo.feed(ConfigurationSeen(CONFIGURATION, 9))
     assert [write.configuration_revision for write in out.persist] == [9]
-    again = Solo(promised=3, revision=9)
-    assert sent(again.hear(A2, Fence(7, 8))) == [Refuse(7, 3, 9)]
+    again = ReplicaHarness(promised=3, revision=9)
+    assert sent(again.receive(A2, Fence(7, 8))) == [Refuse(7, 3, 9)]
     again.feed(ConfigurationSeen(Configuration("cluster", "a", {"a": frozenset({A2})}, 1), 8))
     assert (again.state.configuration, again.state.revision) == (CONFIGURATION, 9)
 
 
 def test_E1_replica_without_a_cluster_id_makes_no_promises() -> None:
-    solo = Solo(configuration=None, revision=0)
+    solo = ReplicaHarness(configuration=None, revision=0)
     for message in (Fence(7, REVISION), append(7, chain(7)), Fetch(7, 0, 0, bytes(32))):
-        out = solo.hear(A2, message)
+        out = solo.receive(A2, message)
         assert not out.persist
         assert not sent(out)
     assert solo.state.promised == 0
     solo.feed(ConfigurationSeen(CONFIGURATION, REVISION))
-    solo.hear(A2, Fence(7, REVISION))
+    solo.receive(A2, Fence(7, REVISION))
     assert sent(solo.persist(), Promise)
 
 
 def test_storage_failure_halts_the_replica_permanently() -> None:
     """It rejects requests, and resigns after a late election win."""
-    solo = Solo(promised=3)
-    solo.hear(A2, append(3, chain(3)))
+    solo = ReplicaHarness(promised=3)
+    solo.receive(A2, append(3, chain(3)))
     solo.feed(StorageFailed("no space"))
     assert solo.replica.role.role == "halted"
     outs = [
         solo.persist(),
-        solo.hear(A3, Fence(7, REVISION)),
-        solo.hear(A2, append(3, chain(3), round=2)),
+        solo.receive(A3, Fence(7, REVISION)),
+        solo.receive(A2, append(3, chain(3), round=2)),
         solo.tick(5000),
         solo.feed(LeaderSeen(0, "", "", 99)),
     ]
-    assert not any(out.send or out.persist or out.ask_registry for out in outs)
-    assert solo.feed(Proposed(1, b"x")).answer == [NotProposed(1, "")]
-    assert solo.feed(Inquired(2)).answer == [ReadRefused(2, "")]
-    assert solo.feed(Won("late", 9, CONFIGURATION, REVISION)).ask_registry == [Resign(9)]
+    assert not any(out.send or out.persist or out.etcd_requests for out in outs)
+    assert solo.feed(Proposed(1, b"x")).responses == [NotProposed(1, "")]
+    assert solo.feed(Inquired(2)).responses == [ReadRefused(2, "")]
+    assert solo.feed(Won("late", 9, CONFIGURATION, REVISION)).etcd_requests == [Resign(9)]
 
 
 def test_T9_leader_resigns_and_abandons_proposals_on_storage_failure() -> None:
@@ -197,23 +197,23 @@ def test_T9_leader_resigns_and_abandons_proposals_on_storage_failure() -> None:
     solo.feed(Inquired(5))
     out = solo.feed(StorageFailed("no space"))
     assert out.abandon
-    assert out.ask_registry == [Resign(10)]
-    assert out.answer == [ReadRefused(5, "")]
+    assert out.etcd_requests == [Resign(10)]
+    assert out.responses == [ReadRefused(5, "")]
 
 
 def test_D1_new_promise_and_appended_entries_are_persisted_in_one_write() -> None:
-    solo = Solo(promised=3)
-    out = solo.hear(A2, append(7, chain(7, 7), commit=2))
+    solo = ReplicaHarness(promised=3)
+    out = solo.receive(A2, append(7, chain(7, 7), commit=2))
     assert len(out.persist) == 1
     assert out.apply == list(chain(7, 7))
 
 
 def test_applied_entries_leave_memory_only_when_they_are_on_disk() -> None:
-    solo = Solo(promised=3, timings=Timings(entries_in_memory=4))
+    solo = ReplicaHarness(promised=3, timings=Timings(entries_in_memory=4))
     entries = chain(*[3] * 12)
-    solo.hear(A2, append(3, entries[:4], commit=4))
+    solo.receive(A2, append(3, entries[:4], commit=4))
     solo.persist()
-    solo.hear(A2, append(3, entries[4:], after=entries[3], commit=12))
+    solo.receive(A2, append(3, entries[4:], after=entries[3], commit=12))
     solo.feed(Applied(12))
     assert solo.state.log.base_index == 4
     solo.persist()

@@ -12,8 +12,19 @@ from node.replication import Timings
 from node.replication.interface import FenceAsked, Fenced, NotProposed, Output, Proposed
 from node.replication.membership import admitting
 from node.replication.messages import Ack, Append, Fence, Mismatch, Promise, Refuse
-from tests.node.replication.solo import A1, A2, B1, B2, REVISION, Solo, append, chain, sent, serving
-from tests.node.replication.world import Promotion, World, events, payloads
+from tests.node.replication.solo import (
+    A1,
+    A2,
+    B1,
+    B2,
+    REVISION,
+    ReplicaHarness,
+    append,
+    chain,
+    sent,
+    serving,
+)
+from tests.node.replication.world import Promotion, SimulatedCluster, events, payloads
 
 RENEWED = {"a": ["a1", "a2", "a3"], "b": ["b1", "b2", "b3"]}
 PROMOTED = Configuration(
@@ -22,16 +33,16 @@ PROMOTED = Configuration(
 
 
 def fenced(output: Output) -> list[Fenced]:
-    return [answer for answer in output.answer if isinstance(answer, Fenced)]
+    return [answer for answer in output.responses if isinstance(answer, Fenced)]
 
 
 # -- the fence -----------------------------------------------------------------------------------
 
 
 def test_X4_fence_request_is_answered_only_after_the_promise_is_durable() -> None:
-    solo = Solo(chain(5), promised=5)
+    solo = ReplicaHarness(chain(5), promised=5)
     out = solo.feed(FenceAsked(1, 9))
-    assert not out.answer
+    assert not out.responses
     assert [write.promised for write in out.persist] == [9]
     assert fenced(solo.persist()) == [Fenced(1, Promise(9, 5, 1, 0, 0))]
 
@@ -45,12 +56,12 @@ def test_X4_fence_at_or_below_the_promised_epoch_is_refused() -> None:
 
 
 def test_X4_fenced_replica_refuses_messages_from_lower_epochs() -> None:
-    solo = Solo(promised=5)
+    solo = ReplicaHarness(promised=5)
     solo.feed(FenceAsked(1, 9))
-    out = solo.hear(A2, append(5, chain(5)))
+    out = solo.receive(A2, append(5, chain(5)))
     assert sent(out) == [Refuse(5, 9, 5)]
     assert not out.persist
-    assert isinstance(sent(solo.hear(A2, Fence(8, 5)))[0], Refuse)
+    assert isinstance(sent(solo.receive(A2, Fence(8, 5)))[0], Refuse)
 
 
 def test_X4_fenced_leader_steps_down_and_commits_nothing() -> None:
@@ -58,14 +69,14 @@ def test_X4_fenced_leader_steps_down_and_commits_nothing() -> None:
     assert solo.feed(FenceAsked(1, 12)).abandon
     assert solo.replica.role.role == "follower"
     solo.persist()
-    solo.hear(A2, Ack(10, 99, 2))
+    solo.receive(A2, Ack(10, 99, 2))
     assert solo.state.commit == 1
-    assert isinstance(solo.feed(Proposed(2, b"y")).answer[0], NotProposed)
+    assert isinstance(solo.feed(Proposed(2, b"y")).responses[0], NotProposed)
 
 
 def test_X4_follower_monitors_a_leader_key_older_than_its_promised_epoch() -> None:
     """After a restart, a fenced replica sees the leader key from before the fence."""
-    solo = Solo(promised=20)
+    solo = ReplicaHarness(promised=20)
     solo.feed(LeaderSeen(10, "a2", "da2", 10))
     assert solo.follower.leader_epoch == 10
 
@@ -81,14 +92,14 @@ def test_X4_replica_halts_when_a_forced_failover_discards_it() -> None:
     assert solo.replica.role.role == "halted"
     assert "discarded" in out.events[-1].detail
     assert out.abandon
-    assert out.ask_registry == [Resign(10)]
-    assert not solo.hear(A2, Fence(12, 11)).persist
+    assert out.etcd_requests == [Resign(10)]
+    assert not solo.receive(A2, Fence(12, 11)).persist
 
 
 def test_X4_takeover_ignores_the_promise_and_log_of_a_discarded_replica() -> None:
-    solo = Solo.of_two_sites(chain(3), promised=3, configuration=PROMOTED)
+    solo = ReplicaHarness.of_two_sites(chain(3), promised=3, configuration=PROMOTED)
     solo.win(10)
-    solo.hear(B1, Promise(10, 9, 50, 50))
+    solo.receive(B1, Promise(10, 9, 50, 50))
     solo.persist()
     assert solo.leader.start_index == 2
 
@@ -96,55 +107,55 @@ def test_X4_takeover_ignores_the_promise_and_log_of_a_discarded_replica() -> Non
 def test_X4_discarded_replica_is_never_readmitted() -> None:
     assert admitting(PROMOTED, "b", B1) is None
     assert admitting(PROMOTED, "b", ReplicaId("b1", "another")) is not None
-    solo = Solo.of_two_sites(configuration=PROMOTED)
+    solo = ReplicaHarness.of_two_sites(configuration=PROMOTED)
     leader = solo.serve(10, acks=False)
     for _ in range(60):
-        solo.hear(B1, Ack(10, leader.round, 1))
+        solo.receive(B1, Ack(10, leader.round, 1))
         solo.tick(50)
     assert leader.change is None
 
 
 def test_X4_leader_sends_no_entries_to_a_discarded_replica() -> None:
     """Its log is needed for reconciliation. A new disk on the same node does get entries."""
-    solo = Solo.of_two_sites(chain(3), promised=3, configuration=PROMOTED)
+    solo = ReplicaHarness.of_two_sites(chain(3), promised=3, configuration=PROMOTED)
     leader = solo.serve(10, acks=False)
     solo.feed(Proposed(1, b"x"))
-    knocks = sent(solo.tick(60), Append, "b1")
-    assert {(a.prev_index, a.entries, a.commit_index) for a in knocks} == {(0, (), 2)}
-    assert not sent(solo.hear(B1, Ack(10, leader.round, 0)), Append, "b1")
-    out = solo.hear(ReplicaId("b1", "another"), Ack(10, leader.round, 0))
+    probes = sent(solo.tick(60), Append, "b1")
+    assert {(a.prev_index, a.entries, a.commit_index) for a in probes} == {(0, (), 2)}
+    assert not sent(solo.receive(B1, Ack(10, leader.round, 0)), Append, "b1")
+    out = solo.receive(ReplicaId("b1", "another"), Ack(10, leader.round, 0))
     assert any(a.entries for a in sent(out, Append, "b1"))
 
 
 def test_X4_discarded_replicas_longer_log_does_not_disrupt_replication_to_its_new_disk() -> None:
-    solo = Solo.of_two_sites(chain(3), promised=3, configuration=PROMOTED)
+    solo = ReplicaHarness.of_two_sites(chain(3), promised=3, configuration=PROMOTED)
     leader = solo.serve(10, acks=False)
     solo.tick(60)
-    solo.hear(B1, Mismatch(10, leader.round, 50))
+    solo.receive(B1, Mismatch(10, leader.round, 50))
     solo.tick(60)
     other = ReplicaId("b1", "another")
-    solo.hear(other, Ack(10, leader.round, 0))
+    solo.receive(other, Ack(10, leader.round, 0))
     (beat,) = sent(solo.tick(60), Append, "b1")
     assert beat.prev_index == solo.state.log.last_index
-    fed = sent(solo.hear(other, Mismatch(10, beat.round, 0)), Append, "b1")
+    fed = sent(solo.receive(other, Mismatch(10, beat.round, 0)), Append, "b1")
     assert [len(each.entries) for each in fed] == [2]
 
 
 # -- all of it -----------------------------------------------------------------------------------
 
 
-def cut_off(world: World) -> None:
+def cut_off(world: SimulatedCluster) -> None:
     """The link between the sites is lost; a drops b and settles on."""
     for one in RENEWED["a"]:
         for other in RENEWED["b"]:
             world.cut |= {(one, other), (other, one)}
     world.run(2_000)
-    assert world.registry.configuration.in_sync["b"] == frozenset()
+    assert world.etcd.configuration.in_sync["b"] == frozenset()
 
 
-def degraded() -> World:
+def degraded() -> SimulatedCluster:
     """p1 is in both sites, p2 in a alone."""
-    world = World(RENEWED)
+    world = SimulatedCluster(RENEWED)
     world.elect("a1")
     world.propose("a1")
     world.settle()
@@ -154,7 +165,7 @@ def degraded() -> World:
     return world
 
 
-def promoted(world: World) -> Promotion:
+def promoted(world: SimulatedCluster) -> Promotion:
     """Everybody has vowed, and b takes over."""
     promotion = world.begin_promotion("b")
     world.settle()
@@ -174,7 +185,7 @@ def test_X4_forced_failover_loses_only_entries_that_the_survivors_lack() -> None
     world.propose(name, b"after")
     world.run(100)
     assert name[0] == "b"
-    assert [p for p in payloads(world.witness.committed.values()) if p] == [b"p1", b"after"]
+    assert [p for p in payloads(world.checker.committed.values()) if p] == [b"p1", b"after"]
     for left in RENEWED["a"]:
         assert world.replica(left).role.role == "halted"
         assert b"p2" in payloads(world.nodes[left].disk.entries)
@@ -182,8 +193,8 @@ def test_X4_forced_failover_loses_only_entries_that_the_survivors_lack() -> None
         world.lose_disk(left)
         world.restart(left)
     world.heal()
-    world.run_until(lambda: len(world.registry.configuration.in_sync["a"]) == 3, 5_000)
-    disks = {replica.disk for replica in world.registry.configuration.in_sync["a"]}
+    world.run_until(lambda: len(world.etcd.configuration.in_sync["a"]) == 3, 5_000)
+    disks = {replica.disk for replica in world.etcd.configuration.in_sync["a"]}
     assert disks == {"da1'", "da2'", "da3'"}
 
 
@@ -213,10 +224,10 @@ def test_X4_forced_failover_excludes_standbys_that_lack_known_committed_entries(
     promotion = world.begin_promotion("b")
     world.settle()
     assert world.promote(promotion)
-    configuration = world.registry.configuration
+    configuration = world.etcd.configuration
     assert configuration.in_sync["b"] == {ReplicaId("b1", "db1")}
-    world.run_until(lambda: len(world.registry.configuration.in_sync["b"]) == 3, 5_000)
-    assert b"p2" in payloads(world.witness.committed.values())
+    world.run_until(lambda: len(world.etcd.configuration.in_sync["b"]) == 3, 5_000)
+    assert b"p2" in payloads(world.checker.committed.values())
 
 
 def test_X4_checker_detects_lost_entries_if_forced_failover_skips_fencing() -> None:
@@ -233,7 +244,7 @@ def test_X4_checker_detects_lost_entries_if_forced_failover_skips_fencing() -> N
 
 def test_X4_snapshot_from_the_old_leader_is_not_installed_after_a_forced_failover() -> None:
     """The downloads from site a finish after site b has committed new entries."""
-    world = World(RENEWED, timings=Timings(log_keep_entries=2, entries_in_memory=4))
+    world = SimulatedCluster(RENEWED, timings=Timings(log_keep_entries=2, entries_in_memory=4))
     world.elect("a1")
     cut_off(world)
     for _ in range(40):
@@ -255,7 +266,7 @@ def test_X4_snapshot_from_the_old_leader_is_not_installed_after_a_forced_failove
     world.propose(name, b"more")
     world.run(100)
     assert world.serving() == [name]
-    assert payloads(world.witness.committed.values())[-2:] == [b"after", b"more"]
+    assert payloads(world.checker.committed.values())[-2:] == [b"after", b"more"]
     for other in RENEWED["b"]:
         assert world.nodes[other].disk.entries == world.nodes[name].disk.entries
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from node.replication.interface import Applied, Inquired, Proposed, ReadReady, ReadRefused
 from node.replication.messages import Ack, Append, Promise
-from tests.node.replication.solo import A2, A3, Solo, sent, serving, until
-from tests.node.replication.world import World
+from tests.node.replication.solo import A2, A3, ReplicaHarness, sent, serving, until
+from tests.node.replication.world import SimulatedCluster
 
 
 def test_R1_ack_of_a_round_sent_before_the_read_does_not_confirm_it() -> None:
@@ -13,12 +13,12 @@ def test_R1_ack_of_a_round_sent_before_the_read_does_not_confirm_it() -> None:
     solo.tick(50)
     before = solo.leader.round
     solo.feed(Inquired(1), ms=0.5)  # too early for another round
-    assert not solo.hear(A2, Ack(10, before, 1)).answer
-    assert not solo.hear(A3, Ack(10, before, 1)).answer
+    assert not solo.receive(A2, Ack(10, before, 1)).responses
+    assert not solo.receive(A3, Ack(10, before, 1)).responses
     solo.tick(10)
     assert solo.leader.round > before
-    assert not solo.hear(A2, Ack(10, before, 1)).answer
-    assert solo.acked(A2, index=1).answer == [ReadReady(1)]
+    assert not solo.receive(A2, Ack(10, before, 1)).responses
+    assert solo.acked(A2, index=1).responses == [ReadReady(1)]
 
 
 def test_R1_read_starts_a_heartbeat_round_and_later_reads_share_the_next() -> None:
@@ -29,16 +29,16 @@ def test_R1_read_starts_a_heartbeat_round_and_later_reads_share_the_next() -> No
     assert solo.leader.round == before + 1
     solo.feed(Inquired(2))
     solo.feed(Inquired(3))
-    assert not solo.hear(A2, Ack(9, solo.leader.round, 1)).answer
-    assert not solo.hear(A2, Promise(10, 10, 1, 1)).answer
-    assert solo.acked(A2).answer == [ReadReady(1)]
+    assert not solo.receive(A2, Ack(9, solo.leader.round, 1)).responses
+    assert not solo.receive(A2, Promise(10, 10, 1, 1)).responses
+    assert solo.acked(A2).responses == [ReadReady(1)]
     solo.tick(20)
     assert solo.leader.round == before + 2
-    assert solo.acked(A2).answer == [ReadReady(2), ReadReady(3)]
+    assert solo.acked(A2).responses == [ReadReady(2), ReadReady(3)]
 
 
 def test_R1_single_node_leader_confirms_reads_alone() -> None:
-    world = World({"a": ["a1"]}, copies_min=1)
+    world = SimulatedCluster({"a": ["a1"]}, copies_min=1)
     world.elect("a1")
     reads = [world.inquire("a1") for _ in range(2)]  # the second one waits for the next round
     world.run(100)
@@ -54,8 +54,8 @@ def test_R1_read_needs_both_quorums_during_a_membership_change() -> None:
         solo.acked(A2, index=1)
         solo.tick(50)
     solo.feed(Inquired(1), ms=20)
-    assert not solo.acked(A3, index=1).answer
-    assert solo.acked(A2, index=1).answer == [ReadReady(1)]
+    assert not solo.acked(A3, index=1).responses
+    assert solo.acked(A2, index=1).responses == [ReadReady(1)]
 
 
 def test_R1_pending_read_needs_the_new_quorum_when_a_membership_change_starts() -> None:
@@ -65,8 +65,8 @@ def test_R1_pending_read_needs_the_new_quorum_when_a_membership_change_starts() 
     solo.feed(Inquired(1), ms=45)
     solo.tick(20)
     assert solo.leader.change is not None
-    assert not solo.acked(A3, index=1).answer
-    assert solo.acked(A2, index=1).answer == [ReadReady(1)]
+    assert not solo.acked(A3, index=1).responses
+    assert solo.acked(A2, index=1).responses == [ReadReady(1)]
 
 
 def test_R1_read_waits_until_the_commit_index_at_its_arrival_is_applied() -> None:
@@ -76,25 +76,25 @@ def test_R1_read_waits_until_the_commit_index_at_its_arrival_is_applied() -> Non
     solo.acked(A2, index=2)
     assert solo.state.commit == 2
     solo.feed(Inquired(1), ms=20)
-    assert not solo.acked(A2, index=2).answer
-    assert solo.feed(Applied(2)).answer == [ReadReady(1)]
+    assert not solo.acked(A2, index=2).responses
+    assert solo.feed(Applied(2)).responses == [ReadReady(1)]
 
 
 def test_R1_reads_are_refused_until_epoch_start_is_committed_and_applied() -> None:
-    solo = Solo()
+    solo = ReplicaHarness()
     leader = solo.lead(10)
-    assert solo.feed(Inquired(1)).answer == [ReadRefused(1, "")]
+    assert solo.feed(Inquired(1)).responses == [ReadRefused(1, "")]
     solo.persist()
-    solo.hear(A2, Ack(10, leader.round, 1))
-    assert solo.feed(Inquired(2)).answer == [ReadRefused(2, "")]
+    solo.receive(A2, Ack(10, leader.round, 1))
+    assert solo.feed(Inquired(2)).responses == [ReadRefused(2, "")]
     solo.feed(Applied(1))
-    assert not solo.feed(Inquired(3), ms=20).answer
-    assert solo.hear(A2, Ack(10, leader.round, 1)).answer == [ReadReady(3)]
+    assert not solo.feed(Inquired(3), ms=20).responses
+    assert solo.receive(A2, Ack(10, leader.round, 1)).responses == [ReadReady(3)]
 
 
 def test_R1_deposed_leader_refuses_reads_after_a_pause() -> None:
     """While a1 is paused, another node takes over and commits an entry."""
-    world = World({"a": ["a1", "a2", "a3"]})
+    world = SimulatedCluster({"a": ["a1", "a2", "a3"]})
     world.elect("a1")
     world.pause("a1")
     world.run_until(lambda: bool(world.serving()), 5_000)
@@ -103,7 +103,7 @@ def test_R1_deposed_leader_refuses_reads_after_a_pause() -> None:
     waiting = world.select(target="a1")
     for packet in waiting:
         world.packets.remove(packet)
-    world.nodes["a1"].news.clear()
+    world.nodes["a1"].watch_events.clear()
     world.wake("a1")
     read = world.inquire("a1")
     world.run(200)

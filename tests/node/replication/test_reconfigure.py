@@ -28,22 +28,22 @@ from tests.node.replication.solo import (
     CONFIGURATION,
     REVISION,
     TWO_SITES,
-    Solo,
+    ReplicaHarness,
     serving,
     until,
     won,
 )
-from tests.node.replication.world import World, events, payloads
+from tests.node.replication.world import SimulatedCluster, events, payloads
 
 PAIR = Configuration("cluster", "a", {"a": frozenset({A1, A2})}, 2)
 THREE = {"a": ["a1", "a2", "a3"]}
 
 
-def asked(output: Output) -> list[ChangeConfiguration]:
-    return [ask for ask in output.ask_registry if isinstance(ask, ChangeConfiguration)]
+def changes_requested(output: Output) -> list[ChangeConfiguration]:
+    return [ask for ask in output.etcd_requests if isinstance(ask, ChangeConfiguration)]
 
 
-def leading_without_a3() -> Solo:
+def leading_without_a3() -> ReplicaHarness:
     """a1 serves; a2 is there, a3 never was; everybody has been told everything committed."""
     solo = serving()
     for _ in range(20):
@@ -53,14 +53,14 @@ def leading_without_a3() -> Solo:
 
 
 def until_a_change(
-    solo: Solo, *peers: ReplicaId, index: int | None = None
+    solo: ReplicaHarness, *peers: ReplicaId, index: int | None = None
 ) -> list[ChangeConfiguration]:
     """Let time pass, in which these peers answer, until a change begins. Returns what was asked of
     etcd by then."""
     requests: list[ChangeConfiguration] = []
     for _ in until(lambda: solo.leader.change is not None):
         solo.acked(*peers, index=index)
-        requests += asked(solo.tick(50))
+        requests += changes_requested(solo.tick(50))
     return requests
 
 
@@ -77,10 +77,10 @@ def test_E4_membership_change_is_guarded_by_epoch_and_configuration_revision() -
     assert (change.epoch, change.revision) == (10, REVISION)
 
 
-def leading_a_pair() -> Solo:
+def leading_a_pair() -> ReplicaHarness:
     """a1 has won epoch 10 in a set of a1 and a2."""
     solo = won(configuration=PAIR)
-    solo.hear(A2, Promise(10, 0, 0, 0))
+    solo.receive(A2, Promise(10, 0, 0, 0))
     solo.persist()
     return solo
 
@@ -113,7 +113,7 @@ def test_S1_commit_needs_both_write_quorums_during_a_membership_change(
     assert solo.state.commit == 2
 
 
-def covering_for_a2() -> Solo:
+def eviction_waiting_for_a2() -> ReplicaHarness:
     """a1 and a3 have committed 3 entries, a2 has one of them, and a3 has fallen silent: it cannot
     be evicted yet, and etcd has not been asked."""
     solo = serving(b"x", b"x")
@@ -127,9 +127,9 @@ def covering_for_a2() -> Solo:
 
 
 def test_S2_membership_change_waits_until_the_new_quorum_has_all_committed_entries() -> None:
-    solo = covering_for_a2()
-    assert not asked(solo.acked(A2, index=2))
-    assert asked(solo.acked(A2))
+    solo = eviction_waiting_for_a2()
+    assert not changes_requested(solo.acked(A2, index=2))
+    assert changes_requested(solo.acked(A2))
 
 
 def test_S2_membership_change_waits_for_the_leaders_own_fsync() -> None:
@@ -138,16 +138,16 @@ def test_S2_membership_change_waits_for_the_leaders_own_fsync() -> None:
     solo.acked(A2, A3)
     assert solo.state.commit == 2
     assert not until_a_change(solo, A2)
-    assert asked(solo.persist())
+    assert changes_requested(solo.persist())
 
 
 def test_S2_membership_change_waits_until_epoch_start_is_durable_on_the_new_quorum() -> None:
     """Nothing is committed in this epoch yet, so EpochStart covers the older entries."""
-    solo = Solo()
+    solo = ReplicaHarness()
     solo.lead(10)
     solo.persist()
     assert not until_a_change(solo, A2, index=0)
-    assert asked(solo.acked(A2))
+    assert changes_requested(solo.acked(A2))
 
 
 def test_S4_leader_resigns_when_etcd_rejects_its_membership_change() -> None:
@@ -156,7 +156,7 @@ def test_S4_leader_resigns_when_etcd_rejects_its_membership_change() -> None:
     out = solo.feed(GuardFailed(change.change))
     assert solo.replica.role.role == "follower"
     assert out.abandon
-    assert out.ask_registry == [Resign(10)]
+    assert out.etcd_requests == [Resign(10)]
 
 
 def test_S4_membership_change_with_unknown_outcome_is_resent_unchanged() -> None:
@@ -168,7 +168,7 @@ def test_S4_membership_change_with_unknown_outcome_is_resent_unchanged() -> None
     requests: list[ChangeConfiguration] = []
     for _ in range(100):
         solo.acked(A2, A3)
-        requests += asked(solo.tick(50))
+        requests += changes_requested(solo.tick(50))
         solo.feed(GuardUnknown(change.change))
         assert solo.leader.change is not None
         assert (solo.leader.change.phase, solo.leader.change.target) == ("sent", PAIR)
@@ -177,11 +177,11 @@ def test_S4_membership_change_with_unknown_outcome_is_resent_unchanged() -> None
 
 
 def test_S4_unsent_membership_change_is_abandoned_after_a_timeout() -> None:
-    solo = covering_for_a2()
+    solo = eviction_waiting_for_a2()
     for _ in range(40):
         solo.acked(A2, index=1)
         solo.acked(A3)
-        assert not asked(solo.tick(50))
+        assert not changes_requested(solo.tick(50))
     assert solo.leader.change is None
     assert "abandoned" in [o for o in solo.outputs if o.events][-1].events[-1].detail
 
@@ -201,7 +201,7 @@ def test_S4_leader_adopts_a_change_only_on_its_transactions_result_not_a_watch_e
 @pytest.mark.parametrize("sent", [False, True])
 def test_S4_leader_steps_down_when_another_process_changes_the_configuration(sent: bool) -> None:
     """This includes a configuration equal to the target of an unsent change."""
-    solo = leading_without_a3() if sent else covering_for_a2()
+    solo = leading_without_a3() if sent else eviction_waiting_for_a2()
     if sent:
         until_a_change(solo, A2)
     other = Configuration("cluster", "a", {"a": frozenset({A1, A3})}, 2) if sent else PAIR
@@ -215,10 +215,10 @@ def test_S4_late_etcd_response_from_an_earlier_epoch_does_not_end_the_current_ch
 ) -> None:
     solo = leading_without_a3()
     (former,) = until_a_change(solo, A2)
-    solo.hear(A2, Refuse(10, 11, REVISION))
+    solo.receive(A2, Refuse(10, 11, REVISION))
     solo.win(12)
     solo.persist()
-    solo.hear(A2, Promise(12, 10, 1, 1))
+    solo.receive(A2, Promise(12, 10, 1, 1))
     solo.persist()
     until_a_change(solo, A2)
     assert solo.leader.change is not None
@@ -229,33 +229,33 @@ def test_S4_late_etcd_response_from_an_earlier_epoch_does_not_end_the_current_ch
 
 
 def test_S6_eviction_that_would_violate_copies_min_is_not_made() -> None:
-    world = World(THREE, copies_min=2)
+    world = SimulatedCluster(THREE, copies_min=2)
     world.elect("a1")
     world.crash("a2")
     world.crash("a3")
     world.run(10_000)
     world.propose("a1")
     world.run(1_000)
-    assert world.registry.configuration_revision == 5
-    assert world.witness.last_committed == 1
+    assert world.etcd.configuration_revision == 5
+    assert world.checker.last_committed == 1
     world.restart("a3")
-    world.run_until(lambda: world.witness.last_committed == 2)
+    world.run_until(lambda: world.checker.last_committed == 2)
 
 
 def test_S6_admission_needs_an_ack_of_epoch_start_in_the_current_epoch() -> None:
     solo = leading_a_pair()
     for _ in range(20):
         solo.tick(50)
-        solo.hear(A3, Ack(9, solo.leader.round, 1))
+        solo.receive(A3, Ack(9, solo.leader.round, 1))
         solo.acked(A2, A3, index=0)
-    assert solo.leader.peers["a3"].close
+    assert solo.leader.peers["a3"].caught_up
     assert solo.leader.change is None
     (change,) = until_a_change(solo, A2, A3)
     assert change.configuration == CONFIGURATION
 
 
 def test_S6_lost_disk_is_evicted_and_its_replacement_admitted() -> None:
-    world = World(THREE)
+    world = SimulatedCluster(THREE)
     world.elect("a1")
     world.propose("a1")
     world.settle()
@@ -263,7 +263,7 @@ def test_S6_lost_disk_is_evicted_and_its_replacement_admitted() -> None:
     world.lose_disk("a3")
     world.restart("a3")
     world.run(10_000)
-    assert world.registry.configuration.active_set == {A1, A2, ReplicaId("a3", "da3'")}
+    assert world.etcd.configuration.active_set == {A1, A2, ReplicaId("a3", "da3'")}
     assert [event.split()[0] for event in events(world.nodes["a1"], "set-change")] == [
         "started:",
         "completed:",
@@ -292,7 +292,7 @@ def test_S6_new_disk_is_not_admitted_before_the_nodes_old_disk_times_out() -> No
     solo.acked(A2)
     for _ in range(solo.state.timings.eviction_ms // 50 - 1):
         solo.acked(A2, ReplicaId("a3", "another"))
-        assert not asked(solo.tick(50))
+        assert not changes_requested(solo.tick(50))
     (evict,) = until_a_change(solo, A2)
     assert evict.configuration == PAIR
 
@@ -301,14 +301,18 @@ def test_S6_admission_without_a_live_quorum_does_not_block_another_admission() -
     """b2, the only standby member, lost its disk. Admitting b1 first would have no quorum."""
     old, new = ReplicaId("b2", "old"), ReplicaId("b2", "new")
     counting = Configuration("cluster", "a", {"a": frozenset({A1}), "b": frozenset({old})}, 2)
-    solo = Solo.of_two_sites(configuration=counting)
+    solo = ReplicaHarness.of_two_sites(configuration=counting)
     solo.win(10)
     solo.persist()
     solo.tick(solo.state.timings.suspicion_ms)  # nobody says that its disk was rolled back (D5)
     solo.persist()  # its EpochStart
     requests: list[ChangeConfiguration] = []
     while not requests:
-        requests += asked(solo.acked(B1)) + asked(solo.acked(new)) + asked(solo.tick(20))
+        requests += (
+            changes_requested(solo.acked(B1))
+            + changes_requested(solo.acked(new))
+            + changes_requested(solo.tick(20))
+        )
     assert requests[0].configuration.in_sync["b"] == {new}
 
 
@@ -316,24 +320,24 @@ def test_S6_admission_without_a_live_quorum_does_not_block_another_admission() -
 
 
 def test_X1_a_commit_needs_a_majority_of_both_sites() -> None:
-    world = World({"a": ["a1", "a2"], "b": ["b1", "b2"]})
+    world = SimulatedCluster({"a": ["a1", "a2"], "b": ["b1", "b2"]})
     world.elect("a1")
     world.slow_disks = {"b2"}
     world.propose("a1")
     world.settle()
-    assert world.witness.last_committed == 1
+    assert world.checker.last_committed == 1
     world.slow_disks.clear()
     world.settle()
-    assert world.witness.last_committed == 2
+    assert world.checker.last_committed == 2
 
 
 def test_X3_isolated_old_leader_commits_nothing_after_a_site_failover() -> None:
     """E5: site b becomes active. The old leader is not notified, but its peers are fenced."""
-    world = World({"a": ["a1", "a2"], "b": ["b1", "b2"]})
+    world = SimulatedCluster({"a": ["a1", "a2"], "b": ["b1", "b2"]})
     world.elect("a1")
     world.propose("a1")
     world.settle()
-    sets = world.registry.configuration.in_sync
+    sets = world.etcd.configuration.in_sync
     world.reconfigure(Configuration("cluster", "b", sets, 2))
     for name in ("a1", "a2"):
         world.etcd_cut.add(name)
@@ -344,8 +348,8 @@ def test_X3_isolated_old_leader_commits_nothing_after_a_site_failover() -> None:
     world.run(100)
     assert world.serving() in (["b1"], ["b2"])
     assert world.nodes["a1"].abandoned == 1
-    assert b"p2" not in payloads(world.witness.committed.values())
-    assert world.witness.last_committed == 3
+    assert b"p2" not in payloads(world.checker.committed.values())
+    assert world.checker.last_committed == 3
 
 
 def test_S6_partitioned_leader_does_not_evict_its_peers_one_by_one() -> None:
@@ -356,7 +360,7 @@ def test_S6_partitioned_leader_does_not_evict_its_peers_one_by_one() -> None:
     solo.acked(A2)
     quiet_from = solo.now
     while solo.now < quiet_from + solo.state.timings.eviction_ms - 50:
-        assert not asked(solo.tick(50))
+        assert not changes_requested(solo.tick(50))
     assert solo.leader.change is None
     solo.acked(A2)
     solo.tick(50)

@@ -28,14 +28,14 @@ from tests.node.replication.solo import (
     B1,
     B2,
     TWO_SITES,
-    Solo,
+    ReplicaHarness,
     append,
     chain,
     sent,
     until,
     won,
 )
-from tests.node.replication.world import World, events
+from tests.node.replication.world import SimulatedCluster, events
 
 SMALL = Timings(log_keep_entries=2, entries_in_memory=4, append_bytes=40)
 TEN = chain(*[5] * 10)
@@ -46,12 +46,12 @@ def installs(output: Output) -> list[Install]:
     return [write for write in output.persist if isinstance(write, Install)]
 
 
-def offered(solo: Solo, offer: Offer = OFFER) -> Output:
+def offered(solo: ReplicaHarness, offer: Offer = OFFER) -> Output:
     """a2, which leads epoch 7, offers a snapshot."""
     if solo.state.promised < 7:
-        solo.hear(A2, append(7))
+        solo.receive(A2, append(7))
         solo.persist()
-    return solo.hear(A2, offer)
+    return solo.receive(A2, offer)
 
 
 # -- M4: the receiver ----------------------------------------------------------------------------
@@ -59,7 +59,7 @@ def offered(solo: Solo, offer: Offer = OFFER) -> Output:
 
 def test_M4_offered_snapshot_is_downloaded_and_installed_in_one_durable_write() -> None:
     """The replica keeps its own promise, disk id and configuration revision."""
-    solo = Solo(chain(5), promised=5, revision=9, applied=1)
+    solo = ReplicaHarness(chain(5), promised=5, revision=9, applied=1)
     out = offered(solo)
     assert out.fetch_snapshot == [("a2", OFFER)]
     assert not out.persist
@@ -78,10 +78,10 @@ def test_M4_offered_snapshot_is_downloaded_and_installed_in_one_durable_write() 
 
 def test_M4_snapshot_offered_in_an_earlier_epoch_is_not_installed() -> None:
     """It would drop newer acknowledged entries, and might restore discarded ones (X4)."""
-    solo = Solo(chain(5), promised=5)
+    solo = ReplicaHarness(chain(5), promised=5)
     offered(solo)
     (first,) = chain(5)
-    solo.hear(A3, append(12, chain(12, after=first), after=first))
+    solo.receive(A3, append(12, chain(12, after=first), after=first))
     assert sent(solo.persist(), Ack, "a3") == [Ack(12, 1, 2)]
     out = solo.feed(SnapshotFetched(OFFER))
     assert not out.persist
@@ -91,69 +91,69 @@ def test_M4_snapshot_offered_in_an_earlier_epoch_is_not_installed() -> None:
 
 
 def test_M4_new_leaders_snapshot_offer_replaces_a_download_from_an_earlier_epoch() -> None:
-    solo = Solo(chain(5), promised=5)
+    solo = ReplicaHarness(chain(5), promised=5)
     offered(solo)
-    solo.hear(A3, append(12))
+    solo.receive(A3, append(12))
     later = Offer(12, 11, 7, b"\7" * 32)
-    assert solo.hear(A3, later).fetch_snapshot == [("a3", later)]
+    assert solo.receive(A3, later).fetch_snapshot == [("a3", later)]
     assert not solo.feed(SnapshotMissed(OFFER, "cancelled")).events
     assert installs(solo.feed(SnapshotFetched(later)))
 
 
 def test_M4_next_snapshot_download_waits_until_the_previous_one_fails_or_is_installed() -> None:
     """A download deletes other snapshots' files, which an installation may still need."""
-    solo = Solo(chain(5), promised=5)
+    solo = ReplicaHarness(chain(5), promised=5)
     offered(solo)
     later = Offer(7, 20, 7, b"\7" * 32)
-    assert not solo.hear(A2, later).fetch_snapshot
+    assert not solo.receive(A2, later).fetch_snapshot
     solo.feed(SnapshotMissed(later, "check its settings"))
     assert not solo.feed(SnapshotFetched(later)).persist  # nobody has asked for it
-    assert not solo.hear(A2, later).fetch_snapshot
+    assert not solo.receive(A2, later).fetch_snapshot
     assert "cut" in solo.feed(SnapshotMissed(OFFER, "cut")).events[-1].detail
-    assert solo.hear(A2, OFFER).fetch_snapshot == [("a2", OFFER)]
+    assert solo.receive(A2, OFFER).fetch_snapshot == [("a2", OFFER)]
     solo.feed(SnapshotFetched(OFFER))
-    assert not solo.hear(A2, later).fetch_snapshot
+    assert not solo.receive(A2, later).fetch_snapshot
     solo.persist()
-    assert solo.hear(A2, later).fetch_snapshot == [("a2", later)]
+    assert solo.receive(A2, later).fetch_snapshot == [("a2", later)]
 
 
 def test_M4_repeated_snapshot_download_failures_do_not_flood_the_event_log() -> None:
     """The event log holds only the newest 500 events of all nodes."""
-    solo = Solo(chain(5), promised=5)
+    solo = ReplicaHarness(chain(5), promised=5)
     offered(solo)
     told = 0
     for _ in range(1000):
         told += len(solo.feed(SnapshotMissed(OFFER, "the disk is full")).events)
-        out = solo.hear(A2, OFFER)
+        out = solo.receive(A2, OFFER)
         assert out.fetch_snapshot, "it goes on trying"
         told += len(out.events)
     assert 2 <= told <= 30
 
 
 def test_M4_acks_and_promises_wait_until_the_installed_snapshot_is_durable() -> None:
-    solo = Solo(chain(5), promised=5)
+    solo = ReplicaHarness(chain(5), promised=5)
     offered(solo)
     solo.feed(SnapshotFetched(OFFER))
-    assert not sent(solo.hear(A2, append(7, after=TEN[9])), Ack)
-    assert not sent(solo.hear(A3, Fence(12, 5)), Promise)
+    assert not sent(solo.receive(A2, append(7, after=TEN[9])), Ack)
+    assert not sent(solo.receive(A3, Fence(12, 5)), Promise)
     (promise,) = sent(solo.persist(), Promise, "a3")
     assert promise == Promise(12, 5, 10, 10, 10)
 
 
 def test_M4_snapshot_offer_is_ignored_for_another_epoch_or_an_index_already_in_the_log() -> None:
-    solo = Solo(chain(5), promised=9)
+    solo = ReplicaHarness(chain(5), promised=9)
     assert not offered(solo).fetch_snapshot
     assert not offered(solo, Offer(11, 10, 5, OFFER.hash)).fetch_snapshot
-    assert not offered(Solo(TEN, promised=5)).fetch_snapshot
-    assert not offered(Solo(TEN, promised=5, applied=10)).fetch_snapshot
-    longer = Solo((), base=chain(*[5] * 14)[13], promised=5, applied=14)
+    assert not offered(ReplicaHarness(TEN, promised=5)).fetch_snapshot
+    assert not offered(ReplicaHarness(TEN, promised=5, applied=10)).fetch_snapshot
+    longer = ReplicaHarness((), base=chain(*[5] * 14)[13], promised=5, applied=14)
     assert not offered(longer).fetch_snapshot
 
 
 def test_M4_snapshot_is_not_installed_if_the_log_caught_up_during_the_download() -> None:
-    solo = Solo(chain(5), promised=5)
+    solo = ReplicaHarness(chain(5), promised=5)
     offered(solo)
-    solo.hear(A2, append(7, TEN[1:], after=TEN[0], commit=10))
+    solo.receive(A2, append(7, TEN[1:], after=TEN[0], commit=10))
     assert not solo.feed(SnapshotFetched(OFFER)).persist
     assert solo.state.log.last_index == 10
     assert solo.state.fetching is None
@@ -161,7 +161,7 @@ def test_M4_snapshot_is_not_installed_if_the_log_caught_up_during_the_download()
 
 def test_M4_snapshot_replaces_a_longer_uncommitted_log_of_an_older_epoch() -> None:
     stale = chain(*[3] * 14)
-    solo = Solo(stale, promised=5, applied=1)
+    solo = ReplicaHarness(stale, promised=5, applied=1)
     offered(solo)
     assert installs(solo.feed(SnapshotFetched(OFFER)))
     assert solo.state.durable_index == 1
@@ -169,13 +169,13 @@ def test_M4_snapshot_replaces_a_longer_uncommitted_log_of_an_older_epoch() -> No
 
 
 def test_M4_late_fsync_of_entries_replaced_by_a_snapshot_does_not_advance_durable_index() -> None:
-    solo = Solo(promised=3)
+    solo = ReplicaHarness(promised=3)
     stale = chain(*[3] * 14)
-    solo.hear(A3, append(3, stale))
+    solo.receive(A3, append(3, stale))
     old = solo.last_write
     offered_before_sync = Offer(7, 10, 5, TEN[9].hash)
-    solo.hear(A2, append(7))
-    solo.hear(A2, offered_before_sync)
+    solo.receive(A2, append(7))
+    solo.receive(A2, offered_before_sync)
     solo.feed(SnapshotFetched(offered_before_sync))
     solo.feed(Persisted(old))
     assert solo.state.durable_index == 0
@@ -186,11 +186,11 @@ def test_M4_late_fsync_of_entries_replaced_by_a_snapshot_does_not_advance_durabl
 # -- M4: the leader ------------------------------------------------------------------------------
 
 
-def pruned_leader() -> Solo:
+def pruned_leader() -> ReplicaHarness:
     """a1 serves at 21; its log on disk begins after 18, its memory later; a3 was never heard."""
     timings = Timings(log_keep_entries=2, entries_in_memory=4)
     solo = won(base=chain(*[3] * 20)[19], applied=20, timings=timings, pruned=18)
-    solo.hear(A2, Promise(10, 3, 20, 20))
+    solo.receive(A2, Promise(10, 3, 20, 20))
     solo.persist()
     solo.acked(A2)
     solo.feed(Applied(21))
@@ -198,25 +198,25 @@ def pruned_leader() -> Solo:
     return solo
 
 
-def wanting(solo: Solo) -> Output:
+def request_pruned_entries(solo: ReplicaHarness) -> Output:
     """a3 says where its log ends; what it needs is read from disk, and is not there."""
-    (load,) = solo.hear(A3, Mismatch(10, solo.leader.round, 5)).load
+    (load,) = solo.receive(A3, Mismatch(10, solo.leader.round, 5)).load
     return solo.feed(Loaded(load, ()))
 
 
-def offering(index: int = 22) -> Solo:
+def offering(index: int = 22) -> ReplicaHarness:
     """a3, which does not count, is offered a snapshot at `index`."""
     solo = pruned_leader()
     solo.leader.configuration = solo.configuration.with_set("a", {A1, A2})
-    wanting(solo)
+    request_pruned_entries(solo)
     solo.feed(SnapshotMade("a3", index, 10, b"h" * 32))
     return solo
 
 
 def test_M4_leader_offers_a_snapshot_to_a_peer_that_needs_pruned_entries() -> None:
     solo = pruned_leader()
-    assert wanting(solo).make_snapshot == ["a3"]
-    assert solo.leader.peers["a3"].feed_state == "snapshot"
+    assert request_pruned_entries(solo).make_snapshot == ["a3"]
+    assert solo.leader.peers["a3"].replication_state == "snapshot"
     out = solo.feed(SnapshotMade("a3", 20, 3, b"h" * 32))
     assert sent(out, Offer, "a3") == [Offer(10, 20, 3, b"h" * 32)]
     assert not solo.feed(Proposed(1, b"x")).load
@@ -224,24 +224,24 @@ def test_M4_leader_offers_a_snapshot_to_a_peer_that_needs_pruned_entries() -> No
 
 def test_M4_leader_requests_the_snapshot_again_while_the_peer_still_needs_it() -> None:
     solo = pruned_leader()
-    wanting(solo)
+    request_pruned_entries(solo)
     made = 0
     for _ in range(40):
         solo.acked(A2)
-        solo.hear(A3, Mismatch(10, solo.leader.round, 5))
+        solo.receive(A3, Mismatch(10, solo.leader.round, 5))
         made += len(solo.tick(50).make_snapshot)
     assert made == 1
 
 
 def test_M4_a_snapshot_made_for_another_disk_is_not_offered_to_the_new_one() -> None:
     solo = pruned_leader()
-    wanting(solo)
+    request_pruned_entries(solo)
     other = type(A3)("a3", "another")
-    solo.hear(other, Ack(10, solo.leader.round, 21))
+    solo.receive(other, Ack(10, solo.leader.round, 21))
     assert not sent(solo.feed(SnapshotMade("a3", 20, 3, b"h" * 32)), Offer)
 
 
-def settled(solo: Solo, count: int, *peers: ReplicaId) -> int:
+def commit_and_prune(solo: ReplicaHarness, count: int, *peers: ReplicaId) -> int:
     """So many entries more, on the disks of a1, a2 and `peers`, applied. What a tick prunes."""
     for ticket in range(count):
         solo.leader.propose(ticket, b"x", solo.now)
@@ -254,29 +254,29 @@ def settled(solo: Solo, count: int, *peers: ReplicaId) -> int:
 def test_M4_log_after_an_offered_snapshot_is_retained_until_the_peer_catches_up() -> None:
     """The snapshot's last entry is retained too, because the next Append refers to it."""
     solo = offering()
-    assert settled(solo, 20) == 21
-    solo.hear(A3, Mismatch(10, solo.leader.round, 22))
-    assert settled(solo, 10) == 0
+    assert commit_and_prune(solo, 20) == 21
+    solo.receive(A3, Mismatch(10, solo.leader.round, 22))
+    assert commit_and_prune(solo, 10) == 0
     solo.acked(A3, index=30)
-    assert settled(solo, 10) == 29
-    pruned = [settled(solo, 1, A3) for _ in range(3)]
+    assert commit_and_prune(solo, 10) == 29
+    pruned = [commit_and_prune(solo, 1, A3) for _ in range(3)]
     assert max(pruned) > 50
 
 
 def test_M4_log_is_retained_for_a_peer_while_its_snapshot_is_being_created() -> None:
     solo = pruned_leader()
     solo.leader.configuration = solo.configuration.with_set("a", {A1, A2})
-    wanting(solo)
+    request_pruned_entries(solo)
     assert solo.state.applied == 21
-    assert settled(solo, 20) == 20
+    assert commit_and_prune(solo, 20) == 20
 
 
 def test_M4_log_retention_is_bounded_for_a_peer_that_never_installs_its_snapshot() -> None:
     """The peer responds but has no space for the file. The leader's disk must not fill up."""
     solo, pruned = offering(), 0
     for _ in range(30):
-        solo.hear(A3, Mismatch(10, solo.leader.round, 5))
-        pruned = max(pruned, settled(solo, 10))
+        solo.receive(A3, Mismatch(10, solo.leader.round, 5))
+        pruned = max(pruned, commit_and_prune(solo, 10))
     assert 22 < pruned < solo.state.log.last_index - 100
 
 
@@ -284,14 +284,14 @@ def test_M4_log_retention_for_an_unresponsive_snapshot_receiver_ends_after_an_ho
     """A peer sends no acknowledgements while it installs, which can take minutes."""
     solo = offering()
     solo.now += 10 * 60_000
-    assert settled(solo, 20) == 21
+    assert commit_and_prune(solo, 20) == 21
     solo.now += 60 * 60_000
-    assert settled(solo, 1) > 30
+    assert commit_and_prune(solo, 1) > 30
 
 
 def test_M4_slow_snapshot_installation_under_load_needs_no_second_snapshot() -> None:
     """More entries are committed during the installation than the log normally retains."""
-    world = World({"a": ["a1", "a2", "a3"]}, copies_min=1, timings=SMALL)
+    world = SimulatedCluster({"a": ["a1", "a2", "a3"]}, copies_min=1, timings=SMALL)
     world.elect("a1")
     world.crash("a3")
     world.run(2_000)
@@ -309,7 +309,7 @@ def test_M4_slow_snapshot_installation_under_load_needs_no_second_snapshot() -> 
         world.propose("a1")
         world.run(30)
     world.slow_disks.clear()
-    world.run_until(lambda: a3.id in world.registry.configuration.members)
+    world.run_until(lambda: a3.id in world.etcd.configuration.members)
     assert len(events(a3, "snapshot")) == 2  # one fetched, one installed
 
 
@@ -329,7 +329,7 @@ def test_prune_floor_is_the_lowest_index_of_all_members_in_both_sites(
     was: Configuration, target: Configuration
 ) -> None:
     """During a membership change, members of the old and the new configuration both count."""
-    solo = Solo.of_two_sites(configuration=was, timings=SMALL)
+    solo = ReplicaHarness.of_two_sites(configuration=was, timings=SMALL)
     leader = solo.serve(10)
     if was != target:
         leader._begin_change(target, "test", solo.now)
@@ -352,14 +352,14 @@ def test_pruning_never_exceeds_the_applied_index_or_the_floor(
     applied: int, keep: int, floors: list[int], pruned: list[int]
 ) -> None:
     """It is also skipped if it would free too few entries."""
-    solo = Solo(TEN, promised=5, applied=applied, timings=Timings(log_keep_entries=keep))
+    solo = ReplicaHarness(TEN, promised=5, applied=applied, timings=Timings(log_keep_entries=keep))
     message = append(7, after=TEN[9], commit=10)
-    outs = [solo.hear(A2, with_fields(message, floor=floor)) for floor in floors]
+    outs = [solo.receive(A2, with_fields(message, floor=floor)) for floor in floors]
     assert [out.prune for out in outs] == pruned
 
 
 def test_admission_waits_until_the_peer_has_reached_the_announced_prune_floor() -> None:
-    solo = Solo.of_two_sites(configuration=TWO_SITES.with_set("b", {B1}), timings=SMALL)
+    solo = ReplicaHarness.of_two_sites(configuration=TWO_SITES.with_set("b", {B1}), timings=SMALL)
     leader = solo.serve(10)
     for _ in until(lambda: leader.change is not None):
         leader.propose(1, b"x", solo.now)
@@ -367,7 +367,7 @@ def test_admission_waits_until_the_peer_has_reached_the_announced_prune_floor() 
         solo.acked(A2, B1)
         solo.acked(B2, index=solo.state.log.last_index - 1)
         solo.feed(Applied(solo.state.log.last_index))
-        told = leader.floor_told
+        told = leader.announced_floor
         solo.tick(50)
     assert leader.peers["b2"].match >= told
 
@@ -375,10 +375,12 @@ def test_admission_waits_until_the_peer_has_reached_the_announced_prune_floor() 
 # -- T5: donors with pruned logs -----------------------------------------------------------------
 
 
-def fetching_from(promise: Promise, own: tuple[Entry, ...], applied: int) -> tuple[Solo, Output]:
+def fetching_from(
+    promise: Promise, own: tuple[Entry, ...], applied: int
+) -> tuple[ReplicaHarness, Output]:
     """a1 wins; a2 promises that; what a1 does."""
     solo = won(own, promised=5, applied=applied)
-    return solo, solo.hear(A2, promise)
+    return solo, solo.receive(A2, promise)
 
 
 @pytest.mark.parametrize(("applied", "pruned", "begins"), [(2, 5, 5), (4, 3, 4)])
@@ -387,14 +389,14 @@ def test_T5_takeover_fetch_starts_at_the_later_of_commit_index_and_donors_prune_
 ) -> None:
     solo, out = fetching_from(Promise(10, 5, 10, 10, pruned), TEN[:6], applied)
     assert sent(out, Fetch) == [Fetch(10, begins, 5, TEN[begins - 1].hash)]
-    solo.hear(A2, Entries(10, begins, True, TEN[begins:], 10))
+    solo.receive(A2, Entries(10, begins, True, TEN[begins:], 10))
     assert solo.leader.start_index == 11
 
 
 def test_T5_winner_resigns_if_the_newest_log_is_pruned_beyond_the_end_of_its_own() -> None:
     """a2 installed a snapshot at 8, the log of a1 ends at 6, and no other peer responds."""
     solo, out = fetching_from(Promise(10, 5, 10, 10, 8), TEN[:6], 4)
-    assert out.ask_registry == [Resign(10)]
+    assert out.etcd_requests == [Resign(10)]
     assert solo.replica.role.role == "follower"
     solo.feed(LeaderSeen(0, "", "", 11))
     begun = solo.now
@@ -410,8 +412,8 @@ def test_T5_winner_resigns_without_halting_if_logs_diverge_at_the_donors_prune_i
     stale = TEN[:2] + chain(4, 4, 4, 4, after=TEN[1])
     solo, out = fetching_from(Promise(10, 5, 10, 10, 5), stale, 2)
     assert sent(out, Fetch)
-    out = solo.hear(A2, Entries(10, 5, matched, TEN[5:] if matched else (), 10))
-    assert out.ask_registry == [Resign(10)]
+    out = solo.receive(A2, Entries(10, 5, matched, TEN[5:] if matched else (), 10))
+    assert out.etcd_requests == [Resign(10)]
     assert solo.replica.role.role == "follower"
 
 
@@ -421,11 +423,11 @@ def test_M4_streaming_resumes_if_a_peer_catches_up_without_the_offered_snapshot(
 ) -> None:
     """The peer ignores the offer; an Ack at the base of the in-memory log is enough."""
     solo = pruned_leader()
-    wanting(solo)
+    request_pruned_entries(solo)
     solo.feed(SnapshotMade("a3", offered, 3, b"h" * 32))
     assert solo.state.log.base_index == 20
     out = solo.acked(A3, index=20)
     assert not out.load
-    assert solo.leader.peers["a3"].feed_state == "streaming"
+    assert solo.leader.peers["a3"].replication_state == "streaming"
     (fed,) = sent(out, Append, "a3")
     assert (fed.prev_index, len(fed.entries)) == (20, 1)

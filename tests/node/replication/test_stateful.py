@@ -1,7 +1,7 @@
-"""Random walks through the world: any order of ticks, messages, fsyncs, crashes, etcd answers.
+"""Randomised protocol tests: any order of ticks, messages, fsyncs, crashes and etcd responses.
 
-The invariants are checked by `World` after every step (loadtest.simulator.invariants, witness).
-Here stand the moves. A longer walk:
+This module defines the actions. `SimulatedCluster` checks the invariants of
+`loadtest.simulator.invariants` after every step. For a longer run:
 `KESSAI_WALK=20000 pytest tests/node/replication/test_stateful.py`.
 """
 
@@ -19,7 +19,7 @@ from coordinator.configuration import majority, switch_refusal
 from loadtest.simulator.world import why_unavailable
 from node.replication import Timings
 from node.replication.interface import HandoverAsked, PeerRefused, SwitchAsked
-from tests.node.replication.world import Packet, Promotion, World, events
+from tests.node.replication.world import Packet, Promotion, SimulatedCluster, events
 
 EXAMPLES = int(os.environ.get("KESSAI_WALK", "25"))
 
@@ -41,7 +41,7 @@ QUICK = Timings(
     handover_ms=200,
     retransmit_ms=100,
     append_bytes=40,
-    appends_under_way=3,
+    max_appends_in_flight=3,
     entries_in_memory=1,
     log_keep_entries=2,
 )
@@ -58,7 +58,7 @@ class Walk(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.world = World(
+        self.world = SimulatedCluster(
             self.sites, copies_min=self.copies_min, timings=QUICK, batches=self.batches
         )
         self.names = list(self.world.nodes)
@@ -151,7 +151,7 @@ class Walk(RuleBasedStateMachine):
         self.world.cut.clear()
         self.world.slow_disks.clear()
         self.world.slow_fetches.clear()
-        self.world.etcd_away = False
+        self.world.etcd_down = False
 
     # -- disks ----------------------------------------------------------------------------------
 
@@ -239,7 +239,7 @@ class Walk(RuleBasedStateMachine):
     # -- sites ----------------------------------------------------------------------------------
 
     def _standby(self) -> str:
-        return self.world.registry.configuration.standby_site or ""
+        return self.world.etcd.configuration.standby_site or ""
 
     @rule(site=st.sampled_from(["a", "b", ""]))
     def cut_site(self, site: str) -> None:
@@ -275,7 +275,7 @@ class Walk(RuleBasedStateMachine):
 
     @rule(pick=PICK)
     def fence_all(self, pick: int) -> None:
-        configuration = self.world.registry.configuration
+        configuration = self.world.etcd.configuration
         to = self._standby()
         if to and switch_refusal(configuration, to):
             self.promotions = [*self.promotions[-1:], self.world.begin_promotion(to)]
@@ -328,8 +328,8 @@ class Walk(RuleBasedStateMachine):
         self.world.expire(self.names[pick % len(self.names)])
 
     @rule()
-    def etcd_away(self) -> None:
-        self.world.etcd_away = True
+    def etcd_down(self) -> None:
+        self.world.etcd_down = True
 
     # -- at the end of each walk ----------------------------------------------------------------
 
@@ -344,11 +344,11 @@ class Walk(RuleBasedStateMachine):
                 assert not events(node, kind), f"{name}: {events(node, kind)}"
         self._finish(world)
 
-    def _finish(self, world: World) -> None:
+    def _finish(self, world: SimulatedCluster) -> None:
         """6 liveness: once faults stop and a quorum is connected, a settlement succeeds."""
         world.heal()
         for name, node in world.nodes.items():
-            given_up = node.id in world.registry.configuration.given_up
+            given_up = node.id in world.etcd.configuration.given_up
             if given_up:  # it comes back as another replica (X4)
                 if node.replica is not None:
                     world.crash(name)
@@ -362,13 +362,13 @@ class Walk(RuleBasedStateMachine):
         leader = self._settle_one(world)
         # A quorum is enough: from now on the leader's disk does not answer any more.
         there = {node.id for name, node in world.nodes.items() if name != leader}
-        if not why_unavailable(world.registry.configuration, there):
+        if not why_unavailable(world.etcd.configuration, there):
             world.slow_disks.add(leader)
             world.propose(leader)
             world.run_until(lambda: leader not in world.serving(), 60_000)
             self._settle_one(world)
 
-    def _settle_one(self, world: World) -> str:
+    def _settle_one(self, world: SimulatedCluster) -> str:
         """Somebody leads, and answers a proposal. Returns who.
 
         What a coordinator sent before may still depose a leader (E5): then the next one answers.
@@ -378,11 +378,11 @@ class Walk(RuleBasedStateMachine):
             name = self._leader(world)
         return name
 
-    def _leader(self, world: World) -> str:
+    def _leader(self, world: SimulatedCluster) -> str:
         world.run_until(lambda: any(world.replica(n).accepting for n in world.serving()), 60_000)
         return next(n for n in world.serving() if world.replica(n).accepting)
 
-    def _answers(self, world: World, name: str) -> bool:
+    def _answers(self, world: SimulatedCluster, name: str) -> bool:
         world.propose(name)
         replica = world.replica(name)
         last = replica.state.log.last_index
@@ -391,7 +391,7 @@ class Walk(RuleBasedStateMachine):
 
     def _quorum_of_disks(self) -> bool:
         """Do enough of the in-sync replicas still have their disks?"""
-        configuration = self.world.registry.configuration
+        configuration = self.world.etcd.configuration
         ids = {node.id for node in self.world.nodes.values()}
         return all(
             len(members & ids) >= majority(len(members))

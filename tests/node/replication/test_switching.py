@@ -17,20 +17,30 @@ from coordinator.election_messages import (
 )
 from node.replication.interface import NotProposed, Output, Proposed, Received, SwitchAsked
 from node.replication.messages import Handover
-from tests.node.replication.solo import A1, A2, B1, B2, REVISION, TWO_SITES, Solo, sent, until
-from tests.node.replication.world import World, events, payloads
+from tests.node.replication.solo import (
+    A1,
+    A2,
+    B1,
+    B2,
+    REVISION,
+    TWO_SITES,
+    ReplicaHarness,
+    sent,
+    until,
+)
+from tests.node.replication.world import SimulatedCluster, events, payloads
 
 RENEWED = {"a": ["a1", "a2", "a3"], "b": ["b1", "b2", "b3"]}
 
 
 def switches(output: Output) -> list[ChangeConfiguration]:
-    changes = (ask for ask in output.ask_registry if isinstance(ask, ChangeConfiguration))
+    changes = (ask for ask in output.etcd_requests if isinstance(ask, ChangeConfiguration))
     return [ask for ask in changes if ask.switches]
 
 
-def in_two_sites(*payloads: bytes) -> Solo:
+def in_two_sites(*payloads: bytes) -> ReplicaHarness:
     """a1 serves two sites of two; everybody has all there is. Then it is given these to settle."""
-    solo = Solo.of_two_sites()
+    solo = ReplicaHarness.of_two_sites()
     solo.serve(10)
     solo.feed(Proposed(1, b"x"))
     solo.persist()
@@ -40,14 +50,14 @@ def in_two_sites(*payloads: bytes) -> Solo:
     return solo
 
 
-def serving_without_b2() -> Solo:
+def serving_without_b2() -> ReplicaHarness:
     """a1 serves; b2 answers, and does not count."""
-    solo = Solo.of_two_sites(configuration=TWO_SITES.with_set("b", {B1}))
+    solo = ReplicaHarness.of_two_sites(configuration=TWO_SITES.with_set("b", {B1}))
     solo.serve(10)
     return solo
 
 
-def work(solo: Solo, b2: int) -> None:
+def commit_one(solo: ReplicaHarness, b2: int) -> None:
     """An entry, settled by those who count; b2 has what is named; 50 ms."""
     solo.leader.propose(9, b"x", solo.now)
     solo.persist()
@@ -56,7 +66,7 @@ def work(solo: Solo, b2: int) -> None:
     solo.tick(50)
 
 
-def asked_to_switch() -> tuple[Solo, ChangeConfiguration]:
+def switchover_in_flight() -> tuple[ReplicaHarness, ChangeConfiguration]:
     """a1 has sent the transaction."""
     solo = in_two_sites()
     (ask,) = switches(solo.feed(SwitchAsked("b")))
@@ -78,7 +88,7 @@ def test_H2_switchover_waits_until_all_entries_are_committed_and_on_the_target()
 
 def test_H2_switchover_waits_for_the_targets_own_ack() -> None:
     """The other two replicas in site b are enough to commit, but not to switch over."""
-    world = World(RENEWED)
+    world = SimulatedCluster(RENEWED)
     world.elect("a1")
     world.slow_disks = {"b1"}
     world.propose("a1")
@@ -88,12 +98,12 @@ def test_H2_switchover_waits_for_the_targets_own_ack() -> None:
     target = move.target.node
     world.slow_disks = {target}
     world.settle()
-    assert world.witness.last_committed == 2
+    assert world.checker.last_committed == 2
     assert move.phase == "draining"
     assert not world.select(kind=Handover)
     world.slow_disks.clear()
     world.settle()
-    assert world.registry.configuration.active_site == "b"
+    assert world.etcd.configuration.active_site == "b"
 
 
 def test_H2_switchover_notifies_the_target_and_sends_a_guarded_transaction() -> None:
@@ -106,9 +116,9 @@ def test_H2_switchover_notifies_the_target_and_sends_a_guarded_transaction() -> 
 
 
 def test_H2_proposals_pause_during_a_switchover_and_resume_if_etcd_rejects_it() -> None:
-    solo, ask = asked_to_switch()
+    solo, ask = switchover_in_flight()
     assert not solo.replica.accepting
-    assert solo.feed(Proposed(5, b"z")).answer == [NotProposed(5, "a1")]
+    assert solo.feed(Proposed(5, b"z")).responses == [NotProposed(5, "a1")]
     out = solo.feed(GuardFailed(ask.change))
     assert solo.replica.accepting
     assert solo.replica.serving
@@ -128,7 +138,7 @@ def test_H2_switchover_is_aborted_if_draining_times_out() -> None:
 
 def test_H2_leader_resumes_one_etcd_deadline_after_a_switchover_with_unknown_outcome() -> None:
     """A later response has no effect."""
-    solo, ask = asked_to_switch()
+    solo, ask = switchover_in_flight()
     solo.feed(GuardUnknown(ask.change))
     solo.tick(solo.state.timings.etcd_deadline_ms - 10)
     assert not solo.replica.accepting
@@ -140,7 +150,7 @@ def test_H2_leader_resumes_one_etcd_deadline_after_a_switchover_with_unknown_out
 
 @pytest.mark.parametrize("news", ["key", "configuration"])
 def test_H2_leader_steps_down_if_its_timed_out_switchover_commits_late(news: str) -> None:
-    solo, ask = asked_to_switch()
+    solo, ask = switchover_in_flight()
     solo.feed(GuardUnknown(ask.change))
     solo.tick(solo.state.timings.etcd_deadline_ms + 10)
     solo.feed(Proposed(5, b"z"))
@@ -152,7 +162,7 @@ def test_H2_leader_steps_down_if_its_timed_out_switchover_commits_late(news: str
 
 def test_H2_switchover_is_refused_if_the_standby_site_is_not_in_sync() -> None:
     """Site b has one member, whose majority is below copies_min."""
-    world = World({"a": ["a1", "a2", "a3"], "b": ["b1"]})
+    world = SimulatedCluster({"a": ["a1", "a2", "a3"], "b": ["b1"]})
     world.elect("a1")
     world.step("a1", SwitchAsked("b"))
     assert world.replica("a1").accepting
@@ -160,30 +170,30 @@ def test_H2_switchover_is_refused_if_the_standby_site_is_not_in_sync() -> None:
 
 
 def test_H2_switchover_is_refused_during_startup_a_transfer_or_a_membership_change() -> None:
-    world = World(RENEWED)
+    world = SimulatedCluster(RENEWED)
     world.elect("a1")
-    world.etcd_away = True
+    world.etcd_down = True
     world.crash("a3")
     world.run(2_500)
     assert world.leading("a1").change is not None
     world.step("a1", SwitchAsked("b"))
     assert "membership change is in progress" in events(world.nodes["a1"], "switch")[-1]
-    solo, _ = asked_to_switch()
+    solo, _ = switchover_in_flight()
     out = solo.feed(SwitchAsked("b"))
     assert not switches(out)
     assert "already in progress" in out.events[-1].detail
-    early = Solo.of_two_sites()
+    early = ReplicaHarness.of_two_sites()
     early.lead(10)
     assert "still starting" in early.feed(SwitchAsked("b")).events[-1].detail
 
 
 def test_H2_membership_change_does_not_start_during_a_switchover() -> None:
     """Both would compare the same revision, and the second would depose the leader."""
-    world = World(RENEWED)
+    world = SimulatedCluster(RENEWED)
     world.elect("a1")
     world.crash("a3")
     world.run(1_400)
-    world.etcd_away = True
+    world.etcd_down = True
     world.step("a1", SwitchAsked("b"))
     world.run(700)
     assert world.leading("a1").move is not None
@@ -198,7 +208,7 @@ def test_H2_target_campaigns_only_after_the_handover_site_change_and_key_deletio
     order: tuple[int, ...],
 ) -> None:
     """The three notifications may arrive in any order."""
-    solo = Solo.of_two_sites(me=B1)
+    solo = ReplicaHarness.of_two_sites(me=B1)
     solo.follow(10)
     news = (
         Received(A1, Handover(10)),
@@ -206,23 +216,23 @@ def test_H2_target_campaigns_only_after_the_handover_site_change_and_key_deletio
         LeaderSeen(0, "", "", 11),
     )
     *before, last = (news[number] for number in order)
-    assert not any(solo.feed(each).ask_registry for each in before)
-    assert not solo.tick(10).ask_registry
-    (ask,) = solo.feed(last).ask_registry
+    assert not any(solo.feed(each).etcd_requests for each in before)
+    assert not solo.tick(10).etcd_requests
+    (ask,) = solo.feed(last).etcd_requests
     assert isinstance(ask, Campaign)
     assert (ask.suspected, ask.configuration_revision) == (0, 11)
 
 
 def test_H2_other_standby_replicas_delay_their_campaign_during_a_switchover() -> None:
-    solo = Solo.of_two_sites(me=B2)
+    solo = ReplicaHarness.of_two_sites(me=B2)
     solo.follow(10)
     solo.feed(ConfigurationSeen(replace(TWO_SITES, active_site="b"), 11))
-    assert not solo.feed(LeaderSeen(0, "", "", 11)).ask_registry
-    assert not solo.tick(10).ask_registry
+    assert not solo.feed(LeaderSeen(0, "", "", 11)).etcd_requests
+    assert not solo.tick(10).etcd_requests
 
 
 def test_H2_switchover_and_failback_commit_every_proposal() -> None:
-    world = World(RENEWED)
+    world = SimulatedCluster(RENEWED)
     world.elect("a1")
     world.propose("a1")
     world.step("a1", SwitchAsked("b"))
@@ -234,43 +244,43 @@ def test_H2_switchover_and_failback_commit_every_proposal() -> None:
     world.step(there, SwitchAsked("a"))
     world.run_until(lambda: world.serving() != [there] and len(world.serving()) == 1, 300)
     assert world.serving()[0][0] == "a"
-    assert [p for p in payloads(world.witness.committed.values()) if p] == [b"p1", b"p2"]
+    assert [p for p in payloads(world.checker.committed.values()) if p] == [b"p1", b"p2"]
 
 
 # -- X2, S6: the standby -------------------------------------------------------------------------
 
 
 def test_X2_unreachable_standby_site_is_evicted_at_once_and_readmitted_node_by_node() -> None:
-    world = World(RENEWED)
+    world = SimulatedCluster(RENEWED)
     world.elect("a1")
     for name in RENEWED["b"]:
         world.isolate(name)
     world.propose("a1")
     world.run(1_400)
-    assert world.witness.last_committed == 1
+    assert world.checker.last_committed == 1
     world.run(600)
-    assert world.witness.last_committed == 2
-    assert world.registry.configuration.in_sync["b"] == frozenset()
+    assert world.checker.last_committed == 2
+    assert world.etcd.configuration.in_sync["b"] == frozenset()
     assert any("degraded" in told for told in events(world.nodes["a1"], "alarm"))
     world.step("a1", SwitchAsked("b"))
     assert "not in sync" in events(world.nodes["a1"], "switch")[-1]
     assert world.plan_switch("b") is None
     world.cut.clear()
-    revision = world.registry.configuration_revision
-    world.run_until(lambda: len(world.registry.configuration.in_sync["b"]) == 3, 3_000)
-    assert world.registry.configuration_revision == revision + 3
+    revision = world.etcd.configuration_revision
+    world.run_until(lambda: len(world.etcd.configuration.in_sync["b"]) == 3, 3_000)
+    assert world.etcd.configuration_revision == revision + 3
     assert world.serving() == ["a1"]
 
 
 def test_replication_events_carry_machine_readable_facts() -> None:
-    world = World(RENEWED)
+    world = SimulatedCluster(RENEWED)
     world.elect("a1")
     for name in RENEWED["b"]:
         world.isolate(name)
     world.run(2_000)
     world.crash("a1", refuse=True)
     world.run_until(lambda: bool({"a2", "a3"} & set(world.serving())))
-    assert world.registry.leader is not None
+    assert world.etcd.leader is not None
     facts = {
         (event.kind, *fact)
         for node in world.nodes.values()
@@ -281,7 +291,7 @@ def test_replication_events_carry_machine_readable_facts() -> None:
         ("set-change", "evicted", 3),
         ("alarm", "mode", "degraded"),
         ("campaign", "cause", "refused"),
-        ("serving", "epoch", world.registry.leader.epoch),
+        ("serving", "epoch", world.etcd.leader.epoch),
     }
 
 
@@ -289,7 +299,7 @@ def test_S6_a_replica_is_admitted_under_load_without_ever_reaching_the_commit_in
     """b2 always lags by two entries (100 ms), which is close enough for admission."""
     solo = serving_without_b2()
     for _ in until(lambda: solo.leader.change is not None):
-        work(solo, solo.state.log.last_index - 1)
+        commit_one(solo, solo.state.log.last_index - 1)
         assert solo.leader.peers["b2"].match < solo.state.commit
     assert solo.leader.change is not None
     assert solo.leader.change.target == TWO_SITES
@@ -299,24 +309,24 @@ def test_S6_persistently_lagging_replica_is_not_admitted() -> None:
     """b2 always lags by eight entries (400 ms)."""
     solo = serving_without_b2()
     for _ in range(100):
-        work(solo, max(0, solo.state.log.last_index - 7))
+        commit_one(solo, max(0, solo.state.log.last_index - 7))
     assert solo.leader.change is None
-    assert not solo.leader.peers["b2"].close
+    assert not solo.leader.peers["b2"].caught_up
 
 
 def test_S6_replica_stops_being_caught_up_when_its_progress_stalls() -> None:
     solo = serving_without_b2()
     for _ in until(lambda: solo.leader.change is not None):
-        work(solo, solo.state.log.last_index)
+        commit_one(solo, solo.state.log.last_index)
     reached = solo.leader.peers["b2"].match
-    assert solo.leader.peers["b2"].close
+    assert solo.leader.peers["b2"].caught_up
     for _ in range(8):
-        work(solo, reached)
-    assert not solo.leader.peers["b2"].close
+        commit_one(solo, reached)
+    assert not solo.leader.peers["b2"].caught_up
 
 
 def test_S5_new_leader_evicts_the_failed_site_and_serves_after_a_failover() -> None:
-    world = World(RENEWED)
+    world = SimulatedCluster(RENEWED)
     world.elect("a1")
     world.propose("a1")
     world.settle()
@@ -326,15 +336,15 @@ def test_S5_new_leader_evicts_the_failed_site_and_serves_after_a_failover() -> N
     assert planned is not None
     world.switch(planned)
     world.run_until(lambda: bool(world.serving()), 4_000)
-    configuration = world.registry.configuration
+    configuration = world.etcd.configuration
     assert configuration.active_site == "b"
     assert configuration.in_sync["a"] == frozenset()
-    assert b"p1" in payloads(world.witness.committed.values())
+    assert b"p1" in payloads(world.checker.committed.values())
 
 
 def test_X3_uncommitted_entry_of_a_partitioned_site_is_discarded_after_failover() -> None:
     """Site a is isolated but still running, and can commit nothing without site b."""
-    world = World(RENEWED)
+    world = SimulatedCluster(RENEWED)
     world.elect("a1")
     world.propose("a1")
     world.settle()
@@ -347,11 +357,11 @@ def test_X3_uncommitted_entry_of_a_partitioned_site_is_discarded_after_failover(
     assert planned is not None
     world.switch(planned)
     world.run(3_000)
-    assert b"never" not in payloads(world.witness.committed.values())
+    assert b"never" not in payloads(world.checker.committed.values())
     world.heal()
     world.run(3_000)
     assert world.serving()[0][0] == "b"
-    assert len(world.registry.configuration.in_sync["a"]) == 3
+    assert len(world.etcd.configuration.in_sync["a"]) == 3
     assert b"never" not in payloads(world.nodes["a1"].disk.entries)
 
 
@@ -361,7 +371,7 @@ def test_X3_uncommitted_entry_of_a_partitioned_site_is_discarded_after_failover(
 def test_S6_leader_reports_a_missing_quorum_below_copies_min() -> None:
     """This occurs after a forced failover with one survivor, until a second has caught up."""
     one = replace(TWO_SITES, in_sync={"a": frozenset({A1}), "b": frozenset()})
-    solo = Solo.of_two_sites(configuration=one)
+    solo = ReplicaHarness.of_two_sites(configuration=one)
     solo.serve(10, acks=False)
     assert "copies_min 2" in solo.leader.missing_quorum(solo.now)
     solo.leader.configuration = replace(one, copies_min=1)

@@ -47,27 +47,27 @@ from tests.node.replication.solo import (
     CONFIGURATION,
     REVISION,
     TWO_SITES,
-    Solo,
+    ReplicaHarness,
     append,
     chain,
     sent,
     won,
 )
-from tests.node.replication.world import World, events, payloads
+from tests.node.replication.world import SimulatedCluster, events, payloads
 
 STRANGER = ReplicaId("a4", "da4")
 FIVE = dict.fromkeys(("a2", "a3", "a4", "a5"), "a")
 
 
 def test_E2_campaign_carries_the_suspected_epoch_and_latest_configuration_revision() -> None:
-    solo = Solo()
+    solo = ReplicaHarness()
     solo.feed(ConfigurationSeen(CONFIGURATION, 9))
     assert solo.campaign() == Campaign("a1/da1/life/1", 0, 9)
 
 
 def test_E2_campaign_sent_before_a_membership_change_cannot_win() -> None:
     """The leader changes the configuration while the campaign of a2 is in flight."""
-    world = World({"a": ["a1", "a2", "a3"]})
+    world = SimulatedCluster({"a": ["a1", "a2", "a3"]})
     world.elect("a1")
     world.step("a2", PeerRefused("a1"))
     world.step("a3", PeerRefused("a1"))
@@ -77,7 +77,7 @@ def test_E2_campaign_sent_before_a_membership_change_cannot_win() -> None:
     (late,) = world.requests
     world.requests.clear()
     world.crash("a3")
-    world.run_until(lambda: len(world.registry.configuration.active_set) == 2)
+    world.run_until(lambda: len(world.etcd.configuration.active_set) == 2)
     world.requests.append(late)
     world.execute(late)
     world.answer(late)
@@ -102,24 +102,24 @@ def test_E3_replica_resigns_after_a_stale_election_win(
     meanwhile: list[Input], attempt: str, configuration: Configuration
 ) -> None:
     """T3: it also resigns if the configuration is outdated or does not include it."""
-    solo = Solo()
+    solo = ReplicaHarness()
     assert solo.campaign().attempt == "a1/da1/life/1"
     for event in meanwhile:
         solo.feed(event)
     promised = solo.state.promised
     out = solo.feed(Won(attempt, 10, configuration, REVISION))
-    assert out.ask_registry == [Resign(10)]
+    assert out.etcd_requests == [Resign(10)]
     assert not sent(out, Fence)
     assert (solo.replica.role.role, solo.state.promised) == ("follower", promised)
 
 
 def test_E3_late_win_of_an_older_campaign_does_not_depose_the_current_leader() -> None:
-    solo = Solo()
+    solo = ReplicaHarness()
     first = solo.campaign().attempt
     solo.feed(CampaignLost(first, "unknown"))
     solo.serve(10)
     out = solo.feed(Won(first, 9, CONFIGURATION, REVISION))
-    assert out.ask_registry == [Resign(9)]
+    assert out.etcd_requests == [Resign(9)]
     assert solo.replica.serving
 
 
@@ -137,17 +137,17 @@ def test_E3_late_win_of_an_older_campaign_does_not_depose_the_current_leader() -
 def test_T8_takeover_is_aborted_by_a_higher_epoch_or_a_configuration_change(
     event: Input, ends: bool
 ) -> None:
-    solo = Solo()
+    solo = ReplicaHarness()
     solo.win(10)
     out = solo.feed(event)
     assert solo.replica.role.role == ("follower" if ends else "takeover")
-    assert out.ask_registry == ([Resign(10)] if isinstance(event, ConfigurationSeen) else [])
+    assert out.etcd_requests == ([Resign(10)] if isinstance(event, ConfigurationSeen) else [])
 
 
 def test_T4_winners_own_promise_counts_only_once_it_is_durable() -> None:
-    solo = Solo()
+    solo = ReplicaHarness()
     solo.win(10)
-    solo.hear(A2, Promise(10, 0, 0, 0))
+    solo.receive(A2, Promise(10, 0, 0, 0))
     solo.feed(Persisted(solo.last_write - 1))
     assert solo.replica.role.role == "takeover"
     solo.persist()
@@ -156,20 +156,20 @@ def test_T4_winners_own_promise_counts_only_once_it_is_durable() -> None:
 
 def test_T4_promises_from_non_members_do_not_count_towards_the_takeover_quorum() -> None:
     solo = won(peers=FIVE)
-    solo.hear(STRANGER, Promise(10, 0, 0, 0))
-    solo.hear(ReplicaId("a2", "another"), Promise(10, 0, 0, 0))
-    solo.hear(A2, Promise(9, 0, 0, 0))  # nor does one of another epoch
+    solo.receive(STRANGER, Promise(10, 0, 0, 0))
+    solo.receive(ReplicaId("a2", "another"), Promise(10, 0, 0, 0))
+    solo.receive(A2, Promise(9, 0, 0, 0))  # nor does one of another epoch
     assert solo.replica.role.role == "takeover"
 
 
 def test_T4_standby_promises_do_not_count_towards_the_takeover_quorum() -> None:
-    solo = Solo.of_two_sites(configuration=TWO_SITES.with_set("a", {A1, A2, A3}))
+    solo = ReplicaHarness.of_two_sites(configuration=TWO_SITES.with_set("a", {A1, A2, A3}))
     assert len(sent(solo.win(10), Fence)) == 3
     solo.persist()
     for peer in (B1, B2):
-        solo.hear(peer, Promise(10, 0, 0, 0))
+        solo.receive(peer, Promise(10, 0, 0, 0))
     assert solo.replica.role.role == "takeover"
-    solo.hear(A2, Promise(10, 0, 0, 0))
+    solo.receive(A2, Promise(10, 0, 0, 0))
     assert solo.replica.role.role == "leader"
 
 
@@ -179,10 +179,10 @@ def test_T2_a_leader_in_takeover_repeats_fence() -> None:
     assert len(sent(solo.tick(50), Fence)) == 2
 
 
-def fetching(old_epochs: tuple[int, ...] = (3, 3)) -> tuple[Solo, Fetch]:
+def fetching(old_epochs: tuple[int, ...] = (3, 3)) -> tuple[ReplicaHarness, Fetch]:
     """a1 with a log of its own wins; a2 promises a greater log; the Fetch a1 sends."""
     solo = won(chain(*old_epochs))
-    (fetch,) = sent(solo.hear(A2, Promise(10, 4, 3, 0)), Fetch, "a2")
+    (fetch,) = sent(solo.receive(A2, Promise(10, 4, 3, 0)), Fetch, "a2")
     return solo, fetch
 
 
@@ -193,31 +193,31 @@ def test_T5_takeover_prefers_the_log_with_the_highest_last_epoch_to_a_longer_one
 
 
 def test_T5_takeover_prefers_the_longer_log_if_last_epochs_are_equal() -> None:
-    assert sent(won(chain(3, 3)).hear(A2, Promise(10, 3, 3, 0)), Fetch, "a2")
+    assert sent(won(chain(3, 3)).receive(A2, Promise(10, 3, 3, 0)), Fetch, "a2")
     shorter = won(chain(3, 3))
-    shorter.hear(A2, Promise(10, 3, 1, 0))
+    shorter.receive(A2, Promise(10, 3, 1, 0))
     assert shorter.leader.start_index == 3
 
 
 def test_T5_takeover_never_adopts_the_log_of_a_non_member() -> None:
     # Nobody knows what it is: a promotion with loss may have given it up (X4).
     solo = won(chain(3), peers=FIVE)
-    solo.hear(STRANGER, Promise(10, 4, 2, 0))
-    assert not sent(solo.hear(A2, Promise(10, 3, 1, 0)), Fetch)
+    solo.receive(STRANGER, Promise(10, 4, 2, 0))
+    assert not sent(solo.receive(A2, Promise(10, 3, 1, 0)), Fetch)
     assert solo.leader.start_index == 2
 
 
 def test_T5_takeover_may_adopt_the_log_of_a_standby_member() -> None:
-    solo = Solo.of_two_sites(chain(3), promised=3)
+    solo = ReplicaHarness.of_two_sites(chain(3), promised=3)
     solo.win(10)
-    solo.hear(B1, Promise(10, 4, 2, 0))
+    solo.receive(B1, Promise(10, 4, 2, 0))
     assert sent(solo.persist(), Fetch, "b1")
 
 
 def test_T5_takeover_replaces_only_the_conflicting_log_suffix_in_one_write() -> None:
     solo, _ = fetching((3, 3, 3))
     best = chain(3) + chain(4, 4, after=chain(3)[0])
-    out = solo.hear(A2, Entries(10, 0, True, best, 3))
+    out = solo.receive(A2, Entries(10, 0, True, best, 3))
     write = out.persist[0]
     assert isinstance(write, Write)
     assert (write.truncate_after, write.entries) == (1, best[1:])
@@ -227,22 +227,22 @@ def test_T5_takeover_replaces_only_the_conflicting_log_suffix_in_one_write() -> 
 def test_T5_takeover_fetches_the_log_in_chunks_and_ignores_duplicates() -> None:
     solo, _ = fetching()
     best = chain(4, 4, 4)
-    (more,) = sent(solo.hear(A2, Entries(10, 0, True, best[:2], 3)), Fetch)
+    (more,) = sent(solo.receive(A2, Entries(10, 0, True, best[:2], 3)), Fetch)
     assert more == Fetch(10, 2, 4, best[1].hash)
-    assert not sent(solo.hear(A2, Entries(10, 0, True, best[:2], 3)))
+    assert not sent(solo.receive(A2, Entries(10, 0, True, best[:2], 3)))
     assert solo.replica.role.role == "takeover"
-    solo.hear(A2, Entries(10, 2, True, best[2:], 3))
+    solo.receive(A2, Entries(10, 2, True, best[2:], 3))
     assert solo.leader.start_index == 4
     assert solo.state.log.at(3).hash == best[2].hash
 
 
 def test_T5_takeover_ignores_empty_chunks_and_chunks_from_another_peer_or_epoch() -> None:
     solo, _ = fetching()
-    assert not sent(solo.hear(A2, Entries(10, 0, True, (), 3)))
-    solo.hear(A3, Entries(10, 0, True, chain(4, 4, 4, mark="x"), 3))
-    solo.hear(A2, Entries(9, 0, True, chain(4, 4, 4, mark="y"), 3))
+    assert not sent(solo.receive(A2, Entries(10, 0, True, (), 3)))
+    solo.receive(A3, Entries(10, 0, True, chain(4, 4, 4, mark="x"), 3))
+    solo.receive(A2, Entries(9, 0, True, chain(4, 4, 4, mark="y"), 3))
     assert solo.replica.role.role == "takeover"
-    solo.hear(A2, Entries(10, 0, True, chain(4, 4, 4), 3))
+    solo.receive(A2, Entries(10, 0, True, chain(4, 4, 4), 3))
     assert solo.state.log.at(3).hash == chain(4, 4, 4)[2].hash
 
 
@@ -258,13 +258,13 @@ def test_T5_takeover_rejects_a_log_donor_that_sends_invalid_entries(
 ) -> None:
     """The winner chooses another log, or resigns if no quorum remains without the donor."""
     solo, _ = fetching()
-    out = solo.hear(A2, reply)
+    out = solo.receive(A2, reply)
     assert why in next(event.detail for event in out.events if event.kind == "breach")
-    assert out.ask_registry == [Resign(10)]
+    assert out.etcd_requests == [Resign(10)]
     assert solo.replica.role.role == "follower"
     solo, _ = fetching()
-    solo.hear(A3, Promise(10, 3, 1, 0))
-    solo.hear(A2, reply)
+    solo.receive(A3, Promise(10, 3, 1, 0))
+    solo.receive(A2, reply)
     assert solo.leader.start_index == 3
 
 
@@ -273,13 +273,13 @@ def test_T5_takeover_keeps_retrying_a_slow_log_donor_that_the_quorum_needs() -> 
     assert [m for _ in range(40) for m in sent(solo.tick(10), Fetch, "a2")] == [fetch]
     solo.tick(1600)
     assert solo.replica.role.role == "takeover"
-    solo.hear(A2, Entries(10, 0, True, chain(4, 4, 4), 3))
+    solo.receive(A2, Entries(10, 0, True, chain(4, 4, 4), 3))
     assert solo.replica.role.role == "leader"
 
 
 def test_T5_takeover_skips_an_unresponsive_log_donor_if_a_quorum_remains() -> None:
     solo, _ = fetching()
-    solo.hear(A3, Promise(10, 3, 1, 0))
+    solo.receive(A3, Promise(10, 3, 1, 0))
     for _ in range(200):
         solo.tick(10)
     assert solo.leader.start_index == 3
@@ -287,7 +287,7 @@ def test_T5_takeover_skips_an_unresponsive_log_donor_if_a_quorum_remains() -> No
 
 def test_T6_new_leader_appends_and_replicates_an_epoch_start_entry() -> None:
     solo = won(chain(3, 3))
-    out = solo.hear(A2, Promise(10, 3, 2, 0))
+    out = solo.receive(A2, Promise(10, 3, 2, 0))
     entry = solo.state.log.at(3)
     assert (entry.epoch, entry.payload) == (10, EPOCH_START)
     assert [message.entries for message in sent(out, Append)] == [(entry,), (entry,)]
@@ -295,9 +295,9 @@ def test_T6_new_leader_appends_and_replicates_an_epoch_start_entry() -> None:
 
 def test_T6_new_leader_serves_only_after_epoch_start_is_committed_and_applied() -> None:
     solo = won(chain(3, 3))
-    solo.hear(A2, Promise(10, 3, 2, 0))
+    solo.receive(A2, Promise(10, 3, 2, 0))
     solo.persist()
-    assert solo.feed(Proposed(1, b"x")).answer == [NotProposed(1, "a1")]
+    assert solo.feed(Proposed(1, b"x")).responses == [NotProposed(1, "a1")]
     assert [entry.index for entry in solo.acked(A2).apply] == [1, 2, 3]
     solo.feed(Applied(2))
     assert not solo.replica.serving
@@ -306,15 +306,15 @@ def test_T6_new_leader_serves_only_after_epoch_start_is_committed_and_applied() 
 
 
 def test_T8_a_restarted_process_does_not_resume_its_epoch() -> None:
-    solo = Solo(chain(10), promised=10)
+    solo = ReplicaHarness(chain(10), promised=10)
     solo.feed(LeaderSeen(10, "a1", "da1", 10))
     for _ in range(300):
         solo.tick(10)
     assert solo.replica.role.role == "follower"
-    assert solo.feed(Proposed(1, b"x")).answer == [NotProposed(1, "a1")]
-    assert not solo.hear(A2, Promise(10, 0, 0, 0)).send
-    assert not solo.hear(A2, Ack(10, 1, 1)).apply
-    assert sent(solo.hear(A2, append(9, chain(9)))) == [Refuse(9, 10, REVISION)]
+    assert solo.feed(Proposed(1, b"x")).responses == [NotProposed(1, "a1")]
+    assert not solo.receive(A2, Promise(10, 0, 0, 0)).send
+    assert not solo.receive(A2, Ack(10, 1, 1)).apply
+    assert sent(solo.receive(A2, append(9, chain(9)))) == [Refuse(9, 10, REVISION)]
 
 
 def test_D5_rolled_back_replica_does_not_count_towards_a_takeover_quorum() -> None:
@@ -322,7 +322,7 @@ def test_D5_rolled_back_replica_does_not_count_towards_a_takeover_quorum() -> No
 
     Only a1 still has the entry, so no leader may be elected without it.
     """
-    world = World({"a": ["a1", "a2", "a3"]})
+    world = SimulatedCluster({"a": ["a1", "a2", "a3"]})
     world.elect("a1")
     image = copy.deepcopy(world.nodes["a3"].disk)
     for _ in range(30):
@@ -332,7 +332,7 @@ def test_D5_rolled_back_replica_does_not_count_towards_a_takeover_quorum() -> No
     world.isolate("a2")
     world.propose("a1")
     world.settle()
-    assert world.witness.last_committed == 32
+    assert world.checker.last_committed == 32
     for name in ("a1", "a3"):
         world.crash(name)
     world.expire("a1")
@@ -349,7 +349,7 @@ def test_D5_rolled_back_replica_does_not_count_towards_a_takeover_quorum() -> No
 
 def test_D5_leader_restored_from_an_old_disk_image_does_not_take_over_alone() -> None:
     """In a two-node set it is a quorum, and would evict the only complete log."""
-    world = World({"a": ["a1", "a2"]}, copies_min=1)
+    world = SimulatedCluster({"a": ["a1", "a2"]}, copies_min=1)
     world.elect("a1")
     image = copy.deepcopy(world.nodes["a1"].disk)
     for _ in range(3):
@@ -364,24 +364,24 @@ def test_D5_leader_restored_from_an_old_disk_image_does_not_take_over_alone() ->
 def test_D5_election_winner_halts_if_its_own_disk_was_rolled_back() -> None:
     """The promise of a2 reports a floor beyond the end of the winner's log."""
     solo = won(chain(3, 3))
-    out = solo.hear(A2, Promise(10, 3, 6, 6, floor=4))
+    out = solo.receive(A2, Promise(10, 3, 6, 6, floor=4))
     assert solo.replica.role.role == "halted"
     assert "rolled back" in out.events[-1].detail
-    assert out.ask_registry == [Resign(10)]
+    assert out.etcd_requests == [Resign(10)]
 
 
 def test_D5_promise_from_a_lagging_member_counts_if_its_log_reaches_the_floor() -> None:
     """The log of a2 ends below the floor, and that of a3 exactly at it."""
     entries = chain(3, 3, 3)
-    solo = Solo(promised=3)
-    solo.hear(A2, with_fields(append(3, entries, commit=3), floor=2))
+    solo = ReplicaHarness(promised=3)
+    solo.receive(A2, with_fields(append(3, entries, commit=3), floor=2))
     solo.persist()
     solo.feed(Applied(3))
-    solo.hear(A2, with_fields(append(3, after=entries[2], commit=3), floor=2))
+    solo.receive(A2, with_fields(append(3, after=entries[2], commit=3), floor=2))
     assert solo.state.floor == entries[1]
     solo.win(10)
     solo.persist()
-    solo.hear(A2, Promise(10, 3, 1, 1))
+    solo.receive(A2, Promise(10, 3, 1, 1))
     assert solo.replica.role.role == "takeover"
-    solo.hear(A3, Promise(10, 3, 2, 1))
+    solo.receive(A3, Promise(10, 3, 2, 1))
     assert solo.leader.start_index == 4

@@ -1,10 +1,9 @@
-"""Several replicas in memory, and everything around them under the test's hand.
+"""An in-memory cluster of replicas whose network, disks and etcd the test controls.
 
-Nothing happens by itself: messages wait in `packets`, writes in each node's `unsynced`, requests in
-`requests`, watch events in `news`. `settle` and `run` do all that is not held back. After every
-step the invariants of one replica (loadtest.simulator.invariants) and those between replicas
-(witness)
-are checked. The same commands always give the same world: there is no clock and no randomness.
+Nothing happens by itself. Messages wait in `packets`, writes in each node's `unsynced`, etcd
+requests in `requests`, and watch events in `watch_events`. `settle` and `run` deliver whatever is
+not held back. The invariants of `loadtest.simulator.invariants` are checked after every step. Runs
+are deterministic, because there is no real clock and no randomness.
 """
 
 from __future__ import annotations
@@ -43,15 +42,15 @@ from node.replication.interface import (
 from node.replication.leader import Leader
 from node.replication.log import BEGINNING, Entry
 from node.replication.messages import Message, Offer, Promise
-from tests.node.replication.registry import News, Outside, Registry, Request, unknown
+from tests.node.replication.fake_etcd import FakeEtcd, PlannedSwitch, Request, WatchEvent, unknown
 
-HEARD_TOO_MUCH = 20_000
+MAX_ROUNDS = 20_000
 """More steps than any settling needs: the replicas talk in circles."""
 
 
 @dataclass(slots=True)
 class Disk:
-    """What survives a crash. `entries` are kept for the witness also where they are `pruned`; the
+    """What survives a crash. `entries` are kept for the checker also where they are `pruned`; the
     replica is given none of those."""
 
     disk_id: str
@@ -139,7 +138,7 @@ class Node:
     making: list[str] = field(default_factory=list)
     snapshot: Offer | None = None  # the file kept here, as it may be offered
     fetch: tuple[str, Offer] | None = None
-    news: list[News] = field(default_factory=list)
+    watch_events: list[WatchEvent] = field(default_factory=list)
     answers: list[Answer] = field(default_factory=list)
     events: list[Event] = field(default_factory=list)
     abandoned: int = 0
@@ -154,7 +153,7 @@ class Node:
         return ReplicaId(self.name, self.disk.disk_id)
 
 
-class World:
+class SimulatedCluster:
     """The cluster. `now` is in ms. The sites in `batches` are fed so while they are the standby, as
     often as it says in ms (X6)."""
 
@@ -175,7 +174,7 @@ class World:
             for site, names in sites.items()
             for name in names
         }
-        self.registry = Registry(
+        self.etcd = FakeEtcd(
             Configuration(
                 "cluster",
                 active or next(iter(sites)),
@@ -188,18 +187,18 @@ class World:
                 copies_min,
             )
         )
-        self.witness = InvariantChecker()
+        self.checker = InvariantChecker()
         self.packets: list[Packet] = []
         self.requests: list[Request] = []
         self.cut: set[tuple[str, str]] = set()
         self.slow_disks: set[str] = set()
         self.sync_rounds = 1  # how many rounds of messages pass from one sync of a disk to the next
-        self.etcd_away = False
+        self.etcd_down = False
         self.etcd_cut: set[str] = set()
         self.slow_fetches: set[str] = set()
         self.files: dict[tuple[int, bytes], tuple[Entry, ...]] = {}
         self.lost: dict[ReplicaId, Disk] = {}
-        self.outside: list[Outside] = []
+        self.outside: list[PlannedSwitch] = []
         self.sound = True  # no step has broken an invariant
         self._numbers = 0
         self._rounds = 0
@@ -213,11 +212,11 @@ class World:
         node = self.nodes[name]
         replica = self.replica(name)
         if isinstance(input, Inquired):
-            self.witness.record_read(name, node.life, input.read)
+            self.checker.record_read(name, node.life, input.read)
         self.sound = False
         output = replica.step(input, self.now)
         check(replica)
-        self._take(node, replica, output)
+        self._perform(node, replica, output)
         self.sound = True
         return output
 
@@ -303,7 +302,7 @@ class World:
                 case Write():
                     node.disk.perform(operation)
                 case Install(_, promised, _, offer):
-                    self.witness.check_snapshot_install(node.id, promised, offer, node.disk)
+                    self.checker.check_snapshot_install(node.id, promised, offer, node.disk)
                     node.disk.install(operation, self.files[offer.index, offer.hash])
                 case Prune(index):
                     node.disk.prune(index)
@@ -356,15 +355,15 @@ class World:
 
     def execute(self, request: Request) -> None:
         """etcd carries the request out; the answer is another step."""
-        self.registry.execute(request)
-        self._spread_news()
+        self.etcd.execute(request)
+        self._queue_watch_events()
 
     def answer(self, request: Request, *, known: bool = True) -> None:
         """The requester hears the outcome, or that nobody knows it: then the request may still be
         carried out, and answered, later."""
         if known:
             self.requests.remove(request)
-        answer = self.registry.answer(request) if known else unknown(request.ask)
+        answer = self.etcd.answer(request) if known else unknown(request.ask)
         node = self.nodes[request.node]
         if answer is not None and node.life == request.life and node.replica is not None:
             self.step(request.node, answer)
@@ -372,31 +371,31 @@ class World:
     def watch(self, name: str, count: int | None = None) -> int:
         """The node hears the first `count` watch events that wait for it. Returns how many."""
         node = self.nodes[name]
-        news = node.news[:count]
-        del node.news[: len(news)]
+        news = node.watch_events[:count]
+        del node.watch_events[: len(news)]
         for event in news:
             self.step(name, event)
         return len(news)
 
     def expire(self, name: str) -> None:
         """The node's lease runs out: its leader key goes."""
-        held = self.registry.leader
+        held = self.etcd.leader
         if held is not None and held.node == name:
-            self.registry.delete_leader()
-            self._spread_news()
+            self.etcd.delete_leader()
+            self._queue_watch_events()
 
-    def plan_switch(self, to: str) -> Outside | None:
+    def plan_switch(self, to: str) -> PlannedSwitch | None:
         """A coordinator reads the configuration and plans a switch, which waits in `outside`."""
-        planned = self.registry.plan_switch(to)
+        planned = self.etcd.plan_switch(to)
         if planned is not None:
             self.outside.append(planned)
         return planned
 
-    def switch(self, outside: Outside) -> bool:
+    def switch(self, outside: PlannedSwitch) -> bool:
         """A coordinator's switch reaches etcd. Returns whether its guard held (E5)."""
         self.outside.remove(outside)
-        made = self.registry.switch_from_outside(outside)
-        self._spread_news()
+        made = self.etcd.switch_from_outside(outside)
+        self._queue_watch_events()
         return made
 
     def fence(self, name: str, epoch: int) -> int:
@@ -407,10 +406,10 @@ class World:
     def begin_promotion(self, to: str, asked: Iterable[str] | None = None) -> Promotion:
         """X4: take the leader key and fence every live replica (or those `asked`) at its epoch;
         they answer when that is durable."""
-        registry = self.registry
-        configuration, revision = registry.configuration, registry.configuration_revision
-        epoch = registry.take_key()
-        self._spread_news()
+        etcd = self.etcd
+        configuration, revision = etcd.configuration, etcd.configuration_revision
+        epoch = etcd.take_key()
+        self._queue_watch_events()
         names = self.live() if asked is None else asked
         tickets = {self.fence(name, epoch): self.nodes[name].id for name in names}
         return Promotion(to, epoch, configuration, revision, tickets)
@@ -473,16 +472,16 @@ class World:
         unheard = {node.id for node in self.nodes.values() if node.name not in answers}
         planned = plan_with_loss(old, to, ends.survivors, unheard)
         held = promotion.fenced_at if guarded else None
-        made = self.registry.promote(planned, promotion.revision, held)
+        made = self.etcd.promote(planned, promotion.revision, held)
         if made:
-            self.witness.check_promotion(kept, listed, self.registry.revision)
-            self._spread_news()
+            self.checker.check_promotion(kept, listed, self.etcd.revision)
+            self._queue_watch_events()
         return made
 
     def reconfigure(self, configuration: Configuration) -> None:
         """A person sets the configuration (E5): the leader key goes with it."""
-        self.registry.switch(configuration)
-        self._spread_news()
+        self.etcd.switch(configuration)
+        self._queue_watch_events()
 
     # -- processes and disks --------------------------------------------------------------------
 
@@ -495,7 +494,7 @@ class World:
         node.loads.clear()
         node.making.clear()
         node.fetch = None
-        node.news.clear()
+        node.watch_events.clear()
         if refuse:
             for other in self.live():
                 self.step(other, PeerRefused(name))
@@ -527,7 +526,7 @@ class World:
             bound=disk.bound,
             pruned=disk.pruned,
         )
-        node.news = [self.registry.configuration_seen(), self.registry.leader_seen()]
+        node.watch_events = [self.etcd.configuration_seen(), self.etcd.leader_seen()]
 
     def pause(self, name: str) -> None:
         """The process stops taking inputs; what is sent to it waits."""
@@ -555,7 +554,7 @@ class World:
         self.cut.clear()
         self.slow_disks.clear()
         self.slow_fetches.clear()
-        self.etcd_away = False
+        self.etcd_down = False
         self.etcd_cut.clear()
         for name in self.nodes:
             self.wake(name)
@@ -567,7 +566,7 @@ class World:
 
     def settle(self) -> None:
         """Do all that is not held back, and what follows from it, until nothing is left to do."""
-        for _ in range(HEARD_TOO_MUCH):
+        for _ in range(MAX_ROUNDS):
             if not self._advance():
                 return
         raise AssertionError("the world does not come to rest")
@@ -607,7 +606,7 @@ class World:
         moved = 0
         self._rounds += 1
         for request in list(self.requests):
-            if self.etcd_away or request.node in self.etcd_cut:
+            if self.etcd_down or request.node in self.etcd_cut:
                 continue
             if not request.executed:
                 self.execute(request)
@@ -615,7 +614,7 @@ class World:
                 self.answer(request)
                 moved += 1
         for name in self.live():
-            if not self.etcd_away and name not in self.etcd_cut:
+            if not self.etcd_down and name not in self.etcd_cut:
                 moved += self.watch(name)
             moved += self.load(name)
             moved += self.make_snapshots(name)
@@ -633,58 +632,58 @@ class World:
                 moved += 1
         return moved > 0
 
-    def _take(self, node: Node, replica: Replica, output: Output) -> None:
+    def _perform(self, node: Node, replica: Replica, output: Output) -> None:
         if replica.state.bound:
             node.disk.bound = True  # durable before the first promise (E1)
         node.unsynced.extend(output.persist)
         for send in output.send:
             self._numbers += 1
             self.packets.append(Packet(self._numbers, node.id, send.node, send.message))
-            self.witness.check_message(node.id, send.message, node.disk.promised, node.disk.entries)
+            self.checker.check_message(node.id, send.message, node.disk.promised, node.disk.entries)
         node.unsynced.extend(Apply(entry) for entry in output.apply)
         node.loads.extend(output.load)
         if output.prune:
-            self._judge_pruning(node, output.prune)
+            self._check_pruning(node, output.prune)
             node.unsynced.append(Prune(output.prune))
         node.making.extend(output.make_snapshot)
         for source, offer in output.fetch_snapshot:
             node.fetch = source, offer
-        node.answers.extend(output.answer)
+        node.answers.extend(output.responses)
         node.events.extend(output.events)
         node.abandoned += output.abandon
-        for ask in output.ask_registry:
+        for ask in output.etcd_requests:
             self._numbers += 1
             self.requests.append(Request(self._numbers, node.name, node.id, node.life, ask))
         disk = node.disk
-        self.witness.check_step(node.name, node.life, replica, disk.entries, output, disk.promised)
+        self.checker.check_step(node.name, node.life, replica, disk.entries, output, disk.promised)
         if output.apply and isinstance(replica.role, Leader):
-            self._judge_commit(node, replica.role.epoch, output.apply[-1].index)
+            self._check_commit(node, replica.role.epoch, output.apply[-1].index)
 
-    def _judge_commit(self, node: Node, epoch: int, index: int) -> None:
-        held = self.registry.leader
+    def _check_commit(self, node: Node, epoch: int, index: int) -> None:
+        held = self.etcd.leader
         if held is not None and held.epoch == epoch:
-            self.witness.check_commit_quorum(
-                node.name, index, self.registry.configuration, self._disks()
+            self.checker.check_commit_quorum(
+                node.name, index, self.etcd.configuration, self._disks()
             )
 
     def _disks(self) -> dict[ReplicaId, list[Entry]]:
         disks = {other.id: other.disk.entries for other in self.nodes.values()}
         return disks | {replica: disk.entries for replica, disk in self.lost.items()}
 
-    def _judge_pruning(self, node: Node, index: int) -> None:
-        if node.id in self.registry.configuration.given_up:
+    def _check_pruning(self, node: Node, index: int) -> None:
+        if node.id in self.etcd.configuration.given_up:
             return  # whatever it does, nobody asks for it any more
-        members = self.registry.configuration.members
+        members = self.etcd.configuration.members
         disks = {other.id: other.disk.entries for other in self.nodes.values()}
-        self.witness.check_prune(node.id, index, {m: disks[m] for m in members if m in disks})
+        self.checker.check_prune(node.id, index, {m: disks[m] for m in members if m in disks})
 
-    def _spread_news(self) -> None:
-        news, self.registry.news = self.registry.news, []
+    def _queue_watch_events(self) -> None:
+        news, self.etcd.watch_events = self.etcd.watch_events, []
         if any(isinstance(each, ConfigurationSeen) for each in news):
-            self.witness.check_configuration(self.registry.configuration, self._disks())
+            self.checker.check_configuration(self.etcd.configuration, self._disks())
         for node in self.nodes.values():
             if node.replica is not None:
-                node.news.extend(news)
+                node.watch_events.extend(news)
 
 
 def events(node: Node, kind: str) -> list[str]:

@@ -60,7 +60,7 @@ def messages_of(kind: type) -> st.SearchStrategy[Any]:
     return st.builds(kind, *(BY_TYPE[each.type][0] for each in fields(kind)))
 
 
-def plain(kind: type) -> Any:
+def sample_message(kind: type) -> Any:
     """One message of a kind, always the same."""
     return kind(*(BY_TYPE[each.type][1] for each in fields(kind)))
 
@@ -68,7 +68,7 @@ def plain(kind: type) -> Any:
 @given(st.one_of([messages_of(kind) for kind in KINDS]))
 def test_every_message_type_survives_encoding_and_decoding(message: Any) -> None:
     codec = KINDS[type(message)]
-    (body,) = begun().feed(codec.encode(message))
+    (body,) = reader_after_preface().feed(codec.encode(message))
     assert codec.decode(body) == message
 
 
@@ -87,14 +87,14 @@ def test_welcome_is_compatible_with_earlier_releases_in_both_directions() -> Non
 
 def test_wire_format_2_encoding_is_unchanged() -> None:
     """A failure means that other releases are incompatible: raise `WIRE_FORMAT`."""
-    first = {kind: plain(kind) for kind in KINDS if kind is not HealthReport}
+    first = {kind: sample_message(kind) for kind in KINDS if kind is not HealthReport}
     first[Welcome] = EarlierWelcome("a1", "a1")
     sent = b"".join(KINDS[kind].encode(message) for kind, message in first.items())
     assert WIRE_FORMAT == 2
     assert hashlib.sha256(PREFACE + sent).hexdigest() == WIRE_FORMAT_2
 
 
-def begun(most: int = 10_000) -> FrameReader:
+def reader_after_preface(most: int = 10_000) -> FrameReader:
     """A reader that has the preface already."""
     reader = FrameReader(most)
     assert reader.feed(PREFACE) == []
@@ -114,7 +114,7 @@ def test_frames_are_reassembled_from_arbitrary_chunks(bodies: list[bytes], cuts:
 
 def test_oversized_frame_is_rejected_from_its_length_prefix() -> None:
     with pytest.raises(FrameError, match=r"of 10001 bytes \(the limit is 10000\)"):
-        begun().feed((10_001).to_bytes(4, "big"))
+        reader_after_preface().feed((10_001).to_bytes(4, "big"))
 
 
 @pytest.mark.parametrize(
@@ -126,7 +126,7 @@ def test_oversized_frame_is_rejected_from_its_length_prefix() -> None:
         b"\x93\x14\x01\x01",  # an Ack without its index
         b"\x94\x14\x01\x01\xff",  # one whose index is below 0
         b"\x92\x70\x01",  # a kind that nobody knows
-        OPENING.encode(plain(Hello))[4:],
+        OPENING.encode(sample_message(Hello))[4:],
     ],
 )
 def test_malformed_frame_body_raises_frame_error(body: bytes) -> None:

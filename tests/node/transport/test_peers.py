@@ -58,54 +58,56 @@ async def until(met: Callable[[], object]) -> None:
 
 
 @dataclass
-class Ear:
+class RecordingListener:
     """What one receiving node was told, by whom."""
 
-    heard: list[tuple[ReplicaId, Message]] = field(default_factory=list)
+    messages: list[tuple[ReplicaId, Message]] = field(default_factory=list)
     strangers: list[str] = field(default_factory=list)
 
     def on_messages(self, sender: ReplicaId, messages: Sequence[Message]) -> None:
-        self.heard += [(sender, message) for message in messages]
+        self.messages += [(sender, message) for message in messages]
 
-    async def has_heard(self, many: int) -> None:
-        await until(lambda: len(self.heard) >= many)
+    async def wait_for_messages(self, many: int) -> None:
+        await until(lambda: len(self.messages) >= many)
 
-    async def knows_stranger(self) -> str:
+    async def wait_for_rejection(self) -> str:
         """Return what was said of the first one."""
         await until(lambda: self.strangers)
         return self.strangers[0]
 
 
 @dataclass
-class Mouth:
+class RecordingLink:
     """A link to a1 that speaks as somebody, and what its owner is told."""
 
     link: PeerLink
     refused: list[str]
     rejected: list[tuple[str, str]]
 
-    async def stands(self) -> None:
+    async def wait_until_connected(self) -> None:
         await until(lambda: self.link.connected)
 
-    async def is_told(self) -> None:
+    async def wait_until_rejected(self) -> None:
         await until(lambda: self.rejected)
 
-    async def says(self, index: int, ear: Ear, disk: str) -> None:
+    async def send_until_received(self, index: int, inbox: RecordingListener, disk: str) -> None:
         """Say one thing until it has been heard."""
-        said = Ack(1, 1, index)
-        while not any(sender.disk == disk and each == said for sender, each in ear.heard):
-            self.link.send(said)
+        expected = Ack(1, 1, index)
+        while not any(sender.disk == disk and each == expected for sender, each in inbox.messages):
+            self.link.send(expected)
             await asyncio.sleep(0.01)
 
 
-async def no_snapshot(request: SnapshotRequest, writer: asyncio.StreamWriter) -> None:
+async def unexpected_snapshot_request(
+    request: SnapshotRequest, writer: asyncio.StreamWriter
+) -> None:
     """Nobody asks for one here."""
     raise AssertionError(request)
 
 
 @asynccontextmanager
-async def receiving(
-    ear: Ear,
+async def listening(
+    inbox: RecordingListener,
     hello: Hello = A1,
     *,
     at: str = "127.0.0.1:0",
@@ -116,9 +118,9 @@ async def receiving(
     listener = Listener(
         lambda: hello,
         SITES,
-        ear.on_messages,
-        ear.strangers.append,
-        no_snapshot,
+        inbox.on_messages,
+        inbox.strangers.append,
+        unexpected_snapshot_request,
         now_s=now_s,
         tls=tls,
     )
@@ -130,14 +132,14 @@ async def receiving(
 
 
 @asynccontextmanager
-async def speaking(
+async def linked(
     address: str,
     hello: Hello,
     *others: str,
     to: str = "a1",
     now_s: Callable[[], float] = time.monotonic,
     tls: Credentials | None = None,
-) -> AsyncIterator[Mouth]:
+) -> AsyncIterator[RecordingLink]:
     """A link from `hello` to node `to`, which has these addresses."""
     refused: list[str] = []
     rejected: list[tuple[str, str]] = []
@@ -152,37 +154,37 @@ async def speaking(
     )
     link.start()
     try:
-        yield Mouth(link, refused, rejected)
+        yield RecordingLink(link, refused, rejected)
     finally:
         await link.stop()
 
 
 async def test_peer_stays_connected_when_one_of_its_two_addresses_closes() -> None:
-    ear = Ear()
+    inbox = RecordingListener()
     async with AsyncExitStack() as both, AsyncExitStack() as one:
-        second = await both.enter_async_context(receiving(ear))
-        first = await one.enter_async_context(receiving(ear))
-        a2 = await both.enter_async_context(speaking(first, A2, second, now_s=lambda: 0.0))
-        await a2.says(1, ear, "disk-a2")
+        second = await both.enter_async_context(listening(inbox))
+        first = await one.enter_async_context(listening(inbox))
+        a2 = await both.enter_async_context(linked(first, A2, second, now_s=lambda: 0.0))
+        await a2.send_until_received(1, inbox, "disk-a2")
         await one.aclose()
         while a2.link.address == first:
-            await a2.says(2, ear, "disk-a2")
-        await a2.says(3, ear, "disk-a2")
+            await a2.send_until_received(2, inbox, "disk-a2")
+        await a2.send_until_received(3, inbox, "disk-a2")
         assert (a2.link.connected, a2.refused) == (True, [])
 
 
 @pytest.mark.parametrize("hello", [A2, with_fields(A2, cluster_id="")], ids=["", "of no cluster"])
 async def test_messages_from_a_known_peer_are_delivered_with_its_replica_id(hello: Hello) -> None:
-    ear = Ear()
-    async with receiving(ear) as address, speaking(address, hello) as a2:
-        await a2.says(7, ear, "disk-a2")
+    inbox = RecordingListener()
+    async with listening(inbox) as address, linked(address, hello) as a2:
+        await a2.send_until_received(7, inbox, "disk-a2")
         assert Peers({"a1": a2.link}).connected() == {"a1": True}
-    assert ear.heard[0] == (ReplicaId("a2", "disk-a2"), Ack(1, 1, 7))
-    assert (ear.strangers, a2.rejected) == ([], [])
+    assert inbox.messages[0] == (ReplicaId("a2", "disk-a2"), Ack(1, 1, 7))
+    assert (inbox.strangers, a2.rejected) == ([], [])
 
 
 @pytest.mark.parametrize(
-    ("hello", "said"),
+    ("hello", "expected"),
     [
         (with_fields(A2, cluster="other"), "belongs to cluster 'other'"),
         (with_fields(A2, cluster_id="c2"), "data of another cluster (c2, here it is c1)"),
@@ -195,64 +197,66 @@ async def test_messages_from_a_known_peer_are_delivered_with_its_replica_id(hell
     ],
 )
 async def test_misconfigured_peer_is_rejected_with_a_reason_on_both_sides(
-    hello: Hello, said: str
+    hello: Hello, expected: str
 ) -> None:
-    ear = Ear()
-    async with receiving(ear) as address, speaking(address, hello) as stranger:
-        await stranger.is_told()
+    inbox = RecordingListener()
+    async with listening(inbox) as address, linked(address, hello) as stranger:
+        await stranger.wait_until_rejected()
         assert not stranger.link.connected
-    assert said in stranger.rejected[0][1]
-    assert stranger.rejected[0] == ("a1", ear.strangers[0])
-    assert ear.heard == []
+    assert expected in stranger.rejected[0][1]
+    assert stranger.rejected[0] == ("a1", inbox.strangers[0])
+    assert inbox.messages == []
 
 
 @pytest.mark.parametrize("old", ["a1", "a2"])
 async def test_E6_a_node_that_cannot_read_the_log_is_refused_and_told_to_upgrade(old: str) -> None:
-    ear = Ear()
+    inbox = RecordingListener()
     a1, a2 = (
         hello if hello.node == old else with_fields(hello, log_format_max=2, log_format=2)
         for hello in (A1, A2)
     )
-    async with receiving(ear, a1) as address, speaking(address, a2) as speaker:
-        await speaker.is_told()
+    async with listening(inbox, a1) as address, linked(address, a2) as speaker:
+        await speaker.wait_until_rejected()
         assert not speaker.link.connected
     reason = f"{old} reads log entries up to format 1, its cluster writes format 2: upgrade {old}"
     assert speaker.rejected[0] == ("a1", reason)
 
 
 async def test_duplicate_node_name_is_rejected_without_disturbing_the_first_connection() -> None:
-    ear = Ear()
-    async with receiving(ear) as address, speaking(address, A2) as first:
-        await first.says(1, ear, "disk-a2")
-        async with speaking(address, with_fields(A2, disk_id="other")) as second:
-            await second.is_told()
-            await first.says(2, ear, "disk-a2")
+    inbox = RecordingListener()
+    async with listening(inbox) as address, linked(address, A2) as first:
+        await first.send_until_received(1, inbox, "disk-a2")
+        async with linked(address, with_fields(A2, disk_id="other")) as second:
+            await second.wait_until_rejected()
+            await first.send_until_received(2, inbox, "disk-a2")
             assert not second.link.connected
     ((_, reason),) = second.rejected
     assert "duplicate node name a2: disk other is refused while disk disk-a2" in reason
-    assert ear.strangers == [reason]
+    assert inbox.strangers == [reason]
     assert first.rejected == []
-    assert {sender.disk for sender, _ in ear.heard} == {"disk-a2"}
+    assert {sender.disk for sender, _ in inbox.messages} == {"disk-a2"}
 
 
 @pytest.mark.parametrize("ended", [True, False])
 async def test_new_disk_is_accepted_once_the_old_disks_connection_closes_or_goes_idle(
     ended: bool,
 ) -> None:
-    ear, now = Ear(), [0.0]
-    async with receiving(ear, now_s=lambda: now[0]) as address, speaking(address, A2) as first:
-        await first.says(1, ear, "disk-a2")
-        async with speaking(address, with_fields(A2, disk_id="new")) as second:
-            await second.is_told()
+    inbox, now = RecordingListener(), [0.0]
+    async with listening(inbox, now_s=lambda: now[0]) as address, linked(address, A2) as first:
+        await first.send_until_received(1, inbox, "disk-a2")
+        async with linked(address, with_fields(A2, disk_id="new")) as second:
+            await second.wait_until_rejected()
             if ended:
                 await first.link.stop()
             else:
                 now[0] += ALIVE_S
-            await second.says(2, ear, "new")
+            await second.send_until_received(2, inbox, "new")
 
 
 @asynccontextmanager
-async def calling(address: str) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
+async def raw_connection(
+    address: str,
+) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
     host, _, port = address.rpartition(":")
     reader, writer = await asyncio.open_connection(host, int(port))
     try:
@@ -261,7 +265,7 @@ async def calling(address: str) -> AsyncIterator[tuple[asyncio.StreamReader, asy
         writer.close()
 
 
-async def everything(reader: asyncio.StreamReader) -> bytes:
+async def read_until_closed(reader: asyncio.StreamReader) -> bytes:
     """What comes until the other side ends the connection."""
     found = b""
     try:
@@ -288,99 +292,102 @@ LONG_NAME = with_fields(A2, node="a" * 1000)  # strangers are logged and remembe
     ],
 )
 async def test_connection_without_a_valid_hello_is_closed_and_logged_once(sent: bytes) -> None:
-    ear = Ear()
-    async with receiving(ear) as address, calling(address) as (reader, writer):
+    inbox = RecordingListener()
+    async with listening(inbox) as address, raw_connection(address) as (reader, writer):
         writer.write(sent)
-        assert await everything(reader) == b""
-        assert "127.0.0.1 sent" in await ear.knows_stranger()
-        async with calling(address) as (again, writer):
+        assert await read_until_closed(reader) == b""
+        assert "127.0.0.1 sent" in await inbox.wait_for_rejection()
+        async with raw_connection(address) as (again, writer):
             writer.write(sent)
-            await everything(again)
-    assert len(ear.strangers) == 1, "the same is said once in a while"
+            await read_until_closed(again)
+    assert len(inbox.strangers) == 1, "the same is said once in a while"
 
 
 async def test_incomplete_handshake_is_closed_after_a_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("node.transport.listener.OPENING_S", 0.05)
-    async with receiving(Ear()) as address, calling(address) as (reader, writer):
+    async with (
+        listening(RecordingListener()) as address,
+        raw_connection(address) as (reader, writer),
+    ):
         writer.write(PREFACE + OPENING.encode(A2)[:-1])
-        assert await everything(reader) == b""
+        assert await read_until_closed(reader) == b""
 
 
 @pytest.mark.parametrize(
-    ("bad", "said"),
+    ("bad", "expected"),
     [
         (b"\0\0\0\2\xff\xff", "a2 sent a malformed or unexpected frame"),
         ((FRAME_BYTES + 1).to_bytes(4, "big"), "a2 sent a frame of 16777217 bytes"),
         (OPENING.encode(A2), "a2 sent a malformed or unexpected frame"),
     ],
 )
-async def test_invalid_frame_closes_only_its_own_connection(bad: bytes, said: str) -> None:
-    ear = Ear()
-    async with receiving(ear) as address, speaking(address, A2) as a2:
-        async with calling(address) as (reader, writer):
+async def test_invalid_frame_closes_only_its_own_connection(bad: bytes, expected: str) -> None:
+    inbox = RecordingListener()
+    async with listening(inbox) as address, linked(address, A2) as a2:
+        async with raw_connection(address) as (reader, writer):
             writer.write(PREFACE + OPENING.encode(A2))
             assert await reader.read(1000) == PREFACE + ANSWER.encode(
                 Welcome("a1", "disk-a1", True)
             )
             writer.write(bad)
-            assert await everything(reader) == b""
-        assert said in await ear.knows_stranger()
-        await a2.says(1, ear, "disk-a2")
+            assert await read_until_closed(reader) == b""
+        assert expected in await inbox.wait_for_rejection()
+        await a2.send_until_received(1, inbox, "disk-a2")
 
 
 async def test_listener_replies_to_pings_and_delivers_only_messages() -> None:
-    ear = Ear()
-    async with receiving(ear) as address, calling(address) as (reader, writer):
+    inbox = RecordingListener()
+    async with listening(inbox) as address, raw_connection(address) as (reader, writer):
         writer.write(PREFACE + OPENING.encode(A2) + PING)
         welcome = PREFACE + ANSWER.encode(Welcome("a1", "disk-a1", True))
         assert await reader.readexactly(len(welcome) + 4) == welcome + PING
         writer.write(MESSAGES.encode(Ack(1, 1, 7)) + PING)
         assert await reader.readexactly(4) == PING
-    assert ear.heard == [(ReplicaId("a2", "disk-a2"), Ack(1, 1, 7))]
+    assert inbox.messages == [(ReplicaId("a2", "disk-a2"), Ack(1, 1, 7))]
 
 
 async def test_messages_received_together_are_delivered_in_one_batch() -> None:
     calls: list[Sequence[Message]] = []
-    ear = Ear()
+    inbox = RecordingListener()
 
     def on_messages(sender: ReplicaId, messages: Sequence[Message]) -> None:
         calls.append(messages)
-        Ear.on_messages(ear, sender, messages)
+        RecordingListener.on_messages(inbox, sender, messages)
 
-    ear.on_messages = on_messages  # type: ignore[method-assign]
-    said = [Ack(1, 1, index) for index in range(20)]
-    async with receiving(ear) as address, calling(address) as (_, writer):
-        writer.write(PREFACE + OPENING.encode(A2) + b"".join(map(MESSAGES.encode, said)))
-        await ear.has_heard(20)
-    assert calls == [said]
+    inbox.on_messages = on_messages  # type: ignore[method-assign]
+    expected = [Ack(1, 1, index) for index in range(20)]
+    async with listening(inbox) as address, raw_connection(address) as (_, writer):
+        writer.write(PREFACE + OPENING.encode(A2) + b"".join(map(MESSAGES.encode, expected)))
+        await inbox.wait_for_messages(20)
+    assert calls == [expected]
 
 
 @pytest.mark.parametrize(("number", "older"), [(WIRE_FORMAT + 1, "a1"), (0, "127.0.0.1")])
 async def test_another_wire_format_is_refused_and_the_older_release_named(
     number: int, older: str
 ) -> None:
-    ear, preface = Ear(), MAGIC + number.to_bytes(2, "big")
-    async with receiving(ear) as address, calling(address) as (reader, writer):
+    inbox, preface = RecordingListener(), MAGIC + number.to_bytes(2, "big")
+    async with listening(inbox) as address, raw_connection(address) as (reader, writer):
         writer.write(preface + b"and what this release cannot read")
-        assert await everything(reader) == PREFACE, "from which the other learns the same"
-        assert f"upgrade {older}," in await ear.knows_stranger()
+        assert await read_until_closed(reader) == PREFACE, "from which the other learns the same"
+        assert f"upgrade {older}," in await inbox.wait_for_rejection()
 
 
-async def answering(answer: bytes) -> asyncio.Server:
+async def fixed_reply_server(answer: bytes) -> asyncio.Server:
     """A server that says just this to everybody."""
 
     async def say(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(answer)
-        await everything(reader)
+        await read_until_closed(reader)
         writer.close()
 
     return await asyncio.start_server(say, "127.0.0.1", 0)
 
 
 @pytest.mark.parametrize(
-    ("answer", "said"),
+    ("answer", "expected"),
     [
         (MAGIC + b"\0\0", "a1 speaks wire format 0, a2 speaks 2: upgrade a1, which runs"),
         (MAGIC + b"\0\3", "a1 speaks wire format 3, a2 speaks 2: upgrade a2, which runs"),
@@ -390,14 +397,14 @@ async def answering(answer: bytes) -> asyncio.Server:
     ],
 )
 async def test_unexpected_handshake_response_is_reported_with_its_cause(
-    answer: bytes, said: str
+    answer: bytes, expected: str
 ) -> None:
-    async with await answering(answer) as server:
+    async with await fixed_reply_server(answer) as server:
         address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        async with speaking(address, A2) as a2:
-            await a2.is_told()
+        async with linked(address, A2) as a2:
+            await a2.wait_until_rejected()
             assert not a2.link.connected
-    assert said in a2.rejected[0][1]
+    assert expected in a2.rejected[0][1]
 
 
 async def test_reconnect_backoff_grows_if_the_peer_closes_every_connection(
@@ -419,30 +426,32 @@ async def test_reconnect_backoff_grows_if_the_peer_closes_every_connection(
 
     server = await asyncio.start_server(welcome, "127.0.0.1", 0)
     monkeypatch.setattr(asyncio, "sleep", pause)
-    async with server, speaking(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", A2):
+    async with server, linked(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", A2):
         await until(lambda: calls == 12)
     assert max(pauses) == RETRY_MAX_S
 
 
 @given(st.lists(st.one_of([messages_of(kind) for kind in get_args(Message)]), max_size=30))
 @settings(max_examples=20)
-def test_every_message_type_is_delivered_in_both_directions(said: list[Any]) -> None:
+def test_every_message_type_is_delivered_in_both_directions(expected: list[Any]) -> None:
 
     async def converse() -> None:
-        first, second = Ear(), Ear()
+        first, second = RecordingListener(), RecordingListener()
         async with (
-            receiving(first) as at_a1,
-            receiving(second, A2) as at_a2,
-            speaking(at_a1, A2) as a2,
-            speaking(at_a2, A1, to="a2") as a1,
+            listening(first) as at_a1,
+            listening(second, A2) as at_a2,
+            linked(at_a1, A2) as a2,
+            linked(at_a2, A1, to="a2") as a1,
         ):
-            await asyncio.gather(a1.stands(), a2.stands())
-            for message in said:
+            await asyncio.gather(a1.wait_until_connected(), a2.wait_until_connected())
+            for message in expected:
                 a1.link.send(message)
                 a2.link.send(message)
-            await asyncio.gather(first.has_heard(len(said)), second.has_heard(len(said)))
-        assert first.heard == [(ReplicaId("a2", "disk-a2"), message) for message in said]
-        assert second.heard == [(ReplicaId("a1", "disk-a1"), message) for message in said]
+            await asyncio.gather(
+                first.wait_for_messages(len(expected)), second.wait_for_messages(len(expected))
+            )
+        assert first.messages == [(ReplicaId("a2", "disk-a2"), message) for message in expected]
+        assert second.messages == [(ReplicaId("a1", "disk-a1"), message) for message in expected]
 
     asyncio.run(converse())
 
@@ -458,8 +467,8 @@ async def test_health_reports_are_not_sent_to_an_earlier_release() -> None:
         writer.close()
 
     server = await asyncio.start_server(serve, "127.0.0.1", 0)
-    async with server, speaking(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", A2) as a2:
-        await a2.stands()
+    async with server, linked(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", A2) as a2:
+        await a2.wait_until_connected()
         a2.link.send(HealthReport(1, 1, 0, 0))
         a2.link.send(Handover(7))
         await until(lambda: len(bodies) >= 2)
@@ -480,8 +489,8 @@ async def test_send_buffer_is_bounded_if_the_peer_stops_reading() -> None:
         AsyncExitStack() as writers,
     ):
         address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        async with speaking(address, A2) as a2:
-            await a2.stands()
+        async with linked(address, A2) as a2:
+            await a2.wait_until_connected()
             (open_one,) = a2.link._connections
             for _ in range(100):
                 a2.link.send(large)
@@ -492,52 +501,52 @@ async def test_send_buffer_is_bounded_if_the_peer_stops_reading() -> None:
 
 
 async def test_link_reports_a_stopped_peer_and_reconnects_after_its_restart() -> None:
-    before, after = Ear(), Ear()
+    before, after = RecordingListener(), RecordingListener()
     address = f"127.0.0.1:{free_port()}"
     async with AsyncExitStack() as life:
-        await life.enter_async_context(receiving(before, at=address))
-        async with speaking(address, A2) as a2:
-            await a2.says(1, before, "disk-a2")
+        await life.enter_async_context(listening(before, at=address))
+        async with linked(address, A2) as a2:
+            await a2.send_until_received(1, before, "disk-a2")
             await life.aclose()
             await until(lambda: len(a2.refused) > 1)
             assert not a2.link.connected
-            async with receiving(after, at=address):
-                await a2.says(2, after, "disk-a2")
+            async with listening(after, at=address):
+                await a2.send_until_received(2, after, "disk-a2")
     assert (set(a2.refused), a2.rejected) == ({"a1"}, [])
 
 
 async def test_handshake_fails_for_a_wrong_untrusted_or_revoked_certificate(tmp_path: Path) -> None:
-    ear = Ear()
+    inbox = RecordingListener()
     certificates.create(tmp_path, find("one-site-3node"))
     mine, theirs = Credentials(tmp_path / "a1"), Credentials(tmp_path / "a2")
-    async with receiving(ear, tls=mine) as address:
-        async with speaking(address, A2, tls=theirs) as a2:
-            await a2.says(1, ear, "disk-a2")
-        async with speaking(address, A2, tls=Credentials(tmp_path / "a3")) as other:
-            await other.is_told()
+    async with listening(inbox, tls=mine) as address:
+        async with linked(address, A2, tls=theirs) as a2:
+            await a2.send_until_received(1, inbox, "disk-a2")
+        async with linked(address, A2, tls=Credentials(tmp_path / "a3")) as other:
+            await other.wait_until_rejected()
         (tmp_path / "a3" / CLUSTER_CA).write_bytes((tmp_path / SHOPS_CA).read_bytes())
-        async with speaking(address, A2, tls=Credentials(tmp_path / "a3")) as distrustful:
-            await distrustful.is_told()
-        async with speaking(address, A2, tls=theirs) as a2:
-            await a2.says(2, ear, "disk-a2")
+        async with linked(address, A2, tls=Credentials(tmp_path / "a3")) as distrustful:
+            await distrustful.wait_until_rejected()
+        async with linked(address, A2, tls=theirs) as a2:
+            await a2.send_until_received(2, inbox, "disk-a2")
             mine.revoke({"node/a2": datetime.now(UTC)})
-            await a2.is_told()
+            await a2.wait_until_rejected()
     assert "the certificate of node/a2 has been revoked" in a2.rejected[0][1]
     assert "a2 has the certificate of node/a3" in other.rejected[0][1]
     assert "failed the TLS handshake" in distrustful.rejected[0][1]
 
 
 async def test_nothing_is_sent_to_a_peer_whose_certificate_is_revoked(tmp_path: Path) -> None:
-    ear = Ear()
+    inbox = RecordingListener()
     certificates.create(tmp_path, find("one-site-3node"))
     mine = Credentials(tmp_path / "a2")
     async with (
-        receiving(ear, tls=Credentials(tmp_path / "a1")) as address,
-        speaking(address, A2, tls=mine) as a2,
+        listening(inbox, tls=Credentials(tmp_path / "a1")) as address,
+        linked(address, A2, tls=mine) as a2,
     ):
-        await a2.says(1, ear, "disk-a2")
+        await a2.send_until_received(1, inbox, "disk-a2")
         mine.revoke({"node/a1": datetime.now(UTC)})
-        await a2.is_told()
+        await a2.wait_until_rejected()
         assert not a2.link.connected
     assert "the certificate of node/a1 has been revoked" in a2.rejected[0][1]
 

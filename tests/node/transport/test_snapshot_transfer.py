@@ -37,7 +37,7 @@ def part(tmp_path: Path) -> Path:
     return tmp_path / "part"
 
 
-class Pauses:
+class GatedSleep:
     """A sleep that lets so many pass, then holds everybody until it is opened."""
 
     def __init__(self, passes: int = 1_000_000) -> None:
@@ -62,7 +62,7 @@ def kept(path: Path) -> bytes:
 
 @asynccontextmanager
 async def serving(
-    found: SnapshotFile, pauses: Pauses | None = None, sent: list[int] | None = None
+    found: SnapshotFile, pauses: GatedSleep | None = None, sent: list[int] | None = None
 ) -> AsyncIterator[str]:
     """A replica that offers `found`, at 1,000 bytes a second; yields its address."""
 
@@ -73,7 +73,9 @@ async def serving(
         raise AssertionError(what)
 
     told = (sent if sent is not None else []).append
-    sender = SnapshotSender(lambda: "c1", {"b1", "b2"}, find, 1000, told, sleep=pauses or Pauses())
+    sender = SnapshotSender(
+        lambda: "c1", {"b1", "b2"}, find, 1000, told, sleep=pauses or GatedSleep()
+    )
     us = Hello("kessai", "c1", "a1", "disk-a1", "a")
     listener = Listener(lambda: us, {}, unheard, unheard, sender.send)
     port = await listener.listen("127.0.0.1:0")
@@ -102,7 +104,7 @@ async def test_snapshot_is_transferred_intact_at_the_configured_rate(
     ready: SnapshotFile, part: Path
 ) -> None:
     sent: list[int] = []
-    pauses = Pauses()
+    pauses = GatedSleep()
     async with serving(ready, pauses, sent) as address:
         assert await fetched(address, part) == [min(n * CHUNK_BYTES, SIZE) for n in range(1, 7)]
     assert kept(part) == kept(ready.path)
@@ -113,7 +115,7 @@ async def test_snapshot_is_transferred_intact_at_the_configured_rate(
 async def test_interrupted_snapshot_download_resumes_at_its_offset(
     ready: SnapshotFile, part: Path
 ) -> None:
-    pauses = Pauses(passes=2)
+    pauses = GatedSleep(passes=2)
     async with serving(ready, pauses) as address:
         fetching = asyncio.create_task(fetched(address, part))
         await pauses.held.wait()
@@ -131,7 +133,7 @@ async def test_interrupted_snapshot_download_resumes_at_its_offset(
 
 
 @pytest.mark.parametrize(
-    ("request_", "said"),
+    ("request_", "expected"),
     [
         (with_fields(REQUEST, cluster_id="c2"), "'c2'"),
         (with_fields(REQUEST, cluster_id=""), "check its settings"),
@@ -141,17 +143,17 @@ async def test_interrupted_snapshot_download_resumes_at_its_offset(
     ],
 )
 async def test_snapshot_request_is_refused_for_an_unknown_cluster_node_or_snapshot(
-    request_: SnapshotRequest, said: str, ready: SnapshotFile, part: Path
+    request_: SnapshotRequest, expected: str, ready: SnapshotFile, part: Path
 ) -> None:
     async with serving(ready) as address:
-        with pytest.raises(SnapshotRefused, match=said):
+        with pytest.raises(SnapshotRefused, match=expected):
             await fetched(address, part, request_)
 
 
 async def test_concurrent_snapshot_requests_are_both_served(
     ready: SnapshotFile, tmp_path: Path
 ) -> None:
-    pauses = Pauses(passes=0)
+    pauses = GatedSleep(passes=0)
     async with serving(ready, pauses) as address:
         first = asyncio.create_task(fetched(address, tmp_path / "b1"))
         await pauses.held.wait()
@@ -168,7 +170,7 @@ async def test_snapshot_download_times_out_if_the_sender_stalls(
     ready: SnapshotFile, part: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshot_transfer, "STALLED_S", 1.0)
-    async with serving(ready, Pauses(passes=1)) as address:
+    async with serving(ready, GatedSleep(passes=1)) as address:
         with pytest.raises(TimeoutError, match=f"no data from {address}"):
             await fetched(address, part)
     assert kept(part) == kept(ready.path)[: 2 * CHUNK_BYTES]

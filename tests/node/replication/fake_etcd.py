@@ -1,7 +1,7 @@
 """The simulator's etcd, asked for the very transactions that a node's session sends (E2, E4, E5).
 
 When a request is carried out, whether its answer arrives, and what is answered instead, is for
-`World` and the test to say.
+`SimulatedCluster` and the test to say.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from coordinator.election_messages import (
 )
 from coordinator.keyvalue import Delete, Operation, Put, Unchanged
 from coordinator.records import Keys, LeaderRecord
-from coordinator.transactions import PutLeader, seen_in_listing, transaction
+from coordinator.transactions import PutLeader, state_from_listing, transaction
 from loadtest.simulator.etcd_state import Keyspace
 
 Answer = Won | CampaignLost | GuardPassed | GuardFailed | GuardUnknown
-News = LeaderSeen | ConfigurationSeen
+WatchEvent = LeaderSeen | ConfigurationSeen
 
 KEYS = Keys("cluster")
 
@@ -50,25 +50,25 @@ class Request:
 
 
 @dataclass(frozen=True, slots=True)
-class Outside:
+class PlannedSwitch:
     """A switch of the active site that a coordinator has planned on what it read (E5)."""
 
     configuration: Configuration
     revision: int
 
 
-class Registry:
-    """What etcd holds. `news` is what its watchers have not been told yet."""
+class FakeEtcd:
+    """What etcd holds. `watch_events` is what its watchers have not been told yet."""
 
     def __init__(self, configuration: Configuration) -> None:
         self.keyspace = Keyspace(())
         self.keyspace.revision = 4
-        self.news: list[News] = []
+        self.watch_events: list[WatchEvent] = []
         self.leader: LeaderRecord | None = None
         self.configuration = configuration
         self.configuration_revision = 0
         self.put_configuration(configuration)
-        self.news.clear()
+        self.watch_events.clear()
 
     @property
     def revision(self) -> int:
@@ -133,13 +133,15 @@ class Registry:
 
     # -- from outside ---------------------------------------------------------------------------
 
-    def plan_switch(self, to: str) -> Outside | None:
+    def plan_switch(self, to: str) -> PlannedSwitch | None:
         """What a coordinator would send now to make `to` active; None where it may not (E5)."""
         if switch_refusal(self.configuration, to):
             return None
-        return Outside(replace(self.configuration, active_site=to), self.configuration_revision)
+        return PlannedSwitch(
+            replace(self.configuration, active_site=to), self.configuration_revision
+        )
 
-    def switch_from_outside(self, outside: Outside) -> bool:
+    def switch_from_outside(self, outside: PlannedSwitch) -> bool:
         """The coordinator's transaction compares the configuration's revision, and no epoch."""
         return self.switch(outside.configuration, Unchanged(KEYS.configuration, outside.revision))
 
@@ -162,13 +164,13 @@ class Registry:
         before = self.revision
         made = self.keyspace.transact(guards, then).succeeded
         if self.revision != before:
-            seen = seen_in_listing(KEYS, self.keyspace.list(KEYS.prefix))
+            seen = state_from_listing(KEYS, self.keyspace.list(KEYS.prefix))
             assert seen.configuration is not None
             self.leader, self.configuration = seen.leader, seen.configuration
             self.configuration_revision = seen.configuration_revision
             for change in self.keyspace.last:
                 led = change.key == KEYS.leader
-                self.news.append(self.leader_seen() if led else self.configuration_seen())
+                self.watch_events.append(self.leader_seen() if led else self.configuration_seen())
         return made
 
 

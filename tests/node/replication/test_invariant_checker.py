@@ -14,21 +14,23 @@ from node.replication.interface import Fenced, Output, Proposed, ReadReady
 from node.replication.leader import Leader
 from node.replication.log import Entry
 from node.replication.messages import Ack, Append, Mismatch, Offer, Promise
-from tests.node.replication.solo import A1, A2, A3, Solo, append, chain
-from tests.node.replication.world import Disk, World
+from tests.node.replication.solo import A1, A2, A3, ReplicaHarness, append, chain
+from tests.node.replication.world import Disk, SimulatedCluster
 
 
-def knowing(*epochs: int) -> InvariantChecker:
+def checker_with_commits(*epochs: int) -> InvariantChecker:
     """One that has seen these entries committed."""
-    witness = InvariantChecker()
+    checker = InvariantChecker()
     for entry in chain(*epochs):
-        witness.committed[entry.index], witness.committed_by[entry.index] = entry, entry.epoch
-    return witness
+        checker.committed[entry.index], checker.committed_by[entry.index] = entry, entry.epoch
+    return checker
 
 
-def step(witness: InvariantChecker, solo: Solo, *applied: Entry, name: str = "a1") -> None:
+def step(
+    checker: InvariantChecker, solo: ReplicaHarness, *applied: Entry, name: str = "a1"
+) -> None:
     """The replica has done a step, in which it applied these."""
-    witness.check_step(name, 1, solo.replica, (), Output(apply=list(applied)))
+    checker.check_step(name, 1, solo.replica, (), Output(apply=list(applied)))
 
 
 OWN = chain(3, 3, 3)
@@ -85,65 +87,65 @@ def test_checker_detects_each_durability_and_quorum_violation(
 ) -> None:
     """The stateful tests cover the opposite case: no false alarms in correct runs."""
     with pytest.raises(Violation, match=words):
-        see(knowing(3, 3, 3))
+        see(checker_with_commits(3, 3, 3))
 
 
 def test_checker_detects_two_entries_applied_at_one_index() -> None:
     """It also detects a follower that applies an entry which no leader committed."""
-    witness, solo = knowing(3), Solo()
+    checker, solo = checker_with_commits(3), ReplicaHarness()
     with pytest.raises(Violation, match="agreement"):
-        step(witness, solo, chain(4)[0])
+        step(checker, solo, chain(4)[0])
     with pytest.raises(Violation, match="which no leader committed"):
         step(InvariantChecker(), solo, chain(4)[0])
 
 
 def test_checker_detects_a_leader_that_lacks_a_committed_entry() -> None:
     """A stale leader may lack entries that were committed in a later epoch."""
-    witness, solo = knowing(3), Solo()
+    checker, solo = checker_with_commits(3), ReplicaHarness()
     solo.lead(10)
-    witness.committed_by[1] = 9
+    checker.committed_by[1] = 9
     with pytest.raises(Violation, match="durability"):
-        step(witness, solo)
-    witness.committed_by[1] = 11
-    step(witness, solo)
+        step(checker, solo)
+    checker.committed_by[1] = 11
+    step(checker, solo)
 
 
 def test_checker_detects_two_leaders_in_one_epoch() -> None:
-    witness, solo = InvariantChecker(), Solo()
+    checker, solo = InvariantChecker(), ReplicaHarness()
     solo.lead(10)
-    step(witness, solo)
-    step(witness, solo)
+    step(checker, solo)
+    step(checker, solo)
     for name, life in (("a2", 1), ("a1", 2)):
         with pytest.raises(Violation, match="one leader an epoch"):
-            witness.check_step(name, life, solo.replica, (), Output())
+            checker.check_step(name, life, solo.replica, (), Output())
 
 
 def test_checker_detects_a_fenced_leader_committing_an_entry_its_successor_lacks() -> None:
-    witness, fenced, later = InvariantChecker(), Solo(), Solo()
+    checker, fenced, later = InvariantChecker(), ReplicaHarness(), ReplicaHarness()
     fenced.serve(10)
-    step(witness, fenced, fenced.state.log.at(1))
+    step(checker, fenced, fenced.state.log.at(1))
     fenced.feed(Proposed(1, b"x"))
-    later.hear(A2, append(10, [fenced.state.log.at(1)]))
+    later.receive(A2, append(10, [fenced.state.log.at(1)]))
     later.lead(12)
-    step(witness, later, name="a2")
+    step(checker, later, name="a2")
     with pytest.raises(Violation, match="the leader of 12 is without it"):
-        step(witness, fenced, fenced.state.log.at(2))
+        step(checker, fenced, fenced.state.log.at(2))
 
 
 def test_checker_detects_an_older_epochs_entry_committed_without_a_current_one() -> None:
-    witness, solo = InvariantChecker(), Solo()
-    solo.hear(A2, append(9, chain(9)))
+    checker, solo = InvariantChecker(), ReplicaHarness()
+    solo.receive(A2, append(9, chain(9)))
     solo.lead(10)
-    step(witness, solo)
+    step(checker, solo)
     old, start = solo.state.log.at(1), solo.state.log.at(2)
     with pytest.raises(Violation, match="T7"):
-        step(witness, solo, old)
-    step(witness, solo, old, start)
+        step(checker, solo, old)
+    step(checker, solo, old, start)
 
 
 def test_checker_detects_an_ack_sent_before_its_fsync() -> None:
     """A simulated replica treats every write as durable immediately."""
-    world = World({"a": ["a1", "a2", "a3"]})
+    world = SimulatedCluster({"a": ["a1", "a2", "a3"]})
     world.elect("a1")
     world.propose("a1")
     state = world.replica("a2").state
@@ -154,57 +156,57 @@ def test_checker_detects_an_ack_sent_before_its_fsync() -> None:
 
 def test_checker_detects_a_leader_sending_entries_that_are_not_in_its_log() -> None:
     """This also works if the log is known only from earlier messages."""
-    witness, solo = InvariantChecker(), Solo(chain(3, 3), promised=3)
+    checker, solo = InvariantChecker(), ReplicaHarness(chain(3, 3), promised=3)
     solo.lead(10)
-    step(witness, solo)
-    witness.check_message(A1, append(10, chain(3, 3)), 10, ())
+    step(checker, solo)
+    checker.check_message(A1, append(10, chain(3, 3)), 10, ())
     with pytest.raises(Violation, match="another entry 2"):
-        witness.check_message(A1, append(10, chain(3, 2)), 10, ())
+        checker.check_message(A1, append(10, chain(3, 2)), 10, ())
     with pytest.raises(Violation, match="another entry 1"):
-        witness.check_message(A1, append(10, after=chain(4)[0]), 10, ())
-    witness, first = InvariantChecker(), chain(3)[0]
-    witness.check_message(A1, append(10, chain(10, after=first), after=first), 10, ())
+        checker.check_message(A1, append(10, after=chain(4)[0]), 10, ())
+    checker, first = InvariantChecker(), chain(3)[0]
+    checker.check_message(A1, append(10, chain(10, after=first), after=first), 10, ())
     with pytest.raises(Violation, match="another entry 2"):
-        witness.check_message(A1, append(10, chain(10, after=first, mark="x"), after=first), 10, ())
+        checker.check_message(A1, append(10, chain(10, after=first, mark="x"), after=first), 10, ())
 
 
 def test_checker_detects_a_stale_read() -> None:
-    witness, solo = knowing(3), Solo()
-    witness.record_read("a1", 1, 5)
+    checker, solo = checker_with_commits(3), ReplicaHarness()
+    checker.record_read("a1", 1, 5)
     with pytest.raises(Violation, match="R1"):
-        witness.check_step("a1", 1, solo.replica, (), Output(answer=[ReadReady(5)]))
+        checker.check_step("a1", 1, solo.replica, (), Output(responses=[ReadReady(5)]))
 
 
 def test_checker_detects_a_membership_change_that_the_leader_did_not_request() -> None:
     mine, others = (Configuration("c", "a", {"a": frozenset({A1, other})}, 1) for other in (A2, A3))
-    witness = InvariantChecker()
-    witness.changes[7] = ChangeConfiguration(1, 7, 4, mine)
-    witness.check_change_author(7, 9, mine)
+    checker = InvariantChecker()
+    checker.changes[7] = ChangeConfiguration(1, 7, 4, mine)
+    checker.check_change_author(7, 9, mine)
     with pytest.raises(Violation, match="E4"):
-        witness.check_change_author(7, 9, others)
+        checker.check_change_author(7, 9, others)
     with pytest.raises(Violation, match="E4"):
-        witness.check_change_author(8, 9, mine)
+        checker.check_change_author(8, 9, mine)
 
 
 def test_checker_detects_a_membership_change_abandoned_after_it_was_sent() -> None:
-    witness, solo = InvariantChecker(), Solo()
+    checker, solo = InvariantChecker(), ReplicaHarness()
     solo.serve(10)
     leader = solo.replica.role
     assert isinstance(leader, Leader)
     sent = ChangeConfiguration(1, 10, leader.revision, leader.configuration)
-    step(witness, solo)
+    step(checker, solo)
     with pytest.raises(Violation, match="S4"):
-        witness.check_step("a1", 1, solo.replica, (), Output(ask_registry=[sent]))
+        checker.check_step("a1", 1, solo.replica, (), Output(etcd_requests=[sent]))
 
 
 def test_checker_detects_a_read_served_without_quorum_confirmation() -> None:
-    witness, solo = InvariantChecker(), Solo()
+    checker, solo = InvariantChecker(), ReplicaHarness()
     solo.serve(10)
     acks = chain(10)
-    witness.check_message(A1, append(10, acks), 10, acks)
-    witness.check_message(A2, Ack(10, 1, 1), 10, acks)
-    witness.record_read("a1", 1, 5)
+    checker.check_message(A1, append(10, acks), 10, acks)
+    checker.check_message(A2, Ack(10, 1, 1), 10, acks)
+    checker.record_read("a1", 1, 5)
     with pytest.raises(Violation, match="R1: a1 answers a read, and since it was asked had a1"):
-        witness.check_step("a1", 1, solo.replica, (), Output(answer=[ReadReady(5)]))
-    witness.check_message(A2, Ack(10, 2, 1), 10, acks)
-    witness.check_step("a1", 1, solo.replica, (), Output(answer=[ReadReady(5)]))
+        checker.check_step("a1", 1, solo.replica, (), Output(responses=[ReadReady(5)]))
+    checker.check_message(A2, Ack(10, 2, 1), 10, acks)
+    checker.check_step("a1", 1, solo.replica, (), Output(responses=[ReadReady(5)]))

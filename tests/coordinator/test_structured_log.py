@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from coordinator.journal import DETAIL_CHARACTERS, Journal
+from coordinator.structured_log import DETAIL_CHARACTERS, StructuredLog
 
 
 class Disk(io.RawIOBase):
@@ -40,14 +40,14 @@ class Disk(io.RawIOBase):
 @pytest.mark.parametrize("room", [0, 30])
 def test_log_lines_dropped_on_a_full_disk_are_counted_after_recovery(room: int) -> None:
     disk = Disk()
-    journal = Journal("node", "a1", disk)
-    journal.say("started", "disk d1")
+    log = StructuredLog("node", "a1", disk)
+    log.write("started", "disk d1")
     disk.room = room
-    journal.say("halted", "the disk is full")
-    journal.say("follower", "a2 leads")
+    log.write("halted", "the disk is full")
+    log.write("follower", "a2 leads")
     disk.room = 1_000_000
-    journal.say("serving", "epoch 7")
-    journal.say("stopped", "")
+    log.write("serving", "epoch 7")
+    log.write("stopped", "")
     assert disk.events() == [
         ("started", "disk d1"),
         ("dropped", "2 events before this one"),
@@ -58,16 +58,16 @@ def test_log_lines_dropped_on_a_full_disk_are_counted_after_recovery(room: int) 
 
 def test_unencodable_log_line_is_dropped_and_a_long_one_truncated() -> None:
     disk = Disk()
-    journal = Journal("coordinator", "ca", disk)
-    journal.say("broken", os.fsdecode(b"\xff.json: no such file"))
-    journal.say("stopped", "x" * 1_000_000)
+    log = StructuredLog("coordinator", "ca", disk)
+    log.write("broken", os.fsdecode(b"\xff.json: no such file"))
+    log.write("stopped", "x" * 1_000_000)
     assert disk.events() == [("dropped", "1 events before this one"), ("stopped", "x" * 2000)]
     assert DETAIL_CHARACTERS == 2000
 
 
 def test_log_line_includes_machine_readable_facts() -> None:
     disk = Disk()
-    Journal("node", "a1", disk).say("serving", "epoch 7 from index 12", {"epoch": 7})
+    StructuredLog("node", "a1", disk).write("serving", "epoch 7 from index 12", {"epoch": 7})
     (line,) = disk.content.splitlines()
     assert json.loads(line)["facts"] == {"epoch": 7}
 
@@ -75,10 +75,10 @@ def test_log_line_includes_machine_readable_facts() -> None:
 def test_logging_does_not_block_if_the_stderr_pipe_is_full() -> None:
     """A hung log collector must not stop the nodes."""
     program = """
-from coordinator.journal import Journal
-journal = Journal("node", "a1")
+from coordinator.structured_log import StructuredLog
+log = StructuredLog("node", "a1")
 for number in range(10_000):
-    journal.say("alarm", f"number {number}")
+    log.write("alarm", f"number {number}")
 """
     with subprocess.Popen([sys.executable, "-c", program], stderr=subprocess.PIPE) as process:
         try:
@@ -91,7 +91,7 @@ for number in range(10_000):
 
 def test_log_line_has_a_timestamp_with_a_time_zone():
     disk = Disk()
-    Journal("node", "a1", disk).say("started", "")
+    StructuredLog("node", "a1", disk).write("started", "")
     line = json.loads(disk.content)
     assert line["time"].endswith("+09:00")
     assert round(datetime.fromisoformat(line["time"]).timestamp() * 1000) == line["at_ms"]

@@ -24,14 +24,14 @@ NO_FACTS: Final[Mapping[str, int | str]] = {}
 _JST: Final = timezone(timedelta(hours=9))
 
 
-class Journal:
+class StructuredLog:
     """A non-blocking JSON logger that adds the process name and time to each event.
 
     Lines that cannot be written are dropped, and the next successful write reports how many.
     """
 
     def __init__(self, role: str, name: str, out: io.RawIOBase | None = None) -> None:
-        """`role` is "node" or "coordinator". `out` has no buffer: it would keep parts of lines."""
+        """`role` is "node" or "coordinator". `out` must be unbuffered."""
         self._writer = {role: name}
         self._log_file = os.environ.get(LOG_FILE) if out is None else None
         if out is None:
@@ -43,17 +43,19 @@ class Journal:
         self._dropped = 0
         self._torn = False
 
-    def say(self, kind: str, detail: str, facts: Mapping[str, int | str] = NO_FACTS) -> None:
+    def write(self, kind: str, detail: str, facts: Mapping[str, int | str] = NO_FACTS) -> None:
         """Log an event: a fixed `kind`, a human-readable `detail` and machine-readable `facts`."""
         if self._log_file:
             rotate_stderr(Path(self._log_file))
-        if self._dropped and self._write("dropped", f"{self._dropped} events before this one"):
+        if self._dropped and self._write_line("dropped", f"{self._dropped} events before this one"):
             self._dropped = 0
-        if self._dropped or not self._write(kind, detail, facts):
+        if self._dropped or not self._write_line(kind, detail, facts):
             self._dropped += 1
 
-    def _write(self, kind: str, detail: str, facts: Mapping[str, int | str] = NO_FACTS) -> bool:
-        """Write one line. False if that cannot be done, or not to its end."""
+    def _write_line(
+        self, kind: str, detail: str, facts: Mapping[str, int | str] = NO_FACTS
+    ) -> bool:
+        """Write one JSON line; return False if it was not written completely."""
         fields: dict[str, object] = {"event": kind, "detail": detail[:DETAIL_CHARACTERS]}
         if facts:
             fields["facts"] = facts
@@ -75,7 +77,7 @@ class Journal:
         return True
 
 
-def print_error(words: str) -> None:
+def print_error(description: str) -> None:
     """Print to stderr, ignoring write errors."""
     with contextlib.suppress(OSError, ValueError):
-        print(words, file=sys.stderr, flush=True)
+        print(description, file=sys.stderr, flush=True)
