@@ -1,4 +1,4 @@
-"""The load generator, drills, checkers, simulator and the root command."""
+"""Load tests, drills, benchmarks, checkers, the simulator and the root command."""
 
 import sys
 

@@ -99,6 +99,7 @@ class _Replica:
             next(lines)
 
     def time_audit(self, *, full: bool = False) -> float:
+        """Run an audit and return its duration in seconds. Raises `AuditFailed`."""
         started = time.perf_counter()
         report = self._store.audit(0, AuditJob(incremental=not full)).result()
         if report.problem or report.records != self._records:
@@ -109,13 +110,13 @@ class _Replica:
         self._store.close()
 
     def persisted(self, number: int) -> None:
-        pass
+        """Ignore the store's notification that a write is durable."""
 
     def applied(self, index: int, receipts: list[tuple[int, tuple[Receipt, ...]]]) -> None:
-        pass
+        """Ignore the store's notification that an entry is applied."""
 
     def failed(self, reason: str) -> None:
-        pass  # the next call to the store raises it
+        """Ignore the store's failure notification."""  # the next call to the store raises it
 
     def _command(self, number: int) -> Command:
         """A sale, or a partial refund of a random sale from anywhere in the history."""

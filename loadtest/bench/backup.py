@@ -66,7 +66,7 @@ class BackupBenchmark:
     def __init__(self, ready: Ready, folder: Path, say: Callable[[str], None]) -> None:
         cluster = ready().cluster
         assert isinstance(cluster, ProcessCluster), "see `cluster_target`"
-        self._cluster, self._ready, self._folder, self._say = cluster, ready, folder, say
+        self._cluster, self._ready, self._folder, self._log = cluster, ready, folder, say
         self._key, self._topology = folder / "key.txt", folder / "topology.toml"
         self._repeated: list[str] = []
         self._recipient = keys.generate(self._key)
@@ -96,18 +96,19 @@ class BackupBenchmark:
         return BackupResult(records, *sizes, node_peak_mib, commands, throughput, self._repeated)
 
     def _throughput(self, rounds: int, seconds: float) -> dict[str, list[float]]:
+        """Measure requests/s with and without a running backup, in interleaved rounds."""
         rates: dict[str, list[float]] = {mode: [] for mode in _MODES}
         self._rate("warm-up", min(seconds, 3.0))
         for number, order in interleave(list(_MODES), rounds):
-            self._say(f"round {number} of {rounds}")
+            self._log(f"round {number} of {rounds}")
             for mode in order:
                 with nullcontext() if mode == NO_BACKUP else self._backing_up(*_MODES[mode]):
                     rates[mode].append(self._rate(mode, seconds))
-                    self._say(f"  {mode}: {rates[mode][-1]:,.0f} requests/s")
+                    self._log(f"  {mode}: {rates[mode][-1]:,.0f} requests/s")
         return rates
 
     def _rate(self, mode: str, seconds: float) -> float:
-        """Requests/s. A leader change fails one measurement, and must not end a long run."""
+        """Measure requests/s, repeating the measurement if a leader change fails it."""
         while True:
             server = self._ready()
             try:
@@ -116,17 +117,19 @@ class BackupBenchmark:
                 if len(self._repeated) == _MAX_REPEATS:
                     raise
                 self._repeated.append(f"{mode}: {problem}")
-                self._say(f"  repeating {self._repeated[-1]}")
+                self._log(f"  repeating {self._repeated[-1]}")
 
     @contextmanager
     def _backing_up(self, *options: str) -> Iterator[None]:
-        """A service that has caught up before the block, and has all its payments after it."""
+        """Run a backup service that is caught up both before and after the block."""
         target = self._folder / "running"
 
         def catch_up() -> None:
+            """Wait until the backup covers the present. Raises `BenchError` on a timeout."""
             now_ms = wall_ms()
 
             def is_current() -> bool:
+                """Whether the backup has caught up. Raises `BenchError` if the service exited."""
                 if service.poll() is not None:
                     raise BenchError(f"the backup service exited: {self._errors()}")
                 return any((each.until_ms or 0) >= now_ms for each in _newest(target))
@@ -140,10 +143,12 @@ class BackupBenchmark:
             catch_up()
 
     def _service(self, target: Path) -> tuple[str | Path, ...]:
+        """Return the `kessai backup` arguments that run the backup service."""
         return "run", "--topology", self._topology, "--to", target, "--recipient", self._recipient
 
     def _time(self, *arguments: str | Path) -> tuple[Usage, bytes]:
-        self._say(f"kessai backup {arguments[0]}")
+        """Run a `kessai backup` command, and return its time, peak memory and output."""
+        self._log(f"kessai backup {arguments[0]}")
         started, peak_mib = time.perf_counter(), 0.0
         with self._process(*arguments, "--json") as process:
             while process.poll() is None:
@@ -153,11 +158,12 @@ class BackupBenchmark:
         if process.returncode:
             raise BenchError(f"backup {arguments[0]} failed: {output.decode()}{self._errors()}")
         seconds = time.perf_counter() - started
-        self._say(f"  {seconds:.1f} s, peak {peak_mib:.0f} MiB")
+        self._log(f"  {seconds:.1f} s, peak {peak_mib:.0f} MiB")
         return Usage(seconds, peak_mib), output
 
     @contextmanager
     def _process(self, *arguments: str | Path) -> Iterator[subprocess.Popen[bytes]]:
+        """Run `kessai backup` as a child process for the duration of the block."""
         command = [sys.executable, "-m", "kessai", "backup", *map(str, arguments)]
         with (
             (self._folder / "stderr").open("wb") as errors,
@@ -172,9 +178,11 @@ class BackupBenchmark:
                 process.wait()
 
     def _errors(self) -> str:
+        """Return the end of the last backup command's standard error."""
         return (self._folder / "stderr").read_text()[-1000:]
 
 
 def _newest(target: Path) -> list[TimelineSummary]:
+    """Return the summary of the target's latest backup timeline, as a list of at most one."""
     repository = Repository(DirectoryTarget(target))
     return [summarise(repository, each) for each in repository.timelines()[-1:]]

@@ -40,10 +40,11 @@ def enter_namespace(topologies: Sequence[Topology], say: Callable[[str], None]) 
 
 
 def echo_target() -> Target:
-    """The no-op server."""
+    """Return the benchmark target for the no-op gRPC server."""
 
     @contextmanager
     def start() -> Iterator[Ready]:
+        """Run the no-op server in a child process for the duration of the block."""
         command = [sys.executable, "-m", "loadtest.bench.servers", "127.0.0.1:0"]
         with _child("the echo server", command) as (pid, port):
             yield lambda: Server(f"127.0.0.1:{port}", {"server": (pid,)})
@@ -67,6 +68,7 @@ def cluster_target(
 
     @contextmanager
     def start() -> Iterator[Ready]:
+        """Run a new, optionally preloaded cluster for the duration of the block."""
         with (
             _folder() as root,
             opened(kind, topology, root, say=say, **options) as cluster,
@@ -88,6 +90,7 @@ def etcd_target(
 
     @contextmanager
     def start() -> Iterator[Ready]:
+        """Run only the topology's etcd members for the duration of the block."""
         with _folder() as root, opened(kind, topology, root, say=say) as cluster:
             cluster.start()
             yield etcd_peer.keep_only_etcd(cluster)
@@ -111,6 +114,7 @@ def baseline_target(
 
     @contextmanager
     def start() -> Iterator[Ready]:
+        """Run the other checkout's cluster for the duration of the block."""
         with (
             _folder() as root,
             _child(name, [*command, str(root), str(payments), *delay]) as (_, started_s),
@@ -148,6 +152,7 @@ def _child(name: str, command: Sequence[str]) -> Iterator[tuple[int, str]]:
 
 @contextmanager
 def _folder() -> Iterator[Path]:
+    """Create a temporary directory for one benchmark cluster."""
     # Not in /tmp, which may be a tmpfs where fsync is free.
     runs = STATE / "runs"
     runs.mkdir(parents=True, exist_ok=True)
@@ -156,6 +161,7 @@ def _folder() -> Iterator[Path]:
 
 
 def _ready(cluster: ProcessCluster) -> Server:
+    """Wait until the cluster is fully replicated, and return its leader as a `Server`."""
     try:
         leader = ClusterObserver(cluster, EventLog()).await_leader(
             _READY_TIMEOUT_S,
@@ -175,6 +181,7 @@ def _ready(cluster: ProcessCluster) -> Server:
 
 
 def _database_parts(cluster: PatroniCluster, primary: str) -> Mapping[str, Sequence[int]]:
+    """Return the pids of the PostgreSQL primary, the standbys and Patroni."""
     found: dict[str, list[int]] = {"primary": [], "standbys": [], "Patroni": []}
     for name, server in cluster.servers.items():
         found["primary" if name == primary else "standbys"] += [p.pid for p in server.postmasters()]
@@ -193,6 +200,7 @@ def parts(cluster: ProcessCluster, leader: str) -> Mapping[str, Sequence[int]]:
 
 
 def _part(topology: Topology, name: str, leader: str) -> str:
+    """Return the group under which a process's CPU time is reported, such as "leader"."""
     if topology.postgres and name in topology.terminal_endpoints:
         return "nodes"
     if name == leader:

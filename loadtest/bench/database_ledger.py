@@ -72,7 +72,7 @@ def fill(dsn: str, cluster: str, payments: int, say: Callable[[str], None]) -> N
 
 @contextmanager
 def _without_indexes(connection: Connection) -> Iterator[None]:
-    """One sort costs the primary and the standbys less than an insertion for every row."""
+    """Drop the indexes during a bulk load, since rebuilding them is cheaper than updating them."""
     statements = connection.execute(_INDEXES).fetchall()
     for drop, _ in statements:
         connection.execute(drop)
@@ -82,6 +82,7 @@ def _without_indexes(connection: Connection) -> Iterator[None]:
 
 
 def _checkpoint(dsn: str) -> None:
+    """Wait until a server has the preloaded ledger, then force a checkpoint."""
     deadline = time.monotonic() + _REPLAY_TIMEOUT_S
     with connect(dsn, primary=False) as connection:
         while connection.execute(HAS_META).fetchone() != (True,):
@@ -99,6 +100,7 @@ class _StreamedRecords(MemoryStorage):
         self._write_row = write_row
 
     def put(self, table: Table, rows: Sequence[tuple[str, bytes]]) -> None:
+        """Stream payment records to the database, and keep other rows in memory."""
         if table is not Table.RECORD:
             super().put(table, rows)
             return

@@ -36,7 +36,7 @@ def encode_transaction(sale: pb.SettleRequest) -> bytes:
 
 
 def decode_result(response: bytes) -> pb.SettleReply:
-    """An approval only if the transaction stored the sale."""
+    """Decode etcd's response as an approval if the transaction stored the sale."""
     return _STORED if rpc.TxnResponse.FromString(response).succeeded else _EXISTS
 
 
@@ -47,6 +47,7 @@ class _EtcdChannel:
         self._channel = channel
 
     def unary_unary(self, method: str, *arguments: Any, **options: Any) -> Any:
+        """Return a stub method, mapping `Settle` to an etcd transaction."""
         if not method.endswith("/Settle"):
             return self._channel.unary_unary(method, *arguments, **options)
         return self._channel.unary_unary("/etcdserverpb.KV/Txn", encode_transaction, decode_result)
@@ -65,6 +66,7 @@ def keep_only_etcd(cluster: ProcessCluster) -> Callable[[], Server]:
         cluster.set_network(delays)
 
     def ready() -> Server:
+        """Wait for etcd's leader, delete earlier sales, and return it as a `Server`."""
         leader = cluster.wait(cluster.etcd_leader, _TIMEOUT_S, 0.1)
         if not leader:
             raise BenchError(f"etcd has no leader after {_TIMEOUT_S:.0f} s")

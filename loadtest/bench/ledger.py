@@ -87,7 +87,7 @@ def fill(disks: Sequence[Path], payments: int) -> None:
 
 
 def _settle(file: Path, payments: int) -> tuple[Entry, dict[str, Tally]]:
-    """Makes a database with this ledger in the place of `file`; its last entry and its tallies."""
+    """Create a database with this ledger at `file`, and return its last entry and tallies."""
     file.unlink()
     schema.create(file, disk_id="")
     rows = _Rows(file)
@@ -116,15 +116,18 @@ class _Rows(MemoryStorage):
         self.tallies: dict[str, Tally] = {}
 
     def get(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
+        """Read rows from memory. Payment records always appear absent."""
         return {} if table is Table.RECORD else super().get(table, keys)
 
     def put(self, table: Table, rows: Sequence[tuple[str, bytes]]) -> None:
+        """Write payment records to the database, and keep other rows in memory."""
         if table is Table.RECORD:
             self.write(table, rows)
         else:
             super().put(table, rows)
 
     def write(self, table: Table, rows: Sequence[tuple[str, bytes]]) -> None:
+        """Insert rows with their checksums, and update the table's tally."""
         crcs = [row_crc(table, key, value) for key, value in rows]
         self.connection.executemany(
             "INSERT INTO ledger (tab, key, value, crc) VALUES (?, ?, ?, ?)",

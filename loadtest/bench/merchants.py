@@ -98,16 +98,20 @@ class ImportBenchmark:
                 before = after
 
     def _parts(self, old: Registry, new: Registry, base: int) -> list[bytes]:
+        """Split a registry change into parts that fit the message size limit."""
         return registry.split(old, new, base, self._topology.limits.message_bytes)
 
     def _measure(self) -> Phase:
+        """Measure payment throughput for the configured duration."""
         end = perf_counter() + self._seconds
         return uvloop.run(self._load(lambda: perf_counter() >= end))
 
     def _measure_import(self, parts: Sequence[bytes]) -> Phase:
+        """Measure payment throughput while a registry upload runs."""
         stopped = threading.Event()
 
         def check(sent: int) -> None:
+            """Abort the upload if the load has stopped."""
             if stopped.is_set():
                 raise BenchError("the load has stopped")
 
@@ -121,6 +125,7 @@ class ImportBenchmark:
         return phase
 
     async def _load(self, is_done: Callable[[], bool]) -> Phase:
+        """Send closed-loop sales until `is_done`, and return the measurement."""
         samples: list[Sample] = []
         async with dial(self._server.address, self._server.tls) as channel:
             await wait_connected(channel, self._server.address)
@@ -134,6 +139,7 @@ class ImportBenchmark:
         return Phase(approved / seconds, quantile(latencies, 0.99), approved, failed, seconds)
 
     def _sales(self) -> Iterator[SettleRequest]:
+        """Yield sales from a sample of the registry's terminals, without end."""
         owners, source = list(self._registry.terminals.items()), requests()
         for stan in itertools.count(1):
             for terminal, merchant in owners[:: max(1, len(owners) // PAYING_TERMINALS)]:

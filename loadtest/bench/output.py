@@ -80,6 +80,7 @@ def as_json(results: Results) -> dict[str, Any]:
 
 
 def _comparison(found: Comparison) -> Iterator[str]:
+    """Yield the text table of one case, with the ratios between targets."""
     yield f"\n{found.case}"
     rows = [["", "requests/s", "p50 ms", "p99 ms", "failed"]]
     for name, rounds in found.rounds.items():
@@ -101,6 +102,7 @@ def _comparison(found: Comparison) -> Iterator[str]:
 
 
 def _overload(name: str, rounds: Sequence[OverloadResult]) -> Iterator[str]:
+    """Yield the text table of one target's overload experiment."""
     yield f"\noverload, {name}"
     rows = []
     for title, metric, form in _OVERLOAD_ROWS:
@@ -114,14 +116,17 @@ def _overload(name: str, rounds: Sequence[OverloadResult]) -> Iterator[str]:
 
 
 def _spread(spread: Spread) -> dict[str, float]:
+    """Convert a spread to its JSON form: min, median and max."""
     return {"min": spread.least, "median": spread.median, "max": spread.greatest}
 
 
 def _cell(spread: Spread, form: str = ".2f") -> str:
+    """Format a spread as `median (min to max)`."""
     return f"{spread.median:{form}} ({spread.least:{form}} to {spread.greatest:{form}})"
 
 
 def _table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
+    """Yield the rows as lines with aligned columns."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
         yield "  " + "  ".join(map(str.ljust, row, widths)).rstrip()

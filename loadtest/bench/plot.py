@@ -23,7 +23,7 @@ _TITLES: Final = {
 
 
 def as_svg(comparisons: Sequence[Comparison]) -> str:
-    """Each point is the median of all rounds; its bar spans the min and max throughput."""
+    """Draw the plot. Each point is a median, and its bar spans the min and max throughput."""
     names = [name for name in comparisons[0].rounds if name != UNARY_ECHO]
     colours = {name: _COLOURS[number % len(_COLOURS)] for number, name in enumerate(names)}
     rows = [
@@ -41,10 +41,12 @@ def as_svg(comparisons: Sequence[Comparison]) -> str:
 
 
 def _load(comparison: Comparison) -> float:
+    """Return a case's offered load: requests in flight, or the arrival rate."""
     return comparison.case.in_flight or comparison.case.arrival_rate
 
 
 def _panel(found: Sequence[Comparison], names: Sequence[str], percentile: str) -> dict[str, Any]:
+    """Compute the axes and points of one latency percentile's panel."""
     series = {
         name: [
             (_load(each), each.spread(name, "rate"), each.spread(name, f"{percentile}_ms").median)
@@ -60,9 +62,11 @@ def _panel(found: Sequence[Comparison], names: Sequence[str], percentile: str) -
     high = math.floor(math.log10(max(ms for _, _, ms in points))) + 1
 
     def x(rate: float) -> float:
+        """Convert a throughput to its horizontal position in the panel."""
         return round(_WIDTH * rate / (steps * step), 1)
 
     def y(ms: float) -> float:
+        """Convert a latency to its vertical position on the logarithmic axis."""
         return round(_HEIGHT * (high - math.log10(ms)) / (high - low), 1)
 
     return {

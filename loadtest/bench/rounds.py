@@ -189,7 +189,7 @@ class Benchmark:
         self._targets = targets
         self._overload = overload
         self._schedule = schedule
-        self._say = say
+        self._log = say
         self._stacks = {target.name: ExitStack() for target in targets}
         self._running: dict[str, Ready] = {}
         self._results = Results([], terminals=terminals)
@@ -214,6 +214,7 @@ class Benchmark:
         return self._results
 
     def _rounds(self, targets: Sequence[Target]) -> Iterator[tuple[str, Target]]:
+        """Yield a label and a target for every round, in interleaved order."""
         for number, order in interleave(targets, self._schedule.rounds):
             for target in order:
                 yield f"round {number}/{self._schedule.rounds}, {target.name}", target
@@ -221,12 +222,14 @@ class Benchmark:
                     self._stop(target)
 
     def _measure_cases(self, label: str, target: Target) -> None:
+        """Measure every case on one target, and add the results to their comparisons."""
         ready, done = self._start(target), dict[Case, Measurement]()
 
         def once(case: Case) -> Measurement:
+            """Measure a case, or return its result if this round already has one."""
             if case not in done:
                 found = done[case] = self._measure(ready(), case, self._schedule.seconds)
-                self._say(f"{label}, {case}: {found.rate:,.0f}/s, p50 {found.p50_ms:.1f} ms")
+                self._log(f"{label}, {case}: {found.rate:,.0f}/s, p50 {found.p50_ms:.1f} ms")
             return done[case]
 
         for each in self._results.comparisons:
@@ -235,19 +238,22 @@ class Benchmark:
                 each.rounds[UNARY_ECHO].append(once(Case(Mode.UNARY, each.case.in_flight)))
 
     def _measure(self, server: Server, case: Case, seconds: float) -> Measurement:
+        """Run one measurement on a new event loop."""
         return uvloop.run(measure(server, case, seconds, self._source))
 
     def _measure_overload(self, label: str, target: Target, plan: OverloadPlan) -> None:
+        """Run the overload experiment on a target, and stop it if it does not recover."""
         cluster = self._start(target)().cluster
         assert cluster is not None
         result = run_overload(cluster, plan)
         self._results.overload.setdefault(target.name, []).append(result)
-        self._say(f"{label}, overload: {result}")
+        self._log(f"{label}, overload: {result}")
         if result.recovery_s is None:  # its backlog would distort the next measurement
             cluster.kill([node.name for node in cluster.topology.nodes])
             self._stop(target)
 
     def _start(self, target: Target) -> Ready:
+        """Start and warm up a target unless it is running, and return its `Ready` function."""
         name, schedule = target.name, self._schedule
         if name not in self._running:
             self._running[name] = self._stacks[name].enter_context(target.start())
@@ -263,6 +269,7 @@ class Benchmark:
         return self._running[name]
 
     def _stop(self, target: Target) -> None:
+        """Stop a target if it is running."""
         self._running.pop(target.name, None)
         self._stacks[target.name].close()
 
@@ -306,6 +313,7 @@ async def measure(
 
 
 async def _send(channel: grpc.aio.Channel, case: Case, seconds: float, source: Requests) -> Sample:
+    """Generate the case's load on a channel, and return the latencies and failures."""
     if case.mode is Mode.UNARY:
         return await run_unary(channel, case.in_flight, seconds, source)
     if case.mode is Mode.STREAM:

@@ -52,6 +52,7 @@ class SalesBenchmark:
         self.view_ms()  # the first view also reads the rows that earlier measurements added
 
         def browse() -> None:
+            """Fetch the sales page at the given rate until the measurement ends."""
             while views_per_s and not done.wait(1 / views_per_s - self.view_ms() / 1000):
                 pass
 
@@ -90,6 +91,7 @@ def open_benchmark(ready: Ready, sales: int) -> Iterator[SalesBenchmark]:
 
 
 async def _sell(server: Server, sales: int) -> None:
+    """Settle this many sales for the benchmark's merchant."""
     async with dial(server.address, server.tls) as channel:
         settle = SettlementStub(channel).Settle
         for request in islice(requests(), sales):

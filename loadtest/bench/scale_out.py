@@ -16,6 +16,7 @@ def scaled_targets(target: Target, topology: Topology, node_cpu: float) -> list[
     running: list[Ready] = []
 
     def limited(count: int) -> Server:
+        """Return the server that spreads load over `count` CPU-limited nodes."""
         server = running[0]()
         assert server.cluster is not None
         addresses = server.cluster.topology.terminal_endpoints.values()
@@ -24,6 +25,7 @@ def scaled_targets(target: Target, topology: Topology, node_cpu: float) -> list[
 
     @contextmanager
     def start(count: int) -> Iterator[Ready]:
+        """Start the shared cluster, or reuse it if another target has started it."""
         if running:
             yield partial(limited, count)
             return

@@ -36,12 +36,12 @@ Context = grpc.aio.ServicerContext[Any, Any]
 
 
 async def settle(request: pb.SettleRequest, context: Context) -> pb.SettleReply:
-    """Answers at once."""
+    """Return the prepared approval without doing any work."""
     return REPLY
 
 
 async def settle_stream(requests: object, context: Context) -> None:
-    """Answers each request of a stream at once."""
+    """Return the prepared approval for each request of a stream."""
     while isinstance(request := await context.read(), pb.SettleStreamRequest):
         await context.write(pb.SettleStreamReply(request_id=request.request_id, reply=REPLY))
 

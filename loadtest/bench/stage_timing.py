@@ -26,6 +26,7 @@ class TimingChannel:
         return getattr(self._channel, name)
 
     def unary_unary(self, *args: Any, **options: Any) -> Callable[..., Any]:
+        """Return a stub method that sends the stage timing header."""
         return partial(self._channel.unary_unary(*args, **options), metadata=TIMING_REQUESTED)
 
 
@@ -35,6 +36,7 @@ def timing_targets(
     """The cluster with stage timing off, on, and on with every unary call requesting its stages."""
 
     def variant(label: str, *, enabled: bool) -> Target:
+        """Return a cluster target with stage timing enabled or disabled."""
         limits = replace(topology.limits, stage_timing=enabled)
         changed = replace(topology, cluster=f"{topology.cluster}-{label}", limits=limits)
         return target_of(f"{name}, timing {label}", changed)
@@ -45,6 +47,7 @@ def timing_targets(
 
     @contextmanager
     def start() -> Iterator[Ready]:
+        """Start the cluster, with clients that request stage timings."""
         with requested.start() as ready:
             yield lambda: dataclasses.replace(ready(), adapt=_request_timing)
 
@@ -52,4 +55,5 @@ def timing_targets(
 
 
 def _request_timing(channel: grpc.aio.Channel) -> grpc.aio.Channel:
+    """Wrap a channel so that its unary calls request stage timings."""
     return cast(grpc.aio.Channel, TimingChannel(channel))

@@ -34,6 +34,7 @@ def peak_memory_mib(pids: Iterable[int]) -> float | None:
 
 
 def _cpu_s(processes: Parts, trees: Parts) -> dict[str, float]:
+    """Return the CPU seconds used so far by each part. Raises `BenchError` if one exited."""
     try:
         return {
             part: sum(read(psutil.Process(pid)) for pid in pids)
@@ -45,11 +46,13 @@ def _cpu_s(processes: Parts, trees: Parts) -> dict[str, float]:
 
 
 def _own_s(process: psutil.Process) -> float:
+    """Return a process's user and system CPU seconds."""
     times = process.cpu_times()
     return times.user + times.system
 
 
 def _tree_s(process: psutil.Process) -> float:
+    """Return the CPU seconds of a process and its running and finished children."""
     total = 0.0
     for child in process.children():
         with suppress(psutil.NoSuchProcess):

@@ -90,7 +90,7 @@ def _reviewed_names(stored: Sequence[MeasuredTopology]) -> list[str]:
 
 
 def _select(name: str, stored: Sequence[MeasuredTopology]) -> MeasuredTopology:
-    """A topology that the review did not run gets no measurements."""
+    """Select the topologies to estimate. One that the review did not run has no measurements."""
     for each in stored:
         if each.name == name:
             return each
@@ -110,6 +110,7 @@ def _select(name: str, stored: Sequence[MeasuredTopology]) -> MeasuredTopology:
 
 
 def _describe(found: Estimate, shared: Assumptions) -> Iterator[str]:
+    """Yield the text report of one topology's availability estimate."""
     yield (
         f"{found.name}: {format_duration(found.downtime_s)} downtime per year "
         f"({labels.format_availability(found.availability)}), "
@@ -151,6 +152,7 @@ def _describe(found: Estimate, shared: Assumptions) -> Iterator[str]:
 
 
 def _describe_losses(found: Estimate) -> Iterator[str]:
+    """Yield the lines about expected data loss and time with a single copy."""
     if found.loss_events:
         size = labels.format_count(found.lost_payments / found.loss_events)
         years = labels.format_interval(found.loss_events)

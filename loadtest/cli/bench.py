@@ -212,12 +212,12 @@ def bench(
         kind = Kind.PROCESSES
         if rtt_ms is not None:
             kind, loaded = Kind.NETNS, _with_round_trip(loaded, rtt_ms)
-            clusters.enter_namespace(loaded, _say)
+            clusters.enter_namespace(loaded, _log)
         targets = [clusters.echo_target()] if cases else []
         if etcd:
             targets += _etcd_targets(_with_plain(loaded) if plain else loaded, kind)
         if stage_timing:
-            target_of = partial(clusters.cluster_target, say=_say, kind=kind)
+            target_of = partial(clusters.cluster_target, say=_log, kind=kind)
             for name, topology in clusters.named(loaded).items():
                 targets += timing_targets(name, topology, target_of)
         else:
@@ -227,7 +227,7 @@ def bench(
         # There can be only one virtual network at a time.
         schedule = Schedule(rounds, seconds, warm_up, isolate or kind is Kind.NETNS)
         results = Benchmark(
-            targets, cases, overload if _OVERLOAD in modes else None, schedule, _say, terminals or 1
+            targets, cases, overload if _OVERLOAD in modes else None, schedule, _log, terminals or 1
         ).run()
     results = dataclasses.replace(results, rtt_ms=rtt_ms or 0.0)
     click.echo("\n".join(output.as_text(results)), err=as_json)
@@ -252,6 +252,7 @@ bench_sales = _add_subcommand(sales_command.bench_sales)
 
 
 def _refuse_unused_options(modes: Sequence[str]) -> None:
+    """Raise a usage error for an option that none of the selected modes uses."""
     context = click.get_current_context()
     for name, needed in _MODES_OF_OPTION.items():
         given = context.get_parameter_source(name) is ParameterSource.COMMANDLINE
@@ -260,12 +261,14 @@ def _refuse_unused_options(modes: Sequence[str]) -> None:
 
 
 def _with_round_trip(topologies: list[Topology], rtt_ms: float) -> list[Topology]:
+    """Set the round-trip time between sites on every two-site topology."""
     if all(len(each.sites) == 1 for each in topologies):
         raise click.UsageError("--rtt-ms needs a topology with two sites, such as renewed-3node")
     return [replace(each, rtt_ms=rtt_ms) if len(each.sites) > 1 else each for each in topologies]
 
 
 def _with_plain(topologies: list[Topology]) -> list[Topology]:
+    """Add a copy of each topology without TLS."""
     return topologies + [replace(t, cluster=f"{t.cluster}-plain", tls=PLAIN) for t in topologies]
 
 
@@ -279,7 +282,7 @@ def _etcd_targets(topologies: list[Topology], kind: Kind) -> Iterator[Target]:
         if kind is Kind.NETNS and each.rtt_ms:
             name += f", {each.rtt_ms:g} ms apart"
         distinct.setdefault(name, each)
-    return (clusters.etcd_target(name, each, _say, kind) for name, each in distinct.items())
+    return (clusters.etcd_target(name, each, _log, kind) for name, each in distinct.items())
 
 
 def _cluster_targets(
@@ -291,6 +294,7 @@ def _cluster_targets(
     scale_out: float | None,
     kind: Kind,
 ) -> Iterator[Target]:
+    """Yield the benchmark targets for the topologies, their baselines and their variants."""
     if baseline:
         for (name, topology), source in zip(
             clusters.named(topologies).items(), sources, strict=True
@@ -305,9 +309,10 @@ def _cluster_targets(
     for name, topology in clusters.named(topologies).items():
         for payments in (0, settled) if settled else (0,):
             label = f"{name}, {payments:,} payments" if payments else name
-            target = clusters.cluster_target(label, topology, _say, payments, kind)
+            target = clusters.cluster_target(label, topology, _log, payments, kind)
             yield from scaled_targets(target, topology, scale_out) if scale_out else [target]
 
 
-def _say(line: str) -> None:
+def _log(line: str) -> None:
+    """Print a progress message to standard error."""
     click.echo(line, err=True)

@@ -77,6 +77,7 @@ def bench_backup(
 
 
 def _describe(result: BackupResult) -> Iterator[str]:
+    """Yield the text report of the backup benchmark for one ledger size."""
     yield (
         f"{result.records:,} records: snapshot {result.snapshot_bytes / 2**20:,.1f} MiB, "
         f"{result.stored_bytes / 2**20:,.1f} MiB stored; node peak {result.node_peak_mib:.0f} MiB"

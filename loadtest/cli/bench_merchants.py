@@ -64,6 +64,7 @@ def bench_merchants(
 
 
 def _line(name: str, phases: Sequence[Phase], ratios: Sequence[float]) -> str:
+    """Format one phase's throughput, latency and failures over all rounds."""
     failed, approved = sum(each.failed for each in phases), sum(each.approved for each in phases)
     return (
         f"{name:11}{format_spread([each.rate for each in phases], ',.0f')} requests/s  "

@@ -38,7 +38,7 @@ ALL_GOOD, AFTER_FAILED, NOT_KNOWN = range(3)
 
 
 def exit_status(comparison: Comparison) -> int:
-    """0: the new system passed everything. 1: it failed a drill. 2: inconclusive or incomplete.
+    """Return 0 if the new system passed every drill, 1 if it failed one, and otherwise 2.
 
     Failures of the old system do not count. Neither does a drill that one topology lacks the
     equipment for, provided that every drill and the new system have at least one result.
@@ -130,8 +130,8 @@ def compare(
         map(find_topology, (before, after)),
     )
     _take_lock()
-    for words in lacking:
-        say(f"not run, {words}")
+    for reason in lacking:
+        say(f"not run, {reason}")
     real = ClusterDrillRunner(plan, STATE / "runs" / "compare", STATE / "evidence", say)
     try:
         fitted = real.rate()
@@ -140,19 +140,19 @@ def compare(
     if fitted < plan.rate:
         say(f"Load reduced from {plan.rate:.0f} to {fitted:.0f} requests/s for both systems.")
     plan = replace(plan, rate=fitted)
-    played = ComparisonRun(plan)
-    played.run(replace(real, plan=plan), say)
-    comparison = played.comparison()
+    comparison_run = ComparisonRun(plan)
+    comparison_run.run(replace(real, plan=plan), say)
+    comparison = comparison_run.comparison()
     if comparison.lines:
         now = datetime.datetime.now(JST)
         if not as_json:
             show_markdown(lines(comparison, now.date()))
         out = out or Path(f"comparison-{now:%Y%m%d-%H%M%S}.html")
         page.write(comparison, out)
-        if write and not played.unplayed:  # an interruption is in there, too
+        if write and not comparison_run.unplayed:  # an interruption is in there, too
             _publish(comparison, now.date())
         say(f"Open the report: {out} (data: {out.with_suffix('.json')})")
-    if played.interrupted:
+    if comparison_run.interrupted:
         raise KeyboardInterrupt
     if as_json:
         if comparison.lines and out:
@@ -165,7 +165,7 @@ def compare(
 
 
 def _take_lock() -> None:
-    """Comparisons share a run directory, so only one may run. Held until the process exits."""
+    """Lock the shared run directory until the process exits, so that one comparison runs."""
     STATE.mkdir(exist_ok=True)
     lock = os.open(STATE / "compare.lock", os.O_CREAT | os.O_RDWR)
     try:
@@ -192,13 +192,14 @@ def _plan(
     repeat: int,
     rate: float | None,
 ) -> ComparisonPlan:
+    """Build the comparison plan from the command's options."""
     if before == after:
         raise click.UsageError("--before and --after are the same topology")
     # A name may be a file, as for `kessai drill run`.
-    asked = {find(name).name: name for name in names}
+    files = {find(name).name: name for name in names}
     known = {drill.name: drill for drill in (*catalogue(), *map(find, names))}
-    drills = chosen(tuple(known.values()), tuple(asked), quick=quick)
+    drills = chosen(tuple(known.values()), tuple(files), quick=quick)
     for name in (before, after):
         find_topology(name)
-    plan = ComparisonPlan(drills, before, after, seed, repeat, files=asked)
+    plan = ComparisonPlan(drills, before, after, seed, repeat, files=files)
     return plan if rate is None else replace(plan, rate=rate, exact=True)

@@ -51,13 +51,14 @@ def application(
 
 
 async def _exit_after(pid: int) -> None:
+    """Terminate this process once the process `pid` has exited."""
     while True:
         await asyncio.sleep(_DRILL_EVERY_S)
-        if not _runs(pid):
+        if not _is_running(pid):
             signal.raise_signal(signal.SIGTERM)
 
 
-def _runs(pid: int) -> bool:
+def _is_running(pid: int) -> bool:
     with suppress(ProcessLookupError):
         os.kill(pid, 0)
         return True

@@ -97,20 +97,20 @@ def rehearse(
     if traffic:
         drill = traffic.adapt(drill)
     started = time.monotonic()
-    played = run_and_print(drill, console, rate=rate, seed=seed, traffic=traffic)
-    if played.verdict.ruling is Ruling.PASS:
+    result = run_and_print(drill, console, rate=rate, seed=seed, traffic=traffic)
+    if result.verdict.ruling is Ruling.PASS:
         steps = [
-            each for each in record.read_events(played.folder) if isinstance(each, CutoverStepDone)
+            each for each in record.read_events(result.folder) if isinstance(each, CutoverStepDone)
         ]
         longest = {each.step: each.took_ms for each in sorted(steps, key=lambda each: each.took_ms)}
         done = Rehearsed(find(to).cluster, longest[BACK] + longest[Step.VERIFY])
         REHEARSED.write_bytes(msgspec.json.encode(done))
-    document = runs_as_json(drill, [played], played.verdict.ruling)
+    document = runs_as_json(drill, [result], result.verdict.ruling)
     if junit:
         write_junit(junit, document, time.monotonic() - started)
     if as_json:
         click.echo(document)
-    sys.exit(EXIT[played.verdict.ruling])
+    sys.exit(EXIT[result.verdict.ruling])
 
 
 def _with_renewal(drill: Drill, renewal: Renewal) -> Drill:

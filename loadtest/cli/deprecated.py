@@ -22,11 +22,14 @@ def _forward_planted(
     parameters to those of `mutants`; its other parameters cannot be combined with `--planted`."""
 
     def decorate(callback: Callback) -> Callback:
+        """Add the hidden options to a command, and forward it when `--planted` is given."""
+
         @click.option("--planted", is_flag=True, hidden=True)
         @click.option(selector, "names", multiple=True, hidden=True)
         @click.option("--write", is_flag=True, hidden=True)
         @functools.wraps(callback)
         def dispatch(planted: bool, names: tuple[str, ...], write: bool, **values: Any) -> None:
+            """Run `kessai mutants` if `--planted` was given, and otherwise the command itself."""
             if not planted:
                 if names or write:
                     raise click.UsageError(f"{selector} and --write need --planted")

@@ -55,9 +55,9 @@ from loadtest.reports.compare import compare
 from loadtest.runs.progress import CurrentStep, ProgressReporter
 
 
-def runs_as_json(drill: Drill, played: Sequence[DrillResult], ruling: Ruling) -> str:
+def runs_as_json(drill: Drill, results: Sequence[DrillResult], ruling: Ruling) -> str:
     """The JSON document of a drill's runs. `ruling` is the worst of them."""
-    figures = [each.verdict.figures for each in played if each.verdict.figures]
+    figures = [each.verdict.figures for each in results if each.verdict.figures]
     document = {
         "drill": drill.name,
         "title": drill.title,
@@ -70,7 +70,7 @@ def runs_as_json(drill: Drill, played: Sequence[DrillResult], ruling: Ruling) ->
                 "unplayed": each.verdict.course.unplayed,
                 "evidence": str(each.folder.resolve()),
             }
-            for each in played
+            for each in results
         ],
         "longest_gap_ms": _spread([each.longest_gap_ms for each in figures]),
         "longest_wait_ms": _spread([each.longest_wait_ms for each in figures]),
@@ -79,6 +79,7 @@ def runs_as_json(drill: Drill, played: Sequence[DrillResult], ruling: Ruling) ->
 
 
 def _spread(values: Sequence[float]) -> dict[str, float] | None:
+    """Return the min, median and max of the values; None if there are none."""
     if not values:
         return None
     return {"min": min(values), "median": statistics.median(values), "max": max(values)}
@@ -87,26 +88,26 @@ def _spread(values: Sequence[float]) -> dict[str, float] | None:
 @contextmanager
 def progress_display(console: Console) -> Iterator[ProgressReporter]:
     """Prints a drill's events, and a live status line if `console` is a terminal."""
-    doing = ""
+    current_step = ""
 
     def begin(step: CurrentStep) -> None:
-        nonlocal doing
-        doing = f"{min(step.number, step.of)}/{step.of} {step.words}"
-        status.update(Text(doing))
+        nonlocal current_step
+        current_step = f"{min(step.number, step.of)}/{step.of} {step.description}"
+        status.update(Text(current_step))
 
     def update(second: Progress) -> None:
         status.update(
             Text(
-                f"{doing}  {second.rate:.0f}/s  p99 {second.p99_ms:,.0f} ms  "
+                f"{current_step}  {second.rate:.0f}/s  p99 {second.p99_ms:,.0f} ms  "
                 f"waiting {second.waiting:,}  unknown {second.unknown:,}"
             )
         )
 
-    def say(words: str) -> None:
-        console.print(Text(words), soft_wrap=True)
+    def log(message: str) -> None:
+        console.print(Text(message), soft_wrap=True)
 
     with console.status("") as status:
-        yield ProgressReporter(say, update, begin)
+        yield ProgressReporter(log, update, begin)
 
 
 EXIT: Final = {Ruling.PASS: 0, Ruling.FAIL: 1, Ruling.INCONCLUSIVE: 2}
@@ -141,6 +142,7 @@ class DrillCommand(click.Command):
 
 @contextmanager
 def _as_not_run() -> Iterator[None]:
+    """Convert usage, input and cluster errors to `NotRunError`, which exits with 3."""
     try:
         with cli_errors():
             yield
@@ -172,10 +174,10 @@ def demo(rate: float | None, seed: int, as_json: bool) -> None:
     drill = find("demo")
     console = plain_console(stderr=as_json)
     console.print(f"{_title(drill)}\n{drill.about}\n", soft_wrap=True)
-    played = run_and_print(drill, console, rate=rate, seed=seed, root=STATE / "runs" / "demo")
+    result = run_and_print(drill, console, rate=rate, seed=seed, root=STATE / "runs" / "demo")
     if as_json:
-        click.echo(runs_as_json(drill, [played], played.verdict.ruling))
-    sys.exit(EXIT[played.verdict.ruling])
+        click.echo(runs_as_json(drill, [result], result.verdict.ruling))
+    sys.exit(EXIT[result.verdict.ruling])
 
 
 @click.command(cls=DrillCommand)
@@ -216,12 +218,12 @@ def capacity(
         console.print(f"{planned.topology} has one site, so the loss of a site is not measured.")
         before_site_loss = planned.steps[: planned.steps.index(Kill("active-site"))]
         planned = msgspec.structs.replace(planned, steps=(*before_site_loss, planned.steps[-1]))
-    played = run_and_print(planned, console, rate=None, seed=seed)
-    page.write(compare([build(record.read(played.folder), ())]), out)
+    result = run_and_print(planned, console, rate=None, seed=seed)
+    page.write(compare([build(record.read(result.folder), ())]), out)
     click.echo(f"Open the report: {out}", err=as_json)
     if as_json:
-        click.echo(runs_as_json(planned, [played], played.verdict.ruling))
-    sys.exit(EXIT[played.verdict.ruling])
+        click.echo(runs_as_json(planned, [result], result.verdict.ruling))
+    sys.exit(EXIT[result.verdict.ruling])
 
 
 @click.group()
@@ -248,6 +250,7 @@ def list_(as_json: bool) -> None:
 
 
 def _describe(drill: Drill) -> dict[str, object]:
+    """Return a drill's entry in the JSON listing."""
     kind = choose(drill.name, drill.needs, drill.on)
     return {
         **msgspec.structs.asdict(drill),
@@ -314,21 +317,24 @@ def steps_(as_json: bool) -> None:
     for title, kinds in (("Faults", FAULTS), ("Other steps", STEPS)):
         click.echo(f"{title}\n")
         for do, kind in kinds.items():
-            keys = ", ".join(map(_key, msgspec.structs.fields(kind)))
+            keys = ", ".join(map(_describe_field, msgspec.structs.fields(kind)))
             click.echo(f"  {do}: {keys}" if keys else f"  {do}")
             click.echo(f"{textwrap.indent(inspect.getdoc(kind) or '', ' ' * 6)}\n")
     click.echo(f"Targets\n\n{textwrap.indent(inspect.getdoc(targets) or '', '  ')}")
 
 
 def _describe_step(kind: type[msgspec.Struct]) -> dict[str, object]:
+    """Return a step type's keys and description for the JSON listing."""
     return {"keys": kind.__struct_fields__, "about": inspect.getdoc(kind)}
 
 
 def _title(drill: Drill) -> str:
+    """Return the drill's title in the user's language."""
     return tr(drill.title, drill.title_ja)
 
 
-def _key(field: msgspec.structs.FieldInfo) -> str:
+def _describe_field(field: msgspec.structs.FieldInfo) -> str:
+    """Format a step's key, with its default value if it has one."""
     if field.required or field.default is None:
         return field.name
     return f"{field.name} = {msgspec.json.encode(field.default).decode()}"
@@ -428,23 +434,24 @@ def run(
         enter(kind, wanted.needs, console.print, [find_topology(wanted.topology)])
 
     def run_one(number: int) -> DrillResult:
-        console.print(f"{_title(wanted)}{_of(number, repeat)}")
+        """Run one repetition of the drill with its own seed."""
+        console.print(f"{_title(wanted)}{_repeat_suffix(number, repeat)}")
         return run_and_print(
             wanted, console, rate=rate, seed=seed + number, hosts=hosts, traffic=traffic
         )
 
-    played: list[DrillResult] = []
+    results: list[DrillResult] = []
     for _, result in run_series(range(repeat), run_one):
         if isinstance(result, DrillNotRun):  # the next repetition would fail in the same way
             raise result.error
-        played.append(result)
+        results.append(result)
         if hosts and result.verdict.ruling is not Ruling.PASS:
             break
     if repeat > 1:
-        print_summary(console, played)
-    ruling = worst([each.verdict.ruling for each in played])
+        print_summary(console, results)
+    ruling = worst([each.verdict.ruling for each in results])
     if as_json:
-        click.echo(runs_as_json(wanted, played, ruling))
+        click.echo(runs_as_json(wanted, results, ruling))
     if watch:
         keep_open()
     sys.exit(EXIT[ruling])
@@ -471,21 +478,23 @@ def run_and_print(
         exact=exact,
         traffic=traffic,
     )
-    with progress_display(console) as teller:
+    with progress_display(console) as reporter:
         if hosts:
-            played = hosts.run(drill, wanted, teller)
+            result = hosts.run(drill, wanted, reporter)
         else:
-            played = run_drill(
-                drill, drill.changed(find_topology(drill.topology)), root, wanted, teller
+            result = run_drill(
+                drill, drill.changed(find_topology(drill.topology)), root, wanted, reporter
             )
-    show(console, played)
-    return played
+    show(console, result)
+    return result
 
 
 def _with_load(drill: Drill, **changes: object) -> Drill:
+    """Return the drill with the load settings that are not None replaced."""
     given = {name: value for name, value in changes.items() if value is not None}
     return msgspec.structs.replace(drill, load=msgspec.structs.replace(drill.load, **given))
 
 
-def _of(number: int, repeat: int) -> str:
+def _repeat_suffix(number: int, repeat: int) -> str:
+    """Return a suffix such as " (2 of 3)", or "" for a single run."""
     return f"  ({number + 1} of {repeat})" if repeat > 1 else ""

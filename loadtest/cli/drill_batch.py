@@ -49,7 +49,7 @@ def runnable_drills(topology: str) -> Iterator[str]:
 
 
 def _reset_junit(context: click.Context, _: click.Parameter, path: Path | None) -> Path | None:
-    """Runs before anything can fail, so that CI never reads the result of an earlier run."""
+    """Mark the JUnit file as not run, so that CI never reads an earlier run's result."""
     if path and not context.resilient_parsing:
         result = {
             "drill": " ".join(context.command_path.split()[-2:]),
@@ -86,6 +86,7 @@ def run_batch(
     results = [{"drill": name, **_not_run("interrupted")} for name in drills.values()]
 
     def save() -> None:
+        """Write the results so far to the JUnit file, if one was requested."""
         if junit:
             junit.write_text(junit_xml(results), encoding="utf-8")
 
@@ -111,6 +112,7 @@ def run_batch(
 
 
 def _run_child(arguments: Sequence[str]) -> dict[str, Any]:
+    """Run one drill in a child process, and return its JSON result with the elapsed time."""
     started = time.monotonic()
     command = [*COMMAND, f"--lang={tr('en', 'ja')}", *arguments]
     # In its own session: a second signal, from the terminal, would interrupt its cleanup.
@@ -129,4 +131,5 @@ def _run_child(arguments: Sequence[str]) -> dict[str, Any]:
 
 
 def _not_run(message: str) -> dict[str, Any]:
+    """Build the JSON result of a drill that did not run."""
     return {"ruling": "not-run", "error": {"message": message, "exit_code": _EXIT_CODES["not-run"]}}

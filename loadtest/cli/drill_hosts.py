@@ -42,7 +42,7 @@ class HostOptions:
     repair_after: float
 
     def refuse(self) -> None:
-        """Raises a usage error if one was given."""
+        """Raise a usage error if any option that needs `--on ssh` was given."""
         refuse_options({each.name for each in fields(self)}, "needs --on ssh")
 
 
@@ -147,6 +147,7 @@ class HostDrills:
             ).run()
 
     def _confirm(self) -> None:
+        """Require the cluster's name, from `--confirm` or a prompt, before injecting faults."""
         name, answer = self._topology.cluster, self._options.confirm
         if answer is None and is_interactive():
             try:
@@ -158,17 +159,19 @@ class HostDrills:
 
 
 def _describe_load(drill: Drill, rate: float | None, traffic: FileTraffic | None) -> str:
+    """Describe the load that a drill will send, for the confirmation prompt."""
     if traffic:
         return f"at {drill.load.rate:g} requests/s, plus {traffic}"
     if any(isinstance(step, MeasureCapacity) for step in drill.steps):
         return "raising the load until the cluster saturates"
     if rate:
         return f"at {rate:g} requests/s"
-    top = drill.load.rate * max(drill.greatest_load, drill.load.headroom)
+    top = drill.load.rate * max(drill.max_rate_multiple, drill.load.headroom)
     return f"at up to {drill.load.rate:g} requests/s, after a calibration up to {top:g}"
 
 
 def _hosts_of(topology: Topology) -> SshCluster:
+    """Open the topology's SSH cluster. Raises a usage error if it has no hosts or etcd."""
     cluster = cluster_of(topology, as_json=True)
     if not isinstance(cluster, SshCluster):
         raise click.UsageError(f"{topology.cluster} has no [[hosts]]: see {doc_path('install.md')}")

@@ -78,13 +78,14 @@ _WEB_OPTIONS: Final = frozenset(
 
 
 def _reset_junit(context: click.Context, _: click.Parameter, path: Path | None) -> Path | None:
-    """Runs before anything can fail, so that CI never reads the result of an earlier run."""
+    """Mark the JUnit file as not run, so that CI never reads an earlier run's result."""
     if not context.resilient_parsing:
         _write_not_run(path, "did not finish; see its output")
     return path
 
 
 def _write_not_run(junit: Path | None, reason: str) -> None:
+    """Write a JUnit file that says why the load test did not run."""
     if junit:
         checks = [Check(Ruling.INCONCLUSIVE, f"load test: {reason}")]
         junit.write_text(load_junit_xml(checks), encoding="utf-8")
@@ -141,10 +142,10 @@ def load(
         options += [f"--max-p99-ms={limits.max_p99_ms or 0}"]
         options += ["--no-hedge"] if no_hedge else []
         options += [f"--run-time={math.ceil(sending.duration)}"] if sending.duration else []
-        with _status_2(None):
+        with _errors_as_exit_2(None):
             _exec_web_ui(_reachable_nodes(topology), sending.schedule(), options, web_port)
     say = progress_printer(as_json)
-    with _status_2(junit), tempfile.TemporaryDirectory(prefix="kessai-load-") as scratch:
+    with _errors_as_exit_2(junit), tempfile.TemporaryDirectory(prefix="kessai-load-") as scratch:
         script = Path(scratch, "replay.sqlite")
         traffic = sending.read(script)
         criteria = Criteria(
@@ -169,6 +170,7 @@ def load(
 
 
 def _refuse_unused_options(sending: TrafficOptions, *, web: bool, baseline: bool) -> None:
+    """Raise a usage error for an option that has no effect in this combination."""
     if web:
         values = click.get_current_context().params
         implied = {"web": True, "profile": "steady", "pattern": "poisson"}
@@ -185,6 +187,7 @@ def _refuse_unused_options(sending: TrafficOptions, *, web: bool, baseline: bool
 
 
 def _reachable_nodes(topology: Topology) -> Directory:
+    """Return the cluster's node directory after checking reachability and the certificate."""
     require_reachable(topology)
     nodes = directory(topology)
     tls = os.environ.get("KESSAI_TLS", nodes.tls)
@@ -197,6 +200,7 @@ def _reachable_nodes(topology: Topology) -> Directory:
 def _plan(
     nodes: Directory, traffic: Traffic, seed: int, script: Path, workers: Workers | None
 ) -> LoadPlan:
+    """Build the load plan for a new run, with its own tag and evidence folder."""
     now, profile = datetime.datetime.now(JST), traffic.profile
     tag = new_tag()  # no two runs share terminals or a directory
     folder = (STATE / "load" / f"{now:%Y%m%d-%H%M%S}-{tag}").resolve()
@@ -219,6 +223,7 @@ def _plan(
 
 
 def _announce(profile: Profile, plan: LoadPlan, say: Callable[[str], None]) -> None:
+    """Print the planned load, and how to start any remote workers."""
     say(
         f"\n{profile.name}: {profile.about}\nabout {profile.requests:,.0f} requests in "
         f"{profile.duration_s:,.0f} s, {'on average' if plan.script else 'up to'} "
@@ -238,6 +243,7 @@ def _announce(profile: Profile, plan: LoadPlan, say: Callable[[str], None]) -> N
 def _report(
     result: LoadResult, traffic: Traffic, history: Path, junit: Path | None, *, as_json: bool
 ) -> None:
+    """Print a load test's result, and write its JSON and JUnit output."""
     say, figures = progress_printer(as_json), result.figures
     if result.steps:
         say("\noffered/s  served/s   p99 ms  errors")
@@ -267,6 +273,7 @@ def _report(
 
 
 def _summary(figures: Figures) -> str:
+    """Format a load test's request counts, latency and downtime as text."""
     lines = [f"{figures.slots:,} requests: {figures.breakdown}"]
     reasons = sorted(figures.refused_why.items(), key=lambda each: -each[1])
     lines += [f"  {number:,} refused with {reason}" for reason, number in reasons[:3]]
@@ -294,8 +301,8 @@ def _exec_web_ui(nodes: Directory, profile: Profile, options: list[str], port: i
     try:
         socket.create_server(("127.0.0.1", port)).close()
     except OSError as problem:
-        words = f"Locust cannot listen at 127.0.0.1:{port} (--web-port): {problem.strerror}"
-        raise click.ClickException(words) from problem
+        message = f"Locust cannot listen at 127.0.0.1:{port} (--web-port): {problem.strerror}"
+        raise click.ClickException(message) from problem
     click.echo(f"Locust's page: http://127.0.0.1:{port}   (Ctrl-C ends it)")
     sys.stdout.flush()
     users = str(profile.terminals)
@@ -310,7 +317,7 @@ def _exec_web_ui(nodes: Directory, profile: Profile, options: list[str], port: i
 
 
 @contextmanager
-def _status_2(junit: Path | None) -> Iterator[None]:
+def _errors_as_exit_2(junit: Path | None) -> Iterator[None]:
     """Turns a failure to run into a one-line error with exit status 2."""
     try:
         with cli_errors():

@@ -105,6 +105,7 @@ class TrafficOptions:
         return self._read_schedule()[0]
 
     def _read_schedule(self) -> tuple[Profile, TrafficSummary | None]:
+        """Build the load profile from the rate table or the named profile."""
         if self.rate_table:
             refuse_options({"profile"}, "cannot be used with --rate-table")
             table = load_rate_table(self.rate_table, self.rate or self.peak)
@@ -120,6 +121,7 @@ class TrafficOptions:
         return self._with_rates(profile), summary
 
     def _with_rates(self, profile: Profile) -> Profile:
+        """Apply `--rate` and `--peak` to a load profile."""
         rate, peak = self.rate, self.peak
         if profile.name == ramp.RAMP.name:
             peak = peak or profile.rate

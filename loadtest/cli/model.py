@@ -40,10 +40,12 @@ def model(quick: bool, planted: bool, names: Sequence[str], as_json: bool) -> No
     required states are reachable (with --planted: every broken rule was detected).
     """
     try:
-        spin = spin_binary.find(say=_say)
-        _say(f"spin {spin_binary.version(spin)}")
+        spin = spin_binary.find(say=_log)
+        _log(f"spin {spin_binary.version(spin)}")
         results, table = (
-            _planted(spin, quick, names) if planted else _instances(spin, quick, names, as_json)
+            _check_mutants(spin, quick, names)
+            if planted
+            else _check_instances(spin, quick, names, as_json)
         )
     except (ToolMissing, SpinFailed) as problem:
         raise click.ClickException(str(problem)) from problem
@@ -66,12 +68,13 @@ def verdict(instance: Instance, found: SpinResult) -> str:
     return f"proves nothing, never seen: {'; '.join(missing)}" if missing else "holds"
 
 
-def _instances(spin: Path, quick: bool, names: Sequence[str], as_json: bool) -> _Results:
+def _check_instances(spin: Path, quick: bool, names: Sequence[str], as_json: bool) -> _Results:
+    """Model-check the selected instances, and return the results and their table."""
     rows, results = [], []
     for instance in [find(name) for name in names] or [
         i for i in INSTANCES if i.quick or not quick
     ]:
-        _say(f"{instance.name}: {instance.about}; {' '.join(instance.definitions())}")
+        _log(f"{instance.name}: {instance.about}; {' '.join(instance.definitions())}")
         found = explore(instance, spin)
         for number, step in enumerate(found.trail, 1):
             click.echo(f"  {number:3} {step}", err=as_json)
@@ -84,21 +87,25 @@ def _instances(spin: Path, quick: bool, names: Sequence[str], as_json: bool) -> 
     return results, markdown(heads, rows)
 
 
-def _planted(spin: Path, quick: bool, names: Sequence[str]) -> _Results:
+def _check_mutants(spin: Path, quick: bool, names: Sequence[str]) -> _Results:
+    """Model-check each known bug, and return the results and their table."""
     rows, results = [], []
     for bug in MODEL_MUTANTS:
         if (quick and not bug.quick) or (names and bug.instance.name not in names):
             continue
-        _say(f"{bug.rule}: {bug.about}")
+        _log(f"{bug.rule}: {bug.about}")
         found = explore(bug.instance, spin, bug.macro)
         detected = found.violated == bug.caught_by
         results.append({"planted": bug.macro, "rule": bug.rule, "good": detected, **asdict(found)})
-        words = found.violated if detected else f"{found.violated} (expected: {bug.caught_by})"
+        detected_by = (
+            found.violated if detected else f"{found.violated} (expected: {bug.caught_by})"
+        )
         figures = f"{found.states:,}", f"{found.depth:,}"
-        rows.append((bug.rule, bug.about, bug.instance.name, *figures, words))
+        rows.append((bug.rule, bug.about, bug.instance.name, *figures, detected_by))
     heads = ("rule", "broken", "instance", "states", "depth", "detected by")
     return results, markdown(heads, rows)
 
 
-def _say(line: str) -> None:
+def _log(line: str) -> None:
+    """Print a progress message to standard error."""
     click.echo(f"kessai: {line}", err=True)

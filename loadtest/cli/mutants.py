@@ -76,6 +76,7 @@ def mutants(
 def _run_simulations(
     chosen: Sequence[Mutant], first: int, days: int, jobs: int, *, write: bool, as_json: bool
 ) -> int:
+    """Search simulator seeds for each mutant, and return 0 if all were detected."""
     rows = []
     for row in seeds.search([each.name for each in chosen], first=first, budget=days, jobs=jobs):
         click.echo("  ".join(row.cells), err=True)
@@ -90,6 +91,7 @@ def _run_simulations(
 
 
 def _run_drills(chosen: Sequence[Mutant], seed: int, *, write: bool, as_json: bool) -> int:
+    """Run the mutants' drills, and return 0 if every result is as expected."""
     say = progress_printer(as_json)
     options = trials.TrialSettings(
         STATE / "runs" / "mutants",
@@ -119,12 +121,13 @@ def _run_drills(chosen: Sequence[Mutant], seed: int, *, write: bool, as_json: bo
     else:
         show_markdown(trials.table(rows))
     if write:
-        played = f"Run on {datetime.date.today():%d %B %Y}, with seed {seed}."
-        _write(EVIDENCE, trials.MARKERS, [played, "", *trials.table(rows)])
+        caption = f"Run on {datetime.date.today():%d %B %Y}, with seed {seed}."
+        _write(EVIDENCE, trials.MARKERS, [caption, "", *trials.table(rows)])
     return 0 if all(row.as_expected for row in rows) else 1
 
 
 def _write(document: Path, markers: Markers, lines: Sequence[str]) -> None:
+    """Replace the marked section of a documentation page with `lines`."""
     try:
         markers.update(document, lines)
     except (OSError, ValueError) as problem:

@@ -39,7 +39,7 @@ _RULINGS_JA = {Ruling.PASS: "合格", Ruling.FAIL: "不合格", Ruling.INCONCLUS
 
 
 def progress_line(progress: Progress) -> str:
-    """One second of load."""
+    """Format one second of load statistics as a line of text."""
     return (
         f"{progress.at_s:5.0f} s  {progress.rate:6.0f}/s  p50 {progress.p50_ms:6,.0f} ms  "
         f"p99 {progress.p99_ms:6,.0f} ms  answered {progress.heard:7,}  "
@@ -47,9 +47,9 @@ def progress_line(progress: Progress) -> str:
     )
 
 
-def show(console: Console, played: DrillResult) -> None:
+def show(console: Console, result: DrillResult) -> None:
     """Prints the verdict, its reasons and the evidence directory."""
-    verdict, course = played.verdict, played.verdict.course
+    verdict, summary = result.verdict, result.verdict.course
     table = Table(show_edge=False, pad_edge=False)
     table.add_column(tr("metric", "項目"), no_wrap=True)
     table.add_column("")
@@ -82,16 +82,16 @@ def show(console: Console, played: DrillResult) -> None:
         for row in verdict.rows
         if row.good is False
     ]
-    if bad and not course.unplayed:
+    if bad and not summary.unplayed:
         console.print(Text("thresholds missed:", "red"), "; ".join(bad), soft_wrap=True)
-    if course.broken:
-        console.print(Text("step failed:", "red"), course.broken, soft_wrap=True)
-    if course.unplayed:
-        console.print(Text("not run as written:", "yellow"), course.unplayed, soft_wrap=True)
+    if summary.broken:
+        console.print(Text("step failed:", "red"), summary.broken, soft_wrap=True)
+    if summary.unplayed:
+        console.print(Text("not run as written:", "yellow"), summary.unplayed, soft_wrap=True)
     colour = COLOURS[verdict.ruling]
     console.print(
         Text(f"\n{tr(verdict.ruling.upper(), _RULINGS_JA[verdict.ruling])}", f"bold {colour}"),
-        f" evidence: {played.folder}",
+        f" evidence: {result.folder}",
         soft_wrap=True,
     )
     if verdict.ruling is not Ruling.PASS:
@@ -99,6 +99,7 @@ def show(console: Console, played: DrillResult) -> None:
 
 
 def _latency_table(latencies: Sequence[FaultLatency]) -> Table:
+    """Build the table of latency before, during and after each fault."""
     heads = map(word, ("fault_latency", "before_fault", "during_fault", "after_repair"))
     table = Table(
         *(tr(each.en.lower(), each.ja) for each in heads), show_edge=False, pad_edge=False
@@ -119,11 +120,11 @@ def print_finding(console: Console, finding: Finding) -> None:
     )
 
 
-def print_summary(console: Console, played: Sequence[DrillResult]) -> None:
+def print_summary(console: Console, results: Sequence[DrillResult]) -> None:
     """Prints the pass count and the spread of downtime and latency."""
-    figures = [each.verdict.figures for each in played if each.verdict.figures]
-    passed = sum(each.verdict.ruling is Ruling.PASS for each in played)
-    console.print(f"\n{passed} of {len(played)} passed")
+    figures = [each.verdict.figures for each in results if each.verdict.figures]
+    passed = sum(each.verdict.ruling is Ruling.PASS for each in results)
+    console.print(f"\n{passed} of {len(results)} passed")
     if figures:
         gaps = Spread.of([each.longest_gap_ms for each in figures])
         waits = Spread.of([each.longest_wait_ms for each in figures])

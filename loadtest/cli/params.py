@@ -33,8 +33,11 @@ def option_group(name: str, kind: type[Any], *options: _Decorator) -> _Decorator
     """Adds `options`, and passes their values as one dataclass in the parameter `name`."""
 
     def decorate(callback: _Callback) -> _Callback:
+        """Add the group's options to a command."""
+
         @functools.wraps(callback)
         def collect(**values: Any) -> None:
+            """Call the command with the group's values gathered into one dataclass."""
             group = kind(**{each.name: values.pop(each.name) for each in fields(kind)})
             callback(**values, **{name: group})
 

@@ -102,6 +102,7 @@ def report(folders: tuple[str, ...], out: Path, by_topology: bool, as_json: bool
 
 
 def _announce(out: Path, content: str, as_json: bool) -> None:
+    """Print the paths of the written report, and its JSON if that was requested."""
     click.echo(f"{out}, {out.with_suffix('.json')}: {content}", err=as_json)
     if as_json:
         click.echo(out.with_suffix(".json").read_bytes())
@@ -136,6 +137,7 @@ def _latest(*, needs_ledgers: bool, needs_drill: bool) -> Path:
 
 
 def _reason_to_skip(folder: Path, *, needs_ledgers: bool, needs_drill: bool) -> str:
+    """Return why `latest` cannot select this run, or an empty string."""
     if not (folder / bundle.MANIFEST).exists():
         return "still running, or ended without a verdict"
     if folder.parent.name == "load" and needs_drill:
@@ -150,17 +152,18 @@ def _reason_to_skip(folder: Path, *, needs_ledgers: bool, needs_drill: bool) -> 
 
 
 def _show(console: Console, verified: VerificationResult) -> None:
+    """Print the findings, differences and conclusion of a verification."""
     for finding in verified.findings:
         print_finding(console, finding)
-    said = [f"note: {note}" for note in verified.notes]
-    said += [f"{how}: {name}" for name, how in verified.altered.items()]
-    said += [
+    lines = [f"note: {note}" for note in verified.notes]
+    lines += [f"{how}: {name}" for name, how in verified.altered.items()]
+    lines += [
         f"differs: {each.what}: {each.sealed} then, {each.now} now" for each in verified.differences
     ]
-    for line in said[:_SHOWN]:
+    for line in lines[:_SHOWN]:
         console.print(line, soft_wrap=True)
-    if len(said) > _SHOWN:
-        console.print(f"and {len(said) - _SHOWN} more")
+    if len(lines) > _SHOWN:
+        console.print(f"and {len(lines) - _SHOWN} more")
     word = (
         (tr("CONFIRMED", "一致"), "bold green")
         if verified.holds

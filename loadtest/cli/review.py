@@ -187,10 +187,10 @@ def _run(store: ReviewStore, as_json: bool) -> bool:
         store.save()
         if store.runs:
             usable = len(plan.current(store.runs))
-            display.say(f"Reusing {usable} of {len(store.runs)} stored runs; {len(jobs)} to go.")
+            display.log(f"Reusing {usable} of {len(store.runs)} stored runs; {len(jobs)} to go.")
         try:
             execute = partial(run_on_cluster, store, display)
-            run_missing(store, execute, machine(), display.say, sample_busy_share)
+            run_missing(store, execute, machine(), display.log, sample_busy_share)
         except KeyboardInterrupt:
             return False
     return True
@@ -205,6 +205,7 @@ def _report(
     write: bool,
     as_json: bool,
 ) -> None:
+    """Write the review's HTML and JSON, and print its tables."""
     from loadtest.review import modelled, page, tables  # they need the `review` extra
 
     for warning in unused_overrides(modelled.subjects(results), assumed):

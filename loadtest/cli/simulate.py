@@ -82,13 +82,13 @@ def sim(
 def _run_many(
     seeds: Iterable[int], jobs: int, minutes: float | None, *, coverage: bool, as_json: bool
 ) -> int:
-    """Returns the exit status."""
+    """Run a simulation for each seed, print a summary, and return the exit status."""
     counts: Counter[str] = Counter()
     injected: Counter[CoveragePair] = Counter()
     virtual_ms = 0.0
     runs = excused = events = 0
     bad: list[RunResult] = []
-    began_s = said_s = time.monotonic()
+    began_s = reported_s = time.monotonic()
     for outcome in run.run_many(seeds, jobs=jobs, minutes=minutes):
         runs += 1
         excused += bool(outcome.excused)
@@ -98,12 +98,12 @@ def _run_many(
         injected.update(outcome.met)
         if outcome.violation is not None:
             bad.append(outcome)
-            click.echo(_end(outcome), err=True)
+            click.echo(_describe_outcome(outcome), err=True)
         now_s = time.monotonic()
-        if now_s - said_s >= _EVERY_S:
-            said_s = now_s
-            words = f"{now_s - began_s:6.0f} s  {runs:6,} runs  {len(bad):3} violated"
-            click.echo(words, err=True)
+        if now_s - reported_s >= _EVERY_S:
+            reported_s = now_s
+            line = f"{now_s - began_s:6.0f} s  {runs:6,} runs  {len(bad):3} violated"
+            click.echo(line, err=True)
     by_phase = _by_phase(injected)
     if as_json:
         unreached = [phase for phase, faults in by_phase.items() if not faults]
@@ -114,7 +114,7 @@ def _run_many(
                 "events": events,
                 "virtual_ms": virtual_ms,
                 "elapsed_s": time.monotonic() - began_s,
-                "tally": _sums(counts).replace("\n", " "),
+                "tally": _format_counts(counts).replace("\n", " "),
                 "coverage": {"pairs": by_phase, "unreached": unreached},
                 "violations": [_violation(outcome) for outcome in bad],
             }
@@ -122,10 +122,10 @@ def _run_many(
         return 1 if bad else 0
     if coverage:
         for phase, faults in by_phase.items():
-            click.echo(f"{phase}: {_sums(faults) or 'no fault injected'}")
+            click.echo(f"{phase}: {_format_counts(faults) or 'no fault injected'}")
     for outcome in bad:
-        click.echo(f"{_end(outcome)}\n    reproduce: {_replay_command(outcome)}")
-    click.echo(_sums(counts))
+        click.echo(f"{_describe_outcome(outcome)}\n    reproduce: {_replay_command(outcome)}")
+    click.echo(_format_counts(counts))
     click.echo(f"{excused:,} runs lost too many disks to recover")
     if bad:
         click.echo(f"{len(bad)} of {runs:,} runs violated an invariant")
@@ -135,6 +135,7 @@ def _run_many(
 
 
 def _by_phase(injected: Counter[CoveragePair]) -> dict[str, Counter[str]]:
+    """Group the counts of injected faults by protocol phase."""
     phases: dict[str, Counter[str]] = {point.name.lower(): Counter() for point in ProtocolPoint}
     for (point, fault), count in injected.items():
         phases[point.name.lower()][fault.name.lower()] = count
@@ -142,6 +143,7 @@ def _by_phase(injected: Counter[CoveragePair]) -> dict[str, Counter[str]]:
 
 
 def _violation(outcome: RunResult) -> dict[str, object]:
+    """Return a run's invariant violation and its replay command, for JSON output."""
     assert outcome.violation is not None
     return {
         "seed": outcome.plan.seed,
@@ -152,11 +154,12 @@ def _violation(outcome: RunResult) -> dict[str, object]:
 
 
 def _replay_command(outcome: RunResult) -> str:
+    """Return the command that reproduces and shrinks a failed simulation."""
     return f"kessai sim --seed {outcome.plan.seed} --shrink"
 
 
 def _run_one(seed: int, *, shrink: bool, as_json: bool) -> int:
-    """Returns the exit status."""
+    """Run a single simulation, print its log and outcome, and return the exit status."""
     plan = generate_plan(seed)
     if shrink and (violation := run_plan(plan).violation):
         plan = minimise(plan, violation.invariant, _SHRINK_MAX_RUNS)
@@ -176,16 +179,16 @@ def _run_one(seed: int, *, shrink: bool, as_json: bool) -> int:
             }
         )
         return 1 if outcome.violation is not None else 0
-    for line in (*describe_plan(plan), *log, _sums(outcome.counts)):
+    for line in (*describe_plan(plan), *log, _format_counts(outcome.counts)):
         click.echo(line)
     click.echo(
         f"{outcome.events:,} events, {outcome.virtual_ms / 1000:.1f} s of virtual time, "
-        f"trace {outcome.trace}\n{_end(outcome)}"
+        f"trace {outcome.trace}\n{_describe_outcome(outcome)}"
     )
     return 1 if outcome.violation is not None else 0
 
 
-def _end(outcome: RunResult) -> str:
+def _describe_outcome(outcome: RunResult) -> str:
     """The result of one run."""
     bad = outcome.violation
     if bad is not None:
@@ -196,6 +199,6 @@ def _end(outcome: RunResult) -> str:
     return "nothing was violated"
 
 
-def _sums(counts: Counter[str]) -> str:
+def _format_counts(counts: Counter[str]) -> str:
     """Event counts as wrapped text."""
     return textwrap.fill(", ".join(f"{name} {n:,}" for name, n in sorted(counts.items())), 100)

@@ -93,9 +93,11 @@ def validate(files: tuple[Path, ...], kind: str | None, as_json: bool) -> None:
 
 
 def _validate(file: Path, kind: str | None) -> tuple[_Result, list[str]]:
+    """Check one file, and return its result and the lines of its summary."""
     result = _Result(str(file), kind)
 
     def record_warning(text: str) -> None:
+        """Add a warning to the file's result, and print it."""
         result.warnings.append(text.removeprefix(f"{file}: "))
         warn(text)
 
@@ -110,6 +112,7 @@ def _validate(file: Path, kind: str | None) -> tuple[_Result, list[str]]:
 
 
 def _detect_kind(file: Path) -> str:
+    """Detect the kind of an input file from its columns or TOML keys."""
     if is_table(file):
         return _detect_table(file)
     table = read_toml(file, registry_file.MAX_TOML_BYTES)  # each reader applies its own limit
@@ -139,17 +142,20 @@ def _detect_table(file: Path) -> str:
 
 
 def _read_topology(file: Path, _: _Warn) -> _Understood:
+    """Validate a topology file, and count its sites and nodes."""
     loaded = topology.load(file)
     return _counts(site=len(loaded.sites), node=sum(len(each.nodes) for each in loaded.sites))
 
 
 def _read_assumptions(file: Path, _: _Warn) -> _Understood:
+    """Validate a file of availability assumptions, and list its tables."""
     assumptions.load_assumptions(file)
     tables = list(read_toml(file))
     return {"tables": tables}, [f"sets {', '.join(tables)}"] if tables else []
 
 
 def _read_mix(file: Path, warn: _Warn) -> _Understood:
+    """Validate a traffic mix, and summarise its shares."""
     payments = read_mix(file, warn).payments
     weight = sum(each.weight for each in payments)
     shares = {
@@ -167,18 +173,21 @@ def _read_mix(file: Path, warn: _Warn) -> _Understood:
 
 
 def _read_replay(file: Path, warn: _Warn) -> _Understood:
+    """Validate a replay file, and summarise its traffic."""
     summary = compile_replay(file, None).summary
     report_warnings(file, summary, warn)
     return vars(summary), summary.describe()
 
 
 def _read_rate_table(file: Path, warn: _Warn) -> _Understood:
+    """Validate a rate table, and summarise its traffic."""
     summary = load_rate_table(file).summary
     report_warnings(file, summary, warn)
     return vars(summary), summary.describe()
 
 
 def _read_merchants(file: Path, warn: _Warn) -> _Understood:
+    """Validate a merchant file, and count its merchants, terminals and contacts."""
     registry, summary = registry_file.read_with_summary(file, warn)
     counts, lines = _counts(
         merchant=len(registry.merchants),
@@ -189,6 +198,7 @@ def _read_merchants(file: Path, warn: _Warn) -> _Understood:
 
 
 def _read_notices(file: Path, warn: _Warn) -> _Understood:
+    """Validate the notice settings, and list the enabled channels."""
     settings = notice_settings.load(file, warn)
     smtp = settings.smtp
     enabled = {"email": smtp, "fax": smtp and smtp.fax_gateway, "webhook": settings.webhooks}
@@ -197,6 +207,7 @@ def _read_notices(file: Path, warn: _Warn) -> _Understood:
 
 
 def _read_windows(file: Path, _: _Warn) -> _Understood:
+    """Validate a file of service windows, and list their times."""
     local = service_windows.local
     windows = [
         {"id": each.id, "start": local(each.start_ms), "end": local(each.end_ms)}
@@ -207,6 +218,7 @@ def _read_windows(file: Path, _: _Warn) -> _Understood:
 
 
 def _read_drill(file: Path, warn: _Warn) -> _Understood:
+    """Validate a drill file, warn of likely mistakes, and count its steps."""
     loaded = drill.load(file)
     choose(loaded.name, loaded.needs, loaded.on)
     for warning in drill.likely_mistakes(loaded):
@@ -216,6 +228,7 @@ def _read_drill(file: Path, warn: _Warn) -> _Understood:
 
 
 def _counts(**counts: int) -> _Understood:
+    """Return named counts as a JSON summary and as a line of text."""
     line = ", ".join(count_of(number, noun) for noun, number in counts.items())
     return {f"{noun}s": number for noun, number in counts.items()}, [line]
 

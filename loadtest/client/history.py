@@ -109,6 +109,7 @@ class History:
         return tuple(intent for intent in self.intents if not intent.instead_of)
 
     def _reversals(self) -> Iterator[Intent]:
+        """Yield the intents of all reversals."""
         return (intent for intent in self.intents if intent.request.type == Type.REVERSAL)
 
 

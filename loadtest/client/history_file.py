@@ -53,6 +53,7 @@ def read(paths: Iterable[Path]) -> History:
 
 
 def _lines(path: Path) -> Iterator[Line]:
+    """Yield a history file's decoded lines, ignoring an incomplete last line."""
     decoder = msgspec.json.Decoder(Line)
     with path.open("rb") as file:
         for number, line in enumerate(file, start=1):

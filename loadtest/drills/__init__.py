@@ -1,0 +1,1 @@
+"""Failure drills: their files, steps, faults, runner and verdict."""

@@ -146,7 +146,7 @@ class ShortForm(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     whole: bool = True
 
     def around(self, method: Sequence[Step | Fault]) -> tuple[Step | Fault, ...]:
-        """Expand `method` to the full list of steps."""
+        """Return the full list of steps: `method` wrapped in the standard ones."""
         return (
             Steady(self.steady_s),
             *method,
@@ -189,12 +189,12 @@ class Drill(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return frozenset().union(*(step.needs for step in self.steps))
 
     @property
-    def greatest_load(self) -> float:
+    def max_rate_multiple(self) -> float:
         """The highest multiple of the base rate that any step sets."""
         return max((step.times for step in self.steps if isinstance(step, Rate)), default=1.0)
 
     def changed(self, topology: Topology) -> Topology:
-        """The topology with this drill's overrides applied."""
+        """Return the topology with this drill's overrides applied."""
         copies = topology.copies_min if self.copies_min is None else self.copies_min
         timings = msgspec.structs.replace(topology.timings, **self.overrides.timings)
         return msgspec.structs.replace(
@@ -215,9 +215,9 @@ def load(path: Path, topology: str = "") -> Drill:
             drill = from_plain(raw | {"name": path.stem})
             drill = msgspec.structs.replace(
                 drill,
-                topology=topology or _locate(drill.topology, path.parent),
-                begins_as=_locate(drill.begins_as, path.parent),
-                overrides=_typed(drill.overrides),
+                topology=topology or _locate_topology(drill.topology, path.parent),
+                begins_as=_locate_topology(drill.begins_as, path.parent),
+                overrides=_convert_overrides(drill.overrides),
             )
             _check_values(drill)
             _check_against_topology(drill)
@@ -229,6 +229,7 @@ def load(path: Path, topology: str = "") -> Drill:
 
 
 def _include_mix(table: object, folder: Path) -> None:
+    """Replace the file name in `load.mix` with the traffic mix that the file holds."""
     if isinstance(table, dict) and "mix" in table:
         name = schema.convert(table["mix"], str, "load.mix")
         table["mix"] = msgspec.to_builtins(read_mix(files.resolve(name, folder)))
@@ -264,6 +265,7 @@ def from_plain(raw: dict[str, Any]) -> Drill:
 
 
 def _read_steps(key: str, raw: object) -> tuple[Step | Fault, ...]:
+    """Parse a drill file's list of steps. Errors name the step's number."""
     if not isinstance(raw, list) or not raw:
         raise ValueError(f"expected e.g. method = [{_EXAMPLE_STEP}], or all `steps`")
     steps = []
@@ -274,6 +276,7 @@ def _read_steps(key: str, raw: object) -> tuple[Step | Fault, ...]:
 
 
 def _read_step(raw: object) -> Step | Fault:
+    """Parse one table as the step or fault that its `do` key names."""
     kinds: Mapping[str, type[Step | Fault]] = {**STEPS, **FAULTS}
     if not isinstance(raw, dict) or not isinstance(raw.get("do"), str):
         raise ValueError(f"expected a step, such as {_EXAMPLE_STEP}")
@@ -282,13 +285,13 @@ def _read_step(raw: object) -> Step | Fault:
     return schema.convert(raw | {"do": name}, kinds[name])
 
 
-def _locate(topology: str, folder: Path) -> str:
+def _locate_topology(topology: str, folder: Path) -> str:
     """Falls back to the drill file's `folder` for a topology that is not found otherwise."""
     found = os.path.exists(TOPOLOGIES / f"{topology}.toml") or os.path.exists(topology)
     return str(folder / topology) if not found and os.path.isfile(folder / topology) else topology
 
 
-def _typed(overrides: Overrides) -> Overrides:
+def _convert_overrides(overrides: Overrides) -> Overrides:
     """Checks the overrides' names and ranges, and gives each value the type of its setting."""
     limits = schema.convert(overrides.limits, NodeLimits, "overrides.limits")
     timings = schema.convert(overrides.timings, Timings, "overrides.timings")
@@ -301,6 +304,7 @@ def _typed(overrides: Overrides) -> Overrides:
 
 
 def _check_values(drill: Drill) -> None:
+    """Raise `ValueError` if a drill's settings are out of range or inconsistent."""
     if not any(isinstance(step, Steady) for step in drill.steps):
         raise ValueError('steps: expected a steady state, such as { do = "steady", for_s = 4 }')
     for key, value in (
@@ -353,6 +357,7 @@ def _check_choice(key: str, value: str, choices: Sequence[str]) -> None:
 
 
 def _check_against_topology(drill: Drill) -> None:
+    """Raise `ValueError` if the drill's topology is invalid or cannot run one of its steps."""
     try:
         topology = find_topology(drill.topology)
         if drill.begins_as:
@@ -368,11 +373,12 @@ def _check_against_topology(drill: Drill) -> None:
 def unsupported_steps(drill: Drill, topology: Topology) -> Iterator[tuple[Step | Fault, str]]:
     """Yield each step that cannot run on this topology, with the reason."""
     for step in drill.steps:
-        if absent := _absent(step, topology) or _needs_embedded_engine(step, topology):
+        if absent := _unsupported_reason(step, topology) or _needs_embedded_engine(step, topology):
             yield step, absent
 
 
 def _needs_embedded_engine(step: Step | Fault, topology: Topology) -> str:
+    """Return why a step cannot run on the PostgreSQL engine, or "" if it can."""
     if topology.postgres is None:
         return ""
     if lacking := step.needs - NetnsPatroniCluster.ABLE:
@@ -382,7 +388,7 @@ def _needs_embedded_engine(step: Step | Fault, topology: Topology) -> str:
     return ""
 
 
-def _absent(step: Step | Fault, topology: Topology) -> str:
+def _unsupported_reason(step: Step | Fault, topology: Topology) -> str:
     """Why the step cannot run on this topology, whichever site is active; else empty."""
     sites = [site.name for site in topology.sites]
     match step:
@@ -416,15 +422,15 @@ def path_of(name: str) -> Path:
         return path
     if Path(name).suffix.lower() == ".toml":
         return Path(name)
-    known = [each.stem for each in _files()]
+    known = [each.stem for each in _catalogue_files()]
     meant = did_you_mean(name, known)
     raise DrillError(f"unknown drill {name!r}{meant}; available: {', '.join(known)}")
 
 
 def catalogue() -> tuple[Drill, ...]:
     """All drills of the catalogue, by name."""
-    return tuple(load(path) for path in _files())
+    return tuple(load(path) for path in _catalogue_files())
 
 
-def _files() -> list[Path]:
+def _catalogue_files() -> list[Path]:
     return sorted(FOLDER.glob("*.toml"))

@@ -44,7 +44,7 @@ class FileTraffic:
         )
 
     def adapt(self, drill: Drill) -> Drill:
-        """The drill at its minimum rate, with time for the file. Raises `DrillError`."""
+        """Return the drill at its minimum rate, with time for the file. Raises `DrillError`."""
         for step in drill.steps:
             if isinstance(step, MeasureCapacity | Rate | RollOver):
                 kind = describe_step(step).split()[0]
@@ -56,7 +56,7 @@ class FileTraffic:
         return replace(drill, load=load, longest_s=drill.longest_s + self.file.profile.duration_s)
 
 
-class FilePlayer:
+class FileTrafficSender:
     """Sends the file to the nodes of the drill's `plan`. Closing `stack` cleans up."""
 
     def __init__(
@@ -97,7 +97,11 @@ class FilePlayer:
         self._log.note(f"sending {self._file.profile.about}")
         self._generator = self._stack.enter_context(
             Generator(
-                self._plan, self._history.parent, self._hear, self._on_host, prefix="traffic-"
+                self._plan,
+                self._history.parent,
+                self._record_progress,
+                self._on_host,
+                prefix="traffic-",
             )
         )
         self._hold_until(self._fault_at_s)
@@ -122,6 +126,7 @@ class FilePlayer:
             self._generator.wait()
 
     def _note_missed_steps(self, stopped_ms: float) -> None:
+        """Log how many cutover steps ran after the file's traffic had ended."""
         steps = [each for each in self._log.events if isinstance(each, CutoverStepDone)]
         if missed := sum(each.at_ms > stopped_ms for each in steps):
             self._log.note(
@@ -130,6 +135,7 @@ class FilePlayer:
             )
 
     def _hold_until(self, at_s: float) -> None:
+        """Wait until `at_s` into the file's traffic, or until its generator exits."""
         assert self._generator is not None
         while now_ms() < self._began_ms + 1000 * at_s:
             if not self._generator.running:
@@ -137,11 +143,12 @@ class FilePlayer:
                 return
             self._load.hold(POLL_INTERVAL_S)
 
-    def _hear(self, second: Progress) -> None:
+    def _record_progress(self, second: Progress) -> None:
+        """Estimate when the file's traffic began, and flag a second in which it lagged."""
         if second.at_s:
             self._began_ms = min(self._began_ms, now_ms() - 1000 * second.at_s)
         if second.p50_ms > SLOW_MS:
-            self._load.added_lagged()
+            self._load.mark_added_load_lagging()
 
 
 def check_traffic(

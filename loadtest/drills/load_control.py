@@ -95,13 +95,13 @@ class LoadControl:
     ) -> None:
         self._cluster = cluster
         self.business_date = business_date
-        self.asked = rate
+        self.requested_rate = rate
         self.first = rate if fitted else min(DEFAULT_MIN_RATE, rate)
         self._fitted = fitted
         self._exact = exact
         self._min_rate = min(min_rate, rate)
-        self._spare = max(HEADROOM, greatest)
-        self._full = rate
+        self._headroom = max(HEADROOM, greatest)
+        self._fitted_rate = rate
         self._rate = rate
         self._terminals = terminals
         self._log = log
@@ -109,12 +109,12 @@ class LoadControl:
         self._recent: deque[Progress] = deque(maxlen=3)
         self._lagged_ms = -math.inf
 
-    def hear(self, progress: Progress) -> None:
+    def record_progress(self, progress: Progress) -> None:
         """Record one second of progress. Called on the generator's thread."""
         with self._lock:
             self._recent.append(progress)
 
-    def added_lagged(self) -> None:
+    def mark_added_load_lagging(self) -> None:
         """The second generator is behind its schedule, so the next seconds are not steady."""
         self._lagged_ms = self._cluster.now_ms()
 
@@ -122,7 +122,7 @@ class LoadControl:
 
     def change_rate(self, times: float) -> float:
         """Set the rate to `times` the fitted rate, and return it in requests/s."""
-        self._set_rate(self._full * times)
+        self._set_rate(self._fitted_rate * times)
         return self._rate
 
     def roll_over(self) -> int:
@@ -143,57 +143,62 @@ class LoadControl:
         if self._exact:
             self._reach_exactly()
             return
-        served = played = self.asked
-        if not self._fitted and self.asked > self._min_rate:
+        served = rate = self.requested_rate
+        if not self._fitted and self.requested_rate > self._min_rate:
             served = self._calibrate()
             if served < _MIN_HEADROOM * self._min_rate:
-                raise self._too_slow(f"its capacity is {served:.0f} requests/s")
-            if served < STEADY_SHARE * self._spare * self.asked:
-                played = max(self._min_rate, served / self._spare)
+                raise self._too_slow_error(f"its capacity is {served:.0f} requests/s")
+            if served < STEADY_SHARE * self._headroom * self.requested_rate:
+                rate = max(self._min_rate, served / self._headroom)
         while True:
-            self._full = played
+            self._fitted_rate = rate
             self.change_rate(1.0)
             if self._steady_within(_TO_BEGIN_S if self._fitted else _TO_SETTLE_S):
-                self._log.add(LoadFitted(self.asked, played, served, self.added))
+                self._log.add(LoadFitted(self.requested_rate, rate, served, self.added))
                 return
-            if played <= self._min_rate:
-                raise self._too_slow(self._last_second())
-            served, played = min(served, played), max(self._min_rate, played / 2)
+            if rate <= self._min_rate:
+                raise self._too_slow_error(self._describe_last_second())
+            served, rate = min(served, rate), max(self._min_rate, rate / 2)
 
     def _reach_exactly(self) -> None:
+        """Set the requested rate. Raises `DrillFailed` if the cluster does not sustain it."""
+
         def reached(second: Progress) -> bool:
+            """Whether this second sustained the requested rate with normal latency."""
             return self._is_steady(second, _EXACT_SHARE) and second.p50_ms <= SLOW_MS
 
         self.change_rate(1.0)
         if not self._steady_within(_TO_BEGIN_S, reached):
             raise DrillFailed(
-                f"the requested {self.asked:g} requests/s were not reached "
-                f"({self._last_second()}); lower --rate, or omit it to fit the load to this machine"
+                f"the requested {self.requested_rate:g} requests/s were not reached "
+                f"({self._describe_last_second()}); "
+                "lower --rate, or omit it to fit the load to this machine"
             )
-        self._log.add(LoadFitted(self.asked, self.asked, self.asked))
+        self._log.add(LoadFitted(self.requested_rate, self.requested_rate, self.requested_rate))
 
-    def _too_slow(self, measured: str) -> DrillFailed:
+    def _too_slow_error(self, measured: str) -> DrillFailed:
+        """Build the error for a machine that cannot sustain the minimum rate."""
         return DrillFailed(
             f"this machine is too busy or slow ({measured}): a drill needs {self._min_rate:g} "
             "requests/s and as much again in reserve; stop other programs, or set a lower --rate"
         )
 
-    def _last_second(self) -> str:
+    def _describe_last_second(self) -> str:
         last = self._next_second()
         return f"{last.rate:.0f} served and {last.refused} refused in the last second"
 
     def _calibrate(self) -> float:
         """Measure capacity, ramping up to the drill's rate times its headroom at most."""
-        top = self._spare * self.asked
+        top = self._headroom * self.requested_rate
         times = (top / self.first) ** (1 / _RAMP_S)
         served = self._ramp_up(self.first, times, top)
         if served < min(_REMEASURE_BELOW, STEADY_SHARE * top):
             served = max(served, self._ramp_up(self.first, times, top))
         return served
 
-    def most(self) -> float:
+    def measure_capacity(self) -> float:
         """Measure the highest throughput with acceptable latency."""
-        served = self._ramp_up(self._full, _RAMP_FACTOR, math.inf)
+        served = self._ramp_up(self._fitted_rate, _RAMP_FACTOR, math.inf)
         self.change_rate(1.0)
         return served
 
@@ -215,7 +220,7 @@ class LoadControl:
 
     def _set_rate(self, rate: float) -> None:
         self._rate = rate
-        self.generator.change_rate(rate / self.asked)
+        self.generator.change_rate(rate / self.requested_rate)
 
     # Waiting ------------------------------------------------------------------------------------
 
@@ -251,12 +256,14 @@ class LoadControl:
         return False
 
     def _next_second(self) -> Progress:
+        """Wait for the generator's next progress report, and return it."""
         self._recent.clear()
         while not self._recent:
             self.hold(_POLL_INTERVAL_S)
         return self._recent[-1]
 
     def _is_steady(self, progress: Progress, share: float = STEADY_SHARE) -> bool:
+        """Whether a second's throughput reached `share` of the rate without a backlog."""
         # With most terminals waiting the cluster is not keeping up, whatever it answers.
         # Arrivals are Poisson, so allow one standard deviation below the rate.
         # A site with limited services refuses the others by design; the verdict counts those.
@@ -266,11 +273,12 @@ class LoadControl:
         return enough and progress.waiting < self._terminals / 2
 
     @property
-    def stands_still(self) -> bool:
+    def is_stalled(self) -> bool:
         """Whether throughput was zero in the latest second."""
         with self._lock:
             return bool(self._recent) and self._recent[-1].rate == 0
 
 
 def _is_refusing(second: Progress) -> bool:
+    """Whether more requests were refused in this second than the limit allows."""
     return second.refused > max(1.0, second.rate * MAX_REFUSED_PERCENT / 100)

@@ -43,7 +43,7 @@ class Nemesis:
         self._log = log
         self._active = cluster.topology.active_site  # as reported by the last leader seen
         self._touched: frozenset[str] = frozenset()
-        self._lasting: list[_ActiveFault] = []
+        self._active_faults: list[_ActiveFault] = []
         self._unconfirmed: list[tuple[Fault, str]] = []
         self.done: list[Fault] = []
         self.absent_index = 0
@@ -59,9 +59,9 @@ class Nemesis:
             raise NoTarget(absent)
         names = self.find(fault.targets)
         self._observe()  # the new fault may hide the effect of earlier ones
-        number, part = len(self.done), ", ".join(fault.targets)
+        number, role = len(self.done), ", ".join(fault.targets)
         tag = str(fault.__struct_config__.tag)
-        self._log.add(Injected(number, tag, names, part, fault.lasts))
+        self._log.add(Injected(number, tag, names, role, fault.lasts))
         self.done.append(fault)
         hit = frozenset().union(*(within(name, topology) for name in names))
         self._touched |= hit
@@ -70,10 +70,10 @@ class Nemesis:
             stood = [each.last_index for each in found if each.node in hit]
             self.absent_index = min(stood, default=self.absent_index)
         if fault.lasts:  # register first, so that cleanup finds it after an interrupt
-            self._lasting.append(_ActiveFault(number, fault, names))
+            self._active_faults.append(_ActiveFault(number, fault, names))
         if details := fault.with_seed(self._seed + number).inject(self._cluster, names):
             self._log.note(tag, details)
-        self._set_network(self._lasting)
+        self._set_network(self._active_faults)
         injected = [(fault, name) for name in names]
         self._unconfirmed += injected
         if not fault.lasts:
@@ -89,13 +89,14 @@ class Nemesis:
         """Wait briefly for the effect of these faults, then record those that had none."""
 
         def confirmed() -> bool:
+            """Probe once, and return whether all of the awaited faults have taken effect."""
             self._observe()
             return not any(each in due for each in self._unconfirmed)
 
         self._cluster.wait(confirmed, _CONFIRM_WITHIN_S, POLL_INTERVAL_S)
         for fault, name in due:
             if (fault, name) in self._unconfirmed:
-                self._record(fault, name, False)
+                self._record_observation(fault, name, False)
 
     def _observe(self) -> None:
         """Check every unconfirmed fault once, without waiting."""
@@ -104,12 +105,13 @@ class Nemesis:
                 took_effect = fault.took_effect(self._cluster, name)
             except ClusterError as problem:
                 self._log.note(f"cannot observe {name}", str(problem))
-                self._record(fault, name, False)
+                self._record_observation(fault, name, False)
                 continue
             if took_effect or took_effect is None:
-                self._record(fault, name, True if took_effect else None)
+                self._record_observation(fault, name, True if took_effect else None)
 
-    def _record(self, fault: Fault, name: str, took_effect: bool | None) -> None:
+    def _record_observation(self, fault: Fault, name: str, took_effect: bool | None) -> None:
+        """Log whether a fault took effect on a target, and stop probing it."""
         self._unconfirmed.remove((fault, name))
         self._log.add(Observed(str(fault.__struct_config__.tag), name, took_effect))
 
@@ -117,80 +119,84 @@ class Nemesis:
         """Heal the latest fault, all faults, or those on `target`. Raises `ClusterError`."""
         if target:
             names = self.find([target])
-            for lasting in reversed(self._lasting):
-                own = tuple(name for name in lasting.names if name in names)
+            for active in reversed(self._active_faults):
+                own = tuple(name for name in active.names if name in names)
                 if own:
-                    self._heal(lasting, own)
+                    self._heal(active, own)
             return
-        for lasting in self._lasting[::-1] if everything else self._lasting[-1:]:
-            self._heal(lasting, lasting.names)
+        for active in self._active_faults[::-1] if everything else self._active_faults[-1:]:
+            self._heal(active, active.names)
 
-    def heal_whatever_happened(self) -> None:
+    def heal_all_ignoring_errors(self) -> None:
         """Heal every fault as cleanup, logging errors instead of raising them.
 
         After an interrupt, the next call heals the rest.
         """
         self._unconfirmed.clear()  # only left after an interrupt, which must not wait for them
-        while self._lasting:
-            lasting = self._lasting[-1]
+        while self._active_faults:
+            active = self._active_faults[-1]
             try:
-                self._heal(lasting, lasting.names)
+                self._heal(active, active.names)
             except (ClusterError, OSError) as problem:
-                self._log.note(f"could not heal {', '.join(lasting.names)}", str(problem))
-                self._lasting.pop()
+                self._log.note(f"could not heal {', '.join(active.names)}", str(problem))
+                self._active_faults.pop()
 
-    def find(self, parts: Sequence[str]) -> tuple[str, ...]:
+    def find(self, roles: Sequence[str]) -> tuple[str, ...]:
         """Resolve roles to names, waiting briefly if needed. Raises `NoTarget`, `DrillFailed`."""
-        absent = targets.missing(parts, self._cluster.topology, self._active)
+        absent = targets.missing(roles, self._cluster.topology, self._active)
         if absent:
             raise NoTarget(absent)
         until_ms = self._cluster.now_ms() + _LEADER_WITHIN_MS
         while True:
             try:
-                return targets.find(parts, self._moment(parts))
+                return targets.find(roles, self._role_snapshot(roles))
             except NoTarget as problem:
                 if self._cluster.now_ms() >= until_ms:
                     raise DrillFailed(str(problem)) from problem
             self._cluster.sleep(POLL_INTERVAL_S)
 
     def down(self) -> frozenset[str]:
-        """The names affected by an active fault."""
+        """Return the names of the targets that an active fault affects."""
         topology = self._cluster.topology
-        hit = (within(name, topology) for each in self._lasting for name in each.names)
+        hit = (within(name, topology) for each in self._active_faults for name in each.names)
         return frozenset().union(*hit)
 
     # Internals
 
-    def _heal(self, lasting: _ActiveFault, names: tuple[str, ...]) -> None:
-        self._confirm([(lasting.fault, name) for name in names])
+    def _heal(self, active: _ActiveFault, names: tuple[str, ...]) -> None:
+        """Undo an active fault on the targets `names`, and log each as healed."""
+        self._confirm([(active.fault, name) for name in names])
         if names[0] in self._cluster.topology.control_endpoints:
             self.returned = (names[0], len(self._cluster.read_log(names[0])))
-        lasting.fault.heal(self._cluster, names)
-        left = tuple(name for name in lasting.names if name not in names)
-        after = [replace(each, names=left) if each is lasting else each for each in self._lasting]
+        active.fault.heal(self._cluster, names)
+        left = tuple(name for name in active.names if name not in names)
+        after = [
+            replace(each, names=left) if each is active else each for each in self._active_faults
+        ]
         after = [each for each in after if each.names]
         self._set_network(after)
-        self._lasting = after
+        self._active_faults = after
         for name in names:
-            self._log.add(Healed(lasting.number, name))
+            self._log.add(Healed(active.number, name))
 
-    def _set_network(self, lasting: Iterable[_ActiveFault]) -> None:
+    def _set_network(self, active: Iterable[_ActiveFault]) -> None:
         """Apply the full set of impairments, so that overlapping faults heal independently."""
         topology = self._cluster.topology
         self._cluster.set_network(
-            [wrong for each in lasting for wrong in each.fault.impairments(topology, each.names)]
+            [wrong for each in active for wrong in each.fault.impairments(topology, each.names)]
         )
 
-    def _moment(self, parts: Sequence[str]) -> RoleSnapshot:
+    def _role_snapshot(self, roles: Sequence[str]) -> RoleSnapshot:
+        """Read the current leader, active site and etcd leader, for resolving `roles`."""
         topology, leader = self._cluster.topology, self._observer.leader()
         if leader is not None and leader.active_site:
             self._active = leader.active_site
-        asks_etcd = any(part.startswith("etcd-") for part in parts)
+        needs_etcd = any(role.startswith("etcd-") for role in roles)
         return RoleSnapshot(
             topology,
             leader=leader.node if leader else "",
             active=self._active,
-            etcd_leader=self._cluster.etcd_leader() if asks_etcd else "",
+            etcd_leader=self._cluster.etcd_leader() if needs_etcd else "",
             down=self.down(),
             touched=self._touched,
         )

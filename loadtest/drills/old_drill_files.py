@@ -59,6 +59,7 @@ def migrate(drill: dict[str, Any]) -> dict[str, Any]:
 
 
 def _migrate_step(step: object) -> object:
+    """Convert one step of the first release to its current name and keys."""
     match step:
         case {"do": "on-duty", **rest}:
             return {"do": "operators", **rest}

@@ -60,6 +60,7 @@ class _EventConverter:
         self._active: dict[str, list[int]] = {}
 
     def convert(self, old: Event) -> Iterator[AnyEvent]:
+        """Convert one event of the first release to the current event types."""
         verb, _, names = old.what.partition(" ")
         targets = tuple(names.split(", "))
         if names and (fault := _FAULT_VERBS.get(verb)):
@@ -76,6 +77,7 @@ class _EventConverter:
 
 
 def _observation(what: str, detail: str) -> AnyEvent:
+    """Convert a free-text event of the first release to a typed event."""
     numbers = [int(word) for word in detail.split() if word.isdecimal()]
     match what, numbers:
         case "steady", [rate]:
@@ -102,9 +104,12 @@ def _observation(what: str, detail: str) -> AnyEvent:
     return events.Noted(what, detail)
 
 
-def merge_course(sealed: RunSummary, from_events: RunSummary) -> RunSummary:
-    """Leaders and measurement intervals are only in the sealed verdict. A failure counts if either
-    source has it."""
+def merge_summary(sealed: RunSummary, from_events: RunSummary) -> RunSummary:
+    """Combine the sealed verdict's run summary with the one derived from the event log.
+
+    Leaders and measurement intervals are only in the sealed verdict. A failure counts if either
+    source has it.
+    """
     return replace(
         sealed,
         broken=sealed.broken or from_events.broken,

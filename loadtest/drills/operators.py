@@ -46,10 +46,10 @@ class RecoveryPath(enum.StrEnum):
     """How service can be restored after an outage. The values are log messages."""
 
     ONE_SITE = "there is no standby site, so waiting for the repair"
-    BY_ITSELF = "failover is automatic, so no operator action is taken"
+    AUTOMATIC = "failover is automatic, so no operator action is taken"
     REPAIR = "the standby does not cover network failures, so waiting for the repair"
     DATABASE = "waiting for the database to fail over"
-    PEOPLE = "a manual failover is required"
+    MANUAL = "a manual failover is required"
 
 
 def recovery_path(topology: Topology, done: Sequence[Fault]) -> RecoveryPath:
@@ -59,11 +59,11 @@ def recovery_path(topology: Topology, done: Sequence[Fault]) -> RecoveryPath:
     if len(topology.sites) < 2:
         return RecoveryPath.ONE_SITE
     if topology.coordinators and topology.switching.mode is Mode.AUTOMATIC:
-        return RecoveryPath.BY_ITSELF
+        return RecoveryPath.AUTOMATIC
     of_network = bool(done) and all(fault.needs & NETWORK for fault in done)
     if of_network and not topology.operators.network_failures:
         return RecoveryPath.REPAIR
-    return RecoveryPath.PEOPLE
+    return RecoveryPath.MANUAL
 
 
 class ScriptedOperator:
@@ -99,13 +99,13 @@ class ScriptedOperator:
         if not self._makes_progress(began_ms + within_s * 1000):
             way = recovery_path(self._topology, done)
             self._note(f"payments have stopped; {way}")
-            if way is RecoveryPath.PEOPLE:
+            if way is RecoveryPath.MANUAL:
                 self._fail_over(began_ms + self._topology.operators.decide_s * 1000)
             elif postgres := self._topology.postgres:
                 # An earlier repair would end the outage before the leader key could expire.
                 self._makes_progress(began_ms + 2 * postgres.patroni.ttl_s * 1000)
         if self._allow_data_loss:
-            self._give_new_disks()
+            self._reinitialise_discarded()
 
     # An outage ----------------------------------------------------------------------------------
 
@@ -126,12 +126,13 @@ class ScriptedOperator:
             self._cluster.sleep(_POLL_INTERVAL_S)
 
     def _fail_over(self, decided_ms: float) -> None:
+        """Switch to the standby site, unless payments resume before `decided_ms`."""
         if self._makes_progress(decided_ms):
             self._note("payments resumed before the manual failover")
             return
         to = self._standby()
         try:
-            loss = self.lacks_something(to)
+            loss = self.needs_forced_failover(to)
             if loss and not self._allow_data_loss:
                 self._note("a failover would lose data, so waiting for the repair")
                 return
@@ -142,7 +143,7 @@ class ScriptedOperator:
         except (SwitchRefused, EtcdRequestError, ControlError) as problem:
             self._note(f"the standby cannot take over: {problem}")
 
-    def lacks_something(self, to: str) -> bool:
+    def needs_forced_failover(self, to: str) -> bool:
         """Whether promoting site `to` needs a forced failover. Reads etcd, which can fail."""
         configuration = cluster_status.read(self._topology).configuration
         return configuration is None or bool(switch_refusal(configuration, to))
@@ -165,8 +166,8 @@ class ScriptedOperator:
         )
         lost = promotion.run().lost
         leader = site_switch.await_leader_in(self._topology, to, site_switch.WAIT_S, None)
-        lacks = lost.words() if lost else "unknown, because the old site is unreachable"
-        return f"{leader.node} promoted in site {to}; data loss: {lacks}"
+        loss_text = lost.words() if lost else "unknown, because the old site is unreachable"
+        return f"{leader.node} promoted in site {to}; data loss: {loss_text}"
 
     def is_off(self, site: str) -> bool:
         """Whether all of the site's nodes have stopped."""
@@ -175,14 +176,16 @@ class ScriptedOperator:
 
     def _standby(self) -> str:
         """The standby site, according to the reachable node with the highest epoch."""
-        said = [each for each in self._observer.statuses().values() if each and each.active_site]
-        newest = max(said, key=lambda each: each.epoch, default=None)
+        statuses = [
+            each for each in self._observer.statuses().values() if each and each.active_site
+        ]
+        newest = max(statuses, key=lambda each: each.epoch, default=None)
         active = newest.active_site if newest else self._topology.active_site
         return next(site.name for site in self._topology.sites if site.name != active)
 
     # Afterwards ---------------------------------------------------------------------------------
 
-    def _give_new_disks(self) -> None:
+    def _reinitialise_discarded(self) -> None:
         """Reinitialise, one at a time, the returned nodes whose data was discarded."""
         leader = self._observer.leader()
         if leader is None:
@@ -227,7 +230,7 @@ class CutoverRehearsal:
 
     def plan(self, window: Window) -> None:
         """Plan the next attempt for `window`. Raises `ClusterError`."""
-        self._operator(_ONE).plan(self._new, window, way_back_ms=1, trial_ms=0)
+        self._cutover_runner(_ONE).plan(self._new, window, way_back_ms=1, trial_ms=0)
         self._planned = True
 
     def go(self, to: str) -> None:
@@ -237,23 +240,24 @@ class CutoverRehearsal:
         if to == BACK:
             self._log.add(OperatorCommand("kessai cutover back"))
             began = time.monotonic()
-            said = self._operator(_ONE).back()
-            self._log.add(CutoverStepDone(BACK, int((time.monotonic() - began) * 1000), said))
+            message = self._cutover_runner(_ONE).back()
+            self._log.add(CutoverStepDone(BACK, int((time.monotonic() - began) * 1000), message))
             self._planned = False  # its window is over
             return
         step: Step | None = None
         while step != Step(to):
             self._log.add(OperatorCommand("kessai cutover next"))
-            if self._operator(_ONE).read().next is Step.COMPLETE:
+            if self._cutover_runner(_ONE).read().next is Step.COMPLETE:
                 with suppress(ClusterError):  # completion needs a second operator
-                    self._operator(_ONE).next()
-                taken = self._operator(_OTHER).next()
+                    self._cutover_runner(_ONE).next()
+                taken = self._cutover_runner(_OTHER).next()
             else:
-                taken = self._operator(_ONE).next()
+                taken = self._cutover_runner(_ONE).next()
             step = taken.step
             self._log.add(CutoverStepDone(step, taken.took_ms, taken.said))
 
-    def _operator(self, who: str) -> CutoverRunner:
+    def _cutover_runner(self, who: str) -> CutoverRunner:
+        """Return a cutover runner that acts as the operator `who`."""
         return CutoverRunner(self._cluster, by=who, sell=self._sell)
 
 

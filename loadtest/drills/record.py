@@ -50,7 +50,7 @@ class RunStatus(msgspec.Struct, frozen=True):
 class DrillEvidence:
     """One drill's evidence in memory, except for the ledgers.
 
-    `journal`: the node and coordinator logs, merged on the histories' clock. `seal`: the manifest's
+    `process_logs`: the node and coordinator logs, on the histories' clock. `seal`: the manifest's
     SHA-256.
     """
 
@@ -60,18 +60,18 @@ class DrillEvidence:
     drill: Drill
     verdict: DrillVerdict
     events: tuple[AnyEvent, ...]
-    journal: tuple[Entry, ...]
+    process_logs: tuple[Entry, ...]
     history: History
     topology: Topology
 
 
 def read(folder: Path) -> DrillEvidence:
-    """Everything but the ledgers. Raises `EvidenceError` naming the file that cannot be used."""
+    """Read a drill's evidence except for the ledgers. Raises `EvidenceError` naming the file."""
     try:
-        told = history_file.read(sorted(folder.glob("history-*.ndjson")))
+        history = history_file.read(sorted(folder.glob("history-*.ndjson")))
     except (OSError, HistoryError) as problem:
         raise EvidenceError(f"{folder}: {problem}") from problem
-    offset_ms = told.headers[0].unix_at_zero_ms if told.headers else 0.0
+    offset_ms = history.headers[0].unix_at_zero_ms if history.headers else 0.0
     return DrillEvidence(
         folder=folder,
         manifest=bundle.read_manifest(folder),
@@ -79,8 +79,8 @@ def read(folder: Path) -> DrillEvidence:
         drill=read_drill(folder),
         verdict=read_verdict(folder),
         events=read_events(folder),
-        journal=_journal(folder, offset_ms),
-        history=told,
+        process_logs=_read_process_logs(folder, offset_ms),
+        history=history,
         topology=read_topology(folder),
     )
 
@@ -120,7 +120,8 @@ def read_events(folder: Path) -> tuple[AnyEvent, ...]:
         raise EvidenceError(f"{path}: {problem}") from problem
 
 
-def _journal(folder: Path, offset_ms: float) -> tuple[Entry, ...]:
+def _read_process_logs(folder: Path, offset_ms: float) -> tuple[Entry, ...]:
+    """Merge the processes' log entries in time order, corrected for clock offsets."""
     measured = folder / CLOCK_OFFSETS
     skew_ms = bundle.read_json(measured, dict[str, float]) if measured.exists() else {}
     found = [
@@ -140,53 +141,58 @@ def logged_processes(topology: Topology) -> list[str]:
     return [*names, *(each.name for each in topology.coordinators)]
 
 
-def keep_log(folder: Path, cluster: Cluster, name: str, from_byte: int = 0) -> None:
+def copy_log(folder: Path, cluster: Cluster, name: str, from_byte: int = 0) -> None:
     """Copy a process's log into the evidence."""
     if written := cluster.read_log(name, from_byte):
         (folder / f"log-{name}.txt").write_bytes(written)
 
 
-def judge(
+def evaluate_folder(
     folder: Path, thresholds: Thresholds, evidence_format: int = bundle.FORMAT
 ) -> DrillVerdict:
-    """The verdict from the files of a folder alone, by the rules of `evidence_format`."""
+    """Compute the verdict from a folder's files alone, by the rules of `evidence_format`."""
     logged = read_events(folder)
-    course = summarise_events(logged)
+    summary = summarise_events(logged)
     if old_layout.is_first_release(folder):
-        course = old_layout.merge_course(read_verdict(folder).course, course)
+        summary = old_layout.merge_summary(read_verdict(folder).course, summary)
     try:
-        course = replace(course, services=survey.min_services_available(folder))
+        summary = replace(summary, services=survey.min_services_available(folder))
         evidence = bundle.read(folder)
-        judged = judge_evidence(thresholds, course, evidence, evidence_format)
+        evaluated = evaluate_evidence(thresholds, summary, evidence, evidence_format)
     except (EvidenceError, HistoryError, NothingMeasured) as problem:
-        course = replace(course, unplayed=course.unplayed or str(problem))
-        return verdict.judge(thresholds, None, course, ())
-    if evidence_format == 1 or judged.figures is None:
-        return judged
-    payments, stopped_ms = metrics.payments_of(evidence.history), judged.figures.stopped_ms
+        summary = replace(summary, unplayed=summary.unplayed or str(problem))
+        return verdict.compute_verdict(thresholds, None, summary, ())
+    if evidence_format == 1 or evaluated.figures is None:
+        return evaluated
+    payments, stopped_ms = metrics.payments_of(evidence.history), evaluated.figures.stopped_ms
     return replace(
-        judged,
+        evaluated,
         latencies=tuple(latency.around_faults(payments, logged, stopped_ms)),
-        latency_breakdown=break_down(evidence.history, judged.figures.began_ms, course.steady_ms),
+        latency_breakdown=break_down(
+            evidence.history, evaluated.figures.began_ms, summary.steady_ms
+        ),
     )
 
 
-def judge_evidence(
-    thresholds: Thresholds, course: RunSummary, told: Evidence, evidence_format: int = bundle.FORMAT
+def evaluate_evidence(
+    thresholds: Thresholds,
+    summary: RunSummary,
+    evidence: Evidence,
+    evidence_format: int = bundle.FORMAT,
 ) -> DrillVerdict:
     """Compute the verdict from evidence in memory. Raises `NothingMeasured`."""
     measure = {1: format1.measure, 2: format2.measure}.get(evidence_format, metrics.measure)
     resumed = format1.resumed if evidence_format == 1 else metrics.resumed
-    disturbed = course.disturbed
-    if course.disturbed_from_ms is None and evidence_format > 1:
+    disturbed = summary.disturbed
+    if summary.disturbed_from_ms is None and evidence_format > 1:
         disturbed = (-math.inf, math.inf)  # without a fault, the longest wait is that of the run
-    figures = measure(told.history, course.steady_ms, disturbed)
-    course = replace(course, resumed_ms=resumed(told.history, course.healed_ms))
+    figures = measure(evidence.history, summary.steady_ms, disturbed)
+    summary = replace(summary, resumed_ms=resumed(evidence.history, summary.healed_ms))
     if thresholds.p50_ratio is not None:
-        payments, after_ms = metrics.payments_of(told.history), thresholds.p50_after_ms
-        course = verdict.with_fault_medians(course, payments, after_ms, figures.stopped_ms)
-    findings = run_checkers(replace(told, before_format_3=evidence_format < 3))
-    return verdict.judge(thresholds, figures, course, findings, evidence_format)
+        payments, after_ms = metrics.payments_of(evidence.history), thresholds.p50_after_ms
+        summary = verdict.with_fault_medians(summary, payments, after_ms, figures.stopped_ms)
+    findings = run_checkers(replace(evidence, before_format_3=evidence_format < 3))
+    return verdict.compute_verdict(thresholds, figures, summary, findings, evidence_format)
 
 
 def begin(folder: Path, drill: Drill, topology: Topology) -> None:
@@ -205,7 +211,7 @@ class RunLock:
         self.at(0)
 
     def at(self, step: int) -> None:
-        """Record the current step."""
+        """Record the number of the step that is running."""
         self._file.seek(0)
         self._file.write(msgspec.json.encode(RunStatus(os.getpid(), step)) + b"\n")
 
@@ -232,7 +238,7 @@ def seal(
     folder: Path,
     drill: Drill,
     topology: Topology,
-    judged: DrillVerdict,
+    evaluated: DrillVerdict,
     *,
     command: str,
     started_at: str,
@@ -240,5 +246,5 @@ def seal(
 ) -> None:
     """Write verdict, drill and topology, then the manifest over everything."""
     begin(folder, drill, topology)
-    write_json(folder / VERDICT, judged)
+    write_json(folder / VERDICT, evaluated)
     bundle.seal(folder, Manifest(drill.name, command, started_at, seed, versions()))

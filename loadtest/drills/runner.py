@@ -23,12 +23,12 @@ from loadtest.client.request import JST, date_of
 from loadtest.drills import record
 from loadtest.drills.drill import Drill
 from loadtest.drills.faults import Fault
-from loadtest.drills.file_traffic import FilePlayer, FileTraffic
+from loadtest.drills.file_traffic import FileTraffic, FileTrafficSender
 from loadtest.drills.load_control import LoadControl
 from loadtest.drills.nemesis import Nemesis
 from loadtest.drills.operators import CutoverRehearsal, ScriptedOperator
 from loadtest.drills.steps import Steady, Step, StepContext, describe_step
-from loadtest.drills.survey import one_of_each, probe_services, sell_and_reverse
+from loadtest.drills.survey import probe_services, sell_and_reverse, service_probes
 from loadtest.drills.targets import NoTarget
 from loadtest.drills.terminal_ids import DRILL_TAG
 from loadtest.drills.verdict import DrillVerdict
@@ -68,6 +68,7 @@ def time_limit(within_s: float) -> Iterator[None]:
     """Interrupt the block with `DrillTimeout` after a timeout. Main thread only."""
 
     def interrupt(number: int, frame: FrameType | None) -> None:
+        """Raise `DrillTimeout` from the SIGALRM handler."""
         raise DrillTimeout(f"the drill timed out after {within_s:.0f} s (longest_s)")
 
     before = signal.signal(signal.SIGALRM, interrupt)
@@ -86,21 +87,21 @@ def run_steps(
     steps: Sequence[Step | Fault],
     context: StepContext,
     within_s: float,
-    tell: Callable[[CurrentStep], None],
+    on_step: Callable[[CurrentStep], None],
     guard: Callable[[], AbstractContextManager[None]] = nullcontext,
 ) -> None:
     """Fit the load to the machine, run the steps under one overall timeout, and heal all faults.
 
-    Results go to the event log, and `tell` is called before each step. A step that fails or cannot
-    run ends the drill early. Raises `GeneratorFailed` if the load generator exits. `guard` wraps
-    the steps but not the healing.
+    Results go to the event log, and `on_step` is called before each step. A step that fails or
+    cannot run ends the drill early. Raises `GeneratorFailed` if the load generator exits. `guard`
+    wraps the steps but not the healing.
     """
     try:
-        _run_steps(steps, context, within_s, tell, guard)
+        _run_steps(steps, context, within_s, on_step, guard)
         context.nemesis.confirm_all()
     finally:
-        tell(CurrentStep("heal", len(steps) + 1, len(steps)))
-        context.nemesis.heal_whatever_happened()
+        on_step(CurrentStep("heal", len(steps) + 1, len(steps)))
+        context.nemesis.heal_all_ignoring_errors()
     _log_leader(context)
 
 
@@ -108,16 +109,17 @@ def _run_steps(
     steps: Sequence[Step | Fault],
     context: StepContext,
     within_s: float,
-    tell: Callable[[CurrentStep], None],
+    on_step: Callable[[CurrentStep], None],
     guard: Callable[[], AbstractContextManager[None]],
 ) -> None:
+    """Run the steps in order, and log a failure as a failed check or an early stop."""
     try:
         with time_limit(within_s), guard():
             context.load.fit()
             _log_leader(context)
             for number, step in enumerate(steps, start=1):
                 context.load.generator.check()
-                tell(CurrentStep(describe_step(step), number, len(steps)))
+                on_step(CurrentStep(describe_step(step), number, len(steps)))
                 if isinstance(step, Step):
                     step(context)
                 else:
@@ -133,6 +135,7 @@ def _run_steps(
 
 
 def _log_leader(context: StepContext) -> None:
+    """Record the current leader and epoch in the event log."""
     leader = context.cluster.wait(context.observer.leader, _LEADER_WITHIN_S, POLL_INTERVAL_S)
     epoch = leader.epoch if leader else context.observer.epoch()
     context.log.add(LeaderObserved(leader.node if leader else "", epoch))
@@ -180,14 +183,14 @@ class DrillRunner:
         self._reporter = reporter
         self._started = datetime.datetime.now(JST)
         self.folder = run_options.evidence / f"{self._started:%Y%m%d-%H%M%S}-{drill.name}"
-        self._log = EventLog(self.folder / EVENTS, reporter.say)
+        self._log = EventLog(self.folder / EVENTS, reporter.log)
         self._load = LoadControl(
             cluster,
             drill.load.rate,
             drill.load.terminals,
             date_of(self._started),
             self._log,
-            greatest=max(drill.greatest_load, drill.load.headroom),
+            greatest=max(drill.max_rate_multiple, drill.load.headroom),
             fitted=run_options.fitted,
             exact=run_options.exact,
             min_rate=drill.load.min_rate,
@@ -195,12 +198,12 @@ class DrillRunner:
         self._nodes = directory(cluster.topology)
         self._tag = ""  # only a ledger with earlier runs needs one
         self._start_index: int | None = None
-        self._player: FilePlayer | None = None
+        self._file_sender: FileTrafficSender | None = None
         self._rounds = itertools.count(1)
         self._rehearsal: CutoverRehearsal | None = None
         if drill.begins_as:
             old = find(drill.begins_as)
-            self._rehearsal = CutoverRehearsal(cluster, old, self._sell, self._log)
+            self._rehearsal = CutoverRehearsal(cluster, old, self._send_test_payments, self._log)
 
     def run(self) -> DrillResult:
         """Run the drill. On an error, heal the faults and stop the cluster before re-raising."""
@@ -212,31 +215,37 @@ class DrillRunner:
         nemesis = Nemesis(cluster, observer, self._log, self._run_options.seed)
         try:
             self._set_up()
-            self._under_load(cluster, observer, nemesis)
-            self._gather()
+            self._run_under_load(cluster, observer, nemesis)
+            self._collect_evidence()
         except BaseException as problem:
             self._log.add(Stopped(f"{type(problem).__name__}: {problem}"))
-            nemesis.heal_whatever_happened()  # in case a second Ctrl-C interrupted the healing
+            nemesis.heal_all_ignoring_errors()  # in case a second Ctrl-C interrupted the healing
             raise
         finally:
             self._tear_down()
             self._marker.remove()
-        return self._judge()
+        return self._evaluate_and_seal()
 
     def _set_up(self) -> None:
+        """Start the cluster."""
         self._cluster.start()
 
-    def _guarded(self) -> AbstractContextManager[None]:
+    def _abort_guard(self) -> AbstractContextManager[None]:
+        """Return the context that wraps the steps. A temporary cluster needs no guard."""
         return nullcontext()
 
     def _tear_down(self) -> None:
+        """Stop the cluster, and copy its logs into the evidence."""
         self._cluster.stop(grace_s=3.0)
         for name in record.logged_processes(self._cluster.topology):
-            record.keep_log(self.folder, self._cluster, name)
+            record.copy_log(self.folder, self._cluster, name)
 
     # --- under load ------------------------------------------------------------------------------
 
-    def _under_load(self, cluster: Cluster, observer: ClusterObserver, nemesis: Nemesis) -> None:
+    def _run_under_load(
+        self, cluster: Cluster, observer: ClusterObserver, nemesis: Nemesis
+    ) -> None:
+        """Start the load generator, run the drill's steps, and drain the load."""
         drill, log = self._drill, self._log
         plan = LoadPlan(
             run=self.folder.name,
@@ -252,14 +261,16 @@ class DrillRunner:
             duration_s=drill.longest_s + _TO_HEAL_S,
             tempo=((0.0, self._load.first / drill.load.rate),),
         )
-        self._reporter.say(
+        self._reporter.log(
             f"load: {plan.rate:.0f} requests/s from {plan.terminals} terminals, seed {plan.seed}"
         )
 
         with ExitStack() as stack:
             if traffic := self._run_options.traffic:
-                self._player = FilePlayer(traffic, plan, self._load, log, self._on_host, stack)
-            generator = Generator(plan, self.folder, self._progress, self._on_host)
+                self._file_sender = FileTrafficSender(
+                    traffic, plan, self._load, log, self._on_host, stack
+                )
+            generator = Generator(plan, self.folder, self._record_progress, self._on_host)
             self._generator = self._load.generator = stack.enter_context(generator)
             context = StepContext(
                 cluster=cluster,
@@ -270,42 +281,46 @@ class DrillRunner:
                     cluster, observer, log, self.folder, allow_data_loss=self._allow_data_loss
                 ),
                 log=log,
-                survey=self._survey,
+                survey=self._probe_services,
                 rehearsal=self._rehearsal,
             )
-            run_steps(drill.steps, context, drill.longest_s, self._doing, self._guarded)
-            if self._player:
-                self._finish_file(self._player)
+            run_steps(drill.steps, context, drill.longest_s, self._begin_step, self._abort_guard)
+            if self._file_sender:
+                self._finish_file_traffic(self._file_sender)
             log.note(ENDED)
             generator.stop()
             generator.wait()
 
-    def _finish_file(self, player: FilePlayer) -> None:
+    def _finish_file_traffic(self, sender: FileTrafficSender) -> None:
+        """Send the rest of the traffic file unless the drill has already failed, then stop."""
         try:
             if not any(isinstance(each, CheckFailed | Stopped) for each in self._log.events):
-                with self._guarded():
-                    player.finish(self._drill.thresholds)
+                with self._abort_guard():
+                    sender.finish(self._drill.thresholds)
         except StepCheckFailed as broken:
             self._log.add(CheckFailed(str(broken)))
         except DrillFailed as problem:
             self._log.add(Stopped(str(problem)))
-        player.stop()
+        sender.stop()
 
-    def _doing(self, doing: CurrentStep) -> None:
-        step = self._drill.steps[doing.number - 1] if doing.number <= doing.of else None
-        if self._player and step and not isinstance(step, Steady):
-            self._player.start()
+    def _begin_step(self, current: CurrentStep) -> None:
+        """Report a step. The first one that is not `steady` starts the file's traffic."""
+        step = self._drill.steps[current.number - 1] if current.number <= current.of else None
+        if self._file_sender and step and not isinstance(step, Steady):
+            self._file_sender.start()
         record.begin(self.folder, self._drill, self._cluster.topology)  # a cutover changes it
-        self._marker.at(doing.number)
-        self._reporter.doing(doing)
+        self._marker.at(current.number)
+        self._reporter.on_step(current)
 
-    def _survey(self, within_s: float) -> ServicesProbed:
+    def _probe_services(self, within_s: float) -> ServicesProbed:
+        """Send one payment per service, and return which services approved it."""
         number = next(self._rounds)
-        requests = one_of_each(number, self._load.business_date, self._tag)
+        requests = service_probes(number, self._load.business_date, self._tag)
         history = self.folder / f"history-services-{number}.ndjson"
         return probe_services(requests, history, self._generator.ask, within_s)
 
-    def _sell(self, at_ms: int) -> Sequence[str]:
+    def _send_test_payments(self, at_ms: int) -> Sequence[str]:
+        """Pay and reverse once per service for a cutover's check, and return the failures."""
         date = self._load.business_date
         return sell_and_reverse(next(self._rounds), date, self.folder, self._generator.ask)
 
@@ -313,18 +328,21 @@ class DrillRunner:
         """Wrap a command to run on the terminals' host."""
         return self._cluster.command_on(TERMINALS, command)
 
-    def _progress(self, progress: Progress) -> None:
-        self._load.hear(progress)
+    def _record_progress(self, progress: Progress) -> None:
+        """Pass one second of load statistics to the load control and the reporter."""
+        self._load.record_progress(progress)
         self._reporter.progress(progress)
 
     # --- after the load --------------------------------------------------------------------------
 
-    def _gather(self) -> None:
+    def _collect_evidence(self) -> None:
+        """Resolve unknown outcomes and export the ledgers into the evidence folder."""
         gather(self.folder, self._cluster, self._log, self._run_options.seed, self._start_index)
 
-    def _judge(self) -> DrillResult:
-        self._reporter.say("checking the evidence")
-        verdict = record.judge(self.folder, self._drill.thresholds)
+    def _evaluate_and_seal(self) -> DrillResult:
+        """Compute the drill's verdict, and seal its evidence with a manifest."""
+        self._reporter.log("checking the evidence")
+        verdict = record.evaluate_folder(self.folder, self._drill.thresholds)
         record.seal(
             self.folder,
             self._drill,
@@ -351,5 +369,5 @@ def run_drill(
     """
     kind = choose(drill.name, drill.needs, drill.on)
     drill = msgspec.structs.replace(drill, on=kind)
-    with opened(kind, topology, root, needs=drill.needs, say=reporter.say, **options) as cluster:
+    with opened(kind, topology, root, needs=drill.needs, say=reporter.log, **options) as cluster:
         return DrillRunner(drill, cluster, run_options, reporter).run()

@@ -140,6 +140,7 @@ class AwaitInSync(Step, frozen=True, tag="whole"):
         down = () if self.all_nodes else context.nemesis.down()
 
         def wait() -> None:
+            """Wait until the cluster is fully replicated, and log its state."""
             leader = context.observer.await_leader(
                 self.within_s, lambda leader: replication_gaps(leader, topology, down)
             )
@@ -163,7 +164,8 @@ class Await(Step, frozen=True, tag="await"):
     standby_in_sync: int | None = None
 
     def __call__(self, context: StepContext) -> None:
-        def lacks(leader: NodeStatus) -> str:
+        def unmet_condition(leader: NodeStatus) -> str:
+            """Describe the first expected value that the leader does not report, or return ""."""
             if self.active not in ("", leader.active_site):
                 return f"site {self.active} to be active"
             for site, size, replicas in (
@@ -175,7 +177,8 @@ class Await(Step, frozen=True, tag="await"):
             return "" if self.mode in ("", leader.mode) else f"the mode {self.mode!r}"
 
         context.log.note(
-            "state reached", describe_leader(context.observer.await_leader(self.within_s, lacks))
+            "state reached",
+            describe_leader(context.observer.await_leader(self.within_s, unmet_condition)),
         )
 
 
@@ -222,7 +225,7 @@ class MeasureCapacity(Step, frozen=True, tag="carries"):
     within_s: float = 90.0
 
     def __call__(self, context: StepContext) -> None:
-        rate, peak = context.load.most(), context.load.asked
+        rate, peak = context.load.measure_capacity(), context.load.requested_rate
         labels = self.state, self.state_ja or self.state
         context.log.add(CapacityMeasured(*labels, rate, peak, context.load.terminals_exhausted))
         context.load.await_steady(30.0)
@@ -299,9 +302,9 @@ class ExpectOutage(Step, frozen=True, tag="stalled"):
         while context.cluster.now_ms() < until_ms:
             context.load.hold(POLL_INTERVAL_S)
             reasons = context.observer.reasons()
-            if context.load.stands_still and reasons:
-                words = "; ".join(f"{node}: {reason}" for node, reason in reasons.items())
-                context.log.note("payments have stopped", words)
+            if context.load.is_stalled and reasons:
+                details = "; ".join(f"{node}: {reason}" for node, reason in reasons.items())
+                context.log.note("payments have stopped", details)
                 return
         raise WaitTimeout(f"no outage with a reported reason within {self.within_s:.0f} s")
 
@@ -315,11 +318,12 @@ class Alarm(Step, frozen=True, tag="alarm"):
     def __call__(self, context: StepContext) -> None:
         raised: list[str] = []
 
-        def look() -> list[str]:
+        def matching_alarms() -> list[str]:
+            """Return the cluster's current alarms that contain the expected text."""
             raised[:] = [each.sentence for each in alarms(context.cluster.view())]
             return [each for each in raised if alarm_contains(each, self.contains)]
 
-        found = context.cluster.wait(look, self.within_s, POLL_INTERVAL_S)
+        found = context.cluster.wait(matching_alarms, self.within_s, POLL_INTERVAL_S)
         if not found:
             there = "; ".join(raised) or "none"
             raise StepCheckFailed(f"no alarm contains {self.contains!r}; active alarms: {there}")
@@ -334,15 +338,15 @@ class ExpectSwitchoverRefused(Step, frozen=True, tag="refused"):
     def __call__(self, context: StepContext) -> None:
         leader, site = context.nemesis.find(["leader", "standby-site"])
         to = site.removeprefix(SITE)
-        answer = context.cluster.switch_site(leader, to)
-        if answer.started:
+        response = context.cluster.switch_site(leader, to)
+        if response.started:
             raise StepCheckFailed(f"{leader} started a switchover to {to} instead of refusing it")
-        if self.contains not in answer.reason:
+        if self.contains not in response.reason:
             raise StepCheckFailed(
-                f"a switchover to {to} was refused, but for another reason: {answer.reason!r} "
+                f"a switchover to {to} was refused, but for another reason: {response.reason!r} "
                 f"does not contain {self.contains!r}"
             )
-        context.log.note(f"a switchover to {to} is refused", answer.reason)
+        context.log.note(f"a switchover to {to} is refused", response.reason)
 
 
 class ExpectNoCommits(Step, frozen=True, tag="frozen"):
@@ -386,12 +390,13 @@ class AwaitPruned(Step, frozen=True, tag="pruned"):
     def __call__(self, context: StepContext) -> None:
         last = context.nemesis.absent_index
 
-        def lacks(leader: NodeStatus) -> str:
+        def unmet_condition(leader: NodeStatus) -> str:
+            """Describe the pruning that has yet to happen, or return ""."""
             begins = f"the log of {leader.node}, which begins after {leader.prune_index},"
             return "" if leader.prune_index > last else f"{begins} to begin after {last}"
 
         try:
-            leader = context.observer.await_leader(self.within_s, lacks)
+            leader = context.observer.await_leader(self.within_s, unmet_condition)
         except WaitTimeout as problem:  # too little load, which is not the cluster's failure
             raise DrillFailed(str(problem)) from problem
         context.log.note("pruned", f"{leader.node} has nothing before {leader.prune_index + 1}")
@@ -406,14 +411,16 @@ class SnapshotTaken(Step, frozen=True, tag="snapshot-taken"):
         node, from_byte = context.nemesis.returned
         cluster = context.cluster
         index = cluster.wait(
-            lambda: installed(cluster.read_log(node, from_byte)), self.within_s, POLL_INTERVAL_S
+            lambda: last_snapshot_index(cluster.read_log(node, from_byte)),
+            self.within_s,
+            POLL_INTERVAL_S,
         )
         if not index:
             raise StepCheckFailed(f"{node} installed no snapshot within {self.within_s:.0f} s")
         context.log.note(f"{node} installs a snapshot", f"as of index {index}")
 
 
-def installed(log: bytes) -> int:
+def last_snapshot_index(log: bytes) -> int:
     """The index of the latest snapshot installation in a node's log, or 0.
 
     Polling the status would miss a small snapshot.
@@ -433,17 +440,18 @@ def _if_required(required: bool, context: StepContext, wait: Callable[[], None])
 
 def describe_step(step: msgspec.Struct) -> str:
     """Describe a step with the keys of a drill file, omitting defaults."""
-    told: dict[str, Any] = msgspec.to_builtins(step)
+    keys: dict[str, Any] = msgspec.to_builtins(step)
     usual = {each.name: each.default for each in msgspec.structs.fields(step)}
-    said = [
-        str(value) if name == "target" else f"{name} {_short(value)}"
-        for name, value in told.items()
+    settings = [
+        str(value) if name == "target" else f"{name} {_format_value(value)}"
+        for name, value in keys.items()
         if name != "do" and value != usual[name]
     ]
-    return " ".join([told["do"], ", ".join(said)]).strip()
+    return " ".join([keys["do"], ", ".join(settings)]).strip()
 
 
-def _short(value: object) -> str:
+def _format_value(value: object) -> str:
+    """Format the value of a step's key compactly."""
     match value:
         case float():
             return f"{value:g}"

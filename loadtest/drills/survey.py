@@ -22,8 +22,8 @@ HISTORIES: Final = "history-services-*.ndjson"
 _TO_SELL_S: Final = 10.0
 
 
-def one_of_each(round_: int, business_date: int, tag: str = "") -> tuple[Request, ...]:
-    """One approvable request per service, each from its own terminal. `tag` separates runs."""
+def service_probes(round_: int, business_date: int, tag: str = "") -> tuple[Request, ...]:
+    """Build one valid payment per service, each from its own terminal. `tag` separates runs."""
     return tuple(
         Request(
             "SHOP-SEVEN",
@@ -41,35 +41,37 @@ def one_of_each(round_: int, business_date: int, tag: str = "") -> tuple[Request
 
 
 def reversals_of(requests: Iterable[Request]) -> tuple[Request, ...]:
-    """The reversals of these, each from the same terminal."""
+    """Build the reversal of each request, from the same terminal."""
     return tuple(
         msgspec.structs.replace(each, type=Type.REVERSAL, stan=each.stan + 1, original_key=each.key)
         for each in requests
     )
 
 
-Ask = Callable[[Sequence[Request], Path, float], None]
+SendRequests = Callable[[Sequence[Request], Path, float], None]
 """Sends requests with a timeout in seconds, and returns once the given history has the results."""
 
 
 def probe_services(
-    requests: Sequence[Request], history: Path, ask: Ask, within_s: float
+    requests: Sequence[Request], history: Path, send: SendRequests, within_s: float
 ) -> ServicesProbed:
     """Send the probes and report which were approved. Raises `DrillFailed` if none was sent."""
-    ask(requests, history, within_s)
+    send(requests, history, within_s)
     if not history.exists():
         raise DrillFailed(f"the service probes were not sent within {within_s:.0f} s")
-    return surveyed(requests, history_file.read([history]).heard)
+    return summarise_probes(requests, history_file.read([history]).heard)
 
 
-def sell_and_reverse(round_: int, business_date: int, folder: Path, ask: Ask) -> Sequence[str]:
+def sell_and_reverse(
+    round_: int, business_date: int, folder: Path, send: SendRequests
+) -> Sequence[str]:
     """Send and then reverse one payment per service; return the failures."""
-    sales = one_of_each(round_, business_date)
+    sales = service_probes(round_, business_date)
     refused: list[str] = []
     for name, requests in (("services", sales), ("reversals", reversals_of(sales))):
         history = folder / f"history-{name}-{round_}.ndjson"
         try:
-            refused += probe_services(requests, history, ask, _TO_SELL_S).refused
+            refused += probe_services(requests, history, send, _TO_SELL_S).refused
         except DrillFailed as problem:  # the reversals must still be sent
             refused.append(str(problem))
     return refused
@@ -82,26 +84,33 @@ def min_services_available(folder: Path) -> int | None:
     """
     counts = []
     for path in sorted(folder.glob(HISTORIES)):
-        heard = history_file.read([path]).final()
-        counts.append(sum(_approved(last) for last in heard.values()))
+        results = history_file.read([path]).final()
+        counts.append(sum(_is_approved(last) for last in results.values()))
     return min(counts, default=None)
 
 
-def surveyed(requests: Iterable[Request], told: Iterable[ResultRecord]) -> ServicesProbed:
+def summarise_probes(
+    requests: Iterable[Request], records: Iterable[ResultRecord]
+) -> ServicesProbed:
     """Summarise the final result of each probe."""
-    last = {line.key: line for line in told}
-    heard = [(request, last.get(request.key)) for request in requests]
+    last = {line.key: line for line in records}
+    results = [(request, last.get(request.key)) for request in requests]
     return ServicesProbed(
-        tuple(Service(request.service).name for request, line in heard if _approved(line)),
-        tuple(f"{label(each)}: {_heard(line)}" for each, line in heard if not _approved(line)),
+        tuple(Service(request.service).name for request, line in results if _is_approved(line)),
+        tuple(
+            f"{label(each)}: {_describe_result(line)}"
+            for each, line in results
+            if not _is_approved(line)
+        ),
     )
 
 
-def _approved(last: ResultRecord | None) -> bool:
+def _is_approved(last: ResultRecord | None) -> bool:
     return last is not None and last.result is Result.OK
 
 
-def _heard(last: ResultRecord | None) -> str:
+def _describe_result(last: ResultRecord | None) -> str:
+    """Describe a probe's final result and its reason."""
     if last is None:
         return "no response"
     reason = last.reply.reason if last.reply is not None else last.detail

@@ -89,31 +89,31 @@ class RoleSnapshot:
     touched: frozenset[str] = frozenset()
 
 
-def find(parts: Iterable[str], moment: RoleSnapshot) -> tuple[str, ...]:
+def find(roles: Iterable[str], snapshot: RoleSnapshot) -> tuple[str, ...]:
     """Resolve roles to distinct names. Raises `NoTarget`."""
     found: dict[str, None] = {}
-    for part in parts:
-        for name in _find(part, moment):
+    for role in roles:
+        for name in _resolve_role(role, snapshot):
             found[name] = None
-            moment = replace(moment, down=moment.down | within(name, moment.topology))
+            snapshot = replace(snapshot, down=snapshot.down | within(name, snapshot.topology))
     return tuple(found)
 
 
-def missing(parts: Iterable[str], topology: Topology, active: str) -> str:
+def missing(roles: Iterable[str], topology: Topology, active: str) -> str:
     """Why these targets do not exist in a healthy cluster with this active site; else empty."""
     try:
-        find(parts, _healthy(topology, active))
+        find(roles, _healthy_snapshot(topology, active))
     except NoTarget as problem:
         return str(problem)
     return ""
 
 
-def kind_of(part: str, topology: Topology) -> TargetKind | None:
+def kind_of(role: str, topology: Topology) -> TargetKind | None:
     """What a role or name refers to; None if the topology has no such target."""
-    active = next((s.name for s in topology.sites if not missing([part], topology, s.name)), None)
+    active = next((s.name for s in topology.sites if not missing([role], topology, s.name)), None)
     if active is None:
         return None
-    name = find([part], _healthy(topology, active))[0]
+    name = find([role], _healthy_snapshot(topology, active))[0]
     for kind, members in (
         (TargetKind.NODE, topology.nodes),
         (TargetKind.ETCD, topology.etcd),
@@ -126,62 +126,72 @@ def kind_of(part: str, topology: Topology) -> TargetKind | None:
     return TargetKind.SWITCH if name.startswith(SWITCH) else TargetKind.LINK
 
 
-def _healthy(topology: Topology, active: str) -> RoleSnapshot:
+def _healthy_snapshot(topology: Topology, active: str) -> RoleSnapshot:
+    """Return the roles of a healthy cluster with this active site."""
     etcd_leader = topology.etcd[0].name if topology.etcd else ""
     return RoleSnapshot(topology, topology.site(active).nodes[0].name, active, etcd_leader)
 
 
 def within(name: str, topology: Topology) -> frozenset[str]:
-    """The name and, if it is a site, all of its processes."""
+    """Return a target's name and, if it is a site, the names of all its processes."""
     place = name.removeprefix(SITE)
     return frozenset((name, *(topology.at(place) if place != name else ())))
 
 
-def _find(part: str, now: RoleSnapshot) -> tuple[str, ...]:
-    topology = now.topology
-    if part in _names(topology):
-        return (part,)
-    if (match := _NAMED_SWITCH.fullmatch(part)) is not None:
+def _resolve_role(role: str, snapshot: RoleSnapshot) -> tuple[str, ...]:
+    """Resolve one role or literal name to target names. Raises `NoTarget`."""
+    topology = snapshot.topology
+    if role in _literal_names(topology):
+        return (role,)
+    if (match := _NAMED_SWITCH.fullmatch(role)) is not None:
         return _switches(match.group(1), int(match.group(2)), topology)
-    if (match := _SWITCHES.fullmatch(part)) is not None:
-        site = _standby(now) if match.group(1) else _known(now.active, "which site is active")
+    if (match := _SWITCHES.fullmatch(role)) is not None:
+        site = (
+            _standby_site(snapshot)
+            if match.group(1)
+            else _require_known(snapshot.active, "which site is active")
+        )
         return _switches(site, 0 if match.group(3) else int(match.group(2)), topology)
     etcd = [member.name for member in topology.etcd]
-    match part:
+    match role:
         case "leader":
-            return (_known(now.leader, "the leader"),)
+            return (_require_known(snapshot.leader, "the leader"),)
         case "follower":
-            leader = _known(now.leader, "the leader, and therefore its followers")
-            active = topology.site(_known(now.active, "which site is active"))
-            return _one(part, [n.name for n in active.nodes if n.name != leader], now)
+            leader = _require_known(snapshot.leader, "the leader, and therefore its followers")
+            active = topology.site(_require_known(snapshot.active, "which site is active"))
+            return _pick_one(role, [n.name for n in active.nodes if n.name != leader], snapshot)
         case "standby-node":
-            return _one(part, [n.name for n in topology.site(_standby(now)).nodes], now)
+            return _pick_one(
+                role, [n.name for n in topology.site(_standby_site(snapshot)).nodes], snapshot
+            )
         case "etcd-leader":
-            return (_known(now.etcd_leader, "which etcd member leads"),)
+            return (_require_known(snapshot.etcd_leader, "which etcd member leads"),)
         case "etcd-member":
-            etcd.sort(key=lambda name: name == now.etcd_leader)
-            return _one(part, etcd, replace(now, touched=frozenset()))
+            etcd.sort(key=lambda name: name == snapshot.etcd_leader)
+            return _pick_one(role, etcd, replace(snapshot, touched=frozenset()))
         case "all-etcd":
-            return tuple(etcd) or _one(part, etcd, now)  # an external etcd is never a target
+            return tuple(etcd) or _pick_one(
+                role, etcd, snapshot
+            )  # an external etcd is never a target
         case "coordinator":
-            return _one(part, [each.name for each in topology.coordinators], now)
+            return _pick_one(role, [each.name for each in topology.coordinators], snapshot)
         case "active-site":
-            return (SITE + _known(now.active, "which site is active"),)
+            return (SITE + _require_known(snapshot.active, "which site is active"),)
         case "standby-site":
-            return (SITE + _standby(now),)
+            return (SITE + _standby_site(snapshot),)
         case "terminals-link":
-            return (TERMINALS_LINK + _known(now.active, "which site is active"),)
+            return (TERMINALS_LINK + _require_known(snapshot.active, "which site is active"),)
         case "everything":
             return tuple(SITE + place for place in topology.places())
-    if part == BETWEEN_SITES:
+    if role == BETWEEN_SITES:
         raise NoTarget("the cluster has only one site")
-    known = (*_PARTS, *_names(topology))
-    near = difflib.get_close_matches(part, known, n=1)
+    known = (*_PARTS, *_literal_names(topology))
+    near = difflib.get_close_matches(role, known, n=1)
     meant = f"did you mean {near[0]!r}?" if near else f"available: {', '.join(known)}"
-    raise NoTarget(f"unknown target {part!r}; {meant}")
+    raise NoTarget(f"unknown target {role!r}; {meant}")
 
 
-def _names(topology: Topology) -> tuple[str, ...]:
+def _literal_names(topology: Topology) -> tuple[str, ...]:
     """All literal target names except network switches."""
     places = topology.places()
     sites = [site.name for site in topology.sites]
@@ -202,25 +212,27 @@ def _switches(site: str, number: int, topology: Topology) -> tuple[str, ...]:
     return tuple(f"{SWITCH}{site}/{each}" for each in numbers)
 
 
-def _standby(now: RoleSnapshot) -> str:
-    others = [site.name for site in now.topology.sites if site.name != now.active]
+def _standby_site(snapshot: RoleSnapshot) -> str:
+    """Return the standby site's name. Raises `NoTarget` if there is none."""
+    others = [site.name for site in snapshot.topology.sites if site.name != snapshot.active]
     if not others:
         raise NoTarget("the cluster has no standby site")
-    if not now.active or len(others) != 1:
+    if not snapshot.active or len(others) != 1:
         raise NoTarget("there is no standby site at this moment")
     return others[0]
 
 
-def _one(part: str, names: Iterable[str], now: RoleSnapshot) -> tuple[str, ...]:
+def _pick_one(role: str, names: Iterable[str], snapshot: RoleSnapshot) -> tuple[str, ...]:
     """The first name that is not down, preferring one not targeted before."""
     there = list(names)
-    up = [name for name in there if name not in now.down]
+    up = [name for name in there if name not in snapshot.down]
     if not up:
-        raise NoTarget(f"no {part} is left" if there else f"the cluster has no {part}")
-    return (next((name for name in up if name not in now.touched), up[0]),)
+        raise NoTarget(f"no {role} is left" if there else f"the cluster has no {role}")
+    return (next((name for name in up if name not in snapshot.touched), up[0]),)
 
 
-def _known(name: str, what: str) -> str:
+def _require_known(name: str, what: str) -> str:
+    """Return `name`, or raise `NoTarget` if it is empty."""
     if not name:
         raise NoTarget(f"cannot determine {what}")
     return name

@@ -187,90 +187,91 @@ class DrillVerdict:
     latency_breakdown: LatencyBreakdown | None = None
 
 
-def judge(
+def compute_verdict(
     thresholds: Thresholds,
     figures: Figures | None,
-    course: RunSummary,
+    summary: RunSummary,
     findings: tuple[Finding, ...],
     evidence_format: int = FORMAT,
 ) -> DrillVerdict:
-    """The verdict by the rules of `evidence_format`. Without figures there is nothing to pass."""
-    rows = _rows(thresholds, figures, course, findings, evidence_format > 1) if figures else ()
+    """Compute a drill's verdict by the rules of `evidence_format`. No figures means no pass."""
+    rows = _rows(thresholds, figures, summary, findings, evidence_format > 1) if figures else ()
     proven = combine_verdicts(findings)
     # A cluster cannot be blamed for not reacting to a fault that had no effect.
-    ineffective = any(each.took_effect is False for each in course.observed)
-    if proven is Verdict.FAIL or (course.broken and not ineffective):
+    ineffective = any(each.took_effect is False for each in summary.observed)
+    if proven is Verdict.FAIL or (summary.broken and not ineffective):
         ruling = Ruling.FAIL
-    elif proven is Verdict.UNKNOWN or course.unplayed or figures is None:
+    elif proven is Verdict.UNKNOWN or summary.unplayed or figures is None:
         ruling = Ruling.INCONCLUSIVE  # thresholds mean little if the drill did not run as written
     elif any(row.good is False for row in rows):
         ruling = Ruling.FAIL
     else:
         ruling = Ruling.PASS
-    return DrillVerdict(ruling, rows, findings, figures, course)
+    return DrillVerdict(ruling, rows, findings, figures, summary)
 
 
 def _rows(
     thresholds: Thresholds,
     figures: Figures,
-    course: RunSummary,
+    summary: RunSummary,
     findings: tuple[Finding, ...],
     strict: bool,
 ) -> tuple[Row, ...]:
-    """`strict` is false for evidence format 1, which did not check refusals or missing data."""
+    """Build a verdict's rows. Format 1 is not `strict`: it ignored refusals and missing data."""
 
-    def measured(row: Row, has_data: bool) -> Row:
+    def require_data(row: Row, has_data: bool) -> Row:
+        """Return the row, or a "no data" row that fails its threshold."""
         if has_data or not strict:
             return row
         return replace(row, value="no data", good=None if row.good is None else False)
 
-    has_leader = course.leader_after != _NOBODY or not strict
+    has_leader = summary.leader_after != _NOBODY or not strict
     found = {finding.checker: finding for finding in findings}
-    changed = course.epoch_before != course.epoch_after
-    led = f"{course.leader_after}, epoch {course.epoch_after}"
+    changed = summary.epoch_before != summary.epoch_after
+    led = f"{summary.leader_after}, epoch {summary.epoch_after}"
     if changed:
-        led += f" (before: {course.leader_before}, epoch {course.epoch_before})"
+        led += f" (before: {summary.leader_before}, epoch {summary.epoch_before})"
     rows = [
-        measured(
+        require_data(
             _downtime_row(figures, thresholds.longest_gap_ms),
             figures.payments > 0 or figures.longest_gap_ms > 0,
         ),
-        _counted("approvals lost", "失われた承認", found.get("lost_approval")),
-        _counted("double effects", "二重計上", found.get("double_effect")),
+        _finding_row("approvals lost", "失われた承認", found.get("lost_approval")),
+        _finding_row("double effects", "二重計上", found.get("double_effect")),
         Row(
             "results unknown at the deadline",
             "期限内に結果不明",
-            _unknown(figures),
-            *_within(figures.failed, thresholds.failed),
+            _describe_timeouts(figures),
+            *_check_limit(figures.failed, thresholds.failed),
         ),
         Row(
             "results unknown at the end",
             "最後まで結果不明",
             f"{figures.unknown_at_end}",
-            *_within(figures.unknown_at_end, 0),
+            *_check_limit(figures.unknown_at_end, 0),
         ),
         Row(
             "payments not served",
             "処理されなかった取引",
             f"{figures.unserved:,} of {figures.slots:,}",
-            *_within(figures.unserved, thresholds.unserved),
+            *_check_limit(figures.unserved, thresholds.unserved),
         ),
-        *_capacity_rows(course),
-        *_overload_rows(thresholds, course.overloads),
-        Row("answered", "応答件数", _answered(figures)),
+        *_capacity_rows(summary),
+        *_overload_rows(thresholds, summary.overloads),
+        Row("answered", "応答件数", _describe_responses(figures)),
         *(_payment_rows(thresholds, figures) if strict else ()),
-        *_fault_rows(course.observed),
-        measured(
+        *_fault_rows(summary.observed),
+        require_data(
             Row(
                 "p50 / p99 from the intended start",
                 "応答時間 p50 / p99",
                 f"{figures.p50_ms:,.0f} ms / {figures.p99_ms:,.0f} ms",
-                *_within(figures.p99_ms, thresholds.p99_ms, " ms"),
+                *_check_limit(figures.p99_ms, thresholds.p99_ms, " ms"),
             ),
             figures.payments > 0,
         ),
-        measured(
-            _bounded(
+        require_data(
+            _duration_row(
                 "longest wait while disturbed",
                 "障害中の端末の最長待ち時間",
                 figures.longest_wait_ms,
@@ -295,35 +296,36 @@ def _rows(
     ]
     if thresholds.resumed_ms is not None:
         rows.append(
-            _bounded(
+            _duration_row(
                 "from the repair to the next settlement",
                 "復旧から決済再開まで",
-                float("inf") if course.resumed_ms is None else course.resumed_ms,
+                float("inf") if summary.resumed_ms is None else summary.resumed_ms,
                 thresholds.resumed_ms,
             )
         )
-    return (*rows, *_p50_rows(thresholds, course), *_service_rows(thresholds, course))
+    return (*rows, *_p50_rows(thresholds, summary), *_service_rows(thresholds, summary))
 
 
 def with_fault_medians(
-    course: RunSummary, payments: Sequence[Payment], after_ms: float, stopped_ms: float
+    summary: RunSummary, payments: Sequence[Payment], after_ms: float, stopped_ms: float
 ) -> RunSummary:
     """Add the median latency before the first fault, and from `after_ms` after it to the repair."""
-    if course.steady_ms is None or course.disturbed_from_ms is None:
-        return course
-    from_ms = course.disturbed_from_ms + _ON_THE_WAY_MS + after_ms
-    to_ms = stopped_ms if course.healed_ms is None else course.healed_ms
-    steady = latency_between(payments, course.steady_ms, course.disturbed_from_ms)
+    if summary.steady_ms is None or summary.disturbed_from_ms is None:
+        return summary
+    from_ms = summary.disturbed_from_ms + _ON_THE_WAY_MS + after_ms
+    to_ms = stopped_ms if summary.healed_ms is None else summary.healed_ms
+    steady = latency_between(payments, summary.steady_ms, summary.disturbed_from_ms)
     during = latency_between(payments, from_ms, to_ms)
     return replace(
-        course,
+        summary,
         steady_p50_ms=steady.p50_ms if steady else None,
         fault_p50_ms=during.p50_ms if during else None,
     )
 
 
-def _p50_rows(thresholds: Thresholds, course: RunSummary) -> Iterator[Row]:
-    ratio, steady_ms, fault_ms = thresholds.p50_ratio, course.steady_p50_ms, course.fault_p50_ms
+def _p50_rows(thresholds: Thresholds, summary: RunSummary) -> Iterator[Row]:
+    """Yield the row that compares median latency during the fault with that before it."""
+    ratio, steady_ms, fault_ms = thresholds.p50_ratio, summary.steady_p50_ms, summary.fault_p50_ms
     if ratio is None:
         return
     value, good = "no data", False
@@ -335,18 +337,18 @@ def _p50_rows(thresholds: Thresholds, course: RunSummary) -> Iterator[Row]:
 
 
 def _downtime_row(figures: Figures, limit_ms: float | None) -> Row:
-    """An outage that never ended misses any threshold."""
+    """Build the downtime row. An outage that never ended misses any threshold."""
     value = f"{figures.longest_gap_ms:,.0f} ms"
     return Row(
         "time terminals could not settle",
         "決済できなかった時間",
         f"at least {value}; payments did not resume" if figures.downtime_ongoing else value,
-        *_within(bounded_downtime_ms(figures), limit_ms, " ms"),
+        *_check_limit(bounded_downtime_ms(figures), limit_ms, " ms"),
     )
 
 
 def _payment_rows(thresholds: Thresholds, figures: Figures) -> Iterator[Row]:
-    """Payments must be approved, and few requests refused other than for an expected reason."""
+    """Yield the rows for approvals and for requests refused for an unexpected reason."""
     approved = figures.payments_approved
     yield Row(
         "payment throughput",
@@ -370,6 +372,7 @@ def _payment_rows(thresholds: Thresholds, figures: Figures) -> Iterator[Row]:
 
 
 def _fault_rows(observed: Sequence[Observed]) -> Iterator[Row]:
+    """Yield the row that counts the faults whose effect was observed."""
     if observed:
         others = [each for each in observed if not each.took_effect]
         count = f"{len(observed) - len(others)} of {len(observed)}"
@@ -377,6 +380,7 @@ def _fault_rows(observed: Sequence[Observed]) -> Iterator[Row]:
 
 
 def _overload_rows(thresholds: Thresholds, overloads: Sequence[OverloadResult]) -> Iterator[Row]:
+    """Yield the goodput, leader change and recovery rows of each overload step."""
     minimum = thresholds.goodput_percent
     if not overloads and {minimum, thresholds.recovery_ms, thresholds.leader_changes} != {None}:
         yield Row("overload", "過負荷", "no data", "an overload step", False)
@@ -398,22 +402,22 @@ def _overload_rows(thresholds: Thresholds, overloads: Sequence[OverloadResult]) 
             "leader changes under overload",
             "過負荷時のリーダー交代",
             str(each.leader_changes),
-            *_within(each.leader_changes, thresholds.leader_changes),
+            *_check_limit(each.leader_changes, thresholds.leader_changes),
         )
         recovery_ms = math.inf if each.recovery_s is None else 1000 * each.recovery_s
         yield Row(
             "recovery after overload",
             "過負荷からの回復時間",
             "did not recover" if each.recovery_s is None else f"{recovery_ms:,.0f} ms",
-            *_within(recovery_ms, thresholds.recovery_ms, " ms"),
+            *_check_limit(recovery_ms, thresholds.recovery_ms, " ms"),
         )
 
 
-def _capacity_rows(course: RunSummary) -> Iterator[Row]:
+def _capacity_rows(summary: RunSummary) -> Iterator[Row]:
     """Rows for the fitted load and the measured capacities."""
-    if course.fit:
-        yield Row("load", "負荷", sentence(course.fit).removeprefix("load: "))
-    for each in course.carried:
+    if summary.fit:
+        yield Row("load", "負荷", sentence(summary.fit).removeprefix("load: "))
+    for each in summary.carried:
         value = f"{each.rate:,.0f} requests/s, {each.rate / each.peak:.1f} x the peak"
         yield Row(
             f"carries, {each.state}",
@@ -424,11 +428,11 @@ def _capacity_rows(course: RunSummary) -> Iterator[Row]:
         )
 
 
-def _service_rows(thresholds: Thresholds, course: RunSummary) -> list[Row]:
+def _service_rows(thresholds: Thresholds, summary: RunSummary) -> list[Row]:
     """Rows for service availability and operator commands."""
     rows = []
-    if course.services is not None or thresholds.services is not None:
-        known = "not asked" if course.services is None else f"{course.services} of {len(OFFERED)}"
+    if summary.services is not None or thresholds.services is not None:
+        known = "not asked" if summary.services is None else f"{summary.services} of {len(OFFERED)}"
         least = thresholds.services
         rows.append(
             Row(
@@ -436,36 +440,44 @@ def _service_rows(thresholds: Thresholds, course: RunSummary) -> list[Row]:
                 "サービス提供",
                 known,
                 "" if least is None else f">= {least}",
-                None if least is None else is_at_least(course.services or 0, least),
+                None if least is None else is_at_least(summary.services or 0, least),
             )
         )
-    rows.append(Row("operator steps", "運用者の操作", f"{course.operator_steps}"))
+    rows.append(Row("operator steps", "運用者の操作", f"{summary.operator_steps}"))
     return rows
 
 
-def _bounded(what: str, what_ja: str, value_ms: float, limit_ms: float | None) -> Row:
-    return Row(what, what_ja, f"{value_ms:,.0f} ms", *_within(value_ms, limit_ms, " ms"))
+def _duration_row(what: str, what_ja: str, value_ms: float, limit_ms: float | None) -> Row:
+    """Build a row for a duration in milliseconds with an optional upper limit."""
+    return Row(what, what_ja, f"{value_ms:,.0f} ms", *_check_limit(value_ms, limit_ms, " ms"))
 
 
-def _within(value: float | None, limit: float | None, unit: str = "") -> tuple[str, bool | None]:
+def _check_limit(
+    value: float | None, limit: float | None, unit: str = ""
+) -> tuple[str, bool | None]:
     """The formatted threshold, and whether it is met."""
     if limit is None:
         return "", None
     return f"<= {limit:,.0f}{unit}" if limit else "0", is_at_most(value, limit)
 
 
-def _counted(what: str, what_ja: str, finding: Finding | None) -> Row:
+def _finding_row(what: str, what_ja: str, finding: Finding | None) -> Row:
+    """Build the row for a checker's number of violations, which must be 0."""
     if finding is None or finding.verdict is Verdict.UNKNOWN:
         return Row(what, what_ja, "unknown", "0")
     return Row(what, what_ja, str(finding.affected), "0", finding.affected == 0)
 
 
-def _unknown(figures: Figures) -> str:
-    how = ", ".join(f"{count} {words}" for words, count in figures.unknown_resolved.items())
+def _describe_timeouts(figures: Figures) -> str:
+    """Format the number of timed-out requests, and how they were resolved."""
+    how = ", ".join(
+        f"{count} {resolution}" for resolution, count in figures.unknown_resolved.items()
+    )
     return f"{figures.failed:,}" + (f" ({how})" if how else "")
 
 
-def _answered(figures: Figures) -> str:
+def _describe_responses(figures: Figures) -> str:
+    """Format the number of responses by result, with retries and deliberate repeats."""
     return (
         f"{figures.answered:,} of {figures.slots:,}: {figures.breakdown}; of these, "
         f"{figures.retried:,} were retried and {figures.repeats:,} were deliberate repeats"

@@ -27,7 +27,9 @@ def verify(folder: Path) -> VerificationResult:
     found = check_seal(folder)
     try:
         sealed = record.read_verdict(folder)
-        again = record.judge(folder, record.read_drill(folder).thresholds, manifest.format)
+        again = record.evaluate_folder(
+            folder, record.read_drill(folder).thresholds, manifest.format
+        )
     except EvidenceError as problem:
         if not found.altered:
             raise
@@ -60,18 +62,25 @@ def _without_commentary(verdict: DrillVerdict) -> DrillVerdict:
             if row.good is not None
         ),
         findings=tuple(
-            replace(each, question="", notes=(), problems=tuple(map(_facts, each.problems)))
+            replace(
+                each,
+                question="",
+                notes=(),
+                problems=tuple(map(_extract_numbers_and_ids, each.problems)),
+            )
             for each in verdict.findings
         ),
     )
 
 
-def _facts(problem: str) -> str:
+def _extract_numbers_and_ids(problem: str) -> str:
+    """Keep only the words of a finding that contain a digit, so that wording is ignored."""
     words = re.findall(r"[\w.-]+", problem)
     return " ".join(word for word in words if any(map(str.isdigit, word)))
 
 
 def _differences(sealed: DrillVerdict, again: DrillVerdict) -> Iterator[Difference]:
+    """Yield each value that differs between the sealed and the recomputed verdict."""
     pairs: tuple[tuple[Mapping[str, object], Mapping[str, object]], ...] = (
         ({"the verdict": sealed.ruling}, {"the verdict": again.ruling}),
         (_by_checker(sealed.findings), _by_checker(again.findings)),
@@ -81,18 +90,21 @@ def _differences(sealed: DrillVerdict, again: DrillVerdict) -> Iterator[Differen
     if sealed.latencies:  # earlier evidence has none
         pairs += (({"fault latency": sealed.latencies}, {"fault latency": again.latencies}),)
     for before, after in pairs:
-        yield from differing(before, after, _describe)
+        yield from differing(before, after, _format_value)
 
 
 def _figures(verdict: DrillVerdict) -> dict[str, object]:
+    """Return a verdict's metrics by name; empty if it has none."""
     return asdict(verdict.figures) if verdict.figures else {}
 
 
 def _by_checker(findings: Iterable[Finding]) -> dict[str, Finding]:
+    """Index the findings by their checker's name."""
     return {finding.checker: finding for finding in findings}
 
 
-def _describe(value: object) -> str:
+def _format_value(value: object) -> str:
+    """Format a verdict's row or other value for a `Difference`."""
     if isinstance(value, Row):
         return f"{value.value} (threshold {value.limit})" if value.limit else value.value
     return describe_value(value)

@@ -124,6 +124,7 @@ def compare(
 
 
 def _not_lower(name: str, value: float, before: float, share: float) -> Check:
+    """Check that a rate is at most `share` below the baseline's."""
     minimum = max(0, before * (1 - share))
     return Check(
         Ruling.PASS if is_at_least(value or None, minimum) else Ruling.FAIL,

@@ -48,6 +48,7 @@ def rising_from(start: float, profile: Profile) -> Profile:
 
 
 def _within_limits(p99_ms: float, error_percent: float, limits: LoadThresholds) -> bool:
+    """Whether p99 latency and the error rate meet the thresholds or their defaults."""
     percents = (limits.max_error_percent, limits.max_refused_percent)
     max_percent = min((each for each in percents if each is not None), default=MAX_REFUSED_PERCENT)
     max_ms = _DEFAULT_P99_MS if limits.max_p99_ms is None else limits.max_p99_ms
@@ -74,7 +75,9 @@ def measure_steps(
     history: History, figures: Figures, profile: Profile, limits: LoadThresholds
 ) -> Iterator[RampStep]:
     """Each step that began. One that was cut short is not sustained."""
-    final = {ask: e for ask, e in history.final().items() if e.result in (*SETTLED, Result.READ)}
+    final = {
+        call_id: e for call_id, e in history.final().items() if e.result in (*SETTLED, Result.READ)
+    }
     intents = sorted(history.customers(), key=lambda each: each.intended_ms)
     due_s = [(each.intended_ms - figures.began_ms) / 1000 for each in intents]
     heard_s = sorted(
@@ -121,7 +124,7 @@ def sustained_rate(steps: Sequence[RampStep]) -> float:
 def check_ramp(
     steps: Sequence[RampStep], figures: Figures, limits: LoadThresholds
 ) -> Iterator[Check]:
-    """Saturation is the purpose of a ramp, so the errors beyond it fail no default threshold."""
+    """Return a ramp's checks. Errors beyond saturation fail no default threshold."""
     rate = sustained_rate(steps) if figures.payments_approved else 0.0
     saturated = not (rate and steps[-1].sustained)
     text = f"highest sustained rate: {rate:,.0f} requests/s"

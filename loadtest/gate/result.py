@@ -76,7 +76,7 @@ class LoadResult:
 
 
 def evaluate(folder: Path, criteria: Criteria, evidence_format: int = bundle.FORMAT) -> LoadResult:
-    """The result by the rules of `evidence_format`.
+    """Compute a load test's result by the rules of `evidence_format`.
 
     Raises `EvidenceError` if the directory has no measurable history.
     """
@@ -124,6 +124,7 @@ def evaluate(folder: Path, criteria: Criteria, evidence_format: int = bundle.FOR
 
 
 def _check_ledgers(folder: Path, evidence_format: int) -> tuple[tuple[Finding, ...], list[Check]]:
+    """Run the checkers on the evidence, and return their findings and checks."""
     gaps = [each.why for each in _read_events(folder) if isinstance(each, Stopped)]
     try:
         findings = run_checkers(replace(bundle.read(folder), before_format_3=evidence_format < 3))
@@ -136,6 +137,7 @@ def _check_ledgers(folder: Path, evidence_format: int) -> tuple[tuple[Finding, .
 
 
 def _read_events(folder: Path) -> tuple[events.AnyEvent, ...]:
+    """Read the run's event log. Raises `EvidenceError`."""
     try:
         return events.read(folder / EVENTS)
     except (OSError, msgspec.MsgspecError) as problem:
@@ -143,11 +145,13 @@ def _read_events(folder: Path) -> tuple[events.AnyEvent, ...]:
 
 
 def _describe(finding: Finding) -> str:
+    """Summarise a checker's finding on one line."""
     counts = f"{finding.checker}: {finding.affected:,} found, {finding.looked_at:,} compared"
     return "; ".join((counts, *finding.problems[:1], *finding.notes))
 
 
 def _approved_totals(history: History) -> Totals:
+    """Sum the approved transactions by service and type, without set-up requests."""
     totals: Totals = {}
     final = history.final()
     for intent in history.customers():
@@ -158,6 +162,7 @@ def _approved_totals(history: History) -> Totals:
 
 
 def _check_totals(approved: Totals, expected: Totals) -> Iterator[Check]:
+    """Yield a check that each approved total equals the replay file's."""
     for label in expected | approved:
         got, wanted = approved.get(label, (0, 0)), expected.get(label, (0, 0))
         yield Check(
@@ -201,6 +206,7 @@ def recheck(folder: Path) -> VerificationResult:
 
 
 def _values(result: LoadResult) -> dict[str, object]:
+    """Flatten a result into named values, for comparison with the sealed one."""
     # The breakdown is a diagnosis, which decides nothing and may improve between releases.
     values = asdict(replace(result, checks=(), findings=(), latency_breakdown=None))
     figures = values.pop("figures")

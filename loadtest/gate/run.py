@@ -30,8 +30,9 @@ def run_load_test(
     reporter: ProgressReporter,
     locust_options: Sequence[str] = (),
 ) -> LoadResult:
-    """The cluster is only read. It is opened again after the load, as nodes may have moved.
+    """Run the load, then evaluate and seal its evidence.
 
+    The cluster is only read. It is opened again after the load, as nodes may have moved.
     Raises `ClusterError`, `EvidenceError`, `GeneratorFailed`.
     """
     folder = Path(plan.history).parent
@@ -40,7 +41,7 @@ def run_load_test(
     try:
         _generate(plan, criteria, reporter, locust_options)
         if criteria.verify:
-            log = EventLog(folder / EVENTS, reporter.say)
+            log = EventLog(folder / EVENTS, reporter.log)
             log.note("exporting and auditing the ledgers")
             collect.gather(folder, open_cluster(), log, plan.seed, start_index)
     except KeyboardInterrupt:
@@ -59,9 +60,11 @@ def run_load_test(
 def _generate(
     plan: LoadPlan, criteria: Criteria, reporter: ProgressReporter, options: Sequence[str]
 ) -> None:
+    """Run the load generator to its end. On Ctrl-C, drain the requests in flight."""
     detector = SaturationDetector(criteria.thresholds)
 
     def on_progress(second: Progress) -> None:
+        """Report a second of load, and stop a ramp once the cluster is saturated."""
         reporter.progress(second)
         if criteria.profile.name == RAMP.name and detector.is_saturated(second):
             generator.stop()
@@ -70,7 +73,7 @@ def _generate(
         try:
             generator.wait()
         except KeyboardInterrupt:
-            reporter.say("stopping: waiting for the requests in flight")
+            reporter.log("stopping: waiting for the requests in flight")
             generator.stop()
             with suppress(GeneratorFailed):  # interrupted during start-up
                 generator.wait()

@@ -1,0 +1,1 @@
+"""The Locust load generator: schedules, traffic, replays and thresholds."""

@@ -51,23 +51,25 @@ def environment(folder: Path) -> dict[str, str]:
 def web_page(endpoints: Sequence[str], port: int, arguments: Sequence[str]) -> list[str]:
     """The command that starts Locust's web UI, without a load plan."""
     page = ("--web-host", "127.0.0.1", "--web-port", str(port))
-    return [*_locust("locustfile.py"), "--host", ",".join(endpoints), *page, *arguments]
+    return [*_locust_command("locustfile.py"), "--host", ",".join(endpoints), *page, *arguments]
 
 
 def worker_command(workers: Workers) -> list[str]:
     """The command that starts one Locust worker."""
     master = (f"--master-host={workers.host}", f"--master-port={workers.port}")
-    return [*_locust("planned.py"), "--worker", *master]
+    return [*_locust_command("planned.py"), "--worker", *master]
 
 
 def _master_options(workers: Workers) -> list[str]:
+    """Return the Locust options that make it the master of these workers."""
     return [
         *("--master", f"--master-bind-host={workers.host}", f"--master-bind-port={workers.port}"),
         *(f"--expect-workers={workers.count}", f"--expect-workers-max-wait={WORKER_WAIT_S}"),
     ]
 
 
-def _locust(file: str) -> list[str]:
+def _locust_command(file: str) -> list[str]:
+    """Return the command that runs Locust with a locustfile of this package."""
     return [sys.executable, "-m", "locust", "-f", str(Path(__file__).with_name(file))]
 
 
@@ -80,7 +82,7 @@ _COUNT_UNSENT_S: Final = 1e-4
 WORKER_WAIT_S: Final = 120
 """How long the master waits for its workers to connect."""
 
-_LOOK_EVERY_S: Final = 0.05
+_POLL_INTERVAL_S: Final = 0.05
 
 
 class GeneratorFailed(RuntimeError):
@@ -120,7 +122,7 @@ class Generator:
             options = [*options, *_master_options(plan.workers)]
             self._day_s += 2 * WORKER_WAIT_S  # to connect, and to fetch a replay
         command = [
-            *(*_locust("planned.py"), "--plan", str(plan_file)),
+            *(*_locust_command("planned.py"), "--plan", str(plan_file)),
             *("--headless", "--users", users, "--spawn-rate", users),  # all at once
             *("--only-summary", "--loglevel", "WARNING", "--exit-code-on-error", "0", *options),
         ]
@@ -134,7 +136,7 @@ class Generator:
                 stderr=errors,
                 start_new_session=True,  # we handle Ctrl-C and stop it gracefully
             )
-        self._reader = threading.Thread(target=self._read, name="progress", daemon=True)
+        self._reader = threading.Thread(target=self._read_progress, name="progress", daemon=True)
         self._reader.start()
 
     def __enter__(self) -> Self:
@@ -156,26 +158,26 @@ class Generator:
 
     def change_rate(self, times: float) -> None:
         """Set the rate to a multiple of the plan's rate."""
-        self._tell(ChangeRate(times))
+        self._send_command(ChangeRate(times))
 
     def roll_over(self) -> None:
         """End the business date: every terminal closes its day and goes on with the next one."""
-        self._tell(RollOver())
+        self._send_command(RollOver())
 
     def ask(self, requests: Sequence[Request], history: Path, within_s: float) -> None:
         """Send extra requests, and wait a little over `within_s` for `history` to be written."""
-        self._tell(SendBatch(tuple(requests), str(history.resolve()), within_s))
+        self._send_command(SendBatch(tuple(requests), str(history.resolve()), within_s))
         until_s = time.monotonic() + within_s + _SPARE_S
         while time.monotonic() < until_s:
             self.check()
             if history.exists() and len(read([history]).final()) == len(requests):
                 return
-            time.sleep(_LOOK_EVERY_S)
+            time.sleep(_POLL_INTERVAL_S)
 
     def stop(self) -> None:
         """Stop new arrivals and start draining the requests in flight."""
-        self._tell(Stop())
-        self._close()
+        self._send_command(Stop())
+        self._close_stdin()
         self._day_s = 0.0
 
     def wait(self) -> None:
@@ -194,15 +196,16 @@ class Generator:
         if self._process.poll() is None:
             self._process.kill()
             self._process.wait()
-        self._close()
+        self._close_stdin()
         self._reader.join(timeout=5)
 
-    def _close(self) -> None:
+    def _close_stdin(self) -> None:
         assert self._process.stdin is not None
         with contextlib.suppress(BrokenPipeError):  # it has already exited
             self._process.stdin.close()
 
-    def _tell(self, order: Order) -> None:
+    def _send_command(self, order: Order) -> None:
+        """Write a JSON command to Locust's standard input, unless it has exited."""
         pipe = self._process.stdin
         assert pipe is not None
         if not pipe.closed:
@@ -210,7 +213,8 @@ class Generator:
                 pipe.write(msgspec.json.encode(order) + b"\n")
                 pipe.flush()
 
-    def _read(self) -> None:
+    def _read_progress(self) -> None:
+        """Pass each progress line from Locust's standard output to the callback."""
         assert self._process.stdout is not None
         decode = msgspec.json.Decoder(Progress).decode
         for line in self._process.stdout:
@@ -221,4 +225,5 @@ class Generator:
             self._on_progress(progress)
 
     def _log_tail(self) -> str:
+        """Return the end of Locust's log, for error messages."""
         return self._log.read_text(encoding="utf-8", errors="replace")[-2000:]

@@ -24,16 +24,17 @@ class LocustRun:
         self.pool.wait_until_over()
         self._environment.runner.stop()
         self.pool.close()
-        for request, heard in self._timed_out.values():
-            count(self._environment, request, heard)
+        for request, record in self._timed_out.values():
+            count(self._environment, request, record)
         for _ in range(self.pool.unsent):
             count_failure(self._environment, "none", "never sent", "still queued at the end")
 
-    def _add(self, request: Request, heard: ResultRecord) -> None:
-        if heard.ask.endswith("/reversal"):  # sent after a timeout, not scheduled
+    def _add(self, request: Request, record: ResultRecord) -> None:
+        """Count a final result in Locust's statistics, or hold a timeout until it is resolved."""
+        if record.ask.endswith("/reversal"):  # sent after a timeout, not scheduled
             return
-        if heard.result is Result.UNKNOWN:
-            self._timed_out[heard.ask] = (request, heard)
+        if record.result is Result.UNKNOWN:
+            self._timed_out[record.ask] = (request, record)
         else:
-            self._timed_out.pop(heard.ask, None)
-            count(self._environment, request, heard)
+            self._timed_out.pop(record.ask, None)
+            count(self._environment, request, record)

@@ -41,25 +41,30 @@ class LocustVerdict:
         self._shutdown = OrderlyShutdown(environment)
 
     def _on_request(self, response_time: float, context: Any = None, **_: Any) -> None:
+        """Count a payment's approval and latency, unless it was refused."""
         result = (context or {}).get("payment")
         if result not in (None, Result.REFUSED):
             self._approved += result is Result.OK
             self._latencies_ms[math.ceil(response_time)] += 1
 
     def _reset(self, **_: Any) -> None:
+        """Clear the counts for a new test or reporting interval."""
         self._latencies_ms.clear()
         self._approved, self._logged = 0, False
 
     def _report(self, data: dict[str, Any], **_: Any) -> None:
+        """Move this worker's counts into its report to the master."""
         data[_REPORT_KEY] = (self._approved, list(self._latencies_ms.items()))
         self._reset()
 
     def _merge(self, data: dict[str, Any], **_: Any) -> None:
+        """Add the counts from a worker's report."""
         approved, latencies_ms = data.get(_REPORT_KEY, (0, ()))
         self._approved += approved
         self._latencies_ms.update(dict(latencies_ms))
 
     def _p99(self) -> tuple[bool, str]:
+        """Return whether p99 latency meets its threshold, and a description."""
         limit_ms = self._environment.parsed_options.max_p99_ms
         latencies = self._latencies_ms
         p99_ms = calculate_response_time_percentile(latencies, latencies.total(), 0.99)
@@ -68,11 +73,13 @@ class LocustVerdict:
         return is_at_most(p99_ms, limit_ms), f"p99 {p99_ms} ms, limit {limit_ms:g} ms"
 
     def _check(self) -> tuple[bool, str]:
+        """Return whether the run passed, and the reason."""
         if self._shutdown.unreported:
             return False, f"statistics are missing from {len(self._shutdown.unreported)} worker(s)"
         return self._p99() if self._approved else (False, "no payment was approved")
 
     def _log(self, **_: Any) -> None:
+        """Log the run's verdict, once."""
         if self._logged:
             return
         self._logged = True
@@ -85,6 +92,7 @@ class LocustVerdict:
         logging.getLogger(__name__).warning("%s: %s", "ok" if passed else "NO", text)
 
     def _on_quitting(self, **_: Any) -> None:
+        """Log the verdict, and set exit status 1 if the run failed."""
         self._log()
         passed, _text = self._check()
         if not passed:

@@ -97,13 +97,13 @@ class Terminal(User):
             context=CallContext(monotonic_ms, random.random, lambda line: None),
         )
         try:
-            heard = serve(call, self.till, _begin)
+            on_result = serve(call, self.till, _start_call)
         except gevent.GreenletExit:
             reason = "unknown: in flight when --stop-timeout expired"
             count_failure(self.environment, request.call.value, label(request), reason)
             raise
-        count(self.environment, request, heard)
-        return heard
+        count(self.environment, request, on_result)
+        return on_result
 
 
 class Shop(Terminal):
@@ -115,12 +115,14 @@ class Shop(Terminal):
         self.send(self.till.next().request)
 
 
-def _begin(call: RecordedCall, heard: Callable[[RecordedCall], None]) -> None:
-    gevent.spawn(run_call, call, _lines(), heard)
+def _start_call(call: RecordedCall, on_result: Callable[[RecordedCall], None]) -> None:
+    """Run a call with its retries in a new greenlet."""
+    gevent.spawn(run_call, call, _channels(), on_result)
 
 
 @cache
-def _lines() -> ChannelPool:
+def _channels() -> ChannelPool:
+    """Return this process's gRPC channel pool."""
     return open_lines("")
 
 
@@ -128,7 +130,7 @@ def _discover(seeds: tuple[str, ...]) -> Directory:
     """Learn the cluster's nodes, once per process and test run."""
     with _DISCOVERY_LOCK:
         if seeds not in _DIRECTORIES:
-            nodes = discover(seeds, _lines(), _DISCOVERY_TIMEOUT_MS)
+            nodes = discover(seeds, _channels(), _DISCOVERY_TIMEOUT_MS)
             if nodes is None and len(seeds) == 1:
                 logging.getLogger(__name__).warning(
                     "%s did not list its cluster; for failover, give --host every node", *seeds
@@ -138,11 +140,15 @@ def _discover(seeds: tuple[str, ...]) -> Directory:
 
 
 def _endpoints(host: str | None) -> tuple[str, ...]:
+    """Split Locust's `--host` value into node addresses."""
     return tuple((host or "").replace(",", " ").split())
 
 
-def _duration(unit: Unit, minimum: float) -> Callable[[str], float]:
+def _duration_parser(unit: Unit, minimum: float) -> Callable[[str], float]:
+    """Return an argparse type for a duration in `unit` of at least `minimum`."""
+
     def parse(text: str) -> float:
+        """Parse a duration option. Raises `argparse.ArgumentTypeError`."""
         try:
             value = parse_duration(text, unit)
         except InputError as error:
@@ -156,9 +162,10 @@ def _duration(unit: Unit, minimum: float) -> Callable[[str], float]:
 
 @events.init_command_line_parser.add_listener  # type: ignore[untyped-decorator]
 def _add_options(parser: Any) -> None:
+    """Add Kessai's options to Locust's command line."""
     parser.add_argument(
         "--pace",
-        type=_duration("s", 1e-6),
+        type=_duration_parser("s", 1e-6),
         default=1.0,
         help="Mean seconds between the requests of one user (a terminal): "
         "100 users at a pace of 2 send 50 requests/s",
@@ -168,7 +175,7 @@ def _add_options(parser: Any) -> None:
     )
     parser.add_argument(
         "--max-p99-ms",
-        type=_duration("ms", 0),
+        type=_duration_parser("ms", 0),
         default=0.0,
         help="Exit with status 1 if the p99 latency of payments is higher; 0: no threshold",
     )
@@ -176,6 +183,7 @@ def _add_options(parser: Any) -> None:
 
 @events.init.add_listener  # type: ignore[untyped-decorator]
 def _prepare(environment: Any, **_: Any) -> None:
+    """Check the certificate, and install the verdict and listeners when Locust starts."""
     environment.stop_timeout = environment.stop_timeout or _ENDS_WITHIN_S
     if not _check_certificate(environment):
         sys.exit(2)
@@ -186,6 +194,7 @@ def _prepare(environment: Any, **_: Any) -> None:
 
 
 def _check_certificate(environment: Any, **_: Any) -> bool:
+    """Whether the client certificate is usable. Logs the problem if it is not."""
     options = environment.parsed_options
     if options.master and not options.processes:  # its workers have their own environment
         return True

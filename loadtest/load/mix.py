@@ -44,6 +44,7 @@ class MixedTraffic(TrafficGenerator):
         self._repeated_share = mix.repeated_percent / 100
 
     def _amounts(self, service: Service, kind: Type) -> Amounts:
+        """Return the mix's amount distribution for this transaction, or the default one."""
         if share := self._shares.get((service, kind)):
             return share.amount, share.max_amount, share.spread
         return super()._amounts(service, kind)
@@ -52,7 +53,9 @@ class MixedTraffic(TrafficGenerator):
         return self._amount(service, kind)
 
     def _refill(self, service: Service, token: str, needed: int) -> Request | None:
-        return self._put_in(service, token, needed * _PURCHASES_PER_TOP_UP)
+        """Build a top-up that covers many purchases of the `needed` amount."""
+        return self._top_up(service, token, needed * _PURCHASES_PER_TOP_UP)
 
-    def _holder(self, service: Service) -> str:
+    def _customer_token(self, service: Service) -> str:
+        """Return the token of this terminal's single account for the service."""
         return f"{service.name}-{self.terminal}"

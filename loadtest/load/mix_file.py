@@ -79,6 +79,7 @@ def read_mix(
 
 
 def _share(payment: _Payment) -> Share:
+    """Validate one payment entry of a mix file, and convert it to a `Share`."""
     service = Service[payment.service]
     with files.naming("type"):
         kind = parse_type(payment.type, service)
@@ -94,6 +95,7 @@ def _share(payment: _Payment) -> Share:
 
 
 def _can_generate(service: Service, kind: Type) -> bool:
+    """Whether a mix can generate this transaction type for the service."""
     return kind is not Type.REVERSAL or (service, Type.AUTHORISE) in PAIRS
 
 
@@ -105,18 +107,21 @@ class _LogNormalFit:
     maximum: int = 0
 
     def add(self, amount: int) -> None:
+        """Add one amount to the log-normal fit."""
         self.count += 1
         self.log_sum += math.log(amount)
         self.log_square_sum += math.log(amount) ** 2
         self.maximum = max(self.maximum, amount)
 
     def share(self, service: Service, kind: Type) -> Share:
+        """Return the fitted frequency and amount distribution as a `Share`."""
         mean = self.log_sum / self.count
         spread = round(math.sqrt(max(0.0, self.log_square_sum / self.count - mean**2)), 3)
         return Share(service, kind, self.count, round(math.exp(mean)), self.maximum, spread)
 
 
 def _fit(file: ReplayFile) -> Mix:
+    """Derive a mix from the frequencies and amounts of a replay file's transactions."""
     fits: defaultdict[tuple[Service, Type], _LogNormalFit] = defaultdict(_LogNormalFit)
     for each in file:
         if _can_generate(each.service, each.type):

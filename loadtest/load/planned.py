@@ -43,6 +43,7 @@ class Terminal(User):
 
 @events.init_command_line_parser.add_listener  # type: ignore[untyped-decorator]
 def _add_arguments(parser: Any) -> None:
+    """Add the load plan's options to Locust's command line."""
     parser.add_argument("--plan", help="the load plan, JSON; workers get it from the master")
     parser.add_argument(
         "--exit-with-parent", action="store_true", help="a worker exits when standard input closes"
@@ -51,33 +52,35 @@ def _add_arguments(parser: Any) -> None:
 
 @events.init.add_listener  # type: ignore[untyped-decorator]
 def _prepare(environment: Any, **_: Any) -> None:
+    """Set this Locust process up as a worker, a master or a standalone generator."""
     options = environment.parsed_options
     OrderlyShutdown(environment)
     environment.pool = gevent.event.AsyncResult()
     if options.worker:
         worker = Worker(environment)
         if options.exit_with_parent:
-            gevent.spawn(_listen, lambda order: None, worker.abandon)
+            gevent.spawn(_read_commands, lambda order: None, worker.abandon)
         return
     plan = load_plan(Path(options.plan))
     if plan.workers:
-        master = Master(environment, plan, plan.workers, _show)
-        gevent.spawn(_listen, master.obey, master.abandon)
+        master = Master(environment, plan, plan.workers, _print_progress)
+        gevent.spawn(_read_commands, master.obey, master.abandon)
         return
     run = LocustRun(environment, plan, Recorder(Path(plan.history)))
     environment.events.spawning_complete.add_listener(lambda **_: run.pool.begin())
-    gevent.spawn(_listen, run.pool.obey, run.pool.abandon)
+    gevent.spawn(_read_commands, run.pool.obey, run.pool.abandon)
     gevent.spawn(_finish, environment, run)
-    gevent.spawn(_show_every_second, run.pool)
+    gevent.spawn(_print_progress_every_second, run.pool)
 
 
 def _finish(environment: Any, run: LocustRun) -> None:
+    """Wait for the load to end, then make Locust exit with status 0."""
     run.finish()
     environment.process_exit_code = 0  # the verdict comes from the history
     environment.runner.quit()
 
 
-def _listen(obey: Callable[[Order], None], abandon: Callable[[], None]) -> None:
+def _read_commands(obey: Callable[[Order], None], abandon: Callable[[], None]) -> None:
     """Apply commands from standard input. EOF before "stop" means that the parent died."""
     received = b""
     while True:
@@ -94,12 +97,13 @@ def _listen(obey: Callable[[Order], None], abandon: Callable[[], None]) -> None:
                 return
 
 
-def _show_every_second(pool: TerminalPool) -> None:
+def _print_progress_every_second(pool: TerminalPool) -> None:
     while True:
         gevent.sleep(1.0)
-        _show(pool.progress())
+        _print_progress(pool.progress())
 
 
-def _show(progress: Progress) -> None:
+def _print_progress(progress: Progress) -> None:
+    """Write one progress report to standard output as a JSON line."""
     with suppress(BrokenPipeError):  # the parent died, which `_listen` handles
         os.write(sys.stdout.fileno(), msgspec.json.encode(progress) + b"\n")

@@ -41,6 +41,7 @@ def certificate_problem(folder: str, endpoints: Iterable[str]) -> str:
 
 
 def _handshake_problem(context: ssl.SSLContext, endpoint: str, folder: str) -> str:
+    """Try a TLS handshake with a node, and describe any certificate mistake that it shows."""
     address = urlsplit(f"//{endpoint}")
     with socket.create_connection((address.hostname, address.port or 0), _TIMEOUT_S) as connection:
         try:

@@ -52,12 +52,15 @@ class RateTable:
 
 
 def read_rate_table(path: Path, peak_rate: float | None = None) -> Profile:
-    """The profile of `load_rate_table`."""
+    """Read a rate table, and return only its load profile."""
     return load_rate_table(path, peak_rate).profile
 
 
 def load_rate_table(path: Path, peak_rate: float | None = None) -> RateTable:
-    """Each rate lasts until the next row. `peak_rate` scales them. Raises `InputError`."""
+    """Read a table of rates, each lasting until the next row. Raises `InputError`.
+
+    `peak_rate` scales the rates so that the highest one equals it.
+    """
     table = CsvTable(path, (*TIME_COLUMNS, RATE))
     reader = TimeReader(table, intervals=True)
     times, rates, end_s = _read_steps(table, reader)
@@ -115,6 +118,7 @@ def _read_steps(table: CsvTable, reader: TimeReader) -> tuple[list[float], list[
 
 
 def _read_rate(table: CsvTable, row: Row) -> float:
+    """Parse a row's rate in requests/s, and check its range."""
     rate = row.parse("rate", parse_number) / _UNITS_S.get(table.units["rate"], 1)
     if not 0 <= rate <= MAX_RATE:
         raise row.error(f"rate: expected 0 to {MAX_RATE:,} requests/s, not {rate:g}")

@@ -49,6 +49,7 @@ class OrderlyShutdown:
         events.quitting.add_listener(self._write_reports)
 
     def _drain_worker(self, **_: Any) -> None:
+        """Stop this worker's users, and send its final statistics to the master."""
         with self._draining:
             self._runner.stop()
             data: dict[str, Any] = {}
@@ -58,12 +59,15 @@ class OrderlyShutdown:
             self._runner.send_message(_DRAINED)
 
     def _on_start(self, **_: Any) -> None:
+        """Mark every worker's final statistics as outstanding."""
         self.unreported = set(self._runner.clients)
 
     def _on_drained(self, msg: Any, **_: Any) -> None:
+        """Record that a worker has sent its final statistics."""
         self.unreported.discard(msg.node_id)
 
     def _await_workers(self, **_: Any) -> None:
+        """Ask the workers to drain, and wait for their final statistics."""
         runner = self._runner
         runner.update_state(STATE_STOPPING)  # or a worker that quits has its users restarted
         if not runner.worker_count:
@@ -76,6 +80,7 @@ class OrderlyShutdown:
                 gevent.sleep(0.05)
 
     def _write_reports(self, **_: Any) -> None:
+        """Stop the users, and bring Locust's HTML and CSV reports up to date."""
         with self._draining:
             if isinstance(self._runner, MasterRunner):
                 self._runner.stop(send_stop_to_client=False)
@@ -96,4 +101,5 @@ class OrderlyShutdown:
 
 
 def _interrupt_main_greenlet() -> None:
+    """Raise KeyboardInterrupt in Locust's main greenlet, so that it shuts down normally."""
     gevent.get_hub().handle_system_error(KeyboardInterrupt, KeyboardInterrupt())

@@ -53,6 +53,7 @@ def describe_ignored(headings: list[str]) -> str:
 
 
 def _duration(seconds: float) -> str:
+    """Format seconds as hours, minutes and seconds."""
     minutes, rest_s = divmod(round(seconds, 3), 60)
     parts = (minutes // 60, "h"), (minutes % 60, "min"), (rest_s, "s")
     return " ".join(f"{number:,g} {unit}" for number, unit in parts if number) or "0 s"

@@ -34,7 +34,7 @@ from loadtest.load.replay.script import ReplayedTraffic, Script
 from loadtest.load.schedule import ScheduleClock, arrivals
 from loadtest.load.traffic import TrafficGenerator
 
-_LOOK_EVERY_MS: Final = 20.0
+_STALL_CHECK_MS: Final = 20.0
 _STALL_MS: Final = 50.0
 
 Report = Callable[[Request, ResultRecord], None]
@@ -98,19 +98,21 @@ def serve(asking: RecordedCall, till: TrafficGenerator, begin: Begin) -> ResultR
     After a timeout, retries continue in the background, or the payment is reversed if the customer
     paid by another method.
     """
-    told: gevent.event.AsyncResult[ResultRecord] = gevent.event.AsyncResult()
+    first_result: gevent.event.AsyncResult[ResultRecord] = gevent.event.AsyncResult()
 
     def reverse(request: Request | None) -> None:
+        """Send a reversal in the background, if there is one to send."""
         if request is not None:
             begin(asking.reversal(request), lambda reversal: None)
 
-    def heard(asking: RecordedCall) -> None:
+    def on_result(asking: RecordedCall) -> None:
+        """Pass a result to the waiting terminal, and reverse the payment if that is required."""
         if asking.needs_reversal:
             reverse(till.take_back(asking.request))
-        told.set(asking.last)
+        first_result.set(asking.last)
 
-    begin(asking, heard)
-    last: ResultRecord = told.get()
+    begin(asking, on_result)
+    last: ResultRecord = first_result.get()
     if not asking.done:
         reverse(till.after_slip(asking.request))
     return last
@@ -128,24 +130,24 @@ class TerminalPool:
         self.plan = plan
         self.unsent = 0
         self._recorder = recorder
-        self._lines = lines
+        self._channels = lines
         self._report = report
         self._numbers = iter(plan.own_terminals)
         self._script = Script(Path(plan.script)) if plan.script else None
-        self._tempo = ScheduleClock()
+        self._clock = ScheduleClock()
         for at_s, times in plan.tempo:
-            self._tempo.change(at_s * 1000.0, times)
+            self._clock.change(at_s * 1000.0, times)
         self._dates = 0  # how often the business date has ended
         self._begin = gevent.event.AsyncResult()
         self._changed = gevent.event.Event()  # set, and replaced, when slots move
         self._stopping = gevent.event.Event()
         self._stop_ms = float("inf")
-        self._begun: list[RecordedCall] = []
-        self._at_work = 0
-        self._watching: gevent.Greenlet | None = None
+        self._calls: list[RecordedCall] = []
+        self._active_terminals = 0
+        self._stall_monitor: gevent.Greenlet | None = None
         self._drain_s = plan.drain_s
         self._second: list[ResultRecord] = []
-        self._answered = 0
+        self._responses = 0
 
     # --- lifecycle -------------------------------------------------------------------------------
 
@@ -164,7 +166,7 @@ class TerminalPool:
         for_ms = 0.0 if self._stopping.is_set() else plan.duration_s * 1000.0
         self._stop_ms = now_ms + for_ms
         self._begin.set(now_ms)
-        self._watching = gevent.spawn(self._record_stalls)
+        self._stall_monitor = gevent.spawn(self._record_stalls)
 
     def obey(self, order: Order) -> None:
         """Apply a command and record it in the history."""
@@ -177,7 +179,7 @@ class TerminalPool:
                 return
             case ChangeRate(times):
                 begin_ms = self._begin.get() if self._begin.ready() else monotonic_ms()
-                self._tempo.change(monotonic_ms() - begin_ms, times)
+                self._clock.change(monotonic_ms() - begin_ms, times)
                 self._wake()
             case RollOver():
                 self._dates += 1
@@ -192,8 +194,8 @@ class TerminalPool:
 
     def _wake(self) -> None:
         """Make sleeping terminals recompute their next start."""
-        told, self._changed = self._changed, gevent.event.Event()
-        told.set()
+        previous, self._changed = self._changed, gevent.event.Event()
+        previous.set()
 
     def abandon(self) -> None:
         """Stop without draining, because the parent process is gone."""
@@ -207,19 +209,19 @@ class TerminalPool:
         self._stopping.wait()
         self._recorder.write(Mark("arrivals stopped", self._stop_ms))
         deadline_ms = monotonic_ms() + self._drain_s * 1000.0
-        while (self._at_work or self._under_way()) and monotonic_ms() < deadline_ms:
+        while (self._active_terminals or self._in_flight()) and monotonic_ms() < deadline_ms:
             gevent.sleep(0.05)
 
     def close(self) -> None:
         """Abandon open calls and close the history. The terminals must have stopped."""
-        for call in self._under_way():
-            told = call.last
+        for call in self._in_flight():
+            previous = call.last
             call.give_up()
-            if call.last is not told:  # otherwise its timeout was already reported
-                self._heard(call)
+            if call.last is not previous:  # otherwise its timeout was already reported
+                self._on_result(call)
         self.stop()
-        if self._watching is not None:
-            self._watching.join()  # it may have a last stall to write
+        if self._stall_monitor is not None:
+            self._stall_monitor.join()  # it may have a last stall to write
         self._recorder.write(Mark("drained", monotonic_ms()))
         self._recorder.close()
 
@@ -227,8 +229,8 @@ class TerminalPool:
         """Record this process's own stalls, which occur on a busy machine."""
         while not self._stopping.is_set():
             before_ms = monotonic_ms()
-            gevent.sleep(_LOOK_EVERY_MS / 1000.0)
-            late_ms = monotonic_ms() - before_ms - _LOOK_EVERY_MS
+            gevent.sleep(_STALL_CHECK_MS / 1000.0)
+            late_ms = monotonic_ms() - before_ms - _STALL_CHECK_MS
             if late_ms >= _STALL_MS:
                 self._recorder.write(Stall(round(before_ms, 3), round(late_ms, 3)))
 
@@ -240,7 +242,7 @@ class TerminalPool:
         if number is None:
             return
         plan = self.plan
-        till = self._traffic(number)
+        traffic = self._create_traffic(number)
         call_context = CallContext(
             monotonic_ms,
             random.Random(f"terminal/{plan.seed}/{number}").random,
@@ -249,19 +251,19 @@ class TerminalPool:
         selector = plan.nodes.selector(number)
         policy = RetryPolicy().with_hedging(not plan.no_hedge)
         begin_ms = self._begin.get()
-        self._at_work += 1
+        self._active_terminals += 1
         sent, dates = 0, 0
         try:
             for slot in self._slots(number):
                 if not self._wait_for(begin_ms, slot):
                     break
                 while dates < self._dates:
-                    till.roll_over()
+                    traffic.roll_over()
                     dates += 1
-                intended_ms = begin_ms + self._tempo.when(slot)
-                action = till.next()
+                intended_ms = begin_ms + self._clock.when(slot)
+                action = traffic.next()
                 call = RecordedCall(
-                    f"{till.terminal}/{sent}",
+                    f"{traffic.terminal}/{sent}",
                     action.request,
                     intended_ms=intended_ms,
                     selector=selector,
@@ -270,12 +272,13 @@ class TerminalPool:
                     again=action.again,
                 )
                 sent += 1
-                serve(call, till, self._ask)
+                serve(call, traffic, self._start_call)
         finally:
-            self._at_work -= 1
-            self._count_unsent(till.terminal, number, begin_ms, sent)
+            self._active_terminals -= 1
+            self._count_unsent(traffic.terminal, number, begin_ms, sent)
 
-    def _traffic(self, number: int) -> TrafficGenerator:
+    def _create_traffic(self, number: int) -> TrafficGenerator:
+        """Create a terminal's traffic generator: a replay, a user's mix or the default mix."""
         plan = self.plan
         create: Callable[..., TrafficGenerator] = TrafficGenerator
         if self._script:
@@ -286,37 +289,42 @@ class TerminalPool:
 
     def _wait_for(self, begin_ms: float, slot: float) -> bool:
         """Sleep until a scheduled start; False if the load ended first."""
-        while (intended_ms := begin_ms + self._tempo.when(slot)) <= self._stop_ms:
+        while (intended_ms := begin_ms + self._clock.when(slot)) <= self._stop_ms:
             left_ms = intended_ms - monotonic_ms()
             if left_ms <= 0:
                 return True
             self._changed.wait(timeout=left_ms / 1000.0)
         return False
 
-    def _ask(self, call: RecordedCall, told: Callable[[RecordedCall], None]) -> None:
-        def heard(call: RecordedCall) -> None:
-            self._heard(call)
-            told(call)
+    def _start_call(self, call: RecordedCall, callback: Callable[[RecordedCall], None]) -> None:
+        """Run a call with its retries in a new greenlet."""
 
-        self._begun.append(call)
-        gevent.spawn(run_call, call, self._lines, heard)
+        def on_result(call: RecordedCall) -> None:
+            """Record a call's result, then pass it to the terminal's callback."""
+            self._on_result(call)
+            callback(call)
 
-    def _under_way(self) -> list[RecordedCall]:
-        self._begun = [each for each in self._begun if not each.done]
-        return self._begun
+        self._calls.append(call)
+        gevent.spawn(run_call, call, self._channels, on_result)
 
-    def _heard(self, call: RecordedCall) -> None:
+    def _in_flight(self) -> list[RecordedCall]:
+        """Return the calls that have not finished."""
+        self._calls = [each for each in self._calls if not each.done]
+        return self._calls
+
+    def _on_result(self, call: RecordedCall) -> None:
         """Handle a call's recorded response or timeout."""
         assert call.last is not None
         if call.request.type != Type.REVERSAL or call.last.result is Result.REFUSED:
             self._second.append(call.last)
-        self._answered += call.last.result is not Result.UNKNOWN
+        self._responses += call.last.result is not Result.UNKNOWN
         self._report(call.request, call.last)
 
     def _count_unsent(self, terminal: str, number: int, begin_ms: float, sent: int) -> None:
+        """Record how many of a terminal's requests were due but never sent."""
         end_ms = min(self._stop_ms, monotonic_ms())
         left = itertools.islice(self._slots(number), sent, None)
-        due_ms = (begin_ms + self._tempo.when(slot) for slot in left)
+        due_ms = (begin_ms + self._clock.when(slot) for slot in left)
         unsent = sum(1 for _ in itertools.takewhile(lambda at_ms: at_ms <= end_ms, due_ms))
         if unsent:
             self.unsent += unsent
@@ -336,19 +344,19 @@ class TerminalPool:
     def progress(self) -> Progress:
         """The statistics since the last call."""
         second, self._second = self._second, []
-        heard = [line for line in second if line.result is not Result.REFUSED]
-        under_way = self._under_way()
+        results = [line for line in second if line.result is not Result.REFUSED]
+        in_flight = self._in_flight()
         begin_ms = self._begin.get() if self._begin.ready() else monotonic_ms()
-        waits_ms = [line.heard_ms - line.intended_ms for line in heard]
+        waits_ms = [line.heard_ms - line.intended_ms for line in results]
         return Progress(
             at_s=round((monotonic_ms() - begin_ms) / 1000.0, 1),
-            rate=sum(line.result is not Result.UNKNOWN for line in heard),
+            rate=sum(line.result is not Result.UNKNOWN for line in results),
             p50_ms=round(quantile(waits_ms, 0.50), 1),
             p99_ms=round(quantile(waits_ms, 0.99), 1),
-            heard=self._answered,
-            unknown=sum(each.last is not None for each in under_way),
-            waiting=len(under_way),
-            refused=len(second) - len(heard),
+            heard=self._responses,
+            unknown=sum(each.last is not None for each in in_flight),
+            waiting=len(in_flight),
+            refused=len(second) - len(results),
         )
 
 

@@ -30,7 +30,7 @@ class BareNumbers:
         self._least = self._most = 0.0
 
     def add(self, row: Row, number: float) -> None:
-        """Observe a row."""
+        """Record a row's number for the check of the whole column."""
         if self._first is None:
             self._first, self._least = row, number
         self._least, self._most = min(self._least, number), max(self._most, number)
@@ -54,6 +54,7 @@ class BareNumbers:
             )
 
     def _other_reading(self, intervals: bool, heading: str) -> str:
+        """Describe what the numbers probably mean if they are not seconds, or return ""."""
         numbers = sorted(self._sample)
         steps = {later - earlier for earlier, later in itertools.pairwise(numbers)}
         if not all(each.is_integer() for each in numbers):
@@ -94,7 +95,7 @@ class MidnightCheck:
         self._previous = at_s, day
 
     def check(self, table: CsvTable) -> None:
-        """Adds a warning to the table."""
+        """Warn if the file's times appear to cross midnight without a new date."""
         for forward, line in self._jumps.items():
             along, against = self._steps[forward], self._steps[not forward]
             if against >= 4 * along and (against or not forward):
@@ -134,6 +135,7 @@ class IgnoredDates:
 
 
 def _is_whole_second(days: float) -> bool:
+    """Whether a fraction of a day, as Excel stores times, is a whole number of seconds."""
     return abs(days * 86_400 - round(days * 86_400)) < 0.05
 
 

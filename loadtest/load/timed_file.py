@@ -30,7 +30,7 @@ class TimedFile:
     def of_replay(
         cls, path: Path, speed: float, script: Path | None = None, terminals: int | None = None
     ) -> TimedFile:
-        """Also compiles it to `script`, if given. Raises `InputError`."""
+        """Check a replay file, and compile it to `script` if given. Raises `InputError`."""
         replay = compile_replay(path, script, speed, terminals)
         duration_s = replay.duration_s + _REPLAY_TAIL_S
         about = (
@@ -45,7 +45,7 @@ class TimedFile:
 
     @classmethod
     def of_rate_table(cls, path: Path, speed: float, peak_rate: float | None = None) -> TimedFile:
-        """`peak_rate` scales the table. Raises `InputError`."""
+        """Read a rate table, scaled to `peak_rate` if given. Raises `InputError`."""
         table = load_rate_table(path, peak_rate)
         profile = replace(table.profile, duration_s=table.profile.duration_s / speed)
         peak_at_s = next(start for start, _, share in profile.intervals if share >= NEAR_PEAK)

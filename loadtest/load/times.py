@@ -107,7 +107,7 @@ class TimeReader:
         self._late_row: Row | None = None
 
     def read(self, row: Row) -> float:
-        """Raises `InputError`, also if the row has another kind of time than the first."""
+        """Return a row's time in seconds. Raises `InputError`, also if its form differs."""
         texts = row["date"], row["time"]
         if self._last is None or self._last[0] != texts:
             found = row.parse("time", lambda _: self._parse(row))
@@ -162,6 +162,7 @@ class TimeReader:
         return not text or self._clock_only or bool(_CLOCK_MARK.search(text))
 
     def _parse(self, row: Row, *, observe: bool = True) -> _Time:
+        """Parse a row's time and date cells as a timestamp, time of day or elapsed time."""
         text, day_text = values.clean(row["time"]), values.clean(row["date"])
         if not text:
             text, day_text = day_text, ""
@@ -194,6 +195,7 @@ class TimeReader:
         return _Time(kind, at_s, clock.resolution_s, length_s)
 
     def _clock(self, text: str, dated: bool) -> tuple[values.Clock, float | None]:
+        """Parse a time of day or a range, and return it with the range's length."""
         ends = values.split_time_range(text) if self._intervals or "-" in text else None
         offset = bool(ends) and self._has_offsets
         length_s = None
@@ -204,6 +206,7 @@ class TimeReader:
         return values.parse_clock(text, dated=dated, offset=offset), length_s
 
     def _elapsed(self, row: Row, text: str, observe: bool) -> _Time:
+        """Parse a cell as the time elapsed since the start."""
         if self._clock_only:  # Excel turns 000005 into 5, and an unformatted 12:00 into 0.5
             raise InputError(
                 f"{_EXAMPLE}, not {quote(text)}{values.serial_date_hint(text)}; "
@@ -231,6 +234,7 @@ class TimeReader:
 
     @cached_property
     def _compact_width(self) -> int:
+        """Return 6 if the time column is HHMMSS, 4 if it is HHMM, and otherwise 0."""
         widths, padded = set(), set()
         for text in (values.clean(row["time"]) for row in self._table.scan()):
             if text.isdigit():
@@ -256,6 +260,7 @@ class TimeReader:
         return len(starts) > 1
 
     def _order(self, text: str) -> values.DateOrder | None:
+        """Return the column's day and month order for a date whose year comes last."""
         if not _YEAR_LAST.match(text):
             return None
         if self._column_order and values.date_order(text) not in (None, self._column_order):

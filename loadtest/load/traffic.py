@@ -43,7 +43,7 @@ class RequestBuilder:
     def request(
         self, service: Service, kind: Type, amount: int, token: str, dcc: Dcc | None = None
     ) -> Request:
-        """An original transaction, in minor units of JPY."""
+        """Build an original transaction with the next STAN. `amount` is in minor units of JPY."""
         return Request(
             self.merchant,
             self.terminal,
@@ -72,7 +72,7 @@ class RequestBuilder:
             card_token=original.card_token,
             card_last4=original.card_last4,
             original_key=original.key,
-            dcc=_part(original, amount),
+            dcc=_card_currency_part(original, amount),
             card_write=card_write,
         )
 
@@ -81,11 +81,11 @@ class RequestBuilder:
         return Request(self.merchant, self.terminal, self._date, call=Call.INQUIRE, target=target)
 
     def interim(self) -> Request:
-        """中間計: totals of all services so far."""
+        """Build a request for the interim totals (中間計) of all services."""
         return Request(self.merchant, self.terminal, self._date, call=Call.INTERIM)
 
     def close(self, expected: tuple[Total, ...] = ()) -> Request:
-        """日計: close and reset all services' totals. `expected` is the terminal's own total."""
+        """Build an end-of-day close (日計). `expected` is the terminal's own total."""
         return Request(
             self.merchant,
             self.terminal,
@@ -96,12 +96,13 @@ class RequestBuilder:
         )
 
     def _take_stan(self) -> int:
+        """Return the next STAN, wrapping around after `STAN_MAX`."""
         self._stan = self._stan % STAN_MAX + 1
         return self._stan
 
 
-def _part(original: Request, amount: int) -> Dcc | None:
-    """What the slip says in the holder's currency for `amount` JPY of a DCC payment."""
+def _card_currency_part(original: Request, amount: int) -> Dcc | None:
+    """Convert `amount` JPY of a DCC payment to the cardholder's currency."""
     dcc = original.dcc
     if dcc is None:
         return None
@@ -154,7 +155,8 @@ class _Payment:
     left_minor: int
 
     @property
-    def whole(self) -> bool:
+    def is_untouched(self) -> bool:
+        """Whether no follow-up has used any of the payment's amount."""
         return self.left_minor == self.request.amount_minor
 
 
@@ -180,8 +182,8 @@ class TrafficGenerator(RequestBuilder):
         self._declined_share = _DECLINED_SHARE
         self._repeated_share = _REPEATED_SHARE
         self._payments: list[_Payment] = []
-        self._purses: dict[tuple[int, str], int] = {}
-        self._asked: list[Request] = []
+        self._balances: dict[tuple[int, str], int] = {}
+        self._recent_requests: list[Request] = []
         self._next: list[Action] = []
         self._repeated: Request | None = None
 
@@ -189,13 +191,13 @@ class TrafficGenerator(RequestBuilder):
         """The terminal's next request; the sequence never ends."""
         if self._next:
             return self._next.pop(0)
-        if self._asked and self._random.random() < self._repeated_share:
-            self._repeated = self._random.choice(self._asked)
+        if self._recent_requests and self._random.random() < self._repeated_share:
+            self._repeated = self._random.choice(self._recent_requests)
             return Action(self._repeated, again=True)
         act = self._random.choices(list(self._weights), list(self._weights.values()))[0]
-        request = self._call(act) if isinstance(act, Call) else self.pay(*act)
+        request = self._non_payment_request(act) if isinstance(act, Call) else self.pay(*act)
         if request.key:
-            self._asked = [*self._asked[-30:], request]
+            self._recent_requests = [*self._recent_requests[-30:], request]
         return Action(request)
 
     def roll_over(self) -> None:
@@ -215,21 +217,22 @@ class TrafficGenerator(RequestBuilder):
             case Type.CAPTURE | Type.REVERSAL | Type.VOID | Type.REFUND | Type.CANCEL:
                 return self._follow_up(service, kind)
             case Type.TOP_UP | Type.EARN:
-                return self._put_in(service, self._holder(service))
+                return self._top_up(service, self._customer_token(service))
             case Type.BALANCE:
-                return self.request(service, kind, 0, self._holder(service))
+                return self.request(service, kind, 0, self._customer_token(service))
             case Type.ADVICE:
-                return self._unsure(service)
+                return self._interrupted_sale(service)
         if service.facts.top_ups:
             return self._spend(service, kind)
         return self._charge(service, kind)
 
-    def _call(self, call: Call) -> Request:
+    def _non_payment_request(self, call: Call) -> Request:
+        """Build an interim total, an inquiry or a close."""
         if call is Call.INTERIM:
             return self.interim()
-        if call is Call.INQUIRE and self._asked:
-            return self.inquiry(self._random.choice(self._asked).key)
-        # One clerk in three types a wrong total: the centre answers MISMATCH, resets nothing.
+        if call is Call.INQUIRE and self._recent_requests:
+            return self.inquiry(self._random.choice(self._recent_requests).key)
+        # One close in three has a wrong total, which gets MISMATCH and resets nothing.
         wrong = (Total(Service.CREDIT, count=1, captured_minor=1),)
         return self.close(wrong if self._random.random() < 0.33 else ())
 
@@ -247,14 +250,16 @@ class TrafficGenerator(RequestBuilder):
         return request
 
     def _amount(self, service: Service, kind: Type) -> int:
-        """A purchase in minor units of JPY: mostly small, now and then large."""
+        """Draw a random log-normal purchase amount in minor units of JPY."""
         typical, most, spread = self._amounts(service, kind)
         return max(1, min(most, round(typical * self._random.lognormvariate(0.0, spread))))
 
     def _amounts(self, service: Service, kind: Type) -> Amounts:
+        """Return the distribution of amounts for this service and transaction type."""
         return *service.facts.amounts, AMOUNT_SPREAD
 
     def _remember(self, request: Request) -> None:
+        """Keep a payment as a candidate for later follow-ups."""
         self._payments = [
             *self._payments[-_REMEMBERED:],
             _Payment(request, request.amount_minor),
@@ -266,7 +271,7 @@ class TrafficGenerator(RequestBuilder):
             each
             for each in self._payments
             if (each.request.service, each.request.type) == (service, FOLLOWS[kind])
-            and (each.whole or (kind is Type.REFUND and each.left_minor > 0))
+            and (each.is_untouched or (kind is Type.REFUND and each.left_minor > 0))
         ]
         if not earlier:
             return self.pay(service, FOLLOWS[kind])
@@ -278,7 +283,7 @@ class TrafficGenerator(RequestBuilder):
             # A hotel charges what was used, never more than was authorised.
             amount = max(1, amount * 9 // 10)
         payment.left_minor = payment.left_minor - amount if kind is Type.REFUND else 0
-        self._give(payment.request, amount)
+        self._credit_balance(payment.request, amount)
         return self.follow(payment.request, kind, amount)
 
     # --- after a fault slip ----------------------------------------------------------------------
@@ -298,60 +303,63 @@ class TrafficGenerator(RequestBuilder):
         if request.type not in REVERSIBLE:
             return None
         self._payments = [each for each in self._payments if each.request is not request]
-        self._asked = [each for each in self._asked if each is not request]
+        self._recent_requests = [each for each in self._recent_requests if each is not request]
         self._next = [each for each in self._next if each.request.original_key != request.key]
         if request.type not in PAYS:
-            self._give(request, -request.amount_minor)
+            self._credit_balance(request, -request.amount_minor)
         return self.follow(request, Type.REVERSAL, request.amount_minor)
 
     # --- stored value ----------------------------------------------------------------------------
 
-    def _put_in(self, service: Service, token: str, amount: int = 0) -> Request:
+    def _top_up(self, service: Service, token: str, amount: int = 0) -> Request:
+        """Build a top-up, and add it to the customer's expected balance."""
         kind = top_up_type(service)
         amount = amount or self._top_up_amount(service, kind)
-        purse = (service, token)
-        self._purses[purse] = self._purses.get(purse, 0) + amount
+        account = (service, token)
+        self._balances[account] = self._balances.get(account, 0) + amount
         return self.request(service, kind, amount, token)
 
     def _top_up_amount(self, service: Service, kind: Type) -> int:
+        """Draw one of the service's usual top-up amounts."""
         return self._random.choice(service.facts.top_ups)
 
     def _refill(self, service: Service, token: str, needed: int) -> Request | None:
         """The top-up of a customer who lacks the `needed` amount; a few try to pay anyway."""
-        return self._put_in(service, token) if self._random.random() < 0.97 else None
+        return self._top_up(service, token) if self._random.random() < 0.97 else None
 
     def _spend(self, service: Service, kind: Type) -> Request:
-        token, amount = self._holder(service), self._amount(service, kind)
-        held = self._purses.get((service, token), 0)
+        """Build a stored-value payment, or first a top-up if the balance is too low."""
+        token, amount = self._customer_token(service), self._amount(service, kind)
+        held = self._balances.get((service, token), 0)
         if held < amount and (top_up := self._refill(service, token, amount)):
             return top_up
         request = self.request(service, kind, amount, token)
         if held >= amount:  # else: declined, not enough value
-            self._purses[service, token] = held - amount
+            self._balances[service, token] = held - amount
             self._remember(request)
         return request
 
-    def _unsure(self, service: Service) -> Request:
-        """処理未了: the card left the reader early; its next touch tells what was written."""
+    def _interrupted_sale(self, service: Service) -> Request:
+        """Build a sale whose card left the reader early (処理未了), and queue its advices."""
         sale = self._spend(service, Type.SALE)
         if not self._payments or self._payments[-1].request is not sale:
             return sale
         self._payments.pop()
         written = CardWrite.WRITTEN if self._random.random() < 0.6 else CardWrite.NOT_WRITTEN
         if written is CardWrite.NOT_WRITTEN:
-            self._give(sale, sale.amount_minor)
+            self._credit_balance(sale, sale.amount_minor)
         for state in (CardWrite.UNKNOWN, written):
             self._next.append(Action(self.follow(sale, Type.ADVICE, 0, card_write=state)))
         return sale
 
-    def _give(self, original: Request, amount: int) -> None:
-        """Stored value that went out comes back to its purse, if the service keeps one."""
-        purse = (original.service, original.card_token)
-        if purse in self._purses:
-            self._purses[purse] += amount
+    def _credit_balance(self, original: Request, amount: int) -> None:
+        """Add `amount` to the expected balance of a payment's stored-value account, if any."""
+        account = (original.service, original.card_token)
+        if account in self._balances:
+            self._balances[account] += amount
 
-    def _holder(self, service: Service) -> str:
-        """One of the shop's regular customers."""
+    def _customer_token(self, service: Service) -> str:
+        """Draw the card token of one of this terminal's twelve regular customers."""
         return f"{service.name}-{self.terminal}-{self._random.randrange(12):02d}"
 
 

@@ -145,7 +145,7 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
     """Build the report of one drill from its evidence, noting any `altered` files."""
     verdict, drill = evidence.verdict, evidence.drill
     figures, summary = verdict.figures, verdict.course
-    log_entries = _before_shutdown(evidence.journal, figures)
+    log_entries = _before_shutdown(evidence.process_logs, figures)
     done = faults(evidence.events)
     found = recoveries(done, log_entries, evidence.history)
     outcome = _build_outcome(evidence)

@@ -226,7 +226,7 @@ def _measure_impact(evidence: DrillEvidence, events: Sequence[AnyEvent], end_ms:
 
 def _site_at(evidence: DrillEvidence, at_ms: float) -> str:
     """The site of the latest elected leader."""
-    for entry in reversed(evidence.journal):
+    for entry in reversed(evidence.process_logs):
         if entry.event == "takeover" and entry.at_ms <= at_ms:
             return evidence.topology.site_of(entry.who)
     return evidence.topology.active_site

@@ -39,7 +39,7 @@ def run_on_cluster(store: ReviewStore, display: ProgressReporter, job: Job) -> D
     drill = drill_of(job.batch, job.name, job.topology, store.plan.rate)
     options = RunOptions(job.seed, folder.resolve() / EVIDENCE, store.plan.command(), fitted=True)
     with (folder / "review.log").open("a", encoding="utf-8", buffering=1) as log:
-        reporter = dataclasses.replace(display, say=partial(print, job.name, file=log))
+        reporter = dataclasses.replace(display, log=partial(print, job.name, file=log))
         evidence = record.read(run_drill(drill, job.topology, _ROOT, options, reporter).folder)
     page.write(compare([build(evidence)]), folder / REPORTS / f"{evidence.folder.name}.html")
     return evidence

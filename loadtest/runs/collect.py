@@ -51,10 +51,11 @@ def resolve(folder: Path, topology: Topology, seed: int) -> int:
     with Recorder(folder / "history-resolved.ndjson") as recorder:
 
         def record(line: Line) -> None:
+            """Append a resolved result to the history, marked as resolved after the load."""
             # The intent and its unknown result are already in the original history.
             if isinstance(line, ResultRecord) and line.result is not Result.UNKNOWN:
-                words = line.resolved or describe_resolution(line.result, line.reply)
-                recorder.write(msgspec.structs.replace(line, resolved=f"after the load, {words}"))
+                detail = line.resolved or describe_resolution(line.result, line.reply)
+                recorder.write(msgspec.structs.replace(line, resolved=f"after the load, {detail}"))
 
         call_context = CallContext(monotonic_ms, random.Random(f"resolve/{seed}").random, record)
         nodes = directory(topology)
@@ -74,7 +75,7 @@ def resolve(folder: Path, topology: Topology, seed: int) -> int:
 
 
 def attach(cluster: Cluster) -> int:
-    """The log index at which a run on a running cluster starts. Raises `ClusterError`."""
+    """Return the log index at which a run on a running cluster starts. Raises `ClusterError`."""
     leader = cluster.wait(lambda: leader_of(cluster.statuses()), _ATTACH_S, 0.1)
     if leader is None:
         raise ClusterError(
@@ -105,22 +106,26 @@ def take_ledgers(
     only the rows of the folder's histories are kept. Raises `DrillFailed` if the in-sync replicas
     do not converge.
     """
-    take = _take_database if cluster.topology.postgres else _take_replicas
+    take = _export_database if cluster.topology.postgres else _export_replicas
     encoded = msgspec.json.encode(take(folder, cluster, log, start_index))
     (folder / bundle.REPLICAS).write_bytes(msgspec.json.format(encoded, indent=2))
 
 
 def _run_filter(folder: Path, start_index: int | None, end_index: int) -> LineFilter:
+    """Return a filter that keeps only this run's lines of a ledger export."""
     if start_index is None:
         return iter
     history = history_file.read(sorted(folder.glob("history-*.ndjson")))
     return RunScope.of(history, start_index, end_index).filter
 
 
-def _take_database(
+def _export_database(
     folder: Path, cluster: Cluster, log: EventLog, start_index: int | None
 ) -> Replicas:
+    """Export and audit the ledger of the PostgreSQL engine."""
+
     def serving() -> NodeStatus | None:
+        """Return the status of any node that serves payments, or None."""
         return next((each for each in cluster.statuses().values() if each and each.serving), None)
 
     node = cluster.wait(serving, _DATABASE_FAILOVER_S, 0.25)
@@ -136,10 +141,11 @@ def _take_database(
     )
 
 
-def _take_replicas(
+def _export_replicas(
     folder: Path, cluster: Cluster, log: EventLog, start_index: int | None
 ) -> Replicas:
-    statuses, leader, end_index = _converged(cluster, idle=start_index is None)
+    """Export the ledgers of the embedded engine, and audit the in-sync replicas."""
+    statuses, leader, end_index = _await_convergence(cluster, idle=start_index is None)
     counted = frozenset(leader.counted)
     found = {name: each for name, each in statuses.items() if each is not None}
     endpoints = cluster.topology.control_endpoints
@@ -161,7 +167,7 @@ def _take_replicas(
         if each is None:
             log.note(f"no ledger of {name}", "it is unreachable")
         elif each.replica not in counted:
-            log.note(f"{name} is not in sync", _why(each, leader))
+            log.note(f"{name} is not in sync", _out_of_sync_reason(each, leader))
     return replicas
 
 
@@ -176,14 +182,14 @@ def audit_all(endpoints: Mapping[str, Endpoint], log: EventLog) -> ClusterAudit:
     return audited
 
 
-def _why(status: NodeStatus, leader: NodeStatus) -> str:
+def _out_of_sync_reason(status: NodeStatus, leader: NodeStatus) -> str:
     if status.replica in leader.given_up:
         return "discarded by a forced failover"
     behind = leader.applied_index - status.applied_index
     return f"catching up, {behind} entries behind" + (f"; {status.reason}" if status.reason else "")
 
 
-def _converged(
+def _await_convergence(
     cluster: Cluster, *, idle: bool
 ) -> tuple[Mapping[str, NodeStatus | None], NodeStatus, int]:
     """Wait for the in-sync replicas to apply the leader's log; unless `idle`, it may keep growing.
@@ -192,12 +198,12 @@ def _converged(
     """
     end_of_epoch: dict[int, int] = {}
     until_ms = cluster.now_ms() + _STILL_S * 1000
-    words = "no node responds"
+    detail = "no node responds"
     while cluster.now_ms() < until_ms:
         statuses = cluster.statuses()
         leader = leader_of(statuses)
         found = {name: each for name, each in statuses.items() if each is not None}
-        words = ", ".join(f"{name} at {each.applied_index}" for name, each in found.items())
+        detail = ", ".join(f"{name} at {each.applied_index}" for name, each in found.items())
         if leader is not None:
             there = [each for each in found.values() if each.replica in leader.counted]
             first_seen = end_of_epoch.setdefault(leader.epoch, leader.last_index)
@@ -207,8 +213,8 @@ def _converged(
             )
             if reached == len(leader.counted):
                 return statuses, leader, end
-            words += f"; {len(there)} of {len(leader.counted)} in-sync replicas respond"
+            detail += f"; {len(there)} of {len(leader.counted)} in-sync replicas respond"
         else:
-            words += "; no leader"
+            detail += "; no leader"
         cluster.sleep(0.1)
-    raise DrillFailed(f"the replicas did not converge on one index: {words}")
+    raise DrillFailed(f"the replicas did not converge on one index: {detail}")

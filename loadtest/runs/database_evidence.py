@@ -49,19 +49,21 @@ def export_database(
 def _export_servers(
     folder: Path, cluster: Cluster, names: tuple[str, ...], select: LineFilter
 ) -> None:
-    """`names` begins with the primary."""
+    """Export the ledger of each database server. `names` begins with the primary."""
     from node.postgres import connection, snapshot  # psycopg is optional
 
     topology = cluster.topology
     dsns = {each.name: topology.local_dsn(each) for each in topology.database_servers}
 
     def query(name: str, statement: bytes, *arguments: object) -> object:
+        """Run a query on one server, and return its single value."""
         with connection.connect(dsns[name], primary=False) as server:
             return server.execute(statement, arguments).fetchall()[0][0]
 
     end = query(names[0], b"SELECT pg_current_wal_flush_lsn()")
 
     def replayed() -> bool:
+        """Whether every standby has replayed the primary's WAL up to the export position."""
         return all(query(name, b"SELECT pg_last_wal_replay_lsn() >= %s", end) for name in names[1:])
 
     if not cluster.wait(replayed, _REPLAY_TIMEOUT_S, POLL_INTERVAL_S):
@@ -73,6 +75,7 @@ def _export_servers(
 
 
 def _labelled(lines: Iterable[str], source: ExportSource) -> Iterator[str]:
+    """Yield an export's lines, with its source added to the header line."""
     for number, line in enumerate(lines):
         if number:
             yield line

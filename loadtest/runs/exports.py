@@ -27,11 +27,13 @@ def export_ledgers(
     last_line_s = dict.fromkeys(endpoints, time.monotonic())
 
     def receive(name: str) -> Iterator[str]:
+        """Yield a node's export lines, and record when the latest one arrived."""
         for line in controls[name].export(timeout_s=_DEADLINE_S):
             last_line_s[name] = time.monotonic()
             yield line
 
     def write(name: str) -> None:
+        """Write one node's export to its file, or record the error and delete the file."""
         path = folder / f"ledger-{name}.ndjson"
         try:
             with path.open("w", encoding="utf-8") as file:

@@ -12,7 +12,7 @@ from loadtest.load.plan import Progress
 class CurrentStep:
     """The step that a drill is running: its description and position (`number` of `of`)."""
 
-    words: str
+    description: str
     number: int
     of: int
 
@@ -21,6 +21,6 @@ class CurrentStep:
 class ProgressReporter:
     """Callbacks for a run's messages, per-second metrics and current step."""
 
-    say: Callable[[str], None]
+    log: Callable[[str], None]
     progress: Callable[[Progress], None] = lambda progress: None
-    doing: Callable[[CurrentStep], None] = lambda doing: None
+    on_step: Callable[[CurrentStep], None] = lambda step: None

@@ -98,6 +98,7 @@ def differing(
 
 
 def _is_close(one: object, other: object) -> bool:
+    """Whether two values are equal, with a rounding tolerance for numbers."""
     if isinstance(one, int | float) and isinstance(other, int | float):
         return math.isclose(one, other, rel_tol=0.0, abs_tol=_TOLERANCE_MS)
     return one == other

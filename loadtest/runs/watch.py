@@ -81,14 +81,16 @@ class ClusterObserver:
             if each and not each.serving and each.reason
         }
 
-    def await_leader(self, within_s: float, lacks: Callable[[NodeStatus], str]) -> NodeStatus:
-        """Wait until `lacks(leader)` is empty. Raises `WaitTimeout` with its last value."""
+    def await_leader(
+        self, within_s: float, unmet_condition: Callable[[NodeStatus], str]
+    ) -> NodeStatus:
+        """Wait until `unmet_condition(leader)` is empty. Raises `WaitTimeout` with its value."""
         until_ms = self._cluster.now_ms() + within_s * 1000
         missing, seen = "a leader", "no leader"
         while self._cluster.now_ms() < until_ms:
             leader = self.leader()
             if leader is not None:
-                missing, seen = lacks(leader), describe_leader(leader)
+                missing, seen = unmet_condition(leader), describe_leader(leader)
                 if not missing:
                     return leader
             self._cluster.sleep(POLL_INTERVAL_S)
@@ -98,18 +100,19 @@ class ClusterObserver:
         """The first commit index that each node reports, omitting unreachable nodes."""
         found: dict[str, int] = {}
 
-        def all_said() -> bool:
+        def all_reported() -> bool:
+            """Poll once, and return whether every node has reported its commit index."""
             for name, status in self._cluster.statuses(timeout_s=_STATUS_S).items():
                 if status is not None and name in nodes:
                     found.setdefault(name, status.commit_index)
             return len(found) == len(nodes)
 
-        self._cluster.wait(all_said, within_s, POLL_INTERVAL_S)
+        self._cluster.wait(all_reported, within_s, POLL_INTERVAL_S)
         return found
 
 
 def replication_gaps(leader: NodeStatus, topology: Topology, down: Collection[str] = ()) -> str:
-    """What the cluster lacks to be fully replicated without the nodes in `down`; else empty.
+    """Describe what keeps the cluster from full replication without the nodes `down`, or "".
 
     Every other node must be in sync and caught up, or just connected if it is an asynchronous
     standby. No node in `down` may be in an in-sync set.

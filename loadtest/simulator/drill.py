@@ -13,10 +13,10 @@ from loadtest.drills.drill import Drill
 from loadtest.drills.load_control import LoadControl
 from loadtest.drills.nemesis import Nemesis
 from loadtest.drills.operators import ScriptedOperator
-from loadtest.drills.record import judge_evidence
+from loadtest.drills.record import evaluate_evidence
 from loadtest.drills.runner import run_steps
 from loadtest.drills.steps import StepContext
-from loadtest.drills.survey import one_of_each, surveyed
+from loadtest.drills.survey import service_probes, summarise_probes
 from loadtest.drills.verdict import DrillVerdict, summarise_events
 from loadtest.evidence.events import EventLog, ServicesProbed
 from loadtest.evidence.metrics import quantile
@@ -53,7 +53,7 @@ def play_drill(drill: Drill, seed: int, keep: Path) -> tuple[DrillVerdict, Event
         summary = summarise_events(log.events)
         offered = [len(each.offered) for each in log.events if isinstance(each, ServicesProbed)]
         summary = replace(summary, services=min(offered, default=None))
-        return judge_evidence(
+        return evaluate_evidence(
             drill.thresholds, summary, final_checks.collect_evidence(cluster.world)
         ), log
 
@@ -85,7 +85,7 @@ class SimLoadGenerator:
     def survey(self, within_s: float) -> ServicesProbed:
         """Send one payment per service, each from its own terminal, to see which are available."""
         self._rounds += 1
-        requests = one_of_each(self._rounds, BUSINESS_DATE)
+        requests = service_probes(self._rounds, BUSINESS_DATE)
         for terminal, request in zip(self._world.terminals, requests, strict=False):
             terminal.enqueue(request)
         keys = {request.key for request in requests}
@@ -94,7 +94,7 @@ class SimLoadGenerator:
             return [each for each in self._world.history.heard if each.key in keys]
 
         self._cluster.wait(lambda: len(responses()) == len(keys), within_s, 0.1)
-        return surveyed(requests, responses())
+        return summarise_probes(requests, responses())
 
     def close(self) -> None:
         """Stop arrivals, then wait for terminals to drain and replicas to converge."""
@@ -122,7 +122,7 @@ class SimLoadGenerator:
         responses = [each for each in lines if isinstance(each, ResultRecord)]
         served = [each for each in responses if each.result not in (Result.UNKNOWN, Result.REFUSED)]
         waits = [each.heard_ms - each.intended_ms for each in served]
-        self._load.hear(
+        self._load.record_progress(
             Progress(
                 at_s=self._cluster.now_ms() / 1000,
                 rate=len(served),

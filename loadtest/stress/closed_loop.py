@@ -80,7 +80,7 @@ def requests(terminals: int = 1) -> Requests:
 
 
 async def wait_connected(channel: grpc.aio.Channel, address: str) -> None:
-    """Keeps the handshake out of a measurement. Raises `BenchError`."""
+    """Wait for the channel's handshake, so that it is not measured. Raises `BenchError`."""
     try:
         await asyncio.wait_for(channel.channel_ready(), DEADLINE_S)
     except TimeoutError:
@@ -93,12 +93,13 @@ async def run_unary(
     seconds: float,
     source: Requests | None = None,
 ) -> Sample:
-    """Counts shed requests as failed. Raises `BenchError` for any other error."""
+    """Measure closed-loop unary sales. Raises `BenchError` for any error except shedding."""
     settle = SettlementStub(channel).Settle
     source, sample = source or requests(), Sample()
     end = perf_counter() + seconds
 
     async def caller() -> None:
+        """Send unary sales one after another until the measurement ends."""
         while (sent := perf_counter()) < end:
             try:
                 _require_approval(await settle(next(source), timeout=DEADLINE_S))
@@ -126,11 +127,13 @@ async def run_streams(
     end = perf_counter() + seconds
 
     async def stream(window: int) -> None:
+        """Keep `window` sales in flight on one stream until the measurement ends."""
         call = SettlementStub(channel).SettleStream(timeout=seconds + DEADLINE_S)
         slots = asyncio.Semaphore(window)
         sent: dict[int, float] = {}
 
         async def write() -> None:
+            """Write a sale to the stream whenever its window has a free slot."""
             for number in count(1):
                 await slots.acquire()
                 if (now := perf_counter()) >= end or call.done():
@@ -140,6 +143,7 @@ async def run_streams(
             await call.done_writing()
 
         async def read() -> None:
+            """Read the stream's responses, and record each approval's latency."""
             async for response in call:
                 latency_ms = (perf_counter() - sent.pop(response.request_id)) * 1000.0
                 if response.HasField("reply"):
@@ -162,11 +166,13 @@ async def run_streams(
 
 
 def _require_approval(reply: pb.SettleReply) -> None:
+    """Raise `BenchError` unless the reply is an approval."""
     if reply.outcome != pb.OUTCOME_APPROVED:
         raise BenchError(f"not approved: {reply.response_code} {reply.reason}")
 
 
 async def _run_all(coroutines: Iterable[Coroutine[Any, Any, None]]) -> None:
+    """Run coroutines concurrently, and raise the first error as `BenchError` if it is gRPC's."""
     try:
         async with asyncio.TaskGroup() as tasks:
             for coroutine in coroutines:

@@ -45,6 +45,7 @@ class _Budget:
         self._at_s, self._used_s = time.monotonic(), time.clock_gettime(self._clock)
 
     def enforce(self) -> None:
+        """Update the CPU budget, and pause the process while it is overdrawn."""
         at_s, used_s = time.monotonic(), time.clock_gettime(self._clock)
         change_s = (at_s - self._at_s) * self._cores - (used_s - self._used_s)
         self._balance_s = min(self._balance_s + change_s, _BURST_S * self._cores)
@@ -52,12 +53,14 @@ class _Budget:
         self.set_paused(self._balance_s < 0)
 
     def set_paused(self, paused: bool) -> None:
+        """Send SIGSTOP or SIGCONT if the process is not already in that state."""
         if paused != self._paused:
             self._paused = paused
             self._process.send_signal(signal.SIGSTOP if paused else signal.SIGCONT)
 
 
 def _main(cores: float, pids: Iterable[int]) -> None:
+    """Enforce the CPU limit until standard input closes, then resume all processes."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     budgets = [_Budget(pid, cores) for pid in pids]
     try:

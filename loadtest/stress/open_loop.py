@@ -67,7 +67,7 @@ class OpenLoopClient:
         self._schedule = random.Random(0)  # every target gets the same arrivals
 
     async def offer(self, rate: float, start_s: float, seconds: float) -> list[Arrival]:
-        """Returns when the interval ends; the arrivals are updated as their responses come."""
+        """Send Poisson arrivals for an interval, and return them before all have completed."""
         arrivals: list[Arrival] = []
         end_s, total = start_s + seconds, math.ceil(rate * seconds)
         # A Poisson process conditioned on its count, so that short runs have the exact rate too.
@@ -83,6 +83,7 @@ class OpenLoopClient:
         return arrivals
 
     async def _send(self, arrival: Arrival) -> None:
+        """Send one arrival's sale with retries, and record its outcome."""
         request = next(self._requests)
         while arrival.attempts <= self._retries:
             if arrival.attempts:
@@ -104,6 +105,7 @@ class OpenLoopClient:
 
 
 async def _sleep_until(at_s: float) -> None:
+    """Sleep until `perf_counter` reaches `at_s`."""
     # uvloop rounds timers to milliseconds: a shorter sleep would spin, and any may wake early.
     while (left_s := at_s - perf_counter()) > 0:  # noqa: ASYNC110
         await asyncio.sleep(max(left_s, 0.001))

@@ -67,12 +67,16 @@ class LeaderMonitor:
 
     @property
     def changes(self) -> int:
-        """Epochs are not consecutive, so this counts those seen, and an unfinished takeover."""
+        """The number of leader changes, including an unfinished takeover.
+
+        Epochs are not consecutive, so this counts the ones that were seen.
+        """
         if not self._has_status:
             raise BenchError("no node reported its status, so leader changes are unknown")
         return len({*self._leaders, self._highest_epoch}) - 1
 
     def sample(self, statuses: Mapping[str, NodeStatus | None]) -> None:
+        """Record the leader, epoch and leader memory from one poll of the nodes."""
         for status in filter(None, statuses.values()):
             self._has_status = True
             self._highest_epoch = max(self._highest_epoch, status.epoch)
@@ -95,16 +99,17 @@ def run_overload(
     if leader.node not in pids:
         raise BenchError("an overload test needs nodes that run as processes on this machine")
     with cpu_limit(pids.values(), plan.node_cpu):
-        return uvloop.run(_experiment(cluster, plan, fault, leader, pids))
+        return uvloop.run(_measure_overload(cluster, plan, fault, leader, pids))
 
 
-async def _experiment(
+async def _measure_overload(
     cluster: Cluster,
     plan: OverloadPlan,
     fault: tuple[float, Callable[[], object]] | None,
     leader: NodeStatus,
     pids: Mapping[str, int],
 ) -> OverloadResult:
+    """Measure peak goodput, goodput under overload, and the time to recover."""
     endpoints, tls = cluster.topology.terminal_endpoints, cluster.topology.credentials(Role.GATEWAY)
     async with AsyncExitStack() as stack:
         poll = stack.enter_context(closing(StatusPoll(cluster.topology.control_endpoints)))
@@ -112,6 +117,7 @@ async def _experiment(
         stack.enter_context(_repeating(lambda: monitor.sample(poll.ask(_STATUS_TIMEOUT_S))))
 
         async def connect(node: str) -> grpc.aio.Channel:
+            """Open a channel to a node, and wait for the connection if it is the leader."""
             channel = await stack.enter_async_context(dial(endpoints[node], tls))
             if node == leader.node:  # the others connect after a failover
                 await wait_connected(channel, endpoints[node])
@@ -130,7 +136,7 @@ async def _experiment(
                 start_s = perf_counter()
                 end_s = start_s + plan.seconds
                 arrivals = await client.offer(plan.times * peak, start_s, plan.seconds)
-                recovery_s = await _recover(client, peak, end_s, plan.recovery_timeout_s)
+                recovery_s = await _measure_recovery(client, peak, end_s, plan.recovery_timeout_s)
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
     latencies_ms = [each.latency_s * 1000.0 for each in arrivals if each.approved_s <= end_s]
@@ -150,7 +156,10 @@ async def _experiment(
 
 
 async def _peak_goodput(channels: Sequence[grpc.aio.Channel], seconds: float) -> float:
-    """Uses the same connections as the overload, since their number affects the cost of a call."""
+    """Measure the highest approval rate before the overload.
+
+    It uses the same connections as the overload, since their number affects the cost of a call.
+    """
     await run_unary(channels[0], 8, seconds / 4)  # warms up
     peak = 0.0
     for in_flight in _PEAK_IN_FLIGHT:
@@ -163,9 +172,10 @@ async def _peak_goodput(channels: Sequence[grpc.aio.Channel], seconds: float) ->
     return peak
 
 
-async def _recover(
+async def _measure_recovery(
     client: OpenLoopClient, peak: float, start_s: float, timeout_s: float
 ) -> float | None:
+    """Offer a reduced load, and return the seconds until latency is normal, or None."""
     windows: list[list[Arrival]] = []
     for number in range(math.ceil((timeout_s + _NORMAL_LATENCY_S) / _WINDOW_S) + _NORMAL_WINDOWS):
         at_s = start_s + number * _WINDOW_S
@@ -189,6 +199,7 @@ def recovery_time(windows: Sequence[Sequence[Arrival]]) -> float | None:
 
 
 async def _call_later(delay_s: float, function: Callable[[], object]) -> None:
+    """Call a blocking function in a thread after a delay."""
     await asyncio.sleep(delay_s)
     await asyncio.to_thread(function)
 
@@ -199,6 +210,7 @@ def _repeating(function: Callable[[], None]) -> Iterator[None]:
     stop = threading.Event()
 
     def repeat() -> None:
+        """Call the function at the sampling interval until the block ends."""
         while not stop.wait(_SAMPLE_INTERVAL_S):
             function()
 

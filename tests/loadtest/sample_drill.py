@@ -89,7 +89,7 @@ def seal(folder: Path, drill: Drill = DRILL) -> None:
         folder,
         drill,
         drill.changed(topology.find(drill.topology)),
-        record.judge(folder, drill.thresholds),
+        record.evaluate_folder(folder, drill.thresholds),
         command="kessai drill run leader-crash --seed 7",
         started_at="2026-11-23T20:00:00+09:00",
         seed=7,

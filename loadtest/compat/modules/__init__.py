@@ -50,6 +50,7 @@ class OldModuleFinder(MetaPathFinder, Loader):
     """
 
     def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
+        """Claim an aliased module name. Raises `ImportError` for a removed module."""
         if name in REPLACED:
             raise ImportError(
                 f"{name} was removed: use {REPLACED[name]} (see {doc_path('upgrading.md')})"
@@ -57,6 +58,7 @@ class OldModuleFinder(MetaPathFinder, Loader):
         return ModuleSpec(name, self) if name in ALIASES else None
 
     def exec_module(self, module: ModuleType) -> None:
+        """Register the current module under its old name."""
         sys.modules[module.__name__] = importlib.import_module(ALIASES[module.__name__])
 
 

@@ -15,6 +15,7 @@ def old_function(function: Callable[..., Any], /, **new_names: str) -> Any:
 
     @functools.wraps(function)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
+        """Call the function with old keyword names translated to the current ones."""
         renamed = {new: kwargs.pop(old) for old, new in new_names.items() if old in kwargs}
         return function(*args, **kwargs | renamed)
 
@@ -44,11 +45,13 @@ def old_class(current: Any, /, **new_names: str) -> Any:
             return type.__instancecheck__(current if cls is released else cls, instance)
 
     def forward_overrides(cls: type) -> None:
+        """Make a subclass's overrides of old method names override the current ones too."""
         for base in reversed(cls.__mro__[: cls.__mro__.index(released)]):
             for old in new_names.keys() & vars(base).keys():
                 setattr(cls, new_names[old], vars(base)[old])
 
     def equals(self: Any, other: Any) -> bool:
+        """Compare by field values, so that old and current instances can be equal."""
         return isinstance(other, current) and dataclasses.astuple(self) == dataclasses.astuple(
             other
         )
@@ -74,4 +77,5 @@ def name_classes(namespace: dict[str, Any]) -> None:
 
 
 def _alias(name: str) -> property:
+    """Return a property that reads and writes the attribute `name`."""
     return property(attrgetter(name), lambda self, value: setattr(self, name, value))

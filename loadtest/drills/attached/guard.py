@@ -45,7 +45,7 @@ class AbortGuard:
 
     @contextmanager
     def armed(self) -> Iterator[None]:
-        """Check whenever the block sleeps on the cluster, and at its end."""
+        """Run `check` during every cluster sleep inside the block, and once at its end."""
         self._cluster.before_sleep = self.check
         try:
             yield
@@ -54,7 +54,7 @@ class AbortGuard:
             self._cluster.before_sleep = None
 
     def check(self, *, poll_lock: bool = False) -> None:
-        """Raise if the drill must end. An outage after a fault fails it."""
+        """Raise if the drill must abort. An outage after a fault also fails the drill."""
         if self._outage_s >= self._limits.abort_after_s:
             injected = any(isinstance(each, Injected) for each in self._log.events)
             reason = f"no request was served for {self._outage_s:.0f} s (--abort-after)"
@@ -70,6 +70,7 @@ class AbortGuard:
             self._next_poll_ms = self._cluster.now_ms() + _LOCK_POLL_MS
 
     def _oldest_fault_s(self) -> float:
+        """Return the age in seconds of the oldest fault that is not healed, or 0."""
         since_ms: dict[tuple[int, str], float] = {}
         for event in self._log.events:
             if isinstance(event, Injected) and event.lasts:

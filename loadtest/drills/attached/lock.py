@@ -52,6 +52,7 @@ class DrillLock:
         value = f"{owner}, locked until about {expires:%Y-%m-%d %H:%M:%S} JST".encode()
 
         async def put(etcd: KeyValueStore) -> Mapping[str, KeyValue]:
+            """Write the lock under a new lease, and return any keys that block it."""
             self._lease, _ = await etcd.grant(math.ceil(ttl_s))
             outcome = await etcd.transact(
                 [Unchanged(key, 0) for key in self._blockers],
@@ -79,16 +80,18 @@ class DrillLock:
                 with_etcd(self._topology, lambda etcd: etcd.revoke(self._lease))
             self._lease = 0
 
-    def break_open(self) -> str | None:
+    def force_release(self) -> str | None:
         """Delete the lock, and return its owner if it had one."""
         operations = (Get(self._key), Delete(self._key))
         found = with_etcd(self._topology, lambda etcd: etcd.transact((), operations)).found
         return _owner(found[self._key]) if found else None
 
     async def _read(self, etcd: KeyValueStore) -> KeyValue | None:
+        """Return the lock's etcd entry, or None if it is free."""
         return (await etcd.transact((), [Get(self._key)])).found.get(self._key)
 
     def _refuse_if(self, found: Mapping[str, KeyValue]) -> None:
+        """Raise `ClusterError` if `found` holds a drill lock or an unfinished reconfiguration."""
         if held := found.get(self._key):
             raise ClusterError(
                 f"another drill is running on {self._topology.cluster}: {_owner(held)}; "
@@ -101,4 +104,5 @@ class DrillLock:
 
 
 def _owner(held: KeyValue) -> str:
+    """Decode the owner's description from the lock's etcd value."""
     return held.value.decode(errors="replace")

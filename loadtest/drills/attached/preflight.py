@@ -38,6 +38,7 @@ def require_ready(drill: Drill, cluster: Cluster) -> None:
     active: list[str] = []
 
     def healthy() -> bool:
+        """Whether the cluster has no alarm. Keeps the current alarms for the error message."""
         active[:] = [each.sentence for each in alarms(cluster.view())]
         return not active
 
@@ -55,7 +56,7 @@ def require_ready(drill: Drill, cluster: Cluster) -> None:
 
 
 def preview(drill: Drill, cluster: Cluster) -> Iterator[str]:
-    """Each step. A fault lists the hosts that have its targets' roles now."""
+    """Describe each step, with the hosts that a fault would hit now."""
     topology, leader = cluster.topology, leader_of(cluster.statuses())
     roles = targets.RoleSnapshot(
         topology,

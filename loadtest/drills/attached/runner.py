@@ -63,6 +63,7 @@ class AttachedDrillRunner(DrillRunner):
             self._unlock()
 
     def _set_up(self) -> None:
+        """Record the hosts' clock offsets, log sizes and log index before the drill starts."""
         hosts = self._hosts
         offsets_ms = msgspec.json.encode(hosts.clock_offsets_ms())
         (self.folder / record.CLOCK_OFFSETS).write_bytes(offsets_ms)
@@ -71,31 +72,36 @@ class AttachedDrillRunner(DrillRunner):
         self._start_index = collect.attach(hosts)
         self._unrepaired = True
 
-    def _guarded(self) -> AbstractContextManager[None]:
+    def _abort_guard(self) -> AbstractContextManager[None]:
+        """Return the context that aborts the steps when a safety limit is exceeded."""
         return self._guard.armed()
 
-    def _doing(self, doing: CurrentStep) -> None:
-        if doing.number <= doing.of:  # not before the final healing
+    def _begin_step(self, current: CurrentStep) -> None:
+        """Check the abort conditions and the drill lock, then report the step."""
+        if current.number <= current.of:  # not before the final healing
             self._guard.check(poll_lock=True)
-        super()._doing(doing)
+        super()._begin_step(current)
 
-    def _progress(self, progress: Progress) -> None:
+    def _record_progress(self, progress: Progress) -> None:
+        """Pass one second of load statistics to the abort guard as well."""
         self._guard.observe(progress)
-        super()._progress(progress)
+        super()._record_progress(progress)
 
-    def _gather(self) -> None:
-        self._repair()  # now, because collecting a large ledger can outlast the lock
-        super()._gather()
+    def _collect_evidence(self) -> None:
+        """Repair the hosts, then collect the ledgers."""
+        self._repair_hosts()  # now, because collecting a large ledger can outlast the lock
+        super()._collect_evidence()
 
     def _tear_down(self) -> None:
-        self._repair()
+        """Repair the hosts and copy their logs. The cluster keeps running."""
+        self._repair_hosts()
         for name, offset in self._log_offsets.items():
             try:
-                record.keep_log(self.folder, self._hosts, name, offset)
+                record.copy_log(self.folder, self._hosts, name, offset)
             except ClusterError as problem:
                 self._log.note(f"no log of {name}", str(problem))
 
-    def _repair(self) -> None:
+    def _repair_hosts(self) -> None:
         """Confirm with every host that no fault is left."""
         if self._unrepaired:
             try:
@@ -105,14 +111,17 @@ class AttachedDrillRunner(DrillRunner):
                 self._log.add(Stopped(f"a fault may last until --repair-after: {problem}"))
 
     def _unlock(self) -> None:
+        """Release the drill lock, unless a host may still have a fault."""
+
         def released() -> bool:
+            """Try once to release the drill lock, and return whether that succeeded."""
             with suppress(EtcdRequestError):
                 self._lock.release()
                 return True
             return False
 
         if self._unrepaired or not self._hosts.wait(released, _ETCD_RETURNS_WITHIN_S, 1.0):
-            self._reporter.say("the drill lock stays until it expires, or `kessai drill stop`")
+            self._reporter.log("the drill lock stays until it expires, or `kessai drill stop`")
 
 
 def stop_drill(cluster: SshCluster) -> tuple[str | None, dict[str, list[str]]]:
@@ -123,9 +132,10 @@ def stop_drill(cluster: SshCluster) -> tuple[str | None, dict[str, list[str]]]:
     lock, owner, error = DrillLock(cluster.topology), None, ""
 
     def unlocked() -> bool:
+        """Try once to break the drill lock, and return whether that succeeded."""
         nonlocal owner, error
         try:
-            owner, error = lock.break_open(), ""
+            owner, error = lock.force_release(), ""
         except (CertificateError, EtcdRequestError) as problem:
             error = f"the hosts are repaired, but a drill may still hold the lock: {problem}"
         return not error

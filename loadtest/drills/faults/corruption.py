@@ -31,13 +31,16 @@ class CorruptDisk(Fault, frozen=True, tag="corrupt-disk"):
     words = ("data of {} corrupted", "{} データ破損")
 
     def with_seed(self, seed: int) -> Self:
+        """Use the run's seed to choose the bit, unless the drill file gives one."""
         return self if self.seed is not None else msgspec.structs.replace(self, seed=seed)
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> str:
+        """Flip a bit on each target, and wait for the node to detect it."""
         rng = random.Random(self.seed)
         flips = [f"{name}: {cluster.corrupt_disk(name, rng)}" for name in names]
 
         def is_detected() -> bool:
+            """Whether every node has found its damage. Flips another bit if one was overwritten."""
             states = {name: cluster.corruption(name) for name in names}
             damaged = _damaged(cluster)
             pending = [
@@ -68,4 +71,5 @@ class CorruptDisk(Fault, frozen=True, tag="corrupt-disk"):
 
 
 def _damaged(cluster: Cluster) -> set[str]:
+    """Return the names of the nodes that report damaged data."""
     return {name for name, status in cluster.statuses().items() if status and status.damaged}

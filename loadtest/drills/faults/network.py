@@ -173,7 +173,7 @@ class Slow(Fault, frozen=True, tag="slow"):
 
 
 def _ends(topology: Topology, links: Iterable[str]) -> Iterator[tuple[str, str]]:
-    """The two ends of each link; the first is always a site."""
+    """Return the two ends of each link; the first is always a site."""
     for link in links:
         if link == BETWEEN_SITES:
             own = topology.active_site
@@ -184,6 +184,7 @@ def _ends(topology: Topology, links: Iterable[str]) -> Iterator[tuple[str, str]]
 
 
 def _cut(here: str, there: str, way: Way) -> Iterator[Impairment]:
+    """Yield the one-way cuts between two places for the direction `way`."""
     if way != "from":
         yield interface.Cut(here, there)
     if way != "to":

@@ -36,6 +36,7 @@ class KillPatroni(Fault, frozen=True, tag="kill-patroni"):
 
 
 def _server(cluster: Cluster, name: str) -> PatroniServer:
+    """Return a node's Patroni-managed server. Raises `ClusterError` if it has none."""
     if not isinstance(cluster, PatroniCluster):
         raise ClusterError(f"Kessai runs no Patroni for {cluster.topology.cluster}")
     return cluster.servers[name]

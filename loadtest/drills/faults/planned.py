@@ -16,7 +16,7 @@ from loadtest.runs.watch import StepCheckFailed
 _HANDOVER_S: Final = 10.0
 _ATTEMPTS: Final = 3
 _WITHIN_S: Final = 10.0 / _ATTEMPTS
-_LOOK_EVERY_S: Final = 0.25
+_POLL_INTERVAL_S: Final = 0.25
 
 
 class HandOver(Fault, frozen=True, tag="handover"):
@@ -28,11 +28,11 @@ class HandOver(Fault, frozen=True, tag="handover"):
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
         for name in names:
-            answer = cluster.handover(name)
-            if not answer.started:
-                raise ClusterError(f"{name} refused to hand over: {answer.reason}")
+            response = cluster.handover(name)
+            if not response.started:
+                raise ClusterError(f"{name} refused to hand over: {response.reason}")
             moved = partial(self.took_effect, cluster, name)
-            if not cluster.wait(moved, _HANDOVER_S, _LOOK_EVERY_S):
+            if not cluster.wait(moved, _HANDOVER_S, _POLL_INTERVAL_S):
                 raise StepCheckFailed(f"no node took over from {name} within {_HANDOVER_S:.0f} s")
 
     def took_effect(self, cluster: Cluster, name: str) -> bool | None:
@@ -59,7 +59,7 @@ class Switch(Fault, frozen=True, tag="switch"):
             leader = leader_of(cluster.statuses())
             if leader is not None:
                 reason = cluster.switch_site(leader.node, to).reason
-            if cluster.wait(switched, _WITHIN_S, _LOOK_EVERY_S):
+            if cluster.wait(switched, _WITHIN_S, _POLL_INTERVAL_S):
                 return
         raise StepCheckFailed(f"{to} did not become active in {_ATTEMPTS} attempts: {reason}")
 

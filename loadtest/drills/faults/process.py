@@ -92,4 +92,5 @@ class LoseDisk(Fault, frozen=True, tag="lose-disk"):
 
 
 def _running(cluster: Cluster, name: str) -> frozenset[str]:
+    """Return the running processes of a target, which may be a whole site."""
     return within(name, cluster.topology).intersection(cluster.running())

@@ -18,7 +18,7 @@ from loadtest.client.batch import send_batch
 from loadtest.client.history import Result
 from loadtest.client.request import Call, Request
 from loadtest.drills.renewal.expectations import EXEMPT_TERMINALS, is_stopped
-from loadtest.drills.survey import one_of_each
+from loadtest.drills.survey import service_probes
 from node.ledger.commands import Service
 from node.ledger.registry import Contract, Merchant
 from node.ledger.windows import Act, Stop
@@ -61,7 +61,7 @@ class TerminalProbe:
         usable = {Contract.E_MONEY if each is Contract.TRANSIT_IC else each for each in contracts}
         ordinary = (each for each in self.terminals[name] if not each.startswith(EXEMPT_TERMINALS))
         terminal = next(ordinary, f"PROBE-{next(self._numbers)}")
-        for each in one_of_each(0, self.business_date):
+        for each in service_probes(0, self.business_date):
             stan, refusal = next(self._numbers), "" if each.service in usable else _NO_CONTRACT
             token = f"tok-renewal-{stan}"
             payment = replace(each, merchant=name, terminal=terminal, stan=stan, card_token=token)

@@ -128,6 +128,7 @@ def run_in_thread(work: Callable[[], Coroutine[Any, Any, None]]) -> Iterator[Non
     stopped = threading.Event()
 
     async def until_stopped() -> None:
+        """Run the coroutine until the block ends, then cancel it."""
         task = asyncio.create_task(work())
         await asyncio.to_thread(stopped.wait)
         task.cancel()

@@ -89,6 +89,7 @@ class RenewalRehearsal:
         self._check_notices(window.id, kinds)
 
     def _announce(self, planned: Window, phase_ms: int, cut_over: bool) -> Window:
+        """Schedule a shortened copy of the window, and return it once it is announced."""
         if cut_over:
             Cutover(cutover.Step.DRY_RUN)(self._context)
         window = expectations.compress(planned, wall_ms() + phase_ms // 2, phase_ms)
@@ -102,6 +103,7 @@ class RenewalRehearsal:
         return window
 
     def _check_phase(self, label: str, stops: Sequence[Stop], end_ms: int) -> None:
+        """Check that terminals and web pages show exactly the services in `stops` as stopped."""
         problems = list(self._terminals.check(stops))
         if wall_ms() >= end_ms:
             raise DrillFailed(f"{label}: the phase ended during the checks: use a longer phase")
@@ -113,12 +115,14 @@ class RenewalRehearsal:
         )
 
     def _check_pages(self, stops: Sequence[Stop]) -> list[str]:
+        """Return the problems found on the status page and the sales site."""
         try:
             return [problem for check in self._pages for problem in check(stops)]
         except httpx.HTTPError as problem:
             return [f"{problem.request.url}: {problem}"]
 
     def _check_notices(self, window: str, kinds: list[Kind]) -> None:
+        """Wait until every contact has received the notices `kinds` for the window."""
         received, label = self._receiver.received, f"notices of {window}"
         check = partial(expectations.missing_notices, received, self._merchants, window, kinds)
         self._await(label, check)
@@ -130,18 +134,22 @@ class RenewalRehearsal:
     def _await(
         self, label: str, check: Callable[[], Iterable[str]], within_ms: int = _WITHIN_MS
     ) -> None:
+        """Poll `check` until it finds no problem. Raises `StepCheckFailed` on a timeout."""
         deadline_ms = wall_ms() + within_ms
         while (problems := list(check())) and wall_ms() < deadline_ms:
             self._context.load.hold(_POLL_INTERVAL_S)
         _require(label, problems)
 
     def _schedule(self, window: Window) -> None:
+        """Make `window` the cluster's only service window."""
         self._leader.call(lambda control: service_windows.order(control, lambda *_: (window,)))
 
     def _connect(self) -> LeaderConnection:
+        """Open a control connection that follows the cluster's leader."""
         return LeaderConnection(lambda: self._cluster.topology.control_endpoints)
 
     def _import(self, wanted: Registry) -> None:
+        """Upload the merchant registry, with contacts only for the sampled merchants."""
         others = {name: replace(each, contacts=()) for name, each in wanted.merchants.items()}
         sampled = Registry(others | self._merchants, wanted.terminals)
         limit = self._cluster.topology.limits.message_bytes
@@ -151,6 +159,7 @@ class RenewalRehearsal:
         self._context.log.note("registry imported", counts)
 
     async def _send_notices(self) -> None:
+        """Run the notice sender, delivering to the local receiver."""
         name = self._cluster.topology.cluster
         with (
             closing(self._connect()) as leader,
@@ -159,12 +168,14 @@ class RenewalRehearsal:
             await sender.run(leader, outbox, self._receiver.channels(), lambda line: None)
 
     def _start_status_page(self) -> Callable[[Sequence[Stop]], Iterable[str]]:
+        """Start the status page, and return the function that checks it."""
         monitor = Monitor(lambda: self._cluster.topology, self._folder, lambda line: None)
         url = self._stack.enter_context(status_page.serving(monitor))
         client = httpx.Client(base_url=url, trust_env=False, timeout=probes.TIMEOUT_S)
         return partial(probes.check_status_page, self._stack.enter_context(client))
 
     def _start_sales_site(self) -> Callable[[Sequence[Stop]], Iterable[str]]:
+        """Start the sales site, and return the function that checks it."""
         merchant, key = next(iter(self._terminals.approved.items()))
         url = self._stack.enter_context(sales_site.serving(lambda: self._cluster.topology))
         tls = certificates.client_context(self._cluster.topology, merchant)
@@ -173,5 +184,6 @@ class RenewalRehearsal:
 
 
 def _require(label: str, problems: Iterable[str]) -> None:
+    """Raise `StepCheckFailed` if there are any problems."""
     if found := list(problems):
         raise StepCheckFailed(f"{label}: {'; '.join(found[:_PROBLEMS_SHOWN])}")

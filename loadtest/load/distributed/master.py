@@ -62,12 +62,14 @@ class Master:
         self._fail("the parent process exited")
 
     def _receive(self, msg: Any, **_: Any) -> None:
+        """Handle a worker's message. An I/O error fails the run."""
         try:
             self._handle(msg.type, msg.node_id, msg.data)
         except OSError as problem:  # Locust would log it and continue
             self._failure = str(problem)
 
     def _handle(self, kind: str, worker: str, data: Any) -> None:
+        """Act on a worker's message: a clock or plan request, history, progress or a result."""
         match kind:
             case messages.CLOCK:
                 self._runner.send_message(messages.REPLY, monotonic_ms(), worker)
@@ -97,6 +99,7 @@ class Master:
                 self._failure = f"worker {worker} failed: {data}"
 
     def _supervise(self) -> None:
+        """Quit when all workers are done, or fail the run at the first problem."""
         while not (problem := self._failure or self._membership_problem()):
             if len(self._done) == self._expected:
                 self._environment.process_exit_code = 0
@@ -106,6 +109,7 @@ class Master:
         self._fail(problem)
 
     def _membership_problem(self) -> str:
+        """Describe a surplus, exited or lost worker, or return ""."""
         clients = self._runner.clients
         if len(clients) > self._expected:
             return f"{len(clients)} workers connected, but {self._expected} were expected"
@@ -118,6 +122,7 @@ class Master:
         return ""
 
     def _fail(self, reason: str) -> NoReturn:
+        """Stop all workers, and exit with `reason` as the error."""
         self._runner.send_message("quit")
         for child in self._children:
             child.kill()
@@ -125,7 +130,7 @@ class Master:
         sys.exit(reason)
 
     def _await_children(self, **_: Any) -> None:
-        """They share our log, which must be complete before it is sealed."""
+        """Wait for the local workers to exit, so that the shared log is complete when sealed."""
         for child in self._children:
             with suppress(subprocess.TimeoutExpired):
                 child.wait(_EXIT_TIMEOUT_S)

@@ -32,6 +32,7 @@ class _RemoteHistory:
         self._lines: list[Line] = []
 
     def write(self, line: Line) -> None:
+        """Buffer a history line, with its times converted to the master's clock."""
         times = _TIMES.intersection(line.__struct_fields__)
         changes = {name: round(getattr(line, name) + self._offset_ms, 3) for name in times}
         if isinstance(line, Header):
@@ -39,10 +40,12 @@ class _RemoteHistory:
         self._lines.append(replace(line, **changes))
 
     def flush(self) -> None:
+        """Send the buffered history lines to the master."""
         lines, self._lines = self._lines, []
         self._runner.send_message(messages.HISTORY, msgspec.json.Encoder().encode_lines(lines))
 
     def close(self) -> None:
+        """Send the remaining history lines to the master."""
         self.flush()
 
 
@@ -62,14 +65,17 @@ class Worker:
         sys.exit(1)
 
     def _start(self, **_: Any) -> None:
+        """Start this worker's load in a greenlet, and report any failure to the master."""
         gevent.spawn(self._run).link_exception(
             lambda failed: self._runner.send_message(messages.FAILED, str(failed.exception))
         )
 
     def _obey(self, msg: Any, **_: Any) -> None:
+        """Apply a generator command that the master forwarded."""
         self._environment.pool.get().obey(msgspec.json.decode(msg.data, type=Order))
 
     def _run(self) -> None:
+        """Fetch the plan, run this worker's terminals, and stream the results to the master."""
         plan = msgspec.json.decode(self._request(messages.PLAN), type=LoadPlan)
         tls = os.environ.get("KESSAI_TLS", plan.nodes.tls)
         if problem := certificate_problem(tls, plan.nodes.endpoints):
@@ -94,12 +100,13 @@ class Worker:
         self._runner.send_message(messages.DONE)
 
     def _sample_clock(self) -> tuple[float, float]:
-        """A round-trip time, and the master's clock minus ours to within half of that."""
+        """Return a round-trip time, and the master's clock offset to within half of it."""
         sent_ms = monotonic_ms()
         master_ms = self._request(messages.CLOCK)
         round_trip_ms = monotonic_ms() - sent_ms
         return round_trip_ms, master_ms - sent_ms - round_trip_ms / 2
 
     def _request(self, kind: str, data: object = None) -> Any:
+        """Send a message to the master, and wait for its reply."""
         self._runner.send_message(kind, data)
         return self._replies.get()

@@ -73,7 +73,7 @@ Totals = dict[str, tuple[int, int]]
 
 
 def add_to(totals: Totals, service: int, kind: int, amount: int) -> None:
-    """Count one transaction."""
+    """Add one transaction's count and amount to the totals."""
     label = f"{Service(service).name} {Type(kind).name}"
     count, total = totals.get(label, (0, 0))
     totals[label] = count + 1, total + amount
@@ -131,7 +131,7 @@ def compile_replay(
 def _in_time_order(
     database: apsw.Connection, resolution_s: float
 ) -> Iterator[tuple[float, Transaction]]:
-    """Rows with the same time are spread evenly over its minute or second."""
+    """Yield the rows in time order, spreading equal times over their minute or second."""
     start_s = database.execute("SELECT min(at_s) FROM input").get
     rows = database.execute(f"SELECT * FROM input ORDER BY {_ORDER}")
     for at_s, group in itertools.groupby(rows, key=lambda row: row[1]):
@@ -196,6 +196,7 @@ class _Scheduler:
         )
 
     def _summarise(self, file: ReplayFile, rows: int) -> TrafficSummary:
+        """Warn of doubtful rows, and return the file's duration, peak rate and totals."""
         for warning, query in _DOUBTS.items():
             for (line,) in self._execute(query):
                 file.table.warn(line, warning)
@@ -212,6 +213,7 @@ class _Scheduler:
         )
 
     def _terminal(self, name: str) -> int:
+        """Return the load terminal's number for a terminal id; rows without one take turns."""
         if not name:
             return next(self._numbers)
         number = self._execute("SELECT number FROM terminals WHERE name = ?", (name,)).get
@@ -245,6 +247,7 @@ class _Scheduler:
         setup: bool = False,
         original: int = 0,
     ) -> Step:
+        """Add a request to a terminal's script, preceded by a top-up if its account needs one."""
         if service.facts.top_ups and kind in PAYS:
             if (terminal, service) not in self._top_ups:
                 top_up = self._append(terminal, at_ms, service, top_up_type(service), 0, setup=True)
@@ -263,7 +266,7 @@ class _Scheduler:
 
 
 def _follow(original: _Original, each: Transaction) -> _Original:
-    """The payment after a follow-up."""
+    """Return a payment's state and remaining amount after a follow-up transaction."""
     if original.service != each.service:
         raise InputError(f"service: the original is {Service(original.service).name}")
     if original.state not in _MAY_FOLLOW[each.type]:

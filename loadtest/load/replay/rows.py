@@ -107,12 +107,14 @@ class ReplayFile:
         self.times.finish()
 
     def _is_total(self, row: Row) -> bool:
+        """Whether a row is a total or subtotal instead of a transaction."""
         at_s = self.times.peek(row)
         if at_s is None:  # a total may have the number of its rows there
             return bool(re.fullmatch(r"[\d,]* ?件?", values.clean(row["time"] or row["date"])))
         return self._subtotals.is_total(row, at_s, row.parse("amount", _parse_signed_amount))
 
     def _parse(self, row: Row) -> Transaction:
+        """Parse a CSV row as a transaction. Raises `InputError`."""
         self._screen(row)
         named = "service" in self.table.found
         service = row.parse("service", parse_payment_service) if named else Service.CREDIT
@@ -130,6 +132,7 @@ class ReplayFile:
         return Transaction(row.line, at_s, service, kind, abs(amount), *ids)
 
     def _screen(self, row: Row) -> None:
+        """Raise `InputError` if a cell of the row appears to hold a card number."""
         for at, name in self._screened.items():
             text = row.values[at] if at < len(row.values) else ""
             if holds_card_number(text) and not _UUID_OR_HASH.fullmatch(text):
@@ -163,6 +166,7 @@ class ReplayFile:
 
 
 def _unknown_values(row: Row) -> Iterator[str]:
+    """Yield a description of the row's service or type, if it is not recognised."""
     column = "service"
     try:
         service = parse_payment_service(row.cells.get(column, "credit"))
@@ -196,6 +200,7 @@ def parse_payment_service(text: str) -> Service:
 
 
 def _parse_id(text: str) -> str:
+    """Normalise an id. Raises `InputError` if Excel has rounded it to scientific notation."""
     name = values.clean(unicodedata.normalize("NFKC", text))
     if re.fullmatch(r"\d([.,]\d+)?E\+\d\d", name):
         raise InputError(f"Excel has rounded this id to {name}; import the column as text")
@@ -203,7 +208,7 @@ def _parse_id(text: str) -> str:
 
 
 def _parse_signed_amount(text: str) -> int:
-    """Excel also writes `500.00`, and negative amounts as `-¥500`, `▲500` or `(500)`."""
+    """Parse an amount, including Excel's forms `500.00`, `-¥500`, `▲500` and `(500)`."""
     text = re.sub(r"\.00?(?=\)?$)", "", values.clean(text))
     if negative := re.fullmatch(r"[-▲△](.+)|\((.+)\)", text):
         return -abs(values.parse_amount(negative[1] or negative[2]))

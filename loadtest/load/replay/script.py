@@ -60,6 +60,7 @@ class ReplayedTraffic(TrafficGenerator):
         self._steps = script.steps(number)
 
     def next(self) -> Action:
+        """Return the request for this terminal's next step of the replay."""
         return Action(self._build(next(self._steps)))
 
     def after_slip(self, request: Request) -> Request | None:
@@ -67,11 +68,13 @@ class ReplayedTraffic(TrafficGenerator):
         return None
 
     def take_back(self, request: Request) -> Request | None:
+        """Build a payment's reversal; None for other requests."""
         if request.type not in REVERSIBLE:
             return None
         return replace(request, type=Type.REVERSAL, original_key=request.key)
 
     def _build(self, step: Step) -> Request:
+        """Build the request for a step of the replay script."""
         service, kind = Service(step.service), Type(step.type)
         if step.original:
             original = self._build(next(self._script.steps(step.terminal, step.original)))

@@ -18,9 +18,11 @@ class _Sum:
         self.rows = self.written = self.net = 0
 
     def add(self, written: int, net: int) -> None:
+        """Add one row's amount, as written and net of refunds."""
         self.rows, self.written, self.net = self.rows + 1, self.written + written, self.net + net
 
     def equals(self, amount: int) -> bool:
+        """Whether `amount` equals the written or the net sum of at least one row."""
         return self.rows > 0 and amount in (self.written, self.net)
 
 
@@ -38,7 +40,7 @@ class SubtotalFinder:
         """The columns in which a label was part of a transaction, such as a name."""
 
     def add(self, at_s: float, written: int, net: int) -> None:
-        """Observe a transaction."""
+        """Add a transaction to the running sums."""
         # The table skips the totals that have no time by itself.
         if (count := self._table.count_skipped(TOTAL)) != self._totals_above:
             self._group, self._totals_above = _Sum(), count
@@ -47,7 +49,7 @@ class SubtotalFinder:
         self._last_s = at_s
 
     def is_total(self, row: Row, at_s: float, amount: int) -> bool:
-        """Decide on a row with labels. Raises `InputError` if it may be either."""
+        """Whether a labelled row is a total. Raises `InputError` if that is ambiguous."""
         at = max(row.labels, key=lambda each: totals.is_certain(row.values[each]))
         label = row.values[at]
         is_certain = totals.is_certain(label)

@@ -86,7 +86,7 @@ class FakeDrillRunner:
         self.exact, self.traffic, self.load = options.exact, options.traffic, drill.load
         self.steps = drill.steps
         self.seeds.append(options.seed)
-        reporter.say("-- kill a1 (leader)")
+        reporter.log("-- kill a1 (leader)")
         reporter.progress(SECOND)
         self.before_verdict()
         evidence = bundle.read(self.folder)
@@ -190,10 +190,10 @@ def test_live_status_line_is_shown_only_on_a_tty(terminal: bool) -> None:
     written = io.StringIO()
     console = Console(file=written, force_terminal=terminal, width=120, color_system=None)
     with progress_display(console) as reporter:
-        reporter.say("-- kill a1 (leader)")
-        reporter.doing(CurrentStep("hold for_s 4", 3, 9))
+        reporter.log("-- kill a1 (leader)")
+        reporter.on_step(CurrentStep("hold for_s 4", 3, 9))
         reporter.progress(SECOND)
-        reporter.say("-- a1 is gone")
+        reporter.log("-- a1 is gone")
     assert "-- kill a1 (leader)\n" in written.getvalue()
     for words in ("3/9 hold for_s 4", "59/s  p99 31 ms"):
         assert (words in written.getvalue()) is terminal

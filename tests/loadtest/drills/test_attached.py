@@ -20,7 +20,7 @@ from loadtest.drills import drill, record
 from loadtest.drills.attached.guard import AbortGuard, SafetyLimits
 from loadtest.drills.attached.lock import DrillLock
 from loadtest.drills.attached.preflight import require_supported
-from loadtest.drills.survey import one_of_each
+from loadtest.drills.survey import service_probes
 from loadtest.evidence.events import EventLog, Healed, Injected, OperatorCommand
 from loadtest.load.mix_file import read_mix
 from loadtest.load.plan import Progress
@@ -51,14 +51,14 @@ def test_drill_lock_names_its_owner_and_cannot_be_released_by_a_stopped_drill(to
         second.acquire("second", 600)
     second.release()
     assert not first.is_lost()
-    assert second.break_open().startswith("first")
+    assert second.force_release().startswith("first")
     second.acquire("second", 600)
     until(first.is_lost)
     first.release()
     with pytest.raises(ClusterError, match=": second"):
         first.require_free()
     second.release()
-    assert first.break_open() is None
+    assert first.force_release() is None
 
 
 def test_no_drill_starts_during_a_reconfiguration(topology):
@@ -67,7 +67,7 @@ def test_no_drill_starts_during_a_reconfiguration(topology):
     for attempt in (lock.require_free, lambda: lock.acquire("drill", 600)):
         with pytest.raises(ClusterError, match="kessai reconfigure"):
             attempt()
-    assert lock.break_open() is None
+    assert lock.force_release() is None
 
 
 def guarded(lock_lost=False):
@@ -139,15 +139,15 @@ def test_invalid_command_line_runs_no_drill_on_hosts(options, message):
 
 
 def test_service_probes_of_two_runs_share_no_key_or_card():
-    probes = [each for tag in ("ABCDEFGH", "BCDEFGHI") for each in one_of_each(1, 20261123, tag)]
+    probes = [each for tag in ("ABCDEFGH", "BCDEFGHI") for each in service_probes(1, 20261123, tag)]
     assert len({each.key for each in probes}) == len({each.card_token for each in probes}) == 14
 
 
 def test_logs_are_corrected_by_their_hosts_clock_offsets(drill_evidence, tmp_path):
     folder = shutil.copytree(drill_evidence, tmp_path / "copy")
-    entry = record.read(folder).journal[0]
+    entry = record.read(folder).process_logs[0]
     (folder / record.CLOCK_OFFSETS).write_text(json.dumps({entry.who: 5000}))
-    assert record.read(folder).journal[0].at_ms == pytest.approx(entry.at_ms - 5000)
+    assert record.read(folder).process_logs[0].at_ms == pytest.approx(entry.at_ms - 5000)
 
 
 def test_traffic_mix_of_a_drill_file_is_kept_in_its_evidence(tmp_path):

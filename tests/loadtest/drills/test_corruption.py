@@ -12,7 +12,7 @@ from loadtest.drills import drill
 from loadtest.drills.drill import Thresholds
 from loadtest.drills.faults.corruption import CorruptDisk
 from loadtest.drills.steps import Heal
-from loadtest.drills.verdict import judge
+from loadtest.drills.verdict import compute_verdict
 from loadtest.evidence.events import Noted
 from loadtest.evidence.ruling import Ruling
 from node.storage import set_aside
@@ -34,7 +34,7 @@ def run(steps, states, *looks):
     harness, states = StepHarness(*looks), list(states)
     harness.cluster.corrupt_disk = lambda node, rng: f"bit {rng.randrange(10**9)}"
     harness.cluster.corruption = lambda node: states.pop(0) if len(states) > 1 else states[0]
-    return harness, judge(Thresholds(), figures(), harness.run(*steps), PASSED)
+    return harness, compute_verdict(Thresholds(), figures(), harness.run(*steps), PASSED)
 
 
 def flips(harness):

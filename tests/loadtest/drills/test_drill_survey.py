@@ -17,9 +17,9 @@ from loadtest.client.request import Request
 from loadtest.client.services import Service
 from loadtest.drills.survey import (
     min_services_available,
-    one_of_each,
     probe_services,
     sell_and_reverse,
+    service_probes,
 )
 from loadtest.evidence.events import ServicesProbed
 from loadtest.runs.watch import DrillFailed
@@ -27,7 +27,7 @@ from tests.loadtest.fake_centre import FakeCentre
 from tests.ports import free_addresses
 
 (UNREACHABLE,) = free_addresses(1)
-SEVEN = one_of_each(1, 20261123)
+SEVEN = service_probes(1, 20261123)
 HISTORY = "history-services-1.ndjson"
 
 
@@ -36,7 +36,7 @@ def survey(folder: Path, nodes: Directory, within_s: float = 20.0) -> ServicesPr
 
 
 def test_service_probes_cover_every_service_with_unique_keys_and_cards() -> None:
-    both = (*SEVEN, *one_of_each(2, 20261123))
+    both = (*SEVEN, *service_probes(2, 20261123))
     assert {request.service for request in SEVEN} == set(Service) - {Service.ALL}
     assert len({request.key for request in both}) == 14
     assert len({request.card_token for request in both}) == 14

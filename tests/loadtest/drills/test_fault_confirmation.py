@@ -10,7 +10,7 @@ from loadtest.drills.drill import DrillError, Thresholds
 from loadtest.drills.faults import FAULTS, Fault, machine, network, planned
 from loadtest.drills.faults.process import Kill, LoseDisk, Pause, Stop
 from loadtest.drills.steps import Await, AwaitInSync, Heal, StarveCpu
-from loadtest.drills.verdict import judge
+from loadtest.drills.verdict import compute_verdict
 from loadtest.evidence.ruling import Ruling
 from node.storage.faults import DiskFaults
 from tests.loadtest.drills.test_steps import StepHarness
@@ -20,7 +20,7 @@ from tests.loadtest.drills.test_verdict import PASSED, figures
 def run(*steps, **cluster_methods):
     harness = StepHarness()
     vars(harness.cluster).update(cluster_methods)
-    return judge(Thresholds(), figures(), harness.run(*steps), PASSED)
+    return compute_verdict(Thresholds(), figures(), harness.run(*steps), PASSED)
 
 
 @pytest.mark.parametrize(

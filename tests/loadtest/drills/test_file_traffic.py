@@ -51,7 +51,7 @@ def test_drill_cannot_pass_if_the_traffic_file_was_not_sent(rate, fault_ms, resu
 
 def test_steady_state_is_not_reached_while_file_traffic_has_a_backlog():
     control = LimitedCluster(2000, fitted=True).control
-    control.added_lagged()
+    control.mark_added_load_lagging()
     with pytest.raises(WaitTimeout):
         control.await_steady(1)
     control.await_steady(5)

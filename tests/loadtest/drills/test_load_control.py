@@ -10,7 +10,7 @@ import pytest
 from deploy.topology import find
 from loadtest.drills import drill
 from loadtest.drills.load_control import DEFAULT_MIN_RATE, LoadControl, terminals_for_capacity
-from loadtest.drills.verdict import judge, summarise_events
+from loadtest.drills.verdict import compute_verdict, summarise_events
 from loadtest.evidence.events import CapacityMeasured, EventLog, sentence
 from loadtest.evidence.ruling import Ruling
 from loadtest.load.plan import Progress
@@ -41,7 +41,9 @@ class LimitedCluster(FakeCluster):
         waiting = TERMINALS if late else 3
         refused = int(served * self.refusing)
         p99_ms = 2000.0 if late else 40.0
-        self.control.hear(Progress(0.0, served - refused, 5.0, p99_ms, 0, 0, waiting, refused))
+        self.control.record_progress(
+            Progress(0.0, served - refused, 5.0, p99_ms, 0, 0, waiting, refused)
+        )
 
 
 @pytest.mark.parametrize(
@@ -76,7 +78,7 @@ def test_drill_fails_to_start_if_capacity_is_below_the_minimum_rate() -> None:
 
 def test_capacity_is_the_highest_rate_served_within_the_latency_limit() -> None:
     cluster = LimitedCluster(500)
-    assert cluster.control.most() == pytest.approx(300 * 1.1**5)
+    assert cluster.control.measure_capacity() == pytest.approx(300 * 1.1**5)
     assert cluster.due[-1] == 300
     assert not cluster.control.terminals_exhausted
 
@@ -115,7 +117,7 @@ def test_an_explicit_rate_is_reached_or_the_drill_stops(fitted):
 def test_refused_requests_count_towards_neither_capacity_nor_a_steady_state(rate):
     with pytest.raises(DrillFailed):
         LimitedCluster(2000, rate, refusing=1.0).control.await_steady(5)
-    assert LimitedCluster(2000, refusing=0.5).control.most() == 0
+    assert LimitedCluster(2000, refusing=0.5).control.measure_capacity() == 0
 
 
 def test_a_standby_with_limited_services_can_be_steady_unless_it_refuses_everything():
@@ -138,10 +140,14 @@ def measure_constant_latency_cluster(peak, terminals, latency_s):
 
     def report_second(seconds):
         rate, latency_ms = min(offered[-1], terminals / latency_s), 1000 * latency_s
-        control.hear(Progress(0.0, rate, latency_ms, latency_ms, 0, 0, int(rate * latency_s)))
+        control.record_progress(
+            Progress(0.0, rate, latency_ms, latency_ms, 0, 0, int(rate * latency_s))
+        )
 
     control.hold = report_second
-    return CapacityMeasured("healthy", "", control.most(), peak, control.terminals_exhausted)
+    return CapacityMeasured(
+        "healthy", "", control.measure_capacity(), peak, control.terminals_exhausted
+    )
 
 
 @pytest.mark.parametrize(
@@ -151,7 +157,7 @@ def measure_constant_latency_cluster(peak, terminals, latency_s):
 @pytest.mark.parametrize("latency_s", [0.25, 0.35])
 def test_capacity_is_a_lower_bound_if_the_ramp_runs_out_of_terminals(terminals, ruling, latency_s):
     measured = measure_constant_latency_cluster(500, terminals, latency_s)
-    verdict = judge(drill.Thresholds(), figures(), summarise_events([measured]), PASSED)
+    verdict = compute_verdict(drill.Thresholds(), figures(), summarise_events([measured]), PASSED)
     assert verdict.ruling is ruling
     (row,) = (each for each in verdict.rows if each.label.startswith("capacity"))
     assert row.value.startswith("at least")

@@ -112,8 +112,8 @@ class NemesisHarness:
         self.nemesis.heal(target, everything=everything)
         return self.cluster.take_actions()
 
-    def heal_whatever_happened(self) -> list[str]:
-        self.nemesis.heal_whatever_happened()
+    def heal_all_ignoring_errors(self) -> list[str]:
+        self.nemesis.heal_all_ignoring_errors()
         return self.cluster.take_actions()
 
 
@@ -152,7 +152,7 @@ def test_fault_is_injected_and_healed_with_the_expected_cluster_operations(
     harness.cluster.up += ("cw",)
     assert harness.inject(fault) == done
     assert harness.heal() == healed
-    assert harness.heal_whatever_happened() == []
+    assert harness.heal_all_ignoring_errors() == []
 
 
 BOTH_WAYS = {Cut("site:a", "site:b"), Cut("site:b", "site:a")}
@@ -228,7 +228,7 @@ def test_cleanup_heals_the_remaining_faults_if_one_cannot_be_healed(
 ) -> None:
     harness.inject(network.Isolate("active-site"), machine.SlowDisk("standby-node", 5), Pause("e1"))
     harness.cluster.failures["set-disk b1"] = ClusterError("b1 is not there")
-    assert harness.heal_whatever_happened() == ["resume e1"]
+    assert harness.heal_all_ignoring_errors() == ["resume e1"]
     assert harness.cluster.impairments == set()
     assert "-- could not heal b1: b1 is not there" in harness.notes
 
@@ -244,9 +244,9 @@ def test_interrupted_injection_or_healing_is_undone_by_the_next_cleanup(
     with pytest.raises(KeyboardInterrupt):
         harness.inject(machine.WrongClock("leader", 9))
     with pytest.raises(KeyboardInterrupt):
-        harness.nemesis.heal_whatever_happened()
+        harness.nemesis.heal_all_ignoring_errors()
     harness.cluster.failures.clear()
-    assert harness.heal_whatever_happened() == ["set-clock a1 0", "start b1"]
+    assert harness.heal_all_ignoring_errors() == ["set-clock a1 0", "start b1"]
 
 
 def test_nonexistent_target_and_unknown_leader_raise_different_errors(
@@ -258,4 +258,4 @@ def test_nonexistent_target_and_unknown_leader_raise_different_errors(
     harness.cluster.leader_statuses = [None]
     with pytest.raises(DrillFailed, match="cannot determine the leader"):
         harness.inject(Kill("leader"))
-    assert harness.heal_whatever_happened() == []
+    assert harness.heal_all_ignoring_errors() == []

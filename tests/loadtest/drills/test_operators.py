@@ -32,7 +32,7 @@ class StubOperator(ScriptedOperator):
 
     problem = ""
 
-    def lacks_something(self, to: str) -> bool:
+    def needs_forced_failover(self, to: str) -> bool:
         return True
 
     def promote(self, to: str) -> str:
@@ -69,14 +69,14 @@ def settled(*counts: int) -> list[NodeStatus]:
 @pytest.mark.parametrize(
     ("topology", "done", "way"),
     [
-        (RENEWED, NODES, RecoveryPath.BY_ITSELF),
-        (RENEWED, NETWORK, RecoveryPath.BY_ITSELF),
+        (RENEWED, NODES, RecoveryPath.AUTOMATIC),
+        (RENEWED, NETWORK, RecoveryPath.AUTOMATIC),
         (LEGACY, NETWORK, RecoveryPath.REPAIR),
         (LEGACY, (Lossy("switch:a/1", 0.3),), RecoveryPath.REPAIR),
-        (LEGACY, NODES, RecoveryPath.PEOPLE),
-        (LEGACY, (*NETWORK, *NODES), RecoveryPath.PEOPLE),
-        (LEGACY, (), RecoveryPath.PEOPLE),
-        (MANUAL, NODES, RecoveryPath.PEOPLE),
+        (LEGACY, NODES, RecoveryPath.MANUAL),
+        (LEGACY, (*NETWORK, *NODES), RecoveryPath.MANUAL),
+        (LEGACY, (), RecoveryPath.MANUAL),
+        (MANUAL, NODES, RecoveryPath.MANUAL),
         (find("one-site-3node"), NODES, RecoveryPath.ONE_SITE),
     ],
 )

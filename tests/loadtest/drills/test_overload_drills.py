@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from loadtest.drills.drill import Thresholds, find, from_plain
-from loadtest.drills.verdict import judge, summarise_events
+from loadtest.drills.verdict import compute_verdict, summarise_events
 from loadtest.evidence.events import AnyEvent, Overloaded
 from loadtest.evidence.overload import OverloadResult
 from loadtest.evidence.ruling import Ruling
@@ -49,13 +49,13 @@ def test_overload_drill_verdict_follows_from_the_recorded_overload_result(drill,
     thresholds = msgspec.structs.replace(find(drill).thresholds, new_leader=None, services=None)
     line = msgspec.json.encode(Overloaded(replace(COPED, **changes)))
     course = summarise_events([msgspec.json.decode(line, type=AnyEvent)])
-    assert judge(thresholds, figures(), course, PASSED).ruling is ruling
+    assert compute_verdict(thresholds, figures(), course, PASSED).ruling is ruling
 
 
 @pytest.mark.parametrize("name", ["goodput_percent", "recovery_ms", "leader_changes"])
 def test_an_overload_threshold_fails_without_an_overload(name):
     assert (
-        judge(Thresholds(**{name: 0}), figures(), summarise_events([]), PASSED).ruling
+        compute_verdict(Thresholds(**{name: 0}), figures(), summarise_events([]), PASSED).ruling
         is Ruling.FAIL
     )
 

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from loadtest.drills.drill import Overrides, Thresholds, find
-from loadtest.drills.verdict import Ruling, RunSummary, judge
+from loadtest.drills.verdict import Ruling, RunSummary, compute_verdict
 from loadtest.simulator.drill import play_drill
 from tests.loadtest.drills.test_verdict import PASSED, figures
 
@@ -23,7 +23,7 @@ from tests.loadtest.drills.test_verdict import PASSED, figures
 )
 def test_p50_ratio_needs_both_medians_within_the_limit(steady_ms, fault_ms, ruling):
     course = RunSummary(steady_p50_ms=steady_ms, fault_p50_ms=fault_ms)
-    assert judge(Thresholds(p50_ratio=2), figures(), course, PASSED).ruling is ruling
+    assert compute_verdict(Thresholds(p50_ratio=2), figures(), course, PASSED).ruling is ruling
 
 
 def test_slow_disk_drill_misses_p50_ratio_if_the_leader_stays(tmp_path):

@@ -22,7 +22,7 @@ from loadtest.client.history import (
 )
 from loadtest.client.request import Request, Type
 from loadtest.drills.drill import Thresholds
-from loadtest.drills.verdict import DrillVerdict, RunSummary, judge, summarise_events
+from loadtest.drills.verdict import DrillVerdict, RunSummary, compute_verdict, summarise_events
 from loadtest.evidence import bundle
 from loadtest.evidence.events import AnyEvent, CapacityMeasured, Healed, Injected, Steady
 from loadtest.evidence.metrics import Figures, measure
@@ -145,7 +145,7 @@ def ruling(
     findings: tuple[Finding, ...] = PASSED,
     **summary: Any,
 ) -> DrillVerdict:
-    return judge(limits, measured or figures(), replace(SUMMARY, **summary), findings)
+    return compute_verdict(limits, measured or figures(), replace(SUMMARY, **summary), findings)
 
 
 def bad_rows(verdict: DrillVerdict) -> list[str]:
@@ -192,7 +192,7 @@ def test_drill_does_not_pass_unless_it_completed_and_all_checkers_passed(
     findings: tuple[Finding, ...], summary: dict[str, Any], expected: Ruling
 ) -> None:
     assert ruling(GENEROUS, findings=findings, **summary).ruling is expected
-    assert judge(GENEROUS, None, SUMMARY, PASSED).ruling is Ruling.INCONCLUSIVE
+    assert compute_verdict(GENEROUS, None, SUMMARY, PASSED).ruling is Ruling.INCONCLUSIVE
 
 
 def test_approval_lost_on_several_replicas_is_counted_once() -> None:
@@ -242,7 +242,7 @@ def test_fault_interval_ends_at_the_last_steady_state(
 @pytest.mark.parametrize(("rate", "ruling"), [(150.0, Ruling.PASS), (149.0, Ruling.FAIL)])
 def test_drill_fails_if_capacity_is_below_the_planned_peak(rate: float, ruling: Ruling) -> None:
     summary = summarise_events([CapacityMeasured("a site is away", "", rate, 150.0)])
-    found = judge(Thresholds(), figures(), summary, PASSED)
+    found = compute_verdict(Thresholds(), figures(), summary, PASSED)
     (row,) = [row for row in found.rows if row.what == "carries, a site is away"]
     assert (row.limit, row.good) == (">= 150", ruling is Ruling.PASS)
     assert found.ruling is ruling

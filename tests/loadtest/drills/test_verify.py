@@ -17,7 +17,7 @@ from loadtest.checkers import checkers
 from loadtest.cli.report import verify as command
 from loadtest.client.history import Intent, Result, ResultRecord
 from loadtest.client.history_file import Recorder
-from loadtest.drills.survey import min_services_available, one_of_each
+from loadtest.drills.survey import min_services_available, service_probes
 from loadtest.drills.verify import verify
 from loadtest.evidence import bundle
 from loadtest.evidence.bundle import read_manifest
@@ -113,7 +113,7 @@ def test_verify_recounts_available_services_from_the_histories(folder: Path) -> 
     path = folder / "history-services-1.ndjson"
     with Recorder(path) as recorder:
         for number, result in enumerate((Result.OK, Result.OK, Result.UNKNOWN)):
-            ask, request = f"seven/{number}", one_of_each(1, 20261123)[number]
+            ask, request = f"seven/{number}", service_probes(1, 20261123)[number]
             recorder.write(Intent(ask, request.key, 9_000.0, 9_000.0, request))
             times = (9_000.0, 9_000.0, 9_100.0)
             recorder.write(ResultRecord(ask, request.key, result, *times, 1, "town"))

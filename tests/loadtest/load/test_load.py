@@ -20,7 +20,7 @@ from loadtest.client import history_file
 from loadtest.client.history import History, Mark, Result
 from loadtest.client.history_file import Recorder
 from loadtest.client.request import Call, following
-from loadtest.drills.survey import one_of_each
+from loadtest.drills.survey import service_probes
 from loadtest.evidence.metrics import measure
 from loadtest.load.generator import Generator, GeneratorFailed
 from loadtest.load.plan import LoadPlan, Progress
@@ -144,7 +144,7 @@ def test_running_generator_accepts_rate_change_roll_over_and_extra_requests(
     listener = Listener()
     with Generator(plan, tmp_path, listener) as running:
         listener.wait_for(responses=60)
-        services = one_of_each(1, plan.business_date)
+        services = service_probes(1, plan.business_date)
         running.ask(services, tmp_path / "services.ndjson", LIMIT_S)
         assert len(history_file.read([tmp_path / "services.ndjson"]).final()) == len(services)
         running.change_rate(3.0)

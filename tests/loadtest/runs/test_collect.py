@@ -4,7 +4,7 @@ import pytest
 
 from deploy.operations.audit import ClusterAudit
 from loadtest.drills.drill import Thresholds
-from loadtest.drills.verdict import judge, summarise_events
+from loadtest.drills.verdict import compute_verdict, summarise_events
 from loadtest.evidence.events import EventLog
 from loadtest.evidence.ruling import Ruling
 from loadtest.runs import collect
@@ -19,4 +19,7 @@ def test_missing_replica_audit_is_retried_and_then_makes_the_drill_inconclusive(
     monkeypatch.setattr(collect, "audit_cluster", lambda _: ClusterAudit(1, (), (), next(silent)))
     log = EventLog()
     collect.audit_all({}, log)
-    assert judge(Thresholds(), figures(), summarise_events(log.events), PASSED).ruling is ruling
+    assert (
+        compute_verdict(Thresholds(), figures(), summarise_events(log.events), PASSED).ruling
+        is ruling
+    )

@@ -17,7 +17,7 @@ from loadtest.checkers import Verdict, run_checkers
 from loadtest.client.history import Intent, Line, Result, ResultRecord, Unsent, gathered
 from loadtest.client.request import Request, Type
 from loadtest.client.services import Service
-from loadtest.drills.survey import one_of_each
+from loadtest.drills.survey import service_probes
 from loadtest.load.traffic import TrafficGenerator
 from loadtest.simulator import final_checks
 from loadtest.simulator.events import EventKind
@@ -32,7 +32,7 @@ from node.ledger.apply import inquire
 from node.ledger.commands import Outcome, State
 from tests.node.api.fake_engine import FakeEngine
 
-SALE = one_of_each(1, BUSINESS_DATE)[0]
+SALE = service_probes(1, BUSINESS_DATE)[0]
 NODES = ("a1", "a2", "b1")
 
 
