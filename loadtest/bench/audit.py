@@ -116,7 +116,7 @@ class _Replica:
         """Ignore the store's notification that an entry is applied."""
 
     def failed(self, reason: str) -> None:
-        """Ignore the store's failure notification."""  # the next call to the store raises it
+        """Ignore the notification, because the next call to the store raises the error."""
 
     def _command(self, number: int) -> Command:
         """A sale, or a partial refund of a random sale from anywhere in the history."""

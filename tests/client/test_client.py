@@ -19,7 +19,7 @@ from kessai_client import cluster
 from kessai_client.journal import TerminalJournal
 from kessai_wire import settlement_pb2 as pb
 from node.api import errors
-from tests.loadtest.fake_centre import FakeCentre
+from tests.loadtest.fake_api import FakeSettlementApi
 from tests.ports import free_addresses
 from tests.waiting import until
 
@@ -42,16 +42,16 @@ class Awaitable:
 
 
 @pytest.fixture
-def centre():
-    with FakeCentre(lists_nodes=True) as centre:
-        yield centre
+def fake_api():
+    with FakeSettlementApi(lists_nodes=True) as fake_api:
+        yield fake_api
 
 
 @pytest.fixture(params=[Client, AsyncClient])
-async def connect(request, centre, tmp_path):
+async def connect(request, fake_api, tmp_path):
     clients = []
 
-    def connect(address=centre.endpoints[0], **changes):
+    def connect(address=fake_api.endpoints[0], **changes):
         options = {"merchant": "M1", "terminal": "T1", "journal": tmp_path, "retry": PATIENT}
         clients.append(Awaitable(request.param(address, **options | changes)))
         return clients[-1]
@@ -61,24 +61,24 @@ async def connect(request, centre, tmp_path):
         await client.close()
 
 
-async def interrupted_sale(client, centre):
+async def interrupted_sale(client, fake_api):
     """Close the client while it retries, and return the key of the sale."""
     sale = asyncio.create_task(client.sale(500, CARD))
-    await asyncio.to_thread(until, lambda: len(centre.asked) > 1, "a retry")
+    await asyncio.to_thread(until, lambda: len(fake_api.received) > 1, "a retry")
     await client.close()
     with pytest.raises(kessai.OutcomeUnknownError) as raised:
         await sale
-    centre.leader, centre.drop_answers = 0, 0
+    fake_api.leader, fake_api.drop_responses = 0, 0
     return pickle.loads(pickle.dumps(raised.value)).key
 
 
-def refuse(centre, *failures):
+def refuse(fake_api, *failures):
     remaining = iter(failures)
 
     def settle(*_):
         raise next(remaining)
 
-    centre.settle = settle
+    fake_api.settle = settle
 
 
 def test_importing_the_client_loads_no_cli_and_keeps_the_environment():
@@ -93,13 +93,13 @@ def test_importing_the_client_loads_no_cli_and_keeps_the_environment():
     assert not {"locust", "gevent", "click", "deploy", "loadtest", "apsw", "aetcd"} & set(modules)
 
 
-async def test_each_method_sends_its_transaction_type(connect, centre):
+async def test_each_method_sends_its_transaction_type(connect, fake_api):
     client = connect()
     held = await client.authorise(900, CARD, business_date=datetime.date(2026, 11, 23))
     assert held.key == "T1.20261123.000001.0100"
     for method in ("capture", "void", "refund"):
         receipt = await getattr(client, method)(held.key, 300, memo="注文")
-        sent = pb.SettleRequest.FromString(centre.contents[receipt.key])
+        sent = pb.SettleRequest.FromString(fake_api.contents[receipt.key])
         assert (sent.type, sent.original_key) == (Type[method.upper()], held.key)
         assert (sent.amount_minor, sent.memo) == (300, "注文")
     assert (await client.close_day()).key.endswith(".000005.0500")
@@ -107,85 +107,85 @@ async def test_each_method_sends_its_transaction_type(connect, centre):
     assert await client.inquire("T1.20261123.000099.0200") is None
 
 
-async def test_it_fails_over_to_nodes_learned_from_one_address(connect, centre):
+async def test_client_fails_over_to_nodes_discovered_from_one_address(connect, fake_api):
     client = connect()
     await client.sale(1, CARD)
-    centre.stop(0)
-    centre.leader = 2
+    fake_api.stop(0)
+    fake_api.leader = 2
     assert (await client.sale(2, CARD)).approved
 
 
-async def test_hedge_settles_at_the_new_leader_while_the_first_attempt_hangs(connect, centre):
-    settle, released = centre.settle, threading.Event()
+async def test_hedge_settles_at_the_new_leader_while_the_first_attempt_hangs(connect, fake_api):
+    settle, released = fake_api.settle, threading.Event()
 
-    def hang_at_first_node(door, *rest):
-        if door == 0:
-            centre.leader = 2
+    def hang_at_first_node(node_index, *rest):
+        if node_index == 0:
+            fake_api.leader = 2
             released.wait()
-        return settle(door, *rest)
+        return settle(node_index, *rest)
 
-    centre.settle = hang_at_first_node
+    fake_api.settle = hang_at_first_node
     client = connect(retry=RetryPolicy(600_000, 600_000, hedge_after_ms=20))
     try:
         receipts = [await client.sale(yen, CARD) for yen in (1, 2)]
     finally:
         released.set()
-    assert list(centre.ledger) == [each.key for each in receipts]
-    assert (centre.relayed, await client.pending()) == ([], [])
+    assert list(fake_api.ledger) == [each.key for each in receipts]
+    assert (fake_api.relayed, await client.pending()) == ([], [])
 
 
-async def test_closing_the_client_ends_a_hedged_payment(connect, centre):
-    centre.silent = {0, 1, 2}
+async def test_closing_the_client_ends_a_hedged_payment(connect, fake_api):
+    fake_api.silent = {0, 1, 2}
     client = connect(retry=RetryPolicy(600_000, 600_000, hedge_after_ms=20))
-    key = await interrupted_sale(client, centre)
+    key = await interrupted_sale(client, fake_api)
     assert [each.key for each in await connect().pending()] == [key]
 
 
-async def test_an_older_node_is_tolerated_and_asked_again_later(
-    connect, centre, caplog, monkeypatch
+async def test_discovery_tolerates_a_node_without_list_nodes_and_retries_later(
+    connect, fake_api, caplog, monkeypatch
 ):
     monkeypatch.setattr(cluster, "REFRESH_INTERVAL_MS", 0)
-    centre.lists_nodes, centre.leader = False, 1
+    fake_api.lists_nodes, fake_api.leader = False, 1
     client = connect()
     assert (await client.sale(1, CARD)).approved
     assert caplog.text.count("pass every address") == 1
-    centre.lists_nodes = True
+    fake_api.lists_nodes = True
     await client.sale(2, CARD)
-    assert client.client.endpoints == centre.endpoints
+    assert client.client.endpoints == fake_api.endpoints
 
 
-async def test_a_lost_response_is_retried_under_the_same_key(connect, centre):
-    centre.drop_answers = 2
+async def test_a_lost_response_is_retried_under_the_same_key(connect, fake_api):
+    fake_api.drop_responses = 2
     receipt = await connect().sale(500, CARD)
-    assert (receipt.replayed, list(centre.ledger)) == (True, [receipt.key])
+    assert (receipt.replayed, list(fake_api.ledger)) == (True, [receipt.key])
 
 
-async def test_concurrent_payments_get_distinct_keys(connect, centre):
+async def test_concurrent_payments_get_distinct_keys(connect, fake_api):
     clients = [connect(), connect()]
     receipts = await asyncio.gather(*(client.sale(500, CARD) for client in clients * 15))
-    assert len({each.key for each in receipts}) == len(centre.ledger) == 30
+    assert len({each.key for each in receipts}) == len(fake_api.ledger) == 30
     assert await clients[0].pending() == []
 
 
-async def test_a_decline_is_a_rejection_with_a_receipt(connect):
+async def test_declined_payment_raises_a_rejection_with_a_receipt(connect):
     with pytest.raises(kessai.RejectedError, match=r"declined \(51\)") as raised:
         await connect().sale(500, "tok-NOFUNDS51")
     assert pickle.loads(pickle.dumps(raised.value)).receipt.response_code == "51"
 
 
 @pytest.mark.parametrize("settled", [True, False])
-async def test_an_unknown_payment_is_resumed_after_a_restart(connect, centre, settled):
-    centre.leader, centre.drop_answers = (0 if settled else None), 10**6
-    key = await interrupted_sale(connect(), centre)
+async def test_an_unknown_payment_is_resumed_after_a_restart(connect, fake_api, settled):
+    fake_api.leader, fake_api.drop_responses = (0 if settled else None), 10**6
+    key = await interrupted_sale(connect(), fake_api)
     restarted = connect()
     assert [each.key for each in await restarted.pending()] == [key]
     assert (await restarted.resume(key)).approved
-    assert (list(centre.ledger), await restarted.pending()) == ([key], [])
+    assert (list(fake_api.ledger), await restarted.pending()) == ([key], [])
 
 
-async def test_a_reversal_made_offline_replaces_its_payment(connect, centre):
-    centre.leader = None
-    key = await interrupted_sale(connect(), centre)
+async def test_a_reversal_made_offline_replaces_its_payment(connect, fake_api):
+    fake_api.leader = None
+    key = await interrupted_sale(connect(), fake_api)
     offline = connect(free_addresses(1), retry=RetryPolicy(20, 20))
     with pytest.raises(kessai.OutcomeUnknownError):
         await offline.reverse(key)
@@ -199,8 +199,10 @@ async def test_a_reversal_made_offline_replaces_its_payment(connect, centre):
 
 
 @pytest.mark.parametrize("code", ["PERMISSION_DENIED", "FAILED_PRECONDITION"])
-async def test_a_refusal_is_no_rejection_after_an_attempt_in_doubt(connect, centre, code):
-    refuse(centre, refusal(code), ConnectionResetError(), refusal(code), refusal(code))
+async def test_refusal_leaves_the_outcome_unknown_after_an_attempt_in_doubt(
+    connect, fake_api, code
+):
+    refuse(fake_api, refusal(code), ConnectionResetError(), refusal(code), refusal(code))
     client = connect()
     with pytest.raises(kessai.RejectedError) as rejected:
         await client.sale(1, CARD)
@@ -212,7 +214,7 @@ async def test_a_refusal_is_no_rejection_after_an_attempt_in_doubt(connect, cent
     assert [each.amount_minor for each in await client.pending()] == [2]
 
 
-async def test_a_wrong_address_leaves_nothing_pending(connect):
+async def test_wrong_address_leaves_no_payment_pending(connect):
     client = connect(free_addresses(1), retry=RetryPolicy(deadline_ms=50))
     with pytest.raises(kessai.UnavailableError, match="check the address"):
         await client.sale(500, CARD)
@@ -252,13 +254,13 @@ async def test_an_approval_is_returned_even_if_it_cannot_be_journaled(connect, m
     assert (await connect().sale(500, CARD)).approved
 
 
-async def test_a_cancelled_payment_stays_pending(centre, tmp_path):
-    centre.leader = None
+async def test_a_cancelled_payment_stays_pending(fake_api, tmp_path):
+    fake_api.leader = None
     async with AsyncClient(
-        centre.endpoints, merchant="M", terminal="T", journal=tmp_path
+        fake_api.endpoints, merchant="M", terminal="T", journal=tmp_path
     ) as client:
         sale = asyncio.create_task(client.sale(500, CARD, memo="order-7"))
-        await asyncio.to_thread(until, lambda: centre.asked, "an attempt")
+        await asyncio.to_thread(until, lambda: fake_api.received, "an attempt")
         sale.cancel()
         with pytest.raises(asyncio.CancelledError):
             await sale
@@ -285,54 +287,58 @@ async def test_a_new_sale_does_not_return_the_receipt_of_a_lost_journal(connect,
             await resolve(old.key)
 
 
-async def test_a_sale_that_a_proxy_sent_twice_is_approved(connect, centre):
+async def test_a_sale_that_a_proxy_sent_twice_is_approved(connect, fake_api):
     def settle_twice(_, key, *rest):
-        centre.answer(key, *rest)
-        centre.ledger[key].settled_at_ms = int(time.time() * 1000)
-        return centre.answer(key, *rest)
+        fake_api.respond(key, *rest)
+        fake_api.ledger[key].settled_at_ms = int(time.time() * 1000)
+        return fake_api.respond(key, *rest)
 
-    centre.settle = settle_twice
+    fake_api.settle = settle_twice
     assert (await connect().sale(500, CARD)).replayed
 
 
-async def test_resuming_a_key_that_the_journal_lost_is_no_rejection(connect):
+async def test_resuming_a_key_missing_from_the_journal_is_not_reported_as_rejected(connect):
     with pytest.raises(kessai.JournalError, match="inquire"):
         await connect().resume("T1.20261123.000001.0200")
 
 
-async def test_a_refusal_is_no_rejection_if_another_process_resumed(connect, centre, tmp_path):
+async def test_refusal_is_not_final_if_another_process_resumed_the_payment(
+    connect, fake_api, tmp_path
+):
     def settle(*_):
         other = TerminalJournal(tmp_path / "T1.ndjson")
         other.begin(*other.pending())
         raise refusal("PERMISSION_DENIED")
 
-    centre.settle = settle
+    fake_api.settle = settle
     with pytest.raises(kessai.OutcomeUnknownError):
         await connect().sale(500, CARD)
 
 
-async def test_resume_does_not_settle_a_rejected_payment(connect, centre):
+async def test_resume_does_not_settle_a_rejected_payment(connect, fake_api):
     client = connect()
-    refuse(centre, refusal("FAILED_PRECONDITION"))
+    refuse(fake_api, refusal("FAILED_PRECONDITION"))
     with pytest.raises(kessai.RejectedError):
         await client.sale(500, CARD)
-    del centre.settle
+    del fake_api.settle
     with pytest.raises(kessai.RejectedError):
         await connect().resume((await client.recent())[0].key)
-    assert not centre.ledger
+    assert not fake_api.ledger
 
 
-async def test_a_refusal_that_cannot_be_journaled_is_no_rejection(connect, centre, monkeypatch):
+async def test_refusal_that_cannot_be_journaled_is_not_reported_as_rejected(
+    connect, fake_api, monkeypatch
+):
     def settle(*_):
         monkeypatch.setattr("kessai_client.journal.append_line", failing_disk)
         raise refusal("FAILED_PRECONDITION")
 
-    centre.settle = settle
+    fake_api.settle = settle
     with pytest.raises(kessai.OutcomeUnknownError):
         await connect().sale(500, CARD)
 
 
-async def test_a_failed_sync_leaves_nothing_pending(connect, monkeypatch):
+async def test_failed_journal_fsync_leaves_no_payment_pending(connect, monkeypatch):
     client = connect()
     await client.sale(1, CARD)
     monkeypatch.setattr(os, "fsync", failing_disk)
@@ -341,7 +347,7 @@ async def test_a_failed_sync_leaves_nothing_pending(connect, monkeypatch):
     assert await client.pending() == []
 
 
-async def test_a_payment_is_not_rejected_until_its_reversal_is_approved(connect, centre):
+async def test_a_payment_is_not_rejected_until_its_reversal_is_approved(connect, fake_api):
     client = connect()
     key = (await client.sale(500, CARD)).key
     offline = connect(free_addresses(1), retry=RetryPolicy(20, 20))
@@ -352,47 +358,47 @@ async def test_a_payment_is_not_rejected_until_its_reversal_is_approved(connect,
     assert raised.value.key == key
     with pytest.raises(kessai.RejectedError, match="has a reversal"):
         await client.resume(key)
-    assert len(centre.ledger) == 2
+    assert len(fake_api.ledger) == 2
 
 
-async def test_an_unknown_reversal_is_retried_with_the_key_of_its_error(connect):
+async def test_reversal_with_unknown_outcome_is_retried_with_the_key_in_its_exception(connect):
     key = (await connect().sale(500, CARD)).key
     with pytest.raises(kessai.OutcomeUnknownError) as raised:
         await connect(free_addresses(1), retry=RetryPolicy(20, 20)).reverse(key)
     assert (await connect().reverse(raised.value.key)).key == raised.value.key
 
 
-async def test_a_refund_in_doubt_is_not_rejected_while_its_sale_is_pending(connect, centre):
-    centre.leader = None
-    key = await interrupted_sale(connect(), centre)
-    refuse(centre, *[ConnectionResetError(), ConnectionResetError(), refusal("NOT_FOUND")] * 2)
+async def test_a_refund_in_doubt_is_not_rejected_while_its_sale_is_pending(connect, fake_api):
+    fake_api.leader = None
+    key = await interrupted_sale(connect(), fake_api)
+    refuse(fake_api, *[ConnectionResetError(), ConnectionResetError(), refusal("NOT_FOUND")] * 2)
     with pytest.raises(kessai.OutcomeUnknownError):
         await connect().refund(key, 500)
     with pytest.raises(kessai.RejectedError):
         await connect().refund("T1.20261123.000099.0200", 500)
 
 
-async def test_refund_in_doubt_stays_unknown_until_its_capture_is_resolved(connect, centre):
+async def test_refund_in_doubt_stays_unknown_until_its_capture_is_resolved(connect, fake_api):
     client = connect()
     key = (await client.authorise(500, CARD)).key
     lost, wrong_state = ConnectionResetError(), refusal("INVALID_ARGUMENT", "WRONG_STATE")
-    refuse(centre, lost, refusal("PERMISSION_DENIED"))
+    refuse(fake_api, lost, refusal("PERMISSION_DENIED"))
     with pytest.raises(kessai.OutcomeUnknownError) as capture:
         await client.capture(key, 500)
-    refuse(centre, lost, wrong_state, wrong_state, lost, refusal("INVALID_ARGUMENT", "BAD_INPUT"))
+    refuse(fake_api, lost, wrong_state, wrong_state, lost, refusal("INVALID_ARGUMENT", "BAD_INPUT"))
     with pytest.raises(kessai.OutcomeUnknownError) as refund:
         await client.refund(key, 500)
     for _ in ("without an attempt in doubt", "whatever the state"):
         with pytest.raises(kessai.InvalidRequestError):
             await client.refund(key, 500)
-    refuse(centre, wrong_state, wrong_state)
+    refuse(fake_api, wrong_state, wrong_state)
     for error in (capture, refund):
         with pytest.raises(kessai.InvalidRequestError):
             await client.resume(error.value.key)
     assert await client.pending() == []
 
 
-async def test_nothing_is_journaled_after_a_cancelled_task_ends(centre, tmp_path, monkeypatch):
+async def test_nothing_is_journaled_after_a_cancelled_task_ends(fake_api, tmp_path, monkeypatch):
     entered, release, begin = threading.Event(), threading.Event(), TerminalJournal.begin_new
 
     def slow_begin(*args):
@@ -402,7 +408,7 @@ async def test_nothing_is_journaled_after_a_cancelled_task_ends(centre, tmp_path
 
     monkeypatch.setattr(TerminalJournal, "begin_new", slow_begin)
     async with AsyncClient(
-        centre.endpoints, merchant="M", terminal="T", journal=tmp_path
+        fake_api.endpoints, merchant="M", terminal="T", journal=tmp_path
     ) as client:
         sale = asyncio.create_task(client.sale(500, CARD))
         assert await asyncio.to_thread(entered.wait, 60)

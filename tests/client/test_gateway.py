@@ -21,7 +21,7 @@ from deploy.clusters.directory import directory
 from kessai import AsyncGateway, Gateway, Request, RetryPolicy, State, Type, new_transaction
 from tests.client.test_client import CARD, PATIENT, Awaitable, refusal, refuse
 from tests.deploy import small
-from tests.loadtest.fake_centre import FakeCentre
+from tests.loadtest.fake_api import FakeSettlementApi
 from tests.ports import free_addresses
 
 DATE = datetime.date(2026, 11, 23)
@@ -59,7 +59,7 @@ def terminal():
 
 @pytest.fixture
 def fake():
-    with FakeCentre(lists_nodes=True) as fake:
+    with FakeSettlementApi(lists_nodes=True) as fake:
         yield fake
 
 
@@ -202,7 +202,7 @@ async def test_terminals_share_channels_and_leave_no_state(connect, fake):
     async def objects_after_sales(numbers):
         await asyncio.gather(*(gateway.send(build(terminal=f"T{n}")) for n in numbers))
         assert len(fake.ledger) == len(numbers)
-        for recorded in (fake.ledger, fake.contents, fake.asked):
+        for recorded in (fake.ledger, fake.contents, fake.received):
             recorded.clear()
         await asyncio.sleep(0)
         gc.collect()
@@ -254,7 +254,7 @@ async def test_invalid_request_is_not_sent(connect, fake):
         await gateway.reverse(build(Type.REFUND, stan=2, original_key=sale.key))
     with pytest.raises(TypeError, match="Request"):
         await gateway.resume(sale.key)
-    assert fake.asked == []
+    assert fake.received == []
 
 
 @pytest.mark.parametrize("stan", [0, -1, 1_000_000, 1.0, "1", True, None])

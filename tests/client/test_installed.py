@@ -157,7 +157,7 @@ def test_manual_examples_run_from_a_standby_address(oldest, newest, cluster, tmp
         assert environment.run("-c", RAW_STUBS, nodes.endpoints[0], nodes.tls).stdout == "6\n"
 
 
-def test_mypy_sees_the_types(newest, tmp_path):
+def test_mypy_sees_the_types_of_the_installed_client(newest, tmp_path):
     for number, program in enumerate(programs("README.md") + programs("docs/client.md")):
         (tmp_path / f"example{number}.py").write_text(program)
     assert newest.type_errors("kessai_client", tmp_path) == [f"wrong.py:{n}" for n in (3, 4, 5)]

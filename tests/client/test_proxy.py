@@ -26,7 +26,7 @@ from kessai_wire.settlement_pb2_grpc import add_SettlementServicer_to_server
 from tests import pki, stock_tools
 from tests.client.test_client import CARD, PATIENT, Awaitable
 from tests.deploy import small
-from tests.loadtest.fake_centre import FakeCentre, Shop, _Door
+from tests.loadtest.fake_api import CliHarness, FakeSettlementApi, _FakeNode
 from tests.loadtest.load.test_load import SMALL
 from tests.ports import free_addresses, free_port
 from tests.test_stock_clients import example
@@ -83,14 +83,14 @@ def follower(tls_cluster):
 def remote(request):
     """A cluster whose listed addresses do not lead to it. Only `entrances` do."""
     with (
-        FakeCentre(leader=1, relays=True, lists_nodes=True, cluster_id="remote") as remote,
-        FakeCentre(leader=1, relays=True, lists_nodes=True, cluster_id="local") as local,
+        FakeSettlementApi(leader=1, relays=True, lists_nodes=True, cluster_id="remote") as remote,
+        FakeSettlementApi(leader=1, relays=True, lists_nodes=True, cluster_id="local") as local,
     ):
         remote.entrances = remote.endpoints
         unreachable = request.param == "unreachable"
         remote.endpoints = tuple(free_addresses(3)) if unreachable else local.endpoints
         yield remote
-        assert (local.asked, local.ledger) == ([], {})
+        assert (local.received, local.ledger) == ([], {})
 
 
 @pytest.mark.parametrize("proxy", [None, True])
@@ -157,12 +157,12 @@ async def test_redirect_through_a_proxy_is_not_followed(connect, remote):
     settle = remote.settle
 
     def redirect_three_times(*arguments):
-        remote.relays = len(remote.asked) >= 2
+        remote.relays = len(remote.received) >= 2
         return settle(*arguments)
 
     remote.relays, remote.settle = False, redirect_three_times
     assert (await connect(remote.entrances[0]).sale(1, CARD)).approved
-    assert [node for node, _ in remote.asked] == [0, 0, 0]
+    assert [node for node, _ in remote.received] == [0, 0, 0]
 
 
 async def test_second_proxy_takes_over_from_the_first(connect, remote):
@@ -182,14 +182,14 @@ async def test_second_proxy_takes_over_from_the_first(connect, remote):
 def test_command_stays_behind_the_tunnels_of_its_topology(remote, tmp_path, monkeypatch, command):
     for module in ("loadtest.cli.load", "deploy.cli.pay"):
         monkeypatch.setattr(f"{module}.STATE", tmp_path)
-    result = Shop(FakeCentre(endpoints=remote.entrances[:1]), tmp_path).run(*command)
+    result = CliHarness(FakeSettlementApi(endpoints=remote.entrances[:1]), tmp_path).run(*command)
     assert result.exit_code == 0, result.output
     assert remote.ledger
 
 
 async def test_nodes_are_used_once_they_respond_and_the_proxy_does_not(connect, monkeypatch):
     monkeypatch.setattr(cluster, "REFRESH_INTERVAL_MS", 0)
-    with FakeCentre(lists_nodes=True) as fake:
+    with FakeSettlementApi(lists_nodes=True) as fake:
         with tunnel(fake.endpoints[0]) as address, monkeypatch.context() as patch:
             patch.setattr(cluster.NodeList, "is_same_cluster", lambda *_: False)
             client = connect(address, retry=RetryPolicy(deadline_ms=60_000))
@@ -206,7 +206,7 @@ def old_node(tmp_path):
     pki.issue_as_a6be0eb(tmp_path, [node, gateway])
     pem, (address,) = node.file(tmp_path).read_bytes(), free_addresses(1)
     server = grpc.server(ThreadPoolExecutor(2))
-    add_SettlementServicer_to_server(_Door(FakeCentre(), 0), server)
+    add_SettlementServicer_to_server(_FakeNode(FakeSettlementApi(), 0), server)
     server.add_secure_port(address, grpc.ssl_server_credentials([(pem, pem)]))
     server.start()
     yield address, gateway.file(tmp_path).parent

@@ -12,7 +12,7 @@ import kessai
 from kessai import AsyncClient, Client, RetryPolicy
 from kessai_client.node_cache import NodeCache
 from tests.client.test_client import CARD, PATIENT
-from tests.loadtest.fake_centre import FakeCentre
+from tests.loadtest.fake_api import FakeSettlementApi
 from tests.ports import free_addresses
 
 BRIEF = RetryPolicy(deadline_ms=300)
@@ -20,7 +20,7 @@ BRIEF = RetryPolicy(deadline_ms=300)
 
 @pytest.fixture
 def fake():
-    with FakeCentre(lists_nodes=True, cluster_id="c1") as fake:
+    with FakeSettlementApi(lists_nodes=True, cluster_id="c1") as fake:
         yield fake
 
 
@@ -44,7 +44,7 @@ def test_restarted_client_finds_other_nodes_while_its_seed_is_down(connect, fake
     fake.leader = 2
     with connect() as client:
         assert (client.resume(key) if resumes else client.sale(2, CARD)).approved
-    assert fake.asked[-1][0] == 2
+    assert fake.received[-1][0] == 2
 
 
 def test_remembered_nodes_are_not_used_for_another_address(connect):

@@ -1,4 +1,4 @@
-"""The client contract: what a terminal does with every kind of word, and with silence."""
+"""The client's retry rules for each kind of response, and for timeouts."""
 
 from __future__ import annotations
 
@@ -32,164 +32,168 @@ POLICY = RetryPolicy(
 )
 
 
-def full() -> float:
-    """Chance at its longest."""
+def max_jitter() -> float:
+    """A random source that selects the longest backoff."""
     return 0.999999
 
 
-def none() -> float:
-    """Chance at its shortest."""
+def no_jitter() -> float:
+    """A random source that selects the shortest backoff."""
     return 0.0
 
 
-class Play:
-    """An exchange that has begun, with a clock of its own; `first` is what it sent first."""
+class RetryHarness:
+    """Drives one request's retries in virtual time. `first` is its first attempt."""
 
     def __init__(
         self,
         selector: EndpointSelector | None = None,
-        random: Callable[[], float] = none,
+        random: Callable[[], float] = no_jitter,
         now_ms: float = 1_000.0,
     ) -> None:
         self.selector = selector or EndpointSelector.create((A, B, C))
-        self.exchange = RetryState(self.selector, POLICY)
+        self.state = RetryState(self.selector, POLICY)
         self.random = random
         self.now_ms = now_ms
-        self.first = self.give(Begin())
+        self.first = self.step(Begin())
 
-    def give(self, given: Event, after_ms: float = 0.0) -> Send | WaitUntil | None:
+    def step(self, event: Event, after_ms: float = 0.0) -> Send | WaitUntil | None:
         self.now_ms += after_ms
-        return self.exchange.step(given, self.now_ms, self.random)
+        return self.state.step(event, self.now_ms, self.random)
 
-    def next_send(self, given: Event, after_ms: float = 0.0) -> Send:
-        """The next attempt, sleeping through the waits."""
-        doing = self.give(given, after_ms)
-        while not isinstance(doing, Send):
-            assert doing is not None
-            self.now_ms = doing.at_ms
-            doing = self.give(TimerFired())
-        return doing
-
-
-@pytest.mark.parametrize("given", [Responded(), Refused(), GiveUp()])
-def test_an_answer_a_refusal_or_giving_up_ends_it(given: Event) -> None:
-    play = Play()
-    assert play.give(given) is None
-    assert play.exchange.done
-    assert not play.exchange.overdue
-    assert play.give(TimerFired()) is None
-    assert play.give(AttemptFailed(timed_out=True)) is None
+    def next_send(self, event: Event, after_ms: float = 0.0) -> Send:
+        """Apply an event, skip any backoff, and return the next attempt."""
+        action = self.step(event, after_ms)
+        while not isinstance(action, Send):
+            assert action is not None
+            self.now_ms = action.at_ms
+            action = self.step(TimerFired())
+        return action
 
 
-def test_a_busy_centre_is_given_longer_before_it_is_asked_again() -> None:
-    busy = Play()
-    busy.give(Responded(), after_ms=300)
-    assert later(busy, 0).first == Send(A, 1, 900)
+@pytest.mark.parametrize("event", [Responded(), Refused(), GiveUp()])
+def test_response_refusal_or_giving_up_ends_the_retries(event: Event) -> None:
+    harness = RetryHarness()
+    assert harness.step(event) is None
+    assert harness.state.done
+    assert not harness.state.overdue
+    assert harness.step(TimerFired()) is None
+    assert harness.step(AttemptFailed(timed_out=True)) is None
+
+
+def test_attempt_timeout_grows_after_a_slow_response_and_shrinks_again() -> None:
+    busy = RetryHarness()
+    busy.step(Responded(), after_ms=300)
+    assert next_request(busy, 0).first == Send(A, 1, 900)
     for _ in range(3):
-        later(busy, 0).give(Responded(), after_ms=10)
-    assert later(busy, 0).first == Send(A, 1, 500)
+        next_request(busy, 0).step(Responded(), after_ms=10)
+    assert next_request(busy, 0).first == Send(A, 1, 500)
 
 
-def test_a_centre_that_answers_too_late_again_and_again_is_given_longer() -> None:
-    play = Play()
+def test_attempt_timeout_doubles_after_repeated_timeouts_up_to_the_deadline() -> None:
+    harness = RetryHarness()
     waited = [
-        play.next_send(AttemptFailed(timed_out=True), after_ms=10).timeout_ms for _ in range(3)
+        harness.next_send(AttemptFailed(timed_out=True), after_ms=10).timeout_ms for _ in range(3)
     ]
     assert waited == [500, 1000, pytest.approx(1900, abs=100)], "up to the deadline"
 
 
 def test_a_leader_hint_is_followed_at_once_and_remembered() -> None:
-    play = Play(random=full)
-    assert play.give(AttemptFailed(leader_endpoint=C)) == Send(C, 2, 500)
-    play.give(Responded())
-    assert play.selector.preferred == C
+    harness = RetryHarness(random=max_jitter)
+    assert harness.step(AttemptFailed(leader_endpoint=C)) == Send(C, 2, 500)
+    harness.step(Responded())
+    assert harness.selector.preferred == C
 
 
-def test_a_hint_that_leads_to_a_hint_is_followed_with_a_wait() -> None:
-    play = Play(random=full)
-    play.give(AttemptFailed(leader_endpoint=B))
-    wait = play.give(AttemptFailed(leader_endpoint=A))
+def test_second_consecutive_leader_hint_is_followed_after_a_backoff() -> None:
+    harness = RetryHarness(random=max_jitter)
+    harness.step(AttemptFailed(leader_endpoint=B))
+    wait = harness.step(AttemptFailed(leader_endpoint=A))
     assert isinstance(wait, WaitUntil)
-    assert wait.at_ms > play.now_ms
-    assert play.give(TimerFired(), 100) == Send(A, 3, 500)
+    assert wait.at_ms > harness.now_ms
+    assert harness.step(TimerFired(), 100) == Send(A, 3, 500)
 
 
-def test_a_hint_to_a_node_that_just_stayed_silent_is_not_followed() -> None:
-    play = Play()
-    assert play.next_send(AttemptFailed(timed_out=True), after_ms=500).endpoint == B
+def test_leader_hint_to_a_node_that_just_timed_out_is_not_followed() -> None:
+    harness = RetryHarness()
+    assert harness.next_send(AttemptFailed(timed_out=True), after_ms=500).endpoint == B
     # B still believes in A, which is paused: B is to ask it, instead of losing another 500 ms at A.
-    assert play.give(AttemptFailed(leader_endpoint=A)) == Send(B, 3, 500, relay=True)
+    assert harness.step(AttemptFailed(leader_endpoint=A)) == Send(B, 3, 500, relay=True)
     # It does not relay, or A does not answer it either: ask C.
-    assert play.next_send(AttemptFailed(leader_endpoint=A)) == Send(C, 4, 500)
-    assert play.next_send(AttemptFailed(leader_endpoint=A)) == Send(C, 5, 500, relay=True)
+    assert harness.next_send(AttemptFailed(leader_endpoint=A)) == Send(C, 4, 500)
+    assert harness.next_send(AttemptFailed(leader_endpoint=A)) == Send(C, 5, 500, relay=True)
     # Long enough after, A is given another chance.
-    assert play.next_send(AttemptFailed(leader_endpoint=A), after_ms=900).endpoint == A
+    assert harness.next_send(AttemptFailed(leader_endpoint=A), after_ms=900).endpoint == A
 
 
-def test_without_a_hint_the_next_node_is_tried_and_none_is_doubted() -> None:
-    play = Play()
-    assert [play.next_send(AttemptFailed()).endpoint for _ in range(4)] == [B, C, A, B]
-    assert play.give(AttemptFailed(leader_endpoint=A)) == Send(A, 6, 500)
+def test_failure_without_a_hint_tries_the_next_node_and_suspects_none() -> None:
+    harness = RetryHarness()
+    assert [harness.next_send(AttemptFailed()).endpoint for _ in range(4)] == [B, C, A, B]
+    assert harness.step(AttemptFailed(leader_endpoint=A)) == Send(A, 6, 500)
 
 
-def test_a_node_that_asks_for_patience_gets_it_once() -> None:
-    play = Play()
-    wait = play.give(AttemptFailed(retry_after_ms=150))
-    assert wait == WaitUntil(play.now_ms + 150)
-    play.now_ms += 150
-    assert play.give(TimerFired()) == Send(A, 2, 500)
-    assert play.next_send(AttemptFailed(retry_after_ms=150)).endpoint == B
+def test_retry_after_delay_is_honoured_once_before_trying_the_next_node() -> None:
+    harness = RetryHarness()
+    wait = harness.step(AttemptFailed(retry_after_ms=150))
+    assert wait == WaitUntil(harness.now_ms + 150)
+    harness.now_ms += 150
+    assert harness.step(TimerFired()) == Send(A, 2, 500)
+    assert harness.next_send(AttemptFailed(retry_after_ms=150)).endpoint == B
 
 
 @pytest.mark.parametrize(
     ("random", "attempt_ms", "expected"),
-    [(none, 100, [0, 0, 0, 0]), (full, 100, [40, 80, 160, 200]), (full, 15, [40, 40, 45, 60])],
+    [
+        (no_jitter, 100, [0, 0, 0, 0]),
+        (max_jitter, 100, [40, 80, 160, 200]),
+        (max_jitter, 15, [40, 40, 45, 60]),
+    ],
 )
 def test_backoff_doubles_but_stays_within_the_elapsed_time(random, attempt_ms, expected) -> None:
-    play = Play(random=random)
+    harness = RetryHarness(random=random)
     waits = []
     for _ in range(4):
-        wait = play.give(AttemptFailed(), attempt_ms)
+        wait = harness.step(AttemptFailed(), attempt_ms)
         assert isinstance(wait, WaitUntil)
-        waits.append(round(wait.at_ms - play.now_ms))
-        play.give(TimerFired())
+        waits.append(round(wait.at_ms - harness.now_ms))
+        harness.step(TimerFired())
     assert waits == expected
 
 
 def test_only_the_first_connection_failure_is_retried_without_backoff() -> None:
-    play = Play(random=full)
-    assert play.give(AttemptFailed(disconnected=True)) == Send(B, 2, 500)
-    assert isinstance(play.give(AttemptFailed(disconnected=True)), WaitUntil)
+    harness = RetryHarness(random=max_jitter)
+    assert harness.step(AttemptFailed(disconnected=True)) == Send(B, 2, 500)
+    assert isinstance(harness.step(AttemptFailed(disconnected=True)), WaitUntil)
 
 
 def test_connection_failure_backs_off_when_there_is_no_other_node() -> None:
-    play = Play(EndpointSelector.create((A,)), random=full)
-    assert isinstance(play.give(AttemptFailed(disconnected=True)), WaitUntil)
+    harness = RetryHarness(EndpointSelector.create((A,)), random=max_jitter)
+    assert isinstance(harness.step(AttemptFailed(disconnected=True)), WaitUntil)
 
 
-def test_the_deadline_brings_one_slip_and_the_same_exchange_goes_on() -> None:
-    play = Play()
-    assert isinstance(play.give(AttemptFailed(timed_out=True), after_ms=2_000), WaitUntil)
-    assert play.exchange.overdue
-    assert isinstance(play.give(TimerFired()), Send)
-    play.give(Responded())
-    assert play.exchange.done
+def test_request_becomes_overdue_at_the_deadline_and_retries_continue() -> None:
+    harness = RetryHarness()
+    assert isinstance(harness.step(AttemptFailed(timed_out=True), after_ms=2_000), WaitUntil)
+    assert harness.state.overdue
+    assert isinstance(harness.step(TimerFired()), Send)
+    harness.step(Responded())
+    assert harness.state.done
 
 
 def test_no_attempt_and_no_wait_outlasts_the_deadline() -> None:
-    play = Play(random=full)
-    send = play.next_send(AttemptFailed(timed_out=True), after_ms=1_800)
+    harness = RetryHarness(random=max_jitter)
+    send = harness.next_send(AttemptFailed(timed_out=True), after_ms=1_800)
     assert send.timeout_ms <= 200
-    wait = play.give(AttemptFailed(retry_after_ms=10_000), after_ms=100)
+    wait = harness.step(AttemptFailed(retry_after_ms=10_000), after_ms=100)
     assert wait == WaitUntil(1_000.0 + POLICY.deadline_ms)
 
 
-def test_the_slip_comes_when_a_wait_ends_at_the_deadline() -> None:
-    play = Play()
-    play.give(AttemptFailed(retry_after_ms=10_000), after_ms=100)
-    play.now_ms = 1_000.0 + POLICY.deadline_ms
-    assert isinstance(play.give(TimerFired()), Send)
-    assert play.exchange.overdue
+def test_request_becomes_overdue_when_a_backoff_ends_at_the_deadline() -> None:
+    harness = RetryHarness()
+    harness.step(AttemptFailed(retry_after_ms=10_000), after_ms=100)
+    harness.now_ms = 1_000.0 + POLICY.deadline_ms
+    assert isinstance(harness.step(TimerFired()), Send)
+    assert harness.state.overdue
 
 
 # --- two sites ------------------------------------------------------------------------------------
@@ -199,14 +203,14 @@ B1, B2, B3 = "b1:1", "b2:1", "b3:1"
 SITES = dict.fromkeys((A1, A2, A3), "a") | dict.fromkeys((B1, B2, B3), "b")
 
 
-def both_sites(first: int = 0, answered: str = "") -> EndpointSelector:
+def both_sites(first: int = 0, responder: str = "") -> EndpointSelector:
     selector = EndpointSelector.create((A1, A2, A3, B1, B2, B3), first, SITES)
-    if answered:
-        selector.preferred = selector.last_responder = answered
+    if responder:
+        selector.preferred = selector.last_responder = responder
     return selector
 
 
-def test_terminals_begin_at_both_sites_and_every_node() -> None:
+def test_first_endpoints_of_terminals_are_spread_over_both_sites_and_all_nodes() -> None:
     firsts = [both_sites(number).preferred for number in range(6)]
     assert firsts == [A1, B1, A2, B2, A3, B3]
     rings = {both_sites(number).endpoints for number in range(6)}
@@ -214,130 +218,134 @@ def test_terminals_begin_at_both_sites_and_every_node() -> None:
 
 
 @pytest.mark.parametrize("leader", [A1, A2, A3, B1, B2, B3])
-def test_after_one_silent_address_its_whole_site_is_left_alone(leader: str) -> None:
-    """Whatever the other site still believes: one bounded attempt, and none until doubt passes."""
-    play = Play(both_sites(answered=leader))
-    assert play.first == Send(leader, 1, 500)
+def test_timeout_at_one_node_makes_the_client_avoid_its_whole_site(leader: str) -> None:
+    """The site gets no further attempt while it is suspect, whatever the other site's hints say."""
+    harness = RetryHarness(both_sites(responder=leader))
+    assert harness.first == Send(leader, 1, 500)
     lost = SITES[leader]
-    asked = []
-    at_ms = play.now_ms + 500
-    send = play.next_send(AttemptFailed(timed_out=True), after_ms=500)
-    while play.now_ms < at_ms + 780:
-        asked.append(send.endpoint)
+    tried = []
+    at_ms = harness.now_ms + 500
+    send = harness.next_send(AttemptFailed(timed_out=True), after_ms=500)
+    while harness.now_ms < at_ms + 780:
+        tried.append(send.endpoint)
         # The other site has not noticed yet: it names the leader that is gone.
-        send = play.next_send(AttemptFailed(leader_endpoint=leader), after_ms=20)
-    assert {SITES[endpoint] for endpoint in asked} == {"b" if lost == "a" else "a"}
-    assert len(set(asked)) == 3
+        send = harness.next_send(AttemptFailed(leader_endpoint=leader), after_ms=20)
+    assert {SITES[endpoint] for endpoint in tried} == {"b" if lost == "a" else "a"}
+    assert len(set(tried)) == 3
 
 
-@pytest.mark.parametrize("heir", [B3, A2])
-def test_the_successor_of_a_silent_leader_is_followed_at_once_in_either_site(heir: str) -> None:
-    play = Play(both_sites(answered=A1), random=full)
-    assert play.next_send(AttemptFailed(timed_out=True), after_ms=500).endpoint == B1
-    assert play.give(AttemptFailed(leader_endpoint=heir)) == Send(heir, 3, 500)
+@pytest.mark.parametrize("successor", [B3, A2])
+def test_hint_to_a_new_leader_is_followed_at_once_in_either_site_after_a_timeout(
+    successor: str,
+) -> None:
+    harness = RetryHarness(both_sites(responder=A1), random=max_jitter)
+    assert harness.next_send(AttemptFailed(timed_out=True), after_ms=500).endpoint == B1
+    assert harness.step(AttemptFailed(leader_endpoint=successor)) == Send(successor, 3, 500)
 
 
-def test_a_stranger_does_not_follow_a_hint_into_a_silent_site() -> None:
-    """It never heard of a leader there, so the hint may be as old as the silence."""
-    play = Play(both_sites(first=2))
-    assert play.first == Send(A2, 1, 500)
-    assert play.next_send(AttemptFailed(timed_out=True), after_ms=500).endpoint == B2
-    assert play.next_send(AttemptFailed(leader_endpoint=A1)) == Send(B2, 3, 500, relay=True)
-    assert play.next_send(AttemptFailed(leader_endpoint=A1)).endpoint == B3
-    assert play.next_send(AttemptFailed(leader_endpoint=A1), after_ms=900).endpoint == A1
+def test_client_without_a_known_leader_ignores_a_hint_into_a_suspect_site() -> None:
+    """The client knows of no leader at that site, so the hint may predate the outage."""
+    harness = RetryHarness(both_sites(first=2))
+    assert harness.first == Send(A2, 1, 500)
+    assert harness.next_send(AttemptFailed(timed_out=True), after_ms=500).endpoint == B2
+    assert harness.next_send(AttemptFailed(leader_endpoint=A1)) == Send(B2, 3, 500, relay=True)
+    assert harness.next_send(AttemptFailed(leader_endpoint=A1)).endpoint == B3
+    assert harness.next_send(AttemptFailed(leader_endpoint=A1), after_ms=900).endpoint == A1
 
 
-def test_a_site_that_speaks_again_is_no_longer_doubted() -> None:
-    play = Play(both_sites(answered=A1))
-    play.next_send(AttemptFailed(timed_out=True), after_ms=500)
-    assert play.selector.is_site_suspect(A2, play.now_ms)
-    play.selector.mark_reachable(A3, A3)
-    assert not play.selector.is_site_suspect(A2, play.now_ms)
-    assert play.selector.is_suspect(A1, play.now_ms), "the silent one itself is still left alone"
+def test_site_is_no_longer_suspect_once_one_of_its_nodes_responds() -> None:
+    harness = RetryHarness(both_sites(responder=A1))
+    harness.next_send(AttemptFailed(timed_out=True), after_ms=500)
+    assert harness.selector.is_site_suspect(A2, harness.now_ms)
+    harness.selector.mark_reachable(A3, A3)
+    assert not harness.selector.is_site_suspect(A2, harness.now_ms)
+    assert harness.selector.is_suspect(A1, harness.now_ms), (
+        "the silent one itself is still left alone"
+    )
 
 
-def test_with_both_sites_silent_every_address_is_tried_in_turn() -> None:
-    play = Play(both_sites())
-    asked = [play.next_send(AttemptFailed(timed_out=True)).endpoint for _ in range(6)]
-    assert asked == [B1, A2, B2, A3, B3, A1]
+def test_every_node_is_tried_in_turn_if_both_sites_time_out() -> None:
+    harness = RetryHarness(both_sites())
+    tried = [harness.next_send(AttemptFailed(timed_out=True)).endpoint for _ in range(6)]
+    assert tried == [B1, A2, B2, A3, B3, A1]
 
 
 # --- a leader that cannot be reached from here ---------------------------------------------------
 
 
-def relayed(selector: EndpointSelector | None = None, took_ms: float = 10) -> Play:
-    """A terminal whose leader, A1, was silent, and to which another node has relayed."""
-    play = Play(selector or both_sites(answered=A1), random=full)
-    assert play.next_send(AttemptFailed(timed_out=True), after_ms=500) == Send(B1, 2, 500)
-    assert play.give(AttemptFailed(leader_endpoint=A1)) == Send(B1, 3, 500, relay=True)
-    assert play.give(Responded(), after_ms=took_ms) is None
-    return play
+def relayed(selector: EndpointSelector | None = None, took_ms: float = 10) -> RetryHarness:
+    """Return a terminal whose leader A1 timed out, and whose request B1 then relayed."""
+    harness = RetryHarness(selector or both_sites(responder=A1), random=max_jitter)
+    assert harness.next_send(AttemptFailed(timed_out=True), after_ms=500) == Send(B1, 2, 500)
+    assert harness.step(AttemptFailed(leader_endpoint=A1)) == Send(B1, 3, 500, relay=True)
+    assert harness.step(Responded(), after_ms=took_ms) is None
+    return harness
 
 
-def later(play: Play, after_ms: float) -> Play:
-    """The same terminal's next request."""
-    return Play(play.selector, play.random, play.now_ms + after_ms)
+def next_request(harness: RetryHarness, after_ms: float) -> RetryHarness:
+    """Start the same terminal's next request."""
+    return RetryHarness(harness.selector, harness.random, harness.now_ms + after_ms)
 
 
 @pytest.mark.parametrize(
     "lost", [AttemptFailed(timed_out=True), AttemptFailed(disconnected=True)], ids=["silent", "cut"]
 )
-def test_C4_who_names_a_leader_that_was_not_reached_is_asked_to_relay_at_once(
+def test_C4_node_that_hints_at_an_unreachable_leader_is_asked_to_relay_at_once(
     lost: AttemptFailed,
 ) -> None:
-    play = Play(both_sites(answered=A1), random=full)
-    other = play.next_send(lost, after_ms=500).endpoint
-    assert play.give(AttemptFailed(leader_endpoint=A1)) == Send(other, 3, 500, relay=True)
+    harness = RetryHarness(both_sites(responder=A1), random=max_jitter)
+    other = harness.next_send(lost, after_ms=500).endpoint
+    assert harness.step(AttemptFailed(leader_endpoint=A1)) == Send(other, 3, 500, relay=True)
 
 
-def test_C4_where_a_relayed_answer_takes_as_long_the_leader_is_asked_itself() -> None:
-    first = later(relayed(took_ms=300), 0).first
+def test_C4_client_returns_to_the_leader_if_the_relayed_response_is_slow_too() -> None:
+    first = next_request(relayed(took_ms=300), 0).first
     assert isinstance(first, Send)
     assert (first.endpoint, first.relay) == (A1, False)
 
 
-def test_C4_after_a_relay_in_vain_another_node_is_asked_or_this_one_if_it_leads_by_now() -> None:
+def test_C4_failed_relay_moves_to_the_next_node_unless_the_relay_is_now_leader() -> None:
     for leads, after in (("", B2), (B1, B1)):
-        play = Play(both_sites(answered=A1))
-        play.next_send(AttemptFailed(timed_out=True), after_ms=500)
-        assert play.give(AttemptFailed(leader_endpoint=A1)) == Send(B1, 3, 500, relay=True)
-        assert play.next_send(AttemptFailed(leader_endpoint=leads), after_ms=400) == Send(
+        harness = RetryHarness(both_sites(responder=A1))
+        harness.next_send(AttemptFailed(timed_out=True), after_ms=500)
+        assert harness.step(AttemptFailed(leader_endpoint=A1)) == Send(B1, 3, 500, relay=True)
+        assert harness.next_send(AttemptFailed(leader_endpoint=leads), after_ms=400) == Send(
             after, 4, 500
         )
 
 
-def test_C4_where_relaying_has_worked_it_is_asked_for_first() -> None:
-    play = relayed()
+def test_C4_later_requests_start_at_the_relay_that_succeeded() -> None:
+    harness = relayed()
     for after_ms in (0, 1_500, 1_490):
-        play = later(play, after_ms)
-        assert play.first == Send(B1, 1, 500, relay=True)
-        play.give(Responded())
+        harness = next_request(harness, after_ms)
+        assert harness.first == Send(B1, 1, 500, relay=True)
+        harness.step(Responded())
 
 
-def test_C4_after_a_while_the_leader_itself_is_tried_again() -> None:
-    healed = later(relayed(), POLICY.relay_ms)
+def test_C4_leader_is_tried_directly_again_after_the_relay_period() -> None:
+    healed = next_request(relayed(), POLICY.relay_ms)
     assert healed.first == Send(B1, 1, 500)
-    assert healed.give(AttemptFailed(leader_endpoint=A1)) == Send(A1, 2, 500)
-    healed.give(Responded())
-    assert later(healed, 0).first == Send(A1, 1, 500)
+    assert healed.step(AttemptFailed(leader_endpoint=A1)) == Send(A1, 2, 500)
+    healed.step(Responded())
+    assert next_request(healed, 0).first == Send(A1, 1, 500)
 
 
-def test_C4_a_leader_that_is_still_not_reached_is_relayed_to_again() -> None:
-    still = later(relayed(), POLICY.relay_ms)
-    still.give(AttemptFailed(leader_endpoint=A1))
+def test_C4_relaying_resumes_if_the_leader_is_still_unreachable() -> None:
+    still = next_request(relayed(), POLICY.relay_ms)
+    still.step(AttemptFailed(leader_endpoint=A1))
     other = still.next_send(AttemptFailed(timed_out=True), after_ms=500)
     assert SITES[other.endpoint] == "b"
-    send = still.give(AttemptFailed(leader_endpoint=A1))
+    send = still.step(AttemptFailed(leader_endpoint=A1))
     assert send == Send(other.endpoint, 4, 500, relay=True)
-    still.give(Responded())
-    assert later(still, 2_990).first == Send(other.endpoint, 1, 500, relay=True)
+    still.step(Responded())
+    assert next_request(still, 2_990).first == Send(other.endpoint, 1, 500, relay=True)
 
 
 def test_C4_a_new_leader_ends_the_relaying() -> None:
-    play = later(relayed(), 100)
-    assert play.give(AttemptFailed(leader_endpoint=B2)) == Send(B2, 2, 500)
-    play.give(Responded())
-    assert later(play, 0).first == Send(B2, 1, 500)
+    harness = next_request(relayed(), 100)
+    assert harness.step(AttemptFailed(leader_endpoint=B2)) == Send(B2, 2, 500)
+    harness.step(Responded())
+    assert next_request(harness, 0).first == Send(B2, 1, 500)
 
 
 # --- several paths to a node ----------------------------------------------------------------------
@@ -346,25 +354,25 @@ A1_FIRST, A1_SECOND = "a1-1:1", "a1-2:1"
 PATHS = {A1: (A1_FIRST, A1_SECOND), A2: ("a2-1:1", "a2-2:1")}
 
 
-def with_paths(answered: str = A1) -> EndpointSelector:
+def with_paths(responder: str = A1) -> EndpointSelector:
     selector = EndpointSelector.create((A1, A2, A3, B1, B2, B3), 0, SITES, PATHS)
-    selector.preferred = selector.last_responder = answered
+    selector.preferred = selector.last_responder = responder
     return selector
 
 
-def test_a_silent_path_is_left_for_another_one_to_the_same_node() -> None:
-    play = Play(with_paths(), random=full)
-    assert play.first == Send(A1, 1, 500)
+def test_timeout_on_one_path_switches_to_another_path_to_the_same_node() -> None:
+    harness = RetryHarness(with_paths(), random=max_jitter)
+    assert harness.first == Send(A1, 1, 500)
     # The other site is asked first: it would know of a new leader. It names the same one.
-    assert play.next_send(AttemptFailed(timed_out=True), after_ms=500).endpoint == B1
+    assert harness.next_send(AttemptFailed(timed_out=True), after_ms=500).endpoint == B1
     again = Send(A1, 3, 500, A1_SECOND)
-    assert play.give(AttemptFailed(leader_endpoint=A1)) == again
+    assert harness.step(AttemptFailed(leader_endpoint=A1)) == again
     assert again.address == A1_SECOND
-    play.give(Responded())
-    assert Play(play.selector).first == Send(A1, 1, 500, A1_SECOND)
+    harness.step(Responded())
+    assert RetryHarness(harness.selector).first == Send(A1, 1, 500, A1_SECOND)
 
 
-def test_what_one_node_has_taught_holds_for_its_site() -> None:
+def test_path_that_works_for_one_node_is_preferred_for_its_whole_site() -> None:
     selector = with_paths()
     selector.record_path_failure(A1, A1)
     assert (selector.address(A1), selector.address(A2)) == (A1_SECOND, A2)
@@ -384,26 +392,26 @@ def test_all_paths_of_a_node_are_tried_in_turn() -> None:
 
 
 def test_C4_several_paths_are_tried_before_another_node_is_asked_to_relay() -> None:
-    play = Play(with_paths(), random=full)
-    play.next_send(AttemptFailed(disconnected=True))
-    assert play.give(AttemptFailed(leader_endpoint=A1)) == Send(A1, 3, 500, A1_SECOND)
-    other = play.next_send(AttemptFailed(disconnected=True)).endpoint
+    harness = RetryHarness(with_paths(), random=max_jitter)
+    harness.next_send(AttemptFailed(disconnected=True))
+    assert harness.step(AttemptFailed(leader_endpoint=A1)) == Send(A1, 3, 500, A1_SECOND)
+    other = harness.next_send(AttemptFailed(disconnected=True)).endpoint
     assert other != A1
-    assert play.give(AttemptFailed(leader_endpoint=A1)) == Send(other, 5, 500, relay=True)
+    assert harness.step(AttemptFailed(leader_endpoint=A1)) == Send(other, 5, 500, relay=True)
 
 
-def test_a_node_that_is_silent_over_two_paths_is_doubted_with_its_site() -> None:
-    play = Play(with_paths(), random=full)
-    play.next_send(AttemptFailed(timed_out=True), after_ms=500)
-    assert not play.selector.is_site_suspect(A2, play.now_ms)
-    play.give(AttemptFailed(leader_endpoint=A1))
-    play.next_send(AttemptFailed(timed_out=True), after_ms=500)
-    assert play.selector.is_suspect(A1, play.now_ms)
-    assert play.selector.is_site_suspect(A2, play.now_ms)
+def test_timeouts_on_two_paths_make_the_node_and_its_site_suspect() -> None:
+    harness = RetryHarness(with_paths(), random=max_jitter)
+    harness.next_send(AttemptFailed(timed_out=True), after_ms=500)
+    assert not harness.selector.is_site_suspect(A2, harness.now_ms)
+    harness.step(AttemptFailed(leader_endpoint=A1))
+    harness.next_send(AttemptFailed(timed_out=True), after_ms=500)
+    assert harness.selector.is_suspect(A1, harness.now_ms)
+    assert harness.selector.is_site_suspect(A2, harness.now_ms)
 
 
-def test_a_broken_connection_is_followed_by_another_path_without_doubt() -> None:
-    play = Play(with_paths(), random=full)
-    play.next_send(AttemptFailed(disconnected=True))
-    assert not play.selector.is_suspect(A1, play.now_ms)
-    assert play.give(AttemptFailed(leader_endpoint=A1)) == Send(A1, 3, 500, A1_SECOND)
+def test_disconnect_switches_to_another_path_without_suspecting_the_node() -> None:
+    harness = RetryHarness(with_paths(), random=max_jitter)
+    harness.next_send(AttemptFailed(disconnected=True))
+    assert not harness.selector.is_suspect(A1, harness.now_ms)
+    assert harness.step(AttemptFailed(leader_endpoint=A1)) == Send(A1, 3, 500, A1_SECOND)

@@ -24,17 +24,17 @@ def parse(text):
     return parse_stages([("other", b"x"), (TIMING_KEY, text)])
 
 
-def test_trailer_is_parsed():
+def test_stage_timing_trailer_is_parsed():
     assert parse(VALID) == NodeStages("a1", 1.5, 2, 0.25, 1, 0.5)
     assert parse("node=%E6%9D%B1,queue=1,commit=2,apply=3,later=x") == NodeStages("東", 1, 2, 3)
 
 
 @pytest.mark.parametrize("value", ["", "nan", "inf", "-1", "1ms"])
-def test_trailer_with_an_invalid_duration_is_ignored(value):
+def test_stage_timing_trailer_with_an_invalid_duration_is_ignored(value):
     assert parse(VALID.replace("1.5", value)) is None
 
 
-def test_damaged_trailer_never_raises():
+def test_damaged_stage_timing_trailer_never_raises():
     rng = random.Random(1)
     for _ in range(2000):
         start = rng.randrange(len(VALID))

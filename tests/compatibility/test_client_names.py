@@ -12,12 +12,12 @@ from loadtest.client.transport import Lines, carry, monotonic_ms
 from loadtest.client.wire import weigh
 
 from loadtest.client.request import Request, Type
-from tests.loadtest.fake_centre import FakeCentre
+from tests.loadtest.fake_api import FakeSettlementApi
 
 
 def test_a_payment_is_sent_with_the_old_arguments():
-    with FakeCentre(leader=1) as centre, Lines() as lines:
-        compass = Directory(centre.endpoints).compass()
+    with FakeSettlementApi(leader=1) as fake_api, Lines() as lines:
+        compass = Directory(fake_api.endpoints).compass()
         asking = Asking(
             ask="T1/1",
             request=Request("M1", "T1", 20261123, 1, type=Type.SALE),
@@ -29,7 +29,7 @@ def test_a_payment_is_sent_with_the_old_arguments():
         carry(asking=asking, lines=lines, heard=lambda asking: None)
     assert (asking.ask, asking.over, asking.word.answer.response_code) == ("T1/1", True, "00")
     assert isinstance(compass, Compass)
-    assert compass.led == centre.endpoints[1]
+    assert compass.led == fake_api.endpoints[1]
 
 
 def test_old_value_classes_compare_match_copy_and_pickle():
@@ -67,12 +67,12 @@ def test_an_override_of_send_sees_every_attempt():
             attempts.append(send.attempt)
             return super().send(asking=asking, send=send, within_ms=within_ms)
 
-    with FakeCentre(leader=1) as centre, Traced() as lines:
+    with FakeSettlementApi(leader=1) as fake_api, Traced() as lines:
         asking = Asking(
             "T1/1",
             Request("M1", "T1", 20261123, 1, type=Type.SALE),
             intended_ms=0,
-            compass=Compass.fresh(centre.endpoints),
+            compass=Compass.fresh(fake_api.endpoints),
             manner=Manner(),
             around=Surroundings(monotonic_ms, random.random, lambda line: None),
         )

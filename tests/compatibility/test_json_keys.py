@@ -15,7 +15,7 @@ from tests.deploy.cli.test_site_cli import audited
 from tests.deploy.fakes import FakeReplica, serving
 from tests.deploy.operations.test_status import both, seen
 from tests.loadtest.bench.test_bench import comparison
-from tests.loadtest.conftest import centre, shop  # noqa: F401
+from tests.loadtest.conftest import cli_harness, fake_api  # noqa: F401
 
 KEYED_BY_NAME = ("status .nodes", ".rounds")
 DATA_AS_KEYS = ("files", "pairs", "refused_why", "rules", "totals", "unknown_resolved")
@@ -53,8 +53,8 @@ def current_output(folder):
     }
 
 
-def test_json_output_keeps_every_released_key(shop, tmp_path):  # noqa: F811
-    output = {"pay": shop.run("pay", "--json").stdout, **current_output(tmp_path)}
+def test_json_output_keeps_every_released_key(cli_harness, tmp_path):  # noqa: F811
+    output = {"pay": cli_harness.run("pay", "--json").stdout, **current_output(tmp_path)}
     current = {
         path for name, text in output.items() for path in key_paths(json.loads(text), f"{name} ")
     }

@@ -10,21 +10,23 @@ import pytest
 from loadtest.drills import record
 from loadtest.reports.build import build
 from loadtest.reports.model import DrillReport
-from tests.loadtest.fake_centre import FakeCentre, Shop
+from tests.loadtest.fake_api import CliHarness, FakeSettlementApi
 from tests.loadtest.sample_drill import write_sample_drill
 
 
 @pytest.fixture
-def centre() -> Iterator[FakeCentre]:
-    with FakeCentre() as centre:
-        yield centre
+def fake_api() -> Iterator[FakeSettlementApi]:
+    with FakeSettlementApi() as fake_api:
+        yield fake_api
 
 
 @pytest.fixture
-def shop(centre: FakeCentre, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Shop:
+def cli_harness(
+    fake_api: FakeSettlementApi, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> CliHarness:
     for module in ("loadtest.cli.load", "deploy.cli.pay"):
         monkeypatch.setattr(f"{module}.STATE", tmp_path)
-    return Shop(centre, tmp_path)
+    return CliHarness(fake_api, tmp_path)
 
 
 @pytest.fixture(scope="session")

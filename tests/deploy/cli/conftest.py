@@ -1,3 +1,3 @@
 """The payment commands use the same fake server as the load tests."""
 
-from tests.loadtest.conftest import centre, shop  # noqa: F401
+from tests.loadtest.conftest import cli_harness, fake_api  # noqa: F401

@@ -18,25 +18,25 @@ from loadtest.client import history_file
 from loadtest.client.request import JST, Request, Type
 from node.api import errors
 from node.ledger.admission import Refusal, RefusalKind
-from tests.loadtest.fake_centre import FakeCentre, Shop
+from tests.loadtest.fake_api import CliHarness, FakeSettlementApi
 
 
-def test_approved_payment_prints_a_receipt_and_is_journaled(shop: Shop) -> None:
-    done = shop.run("pay", "--amount", "1200", "--last4", "4242")
+def test_approved_payment_prints_a_receipt_and_is_journaled(cli_harness: CliHarness) -> None:
+    done = cli_harness.run("pay", "--amount", "1200", "--last4", "4242")
     assert done.exit_code == 0
     assert "APPROVED\n" in done.output
     assert "¥1,200" in done.output
-    told = history_file.read([shop.home / "terminals" / "T0001.ndjson"])
+    told = history_file.read([cli_harness.home / "terminals" / "T0001.ndjson"])
     assert [intent.request.stan for intent in told.intents] == [1]
-    assert list(shop.centre.ledger) == [told.intents[0].key]
+    assert list(cli_harness.api.ledger) == [told.intents[0].key]
 
 
-def test_each_payment_gets_an_unused_stan_unless_one_is_given(shop: Shop) -> None:
+def test_each_payment_gets_an_unused_stan_unless_one_is_given(cli_harness: CliHarness) -> None:
     """After the highest number come those that are free on that date."""
 
     def pays_anew(date: str, *stan: str) -> bool:
         options = ("--date", date, *(("--stan", *stan) if stan else ()))
-        return "the first answer again" not in shop.run("pay", *options).output
+        return "the first answer again" not in cli_harness.run("pay", *options).output
 
     assert pays_anew("20261123")
     assert pays_anew("20261123")
@@ -45,7 +45,7 @@ def test_each_payment_gets_an_unused_stan_unless_one_is_given(shop: Shop) -> Non
     assert pays_anew("20261123")
     assert pays_anew("20261124", "1")
     assert pays_anew("20261123")
-    assert [key[6:21] for key in shop.centre.ledger] == [
+    assert [key[6:21] for key in cli_harness.api.ledger] == [
         "20261123.000001",
         "20261123.000002",
         "20261123.999999",
@@ -83,65 +83,69 @@ def test_each_payment_gets_an_unused_stan_unless_one_is_given(shop: Shop) -> Non
     ],
 )
 def test_each_payment_outcome_has_its_own_exit_code(
-    shop: Shop, arguments: tuple[str, ...], status: int, words: str
+    cli_harness: CliHarness, arguments: tuple[str, ...], status: int, words: str
 ) -> None:
-    done = shop.run("pay", *arguments)
+    done = cli_harness.run("pay", *arguments)
     assert done.exit_code == status
     assert words in done.output
 
 
-def test_timeout_prints_a_fault_slip_with_retry_instructions(shop: Shop) -> None:
-    shop.centre.leader = None
-    done = shop.run("pay", "--deadline", "0.3")
+def test_timeout_prints_a_fault_slip_with_retry_instructions(cli_harness: CliHarness) -> None:
+    cli_harness.api.leader = None
+    done = cli_harness.run("pay", "--deadline", "0.3")
     assert done.exit_code == 3
     assert "FAULT SLIP" in done.output
     assert "Retry it with the same key" in done.output  # nothing retries after `pay` exits
     assert "kessai inquire T0001." in done.output
-    shop.centre.leader = 1
-    assert shop.run("pay", "--stan", "1").exit_code == 0
+    cli_harness.api.leader = 1
+    assert cli_harness.run("pay", "--stan", "1").exit_code == 0
 
 
-def test_reversing_a_timed_out_payment_charges_nothing_and_is_idempotent(shop: Shop) -> None:
-    shop.centre.leader = None
-    told = shop.run("pay", "--amount", "12800", "--deadline", "0.3").output
+def test_reversing_a_timed_out_payment_charges_nothing_and_is_idempotent(
+    cli_harness: CliHarness,
+) -> None:
+    cli_harness.api.leader = None
+    told = cli_harness.run("pay", "--amount", "12800", "--deadline", "0.3").output
     (key,) = re.findall("kessai reverse (.*)", told)
-    shop.centre.leader = 1
+    cli_harness.api.leader = 1
     for _ in range(2):
-        done = shop.run("reverse", key)
+        done = cli_harness.run("reverse", key)
         assert done.exit_code == 0
         assert "NOT CHARGED" in done.output
         assert "reversal  ¥12,800" in done.output
-    assert [each.endswith(".0400") for each in shop.centre.ledger] == [True]
-    (closed,) = re.findall("key (.*)", shop.run("pay", "--close").output)
+    assert [each.endswith(".0400") for each in cli_harness.api.ledger] == [True]
+    (closed,) = re.findall("key (.*)", cli_harness.run("pay", "--close").output)
     for no_payment in (closed, "T0001.20261123.000001.0200"):
-        assert "is not a reversible payment in" in shop.run("reverse", no_payment).output
+        assert "is not a reversible payment in" in cli_harness.run("reverse", no_payment).output
 
 
-def test_an_inquiry_in_japanese_has_no_english(shop: Shop) -> None:
-    key = json.loads(shop.run("pay", "--json").output)["key"]
-    found = shop.run("inquire", key, "--lang=ja").output
-    absent = shop.run("inquire", "T9.20261123.000001.0200", "--lang=ja").output
+def test_an_inquiry_in_japanese_has_no_english(cli_harness: CliHarness) -> None:
+    key = json.loads(cli_harness.run("pay", "--json").output)["key"]
+    found = cli_harness.run("inquire", key, "--lang=ja").output
+    absent = cli_harness.run("inquire", "T9.20261123.000001.0200", "--lang=ja").output
     assert "承認、現在は" in found
     assert "元帳にありません" in absent
     assert not re.search("[a-z]{2}", found + absent)
 
 
-def test_inquire_finds_a_settled_payment_and_reports_an_unknown_key(shop: Shop) -> None:
-    paid = json.loads(shop.run("pay", "--json").output)
-    found = shop.run("inquire", paid["key"] + " \r")
+def test_inquire_finds_a_settled_payment_and_reports_an_unknown_key(
+    cli_harness: CliHarness,
+) -> None:
+    paid = json.loads(cli_harness.run("pay", "--json").output)
+    found = cli_harness.run("inquire", paid["key"] + " \r")
     assert found.exit_code == 0
     assert "approved, now" in found.output
-    assert json.loads(shop.run("inquire", "--json", paid["key"]).output)["reply"]["rrn"]
-    absent = shop.run("inquire", "T9.20261123.000001.0200")
+    assert json.loads(cli_harness.run("inquire", "--json", paid["key"]).output)["reply"]["rrn"]
+    absent = cli_harness.run("inquire", "T9.20261123.000001.0200")
     assert absent.exit_code == 1
     assert "is not in the ledger" in absent.output
 
 
 def test_pay_and_inquire_exit_with_2_when_no_node_is_reachable(tmp_path: Path) -> None:
-    with FakeCentre() as gone:
-        shop = Shop(gone, tmp_path)
+    with FakeSettlementApi() as gone:
+        cli_harness = CliHarness(gone, tmp_path)
     for command in (["pay"], ["inquire", "T0001.20261123.000001.0200"]):
-        done = shop.run(*command)
+        done = cli_harness.run(*command)
         assert done.exit_code == 2
         assert done.output == "Error: no node of fake is reachable: `kessai up` starts it again\n"
 
@@ -157,80 +161,80 @@ def clock(monkeypatch):
 
 
 @pytest.mark.parametrize("follows_advice", [True, False])
-def test_a_retry_after_midnight_uses_the_original_key(shop, clock, follows_advice):
-    shop.centre.drop_answers = 1000
-    slip = shop.run("pay", "--deadline", "0.2").output
+def test_a_retry_after_midnight_uses_the_original_key(cli_harness, clock, follows_advice):
+    cli_harness.api.drop_responses = 1000
+    slip = cli_harness.run("pay", "--deadline", "0.2").output
     (advice,) = re.findall("the same command with (.*)", slip)
     assert advice == "--date 20261123 --stan 1"
-    shop.centre.drop_answers = 0
+    cli_harness.api.drop_responses = 0
     clock.now += datetime.timedelta(seconds=30)
     retry = (advice if follows_advice else "--stan 1").split()
-    assert shop.run("pay", *retry).exit_code == 0
-    assert shop.run("pay", *retry).exit_code == (0 if follows_advice else 2)
-    assert list(shop.centre.ledger) == ["T0001.20261123.000001.0200"]
+    assert cli_harness.run("pay", *retry).exit_code == 0
+    assert cli_harness.run("pay", *retry).exit_code == (0 if follows_advice else 2)
+    assert list(cli_harness.api.ledger) == ["T0001.20261123.000001.0200"]
 
 
-def test_a_script_can_use_the_same_stan_every_day(shop, clock):
+def test_a_script_can_use_the_same_stan_every_day(cli_harness, clock):
     for _ in range(2):
-        shop.run("pay", "--stan", "1")
+        cli_harness.run("pay", "--stan", "1")
         clock.now += datetime.timedelta(days=1)
-    assert len(shop.centre.ledger) == 2
+    assert len(cli_harness.api.ledger) == 2
 
 
-def time_out(shop):
-    shop.centre.drop_answers = 1000
-    assert shop.run("pay", "--stan", "1", "--deadline", "0.2").exit_code == 3
-    shop.centre.drop_answers = 0
+def time_out(cli_harness):
+    cli_harness.api.drop_responses = 1000
+    assert cli_harness.run("pay", "--stan", "1", "--deadline", "0.2").exit_code == 3
+    cli_harness.api.drop_responses = 0
 
 
-def test_the_stan_of_a_reversed_payment_is_a_new_sale_on_the_next_day(shop, clock):
-    time_out(shop)
-    assert shop.run("reverse", "T0001.20261123.000001.0200").exit_code == 0
+def test_the_stan_of_a_reversed_payment_is_a_new_sale_on_the_next_day(cli_harness, clock):
+    time_out(cli_harness)
+    assert cli_harness.run("reverse", "T0001.20261123.000001.0200").exit_code == 0
     clock.now += datetime.timedelta(days=1)
-    assert shop.run("pay", "--stan", "1").exit_code == 0
-    assert "T0001.20261124.000001.0200" in shop.centre.ledger
+    assert cli_harness.run("pay", "--stan", "1").exit_code == 0
+    assert "T0001.20261124.000001.0200" in cli_harness.api.ledger
 
 
 @pytest.mark.parametrize(("resolved", "days"), [(True, 1), (False, 3)])
 def test_reused_stan_that_may_be_a_new_sale_does_not_replay_an_earlier_approval(
-    shop, clock, resolved, days
+    cli_harness, clock, resolved, days
 ):
-    time_out(shop)
+    time_out(cli_harness)
     if resolved:
-        assert shop.run("pay", "--stan", "1").exit_code == 0
+        assert cli_harness.run("pay", "--stan", "1").exit_code == 0
     clock.now += datetime.timedelta(days=days)
-    done = shop.run("pay", "--stan", "1")
+    done = cli_harness.run("pay", "--stan", "1")
     assert done.exit_code == 2
     retry, new = re.findall(r"--date (\d+)", done.output)
     assert retry == "20261123"
-    assert shop.run("pay", "--stan", "1", "--date", new).exit_code == 0
-    assert f"T0001.{20261123 + days}.000001.0200" in shop.centre.ledger
+    assert cli_harness.run("pay", "--stan", "1", "--date", new).exit_code == 0
+    assert f"T0001.{20261123 + days}.000001.0200" in cli_harness.api.ledger
 
 
-def test_an_interrupted_payment_is_unknown_and_says_how_to_retry(shop, clock, monkeypatch):
+def test_an_interrupted_payment_is_unknown_and_says_how_to_retry(cli_harness, clock, monkeypatch):
     def interrupt(*args, **kwargs):
         raise KeyboardInterrupt
 
     monkeypatch.setattr(pay, "run_call", interrupt)
-    done = shop.run("pay")
+    done = cli_harness.run("pay")
     assert done.exit_code == 3
     assert "--date 20261123 --stan 1" in done.output
 
 
-def test_reverse_skips_a_rejected_request_under_the_same_key(shop, clock):
+def test_reverse_skips_a_rejected_request_under_the_same_key(cli_harness, clock):
     rejected = Request(
         "SHOP-0001", "T0001", 20261123, 7, service=1, type=Type.SALE, amount_minor=-1
     )
-    TerminalJournal(shop.home / "terminals" / "T0001.ndjson").begin(rejected)
-    assert shop.run("pay", "--stan", "7", "--amount", "1200").exit_code == 0
-    assert shop.run("pay", "--stan", "7", "--amount", "1300").exit_code == 2
-    done = shop.run("reverse", f"{rejected.key}\r")
+    TerminalJournal(cli_harness.home / "terminals" / "T0001.ndjson").begin(rejected)
+    assert cli_harness.run("pay", "--stan", "7", "--amount", "1200").exit_code == 0
+    assert cli_harness.run("pay", "--stan", "7", "--amount", "1300").exit_code == 2
+    done = cli_harness.run("reverse", f"{rejected.key}\r")
     assert done.exit_code == 0
     assert "¥1,200" in done.output
 
 
 @pytest.mark.parametrize("number", ["4111111111111111", "４１１１ー１１１１ー１１１１ー１１１１"])
-def test_a_card_number_is_not_stored_sent_or_printed(shop, number):
+def test_a_card_number_is_not_stored_sent_or_printed(cli_harness, number):
     options = ("card", "memo", "brand", "last4", "original", "merchant", "terminal", "dcc")
     inquiry = ("inquire", "T1.20261123.000001.0200", "--merchant")
     for command in (
@@ -239,55 +243,57 @@ def test_a_card_number_is_not_stored_sent_or_printed(shop, number):
         ("reverse",),
         inquiry,
     ):
-        done = shop.run(*command, number)
+        done = cli_harness.run(*command, number)
         assert done.exit_code == 2, command
         assert not re.search("1111|１１１１", done.output)
-    assert not (shop.home / "terminals").exists()
-    assert not shop.centre.asked
+    assert not (cli_harness.home / "terminals").exists()
+    assert not cli_harness.api.received
 
 
 @pytest.mark.parametrize(("options", "service"), [((), 0), (("-s", "e-money"), pb.SERVICE_E_MONEY)])
-def test_daily_close_covers_the_given_service_or_all_services(shop, options, service):
-    shop.run("pay", "--close", *options)
-    (sent,) = shop.centre.contents.values()
+def test_daily_close_covers_the_given_service_or_all_services(cli_harness, options, service):
+    cli_harness.run("pay", "--close", *options)
+    (sent,) = cli_harness.api.contents.values()
     assert pb.CloseRequest.FromString(sent).service == service
 
 
-def test_points_earned_on_a_receipt_get_their_own_idempotency_key(shop, clock):
-    receipt = json.loads(shop.run("pay", "--json").output)["key"]
-    assert shop.run("pay", "-s", "point", "-y", "earn", "--original", receipt).exit_code == 0
-    sent = shop.centre.contents["T0001.20261123.000002.0200"]
+def test_points_earned_on_a_receipt_get_their_own_idempotency_key(cli_harness, clock):
+    receipt = json.loads(cli_harness.run("pay", "--json").output)["key"]
+    assert cli_harness.run("pay", "-s", "point", "-y", "earn", "--original", receipt).exit_code == 0
+    sent = cli_harness.api.contents["T0001.20261123.000002.0200"]
     assert pb.SettleRequest.FromString(sent).original_key == receipt
 
 
-def test_json_has_enum_names_beside_their_numbers(shop):
-    reply = json.loads(shop.run("pay", "--json").output)["reply"]
+def test_json_has_enum_names_beside_their_numbers(cli_harness):
+    reply = json.loads(cli_harness.run("pay", "--json").output)["reply"]
     assert (reply["outcome"], reply["outcome_name"]) == (1, "APPROVED")
     assert (reply["state"], reply["state_name"]) == (2, "CAPTURED")
-    refused = json.loads(shop.run("pay", "--json", "--amount", "0").output)
+    refused = json.loads(cli_harness.run("pay", "--json", "--amount", "0").output)
     assert (refused["result"], refused["code"]) == ("refused", "INVALID_ARGUMENT")
 
 
-def test_nothing_is_sent_if_the_journal_cannot_be_written(shop):
-    (shop.home / "terminals" / "T0001.ndjson").mkdir(parents=True)
-    done = shop.run("pay")
-    assert (done.exit_code, shop.centre.asked) == (2, [])
+def test_nothing_is_sent_if_the_journal_cannot_be_written(cli_harness):
+    (cli_harness.home / "terminals" / "T0001.ndjson").mkdir(parents=True)
+    done = cli_harness.run("pay")
+    assert (done.exit_code, cli_harness.api.received) == (2, [])
     assert "T0001.ndjson: Is a directory" in done.output
 
 
-def test_an_approval_is_shown_even_if_it_cannot_be_journaled(shop, monkeypatch):
+def test_an_approval_is_shown_even_if_it_cannot_be_journaled(cli_harness, monkeypatch):
     def fail(journal, line):
         raise JournalError("disk full")
 
     monkeypatch.setattr(TerminalJournal, "record", fail)
-    done = shop.run("pay")
+    done = cli_harness.run("pay")
     assert done.exit_code == 0
     assert "not journaled: disk full" in done.output
 
 
-def test_refund_in_doubt_stays_unknown_while_its_capture_is_pending(shop: Shop) -> None:
+def test_refund_in_doubt_stays_unknown_while_its_capture_is_pending(
+    cli_harness: CliHarness,
+) -> None:
     hold = "T0001.20261123.000001.0100"
-    journal = TerminalJournal(shop.home / "terminals" / "T0001.ndjson")
+    journal = TerminalJournal(cli_harness.home / "terminals" / "T0001.ndjson")
     journal.begin(Request("SHOP-0001", "T0001", 20261123, 2, type=Type.CAPTURE, original_key=hold))
     failures = [ConnectionResetError()]
 
@@ -295,7 +301,7 @@ def test_refund_in_doubt_stays_unknown_while_its_capture_is_pending(shop: Shop) 
         wrong_state = Refusal(RefusalKind.WRONG_STATE, "original_key", "the original is AUTHORISED")
         raise failures.pop() if failures else errors.Refused(errors.of_refusal(wrong_state))
 
-    shop.centre.settle = settle
+    cli_harness.api.settle = settle
     refund = ("pay", "--type", "refund", "--original", hold, "--date", "20261123", "--stan")
-    assert [shop.run(*refund, stan).exit_code for stan in "334"] == [3, 3, 2]
+    assert [cli_harness.run(*refund, stan).exit_code for stan in "334"] == [3, 3, 2]
     assert [each.stan for each in journal.pending()] == [2, 3]

@@ -27,7 +27,7 @@ from node.engine import NoQuorum, NotLeader, OutcomeUnknown
 from node.ledger.admission import Refusal, RefusalKind
 from node.ledger.validation import FieldProblem
 from tests.deploy import small
-from tests.loadtest.fake_centre import FakeCentre
+from tests.loadtest.fake_api import FakeSettlementApi
 
 POLICY = RetryPolicy(attempt_timeout_ms=300, deadline_ms=900, backoff_base_ms=5, backoff_cap_ms=40)
 
@@ -46,7 +46,7 @@ def sale(stan: int = 1, amount: int = 1200, token: str = "tok") -> Request:
 
 
 def settle(
-    centre: FakeCentre,
+    fake_api: FakeSettlementApi,
     request: Request,
     *,
     first: int = 0,
@@ -60,7 +60,7 @@ def settle(
         "T1/0",
         request,
         intended_ms=call_context.clock(),
-        selector=EndpointSelector.create(centre.endpoints, first),
+        selector=EndpointSelector.create(fake_api.endpoints, first),
         policy=POLICY,
         context=call_context,
     )
@@ -70,70 +70,74 @@ def settle(
     return call.last, lines
 
 
-def test_history_records_the_intent_before_the_approval(centre: FakeCentre) -> None:
-    heard, lines = settle(centre, sale())
+def test_history_records_the_intent_before_the_approval(fake_api: FakeSettlementApi) -> None:
+    heard, lines = settle(fake_api, sale())
     assert heard.result is Result.OK
     assert [type(line) for line in lines] == [Intent, ResultRecord]
     assert heard.reply is not None
     assert heard.reply.key == sale().key == "T1.20261123.000001.0200"
-    assert (heard.attempts, heard.endpoint) == (1, centre.endpoints[0])
+    assert (heard.attempts, heard.endpoint) == (1, fake_api.endpoints[0])
 
 
-def test_terminal_follows_a_followers_leader_hint(centre: FakeCentre) -> None:
-    heard, _ = settle(centre, sale(), first=2)
+def test_terminal_follows_a_followers_leader_hint(fake_api: FakeSettlementApi) -> None:
+    heard, _ = settle(fake_api, sale(), first=2)
     assert heard.result is Result.OK
-    assert (heard.attempts, heard.endpoint) == (2, centre.endpoints[0])
+    assert (heard.attempts, heard.endpoint) == (2, fake_api.endpoints[0])
 
 
-def test_request_is_retried_with_the_same_key_after_a_lost_response(centre: FakeCentre) -> None:
-    centre.drop_answers = 2
-    heard, lines = settle(centre, sale())
+def test_request_is_retried_with_the_same_key_after_a_lost_response(
+    fake_api: FakeSettlementApi,
+) -> None:
+    fake_api.drop_responses = 2
+    heard, lines = settle(fake_api, sale())
     assert heard.result is Result.OK
     assert heard.reply is not None
     assert heard.reply.replayed
-    assert {key for _, key in centre.asked} == {sale().key}
-    assert len(centre.ledger) == 1
+    assert {key for _, key in fake_api.received} == {sale().key}
+    assert len(fake_api.ledger) == 1
     assert len(lines) == 2
 
 
 def test_C4_unreachable_leader_responds_through_a_relaying_node(
-    centre: FakeCentre,
+    fake_api: FakeSettlementApi,
 ) -> None:
-    centre.silent, centre.relays = {0}, True
-    heard, _ = settle(centre, sale())
-    assert (heard.result, heard.endpoint) == (Result.OK, centre.endpoints[1])
-    assert centre.relayed == [(1, sale().key)]
+    fake_api.silent, fake_api.relays = {0}, True
+    heard, _ = settle(fake_api, sale())
+    assert (heard.result, heard.endpoint) == (Result.OK, fake_api.endpoints[1])
+    assert fake_api.relayed == [(1, sale().key)]
 
 
-def test_a_key_reused_with_other_content_is_refused(centre: FakeCentre) -> None:
-    settle(centre, sale())
-    heard, _ = settle(centre, sale(amount=7))
+def test_a_key_reused_with_other_content_is_refused(fake_api: FakeSettlementApi) -> None:
+    settle(fake_api, sale())
+    heard, _ = settle(fake_api, sale(amount=7))
     assert (heard.result, heard.code) == (Result.REFUSED, "ALREADY_EXISTS")
 
 
 def test_outage_past_the_deadline_records_an_unknown_result_and_then_resolves_it(
-    centre: FakeCentre,
+    fake_api: FakeSettlementApi,
 ) -> None:
-    centre.leader = None
+    fake_api.leader = None
     began = time.monotonic()
 
     def come_back() -> float:
-        if len(centre.asked) > 40 or time.monotonic() - began > 1.2:
-            centre.leader = 2
+        if len(fake_api.received) > 40 or time.monotonic() - began > 1.2:
+            fake_api.leader = 2
         return 0.9
 
-    _, lines = settle(centre, sale(), give_up_after_ms=10_000, chance=come_back)
+    _, lines = settle(fake_api, sale(), give_up_after_ms=10_000, chance=come_back)
     heard = [line for line in lines if isinstance(line, ResultRecord)]
     assert [line.result for line in heard] == [Result.UNKNOWN, Result.OK]
     assert heard[1].resolved == "same key: settled now"
 
 
-def test_terminal_sends_close_interim_total_and_inquiry_requests(centre: FakeCentre) -> None:
-    settle(centre, sale())
+def test_terminal_sends_close_interim_total_and_inquiry_requests(
+    fake_api: FakeSettlementApi,
+) -> None:
+    settle(fake_api, sale())
     at = ("SHOP-1", "T1", 20261123)
-    close, _ = settle(centre, Request(*at, stan=2, call=Call.CLOSE))
-    interim, _ = settle(centre, Request(*at, call=Call.INTERIM))
-    inquiry, _ = settle(centre, Request(*at, call=Call.INQUIRE, target=sale().key))
+    close, _ = settle(fake_api, Request(*at, stan=2, call=Call.CLOSE))
+    interim, _ = settle(fake_api, Request(*at, call=Call.INTERIM))
+    inquiry, _ = settle(fake_api, Request(*at, call=Call.INQUIRE, target=sale().key))
     assert close.result is Result.OK
     assert close.key.endswith(".0500")
     assert (interim.result, interim.reply) == (Result.READ, None)

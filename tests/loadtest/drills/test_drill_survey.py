@@ -23,7 +23,7 @@ from loadtest.drills.survey import (
 )
 from loadtest.evidence.events import ServicesProbed
 from loadtest.runs.watch import DrillFailed
-from tests.loadtest.fake_centre import FakeCentre
+from tests.loadtest.fake_api import FakeSettlementApi
 from tests.ports import free_addresses
 
 (UNREACHABLE,) = free_addresses(1)
@@ -43,10 +43,10 @@ def test_service_probes_cover_every_service_with_unique_keys_and_cards() -> None
 
 
 def test_all_seven_service_probes_are_sent_and_recorded_in_the_history(
-    centre: FakeCentre, tmp_path: Path
+    fake_api: FakeSettlementApi, tmp_path: Path
 ) -> None:
-    found = survey(tmp_path, Directory(centre.endpoints))
-    assert {key for _, key in centre.asked} == {each.key for each in SEVEN}
+    found = survey(tmp_path, Directory(fake_api.endpoints))
+    assert {key for _, key in fake_api.received} == {each.key for each in SEVEN}
     assert " ".join(found.offered) == "CREDIT UNIONPAY J_DEBIT E_MONEY POINT COUPON DCC"
     assert found.refused == ()
     assert min_services_available(tmp_path) == 7
@@ -55,15 +55,17 @@ def test_all_seven_service_probes_are_sent_and_recorded_in_the_history(
     assert history.unresolved() == ()
 
 
-def test_sell_and_reverse_reverses_every_test_payment(centre: FakeCentre, tmp_path: Path) -> None:
-    send = partial(send_batch, Directory(centre.endpoints))
+def test_sell_and_reverse_reverses_every_test_payment(
+    fake_api: FakeSettlementApi, tmp_path: Path
+) -> None:
+    send = partial(send_batch, Directory(fake_api.endpoints))
     assert sell_and_reverse(2, 20261123, tmp_path, send) == []
-    assert sum(key.endswith(".0400") for key in centre.ledger) == 7
+    assert sum(key.endswith(".0400") for key in fake_api.ledger) == 7
 
 
 def test_service_probes_use_an_alternate_path_if_the_main_address_is_down(tmp_path: Path) -> None:
-    with FakeCentre(doors=1) as centre:
-        nodes = Directory((UNREACHABLE,), paths={UNREACHABLE: centre.endpoints})
+    with FakeSettlementApi(node_count=1) as fake_api:
+        nodes = Directory((UNREACHABLE,), paths={UNREACHABLE: fake_api.endpoints})
         assert len(survey(tmp_path, nodes).offered) == 7
 
 

@@ -152,14 +152,14 @@ def test_stored_load_test_evidence_of_each_format_passes_verification(tmp_path, 
     assert (verified.holds, verified.now, len(verified.findings)) == (True, Ruling.PASS, 6)
 
 
-def test_a_replay_writes_json_junit_and_evidence(shop):
-    junit = shop.home / "junit.xml"
+def test_a_replay_writes_json_junit_and_evidence(cli_harness):
+    junit = cli_harness.home / "junit.xml"
     replay = ("--replay", str(EXAMPLES / "sales.csv"), "--speed", "100")
-    done = shop.run("load", *replay, "--max-p50-ms", "0", "--json", "--junit", str(junit))
+    done = cli_harness.run("load", *replay, "--max-p50-ms", "0", "--json", "--junit", str(junit))
     assert done.exit_code == 1
     assert json.loads(done.stdout)["totals"]["CREDIT SALE"] == [2, 6060]
     failed = ElementTree.parse(junit).findall(".//testcase[failure]")
     assert [each.get("name") for each in failed] == ["p50"]
-    assert recheck(next(shop.home.glob("load/*"))).holds
-    assert shop.run("load", "--rate", "x", "--junit", str(junit)).exit_code == 2
+    assert recheck(next(cli_harness.home.glob("load/*"))).holds
+    assert cli_harness.run("load", "--rate", "x", "--junit", str(junit)).exit_code == 2
     assert ElementTree.parse(junit).getroot().attrib.items() >= {("tests", "1"), ("errors", "1")}

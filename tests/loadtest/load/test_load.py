@@ -25,16 +25,16 @@ from loadtest.evidence.metrics import measure
 from loadtest.load.generator import Generator, GeneratorFailed
 from loadtest.load.plan import LoadPlan, Progress
 from loadtest.load.terminals import TerminalPool
-from tests.loadtest.fake_centre import FakeCentre, Shop
+from tests.loadtest.fake_api import CliHarness, FakeSettlementApi
 from tests.ports import free_port
 from tests.waiting import LIMIT_S, until
 
 
 @pytest.fixture
-def plan(centre: FakeCentre, tmp_path: Path) -> LoadPlan:
+def plan(fake_api: FakeSettlementApi, tmp_path: Path) -> LoadPlan:
     return LoadPlan(
         run="test",
-        nodes=Directory(centre.endpoints),
+        nodes=Directory(fake_api.endpoints),
         history=str(tmp_path / "history-load.ndjson"),
         rate=60,
         terminals=20,
@@ -67,15 +67,15 @@ def read(plan: LoadPlan) -> History:
 
 
 def test_generator_measures_an_outage_and_accounts_for_every_request(
-    centre: FakeCentre, plan: LoadPlan, tmp_path: Path
+    fake_api: FakeSettlementApi, plan: LoadPlan, tmp_path: Path
 ) -> None:
     listener = Listener()
     with Generator(plan, tmp_path, listener) as running:
         listener.wait_for(responses=60)
-        centre.leader = None
+        fake_api.leader = None
         listener.wait_for(seconds=2)
-        centre.leader = 2
-        centre.drop_answers = 5
+        fake_api.leader = 2
+        fake_api.drop_responses = 5
         listener.wait_for(responses=100)
         running.stop()
         running.wait()
@@ -87,12 +87,12 @@ def test_generator_measures_an_outage_and_accounts_for_every_request(
     assert figures.longest_gap_ms > 900
     assert figures.longest_wait_ms > 900
     assert figures.retried > 10
-    # Written down first, sent afterwards; every settled key is in the centre's ledger, once.
+    # Written down first, sent afterwards; every settled key is in the ledger exactly once.
     sent = {line.ask: line.sent_ms for line in history.heard}
     assert all(intent.written_ms <= sent[intent.ask] for intent in history.intents)
     settled = {line.key for line in history.heard if line.result in (Result.OK, Result.DECLINED)}
     mismatched = {line.key for line in history.heard if line.result is Result.MISMATCH}
-    assert settled == set(centre.ledger) - mismatched
+    assert settled == set(fake_api.ledger) - mismatched
     assert [mark.name for mark in history.marks] == ["load began", "arrivals stopped", "drained"]
 
 
@@ -238,74 +238,80 @@ LOAD_SCRIPT = (
 )
 
 
-def load_command(shop: Shop, *arguments: str) -> list[str]:
-    options = ["--topology", shop.topology, *arguments]
-    return [sys.executable, "-c", LOAD_SCRIPT, str(shop.home), *options]
+def load_command(cli_harness: CliHarness, *arguments: str) -> list[str]:
+    options = ["--topology", cli_harness.topology, *arguments]
+    return [sys.executable, "-c", LOAD_SCRIPT, str(cli_harness.home), *options]
 
 
 @pytest.mark.soak
-def test_load_command_prints_metrics_and_writes_locusts_html_and_csv(shop: Shop) -> None:
-    html, csv = shop.home / "report.html", shop.home / "figures"
+def test_load_command_prints_metrics_and_writes_locusts_html_and_csv(
+    cli_harness: CliHarness,
+) -> None:
+    html, csv = cli_harness.home / "report.html", cli_harness.home / "figures"
     files = ("--html", str(html), "--csv", str(csv))
-    done = shop.run("load", *SMALL, *files, "--max-p99-ms", "60000")
+    done = cli_harness.run("load", *SMALL, *files, "--max-p99-ms", "60000")
     assert done.exit_code == 0, done.output
-    (history,) = shop.histories()
+    (history,) = cli_harness.histories()
     assert f"{len(history.intents):,} requests: " in done.output
     assert "ok  p99 from the intended start" in done.output
     assert "ok  requests never sent: 0, limit 0" in done.output
     assert "<html" in html.read_text()
-    assert (shop.home / "figures_stats.csv").read_text().startswith("Type,Name,Request Count")
+    assert (
+        (cli_harness.home / "figures_stats.csv").read_text().startswith("Type,Name,Request Count")
+    )
 
 
 @pytest.mark.soak
-def test_load_command_fails_if_scheduled_requests_were_never_sent(shop: Shop) -> None:
-    shop.centre.leader = None
-    done = shop.run("load", *SMALL, "--profile", "burst", "--max-unknown", "999999")
+def test_load_command_fails_if_scheduled_requests_were_never_sent(cli_harness: CliHarness) -> None:
+    cli_harness.api.leader = None
+    done = cli_harness.run("load", *SMALL, "--profile", "burst", "--max-unknown", "999999")
     assert done.exit_code == 1
     assert "NO  requests never sent" in done.output
     assert "ok  results unknown at the end" in done.output
 
 
 @pytest.mark.soak
-def test_plain_locust_gives_unique_terminal_ids_across_processes(centre: FakeCentre) -> None:
+def test_plain_locust_gives_unique_terminal_ids_across_processes(
+    fake_api: FakeSettlementApi,
+) -> None:
     command = [sys.executable, "-m", "locust", "-f", "loadtest/load/locustfile.py", "--headless"]
-    command += ["--host", ",".join(centre.endpoints), "--users", "20", "--spawn-rate", "20"]
+    command += ["--host", ",".join(fake_api.endpoints), "--users", "20", "--spawn-rate", "20"]
     subprocess.run([*command, "--processes", "2", "--run-time", "3s", "--pace", "0.2"], check=True)
-    assert len({key.partition(".")[0] for key in centre.ledger}) == 20
+    assert len({key.partition(".")[0] for key in fake_api.ledger}) == 20
 
 
 def test_load_command_exits_2_if_the_web_port_is_taken_or_no_node_is_reachable(
-    shop: Shop, tmp_path: Path
+    cli_harness: CliHarness, tmp_path: Path
 ) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         port = str(taken.getsockname()[1])
-        page = shop.run("load", "--web", "--web-port", port)
-    with FakeCentre() as gone:
+        page = cli_harness.run("load", "--web", "--web-port", port)
+    with FakeSettlementApi() as gone:
         pass
-    nobody = Shop(gone, tmp_path).run("load", *SMALL)
+    nobody = CliHarness(gone, tmp_path).run("load", *SMALL)
     assert page.exit_code == nobody.exit_code == 2
     assert "(--web-port): Address already in use" in page.output
     assert "no node of fake is reachable" in nobody.output
 
 
-def test_interrupted_load_command_drains_requests_and_exits_130(shop: Shop) -> None:
-    command = load_command(shop, *FEW, "--duration", "600")
+def test_interrupted_load_command_drains_requests_and_exits_130(cli_harness: CliHarness) -> None:
+    command = load_command(cli_harness, *FEW, "--duration", "600")
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as running:
         assert running.stdout is not None
-        until(lambda: shop.centre.ledger)
+        until(lambda: cli_harness.api.ledger)
         running.terminate()
         output = running.stdout.read()
         assert running.wait(timeout=LIMIT_S) == 130
     assert "p99" in output
-    (history,) = shop.histories()
+    (history,) = cli_harness.histories()
     assert history.marks[-1].name == "drained"
 
 
-def test_web_ui_stops_serving_when_the_load_command_is_terminated(shop: Shop) -> None:
+def test_web_ui_stops_serving_when_the_load_command_is_terminated(cli_harness: CliHarness) -> None:
     port = free_port()
-    command = load_command(shop, "--web", "--web-port", str(port))
+    command = load_command(cli_harness, "--web", "--web-port", str(port))
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as page:
         try:
             until(lambda: is_serving_http(port), "the page is up")

@@ -144,31 +144,36 @@ def test_verify_fails_on_a_node_that_loses_payments(tmp_path):
     assert {f["checker"]: f["verdict"] for f in result["findings"]}["lost_approval"] == "fail"
 
 
-def test_workers_send_what_one_process_sends_even_on_another_clock(shop):
+def test_workers_send_what_one_process_sends_even_on_another_clock(cli_harness):
     options, port = (*LIGHT, "--duration", "4", "--mix", str(EXAMPLES / "mix.toml")), free_port()
-    assert shop.run("load", *options).exit_code == 0
+    assert cli_harness.run("load", *options).exit_code == 0
     shifted = ["unshare", "--map-root-user", "--time", "--monotonic=9999", "--fork"]
     with running(
-        [*shifted, *worker_command(Workers(1, 1, "127.0.0.1", port))], shop.home
+        [*shifted, *worker_command(Workers(1, 1, "127.0.0.1", port))], cli_harness.home
     ) as remote:
-        distributed = ("--workers=1", "--away=1", f"--master-port={port}", f"--csv={shop.home}/out")
-        done = shop.run("load", *options, *distributed)
+        distributed = (
+            "--workers=1",
+            "--away=1",
+            f"--master-port={port}",
+            f"--csv={cli_harness.home}/out",
+        )
+        done = cli_harness.run("load", *options, *distributed)
         assert done.exit_code == 0, done.output
         remote.wait(LIMIT_S)
-    single, merged = shop.histories()
+    single, merged = cli_harness.histories()
     amounts = [sorted(i.request.amount_minor for i in each.intents) for each in (single, merged)]
     assert amounts[0] == amounts[1]
     first, second = (mark.at_ms for mark in merged.marks if mark.name == "load began")
     assert abs(first - second) < 1000 * LIMIT_S
-    assert f",Aggregated,{len(merged.intents)}," in (shop.home / "out_stats.csv").read_text()
+    assert f",Aggregated,{len(merged.intents)}," in (cli_harness.home / "out_stats.csv").read_text()
 
 
 @pytest.mark.parametrize(("victim", "code"), [("worker", 2), ("command", -9), ("nobody", 130)])
-def test_a_distributed_run_that_ends_early_leaves_no_process(shop, victim, code):
+def test_a_distributed_run_that_ends_early_leaves_no_process(cli_harness, victim, code):
     with running(
-        load_command(shop, *LIGHT, "--duration=600", "--processes=2"), shop.home
+        load_command(cli_harness, *LIGHT, "--duration=600", "--processes=2"), cli_harness.home
     ) as process:
-        until(lambda: shop.centre.ledger)
+        until(lambda: cli_harness.api.ledger)
         children = psutil.Process(process.pid).children(recursive=True)
         {"worker": children[-1].kill, "command": process.kill, "nobody": process.terminate}[
             victim
@@ -177,14 +182,14 @@ def test_a_distributed_run_that_ends_early_leaves_no_process(shop, victim, code)
         assert not psutil.wait_procs(children, timeout=LIMIT_S)[1]
 
 
-def test_rate_ramp_stops_when_the_cluster_saturates(shop):
+def test_rate_ramp_stops_when_the_cluster_saturates(cli_harness):
     ramp = ("--profile=ramp", "--peak=40", "--duration=300", "--pattern=constant")
-    done = shop.run("load", *LIGHT, *ramp, "--max-p99-ms=0", "--json")
+    done = cli_harness.run("load", *LIGHT, *ramp, "--max-p99-ms=0", "--json")
     assert done.exit_code == 1
     assert 0 < len(json.loads(done.stdout)["steps"]) < 100
 
 
-def test_load_test_gives_a_verdict_at_a_rate_far_above_capacity(shop):
-    done = shop.run("load", "--rate=1000000", "--duration=8", "--terminals=2", "--json")
+def test_load_test_gives_a_verdict_at_a_rate_far_above_capacity(cli_harness):
+    done = cli_harness.run("load", "--rate=1000000", "--duration=8", "--terminals=2", "--json")
     assert done.exit_code in (1, 2)
     assert json.loads(done.stdout)["outcomes"]["never sent"] > 7_900_000

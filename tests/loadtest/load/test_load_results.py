@@ -163,13 +163,13 @@ def test_load_test_applies_a_threshold_to_declined_payments():
         ("--workers 2 --terminals 1", "more workers than terminals"),
     ],
 )
-def test_an_option_that_cannot_take_effect_is_refused(shop, arguments, message):
-    done = shop.run("load", *arguments.split())
+def test_an_option_that_cannot_take_effect_is_refused(cli_harness, arguments, message):
+    done = cli_harness.run("load", *arguments.split())
     assert done.exit_code == 2
     assert message in done.output
 
 
-def test_preflight_check_names_the_cause_of_a_certificate_problem(centre, tmp_path):
+def test_preflight_check_names_the_cause_of_a_certificate_problem(fake_api, tmp_path):
     for name in ("own", "other"):
         certificates.create(tmp_path / name, find("one-site-3node"))
     (node,) = tmp_path.glob("own/**/a1/certificate.pem")
@@ -183,7 +183,7 @@ def test_preflight_check_names_the_cause_of_a_certificate_problem(centre, tmp_pa
         assert "requires a client certificate; set KESSAI_TLS" in certificate_problem("", nodes)
         assert "does not trust" in certificate_problem(f"{tmp_path}/other/gateway", nodes)
         assert "typo/certificate.pem" in certificate_problem(f"{tmp_path}/typo", nodes)
-        assert certificate_problem("", centre.endpoints) == ""
+        assert certificate_problem("", fake_api.endpoints) == ""
     finally:
         server.stop(None)
 
@@ -209,14 +209,14 @@ def running(command, folder):
         print((folder / "stderr").read_text())
 
 
-def locust(centre, folder, workers, *options):
+def locust(fake_api, folder, workers, *options):
     (folder / "sales.py").write_text(
         "from loadtest.load.locustfile import Service, Terminal\n"
         "class Sales(Terminal):\n"
         "    tasks = [lambda self: self.pay(Service.CREDIT)]\n"
     )
     command = [sys.executable, "-m", "locust", "-f", "sales.py", "--headless", "--only-summary"]
-    command += ["--host", centre.endpoints[0], "-u", "4", "-r", "4", "--pace", "50ms", *options]
+    command += ["--host", fake_api.endpoints[0], "-u", "4", "-r", "4", "--pace", "50ms", *options]
     if workers:
         port = free_port()
         command += [f"--processes={workers}", "--master-bind-host=127.0.0.1"]
@@ -241,24 +241,24 @@ def counts_in_files(folder):
     }
 
 
-def refuse(centre, after=0):
-    settle = centre.settle
+def refuse(fake_api, after=0):
+    settle = fake_api.settle
 
     def refusing(*arguments):
-        if len(centre.ledger) < after:
+        if len(fake_api.ledger) < after:
             return settle(*arguments)
-        centre.asked.append(arguments[:2])
+        fake_api.received.append(arguments[:2])
         raise errors.Refused(errors.of_fields([FieldProblem("service", "is stopped")]))
 
-    centre.settle = refusing
+    fake_api.settle = refusing
 
 
 @pytest.mark.parametrize("workers", [0, WORKERS])
 @pytest.mark.parametrize("approvals", [0, pytest.param(5, marks=pytest.mark.soak)])
-def test_a_latency_threshold_does_not_hide_failures(centre, tmp_path, workers, approvals):
-    refuse(centre, after=approvals)
-    with locust(centre, tmp_path, workers, "--max-p99-ms", "1m") as process:
-        until(lambda: len(centre.asked) > 12)
+def test_a_latency_threshold_does_not_hide_failures(fake_api, tmp_path, workers, approvals):
+    refuse(fake_api, after=approvals)
+    with locust(fake_api, tmp_path, workers, "--max-p99-ms", "1m") as process:
+        until(lambda: len(fake_api.received) > 12)
         process.send_signal(signal.SIGINT)
         assert process.wait(LIMIT_S) == 1
     (verdict,) = verdicts(tmp_path)
@@ -266,28 +266,28 @@ def test_a_latency_threshold_does_not_hide_failures(centre, tmp_path, workers, a
 
 
 @pytest.mark.soak
-def test_locust_fails_over_to_discovered_nodes_when_given_one_host(centre, tmp_path):
-    centre.lists_nodes = True
-    with locust(centre, tmp_path, 0):
-        until(lambda: len(centre.ledger) > 8)
-        centre.stop(0)
-        centre.leader = 2
-        before = len(centre.ledger)
-        until(lambda: len(centre.ledger) > before + 20)
+def test_locust_fails_over_to_discovered_nodes_when_given_one_host(fake_api, tmp_path):
+    fake_api.lists_nodes = True
+    with locust(fake_api, tmp_path, 0):
+        until(lambda: len(fake_api.ledger) > 8)
+        fake_api.stop(0)
+        fake_api.leader = 2
+        before = len(fake_api.ledger)
+        until(lambda: len(fake_api.ledger) > before + 20)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("option", ["--users=0", "--max-p99-ms=0.001"])
-def test_locust_fails_without_requests_or_above_the_threshold(centre, tmp_path, option):
-    with locust(centre, tmp_path, 0, "-t", "1", option) as process:
+def test_locust_fails_without_requests_or_above_the_threshold(fake_api, tmp_path, option):
+    with locust(fake_api, tmp_path, 0, "-t", "1", option) as process:
         assert process.wait(LIMIT_S) == 1
     assert verdicts(tmp_path)[0].startswith("NO")
 
 
 @pytest.mark.parametrize("workers", [0, WORKERS])
-def test_an_unreadable_certificate_ends_locust_at_once(centre, tmp_path, monkeypatch, workers):
+def test_an_unreadable_certificate_ends_locust_at_once(fake_api, tmp_path, monkeypatch, workers):
     monkeypatch.setenv("KESSAI_TLS", "typo")
-    with locust(centre, tmp_path, workers) as process:
+    with locust(fake_api, tmp_path, workers) as process:
         assert process.wait(LIMIT_S) == 2
     assert "cannot load the certificate typo" in (tmp_path / "stderr").read_text()
 
@@ -296,20 +296,22 @@ def test_an_unreadable_certificate_ends_locust_at_once(centre, tmp_path, monkeyp
 @pytest.mark.parametrize(
     "end", ["SIGINT", *(pytest.param(e, marks=pytest.mark.soak) for e in ("SIGTERM", "time"))]
 )
-def test_locusts_outputs_include_the_requests_in_flight_at_the_end(centre, tmp_path, workers, end):
+def test_locusts_outputs_include_the_requests_in_flight_at_the_end(
+    fake_api, tmp_path, workers, end
+):
     options = ("-t", "3") if end == "time" else ()
-    with locust(centre, tmp_path, workers, *FILES, "--json-file", "out", *options) as process:
-        until(lambda: len(centre.ledger) > 8)
-        centre.leader = None
-        until(lambda: len({key for _, key in centre.asked[:]}) == len(centre.ledger) + 4)
+    with locust(fake_api, tmp_path, workers, *FILES, "--json-file", "out", *options) as process:
+        until(lambda: len(fake_api.ledger) > 8)
+        fake_api.leader = None
+        until(lambda: len({key for _, key in fake_api.received[:]}) == len(fake_api.ledger) + 4)
         if end == "time":
             until(lambda: "limit reached" in (tmp_path / "stderr").read_text())
         else:
             os.killpg(process.pid, signal.Signals[end])
         time.sleep(1)  # the outage outlasts Locust's own wait for its workers
-        centre.leader = 0
+        fake_api.leader = 0
         assert process.wait(LIMIT_S) == 0
-    sent = len({key for _, key in centre.asked})
+    sent = len({key for _, key in fake_api.received})
     assert counts_in_files(tmp_path) == {sent}
     assert sum(e["num_requests"] for e in json.loads((tmp_path / "out.json").read_text())) == sent
     (verdict,) = verdicts(tmp_path)
@@ -318,26 +320,26 @@ def test_locusts_outputs_include_the_requests_in_flight_at_the_end(centre, tmp_p
 
 
 @pytest.mark.soak
-def test_requests_cut_off_by_the_stop_timeout_are_failures(centre, tmp_path):
-    centre.leader = None
-    with locust(centre, tmp_path, 0, "-t", "2", "--stop-timeout", "1", *FILES) as process:
+def test_requests_cut_off_by_the_stop_timeout_are_failures(fake_api, tmp_path):
+    fake_api.leader = None
+    with locust(fake_api, tmp_path, 0, "-t", "2", "--stop-timeout", "1", *FILES) as process:
         assert process.wait(LIMIT_S) == 1
     assert counts_in_files(tmp_path) == {4}
 
 
 @pytest.mark.soak
-def test_lost_locust_worker_fails_the_run(centre, tmp_path):
-    with locust(centre, tmp_path, 2, "--stop-timeout", "1") as process:
-        until(lambda: len(centre.ledger) > 20)
+def test_lost_locust_worker_fails_the_run(fake_api, tmp_path):
+    with locust(fake_api, tmp_path, 2, "--stop-timeout", "1") as process:
+        until(lambda: len(fake_api.ledger) > 20)
         psutil.Process(process.pid).children()[0].kill()
         process.send_signal(signal.SIGINT)
         assert process.wait(LIMIT_S) == 1
     assert "missing from 1 worker" in verdicts(tmp_path)[0]
 
 
-def test_load_fails_when_every_payment_is_refused(shop):
-    refuse(shop.centre)
-    done = shop.run("load", *FEW, "--duration", "1200ms", "--max-p99-ms", "1m", "--json")
+def test_load_fails_when_every_payment_is_refused(cli_harness):
+    refuse(cli_harness.api)
+    done = cli_harness.run("load", *FEW, "--duration", "1200ms", "--max-p99-ms", "1m", "--json")
     assert done.exit_code == 1
     assert "NO  p99 from the intended start: no payment completed" in done.stderr
     rates = [int(each) for each in re.findall(r" s +(\d+)/s", done.stderr)]
@@ -347,33 +349,37 @@ def test_load_fails_when_every_payment_is_refused(shop):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("outage", [False, True])
-def test_the_outputs_of_an_interrupted_load_agree(shop, outage):
+def test_the_outputs_of_an_interrupted_load_agree(cli_harness, outage):
     with running(
-        load_command(shop, *FEW, *FILES, "--duration", "10m", "--json"), shop.home
+        load_command(cli_harness, *FEW, *FILES, "--duration", "10m", "--json"), cli_harness.home
     ) as process:
-        until(lambda: len(shop.centre.ledger) > 30)
-        shop.centre.leader = None if outage else 0
-        until(lambda: len(shop.centre.asked) > (600 if outage else 60))
+        until(lambda: len(cli_harness.api.ledger) > 30)
+        cli_harness.api.leader = None if outage else 0
+        until(lambda: len(cli_harness.api.received) > (600 if outage else 60))
         process.send_signal(signal.SIGINT)
         assert process.wait(LIMIT_S) == 130
-    result = json.loads((shop.home / "stdout").read_text())
-    assert counts_in_files(shop.home) == {result["requests"]} == {sum(result["outcomes"].values())}
-    assert f"{result['requests']:,} requests: " in (shop.home / "stderr").read_text()
+    result = json.loads((cli_harness.home / "stdout").read_text())
+    assert (
+        counts_in_files(cli_harness.home)
+        == {result["requests"]}
+        == {sum(result["outcomes"].values())}
+    )
+    assert f"{result['requests']:,} requests: " in (cli_harness.home / "stderr").read_text()
     assert bool(result["outcomes"]["never sent"]) is outage
 
 
 @pytest.mark.soak
-def test_the_web_ui_writes_the_requested_files(shop):
+def test_the_web_ui_writes_the_requested_files(cli_harness):
     port = free_port()
-    command = load_command(shop, "--web", f"--web-port={port}", "--duration=90", *FILES)
-    with running(command, shop.home) as process:
+    command = load_command(cli_harness, "--web", f"--web-port={port}", "--duration=90", *FILES)
+    with running(command, cli_harness.home) as process:
         until(lambda: is_serving_http(port))
         with urllib.request.urlopen(f"http://127.0.0.1:{port}/") as page:
             assert b'"run_time": 90' in page.read()
         form = b"user_count=5&spawn_rate=5&pace=0.1&max_p99_ms=60000"
         urllib.request.urlopen(f"http://127.0.0.1:{port}/swarm", form).close()
-        until(lambda: len(shop.centre.ledger) > 10)
+        until(lambda: len(cli_harness.api.ledger) > 10)
         process.send_signal(signal.SIGINT)
         assert process.wait(LIMIT_S) == 0
-    (count,) = counts_in_files(shop.home)
-    assert f"0 of {count} requests failed" in verdicts(shop.home)[0]
+    (count,) = counts_in_files(cli_harness.home)
+    assert f"0 of {count} requests failed" in verdicts(cli_harness.home)[0]

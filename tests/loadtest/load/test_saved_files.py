@@ -292,9 +292,9 @@ def test_validate_prints_a_summary_of_the_traffic_file(write):
 
 
 @pytest.mark.parametrize("option", ["--replay", "--rate-table"])
-def test_load_command_prints_a_summary_of_the_traffic_file(shop, write, option):
+def test_load_command_prints_a_summary_of_the_traffic_file(cli_harness, write, option):
     path = write("seconds,amount,rate / 0,70,5 / 0.5,20,5 / Total,90,10")
-    done = shop.run("load", option, str(path), "--json")
+    done = cli_harness.run("load", option, str(path), "--json")
     assert "2 rows read, 1 skipped (total: line 4)" in done.stderr
     assert json.loads(done.stdout)["input"]["rows"] == 2
 

@@ -144,12 +144,12 @@ def test_replay_rows_are_sorted_spread_evenly_and_scaled_by_speed(
         ("090000,credit,sale,5", "time: expected a time such as"),
     ],
 )
-def test_invalid_replay_row_is_reported_before_any_load_starts(shop, write, row, message):
-    done = shop.run("load", "--replay", str(write(f"{HEADER}0,credit,sale,100,A\n{row}")))
+def test_invalid_replay_row_is_reported_before_any_load_starts(cli_harness, write, row, message):
+    done = cli_harness.run("load", "--replay", str(write(f"{HEADER}0,credit,sale,100,A\n{row}")))
     assert done.exit_code == 2
     assert f"in.csv: line 3: {message}" in done.output
     assert "1111" not in done.output
-    assert not shop.centre.ledger
+    assert not cli_harness.api.ledger
 
 
 @pytest.mark.parametrize(
@@ -261,9 +261,11 @@ def test_scaled_rate_table_gets_enough_terminals_for_its_new_peak(write, peak, r
         "validate",
     ],
 )
-def test_every_reader_of_transactions_names_the_columns_that_it_ignores(shop, write, command):
+def test_every_reader_of_transactions_names_the_columns_that_it_ignores(
+    cli_harness, write, command
+):
     path = write("time,amount,支払方法\n0,5,電子マネー")
-    done = CliRunner().invoke(main, [*command.format(shop.topology).split(), str(path)])
+    done = CliRunner().invoke(main, [*command.format(cli_harness.topology).split(), str(path)])
     assert "in.csv: ignored columns: '支払方法'" in done.stderr
 
 

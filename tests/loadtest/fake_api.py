@@ -1,6 +1,6 @@
-"""A payment centre in memory behind real gRPC ports, which can be told to misbehave.
+"""An in-memory settlement API on real gRPC ports, with scriptable failures.
 
-It keeps no accounts and approves nearly everything: it is there for the terminals' side.
+It keeps no accounts and approves nearly everything, because it exists to test clients.
 """
 
 from __future__ import annotations
@@ -29,35 +29,34 @@ from node.ledger.validation import FieldProblem
 
 
 @dataclass
-class FakeCentre:
-    """One ledger, several doors. `leader` is the door that settles; None: nobody does.
+class FakeSettlementApi:
+    """Several nodes that share one ledger. `leader` is the leader's index, or None.
 
-    `drop_answers`: settle, but let so many answers get lost. `silent`: doors that never answer.
-    `relays`: whether a door that does not lead settles in the leader's name where the caller asks
-    for that.
+    `drop_responses`: how many responses to lose after settling. `silent`: the nodes that never
+    respond. `relays`: whether a follower relays a request to the leader when the caller asks.
     """
 
-    doors: int = 3
+    node_count: int = 3
     leader: int | None = 0
     relays: bool = False
     lists_nodes: bool = False
     cluster_id: str = ""
-    drop_answers: int = 0
+    drop_responses: int = 0
     silent: set[int] = field(default_factory=set)
-    asked: list[tuple[int, str]] = field(default_factory=list)
+    received: list[tuple[int, str]] = field(default_factory=list)
     relayed: list[tuple[int, str]] = field(default_factory=list)
     ledger: dict[str, pb.SettleReply] = field(default_factory=dict)
     contents: dict[str, bytes] = field(default_factory=dict)
     endpoints: tuple[str, ...] = ()
     _servers: list[grpc.Server] = field(default_factory=list)
 
-    def __enter__(self) -> FakeCentre:
+    def __enter__(self) -> FakeSettlementApi:
         endpoints = []
-        for door in range(self.doors):
+        for node_index in range(self.node_count):
             server = grpc.server(
                 futures.ThreadPoolExecutor(max_workers=16), options=(("grpc.so_reuseport", 0),)
             )
-            stubs.add_SettlementServicer_to_server(_Door(self, door), server)
+            stubs.add_SettlementServicer_to_server(_FakeNode(self, node_index), server)
             endpoints.append(f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}")
             server.start()
             self._servers.append(server)
@@ -68,11 +67,11 @@ class FakeCentre:
         for server in self._servers:
             server.stop(None).wait()
 
-    def stop(self, door):
-        self._servers[door].stop(None).wait()
+    def stop(self, node_index):
+        self._servers[node_index].stop(None).wait()
 
     def write_topology(self, folder: Path) -> Path:
-        """A file that has the doors as the nodes of a cluster."""
+        """Write a topology file that lists these nodes, and return its path."""
         nodes = "".join(
             f'[[sites.nodes]]\nname = "a{number}"\nterminals = "{endpoint}"\n'
             f'peers = "127.0.0.1:1768{number}"\nmetrics = "127.0.0.1:1769{number}"\n'
@@ -87,33 +86,33 @@ class FakeCentre:
         )
         return path
 
-    def settle(self, door: int, key: str, content: bytes, token: str = "") -> pb.SettleReply:
-        """Settle a key once, or answer it again."""
-        self.asked.append((door, key))
-        if door in self.silent:
+    def settle(self, node_index: int, key: str, content: bytes, token: str = "") -> pb.SettleReply:
+        """Settle a key at one node, or replay its earlier response."""
+        self.received.append((node_index, key))
+        if node_index in self.silent:
             time.sleep(1.0)
             raise ConnectionResetError
-        if door != self.leader:
+        if node_index != self.leader:
             hint = self.endpoints[self.leader] if self.leader is not None else ""
             raise errors.Refused(errors.of_engine(NotLeader(hint)))
         if key in self.ledger and self.contents[key] != content:
             reused = Refusal(RefusalKind.KEY_REUSED, "", "key reused")
             raise errors.Refused(errors.of_refusal(reused))
-        return self.answer(key, content, token)
+        return self.respond(key, content, token)
 
-    def answer(self, key: str, content: bytes, token: str = "") -> pb.SettleReply:
+    def respond(self, key: str, content: bytes, token: str = "") -> pb.SettleReply:
         replayed = key in self.ledger
         if not replayed:
-            self._keep(key, content, declined=token.endswith(DECLINE_ENDINGS))
-        if self.drop_answers > 0:
-            self.drop_answers -= 1
+            self._store(key, content, declined=token.endswith(DECLINE_ENDINGS))
+        if self.drop_responses > 0:
+            self.drop_responses -= 1
             raise ConnectionResetError
         reply = pb.SettleReply()
         reply.CopyFrom(self.ledger[key])
         reply.replayed = replayed
         return reply
 
-    def _keep(self, key: str, content: bytes, *, declined: bool) -> None:
+    def _store(self, key: str, content: bytes, *, declined: bool) -> None:
         index = len(self.ledger) + 1
         self.ledger[key] = pb.SettleReply(
             idempotency_key=key,
@@ -128,28 +127,28 @@ class FakeCentre:
         self.contents[key] = content
 
 
-class Shop:
-    """Commands as a person types them, about a centre whose topology and histories are at home."""
+class CliHarness:
+    """Runs `kessai` commands against the fake API, with their state below `home`."""
 
-    def __init__(self, centre: FakeCentre, home: Path) -> None:
-        self.centre = centre
+    def __init__(self, fake_api: FakeSettlementApi, home: Path) -> None:
+        self.api = fake_api
         self.home = home
-        self.topology = str(centre.write_topology(home))
+        self.topology = str(fake_api.write_topology(home))
 
     def run(self, command: str, *arguments: str) -> Result:
-        typed = [command, "--topology", self.topology, *arguments]
-        return CliRunner().invoke(main, typed, catch_exceptions=False)
+        command_line = [command, "--topology", self.topology, *arguments]
+        return CliRunner().invoke(main, command_line, catch_exceptions=False)
 
     def histories(self) -> list[History]:
-        """Of each load so far, in order, one a process."""
+        """Return the histories of all load tests so far, in order, one per process."""
         found = sorted(self.home.glob("load/*/history-load*.ndjson"))
         return [history_file.read([each]) for each in found]
 
 
-class _Door(stubs.SettlementServicer):
-    def __init__(self, centre: FakeCentre, door: int) -> None:
-        self._centre = centre
-        self._door = door
+class _FakeNode(stubs.SettlementServicer):
+    def __init__(self, fake_api: FakeSettlementApi, node_index: int) -> None:
+        self._api = fake_api
+        self._node_index = node_index
 
     def Settle(self, request: pb.SettleRequest, context: grpc.ServicerContext) -> pb.SettleReply:
         if request.amount_minor < 0:
@@ -164,16 +163,16 @@ class _Door(stubs.SettlementServicer):
         return pb.CloseReply(reply=self._settle(key, request.SerializeToString(), context))
 
     def Inquire(self, request: pb.InquireRequest, context: grpc.ServicerContext) -> pb.InquireReply:
-        reply = self._centre.ledger.get(request.idempotency_key)
+        reply = self._api.ledger.get(request.idempotency_key)
         return pb.InquireReply(
             found=reply is not None, reply=reply, state_now=reply and reply.state
         )
 
     def ListNodes(self, request, context):
-        if not self._centre.lists_nodes:
+        if not self._api.lists_nodes:
             context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
-        nodes = [{"endpoint": each} for each in self._centre.endpoints]
-        return pb.ListNodesReply(nodes=nodes, cluster_id=self._centre.cluster_id)
+        nodes = [{"endpoint": each} for each in self._api.endpoints]
+        return pb.ListNodesReply(nodes=nodes, cluster_id=self._api.cluster_id)
 
     def Interim(self, request: pb.InterimRequest, context: grpc.ServicerContext) -> pb.InterimReply:
         return pb.InterimReply()
@@ -181,14 +180,21 @@ class _Door(stubs.SettlementServicer):
     def _settle(
         self, key: str, content: bytes, context: grpc.ServicerContext, token: str = ""
     ) -> pb.SettleReply:
-        door = self._door
-        wish = ("kessai-relay", "1") in [tuple(each) for each in context.invocation_metadata()]
-        centre = self._centre
-        if wish and centre.relays and centre.leader is not None and door not in centre.silent:
-            centre.relayed.append((door, key))
-            return centre.answer(key, content, token)
+        node_index = self._node_index
+        wants_relay = ("kessai-relay", "1") in [
+            tuple(each) for each in context.invocation_metadata()
+        ]
+        fake_api = self._api
+        if (
+            wants_relay
+            and fake_api.relays
+            and fake_api.leader is not None
+            and node_index not in fake_api.silent
+        ):
+            fake_api.relayed.append((node_index, key))
+            return fake_api.respond(key, content, token)
         try:
-            return centre.settle(door, key, content, token)
+            return fake_api.settle(node_index, key, content, token)
         except errors.Refused as refused:
             _refuse(context, refused.rejection)
         except ConnectionResetError:
@@ -196,7 +202,7 @@ class _Door(stubs.SettlementServicer):
 
 
 def _refuse(context: grpc.ServicerContext, rejection: errors.Rejection) -> NoReturn:
-    """As a node does it."""
+    """Abort the call with the status details that a real node sends."""
     details = ((errors.DETAILS_KEY, errors.status_details(rejection)),)
     context.set_trailing_metadata(details)
     context.abort(rejection.code, rejection.message)
