@@ -1,4 +1,4 @@
-"""What the documents say of modules, tests and commands is true, and links lead somewhere."""
+"""Checks the links, indexes, commands and cited names of every Markdown file."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import re
 import shlex
 import subprocess
 from functools import cache
+from itertools import chain
 from pathlib import Path
 
 import click
@@ -20,8 +21,15 @@ PATH = re.compile(r"^(?:node|coordinator|deploy|loadtest|proto|tests)/[\w/.]+$")
 TEST = re.compile(r"^(?:test_|Test)\w+$")
 ROW = re.compile(r"^\| (.+?) \| (.*?) \| (.*?) \|$", re.MULTILINE)
 NOT_BUILT = "not built yet"
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+DOCS = ROOT / "docs"
+FOLDERS = ("coordinator", "deploy", "docs", "loadtest", "node", "proto", "tests", ".ci")
+PAGES = sorted(
+    page
+    for page in chain(ROOT.glob("*.md"), *((ROOT / name).rglob("*.md") for name in FOLDERS))
+    if "node_modules" not in page.parts
+)
 LINK = re.compile(r"\]\((?!https?:)([^)#\s]*)#?([^)\s]*)\)")
+CODE_BLOCK = re.compile(r"^```\w*\n(.*?)^```", re.MULTILINE | re.DOTALL)
 
 
 def quoted(text: str) -> list[str]:
@@ -30,7 +38,7 @@ def quoted(text: str) -> list[str]:
 
 @cache
 def defined_tests() -> frozenset[str]:
-    """Every test there is: functions, and the state machines' test cases."""
+    """The names of all test functions and state machine test cases."""
     names: set[str] = set()
     for path in (ROOT / "tests").rglob("*.py"):
         names |= set(
@@ -40,7 +48,7 @@ def defined_tests() -> frozenset[str]:
 
 
 def rules(text: str) -> list[tuple[str, str, str]]:
-    """The rows of the tables that tell where a rule lives."""
+    """The table rows that map a rule to its modules and tests."""
     return [
         (rule, where, tests)
         for rule, where, tests in ROW.findall(text)
@@ -48,7 +56,7 @@ def rules(text: str) -> list[tuple[str, str, str]]:
     ]
 
 
-def test_every_module_named_exists() -> None:
+def test_modules_cited_by_the_protocol_exist() -> None:
     paths = [
         name for name in quoted(PROTOCOL.read_text() + RULE_TABLES.read_text()) if PATH.match(name)
     ]
@@ -56,7 +64,7 @@ def test_every_module_named_exists() -> None:
     assert [path for path in paths if not (ROOT / path).exists()] == []
 
 
-def test_every_test_named_exists() -> None:
+def test_tests_cited_by_the_protocol_exist() -> None:
     tests = [
         name for name in quoted(PROTOCOL.read_text() + RULE_TABLES.read_text()) if TEST.match(name)
     ]
@@ -64,7 +72,7 @@ def test_every_test_named_exists() -> None:
     assert [test for test in tests if test not in defined_tests()] == []
 
 
-def test_every_rule_has_its_row_and_every_row_its_rule() -> None:
+def test_rule_tables_list_exactly_the_rules_of_the_protocol() -> None:
     text = PROTOCOL.read_text()
     stated = set(re.findall(r"^- \*\*([A-Z]\d+)\b", text, re.MULTILINE))
     listed = {rule.split()[0] for rule, _, _ in rules(RULE_TABLES.read_text())}
@@ -74,19 +82,19 @@ def test_every_rule_has_its_row_and_every_row_its_rule() -> None:
 
 
 @pytest.mark.parametrize("rule", [r for r in rules(RULE_TABLES.read_text()) if "(!)" in r[0]])
-def test_every_rule_that_must_be_kept_to_the_letter_has_a_test(rule: tuple[str, str, str]) -> None:
+def test_critical_rule_cites_its_module_and_test(rule: tuple[str, str, str]) -> None:
     number, where, tests = rule
     assert tests == NOT_BUILT or (quoted(where) and quoted(tests)), number
 
 
 def anchors(page: Path) -> set[str]:
-    """What links can name in a page: its headings, as GitHub writes them."""
-    headings = re.findall(r"^#+ (.+)$", page.read_text(), re.MULTILINE)
+    """The anchors that GitHub generates for a page's headings."""
+    headings = re.findall(r"^#+ (.+)$", CODE_BLOCK.sub("", page.read_text()), re.MULTILINE)
     return {re.sub(r"[^\w -]", "", each.lower()).replace(" ", "-") for each in headings}
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_every_link_leads_somewhere(page: Path) -> None:
+def test_relative_links_and_anchors_resolve(page: Path) -> None:
     for path, anchor in LINK.findall(page.read_text()):
         target = (page.parent / path) if path else page
         assert target.exists(), path
@@ -95,25 +103,25 @@ def test_every_link_leads_somewhere(page: Path) -> None:
 
 # --- commands -------------------------------------------------------------------------------------
 
-BY_THE_SCRIPT = ("test", "soak", "check")  # the shell script `kessai` answers these itself
-ENDS = re.compile(r"\s#|[|;&>]")  # where a shell's command ends
+LAUNCHER_COMMANDS = ("test", "soak", "check")  # the shell script `kessai` answers these itself
+COMMAND_END = re.compile(r"\s#|[|;&>]")  # where a shell's command ends
 
 
 def commands(text: str) -> list[str]:
-    """What follows `kessai` in every block of code and every code span, in order."""
-    blocks = re.findall(r"^```\w*\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
+    """The arguments of each `kessai` command in code blocks and code spans."""
+    blocks = CODE_BLOCK.findall(text)
     lines = [line for block in blocks for line in block.splitlines()]
-    prose = re.sub(r"^```\w*\n.*?^```", "", text, flags=re.MULTILINE | re.DOTALL)
+    prose = CODE_BLOCK.sub("", text)
     lines += re.findall(r"`([^`\n]+)`", prose)
     found = [re.match(r"(?:\$ |watch |! )*(?:\./)?kessai (?=[a-z-])(.+)", line) for line in lines]
     return [each[1] for each in found if each]
 
 
-def wrong(command: str) -> str:
-    """Why click would not take this command; empty if it would."""
+def usage_error(command: str) -> str:
+    """The error with which click would reject `command`; empty if it is valid."""
     without_shell = re.sub(r"\$\([^)]*\)", "x", command)
-    words = shlex.split(ENDS.split(without_shell)[0])
-    if words[0] in BY_THE_SCRIPT:
+    words = shlex.split(COMMAND_END.split(without_shell)[0])
+    if words[0] in LAUNCHER_COMMANDS:
         return ""
     found: click.Command = main
     context = click.Context(main, info_name="kessai")
@@ -139,10 +147,14 @@ def wrong(command: str) -> str:
     return f"{context.command_path} takes no {extra}" if extra else ""
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_every_command_exists(page: Path) -> None:
+@pytest.mark.parametrize(
+    "page",
+    [page for page in PAGES if page.name != "CHANGELOG.md"],  # it omits required arguments
+    ids=lambda page: str(page.relative_to(ROOT)),
+)
+def test_documented_commands_are_accepted_by_the_parser(page: Path) -> None:
     named = dict.fromkeys(commands(page.read_text()))
-    assert {command: wrong(command) for command in named if wrong(command)} == {}
+    assert {command: usage_error(command) for command in named if usage_error(command)} == {}
 
 
 @pytest.mark.parametrize(
@@ -155,19 +167,41 @@ def test_every_command_exists(page: Path) -> None:
         ("load --profile sometimes", "sometimes"),
     ],
 )
-def test_a_command_that_does_not_exist_is_found(command: str, why: str) -> None:
+def test_invalid_command_in_a_page_is_detected(command: str, why: str) -> None:
     assert commands(f"Run `kessai {command}`\n```sh\n$ kessai {command}\n```\n") == [command] * 2
-    assert re.search(why, wrong(command))
+    assert re.search(why, usage_error(command))
 
 
-def test_every_page_is_in_the_index() -> None:
+def test_runbook_index_lists_every_runbook() -> None:
     index = (ROOT / "docs" / "operations" / "README.md").read_text()
     pages = {page.name for page in (ROOT / "docs" / "operations").glob("*.md")} - {"README.md"}
     assert pages == set(re.findall(r"\]\(([\w-]+\.md)\)", index))
 
 
+def linked_files(page: Path) -> set[Path]:
+    return {(page.parent / path).resolve() for path, _ in LINK.findall(page.read_text()) if path}
+
+
+def test_manual_index_lists_every_page_or_the_index_of_its_folder() -> None:
+    listed = linked_files(DOCS / "README.md")
+    for folder in ("operations", "decisions"):
+        index = (DOCS / folder / "README.md").resolve()
+        assert index in listed
+        listed |= {page for page in linked_files(index) if page.parent == index.parent}
+    pages = {page.resolve() for page in DOCS.rglob("*.md") if page != DOCS / "README.md"}
+    assert pages - listed == set()
+
+
+def test_checked_pages_include_every_tracked_markdown_file() -> None:
+    if not (ROOT / ".git").exists():
+        pytest.skip("not a git checkout")
+    tracked = subprocess.check_output(["git", "ls-files", "*.md"], cwd=ROOT, text=True)
+    assert tracked
+    assert {ROOT / name for name in tracked.splitlines()} - set(PAGES) == set()
+
+
 @pytest.mark.soak
-def test_a_system_with_fewer_servers_is_compared(tmp_path: Path) -> None:
+def test_documented_comparison_reports_regressions_of_a_smaller_topology(tmp_path: Path) -> None:
     section = (
         (ROOT / "docs" / "comparison.md").read_text().split("## Comparing your own topology\n")[1]
     )

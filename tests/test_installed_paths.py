@@ -143,7 +143,7 @@ def test_wheel_has_the_pages_and_sample_files_that_its_docs_name(site):
             named.update(site / path for path in samples)
     assert site / "deploy/topologies/renewed-3node.toml" in named
     missing = {path for path in named if not path.exists() and path.suffix != ".png"}
-    checkout_only = {"proto", "tests", "README.md", "CHANGELOG.md", "pyproject.toml"}
+    checkout_only = {"proto", "tests", "pyproject.toml", *(page.name for page in ROOT.glob("*.md"))}
     assert {path.relative_to(site).parts[0] for path in missing} <= checkout_only
 
 
