@@ -16,7 +16,7 @@ from kessai_client.records import Result, ResultRecord
 from kessai_client.request import Request, Type
 from kessai_client.retry import AttemptFailed, Refused, Responded, RetryPolicy, Send
 from kessai_client.wire import AttemptResult
-from tests.loadtest.simulator.test_terminals import SALE, Town
+from tests.loadtest.simulator.test_terminals import SALE, TerminalHarness
 from tests.ports import free_addresses
 
 NODES = ("a1", "a2", "a3", "b1", "b2", "b3")
@@ -181,7 +181,7 @@ def test_hedges_between_proxies_ignore_leader_hints():
 
 @pytest.mark.parametrize(("policy", "hedged"), [(HEDGING, True), (NO_HEDGING, False)])
 def test_simulated_terminal_overtakes_a_hung_leader_only_with_hedging(policy, hedged):
-    cluster = Town()
+    cluster = TerminalHarness()
     cluster.terminal.policy = policy
     cluster.nodes["a1"].engine.hold = True
     cluster.terminal.switch_on()

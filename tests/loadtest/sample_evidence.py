@@ -99,7 +99,12 @@ def alter(
     folder: Path, name: str, change: Callable[[dict[str, Any]], dict[str, Any] | None]
 ) -> Evidence:
     """Rewrite one file line by line (None drops the line) and read the evidence again."""
-    path = folder / name
+    rewrite(folder / name, change)
+    return bundle.read(folder)
+
+
+def rewrite(path: Path, change: Callable[[dict[str, Any]], dict[str, Any] | None]) -> None:
+    """Apply `change` to each line of an evidence file. None drops the line."""
     kept = []
     for line in path.read_text().splitlines():
         changed = change(json.loads(line))
@@ -109,7 +114,6 @@ def alter(
         if each["kind"] == "end":
             each["lines"] = len(kept) - 1
     path.write_text("".join(json.dumps(each) + "\n" for each in kept))
-    return bundle.read(folder)
 
 
 def submit(generated: SampleEvidence, request: Request, turn: int, *, again: bool) -> None:

@@ -22,7 +22,7 @@ from coordinator.settings import dump
 from loadtest.simulator.events import EventKind
 from loadtest.simulator.plan import CLUSTER
 from tests.coordinator.conftest import SessionHarness, eventually
-from tests.loadtest.simulator.day import A, B, Day
+from tests.loadtest.simulator.two_sites import A, B, TwoSiteSimulation
 from tests.ports import free_port
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -30,7 +30,7 @@ KEYS = Keys(CLUSTER)
 Record = TypeVar("Record", EventRecord, ReportRecord)
 
 
-class AutomaticFailoverCluster(Day):
+class AutomaticFailoverCluster(TwoSiteSimulation):
     """A day on which coordinators switch, and what they have written to etcd."""
 
     def __init__(self) -> None:
@@ -45,60 +45,62 @@ class AutomaticFailoverCluster(Day):
 
 
 @pytest.fixture
-def day() -> Iterator[AutomaticFailoverCluster]:
+def simulation() -> Iterator[AutomaticFailoverCluster]:
     made = AutomaticFailoverCluster()
     yield made
     made.close()
 
 
 def test_losing_a_site_and_its_coordinator_causes_exactly_one_failover(
-    day: AutomaticFailoverCluster,
+    simulation: AutomaticFailoverCluster,
 ) -> None:
-    day.coordinators["a"].crash()
-    day.lose(A)
-    day.go(10_000)
-    assert day.configuration.active_site == "b"
-    assert day.leader() in B
-    (event,) = day.events("site-switch")
+    simulation.coordinators["a"].crash()
+    simulation.crash_nodes(A)
+    simulation.advance(10_000)
+    assert simulation.configuration.active_site == "b"
+    assert simulation.leader() in B
+    (event,) = simulation.events("site-switch")
     assert event.source in ("watch-b", "watch-w")
     assert event.why.startswith("site b is active instead of a: site a is unavailable")
     for words in ("unavailable from b (", "and w (", "a1 silent", "a2 silent", "a3 silent"):
         assert words in event.why
-    assert {each.site for each in day.events("unserved")} == {"b", "w"}
-    served = [each.why for each in day.events("served")]
+    assert {each.site for each in simulation.events("unserved")} == {"b", "w"}
+    served = [each.why for each in simulation.events("served")]
     assert served == ["site b is available again from this location"] * 2
 
 
-def test_a_failover_event_names_the_old_leader_and_the_cause(day):
-    assert not day.events("failover")
-    old = day.leader()
-    day.lose([old])
-    day.go(3_000)
-    (event,) = day.events("failover")
+def test_a_failover_event_names_the_old_leader_and_the_cause(simulation):
+    assert not simulation.events("failover")
+    old = simulation.leader()
+    simulation.crash_nodes([old])
+    simulation.advance(3_000)
+    (event,) = simulation.events("failover")
     cause = "(?:connection lost|heartbeat timeout)"
-    found = re.match(rf"{old} to {day.leader()}: {cause}; serving (\d+) ms", event.why)
+    found = re.match(rf"{old} to {simulation.leader()}: {cause}; serving (\d+) ms", event.why)
     assert 0 < int(found[1]) < 3_000
 
 
-def test_paused_coordinators_propose_a_failover_and_make_it_when_resumed(day):
-    day.etcd.transact("operator", (), (Put(KEYS.pause, b"{}"),))
-    day.lose(A)
-    day.go(10_000)
-    assert day.configuration.active_site == "a"
-    assert "failover is paused" in day.events("switch-proposed")[0].why
-    assert {each.mode for each in day.records(ReportRecord, KEYS.reports)} == {"paused"}
-    day.etcd.transact("operator", (), (Delete(KEYS.pause),))
-    day.go(5_000)
-    assert day.leader() in B
-    assert day.events("failover")[0].why.startswith("a1 to b")
+def test_paused_coordinators_propose_a_failover_and_make_it_when_resumed(simulation):
+    simulation.etcd.transact("operator", (), (Put(KEYS.pause, b"{}"),))
+    simulation.crash_nodes(A)
+    simulation.advance(10_000)
+    assert simulation.configuration.active_site == "a"
+    assert "failover is paused" in simulation.events("switch-proposed")[0].why
+    assert {each.mode for each in simulation.records(ReportRecord, KEYS.reports)} == {"paused"}
+    simulation.etcd.transact("operator", (), (Delete(KEYS.pause),))
+    simulation.advance(5_000)
+    assert simulation.leader() in B
+    assert simulation.events("failover")[0].why.startswith("a1 to b")
 
 
 def test_coordinator_report_lists_the_probe_result_of_each_node(
-    day: AutomaticFailoverCluster,
+    simulation: AutomaticFailoverCluster,
 ) -> None:
-    day.lose(["b3"])
-    day.go(5_000)
-    (report,) = (each for each in day.records(ReportRecord, KEYS.reports) if each.place == "w")
+    simulation.crash_nodes(["b3"])
+    simulation.advance(5_000)
+    (report,) = (
+        each for each in simulation.records(ReportRecord, KEYS.reports) if each.place == "w"
+    )
     assert (report.source, report.mode, report.active_site) == ("watch-w", "automatic", "a")
     assert (report.unserved_ms, report.proposal) == (0, "")
     assert report.says == "site a needs no failover"
@@ -109,38 +111,41 @@ def test_coordinator_report_lists_the_probe_result_of_each_node(
 
 
 def test_coordinators_record_an_etcd_outage_and_can_fail_over_afterwards(
-    day: AutomaticFailoverCluster,
+    simulation: AutomaticFailoverCluster,
 ) -> None:
-    day.etcd.begin_outage()
-    day.go(5_000)
-    day.etcd.end_outage()
-    day.go(5_000)
-    away = [each.who for each in day.told if each.detail.startswith("etcd-away: ")]
+    simulation.etcd.begin_outage()
+    simulation.advance(5_000)
+    simulation.etcd.end_outage()
+    simulation.advance(5_000)
+    away = [each.who for each in simulation.emitted if each.detail.startswith("etcd-away: ")]
     assert sorted(away) == ["watch-a", "watch-b", "watch-w"]
-    assert {each.site for each in day.events("etcd-back")} == {"a", "b", "w"}
-    assert day.configuration.active_site == "a"
-    day.lose(A)
-    day.go(10_000)
-    assert day.configuration.active_site == "b"
+    assert {each.site for each in simulation.events("etcd-back")} == {"a", "b", "w"}
+    assert simulation.configuration.active_site == "a"
+    simulation.crash_nodes(A)
+    simulation.advance(10_000)
+    assert simulation.configuration.active_site == "b"
 
 
 def test_coordinator_does_not_count_its_own_pauses_as_site_downtime(
-    day: AutomaticFailoverCluster,
+    simulation: AutomaticFailoverCluster,
 ) -> None:
-    watch = day.coordinators["w"]
-    day.network.cut_links({(watch.name, day.leader())}, "front")
+    watch = simulation.coordinators["w"]
+    simulation.network.cut_links({(watch.name, simulation.leader())}, "front")
     for _ in range(4):
-        day.go(100)
+        simulation.advance(100)
         watch.pause()
-        day.go(2_000)
+        simulation.advance(2_000)
         watch.wake()
-    day.go(100)
+    simulation.advance(100)
 
     def complained() -> bool:
-        return any(line.startswith("unserved: ") for line in day.said(EventKind.SAID, watch.name))
+        return any(
+            line.startswith("unserved: ")
+            for line in simulation.event_details(EventKind.SAID, watch.name)
+        )
 
     assert not complained()
-    day.go(3_000)
+    simulation.advance(3_000)
     assert complained()
 
 

@@ -1,4 +1,4 @@
-"""The checkers acquit a town where all went well, and convict every planted crime."""
+"""The checkers pass correct evidence, and detect each kind of injected error."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from loadtest.client.request import Call, Dcc, Request, Type
 from loadtest.client.services import Service
 from loadtest.evidence import bundle
 from loadtest.evidence.ledger import Evidence
-from tests.loadtest.sample_evidence import NODES, alter, generate_evidence, submit
+from tests.loadtest.sample_evidence import NODES, alter, generate_evidence, rewrite, submit
 
 Json = dict[str, Any]
 Change = Callable[[Json], Json | None]
@@ -46,19 +46,19 @@ def folder(generated: Path, tmp_path: Path) -> Path:
     return Path(shutil.copytree(generated, tmp_path / "evidence"))
 
 
-def judged(given: Evidence) -> dict[str, Finding]:
+def findings_by_checker(given: Evidence) -> dict[str, Finding]:
     return {finding.checker: finding for finding in run_checkers(given)}
 
 
-def everywhere(folder: Path, change: Change) -> Evidence:
-    """The same change in every replica's ledger: they agree, and are all wrong."""
+def alter_all_ledgers(folder: Path, change: Change) -> Evidence:
+    """Apply the same change to every replica's ledger, so that they still agree."""
     for node in NODES:
-        alter(folder, f"ledger-{node}.ndjson", change)
+        rewrite(folder / f"ledger-{node}.ndjson", change)
     return bundle.read(folder)
 
 
-def once(wanted: Callable[[Json], bool], change: Change) -> Change:
-    """Change the first line that is wanted; it must exist in each file."""
+def change_first(wanted: Callable[[Json], bool], change: Change) -> Change:
+    """Change the first matching line, which must exist in each file."""
     seen: set[int] = set()
 
     def apply(line: Json) -> Json | None:
@@ -74,8 +74,8 @@ def once(wanted: Callable[[Json], bool], change: Change) -> Change:
     return apply
 
 
-def gone(line: Json) -> None:
-    """No such line any more."""
+def delete_line(line: Json) -> None:
+    """Drop a line from an export."""
 
 
 def to(**values: object) -> Change:
@@ -86,8 +86,8 @@ def plus(column: str, by: int = 1) -> Change:
     return lambda line: line | {column: line[column] + by}
 
 
-def all_like_the_first(wanted: Callable[[Json], bool], column: str) -> Change:
-    """Every line that is wanted gets what the first one has in this column."""
+def copy_first_value(wanted: Callable[[Json], bool], column: str) -> Change:
+    """Set this column in every matching line to its value in the first one."""
     had: list[object] = []
 
     def apply(line: Json) -> Json:
@@ -109,12 +109,14 @@ def records(type_: int, **more: object) -> Callable[[Json], bool]:
     return of_kind("record", **({"type": type_, "outcome": 1} | more))
 
 
-def convicted(given: Evidence) -> set[str]:
-    return {name for name, found in judged(given).items() if found.verdict is Verdict.FAIL}
+def failed_checkers(given: Evidence) -> set[str]:
+    return {
+        name for name, found in findings_by_checker(given).items() if found.verdict is Verdict.FAIL
+    }
 
 
 def test_correct_evidence_passes_all_checkers(generated: Path) -> None:
-    findings = judged(bundle.read(generated))
+    findings = findings_by_checker(bundle.read(generated))
     assert {name: found.problems for name, found in findings.items()} == dict.fromkeys(
         checkers(), ()
     )
@@ -127,16 +129,16 @@ def test_correct_evidence_passes_all_checkers(generated: Path) -> None:
 
 
 def test_sale_missing_from_one_replica_is_a_lost_approval(folder: Path) -> None:
-    given = alter(folder, "ledger-a2.ndjson", once(records(SALE), lambda line: None))
-    found = judged(given)["lost_approval"]
+    given = alter(folder, "ledger-a2.ndjson", change_first(records(SALE), lambda line: None))
+    found = findings_by_checker(given)["lost_approval"]
     assert found.verdict is Verdict.FAIL
     assert len(found.problems) == 1
     assert "on a2" in found.problems[0]
 
 
 def test_sale_missing_from_all_replicas_is_a_lost_approval_without_divergence(folder: Path) -> None:
-    lost = once(records(SALE, service=1), lambda line: None)
-    found = judged(everywhere(folder, lost))
+    lost = change_first(records(SALE, service=1), lambda line: None)
+    found = findings_by_checker(alter_all_ledgers(folder, lost))
     assert found["divergence"].verdict is Verdict.PASS
     assert found["lost_approval"].affected == 1
     assert {words.split(":")[0][-2:] for words in found["lost_approval"].problems} == set(NODES)
@@ -145,12 +147,12 @@ def test_sale_missing_from_all_replicas_is_a_lost_approval_without_divergence(fo
 
 
 def test_sale_kept_only_by_discarded_replicas_counts_as_lost(folder: Path) -> None:
-    """The two that still have it were given up with it: what they hold excuses nobody."""
-    one = alter(folder, "ledger-a2.ndjson", once(records(SALE), lambda line: None))
+    """A forced failover discarded the two replicas that still have the sale."""
+    one = alter(folder, "ledger-a2.ndjson", change_first(records(SALE), lambda line: None))
     left = tuple(replace(ledger, in_sync=ledger.name == "a2") for ledger in one.ledgers)
     given_up = frozenset(ledger.replica for ledger in left if not ledger.in_sync)
     given = replace(one, ledgers=left, given_up=given_up)
-    found = judged(given)["lost_approval"]
+    found = findings_by_checker(given)["lost_approval"]
     assert (found.verdict, found.affected) == (Verdict.FAIL, 1)
     assert found.affected == 1
 
@@ -159,7 +161,7 @@ def test_sale_kept_only_by_discarded_replicas_counts_as_lost(folder: Path) -> No
     ("wanted", "change", "by"),
     [
         (records(1, state=1), to(state=6), "lost_approval"),  # expired on its first day
-        (of_kind("record", outcome=2), gone, "double_effect lost_approval"),
+        (of_kind("record", outcome=2), delete_line, "double_effect lost_approval"),
         (records(SALE, service=1), to(outcome=2), "conservation lost_approval wrong_replay"),
         (records(SALE, service=1), to(amount_minor=1), "conservation lost_approval"),
         (records(SALE, service=1), to(index=999_999), "double_effect lost_approval wrong_replay"),
@@ -178,13 +180,15 @@ def test_sale_kept_only_by_discarded_replicas_counts_as_lost(folder: Path) -> No
 def test_identical_corruption_on_all_replicas_fails_the_expected_checkers(
     folder: Path, wanted: Callable[[Json], bool], change: Change, by: str
 ) -> None:
-    assert convicted(everywhere(folder, once(wanted, change))) == set(by.split())
+    assert failed_checkers(alter_all_ledgers(folder, change_first(wanted, change))) == set(
+        by.split()
+    )
 
 
 def test_lost_approval_checker_ignores_out_of_sync_replicas(folder: Path) -> None:
-    alter(folder, "ledger-a3.ndjson", once(records(SALE), lambda line: None))
-    says(folder, "a3")
-    assert "lost_approval" not in convicted(bundle.read(folder))
+    alter(folder, "ledger-a3.ndjson", change_first(records(SALE), lambda line: None))
+    mark_out_of_sync(folder, "a3")
+    assert "lost_approval" not in failed_checkers(bundle.read(folder))
 
 
 # --- double_effect --------------------------------------------------------------------------------
@@ -194,21 +198,23 @@ def test_a_key_with_two_records_is_a_double_effect(folder: Path) -> None:
     path = folder / "ledger-a1.ndjson"
     twin = next(line for line in path.read_text().splitlines() if '"kind":"record"' in line)
     path.write_text(path.read_text().replace(twin, f"{twin}\n{twin}"))
-    found = judged(alter(folder, "ledger-a1.ndjson", lambda line: line))["double_effect"]
+    found = findings_by_checker(alter(folder, "ledger-a1.ndjson", lambda line: line))[
+        "double_effect"
+    ]
     assert found.verdict is Verdict.FAIL
     assert "2 records" in " ".join(found.problems)
 
 
 def test_reference_number_of_a_lost_payment_must_not_be_issued_again(folder: Path) -> None:
     evidence = bundle.read(folder)
-    assert judged(evidence)["double_effect"].verdict is Verdict.PASS
+    assert findings_by_checker(evidence)["double_effect"].verdict is Verdict.PASS
     heard = evidence.history.heard
     line = next(each for each in heard if each.reply and each.reply.approval_code)
     lost = msgspec.structs.replace(line, reply=msgspec.structs.replace(line.reply, key="lost"))
     # Only the ledger knows the number's second owner, whose response never arrived.
     others = tuple(each for each in heard if each.key != line.key)
     history = replace(evidence.history, heard=(lost, *others))
-    found = judged(replace(evidence, history=history))["double_effect"]
+    found = findings_by_checker(replace(evidence, history=history))["double_effect"]
     assert (found.verdict, found.affected) == (Verdict.FAIL, 1)
     assert line.reply.rrn in found.problems[0]
 
@@ -222,7 +228,7 @@ def test_transaction_that_no_terminal_sent_is_a_double_effect(folder: Path) -> N
         return None if line.get("key") in asked else line
 
     given = alter(folder, "history-0.ndjson", forget)
-    found = judged(given)["double_effect"]
+    found = findings_by_checker(given)["double_effect"]
     assert [asked[0] in words for words in found.problems] == [True] * 3
 
 
@@ -231,8 +237,8 @@ def test_two_voids_of_one_sale_are_a_double_effect(folder: Path, pruned: bool) -
     if pruned:
         for node in NODES:
             prune(folder, node, 10_000_000)
-    given = everywhere(folder, all_like_the_first(records(VOID), "original_key"))
-    assert {"double_effect", "conservation"} <= convicted(given)
+    given = alter_all_ledgers(folder, copy_first_value(records(VOID), "original_key"))
+    assert {"double_effect", "conservation"} <= failed_checkers(given)
 
 
 def test_key_logged_with_two_fingerprints_is_a_double_effect(folder: Path) -> None:
@@ -250,7 +256,7 @@ def test_key_logged_with_two_fingerprints_is_a_double_effect(folder: Path) -> No
                 return line | {"commands": [*line["commands"], other]}
         return line
 
-    assert "double_effect" in convicted(everywhere(folder, twice))
+    assert "double_effect" in failed_checkers(alter_all_ledgers(folder, twice))
 
 
 # --- wrong_replay ---------------------------------------------------------------------------------
@@ -275,7 +281,7 @@ def test_retry_with_a_different_response_is_a_wrong_replay(folder: Path, change:
             return line | {"reply": line["reply"] | change}
         return line
 
-    found = judged(alter(folder, "history-0.ndjson", lie))["wrong_replay"]
+    found = findings_by_checker(alter(folder, "history-0.ndjson", lie))["wrong_replay"]
     assert found.verdict is Verdict.FAIL
     assert all(changed[0] in words for words in found.problems)
 
@@ -283,8 +289,8 @@ def test_retry_with_a_different_response_is_a_wrong_replay(folder: Path, change:
 # --- stale_read -----------------------------------------------------------------------------------
 
 
-def inquired(generated: Path) -> tuple[str, Json]:
-    """An inquiry that found what its terminal had been told of before: its ask, and that answer."""
+def find_inquiry(generated: Path) -> tuple[str, Json]:
+    """Return the ID of an inquiry that found a payment, and that payment's earlier response."""
     lines = [json.loads(line) for line in (generated / "history-0.ndjson").read_text().splitlines()]
     heard = [line for line in lines if line["kind"] == "heard"]
     told = {line["key"]: line for line in heard if line["result"] in ("ok", "declined")}
@@ -299,7 +305,7 @@ def inquired(generated: Path) -> tuple[str, Json]:
 def test_inquiry_that_misses_an_earlier_acknowledged_payment_is_a_stale_read(
     folder: Path, before: bool
 ) -> None:
-    ask_, told = inquired(folder)
+    ask_, told = find_inquiry(folder)
 
     def forget(line: Json) -> Json:
         if line["kind"] == "heard" and line["ask"] == ask_:
@@ -307,7 +313,7 @@ def test_inquiry_that_misses_an_earlier_acknowledged_payment_is_a_stale_read(
             return line if before else line | {"sent_ms": 0.0}
         return line
 
-    found = judged(alter(folder, "history-0.ndjson", forget))["stale_read"]
+    found = findings_by_checker(alter(folder, "history-0.ndjson", forget))["stale_read"]
     assert found.verdict is (Verdict.FAIL if before else Verdict.PASS)
     assert found.affected == before
     assert all(told["key"] in words for words in found.problems)
@@ -329,7 +335,7 @@ def test_not_found_error_for_an_acknowledged_original_is_a_stale_read(folder: Pa
             return line | {"result": "refused", "code": "NOT_FOUND"}
         return line
 
-    found = judged(alter(folder, "history-0.ndjson", refuse))["stale_read"]
+    found = findings_by_checker(alter(folder, "history-0.ndjson", refuse))["stale_read"]
     assert found.verdict is Verdict.FAIL
     assert changed[0] in found.problems[0]
 
@@ -338,40 +344,55 @@ def test_not_found_error_for_an_acknowledged_original_is_a_stale_read(folder: Pa
 
 
 @pytest.mark.parametrize("kind", ["total", "closing"])
-@pytest.mark.parametrize("column", ["count", "captured_minor", "voided_minor", "refunded_minor"])
+@pytest.mark.parametrize(
+    "column",
+    [
+        "captured_minor",
+        *(
+            pytest.param(name, marks=pytest.mark.soak)
+            for name in ("count", "voided_minor", "refunded_minor")
+        ),
+    ],
+)
 def test_total_that_is_off_by_one_fails_conservation(folder: Path, kind: str, column: str) -> None:
-    given = everywhere(folder, once(of_kind(kind), plus(column)))
-    assert convicted(given) == {"conservation"}
-    assert len(judged(given)["conservation"].problems) == 3
+    given = alter_all_ledgers(folder, change_first(of_kind(kind), plus(column)))
+    assert failed_checkers(given) == {"conservation"}
+    assert len(findings_by_checker(given)["conservation"].problems) == 3
 
 
 @pytest.mark.parametrize(
-    "change", [{"card_rate": "0.667"}, {"card_currency": "EUR "}, {"card_amount_minor": 10**9}]
+    "change",
+    [
+        {"card_rate": "0.667"},
+        pytest.param({"card_currency": "EUR "}, marks=pytest.mark.soak),
+        pytest.param({"card_amount_minor": 10**9}, marks=pytest.mark.soak),
+    ],
 )
 def test_dcc_follow_up_outside_the_accepted_offer_fails_conservation(
     tmp_path: Path, change: Json
 ) -> None:
-    folder = generate_evidence(seed=8, terminals=4, actions=200).write(
-        tmp_path
-    )  # a town with such an act
+    # This seed produces a DCC follow-up.
+    folder = generate_evidence(seed=8, terminals=4, actions=200).write(tmp_path)
 
     def acts(line: Json) -> bool:
         return of_kind("record", service=7)(line) and bool(line["original_key"])
 
-    assert convicted(everywhere(folder, once(acts, to(**change)))) == {"conservation"}
+    assert failed_checkers(alter_all_ledgers(folder, change_first(acts, to(**change)))) == {
+        "conservation"
+    }
 
 
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        (all_like_the_first(records(REDEEM, service=6), "card_token"), "redeemed twice"),
-        (once(records(REFUND), plus("amount_minor", 10_000_000)), "refunded of"),
+        (copy_first_value(records(REDEEM, service=6), "card_token"), "redeemed twice"),
+        (change_first(records(REFUND), plus("amount_minor", 10_000_000)), "refunded of"),
     ],
 )
 def test_double_coupon_redemption_or_excess_refund_fails_conservation(
     folder: Path, change: Change, words: str
 ) -> None:
-    found = judged(everywhere(folder, change))["conservation"]
+    found = findings_by_checker(alter_all_ledgers(folder, change))["conservation"]
     assert words in " ".join(found.problems)
 
 
@@ -379,9 +400,11 @@ def test_double_coupon_redemption_or_excess_refund_fails_conservation(
 
 
 def test_different_hash_at_one_log_index_is_a_divergence(folder: Path) -> None:
-    given = alter(folder, "ledger-a2.ndjson", once(of_kind("entry", index=40), to(hash="00" * 32)))
-    assert convicted(given) == {"divergence"}
-    problems = judged(given)["divergence"].problems
+    given = alter(
+        folder, "ledger-a2.ndjson", change_first(of_kind("entry", index=40), to(hash="00" * 32))
+    )
+    assert failed_checkers(given) == {"divergence"}
+    problems = findings_by_checker(given)["divergence"].problems
     assert len(problems) == 2
     assert "from index 40 on" in problems[0]
 
@@ -393,7 +416,9 @@ def test_different_hash_at_one_log_index_is_a_divergence(folder: Path) -> None:
 def test_export_row_missing_from_one_replica_is_a_divergence(
     folder: Path, wanted: Callable[[Json], bool]
 ) -> None:
-    assert "divergence" in convicted(alter(folder, "ledger-a1.ndjson", once(wanted, gone)))
+    assert "divergence" in failed_checkers(
+        alter(folder, "ledger-a1.ndjson", change_first(wanted, delete_line))
+    )
 
 
 @pytest.mark.parametrize(
@@ -402,7 +427,7 @@ def test_export_row_missing_from_one_replica_is_a_divergence(
 def test_mismatched_or_failed_audit_is_a_divergence(folder: Path, change: tuple[str, str]) -> None:
     path = folder / bundle.REPLICAS
     path.write_text(path.read_text().replace(*change, 1))
-    assert convicted(bundle.read(folder)) == {"divergence"}
+    assert failed_checkers(bundle.read(folder)) == {"divergence"}
 
 
 # --- logs that were pruned ------------------------------------------------------------------------
@@ -416,13 +441,13 @@ def prune(folder: Path, node: str, upto: int) -> None:
             return line | {"prune_index": upto}
         return None if line["kind"] == "entry" and line["index"] <= upto else line
 
-    alter(folder, f"ledger-{node}.ndjson", dropped)
+    rewrite(folder / f"ledger-{node}.ndjson", dropped)
 
 
 def test_pruned_logs_pass_with_a_note_on_the_unchecked_entries(folder: Path) -> None:
     for node, upto in zip(NODES, (300, 200, 250), strict=True):
         prune(folder, node, upto)
-    findings = judged(bundle.read(folder))
+    findings = findings_by_checker(bundle.read(folder))
     assert {found.verdict for found in findings.values()} == {Verdict.PASS}
     (note,) = findings["double_effect"].notes
     assert note.startswith("entries 1 to 200 are in no log: ")
@@ -431,8 +456,10 @@ def test_pruned_logs_pass_with_a_note_on_the_unchecked_entries(folder: Path) -> 
 def test_divergence_in_pruned_entries_is_detected_by_the_final_chain_hash(folder: Path) -> None:
     for node in NODES:
         prune(folder, node, 10_000_000)
-    given = alter(folder, "ledger-a2.ndjson", once(of_kind("meta"), to(chain_hash="00" * 32)))
-    found = judged(given)["divergence"]
+    given = alter(
+        folder, "ledger-a2.ndjson", change_first(of_kind("meta"), to(chain_hash="00" * 32))
+    )
+    found = findings_by_checker(given)["divergence"]
     assert found.verdict is Verdict.FAIL
     assert [words for words in found.problems if "a1 and a2 differ at index" in words]
 
@@ -441,8 +468,8 @@ def test_divergence_is_unknown_when_logs_do_not_overlap(folder: Path) -> None:
     """a3's log ends where those of the others begin, and its ledger is of another index."""
     for node in ("a1", "a2"):
         prune(folder, node, 400)
-    behind(folder, "a3", 400)
-    found = judged(bundle.read(folder))["divergence"]
+    make_lagging(folder, "a3", 400)
+    found = findings_by_checker(bundle.read(folder))["divergence"]
     assert found.verdict is Verdict.UNKNOWN
     assert "nothing in common" in found.problems[0]
 
@@ -450,8 +477,8 @@ def test_divergence_is_unknown_when_logs_do_not_overlap(folder: Path) -> None:
 # --- replicas that do not count, or were not there ------------------------------------------------
 
 
-def says(folder: Path, node: str, **changes: object) -> None:
-    """Change what the evidence says of the replicas; `node` no longer counts."""
+def mark_out_of_sync(folder: Path, node: str, **changes: object) -> None:
+    """Remove `node` from the in-sync replicas in the evidence, and apply other `changes`."""
     path = folder / bundle.REPLICAS
     told = json.loads(path.read_text())
     told["counted"].remove(f"{node}/disk-{node}")
@@ -459,8 +486,8 @@ def says(folder: Path, node: str, **changes: object) -> None:
     path.write_text(json.dumps(told | changes))
 
 
-def behind(folder: Path, node: str, index: int) -> None:
-    """As if this replica had come only so far: its log alone, no ledger."""
+def make_lagging(folder: Path, node: str, index: int) -> None:
+    """Cut a replica's export off at `index`, keeping only its log."""
     name = f"ledger-{node}.ndjson"
     last = next(
         line
@@ -474,22 +501,22 @@ def behind(folder: Path, node: str, index: int) -> None:
         later = line["kind"] == "entry" and line["index"] > index
         return None if later or line["kind"] in ("record", "balance", "total", "closing") else line
 
-    alter(folder, name, cut)
+    rewrite(folder / name, cut)
 
 
 def test_lagging_out_of_sync_replica_passes_with_a_note(folder: Path) -> None:
-    behind(folder, "a3", 100)
-    says(folder, "a3")
-    findings = judged(bundle.read(folder))
+    make_lagging(folder, "a3", 100)
+    mark_out_of_sync(folder, "a3")
+    findings = findings_by_checker(bundle.read(folder))
     assert {found.verdict for found in findings.values()} == {Verdict.PASS}
     assert findings["divergence"].notes == ("a3 is not in sync; it is at index 100",)
 
 
 def test_lagging_replica_with_a_conflicting_entry_is_a_divergence(folder: Path) -> None:
-    behind(folder, "a3", 100)
-    says(folder, "a3")
-    fork = once(of_kind("entry", index=40), to(hash="00" * 32))
-    assert convicted(alter(folder, "ledger-a3.ndjson", fork)) == {"divergence"}
+    make_lagging(folder, "a3", 100)
+    mark_out_of_sync(folder, "a3")
+    fork = change_first(of_kind("entry", index=40), to(hash="00" * 32))
+    assert failed_checkers(alter(folder, "ledger-a3.ndjson", fork)) == {"divergence"}
 
 
 def test_discarded_replica_is_excluded_from_the_divergence_check(folder: Path) -> None:
@@ -497,23 +524,23 @@ def test_discarded_replica_is_excluded_from_the_divergence_check(folder: Path) -
         return line | {"hash": "00" * 32} if line["kind"] == "entry" else line
 
     alter(folder, "ledger-a3.ndjson", fork)
-    says(folder, "a3", given_up=["a3/disk-a3"])
-    findings = judged(bundle.read(folder))
+    mark_out_of_sync(folder, "a3", given_up=["a3/disk-a3"])
+    findings = findings_by_checker(bundle.read(folder))
     assert {found.verdict for found in findings.values()} == {Verdict.PASS}
     assert findings["divergence"].notes == ("a3: discarded by a forced failover, not compared",)
 
 
 def test_missing_in_sync_replica_turns_passes_into_unknown(folder: Path) -> None:
     (folder / "ledger-a3.ndjson").unlink()
-    says(folder, "a3", counted=[f"{node}/disk-{node}" for node in NODES])
-    findings = judged(bundle.read(folder))
+    mark_out_of_sync(folder, "a3", counted=[f"{node}/disk-{node}" for node in NODES])
+    findings = findings_by_checker(bundle.read(folder))
     assert {found.verdict for found in findings.values()} == {Verdict.UNKNOWN}
     assert findings["lost_approval"].notes == ("in sync, but not examined: a3/disk-a3",)
-    everything = alter(folder, "ledger-a1.ndjson", once(records(SALE), lambda line: None))
-    assert judged(everything)["lost_approval"].verdict is Verdict.FAIL
+    everything = alter(folder, "ledger-a1.ndjson", change_first(records(SALE), lambda line: None))
+    assert findings_by_checker(everything)["lost_approval"].verdict is Verdict.FAIL
 
 
-# --- the judges themselves ------------------------------------------------------------------------
+# --- running the checkers -------------------------------------------------------------------------
 
 
 def test_checker_that_crashes_or_examines_nothing_returns_unknown(
@@ -535,8 +562,8 @@ def test_checker_that_crashes_or_examines_nothing_returns_unknown(
 
 def test_ledger_checkers_return_unknown_without_an_in_sync_ledger(folder: Path) -> None:
     for node in NODES:
-        says(folder, node)
-    found = judged(bundle.read(folder))
+        mark_out_of_sync(folder, node)
+    found = findings_by_checker(bundle.read(folder))
     needing = checkers().keys() - {"divergence", "stale_read"}  # what was heard is enough for it
     assert {found[name].verdict for name in needing} == {Verdict.UNKNOWN}
 
@@ -564,7 +591,7 @@ def conservation_after(folder, *requests):
         submit(generated, request, turn, again=False)
     assert not generated.refused
     folder.mkdir()
-    return judged(bundle.read(generated.write(folder)))["conservation"]
+    return findings_by_checker(bundle.read(generated.write(folder)))["conservation"]
 
 
 def payment(stan, service, kind, **fields):

@@ -1,4 +1,4 @@
-"""The model of the protocol: it holds where it should, and notices what is broken on purpose."""
+"""The protocol model holds for its instances, and detects its mutants."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from loadtest.model import spin as spin_binary
 from loadtest.model.instances import INSTANCES, MODEL_MUTANTS, RIVALS, Instance, ModelMutant
 from loadtest.model.spin import MODEL, SpinFailed, SpinResult, explore, parse
 
-SAID = """\
+SPIN_OUTPUT = """\
 witness: a second leader commits
 pan:1: assertion violated durability (at depth 35)
 pan: wrote protocol.pml.trail
@@ -31,13 +31,13 @@ State-vector 148 byte, depth reached 41, errors: 1
 
 @pytest.fixture(scope="module")
 def spin() -> Path:
-    """A Spin that runs here; it may have to be fetched."""
+    """The Spin binary, which is downloaded if necessary."""
     return spin_binary.find(say=print)
 
 
 @pytest.fixture(scope="module")
 def rivals(spin: Path) -> SpinResult:
-    """The quick instance, in fewer epochs."""
+    """The result of checking the quick instance with fewer epochs."""
     return explore(RIVALS.bounded(E=3), spin)
 
 
@@ -60,7 +60,7 @@ def test_model_checker_detects_each_quick_mutant(bug: ModelMutant, spin: Path) -
 
 
 def test_spin_output_is_parsed() -> None:
-    found = parse(SAID, 1.5, ("a step",))
+    found = parse(SPIN_OUTPUT, 1.5, ("a step",))
     assert found == SpinResult(
         states=96453,
         transitions=604666,
@@ -72,11 +72,11 @@ def test_spin_output_is_parsed() -> None:
         witnesses=("a second leader commits",),
         trail=("a step",),
     )
-    said = SAID.replace("604666 transitions", "1.6226953e+08 transitions")
+    said = SPIN_OUTPUT.replace("604666 transitions", "1.6226953e+08 transitions")
     assert parse(said, 0.0).transitions == 162_269_530
 
 
-CLEAN = SAID.replace("errors: 1", "errors: 0").replace("assertion violated", "")
+CLEAN = SPIN_OUTPUT.replace("errors: 1", "errors: 0").replace("assertion violated", "")
 
 
 @pytest.mark.parametrize("warning", ["max search depth too small", "reached -DMEMLIM bound"])
@@ -91,7 +91,10 @@ def test_spin_search_that_hit_a_limit_is_reported_as_incomplete(warning: str) ->
     ("said", "words"),
     [
         ("Segmentation fault", "states"),
-        (SAID.replace("assertion violated durability", "invalid array index"), "no assertion"),
+        (
+            SPIN_OUTPUT.replace("assertion violated durability", "invalid array index"),
+            "no assertion",
+        ),
     ],
 )
 def test_unparsable_spin_output_raises_spin_failed(said: str, words: str) -> None:
@@ -114,7 +117,7 @@ def test_mutant_macros_and_milestones_match_the_promela_source() -> None:
 def test_model_command_exits_with_1_on_a_violation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    found = parse(SAID, 0.0, ("R0 wins epoch 1",))
+    found = parse(SPIN_OUTPUT, 0.0, ("R0 wins epoch 1",))
     monkeypatch.setattr(spin_binary, "find", lambda say: Path("spin"))
     monkeypatch.setattr(spin_binary, "version", lambda spin: "6")
     monkeypatch.setattr("loadtest.cli.model.explore", lambda *asked: found)

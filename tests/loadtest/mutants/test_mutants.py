@@ -1,4 +1,4 @@
-"""The mutants: bugs go in, are found for what they are, and come out again without a trace."""
+"""Mutants are applied, detected by the expected check, and reverted."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.deploy.small import topology
 
 ALL = pytest.mark.parametrize("mutant", catalogue.MUTANTS, ids=lambda mutant: mutant.name)
 
-# --- what is planted ------------------------------------------------------------------------------
+# --- the catalogue --------------------------------------------------------------------------------
 
 
 def test_every_mutant_has_a_unique_name_and_cites_a_documented_rule() -> None:
@@ -47,19 +47,19 @@ def test_every_mutant_is_covered_by_the_simulator_or_a_drill() -> None:
 
 @ALL
 def test_mutant_patches_are_applied_and_reverted_after_an_exception(mutant: Mutant) -> None:
-    def there() -> list[object]:
+    def current_values() -> list[object]:
         return [vars(each.owner)[each.name] for each in mutant.changes]
 
     def fail() -> None:
         with applied(mutant):
-            assert there() == [each.into for each in mutant.changes]
+            assert current_values() == [each.into for each in mutant.changes]
             raise RuntimeError("in the middle")
 
-    before = there()
+    before = current_values()
     assert not any(each.into is was for each, was in zip(mutant.changes, before, strict=True))
     with pytest.raises(RuntimeError, match="in the middle"):
         fail()
-    assert there() == before
+    assert current_values() == before
 
 
 # --- found in the simulator -----------------------------------------------------------------------
@@ -82,42 +82,42 @@ _FEW = 6
     ],
 )
 def test_simulator_detects_mutant_within_a_few_seeds(name: str, invariant: str) -> None:
-    """Those that hardly a day hides: the others are in docs/simulator.md."""
+    """Covers the mutants that are quick to detect. docs/simulator.md lists all of them."""
     assert seeds.search_seeds(name, 2, _FEW).invariant == invariant
 
 
-# --- convicted by drills --------------------------------------------------------------------------
+# --- detected by drills ---------------------------------------------------------------------------
 
-GUILTY = Mutant("a", "T7", "it is wrong", [], drill="some-drill", checker="lost_approval")
-ACCUSED, CONTROL = Trial(GUILTY, "some-drill"), Trial(None, "some-drill")
-CONVICTED = trials.TrialResult(ACCUSED, Ruling.FAIL, ("lost_approval", "divergence"), "k", 21.4)
-ACQUITTED = trials.TrialResult(CONTROL, Ruling.PASS, (), "", 20.0)
+MUTANT = Mutant("a", "T7", "it is wrong", [], drill="some-drill", checker="lost_approval")
+MUTANT_TRIAL, CONTROL = Trial(MUTANT, "some-drill"), Trial(None, "some-drill")
+DETECTED = trials.TrialResult(MUTANT_TRIAL, Ruling.FAIL, ("lost_approval", "divergence"), "k", 21.4)
+PASSED_CONTROL = trials.TrialResult(CONTROL, Ruling.PASS, (), "", 20.0)
 
 
 def finding(checker: str, *problems: str) -> Finding:
-    """What a checker says who found these problems, if any."""
+    """Return a checker's finding with these problems; a pass if there are none."""
     verdict = Verdict.FAIL if problems else Verdict.PASS
     return Finding(checker, "?", verdict, 9, problems, len(problems))
 
 
 def test_mutant_counts_as_detected_only_by_its_expected_checker() -> None:
     both = (finding("lost_approval", "k is not there", "more"), finding("divergence", "differ"))
-    row = trials.evaluate(ACCUSED, DrillVerdict(Ruling.FAIL, (), both), 21.4)
+    row = trials.evaluate(MUTANT_TRIAL, DrillVerdict(Ruling.FAIL, (), both), 21.4)
     assert row.as_expected
     assert (row.detected_by, row.words) == (("lost_approval", "divergence"), "k is not there")
     other = (finding("lost_approval"), finding("divergence", "differ"))
-    assert not trials.evaluate(ACCUSED, DrillVerdict(Ruling.FAIL, (), other), 1.0).as_expected
+    assert not trials.evaluate(MUTANT_TRIAL, DrillVerdict(Ruling.FAIL, (), other), 1.0).as_expected
     slow = DrillVerdict(
         Ruling.FAIL, (), (finding("lost_approval"),), course=RunSummary(broken="too slow")
     )
-    row = trials.evaluate(ACCUSED, slow, 1.0)
+    row = trials.evaluate(MUTANT_TRIAL, slow, 1.0)
     assert not row.as_expected
     assert row.words == "too slow"
 
 
 def test_control_trial_is_as_expected_only_if_the_drill_passes() -> None:
-    assert ACQUITTED.as_expected
-    assert not replace(ACQUITTED, ruling=Ruling.INCONCLUSIVE).as_expected
+    assert PASSED_CONTROL.as_expected
+    assert not replace(PASSED_CONTROL, ruling=Ruling.INCONCLUSIVE).as_expected
     found = (finding("stale_read", "denied"),)
     row = trials.evaluate(CONTROL, DrillVerdict(Ruling.FAIL, (), found), 1.0)
     assert not row.as_expected
@@ -155,12 +155,12 @@ def test_mutants_command_exits_with_1_if_a_mutant_survives(
 def test_mutants_command_exits_with_1_if_a_control_drill_fails(
     monkeypatch: pytest.MonkeyPatch, ruling: Ruling, status: int
 ) -> None:
-    def hold(each: Trial, options: TrialSettings) -> trials.TrialResult:
+    def fake_run_trial(each: Trial, options: TrialSettings) -> trials.TrialResult:
         if each.mutant is None:
             return trials.TrialResult(each, ruling, (), "", 1.0)
         return trials.TrialResult(each, Ruling.FAIL, (each.mutant.checker,), "so it was", 1.0)
 
-    monkeypatch.setattr(trials, "run_trial", hold)
+    monkeypatch.setattr(trials, "run_trial", fake_run_trial)
     done = run("--drills")
     assert done.exit_code == status
     assert all(each.name in done.output for each in catalogue.DRILLED)
@@ -173,7 +173,7 @@ def documented(document: Path, begin: str) -> list[list[str]]:
 
 
 def names(known: Iterable[Mutant]) -> set[str]:
-    """As in the first cell."""
+    """Return the mutants' names as the first cells of a Markdown table."""
     return {f"| `{each.name}`" for each in known}
 
 

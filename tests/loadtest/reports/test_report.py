@@ -1,4 +1,4 @@
-"""What a report says of a drill's evidence: the model, before anything is drawn."""
+"""The report model that is built from a drill's evidence."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from loadtest.evidence.events import (
     Steady,
 )
 from loadtest.evidence.ruling import Ruling
-from loadtest.reports import build as course
+from loadtest.reports import build as builder
 from loadtest.reports import live
 from loadtest.reports.build import build, recoveries
 from loadtest.reports.charts import lanes_of
@@ -44,7 +44,7 @@ from tests.loadtest.sample_drill import (
 
 TWO_SITES = topology.find("renewed-3node")
 PLACE = re.compile(r"\{\d?\}")
-NOTHING_HEARD = History((), (), (), (), ())
+EMPTY_HISTORY = History((), (), (), (), ())
 
 
 def entry(at_ms: float, who: str, event: str, **facts: int | str) -> Entry:
@@ -55,7 +55,7 @@ def entry(at_ms: float, who: str, event: str, **facts: int | str) -> Entry:
 
 
 def test_a_fault_lasts_until_each_target_is_healed() -> None:
-    found = course.faults(
+    found = builder.faults(
         [
             Injected(0, "kill", ("a1", "a2"), "follower", at_ms=1.0),
             Steady(300.0, at_ms=2.0),
@@ -114,18 +114,18 @@ def test_downtime_end_is_attributed_from_the_drill_events(
         longest_gap_ms=GAP_TO - GAP_FROM,
         stopped_ms=stopped_ms,
     )
-    assert course.gap_ended(found, sorted(events, key=lambda event: event.at_ms)) is ending
+    assert builder.gap_ended(found, sorted(events, key=lambda event: event.at_ms)) is ending
 
 
 def test_leader_term_ends_on_step_down_site_kill_or_next_election() -> None:
-    journal = [
+    log_entries = [
         entry(0.0, "a1", "serving", epoch=4),
         entry(50.0, "b1", "serving", epoch=7),
         entry(80.0, "b1", "follower"),
         entry(90.0, "a2", "serving", epoch=8),
     ]
     killed = [Span(20.0, None, "kill", "site:a")]
-    assert course.leader_terms(journal, killed, TWO_SITES) == (
+    assert builder.leader_terms(log_entries, killed, TWO_SITES) == (
         LeaderTerm(0.0, 20.0, "a1", 4),
         LeaderTerm(50.0, 80.0, "b1", 7),
         LeaderTerm(90.0, None, "a2", 8),
@@ -133,16 +133,17 @@ def test_leader_term_ends_on_step_down_site_kill_or_next_election() -> None:
 
 
 def test_replication_modes_come_from_leader_logs_only_with_two_sites() -> None:
-    journal = [
+    log_entries = [
         entry(10.0, "b1", "alarm", mode="degraded"),
         entry(30.0, "b1", "in-sync", mode="in sync"),
     ]
-    kinds = [(span.from_s, span.kind) for span in course.modes_in(journal, TWO_SITES)]
+    kinds = [(span.from_s, span.kind) for span in builder.modes_in(log_entries, TWO_SITES)]
     assert kinds == [(0.0, "mode_in_sync"), (10.0, "mode_degraded"), (30.0, "mode_in_sync")]
-    assert course.modes_in(journal, topology.find("one-site-3node")) == ()
-    journal.append(entry(50.0, "a1", "batches", mode="batches"))
+    assert builder.modes_in(log_entries, topology.find("one-site-3node")) == ()
+    log_entries.append(entry(50.0, "a1", "batches", mode="batches"))
     kinds = [
-        (span.from_s, span.kind) for span in course.modes_in(journal, topology.find("legacy-2node"))
+        (span.from_s, span.kind)
+        for span in builder.modes_in(log_entries, topology.find("legacy-2node"))
     ]
     assert kinds[0] == (0.0, "mode_batches")
     assert kinds[-1] == (50.0, "mode_batches")
@@ -152,7 +153,7 @@ def test_replication_modes_come_from_leader_logs_only_with_two_sites() -> None:
 
 
 def test_site_failover_phases_are_noticed_decided_won_recovered() -> None:
-    journal = [
+    log_entries = [
         entry(1_300.0, "cb", "unserved", patience_ms=1200),
         entry(1_310.0, "cw", "site-switch"),
         entry(1_400.0, "b1", "campaign", cause="no leader"),
@@ -160,7 +161,7 @@ def test_site_failover_phases_are_noticed_decided_won_recovered() -> None:
         entry(2_950.0, "b1", "set-change", evicted=3),
         entry(2_960.0, "b1", "serving", epoch=9),
     ]
-    (found,) = recoveries([Span(0.0, None, "kill", "site:a")], journal, NOTHING_HEARD)
+    (found,) = recoveries([Span(0.0, None, "kill", "site:a")], log_entries, EMPTY_HISTORY)
     assert [(phase.stage, phase.after_ms) for phase in found.phases] == [
         (FailoverStage.NOTICED, 1_300.0),
         (FailoverStage.DECIDED, 1_310.0),
@@ -170,14 +171,14 @@ def test_site_failover_phases_are_noticed_decided_won_recovered() -> None:
 
 
 def test_planned_switchover_has_no_detection_phase() -> None:
-    journal = [
+    log_entries = [
         entry(5.0, "a1", "handover"),
         entry(20.0, "a1", "switch", to="b3"),
         entry(30.0, "b3", "campaign", cause="switch"),
         entry(40.0, "b3", "takeover"),
         entry(60.0, "b3", "serving", epoch=9),
     ]
-    (found,) = recoveries([Span(0.0, 0.0, "switch", "site:b")], journal, NOTHING_HEARD)
+    (found,) = recoveries([Span(0.0, 0.0, "switch", "site:b")], log_entries, EMPTY_HISTORY)
     assert [(phase.stage, phase.after_ms) for phase in found.phases] == [
         (FailoverStage.DECIDED, 20.0),
         (FailoverStage.WON, 40.0),

@@ -1,4 +1,4 @@
-"""The page: whole, closed in itself, in both languages, and as Chromium shows it."""
+"""The report page is self-contained, bilingual and renders in Chromium."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ def failed(tmp_path_factory: pytest.TempPathFactory) -> DrillReport:
     return build(record.read(folder))
 
 
-def renewed(told: DrillReport, failed: DrillReport) -> Comparison:
-    """The failed one as the old system's, beside the good one; and equipment the old one lacks."""
+def upgrade_comparison(told: DrillReport, failed: DrillReport) -> Comparison:
+    """Compare a failed run on the old system with passed ones, one of them only on the new."""
     outcome = replace(
         failed.outcome, gap_ms=12_400.0, gap_ended=DowntimeEnd.REPAIR, services=1, operator_steps=2
     )
@@ -60,7 +60,7 @@ def pages(
 ) -> dict[str, Path]:
     folder = tmp_path_factory.mktemp("pages")
     comparisons = {
-        "renewal": renewed(drill_report, failed),
+        "renewal": upgrade_comparison(drill_report, failed),
         "one": compare([drill_report]),
         "two": compare([drill_report, failed]),
     }
@@ -71,8 +71,8 @@ def pages(
     return found
 
 
-def read(path: Path) -> list[ElementTree.Element]:
-    """All elements of a page, which is XML but for its scripts and for what needs no end."""
+def parse_elements(path: Path) -> list[ElementTree.Element]:
+    """Parse a page as XML, without its scripts, styles and void elements."""
     text = path.read_text(encoding="utf-8")
     text = re.sub(r"<(script|style)\b.*?</\1>", "", text, flags=re.DOTALL)
     text = re.sub(r"<(!doctype|meta|br)\b[^>]*>", "", text, flags=re.IGNORECASE)
@@ -81,7 +81,7 @@ def read(path: Path) -> list[ElementTree.Element]:
 
 @pytest.mark.parametrize("name", ["one", "two", "renewal"])
 def test_report_page_is_well_formed_and_self_contained(pages: dict[str, Path], name: str) -> None:
-    found = read(pages[name])
+    found = parse_elements(pages[name])
     assert [each.tag for each in found].count("h1") == 1
     ids = [each.attrib["id"] for each in found if "id" in each.attrib]
     assert len(ids) == len(set(ids))
@@ -95,7 +95,7 @@ def test_report_page_is_well_formed_and_self_contained(pages: dict[str, Path], n
 def test_charts_have_titles_and_all_text_is_bilingual(
     pages: dict[str, Path],
 ) -> None:
-    found = read(pages["two"])
+    found = parse_elements(pages["two"])
     pictures = [each for each in found if each.tag == "svg"]
     assert len(pictures) == 2
     assert all(" / " in (each.findtext("title") or "") for each in pictures)

@@ -22,7 +22,9 @@ def catch_up_from_damaged_leader(what):
     return Plan(1, "corruption", setup, faults)
 
 
-@pytest.mark.parametrize("what", [FaultKind.CORRUPT_LOG, FaultKind.CORRUPT_LEDGER])
+@pytest.mark.parametrize(
+    "what", [FaultKind.CORRUPT_LOG, pytest.param(FaultKind.CORRUPT_LEDGER, marks=pytest.mark.soak)]
+)
 def test_damaged_leader_halts_and_is_replaced(what):
     result = run_plan(catch_up_from_damaged_leader(what))
     assert (result.violation, result.excused) == (None, "")

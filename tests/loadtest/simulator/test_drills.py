@@ -1,4 +1,4 @@
-"""Drills of the catalogue, as they are written, in virtual time: each must pass."""
+"""The catalogue's drills pass unchanged in the simulator."""
 
 from __future__ import annotations
 

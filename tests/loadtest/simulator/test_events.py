@@ -1,4 +1,4 @@
-"""Each moment is recognised from one step."""
+"""Each protocol point is detected from a single step or event."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ FENCING = replace(FOLLOWER, role="takeover", epoch=4, phase=ProtocolPoint.WON, p
 STARTING = replace(FENCING, role="leader", phase=ProtocolPoint.STARTING, last=8)
 SERVING = replace(STARTING, phase=ProtocolPoint.SERVING, commit=8, applied=8)
 OFFER = Offer(4, 6, 3, b"")
-VOW = Promise(4, 3, 7, 5)
+PROMISE = Promise(4, 3, 7, 5)
 
 
 def step(
@@ -55,11 +55,11 @@ def with_move(move: ProtocolPoint) -> ReplicaSummary:
 
 
 @pytest.mark.parametrize(
-    ("told", "point"),
+    ("observed", "point"),
     [
         (step(FOLLOWER, etcd_requests=[Campaign("x", 3, 1)]), ProtocolPoint.CAMPAIGN),
         (step(FOLLOWER, FENCING), ProtocolPoint.WON),
-        (step(FOLLOWER, send=[Send("a2", VOW)]), ProtocolPoint.VOWED),
+        (step(FOLLOWER, send=[Send("a2", PROMISE)]), ProtocolPoint.VOWED),
         (step(FENCING, replace(FENCING, phase=ProtocolPoint.FETCHING)), ProtocolPoint.FETCHING),
         (step(FENCING, STARTING), ProtocolPoint.STARTING),
         (step(STARTING, replace(STARTING, commit=8)), ProtocolPoint.STARTED),
@@ -94,7 +94,7 @@ def with_move(move: ProtocolPoint) -> ReplicaSummary:
             step(FOLLOWER, replace(FOLLOWER, promised=9), FenceAsked(1, 9)),
             ProtocolPoint.FENCING,
         ),
-        (step(FOLLOWER, responses=[Fenced(1, VOW)]), ProtocolPoint.FENCED),
+        (step(FOLLOWER, responses=[Fenced(1, PROMISE)]), ProtocolPoint.FENCED),
         (SimEvent(1.0, EventKind.SITE_SWITCHED, "watch-w"), ProtocolPoint.SWITCHED),
         (SimEvent(1.0, EventKind.PROMOTED, "desk"), ProtocolPoint.PROMOTED),
         (SimEvent(1.0, EventKind.CRASH, "a1"), ProtocolPoint.DOWN),
@@ -106,6 +106,6 @@ def with_move(move: ProtocolPoint) -> ReplicaSummary:
     ],
 )
 def test_each_protocol_point_is_detected_from_a_single_step_or_event(
-    told: Step | SimEvent, point: ProtocolPoint
+    observed: Step | SimEvent, point: ProtocolPoint
 ) -> None:
-    assert points_reached(told) == (point,)
+    assert points_reached(observed) == (point,)

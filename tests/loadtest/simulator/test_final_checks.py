@@ -1,4 +1,4 @@
-"""The judges of a simulated day acquit a quiet one, and convict what was done to its evidence."""
+"""The end-of-run checks pass a fault-free run and detect tampering with its evidence."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SITE = {"a": ("a1", "a2", "a3")}
 
 @pytest.fixture
 def world() -> Iterator[World]:
-    """Four seconds of business, and everything is heard."""
+    """A cluster after four seconds of payments, all of them completed."""
     world = World(5, Setup(SITE, 2, terminals=4, rate=40.0))
     world.begin()
     world.run(4_000)
@@ -40,12 +40,12 @@ def verdicts(world: World) -> dict[str, Verdict]:
     }
 
 
-def convicted(world: World) -> set[str]:
+def failed_checkers(world: World) -> set[str]:
     return {name for name, verdict in verdicts(world).items() if verdict is Verdict.FAIL}
 
 
-def told(world: World) -> ResultRecord:
-    """The last approval that was heard."""
+def last_approval(world: World) -> ResultRecord:
+    """Return the last approval that a terminal received."""
     return next(
         line
         for line in reversed(world.lines)
@@ -53,9 +53,9 @@ def told(world: World) -> ResultRecord:
     )
 
 
-def batch(world: World) -> tuple[Entry, Batch]:
-    """The entry with the last approval that was heard."""
-    reply = told(world).reply
+def last_approved_batch(world: World) -> tuple[Entry, Batch]:
+    """Return the log entry and batch of the last approval."""
+    reply = last_approval(world).reply
     assert reply is not None
     entry = next(each for each in world.nodes["a1"].disk.entries if each.index == reply.index)
     return entry, decode_batch(entry.payload)
@@ -72,15 +72,15 @@ def test_fault_free_run_passes_all_checkers(world: World) -> None:
 
 
 def test_response_missing_from_every_ledger_is_a_lost_approval(world: World) -> None:
-    reply = told(world).reply
+    reply = last_approval(world).reply
     assert reply is not None
     forged = msgspec.structs.replace(reply, index=reply.index + 1, settled_at_ms=1)
-    world.lines.append(msgspec.structs.replace(told(world), reply=forged))
-    assert convicted(world) == {"lost_approval", "wrong_replay"}
+    world.lines.append(msgspec.structs.replace(last_approval(world), reply=forged))
+    assert failed_checkers(world) == {"lost_approval", "wrong_replay"}
 
 
 def test_record_missing_from_one_replica_fails_checkers_and_audit(world: World) -> None:
-    key = told(world).key
+    key = last_approval(world).key
     process = world.nodes["a2"].running
     assert process is not None
     picture = process.store.copy_contents()
@@ -89,7 +89,7 @@ def test_record_missing_from_one_replica_fails_checkers_and_audit(world: World) 
     for table in Table:
         robbed.put(table, kept if table is Table.RECORD else list(picture.rows.scan(table)))
     process.store.copy_contents = lambda: msgspec.structs.replace(picture, rows=robbed)  # type: ignore[method-assign]
-    assert convicted(world) >= {"lost_approval", "divergence"}
+    assert failed_checkers(world) >= {"lost_approval", "divergence"}
     assert any(
         audit.node == "a2" and audit.problem
         for audit in final_checks.collect_evidence(world).audits
@@ -110,7 +110,7 @@ def test_only_responses_discarded_by_a_forced_failover_are_excluded_from_checks(
     world: World,
 ) -> None:
     """An entry that another site had at the same index, with the commands of one that is kept."""
-    entry, held = batch(world)
+    entry, held = last_approved_batch(world)
     stamp_ms = held.stamp_ms + 7
     payload = encode_batch(stamp_ms, held.commands)
     gone = Entry(entry.index, entry.epoch, payload, chain_hash(b"", entry.index, 1, payload))
@@ -127,14 +127,14 @@ def test_only_responses_discarded_by_a_forced_failover_are_excluded_from_checks(
     assert lost
     before = world.history.heard
     world.lines.extend(lost)
-    assert convicted(world) == {"lost_approval", "wrong_replay"}
+    assert failed_checkers(world) == {"lost_approval", "wrong_replay"}
 
     world.invariants.given_up[gone.hash] = gone
     assert set(verdicts(world).values()) == {Verdict.PASS}
     assert final_checks.collect_evidence(world).history.heard == before
 
     world.invariants.given_up.clear()  # a survivor had it after all
-    assert convicted(world) == {"lost_approval", "wrong_replay"}
+    assert failed_checkers(world) == {"lost_approval", "wrong_replay"}
 
 
 def test_replica_discarded_by_a_forced_failover_is_not_compared(world: World) -> None:

@@ -1,4 +1,4 @@
-"""Virtual time: one heap of events, one seed, and processes with asyncio's words and own clocks."""
+"""The virtual timeline and the per-process event loops with their own clocks."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from loadtest.simulator.loop import Timeline, VirtualLoop
 
 
 class Harness:
-    """A timeline with one process on it, and what it has seen."""
+    """A timeline with one process, and a record of the callbacks that ran."""
 
     def __init__(self, *, rate: float = 1.0) -> None:
         self.timeline = Timeline()
         self.loop = VirtualLoop("p", self.timeline, random.Random(1), rate=rate)
         self.seen: list[tuple[float, str]] = []
 
-    def see(self, what: str) -> None:
+    def record(self, what: str) -> None:
         self.seen.append((round(self.timeline.now, 3), what))
 
     def at(self, ms: float, what: str) -> None:
-        self.timeline.at(ms, lambda: self.see(what))
+        self.timeline.at(ms, lambda: self.record(what))
 
 
 def test_timeline_runs_events_in_time_order_with_fifo_ties() -> None:
@@ -57,13 +57,13 @@ def test_killed_process_runs_no_more_callbacks() -> None:
         try:
             await asyncio.sleep(10)
         finally:
-            sim.see("a dead process cleans nothing up")
+            sim.record("a dead process cleans nothing up")
 
     sim.loop.enter(lambda: sim.loop.create_task(work()))
-    sim.loop.call_later(1, sim.see, "timer")
+    sim.loop.call_later(1, sim.record, "timer")
     sim.timeline.run(500)
     sim.loop.kill()
-    sim.loop.enter(lambda: sim.see("entered"))
+    sim.loop.enter(lambda: sim.record("entered"))
     sim.timeline.run(20_000)
     assert sim.seen == []
     assert sim.loop.is_closed()
@@ -71,11 +71,11 @@ def test_killed_process_runs_no_more_callbacks() -> None:
 
 def test_paused_process_runs_missed_callbacks_in_order_on_resume() -> None:
     sim = Harness()
-    sim.loop.call_later(1, sim.see, "timer")
+    sim.loop.call_later(1, sim.record, "timer")
     sim.timeline.run(500)
     before = sim.loop.time()
     sim.loop.pause()
-    sim.timeline.at(1_500, lambda: sim.loop.enter(lambda: sim.see("message")))
+    sim.timeline.at(1_500, lambda: sim.loop.enter(lambda: sim.record("message")))
     sim.timeline.run(3_000)
     assert sim.seen == []
     sim.loop.wake()
@@ -87,7 +87,7 @@ def test_paused_process_runs_missed_callbacks_in_order_on_resume() -> None:
 def test_timers_fire_early_when_the_clock_runs_fast() -> None:
     sim = Harness(rate=2.0)
     began = sim.loop.time()
-    sim.loop.call_later(1.0, sim.see, "timer")
+    sim.loop.call_later(1.0, sim.record, "timer")
     sim.timeline.run(10_000)
     assert sim.seen == [(500.0, "timer")]
     assert sim.loop.time() - began == pytest.approx(20.0)

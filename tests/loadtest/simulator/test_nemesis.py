@@ -1,4 +1,4 @@
-"""Troubles wait for their moment, find their victims, and end in time."""
+"""Faults start at their time or trigger, hit their targets and end on schedule."""
 
 from __future__ import annotations
 
@@ -12,21 +12,25 @@ from loadtest.simulator.events import EventKind, ProtocolPoint
 from loadtest.simulator.injector import FaultInjector, resolve_target
 from loadtest.simulator.plan import At, Fault, FaultKind, Target, Trigger
 from loadtest.simulator.world import why_unavailable, why_unrecoverable
-from tests.loadtest.simulator.day import Day
+from tests.loadtest.simulator.two_sites import TwoSiteSimulation
 
 
-def kinds(day: Day, who: str, from_ms: float = 2_000.0, to_ms: float = 1e9) -> list[EventKind]:
-    return [t.kind for t in day.told if t.who.startswith(who) and from_ms <= t.at_ms < to_ms]
+def event_kinds(
+    simulation: TwoSiteSimulation, who: str, from_ms: float = 2_000.0, to_ms: float = 1e9
+) -> list[EventKind]:
+    return [
+        t.kind for t in simulation.emitted if t.who.startswith(who) and from_ms <= t.at_ms < to_ms
+    ]
 
 
 @pytest.fixture(scope="module")
-def quiet() -> Iterator[Day]:
-    day = Day()
-    yield day
-    day.close()
+def fault_free() -> Iterator[TwoSiteSimulation]:
+    simulation = TwoSiteSimulation()
+    yield simulation
+    simulation.close()
 
 
-FELT = {
+EXPECTED_EVENTS = {
     FaultKind.CRASH: [EventKind.CRASH, EventKind.RESTART],
     FaultKind.STOP: [EventKind.CRASH, EventKind.RESTART],
     FaultKind.PAUSE: [EventKind.PAUSE, EventKind.WAKE],
@@ -42,7 +46,7 @@ FELT = {
     FaultKind.CLOCK_JUMP: [EventKind.CLOCK, EventKind.CLOCK],
     FaultKind.CLOCK_DRIFT: [EventKind.CLOCK, EventKind.CRASH, EventKind.RESTART],
 }
-"""What is told of the node whom it befalls, in this order among other things."""
+"""The events that each fault causes on its target, in order. Others may come between."""
 
 
 def test_each_node_fault_starts_on_schedule_and_emits_its_events() -> None:
@@ -52,26 +56,26 @@ def test_each_node_fault_starts_on_schedule_and_emits_its_events() -> None:
         FaultKind.BUSY: 60.0,
         FaultKind.CLOCK_JUMP: 1_000.0,
     }
-    begins = {what: 3_000.0 + 2_000.0 * number for number, what in enumerate(FELT)}
-    day = Day(
+    begins = {what: 3_000.0 + 2_000.0 * number for number, what in enumerate(EXPECTED_EVENTS)}
+    simulation = TwoSiteSimulation(
         *(
             Fault(At(begins[what]), what, Target.FOLLOWER, 300, magnitude=magnitude.get(what, 0.0))
-            for what in FELT
+            for what in EXPECTED_EVENTS
         )
     )
-    day.run(3_000.0 + 2_000.0 * len(FELT))
-    for injected in day.scheduler.injected:
+    simulation.run(3_000.0 + 2_000.0 * len(EXPECTED_EVENTS))
+    for injected in simulation.scheduler.injected:
         (name,) = injected.names
         what, at_ms = injected.fault.what, injected.at_ms
         assert at_ms == begins[what]
-        told = iter(kinds(day, name, at_ms, at_ms + 1_500))
-        assert all(kind in told for kind in FELT[what]), what
-    assert len(day.scheduler.injected) == len(FELT)
-    day.close()
+        told = iter(event_kinds(simulation, name, at_ms, at_ms + 1_500))
+        assert all(kind in told for kind in EXPECTED_EVENTS[what]), what
+    assert len(simulation.scheduler.injected) == len(EXPECTED_EVENTS)
+    simulation.close()
 
 
 def test_overlapping_etcd_and_link_faults_last_until_the_last_one_ends() -> None:
-    day = Day(
+    simulation = TwoSiteSimulation(
         Fault(At(2_010), FaultKind.ETCD_AWAY, Target.ETCD, 100),
         Fault(At(2_050), FaultKind.ETCD_AWAY, Target.ETCD, 200),
         Fault(At(2_010), FaultKind.CUT_OFF, Target.STANDBY, 100),
@@ -79,46 +83,48 @@ def test_overlapping_etcd_and_link_faults_last_until_the_last_one_ends() -> None
         Fault(At(2_500), FaultKind.UNHEARD, Target.ETCD, 100),
         Fault(At(2_500), FaultKind.LAGGING, Target.STANDBY, 100, magnitude=80),
     )
-    day.run(2_200)
-    others = [name for name in day.nodes if name != "b1"]
-    assert EventKind.ETCD_BACK not in kinds(day, "etcd")
-    assert set(day.network.cut) == {("b1", other) for other in others}
-    day.run(2_300)
-    assert EventKind.ETCD_BACK in kinds(day, "etcd")
-    assert not day.network.cut
-    day.run(2_550)
-    assert day.etcd.profile.answer_lost == 1.0
-    assert day.network.special["b1", "etcd"].max_ms == 80.0
-    day.run(2_700)
-    assert day.etcd.profile == day.setup.etcd
-    assert day.network.special == {}
-    day.close()
+    simulation.run(2_200)
+    others = [name for name in simulation.nodes if name != "b1"]
+    assert EventKind.ETCD_BACK not in event_kinds(simulation, "etcd")
+    assert set(simulation.network.cut) == {("b1", other) for other in others}
+    simulation.run(2_300)
+    assert EventKind.ETCD_BACK in event_kinds(simulation, "etcd")
+    assert not simulation.network.cut
+    simulation.run(2_550)
+    assert simulation.etcd.profile.answer_lost == 1.0
+    assert simulation.network.special["b1", "etcd"].max_ms == 80.0
+    simulation.run(2_700)
+    assert simulation.etcd.profile == simulation.setup.etcd
+    assert simulation.network.special == {}
+    simulation.close()
 
 
 def test_faults_fire_on_their_trigger_and_stop_after_healing() -> None:
     triggering = Fault(
         Trigger(ProtocolPoint.WOKEN, 2, 5.0, 2_100.0), FaultKind.PAUSE, Target.CUED, 10
     )
-    day = Day(
+    simulation = TwoSiteSimulation(
         triggering,
         Fault(At(2_400), FaultKind.BUSY, Target.EVERYTHING, 5_000, magnitude=60),
         Fault(At(2_600), FaultKind.CRASH, Target.LEADER),
     )
     for at_ms, name in ((2_050, "b1"), (2_200, "b1"), (2_300, "b2")):  # the first is too early
-        day.run(at_ms)
-        day.nodes[name].pause()
-        day.nodes[name].wake()
-    assert day.scheduler.injected == []
-    day.run(2_399)
-    assert [(each.at_ms, each.names) for each in day.scheduler.injected] == [(2_305, ("b2",))]
-    day.run(2_500)
-    for host in (*day.nodes, "watch-a"):
-        assert EventKind.PAUSE in kinds(day, host, 2_400), host
-    day.heal()
-    day.run(4_000)
-    assert len(day.scheduler.injected) == 2
-    assert not {EventKind.PAUSE, EventKind.CRASH} & set(kinds(day, "", 2_501))
-    day.close()
+        simulation.run(at_ms)
+        simulation.nodes[name].pause()
+        simulation.nodes[name].wake()
+    assert simulation.scheduler.injected == []
+    simulation.run(2_399)
+    assert [(each.at_ms, each.names) for each in simulation.scheduler.injected] == [
+        (2_305, ("b2",))
+    ]
+    simulation.run(2_500)
+    for host in (*simulation.nodes, "watch-a"):
+        assert EventKind.PAUSE in event_kinds(simulation, host, 2_400), host
+    simulation.heal()
+    simulation.run(4_000)
+    assert len(simulation.scheduler.injected) == 2
+    assert not {EventKind.PAUSE, EventKind.CRASH} & set(event_kinds(simulation, "", 2_501))
+    simulation.close()
 
 
 # --- whom -----------------------------------------------------------------------------------------
@@ -138,9 +144,9 @@ def test_faults_fire_on_their_trigger_and_stop_after_healing() -> None:
     ],
 )
 def test_fault_targets_resolve_to_host_names(
-    quiet: Day, part: Target, pick: int, names: str
+    fault_free: TwoSiteSimulation, part: Target, pick: int, names: str
 ) -> None:
-    assert resolve_target(quiet, part, pick, triggering="a2") == tuple(names.split())
+    assert resolve_target(fault_free, part, pick, triggering="a2") == tuple(names.split())
 
 
 def configuration(**sets: str) -> Configuration:
@@ -173,29 +179,29 @@ def test_cluster_is_unavailable_without_a_takeover_quorum_or_enough_copies(
 
 
 def test_disk_loss_is_skipped_if_the_cluster_could_not_recover() -> None:
-    day = Day(
+    simulation = TwoSiteSimulation(
         Fault(At(2_010), FaultKind.LIE, Target.FOLLOWER, 1_000),
         Fault(At(2_020), FaultKind.LOSE_DISK, Target.LEADER, 10),
         Fault(At(2_030), FaultKind.LOSE_DISK, Target.STANDBY, 10),
     )
-    day.run(2_100)
-    assert [each.names for each in day.scheduler.injected] == [("a2",), (), ("b1",)]
-    day.nodes["a3"].disk.ignore_fsync()  # which counts while its process runs
-    assert why_unrecoverable(day) == ""
+    simulation.run(2_100)
+    assert [each.names for each in simulation.scheduler.injected] == [("a2",), (), ("b1",)]
+    simulation.nodes["a3"].disk.ignore_fsync()  # which counts while its process runs
+    assert why_unrecoverable(simulation) == ""
     for name in ("a2", "a3"):
-        day.nodes[name].crash()
-    assert "no takeover quorum" in why_unrecoverable(day)
-    day.close()
+        simulation.nodes[name].crash()
+    assert "no takeover quorum" in why_unrecoverable(simulation)
+    simulation.close()
 
 
 # --- links ----------------------------------------------------------------------------------------
 
 
-def test_each_network_fault_cuts_the_expected_links(quiet: Day) -> None:
+def test_each_network_fault_cuts_the_expected_links(fault_free: TwoSiteSimulation) -> None:
     def cut(what: FaultKind, *names: str) -> set[tuple[str, str]]:
-        return FaultInjector(quiet).links(what, names or ("a1",))
+        return FaultInjector(fault_free).links(what, names or ("a1",))
 
-    others = [name for name in quiet.nodes if name != "a1"]
+    others = [name for name in fault_free.nodes if name != "a1"]
     assert cut(FaultKind.DUMB) == {("a1", other) for other in others}
     assert cut(FaultKind.DEAF) == {(other, "a1") for other in others}
     assert cut(FaultKind.CUT_OFF) == cut(FaultKind.DUMB) | cut(FaultKind.DEAF)

@@ -1,4 +1,4 @@
-"""What links do to what they carry."""
+"""The simulated network delays, loses, duplicates and reorders messages."""
 
 from __future__ import annotations
 
@@ -13,28 +13,30 @@ THERE = {("one", "other")}
 
 
 @dataclass
-class Somebody:
+class FakeHost:
     name: str
     loop: VirtualLoop | None
 
 
-class Town:
-    """Two hosts and the wires between them."""
+class TwoHosts:
+    """Two hosts and the network between them."""
 
     def __init__(self, profile: LinkProfile | None = None) -> None:
-        self.told: list[EventKind] = []
-        self.heard: list[str] = []
+        self.events: list[EventKind] = []
+        self.received: list[str] = []
         self.timeline = Timeline()
-        self.network = Network(self.timeline, SeededRandom(1), self.hear, profile or LinkProfile())
+        self.network = Network(
+            self.timeline, SeededRandom(1), self.record_event, profile or LinkProfile()
+        )
         self.one, self.other = (
-            Somebody(name, VirtualLoop(name, self.timeline, random.Random(1)))
+            FakeHost(name, VirtualLoop(name, self.timeline, random.Random(1)))
             for name in ("one", "other")
         )
         for host in (self.one, self.other):
             self.network.attach(host)
 
-    def hear(self, kind: EventKind, who: str, detail: str) -> None:
-        self.told.append(kind)
+    def record_event(self, kind: EventKind, who: str, detail: str) -> None:
+        self.events.append(kind)
 
     def send(self, *what: str, back: bool = False, stream: bool = False) -> None:
         source, target = ("other", "one") if back else ("one", "other")
@@ -42,59 +44,59 @@ class Town:
             self.network.send(
                 source,
                 target,
-                lambda each=each: self.heard.append(each),  # type: ignore[misc]
+                lambda each=each: self.received.append(each),  # type: ignore[misc]
                 each,
                 stream=stream,
-                refused=lambda each=each: self.heard.append(f"{each} refused"),  # type: ignore[misc]
+                refused=lambda each=each: self.received.append(f"{each} refused"),  # type: ignore[misc]
             )
 
     def after(self, ms: float) -> list[str]:
         self.timeline.run(self.timeline.now + ms)
-        return self.heard
+        return self.received
 
 
 MANY = [f"{number:02}" for number in range(99)]
 
 
 def test_network_can_reorder_messages() -> None:
-    town = Town(LinkProfile(late=0.3))
-    town.send(*MANY)
-    assert town.after(1_000.0) != MANY
-    assert sorted(town.heard) == MANY
+    hosts = TwoHosts(LinkProfile(late=0.3))
+    hosts.send(*MANY)
+    assert hosts.after(1_000.0) != MANY
+    assert sorted(hosts.received) == MANY
 
 
 def test_lossy_link_drops_messages_and_reports_each_loss() -> None:
-    town = Town(LinkProfile(loss=0.5))
-    town.send(*MANY)
-    assert 20 < len(town.after(1_000.0)) < 80
-    assert town.told == [EventKind.LOST] * (99 - len(town.heard))
+    hosts = TwoHosts(LinkProfile(loss=0.5))
+    hosts.send(*MANY)
+    assert 20 < len(hosts.after(1_000.0)) < 80
+    assert hosts.events == [EventKind.LOST] * (99 - len(hosts.received))
 
 
 def test_network_duplicates_messages_but_not_stream_data() -> None:
-    town = Town(LinkProfile(repeat=1.0))
-    town.send("message")
-    town.send("call", stream=True)
-    assert sorted(town.after(1_000.0)) == ["call", "message", "message"]
+    hosts = TwoHosts(LinkProfile(repeat=1.0))
+    hosts.send("message")
+    hosts.send("call", stream=True)
+    assert sorted(hosts.after(1_000.0)) == ["call", "message", "message"]
 
 
 def test_one_way_cut_delivers_some_buffered_messages_when_restored() -> None:
-    town = Town()
-    town.send("under way")
-    town.network.cut_links(THERE, "test")
-    town.send("call", stream=True)
-    town.send(*MANY)
-    town.send("back", back=True)
-    assert town.after(5_000.0) == ["back"]
-    town.network.restore_links()
-    assert 1 < len(town.after(1_000.0)) < 60
-    assert not {"under way", "call"} & set(town.heard)
+    hosts = TwoHosts()
+    hosts.send("under way")
+    hosts.network.cut_links(THERE, "test")
+    hosts.send("call", stream=True)
+    hosts.send(*MANY)
+    hosts.send("back", back=True)
+    assert hosts.after(5_000.0) == ["back"]
+    hosts.network.restore_links()
+    assert 1 < len(hosts.after(1_000.0)) < 60
+    assert not {"under way", "call"} & set(hosts.received)
 
 
 def test_stopped_host_refuses_connections_unless_the_return_link_is_cut() -> None:
-    town = Town()
-    town.other.loop = None
-    town.send("a")
-    assert town.after(100.0) == ["a refused"]
-    town.network.cut_links({("other", "one")}, "the way back")
-    town.send("b")
-    assert town.after(100.0) == ["a refused"]
+    hosts = TwoHosts()
+    hosts.other.loop = None
+    hosts.send("a")
+    assert hosts.after(100.0) == ["a refused"]
+    hosts.network.cut_links({("other", "one")}, "the way back")
+    hosts.send("b")
+    assert hosts.after(100.0) == ["a refused"]

@@ -9,41 +9,41 @@ from node.driver import RETENTION_S_PER_ENTRY
 from node.replication.progress import Progress
 from node.settings import Limits
 from node.storage.errors import StoreDamaged
-from tests.loadtest.simulator.day import Day
+from tests.loadtest.simulator.two_sites import TwoSiteSimulation
 
 
 @pytest.fixture
-def day():
-    with closing(Day()) as made:
+def simulation():
+    with closing(TwoSiteSimulation()) as made:
         yield made
 
 
-def test_follower_applies_committed_entries_within_three_heartbeats(day):
-    state = day.nodes["a2"].running.replica.state
+def test_follower_applies_committed_entries_within_three_heartbeats(simulation):
+    state = simulation.nodes["a2"].running.replica.state
     for _ in range(20):
         committed = state.commit
-        day.go(3 * day.setup.timings.heartbeat_ms)
+        simulation.advance(3 * simulation.setup.timings.heartbeat_ms)
         assert state.applied >= committed
     assert committed > 0
 
 
 def test_pruning_is_delayed_by_the_retention_time():
     keep = 40
-    with closing(Day(limits=Limits(log_keep_entries=keep))) as day:
-        node = day.nodes["a1"]
+    with closing(TwoSiteSimulation(limits=Limits(log_keep_entries=keep))) as simulation:
+        node = simulation.nodes["a1"]
         state = node.running.replica.state
         before = state.pruned
         while state.pruned == before:
-            assert day.timeline.now < 60_000
-            day.go(1)
+            assert simulation.timeline.now < 60_000
+            simulation.advance(1)
         released, delay_ms = state.pruned, 1000 * RETENTION_S_PER_ENTRY * keep
-        day.go(delay_ms - 10)
+        simulation.advance(delay_ms - 10)
         assert node.running.store._unneeded < released
-        day.go(10 + 2 * day.setup.timings.heartbeat_ms)
+        simulation.advance(10 + 2 * simulation.setup.timings.heartbeat_ms)
         assert node.running.store._unneeded >= released
 
 
-def test_N3_padding_entries_are_replicated_in_one_append(day, monkeypatch):
+def test_N3_padding_entries_are_replicated_in_one_append(simulation, monkeypatch):
     sizes, send = [], Progress._send
 
     def record(peer, round_, previous, entries, *rest):
@@ -52,12 +52,12 @@ def test_N3_padding_entries_are_replicated_in_one_append(day, monkeypatch):
         send(peer, round_, previous, entries, *rest)
 
     monkeypatch.setattr(Progress, "_send", record)
-    day.lose(["a1"])
-    day.go(1_000)
-    assert max(sizes) >= day.setup.limits.batches_under_way - 1
+    simulation.crash_nodes(["a1"])
+    simulation.advance(1_000)
+    assert max(sizes) >= simulation.setup.limits.batches_under_way - 1
 
 
-def test_new_leader_that_cannot_read_its_ledger_halts_without_serving(day):
+def test_new_leader_that_cannot_read_its_ledger_halts_without_serving(simulation):
     def damage(store):
         def fail():
             with store.guard():
@@ -66,9 +66,9 @@ def test_new_leader_that_cannot_read_its_ledger_halts_without_serving(day):
         store.windows = fail
 
     for name in ("a2", "a3"):
-        damage(day.nodes[name].running.store)
-    day.lose(["a1"])
+        damage(simulation.nodes[name].running.store)
+    simulation.crash_nodes(["a1"])
     # The simulator objects to the halt, because it did not damage this disk itself.
     with pytest.raises(Violation, match=r"storage failed: .* a bad page"):
-        day.go(1_000)
-    assert not any(day.nodes[name].running.engine.status().serving for name in ("a2", "a3"))
+        simulation.advance(1_000)
+    assert not any(simulation.nodes[name].running.engine.status().serving for name in ("a2", "a3"))

@@ -11,16 +11,16 @@ from loadtest.simulator import final_checks
 from loadtest.simulator.events import EventKind
 from node.batcher import Batcher
 from node.ledger.references import failover_offset, serial_of
-from tests.loadtest.simulator.day import A, B, Day
+from tests.loadtest.simulator.two_sites import A, B, TwoSiteSimulation
 from tests.node.storage.parts import sale
 
 
-class Cluster(Day):
+class Cluster(TwoSiteSimulation):
     def advance_until(self, condition):
         deadline_ms = self.timeline.now + 60_000
         while not condition():
             assert self.timeline.now < deadline_ms
-            self.go(1)
+            self.advance(1)
 
     def cut_sites(self):
         self.network.cut_links(self.network.between(A, B) | self.network.between(B, A), "sites")
@@ -73,11 +73,11 @@ def test_N2_numbers_are_unique_if_the_promoted_site_crashes_before_it_serves(clu
     cluster.degrade()
     cluster.promote("b")
     cluster.advance_until(cluster.leader)
-    cluster.lose(B)
+    cluster.crash_nodes(B)
     for name in B:
         cluster.nodes[name].start()
     cluster.serve()
-    assert cluster.said(EventKind.PROMOTED)
+    assert cluster.event_details(EventKind.PROMOTED)
     assert cluster.reissued() == []
 
 
@@ -87,7 +87,7 @@ def test_N2_checker_finds_repeated_numbers_without_the_offset(cluster, monkeypat
     for _ in range(cluster.setup.limits.batches_under_way):  # more than the padding (N3) hides
         cluster.serve()
     cluster.promote("b")
-    cluster.go(5_000)
+    cluster.advance(5_000)
     assert cluster.reissued()
 
 
@@ -111,9 +111,9 @@ def test_N3_uncommitted_entries_on_the_standby_share_no_number_with_lost_payment
 
     while state.log.last_index < last:
         cluster.nodes["a1"].loop.enter(submit)
-        cluster.go(20)
+        cluster.advance(20)
     cluster.advance_until(lambda: all(len(cluster.nodes[n].disk.entries) >= last for n in B))
-    cluster.lose(["a1"])
+    cluster.crash_nodes(["a1"])
     cluster.degrade()
     cluster.promote("b")
     cluster.serve()

@@ -1,4 +1,4 @@
-"""Many days, `kessai sim` around them, and what is made of a day that went wrong."""
+"""Running many seeds, the `kessai sim` command, shrinking and the run log."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ from loadtest.simulator.world import World
 BAD = ViolationRecord("agreement", "a2 applies another entry 17", 1234.0)
 
 
-def made_up(seed: int) -> RunResult:
-    """Every tenth day is a bad one."""
+def fake_run_seed(seed: int) -> RunResult:
+    """Return a result without simulating. Every tenth seed has a violation."""
     violation = BAD if seed % 10 == 0 else None
     return RunResult(generate_plan(seed), violation, counts=Counter(ok=seed))
 
 
 def test_no_simulation_starts_after_the_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = itertools.count(0.0, 10.0)
-    monkeypatch.setattr(run, "run_seed", made_up)
+    monkeypatch.setattr(run, "run_seed", fake_run_seed)
     monkeypatch.setattr("time.monotonic", lambda: next(clock))
     assert len(list(run.run_many(itertools.count(1), jobs=1, minutes=1))) == 5
 
@@ -39,7 +39,7 @@ def test_no_simulation_starts_after_the_time_limit(monkeypatch: pytest.MonkeyPat
 @pytest.mark.soak
 def test_parallel_and_serial_runs_produce_the_same_traces() -> None:
     one, two = (list(run.run_many(range(9), jobs=jobs)) for jobs in (1, 2))
-    assert [day.trace for day in one] == [day.trace for day in two]
+    assert [original.trace for original in one] == [original.trace for original in two]
 
 
 def test_simulator_exception_is_reported_as_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -54,14 +54,14 @@ def test_simulator_exception_is_reported_as_a_violation(monkeypatch: pytest.Monk
 
 
 def test_minimised_plan_violates_the_same_invariant(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without any trouble it goes wrong otherwise: that is not what was looked for."""
+    """Without faults the plan violates another invariant, so one fault must remain."""
 
-    def play(plan: Plan, listeners: Sequence[Listener] = ()) -> RunResult:
+    def fake_run_plan(plan: Plan, listeners: Sequence[Listener] = ()) -> RunResult:
         return RunResult(
             plan, ViolationRecord("agreement" if plan.faults else "6 liveness", "", 0.0)
         )
 
-    monkeypatch.setattr(shrink, "run_plan", play)
+    monkeypatch.setattr(shrink, "run_plan", fake_run_plan)
     plan = next(each for each in map(generate_plan, itertools.count(1)) if len(each.faults) > 2)
     assert len(shrink.minimise(plan, "agreement", 200).faults) == 1
 
@@ -76,7 +76,7 @@ def sim(*arguments: str) -> Result:
 def test_sim_command_prints_totals_and_how_to_reproduce_a_violation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(run, "run_seed", made_up)
+    monkeypatch.setattr(run, "run_seed", fake_run_seed)
     good = sim("--from", "1", "--seeds", "9", "--jobs", "1")
     assert good.exit_code == 0
     assert "ok 45\n" in good.output
@@ -92,11 +92,11 @@ def test_sim_command_prints_totals_and_how_to_reproduce_a_violation(
 def test_sim_command_reports_a_single_seeds_violation_and_exit_status(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def play(plan: Plan, listeners: Sequence[Listener] = ()) -> RunResult:
+    def fake_run_plan(plan: Plan, listeners: Sequence[Listener] = ()) -> RunResult:
         return RunResult(plan, BAD)
 
-    monkeypatch.setattr(shrink, "run_plan", play)
-    monkeypatch.setattr(simulate, "run_plan", play)
+    monkeypatch.setattr(shrink, "run_plan", fake_run_plan)
+    monkeypatch.setattr(simulate, "run_plan", fake_run_plan)
     result = sim("--seed", "7", "--shrink")
     assert result.exit_code == 1
     assert result.output.startswith("seed 7, profile ")
@@ -105,19 +105,19 @@ def test_sim_command_reports_a_single_seeds_violation_and_exit_status(
     assert sim("--seed", "7").exit_code == 0
 
 
-# --- the smallest day that still fails ------------------------------------------------------------
+# --- shrinking ----------------------- ------------------------------------------------------------
 
 CULPRIT = Fault(Trigger(ProtocolPoint.WON, 2, 31.5, 4_000), FaultKind.CRASH, Target.CUED, 900)
 OTHER = Fault(At(5_250), FaultKind.ETCD_AWAY, Target.ETCD, 400)
 
 
 def _plan(*faults: Fault) -> Plan:
-    day = generate_plan(10)
-    assert len(day.faults) > 4
-    return replace(day, faults=(*day.faults[:3], *faults, *day.faults[3:]))
+    original = generate_plan(10)
+    assert len(original.faults) > 4
+    return replace(original, faults=(*original.faults[:3], *faults, *original.faults[3:]))
 
 
-def _has(plan: Plan, what: FaultKind, point: ProtocolPoint | None = None) -> bool:
+def _has_fault(plan: Plan, what: FaultKind, point: ProtocolPoint | None = None) -> bool:
     return any(
         fault.what is what
         and (point is None or (isinstance(fault.when, Trigger) and fault.when.point is point))
@@ -127,7 +127,9 @@ def _has(plan: Plan, what: FaultKind, point: ProtocolPoint | None = None) -> boo
 
 def test_shrinking_keeps_only_the_faults_needed_to_fail() -> None:
     def fails(plan: Plan) -> bool:
-        return _has(plan, FaultKind.CRASH, ProtocolPoint.WON) and _has(plan, FaultKind.ETCD_AWAY)
+        return _has_fault(plan, FaultKind.CRASH, ProtocolPoint.WON) and _has_fault(
+            plan, FaultKind.ETCD_AWAY
+        )
 
     small = shrink.shrink(_plan(CULPRIT, OTHER), fails, 2_000)
     left, other = small.faults
@@ -142,8 +144,10 @@ def test_shrinking_keeps_the_cluster_settings_needed_to_fail() -> None:
     def fails(plan: Plan) -> bool:
         return len(plan.setup.sites.get("b", ())) >= 1 and plan.setup.profile.loss > 0
 
-    day = _plan(CULPRIT)
-    lossy = replace(day, setup=replace(day.setup, profile=replace(day.setup.profile, loss=0.1)))
+    original = _plan(CULPRIT)
+    lossy = replace(
+        original, setup=replace(original.setup, profile=replace(original.setup.profile, loss=0.1))
+    )
     small = shrink.shrink(lossy, fails, 2_000)
     assert small.faults == ()
     assert {site: len(nodes) for site, nodes in small.setup.sites.items()} == {"a": 1, "b": 1}
@@ -163,13 +167,13 @@ def test_shrinking_stays_within_its_run_budget() -> None:
 
 
 def test_shrinking_keeps_enough_nodes_for_copies_min() -> None:
-    day = _plan()
-    cautious = replace(day, setup=replace(day.setup, copies_min=2))
+    original = _plan()
+    cautious = replace(original, setup=replace(original.setup, copies_min=2))
     small = shrink.shrink(cautious, lambda plan: True, 2_000)
     assert {site: len(nodes) for site, nodes in small.setup.sites.items()} == {"a": 2}
 
 
-# --- the log of a day -----------------------------------------------------------------------------
+# --- the run log ---- -----------------------------------------------------------------------------
 
 
 def test_run_log_shows_election_and_failover_steps_in_order() -> None:

@@ -1,4 +1,4 @@
-"""The simulated store leaves on its disk, at every crash, what the real one would leave.
+"""After any crash, the simulated store's disk holds what the real store's would.
 
 Its rounds are the real ones, which tests/node/storage looks at.
 """
@@ -31,20 +31,20 @@ from tests.node.storage.parts import log
 SLOWLY = DiskProfile(min_ms=2.0, max_ms=2.0, stall=0.0)
 
 
-class Bench:
-    """One simulated disk, and lives of a store on it. It is the store's listener, too."""
+class StoreHarness:
+    """A simulated disk with a restartable store, whose listener this also is."""
 
     def __init__(self, seed: int = 1, *, name: str = "a1") -> None:
         self.timeline = Timeline()
         self.draw = random.Random(seed)
         self.kinds: list[EventKind] = []
-        self.heard: list[str] = []
+        self.notifications: list[str] = []
         self.receipts: list[tuple[int, tuple[Receipt, ...]]] = []
-        self.disk = SimDisk(name, f"{name}-disk", self.timeline, self.draw, self.tell)
+        self.disk = SimDisk(name, f"{name}-disk", self.timeline, self.draw, self.record_event)
         self.restart()
         self.store.bind_cluster("sim")
 
-    def tell(self, kind: EventKind, who: str, detail: str) -> None:
+    def record_event(self, kind: EventKind, who: str, detail: str) -> None:
         self.kinds.append(kind)
 
     def restart(self) -> Recovered:
@@ -68,23 +68,23 @@ class Bench:
             self.run(20.0)
 
     def audit(self) -> AuditReport:
-        """The whole ledger, derived again; all of it is on the disk then."""
+        """Audit the ledger, which also flushes it to disk."""
         asked = self.store.audit(0)
         self.run()
         return asked.result(0)
 
     def persisted(self, number: int) -> None:
-        self.heard.append(f"persisted {number}")
+        self.notifications.append(f"persisted {number}")
 
     def applied(self, index: int, receipts: list[tuple[int, tuple[Receipt, ...]]]) -> None:
         self.receipts += receipts
 
     def failed(self, reason: str) -> None:
-        self.heard.append(f"failed: {reason}")
+        self.notifications.append(f"failed: {reason}")
 
 
-def brought(donor: Bench, taker: Bench) -> tuple[Install, Path]:
-    """A snapshot of the donor on the taker's disk, checked, and what to install."""
+def transfer_snapshot(donor: StoreHarness, taker: StoreHarness) -> tuple[Install, Path]:
+    """Copy and verify a snapshot of `donor`, and return the request that installs it."""
     making = donor.store.make_snapshot()
     donor.run(200.0)
     made = making.result(0)
@@ -101,19 +101,19 @@ def brought(donor: Bench, taker: Bench) -> tuple[Install, Path]:
 def test_simulated_and_real_store_build_the_same_ledger(tmp_path: Path) -> None:
     entries = generate_evidence(seed=5, actions=120).entries
     real, ear, _ = parts.opened(tmp_path)
-    bench = Bench()
+    harness = StoreHarness()
     real.bind_cluster("sim")
     try:
         for number, entry in enumerate(entries, 1):
-            for store in (real, bench.store):
+            for store in (real, harness.store):
                 store.write(Write(number, 1, 1, None, (entry,)))
                 store.apply([entry])
         ear.until(lambda heard: heard.number == len(entries))
-        bench.run(10_000.0)
-        assert bench.audit() == real.audit(0).result(parts.WAIT_S)
-        assert bench.receipts == ear.receipts
-        lines, theirs = bench.store.export(0), real.export(0).result(parts.WAIT_S)
-        bench.run()
+        harness.run(10_000.0)
+        assert harness.audit() == real.audit(0).result(parts.WAIT_S)
+        assert harness.receipts == ear.receipts
+        lines, theirs = harness.store.export(0), real.export(0).result(parts.WAIT_S)
+        harness.run()
         assert list(lines.result(0))[1:] == list(theirs)[1:]
     finally:
         real.close()
@@ -126,7 +126,7 @@ def test_simulated_and_real_store_recover_the_same_state_after_random_writes(
     draw = random.Random(seed)
     real, ear, _ = parts.opened(tmp_path)
     real.bind_cluster("sim")
-    bench = Bench(seed)
+    harness = StoreHarness(seed)
     entries: list[Entry] = []
     applied = number = 0
     for number in range(1, 60):
@@ -137,42 +137,42 @@ def test_simulated_and_real_store_recover_the_same_state_after_random_writes(
         new = log(draw.randint(0, 3), epoch=epoch, after=entries[-1] if entries else None)
         entries += new
         ready = entries[applied : draw.randint(applied, len(entries))]
-        for store in (real, bench.store):
+        for store in (real, harness.store):
             store.write(Write(number, epoch, number // 7, cut, tuple(new)))
             store.apply(ready)
             store.prune(applied // 2)
         applied += len(ready)
         if draw.random() < 0.5:
-            bench.run(5.0)
+            harness.run(5.0)
     ear.until(lambda heard: heard.number == number and heard.index == applied)
-    bench.run(10_000.0)
-    for audited in (bench.audit(), real.audit(0).result(parts.WAIT_S)):
+    harness.run(10_000.0)
+    for audited in (harness.audit(), real.audit(0).result(parts.WAIT_S)):
         assert audited.problem == ""  # and now the ledger's rows are on both disks
-    parts.pruned_to(real, bench.disk.meta.prune_index)
-    assert bench.audit() == real.audit(0).result(parts.WAIT_S)
-    bench.crash()
+    parts.pruned_to(real, harness.disk.meta.prune_index)
+    assert harness.audit() == real.audit(0).result(parts.WAIT_S)
+    harness.crash()
     real.close()
-    ours, theirs = bench.restart(), parts.reopened(tmp_path)
+    ours, theirs = harness.restart(), parts.reopened(tmp_path)
     assert ours.meta == replace(theirs.meta, disk_id="a1-disk", tallies={})
     assert (ours.base.hash, ours.entries) == (theirs.base.hash, theirs.entries)
-    assert bench.receipts == ear.receipts
+    assert harness.receipts == ear.receipts
 
 
 # -- in the middle of a round ----------------------------------------------------------------------
 
 
 def test_store_contents_include_replacement_entries_that_are_not_yet_synced() -> None:
-    bench = Bench()
+    harness = StoreHarness()
     entries = log(5)
-    bench.settle(entries[:3])
-    bench.store.write(Write(4, 1, 1, None, tuple(entries[3:])))
-    bench.run()
+    harness.settle(entries[:3])
+    harness.store.write(Write(4, 1, 1, None, tuple(entries[3:])))
+    harness.run()
     newer = log(2, epoch=2, after=entries[2])
-    bench.store.write(Write(5, 2, 1, 3, tuple(newer)))
-    bench.store.apply(newer)
-    bench.run(1.0)
-    assert bench.disk.entries == entries
-    picture = bench.store.copy_contents()
+    harness.store.write(Write(5, 2, 1, 3, tuple(newer)))
+    harness.store.apply(newer)
+    harness.run(1.0)
+    assert harness.disk.entries == entries
+    picture = harness.store.copy_contents()
     assert [*picture.entries()] == [*entries[:3], *newer]
     assert picture.last == newer[-1]
 
@@ -184,42 +184,42 @@ def test_crash_leaves_a_log_prefix_with_every_acknowledged_write() -> None:
     entries = log(30, commands=1)
     found: set[EventKind] = set()
     for at_ms, seed in ((0.5 * half, seed) for half in range(1, 60) for seed in range(6)):
-        bench = Bench(seed)
+        harness = StoreHarness(seed)
 
-        def ask(bench: Bench, number: int) -> None:
+        def write_and_apply(harness: StoreHarness, number: int) -> None:
             entry = entries[number - 1]
-            bench.store.write(Write(number, 1 + number // 10, 1, None, (entry,)))
-            bench.store.apply([entry])
+            harness.store.write(Write(number, 1 + number // 10, 1, None, (entry,)))
+            harness.store.apply([entry])
 
         for number in range(1, 31):
-            begin = partial(bench.loop.enter, partial(ask, bench, number))
-            bench.timeline.after(number * 0.7, begin)
-        bench.run(at_ms)
-        bench.crash()
-        vouched = max((int(each.split()[1]) for each in bench.heard), default=0)
-        recovered = bench.restart()
-        last = len(bench.disk.entries)
-        assert bench.disk.entries == entries[:last]
+            begin = partial(harness.loop.enter, partial(write_and_apply, harness, number))
+            harness.timeline.after(number * 0.7, begin)
+        harness.run(at_ms)
+        harness.crash()
+        vouched = max((int(each.split()[1]) for each in harness.notifications), default=0)
+        recovered = harness.restart()
+        last = len(harness.disk.entries)
+        assert harness.disk.entries == entries[:last]
         assert last >= vouched
         assert recovered.meta.promised == (1 + last // 10 if last else 0)
         assert recovered.meta.applied_index <= last
-        bench.store.apply(entries[recovered.meta.applied_index : last])
-        report = bench.audit()
+        harness.store.apply(entries[recovered.meta.applied_index : last])
+        report = harness.audit()
         assert (report.index, report.problem) == (last, "")
-        found.update(bench.kinds)
+        found.update(harness.kinds)
     assert found == {EventKind.TORN, EventKind.VANISHED}
 
 
 def test_snapshot_installation_is_atomic_across_a_crash() -> None:
     outcomes = set()
     for at_ms, seed in ((at, seed) for at in (0.05, 1.0, 3.0, 5.0, 7.0, 9.0) for seed in range(6)):
-        donor, taker = Bench(), Bench(seed, name="a2")
+        donor, taker = StoreHarness(), StoreHarness(seed, name="a2")
         donor.settle(log(4))
         old = [*log(2), *log(5, epoch=2, after=log(2)[-1])]
         taker.store.write(Write(1, 2, 1, None, tuple(old)))
         taker.store.apply(old[:2])
         taker.run()
-        install, part = brought(donor, taker)
+        install, part = transfer_snapshot(donor, taker)
         taker.store.install(install, part)
         taker.run(at_ms)
         taker.crash()
@@ -241,10 +241,10 @@ def test_snapshot_installation_is_atomic_across_a_crash() -> None:
 
 
 def test_downloaded_snapshot_survives_a_crash_and_is_dropped_if_invalid() -> None:
-    donor, taker = Bench(), Bench(2, name="a2")
+    donor, taker = StoreHarness(), StoreHarness(2, name="a2")
     donor.settle(log(12))
     taker.run(1_000.0)  # its disk belongs to the cluster by now
-    install, part = brought(donor, taker)
+    install, part = transfer_snapshot(donor, taker)
     taker.crash()
     taker.restart()
     taker.store.check_snapshot(part, install.offer)
@@ -257,77 +257,77 @@ def test_downloaded_snapshot_survives_a_crash_and_is_dropped_if_invalid() -> Non
 
 @pytest.mark.parametrize("repaired", [False, True])
 def test_writes_lost_to_an_ignored_fsync_are_detected_at_startup(repaired: bool) -> None:
-    bench = Bench()
+    harness = StoreHarness()
     entries = log(6)
-    bench.settle(entries[:3])
-    bench.disk.ignore_fsync()
-    bench.settle(entries[3:], first_number=4)
+    harness.settle(entries[:3])
+    harness.disk.ignore_fsync()
+    harness.settle(entries[3:], first_number=4)
     if repaired:
-        bench.disk.repair()
-    bench.crash()
+        harness.disk.repair()
+    harness.crash()
     if repaired:
-        assert bench.restart().entries == tuple(entries)
+        assert harness.restart().entries == tuple(entries)
         return
-    assert bench.disk.entries == entries[:3]
-    assert bench.kinds == [EventKind.VANISHED]
+    assert harness.disk.entries == entries[:3]
+    assert harness.kinds == [EventKind.VANISHED]
     with pytest.raises(StoreRefused, match="the log ends at 3, but was confirmed up to 6"):
-        bench.restart()
+        harness.restart()
 
 
 # -- troubles --------------------------------------------------------------------------------------
 
 
 def test_disk_error_stops_the_store_permanently() -> None:
-    bench = Bench()
+    harness = StoreHarness()
     entries = log(3)
-    bench.settle(entries[:2])
-    bench.disk.fail_next_sync()
-    waiting = bench.store.audit(9)
-    bench.settle(entries[2:], first_number=3)
-    assert bench.heard[-1].startswith("failed: OSError")
-    assert bench.kinds == [EventKind.DISK_FAILED]
+    harness.settle(entries[:2])
+    harness.disk.fail_next_sync()
+    waiting = harness.store.audit(9)
+    harness.settle(entries[2:], first_number=3)
+    assert harness.notifications[-1].startswith("failed: OSError")
+    assert harness.kinds == [EventKind.DISK_FAILED]
     assert isinstance(waiting.exception(0), StoreFailed)
-    bench.crash()
-    assert bench.restart().entries in (tuple(entries), tuple(entries[:2]))
-    bench.disk.fail_next_read()
+    harness.crash()
+    assert harness.restart().entries in (tuple(entries), tuple(entries[:2]))
+    harness.disk.fail_next_read()
     with pytest.raises(StoreFailed):
-        bench.store.read_log(1, 100)
-    bench.run()
-    assert bench.heard[-1].startswith("failed: a1-disk: OSError")
+        harness.store.read_log(1, 100)
+    harness.run()
+    assert harness.notifications[-1].startswith("failed: a1-disk: OSError")
 
 
 @pytest.mark.parametrize("seed", range(4))
 def test_closing_a_failed_store_leaves_the_disk_recoverable(seed: int) -> None:
-    """What it did not write it must not vouch for either: a good disk would be refused."""
-    bench = Bench(seed)
-    bench.settle(log(2))
-    bench.disk.fail_next_sync()
-    bench.store.write(Write(3, 9, 1, None, ()))
-    bench.run()
-    bench.store.close()
-    bench.crash()
-    bench.restart()
+    """The high-water record must not cover the failed write, or the disk would be refused."""
+    harness = StoreHarness(seed)
+    harness.settle(log(2))
+    harness.disk.fail_next_sync()
+    harness.store.write(Write(3, 9, 1, None, ()))
+    harness.run()
+    harness.store.close()
+    harness.crash()
+    harness.restart()
 
 
 def test_full_disk_is_reported_as_full_and_usable_once_freed() -> None:
-    bench = Bench()
-    bench.disk.fill(True)
-    bench.store.write(Write(1, 1, 1, None, tuple(log(1))))
-    bench.run()
-    assert bench.heard[-1].startswith(f"failed: {FULL}")
-    bench.crash()
+    harness = StoreHarness()
+    harness.disk.fill(True)
+    harness.store.write(Write(1, 1, 1, None, tuple(log(1))))
+    harness.run()
+    assert harness.notifications[-1].startswith(f"failed: {FULL}")
+    harness.crash()
     with pytest.raises(StoreFull):
-        bench.restart()
-    bench.disk.fill(False)
-    assert bench.restart().entries == ()
+        harness.restart()
+    harness.disk.fill(False)
+    assert harness.restart().entries == ()
 
 
 def test_hung_disk_acknowledges_no_write_until_it_resumes() -> None:
-    bench = Bench()
-    bench.disk.hang(True)
-    bench.store.write(Write(1, 1, 1))
-    bench.run(60_000.0)
-    assert bench.heard == []
-    bench.disk.hang(False)
-    bench.run(100.0)
-    assert bench.heard == ["persisted 1"]
+    harness = StoreHarness()
+    harness.disk.hang(True)
+    harness.store.write(Write(1, 1, 1))
+    harness.run(60_000.0)
+    assert harness.notifications == []
+    harness.disk.hang(False)
+    harness.run(100.0)
+    assert harness.notifications == ["persisted 1"]

@@ -1,4 +1,4 @@
-"""Terminals and fronts on simulated wires: what keeps an answer away, and what becomes of it."""
+"""Simulated terminals and RPC servers under timeouts, crashes and power loss."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ NODES = ("a1", "a2", "b1")
 
 
 @dataclass
-class Node:
-    """A host with a front and an engine that does what the test says."""
+class FakeNode:
+    """A host with an RPC server and an engine that the test controls."""
 
     name: str
     network: Network
@@ -62,8 +62,8 @@ class Node:
         self.rpc_server.reset()
 
 
-class Town:
-    """Some nodes and a terminal; a1 leads, the others know it."""
+class TerminalHarness:
+    """One terminal and three fake nodes, of which a1 is the leader."""
 
     def __init__(self, *, rate: float = 2.0) -> None:
         self.timeline = Timeline()
@@ -74,7 +74,7 @@ class Town:
         self.network = Network(
             self.timeline, rngs, lambda kind, who, detail: None, LinkProfile(late=0.0)
         )
-        self.nodes = {name: Node(name, self.network) for name in NODES}
+        self.nodes = {name: FakeNode(name, self.network) for name in NODES}
         for name in NODES[1:]:
             engine = self.nodes[name].engine
             engine.raise_at_once = engine.read_error = NotLeader("a1")
@@ -95,12 +95,12 @@ class Town:
     def cut_off(self) -> None:
         self.network.cut_links({("t0000", name) for name in NODES}, "cut off")
 
-    def of(self, kind: type[ResultRecord] | type[Intent]) -> list[Any]:
-        """What the terminal wrote down of this kind."""
+    def records_of(self, kind: type[ResultRecord] | type[Intent]) -> list[Any]:
+        """Return the terminal's history records of this type."""
         return [line for line in self.lines if isinstance(line, kind)]
 
     def call(self, timeout_ms: float = 500.0) -> None:
-        """Somebody calls a1 once."""
+        """Send one sale directly to a1."""
         method = METHODS[SALE.call]
         work = settlement(method.path, method.serialize(encode(SALE)))
         attempt = Attempt("t0000", work, timeout_ms, self.answers.append)
@@ -111,29 +111,29 @@ class Town:
 
 
 def test_rpc_past_its_deadline_is_cancelled_without_a_response() -> None:
-    town = Town()
-    engine = town.nodes["a1"].engine
+    harness = TerminalHarness()
+    engine = harness.nodes["a1"].engine
     engine.hold = True
-    town.call(timeout_ms=200)
-    town.run(150)
+    harness.call(timeout_ms=200)
+    harness.run(150)
     ((_, future),) = engine.waiting
     assert not future.cancelled()
-    town.run(60)
+    harness.run(60)
     assert future.cancelled()
-    assert town.answers == []
+    assert harness.answers == []
 
 
 def test_open_rpc_gets_a_connection_reset_when_the_server_is_killed() -> None:
-    town = Town()
-    node = town.nodes["a1"]
+    harness = TerminalHarness()
+    node = harness.nodes["a1"]
     node.engine.hold = True
-    town.call()
-    town.run(100)
+    harness.call()
+    harness.run(100)
     node.crash()
-    town.run(100)
+    harness.run(100)
     node.start()
-    town.run(1000)
-    (status,) = town.answers
+    harness.run(1000)
+    (status,) = harness.answers
     assert isinstance(status, Status)
     assert (status.message, status.details) == ("connection reset by peer", b"")
 
@@ -142,11 +142,11 @@ def test_unexpected_api_exception_fails_the_simulation(caplog: pytest.LogCapture
     def fail(command: object) -> None:
         raise ZeroDivisionError
 
-    town = Town()
-    town.nodes["a1"].engine.submit = cast("Callable[..., Any]", fail)  # type: ignore[method-assign]
-    town.call()
+    harness = TerminalHarness()
+    harness.nodes["a1"].engine.submit = cast("Callable[..., Any]", fail)  # type: ignore[method-assign]
+    harness.call()
     with pytest.raises(UnhandledError):
-        town.run(100)
+        harness.run(100)
     assert "unexpected error" in caplog.text
 
 
@@ -154,19 +154,19 @@ def test_unexpected_api_exception_fails_the_simulation(caplog: pytest.LogCapture
 
 
 def test_terminal_serves_new_customers_and_resolves_timed_out_payments_later() -> None:
-    town = Town(rate=1.0)
-    town.cut_off()
-    town.terminal.start()
-    town.run(25_000)
-    assert town.kinds == [EventKind.UNKNOWN] * 2
-    assert len(gathered(town.lines).customers()) == 3, "two slips, and the next one's asking"
-    assert {line.result for line in town.of(ResultRecord)} == {Result.UNKNOWN}
-    assert not town.terminal.idle
-    town.terminal.stop()
-    town.network.restore_links()
-    town.run(10_000)
-    assert town.terminal.idle
-    history = gathered(town.lines)
+    harness = TerminalHarness(rate=1.0)
+    harness.cut_off()
+    harness.terminal.start()
+    harness.run(25_000)
+    assert harness.kinds == [EventKind.UNKNOWN] * 2
+    assert len(gathered(harness.lines).customers()) == 3, "two slips, and the next one's asking"
+    assert {line.result for line in harness.records_of(ResultRecord)} == {Result.UNKNOWN}
+    assert not harness.terminal.idle
+    harness.terminal.stop()
+    harness.network.restore_links()
+    harness.run(10_000)
+    assert harness.terminal.idle
+    history = gathered(harness.lines)
     assert not history.unresolved()
     resolved = [line for line in history.final().values() if line.resolved]
     assert len(resolved) == 2
@@ -177,28 +177,28 @@ def test_terminal_serves_new_customers_and_resolves_timed_out_payments_later() -
 
 
 def test_terminal_retries_abandoned_request_with_the_same_key_after_power_loss() -> None:
-    town = Town(rate=4.0)
-    town.cut_off()
-    town.terminal.start()
-    town.run(5_000)
-    (intent,) = town.of(Intent)
-    town.terminal.switch_off()
-    assert town.terminal.idle
-    assert [line.result for line in town.of(ResultRecord)] == [Result.UNKNOWN]
-    unsent = [line.slots for line in town.lines if isinstance(line, Unsent)]
+    harness = TerminalHarness(rate=4.0)
+    harness.cut_off()
+    harness.terminal.start()
+    harness.run(5_000)
+    (intent,) = harness.records_of(Intent)
+    harness.terminal.switch_off()
+    assert harness.terminal.idle
+    assert [line.result for line in harness.records_of(ResultRecord)] == [Result.UNKNOWN]
+    unsent = [line.slots for line in harness.lines if isinstance(line, Unsent)]
     assert len(unsent) > 5
     assert unsent[-1] == 4  # who stood there when the plug was pulled
-    town.network.restore_links()
-    town.run(5_000)
-    assert town.of(Intent) == [intent]
-    town.terminal.switch_on()
-    town.run(100)
-    again = town.of(Intent)[1]
+    harness.network.restore_links()
+    harness.run(5_000)
+    assert harness.records_of(Intent) == [intent]
+    harness.terminal.switch_on()
+    harness.run(100)
+    again = harness.records_of(Intent)[1]
     assert (again.key, again.again) == (intent.key, True)
     assert again.ask != intent.ask
-    town.run(5_000)
-    assert len(town.of(Intent)) > 10
-    assert all(line.result is not Result.UNKNOWN for line in town.of(ResultRecord)[1:])
+    harness.run(5_000)
+    assert len(harness.records_of(Intent)) > 10
+    assert all(line.result is not Result.UNKNOWN for line in harness.records_of(ResultRecord)[1:])
 
 
 # --- the customer pays cash, and the card is charged nothing --------------------------------------
@@ -216,16 +216,16 @@ def world() -> Iterator[World]:
 
 def cash_sale() -> Request:
     """A credit sale of ¥12,800 whose customer will pay otherwise after a fault slip."""
-    till = TrafficGenerator(seed=1, number=0, tag="SIM", business_date=BUSINESS_DATE)
-    sales = (till.request(Service.CREDIT, Type.SALE, 12_800, "tok-1") for _ in itertools.count())
-    return next(sale for sale in sales if till.after_slip(sale))
+    traffic = TrafficGenerator(seed=1, number=0, tag="SIM", business_date=BUSINESS_DATE)
+    sales = (traffic.request(Service.CREDIT, Type.SALE, 12_800, "tok-1") for _ in itertools.count())
+    return next(sale for sale in sales if traffic.after_slip(sale))
 
 
 @pytest.mark.parametrize("settled", [True, False], ids=["settled before", "arrives after"])
 def test_timed_out_sale_is_reversed_when_the_customer_pays_cash(
     world: World, settled: bool
 ) -> None:
-    """The terminal hears nothing for 12 s, prints its slip, and loses its power meanwhile."""
+    """The terminal gets no response, prints a fault slip, and then loses power."""
     (terminal,), network = world.terminals, world.network
     sale = cash_sale()
     ends = (world.nodes, [terminal.name]) if settled else ([terminal.name], world.nodes)

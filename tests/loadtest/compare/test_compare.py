@@ -1,4 +1,4 @@
-"""`kessai compare`: what it plays, what it makes of it, and with which exit status it ends."""
+"""`kessai compare`: the runs that it plans, its report and its exit status."""
 
 from __future__ import annotations
 
@@ -51,13 +51,17 @@ CRASH, LOSS = drill("crash"), drill("loss")
 SECOND = drill("switch-2", SwitchDown("switch-2"))
 
 
-def played(told: DrillReport, plan: ComparisonPlan, **ends: Any) -> tuple[ComparisonRun, list[str]]:
-    """`ends` is what a drill comes to, or what is raised, by its name with "_before" or "_after"
-    behind it; all others pass. Tells which drills were played, in their order."""
+def run_with_fake_drills(
+    told: DrillReport, plan: ComparisonPlan, **ends: Any
+) -> tuple[ComparisonRun, list[str]]:
+    """Run a comparison without clusters. Return it and the drills' names in run order.
+
+    `ends` maps NAME_before or NAME_after to a drill's outcome or exception. Other drills pass.
+    """
     sides = {OLD: "before", NEW: "after"}
     order: list[str] = []
 
-    def play_at_once(drill: Drill, seed: int) -> DrillReport:
+    def fake_runner(drill: Drill, seed: int) -> DrillReport:
         name, topology = drill.name, drill.topology
         order.append(name)
         end = ends.get(f"{name}_{sides[topology]}", {})
@@ -74,7 +78,7 @@ def played(told: DrillReport, plan: ComparisonPlan, **ends: Any) -> tuple[Compar
         )
 
     found = ComparisonRun(plan)
-    found.run(play_at_once, lambda line: None)
+    found.run(fake_runner, lambda line: None)
     return found, order
 
 
@@ -118,7 +122,9 @@ def test_reproduction_command_includes_every_plan_setting() -> None:
 
 def test_comparison_summarises_results_before_and_after(drill_report: DrillReport) -> None:
     bad = {"ruling": Ruling.FAIL, "lost": 117, "gap_ended": DowntimeEnd.OPERATORS}
-    found, order = played(drill_report, ComparisonPlan((CRASH, LOSS), OLD, NEW), loss_before=bad)
+    found, order = run_with_fake_drills(
+        drill_report, ComparisonPlan((CRASH, LOSS), OLD, NEW), loss_before=bad
+    )
     assert len(order) == 4
     comparison = found.comparison()
     assert comparison.renewal is not None
@@ -127,27 +133,29 @@ def test_comparison_summarises_results_before_and_after(drill_report: DrillRepor
         "up to 117 lost payments and 0 duplicate charges per drill."
     )
     assert exit_status(comparison) == ALL_GOOD  # what the old system fails is a finding
-    assert comparison.renewal.command in shown(found)
+    assert comparison.renewal.command in as_markdown(found)
 
 
 def test_losses_of_different_drills_are_not_added_up(drill_report: DrillReport) -> None:
     plan = ComparisonPlan((CRASH, LOSS), OLD, NEW)
-    found, _ = played(drill_report, plan, crash_before={"lost": 100}, loss_before={"lost": 117})
-    assert "up to 117 lost payments" in shown(found)
+    found, _ = run_with_fake_drills(
+        drill_report, plan, crash_before={"lost": 100}, loss_before={"lost": 117}
+    )
+    assert "up to 117 lost payments" in as_markdown(found)
 
 
-def shown(found: ComparisonRun) -> str:
+def as_markdown(found: ComparisonRun) -> str:
     return "\n".join(compare.lines(found.comparison(), datetime.date(2026, 11, 23)))
 
 
 def test_drill_is_skipped_without_failure_if_the_topology_lacks_equipment(
     drill_report: DrillReport,
 ) -> None:
-    found, order = played(drill_report, ComparisonPlan((CRASH, SECOND), OLD, NEW))
+    found, order = run_with_fake_drills(drill_report, ComparisonPlan((CRASH, SECOND), OLD, NEW))
     assert order == ["crash", "crash", "switch-2"]
-    assert "| before | not applicable: site a has no switch 2: it has 1" in shown(found)
+    assert "| before | not applicable: site a has no switch 2: it has 1" in as_markdown(found)
     assert exit_status(found.comparison()) == ALL_GOOD
-    found, _ = played(drill_report, ComparisonPlan((SECOND,), NEW, OLD))
+    found, _ = run_with_fake_drills(drill_report, ComparisonPlan((SECOND,), NEW, OLD))
     assert exit_status(found.comparison()) == NOT_KNOWN  # nothing was judged of the new system
 
 
@@ -165,7 +173,7 @@ def test_drill_is_skipped_without_failure_if_the_topology_lacks_equipment(
 def test_exit_status_reflects_new_system_failures_and_inconclusive_runs(
     drill_report: DrillReport, ends: dict[str, object], status: int
 ) -> None:
-    found, _ = played(drill_report, ComparisonPlan((CRASH,), OLD, NEW), **ends)
+    found, _ = run_with_fake_drills(drill_report, ComparisonPlan((CRASH,), OLD, NEW), **ends)
     assert exit_status(found.comparison()) == status
 
 
@@ -173,7 +181,9 @@ def test_markdown_has_the_results_table_and_the_reproduction_command(
     drill_report: DrillReport,
 ) -> None:
     plan = ComparisonPlan((CRASH, LOSS), OLD, NEW)
-    found, _ = played(drill_report, plan, loss_before={"ruling": Ruling.FAIL, "lost": 5})
+    found, _ = run_with_fake_drills(
+        drill_report, plan, loss_before={"ruling": Ruling.FAIL, "lost": 5}
+    )
     written = compare.lines(found.comparison(), datetime.date(2026, 11, 23))
     rows = [line.split(" | ") for line in written if line.startswith("| ")]
     assert len(rows) == 1 + 2 * 2
@@ -187,7 +197,7 @@ def test_markdown_has_the_results_table_and_the_reproduction_command(
 
 
 def test_comparison_lists_regressions(drill_report: DrillReport) -> None:
-    found, _ = played(
+    found, _ = run_with_fake_drills(
         drill_report,
         ComparisonPlan((CRASH, LOSS), OLD, NEW),
         crash_before={"gap_ms": 100.0},
@@ -195,7 +205,7 @@ def test_comparison_lists_regressions(drill_report: DrillReport) -> None:
         loss_before={"gap_ms": 1_820.0, "services": 7},
         loss_after={"ruling": Ruling.FAIL, "gap_ms": 22_110.0, "services": 0},
     )
-    said = shown(found).split("Regressions")[1]
+    said = as_markdown(found).split("Regressions")[1]
     assert (
         "(loss): verdict Pass → Fail, downtime (RTO) 1.82 s → 22.11 s, services available 7 → 0"
     ) in said
@@ -208,7 +218,7 @@ def test_comparison_lists_regressions(drill_report: DrillReport) -> None:
 def test_html_and_json_reports_contain_both_topologies(
     drill_report: DrillReport, tmp_path: Path
 ) -> None:
-    found, _ = played(
+    found, _ = run_with_fake_drills(
         drill_report, ComparisonPlan((CRASH, LOSS), OLD, NEW), loss_before={"ruling": Ruling.FAIL}
     )
     out = tmp_path / "new" / "comparison.html"
@@ -221,7 +231,7 @@ def test_html_and_json_reports_contain_both_topologies(
 
 
 def test_interrupted_comparison_keeps_completed_runs(drill_report: DrillReport) -> None:
-    found, order = played(
+    found, order = run_with_fake_drills(
         drill_report, ComparisonPlan((CRASH, LOSS), OLD, NEW), loss_before=KeyboardInterrupt()
     )
     assert found.interrupted

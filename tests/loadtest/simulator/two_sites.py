@@ -1,4 +1,4 @@
-"""A simulated day of two sites, for tests that look at it or act in it."""
+"""A simulated two-site cluster that tests can inspect and inject faults into."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from loadtest.simulator.world import World
 A, B = ("a1", "a2", "a3"), ("b1", "b2", "b3")
 
 
-class Day(World):
-    """Nothing goes wrong but the `troubles`; a1 leads at 2,000 ms. `told` is what has happened."""
+class TwoSiteSimulation(World):
+    """A two-site cluster with only the given faults, run until a1 leads at 2,000 ms."""
 
     def __init__(self, *faults: Fault, mode: Mode = Mode.MANUAL, **settings) -> None:
-        self.told: list[SimEvent] = []
+        self.emitted: list[SimEvent] = []
         setup = Setup(
             {"a": A, "b": B},
             copies_min=2,
@@ -27,30 +27,30 @@ class Day(World):
             terminals=2,
             **settings,
         )
-        super().__init__(7, setup, (self._hear,))
+        super().__init__(7, setup, (self._record_event,))
         self.scheduler = FaultScheduler(self, faults)
         self.begin()
         self.run(2_000)
         assert self.leader() == "a1"
 
-    def _hear(self, told: Observation) -> None:
-        if isinstance(told, SimEvent):
-            self.told.append(told)
+    def _record_event(self, observed: Observation) -> None:
+        if isinstance(observed, SimEvent):
+            self.emitted.append(observed)
 
-    def go(self, ms: float) -> None:
-        """Let so much time pass."""
+    def advance(self, ms: float) -> None:
+        """Advance virtual time by `ms`."""
         self.run(self.timeline.now + ms)
 
-    def lose(self, nodes: Iterable[str]) -> None:
+    def crash_nodes(self, nodes: Iterable[str]) -> None:
         for node in nodes:
             self.nodes[node].crash()
 
     @property
     def configuration(self) -> Configuration:
-        """What etcd has."""
+        """The configuration stored in etcd."""
         assert self.etcd.configuration is not None
         return self.etcd.configuration
 
-    def said(self, kind: EventKind, who: str = "") -> list[str]:
-        """The details of what was told of this kind, of everybody or of one."""
-        return [each.detail for each in self.told if each.kind is kind and who in ("", each.who)]
+    def event_details(self, kind: EventKind, who: str = "") -> list[str]:
+        """Return the details of the events of this kind, on host `who` or on all hosts."""
+        return [each.detail for each in self.emitted if each.kind is kind and who in ("", each.who)]

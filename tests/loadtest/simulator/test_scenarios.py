@@ -1,4 +1,4 @@
-"""Whole days: of each season, with one fault at one moment, and those that went wrong once."""
+"""Complete simulation runs: each fault profile, single triggered faults and regressions."""
 
 from __future__ import annotations
 
@@ -55,12 +55,12 @@ def test_simulation_of_each_fault_profile_recovers_without_violation(seed: int) 
 def test_cluster_that_never_recovers_violates_liveness(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def only_calls_it_calm(world: World) -> None:
+    def cut_all_links_instead_of_healing(world: World) -> None:
         every = world.network.hosts
         world.network.cut_links(world.network.between(every, every), "for good")
         world.emit(EventKind.PHASE, "the world", "calm")
 
-    monkeypatch.setattr(World, "heal", only_calls_it_calm)
+    monkeypatch.setattr(World, "heal", cut_all_links_instead_of_healing)
     plan = generate_plan(0)
     outcome = run_plan(replace(plan, setup=replace(plan.setup, liveness_ms=3_000.0)))
     assert outcome.violation is not None
@@ -76,11 +76,11 @@ def test_failed_checker_is_reported_as_the_runs_violation(monkeypatch: pytest.Mo
     assert (violation.invariant, violation.words) == ("lost_approval", "k1 is not there")
 
 
-# --- one fault at one moment ----------------------------------------------------------------------
+# --- one triggered fault
 
 
-def lived(opening: Scenario, inject: Fault) -> RunResult:
-    """A day on which `opening` brings the strike's moment about."""
+def run_scenario(opening: Scenario, inject: Fault) -> RunResult:
+    """Run `opening`, which reaches the trigger of `inject`, and assert that no invariant fails."""
     setup = Setup(
         SITES,
         2,
@@ -103,7 +103,7 @@ def test_W2_invariants_hold_when_a_site_switch_overtakes_an_election_winner() ->
     jump = Fault(
         Trigger(ProtocolPoint.OVERTAKEN), FaultKind.CLOCK_JUMP, Target.CUED, 400, magnitude=2_000
     )
-    outcome = lived(scenarios.overtaken, jump)
+    outcome = run_scenario(scenarios.overtaken, jump)
     assert outcome.counts["site switch"]
 
 
@@ -122,16 +122,16 @@ def test_invariants_hold_when_an_etcd_response_is_lost_mid_operation(
     opening: Scenario, trigger: Trigger
 ) -> None:
     unheard = Fault(trigger, FaultKind.UNHEARD, Target.ETCD, 800)
-    assert lived(opening, unheard).counts["etcd answer lost"]
+    assert run_scenario(opening, unheard).counts["etcd answer lost"]
 
 
 @pytest.mark.soak
 def test_X4_invariants_hold_when_etcds_response_to_a_promotion_is_lost() -> None:
-    """All have vowed, what etcd holds was read once more, and then the promotion is sent."""
+    """The delay places the fault after the last read of etcd, as the promotion is sent."""
     unheard = Fault(
         Trigger(ProtocolPoint.FENCED, nth=6, after_ms=24), FaultKind.UNHEARD, Target.ETCD, 800
     )
-    assert lived(scenarios.promotion, unheard).counts["promotion with loss"]
+    assert run_scenario(scenarios.promotion, unheard).counts["promotion with loss"]
 
 
 @pytest.mark.soak
@@ -148,66 +148,71 @@ def test_X4_invariants_hold_when_etcds_response_to_a_promotion_is_lost() -> None
 )
 def test_invariants_hold_when_a_fault_hits_during_snapshot_installation(what: FaultKind) -> None:
     inject = Fault(Trigger(ProtocolPoint.SNAPSHOT_INSTALLING), what, Target.CUED, 400)
-    lived(scenarios.empty_rejoin, inject)
+    run_scenario(scenarios.empty_rejoin, inject)
 
 
-# --- a machine whose processor something else takes away, for 50 ms to 2 s, again and again -------
+# --- repeated CPU stalls of 50 ms to 2 s
 
 
-def busy_day(seed: int, *faults: Fault) -> list[Observation]:
-    """What was told until the calm began, of a day on which nothing was lost."""
-    told: list[Observation] = []
+def run_with_cpu_starvation(seed: int, *faults: Fault) -> list[Observation]:
+    """Run with all processes starved of CPU, and return the fault phase's observations."""
+    observed: list[Observation] = []
     setup = Setup(SITES, 2, safety_ms=24_000)
     busy = Fault(At(3_000), FaultKind.BUSY, Target.EVERYTHING, 20_000, magnitude=2_000)
-    outcome = run_plan(Plan(seed, "a busy machine", setup, (busy, *faults)), [told.append])
+    outcome = run_plan(Plan(seed, "a busy machine", setup, (busy, *faults)), [observed.append])
     assert outcome.violation is None
     assert outcome.counts["ok"] > 0
-    return [each for each in told if each.at_ms < setup.safety_ms]
+    return [each for each in observed if each.at_ms < setup.safety_ms]
 
 
-def serving(told: list[Observation]) -> dict[int, Step]:
-    """By epoch, the step with which its leader began to serve."""
+def first_serving_steps(observed: list[Observation]) -> dict[int, Step]:
+    """Return, by epoch, the step in which its leader began to serve."""
     found: dict[int, Step] = {}
-    for each in told:
+    for each in observed:
         if isinstance(each, Step) and each.after.phase is ProtocolPoint.SERVING:
             found.setdefault(each.after.epoch, each)
     return found
 
 
-def emit(told: list[Observation], *kinds: EventKind) -> list[SimEvent]:
-    return [each for each in told if isinstance(each, SimEvent) and each.kind in kinds]
+def events_of(observed: list[Observation], *kinds: EventKind) -> list[SimEvent]:
+    return [each for each in observed if isinstance(each, SimEvent) and each.kind in kinds]
 
 
 @pytest.mark.parametrize("seed", [3, 5])
 def test_T2_leader_is_not_replaced_when_all_processes_are_cpu_starved(seed: int) -> None:
-    told = busy_day(seed)
-    assert len(emit(told, EventKind.PAUSE)) > 9 * 10  # nine processes
-    assert len(serving(told)) == 1
-    assert emit(told, EventKind.SITE_SWITCHED) == []
+    observed = run_with_cpu_starvation(seed)
+    assert len(events_of(observed, EventKind.PAUSE)) > 9 * 10  # nine processes
+    assert len(first_serving_steps(observed)) == 1
+    assert events_of(observed, EventKind.SITE_SWITCHED) == []
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", [3, 5])
 def test_killed_leader_is_replaced_promptly_under_cpu_starvation(seed: int) -> None:
-    told = busy_day(seed, Fault(At(8_000), FaultKind.CRASH, Target.LEADER, 10_000))
-    (killed,) = emit(told, EventKind.CRASH)
-    _, heir = serving(told).values()
+    observed = run_with_cpu_starvation(
+        seed, Fault(At(8_000), FaultKind.CRASH, Target.LEADER, 10_000)
+    )
+    (killed,) = events_of(observed, EventKind.CRASH)
+    _, heir = first_serving_steps(observed).values()
     had_ms = 0.0
-    turns = [each for each in emit(told, EventKind.PAUSE, EventKind.WAKE) if each.who == heir.node]
+    turns = [
+        each
+        for each in events_of(observed, EventKind.PAUSE, EventKind.WAKE)
+        if each.who == heir.node
+    ]
     for wake, pause in pairwise(turns):
         if wake.kind is EventKind.WAKE:
             had_ms += max(0.0, min(pause.at_ms, heir.at_ms) - max(wake.at_ms, killed.at_ms))
     # Suspicion is stretched up to twice.
     assert 0 < had_ms <= 2 * SLOW_TIMINGS.suspicion_ms + 200
-    assert emit(told, EventKind.SITE_SWITCHED) == []
+    assert events_of(observed, EventKind.SITE_SWITCHED) == []
 
 
-# --- a day that went wrong once: a seed means another day when the weather changes ----------------
+# --- regressions, as explicit plans because a seed's plan changes with the generator
 
 
 def test_dead_incarnation_does_not_keep_leading_after_a_restart() -> None:
-    """The simulator: a refused connection was told to the driver of a life that had ended, which
-    went on beside the next one, and led."""
+    """A refused connection must not be delivered to the driver of a process that has exited."""
     setup = Setup(
         {"a": ("a1", "a2")},
         copies_min=2,
@@ -236,21 +241,21 @@ def test_dead_incarnation_does_not_keep_leading_after_a_restart() -> None:
     assert not outcome.excused
 
 
-# --- a thousand days ------------------------------------------------------------------------------
+# --- the plan generator
 
 
 def test_generated_plans_are_valid_and_cover_every_fault_target_and_trigger() -> None:
-    days = [generate_plan(seed) for seed in range(1_000)]
-    assert days[7] == generate_plan(7)
+    plans = [generate_plan(seed) for seed in range(1_000)]
+    assert plans[7] == generate_plan(7)
     sizes = set()
-    for day in days:
-        setup = day.setup
+    for plan in plans:
+        setup = plan.setup
         sizes.add(tuple(len(nodes) for nodes in setup.sites.values()))
         assert sum(majority(len(nodes)) for nodes in setup.sites.values()) >= setup.copies_min
         assert setup.safety_ms <= 30_000
-        assert all(1_400 <= earliest(each.when) < setup.safety_ms for each in day.faults)
+        assert all(1_400 <= earliest(each.when) < setup.safety_ms for each in plan.faults)
     assert sizes == {(3,), (3, 3), (2, 2), (3, 1), (2, 1)}
-    faults = [fault for day in days for fault in day.faults]
+    faults = [fault for plan in plans for fault in plan.faults]
     assert {fault.what for fault in faults} == set(FaultKind)
     assert {fault.target for fault in faults} == set(Target)
     whens = [fault.when for fault in faults]
