@@ -21,15 +21,15 @@ from node.storage.faults import DiskFault
     "name",
     [
         "leader-crash",
-        "leader-pause",
-        "leader-slow-disk",
-        "handover",
-        "disk-lost",
-        "site-switch",
+        pytest.param("leader-pause", marks=pytest.mark.soak),
+        pytest.param("leader-slow-disk", marks=pytest.mark.soak),
+        pytest.param("handover", marks=pytest.mark.soak),
+        pytest.param("disk-lost", marks=pytest.mark.soak),
+        pytest.param("site-switch", marks=pytest.mark.soak),
         "site-loss",
-        "intersite-cut",
-        "switch-down",
-        "etcd-away",
+        pytest.param("intersite-cut", marks=pytest.mark.soak),
+        pytest.param("switch-down", marks=pytest.mark.soak),
+        pytest.param("etcd-away", marks=pytest.mark.soak),
     ],
 )
 def test_catalogue_drill_passes_in_the_simulator(name: str, tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 import pytest
 
-from coordinator.etcd import EtcdClient as RealRegistry
+from coordinator.etcd import EtcdClient as RealEtcdClient
 from coordinator.keyvalue import (
     Changed,
     Compacted,
@@ -339,7 +339,7 @@ async def test_simulated_etcd_matches_real_etcd_on_random_requests(
 ) -> None:
     draw = random.Random(seed)
     with EtcdCluster(tmp_path, size=1) as etcd:
-        real = RealRegistry(etcd.endpoints, 5_000)
+        real = RealEtcdClient(etcd.endpoints, 5_000)
         twins = EtcdPair(real)
         outcomes: list[Outcome] = []
         refused = 0

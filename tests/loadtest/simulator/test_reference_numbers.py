@@ -58,6 +58,7 @@ def cluster():
         yield made
 
 
+@pytest.mark.soak
 def test_N2_numbers_are_unique_after_forced_failovers_there_and_back(cluster):
     for site in "ba":
         cluster.degrade()

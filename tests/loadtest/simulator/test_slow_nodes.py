@@ -92,7 +92,7 @@ def running(
     [
         (ONE_SITE, 4, 30, 0),
         (TWO_SITES, 20, 300, 10),
-        (TWO_PER_SITE, 20, 100, 0),
+        pytest.param(TWO_PER_SITE, 20, 100, 0, marks=soak),
         pytest.param(ONE_SITE, 20, 700, 0, marks=soak),
         pytest.param(ONE_SITE, 4, 2000, 0, marks=soak),
         pytest.param(TWO_SITES, 300, 30, 0, marks=soak),
@@ -118,7 +118,7 @@ def test_H3_leader_with_starved_cpu_is_masked():
         assert any("waits for a CPU" in each for each in run.events("handover"))
 
 
-@pytest.mark.parametrize("topology", [ONE_SITE, TWO_PER_SITE])
+@pytest.mark.parametrize("topology", [ONE_SITE, pytest.param(TWO_PER_SITE, marks=soak)])
 @pytest.mark.parametrize(("kind", "magnitude"), [(FaultKind.LOSSY, 0.15), (FaultKind.LAGGING, 40)])
 def test_H3_leader_with_bad_link_is_masked(topology, kind, magnitude):
     with running(topology) as run:
@@ -132,9 +132,9 @@ def test_H3_leader_with_bad_link_is_masked(topology, kind, magnitude):
     ("kind", "magnitude"),
     [
         (FaultKind.DISK_SLOW, 100),
-        (FaultKind.BUSY, 300),
-        (FaultKind.LAGGING, 30),
-        (FaultKind.LOSSY, 0.05),
+        pytest.param(FaultKind.BUSY, 300, marks=soak),
+        pytest.param(FaultKind.LAGGING, 30, marks=soak),
+        pytest.param(FaultKind.LOSSY, 0.05, marks=soak),
     ],
 )
 def test_H3_equally_slow_nodes_keep_their_leader(kind, magnitude):
@@ -181,7 +181,7 @@ def test_H3_slow_node_ms_0_turns_detection_off():
         assert (run.leader_changes, run.slow_causes()) == (0, {})
 
 
-@pytest.mark.parametrize("how", ["handover", "crash"])
+@pytest.mark.parametrize("how", ["handover", pytest.param("crash", marks=soak)])
 def test_H3_leadership_does_not_return_to_a_slow_node(how):
     with running(TWO_SITES, 10) as run:
         run.slow_disk(run.first, 40)
@@ -193,6 +193,7 @@ def test_H3_leadership_does_not_return_to_a_slow_node(how):
         assert run.leader_changes == 2
 
 
+@soak
 def test_H3_fault_that_follows_the_leader_causes_ever_fewer_handovers():
     with running(rate=5) as run:
         for _ in range(120):
@@ -223,7 +224,7 @@ def test_S7_slow_follower_stays_if_copies_min_needs_it():
         assert run.leader.in_sync_nodes == {run.first, slow}
 
 
-@pytest.mark.parametrize("fsync_ms", [50, 450])
+@pytest.mark.parametrize("fsync_ms", [50, pytest.param(450, marks=soak)])
 def test_S7_evicted_slow_node_is_readmitted_when_the_quorum_needs_it(fsync_ms):
     with running(TWO_PER_SITE, 10) as run:
         slow = run.followers[0]
@@ -244,7 +245,9 @@ def test_S7_slow_follower_outside_the_quorum_stays_a_member():
 
 
 @pytest.mark.parametrize(
-    ("topology", "slow"), [(TWO_PER_SITE, ["b1"]), (TWO_SITES, ["b1", "b2"])], ids=["1/2", "2/3"]
+    ("topology", "slow"),
+    [(TWO_PER_SITE, ["b1"]), pytest.param(TWO_SITES, ["b1", "b2"], marks=soak)],
+    ids=["1/2", "2/3"],
 )
 def test_S7_site_failover_succeeds_with_slow_standby_disks(topology, slow):
     with running(topology, 5) as run:

@@ -119,7 +119,9 @@ def test_simulated_and_real_store_build_the_same_ledger(tmp_path: Path) -> None:
         real.close()
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize(
+    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 6))]
+)
 def test_simulated_and_real_store_recover_the_same_state_after_random_writes(
     tmp_path: Path, seed: int
 ) -> None:
