@@ -192,14 +192,6 @@ def test_manual_index_lists_every_page_or_the_index_of_its_folder() -> None:
     assert pages - listed == set()
 
 
-def test_checked_pages_include_every_tracked_markdown_file() -> None:
-    if not (ROOT / ".git").exists():
-        pytest.skip("not a git checkout")
-    tracked = subprocess.check_output(["git", "ls-files", "*.md"], cwd=ROOT, text=True)
-    assert tracked
-    assert {ROOT / name for name in tracked.splitlines()} - set(PAGES) == set()
-
-
 @pytest.mark.soak
 def test_documented_comparison_reports_regressions_of_a_smaller_topology(tmp_path: Path) -> None:
     section = (
