@@ -1,0 +1,79 @@
+"""Runs the commands of docs/tutorial.md as written, in a copy of the project."""
+
+import re
+import shlex
+from contextlib import closing
+
+import pytest
+
+from deploy.state import PROJECT
+from tests.deploy.runbooks import Checkout, command_blocks
+
+TUTORIAL = (PROJECT / "docs/tutorial.md").read_text()
+STEPS = {int(text[0]): text for text in TUTORIAL.split("\n## ") if text[0].isdigit()}
+CLUSTER_STEPS, BUILT_IN_DRILL_STEP, OWN_DRILL_STEP = (1, 2, 3, 4), 5, 6
+INCONCLUSIVE = 2
+
+
+@pytest.fixture
+def checkout(tmp_path):
+    with closing(Checkout(tmp_path)) as copy:
+        yield copy
+
+
+def run_block(checkout, block):
+    """Return the block's output. It must exit with 0, or as its comment `exits with N` says.
+
+    A drill or load test is repeated if a busy machine made it inconclusive.
+    """
+    script = f'bash -eo pipefail -c {shlex.quote(block)}\necho "exit code $?"'
+    for _ in range(3 if re.search(r"kessai (drill run|load)", block) else 1):
+        output = checkout.shell(f"{{ set +x; }} 2>/dev/null\n{script}", keep_going=True)
+        code = int(output.split()[-1])
+        if code != INCONCLUSIVE:
+            break
+    documented = re.search(r"# exits with (\d+)", block)
+    assert code == (int(documented[1]) if documented else 0), block
+    return output
+
+
+def run_steps(checkout, *numbers):
+    return [run_block(checkout, block) for n in numbers for block in command_blocks(STEPS[n])]
+
+
+def test_every_command_block_belongs_to_a_tested_step():
+    tested = (*CLUSTER_STEPS, BUILT_IN_DRILL_STEP, OWN_DRILL_STEP)
+    blocks = [block for number in tested for block in command_blocks(STEPS[number])]
+    assert blocks == command_blocks(TUTORIAL)
+
+
+@pytest.mark.soak
+def test_cluster_steps_give_the_documented_results(checkout):
+    started, paid, retried, stopped, restarted, load, down = run_steps(checkout, *CLUSTER_STEPS)
+    assert "leads epoch" in started
+    assert re.search(r"reference \d+", paid)[0] in retried
+    assert "count 1  captured ¥4,980" in retried
+    assert "APPROVED" in stopped
+    assert re.search(r"renewed: (?!a1)\w+ leads", stopped)
+    assert "operations/node-lost.md" in stopped
+    assert "all 6 agree" in restarted
+    assert "lost_approval: 0 found" in load
+    assert "stopped" in down
+    assert (checkout.root / ".kessai/clusters/renewed/data").is_dir()
+
+
+@pytest.mark.soak
+def test_built_in_drill_passes_and_leaves_verifiable_evidence(checkout):
+    drill, _ = run_steps(checkout, BUILT_IN_DRILL_STEP)
+    for label in ("downtime (RTO)", "lost payments (RPO)", "PASS"):
+        assert f"`{label}`" in TUTORIAL
+        assert label in drill
+    assert (checkout.root / "report.html").is_file()
+
+
+@pytest.mark.soak
+def test_own_drill_passes_and_its_stricter_copy_fails(checkout):
+    passed, failed = run_steps(checkout, OWN_DRILL_STEP)
+    assert re.search(r"^PASS", passed, re.MULTILINE)
+    assert re.search(r"^FAIL", failed, re.MULTILINE)
+    assert re.search(r"downtime \(RTO\).*50 ms", failed)
