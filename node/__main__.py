@@ -81,7 +81,7 @@ def main() -> int:
 def _run_embedded(settings: Settings, tls: Credentials | None, settings_file: Path) -> int:
     """Run the node and return its exit code. Raises `StoreRefused`."""
     try:
-        store, recovered = _open(settings)
+        store, recovered = _open_store(settings)
     except StoreCorrupt as problem:
         # Locked, as by a store, so that no other process archives or replaces the files.
         lock = Lock(Path(settings.folder))
@@ -104,6 +104,7 @@ def _archive(settings: Settings) -> None:
 
 
 def _run_on_postgres(settings: Settings, database: Postgres, tls: Credentials | None) -> int:
+    """Run a node on the PostgreSQL engine, and return its exit code."""
     try:
         from node.postgres.process import PostgresNode
     except ImportError as problem:
@@ -115,6 +116,7 @@ def _run_on_postgres(settings: Settings, database: Postgres, tls: Credentials | 
 
 
 def _tune_interpreter() -> None:
+    """Raise the file limit, and tune thread switching and garbage collection for latency."""
     raise_file_limit()
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     # What is there now stays; later garbage has few cycles, and each search for them is a stall.
@@ -128,9 +130,9 @@ def raise_file_limit() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
-def _open(settings: Settings) -> tuple[Store, Recovered]:
+def _open_store(settings: Settings) -> tuple[Store, Recovered]:
     """Open the store, waiting for disk space if necessary. Raises `StoreRefused`."""
-    told = False
+    reported = False
     while True:
         try:
             return Store.open(
@@ -141,9 +143,9 @@ def _open(settings: Settings) -> tuple[Store, Recovered]:
                 fault_file=Path(settings.disk_fault_file) if settings.disk_fault_file else None,
             )
         except StoreFull as problem:
-            if not told:
+            if not reported:
                 print_error(f"waiting for disk space: {problem}")
-            told = True
+            reported = True
             time.sleep(DISK_FULL_RETRY_S)
 
 

@@ -42,7 +42,7 @@ class _Line(msgspec.Struct, frozen=True):
 
 
 async def audit(store: Storage, node: str, at_index: int, incremental: bool = False) -> AuditReply:
-    """Implements `Engine.audit` for the store of `node`."""
+    """Audit the store at `at_index` in the background, and return the report as a reply."""
     job, prune_index = AuditJob(incremental=incremental), store.prune_index
     try:
         with _store_errors():
@@ -58,13 +58,13 @@ async def audit(store: Storage, node: str, at_index: int, incremental: bool = Fa
 async def export(
     store: Storage, at_index: int, patience_s: float = EXPORT_IDLE_TIMEOUT_S
 ) -> AsyncIterator[list[str]]:
-    """Implements `Engine.export`."""
+    """Yield the store's export in chunks. Raises `AuditUnavailable` if the reader stalls."""
     loop = asyncio.get_running_loop()
     ended = False
     with _store_errors():
         lines = await asyncio.wrap_future(store.export(at_index))
 
-    def end() -> None:
+    def close_stalled_export() -> None:
         nonlocal ended
         ended = True
         lines.close()
@@ -75,7 +75,7 @@ async def export(
         if not chunk:
             return
         # While they are open, the write-ahead log grows with all that is settled.
-        ending = loop.call_later(patience_s, end)
+        ending = loop.call_later(patience_s, close_stalled_export)
         try:
             with store.bulk_read():
                 yield chunk
@@ -88,7 +88,7 @@ async def export(
 
 
 async def since(store: Storage, after_index: int) -> AsyncIterator[list[str]]:
-    """Implements `Engine.since`."""
+    """Yield the records after `after_index`, then the commands that are not applied yet."""
     applied = after_index
     async for lines in export(store, 0):
         found: list[str] = []
@@ -113,7 +113,7 @@ async def since(store: Storage, after_index: int) -> AsyncIterator[list[str]]:
 
 @contextmanager
 def _store_errors() -> Iterator[None]:
-    """The store's errors as those of `node.engine`."""
+    """Convert the store's errors to `AuditUnavailable` or `StorageDown`."""
     try:
         yield
     except IndexPassed as problem:
@@ -123,7 +123,7 @@ def _store_errors() -> Iterator[None]:
 
 
 def possible_lines(entry: Entry) -> Iterator[str]:
-    """The commands of an entry that is in the log and not in the ledger."""
+    """Yield a JSON line of kind "possible" for each command of an unapplied entry."""
     if not entry.payload:
         return
     for command in decode_batch(entry.payload).commands:

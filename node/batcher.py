@@ -63,7 +63,7 @@ class Batcher(CommandQueue):
     def _may_change(self, pending: Pending, answer: Refusal) -> bool:
         """Whether a command in flight could invalidate this rejection (C5)."""
         original = pending.command.original_key
-        return answer.may_change and (original in self._by_key or self._acts[original] > 1)
+        return answer.may_change and (original in self._by_key or self._follow_ups[original] > 1)
 
     # -- the way in -----------------------------------------------------------------------------
 
@@ -74,7 +74,7 @@ class Batcher(CommandQueue):
             answers = self._admit([pending.command for pending in batch.pending], stamp_ms)
         except Exception as problem:  # any error must reach the callers
             reason = f"ledger read failed: {problem}"
-            self._under_way -= 1
+            self._batches_in_flight -= 1
             self._fail(batch, lambda: StorageDown(reason))
             return
         going: list[Pending] = []
@@ -88,12 +88,12 @@ class Batcher(CommandQueue):
                 refused.append((pending, answer))
             else:  # a stored receipt is final, so a replay needs no leadership check
                 self._forget(pending)
-                pending.answer(answer)
+                pending.resolve(answer)
         if refused:
-            self._refuse_when_proven(refused)
+            self._refuse_after_leader_check(refused)
         batch.pending = going
         if not going:
-            self._under_way -= 1
+            self._batches_in_flight -= 1
             return
         commands = tuple(pending.command for pending in going)
         batch.payload = encode_batch(
@@ -102,22 +102,22 @@ class Batcher(CommandQueue):
         self._admitted.append(batch)
         self.propose_admitted()
 
-    def _refuse_when_proven(self, refused: list[tuple[Pending, Refusal]]) -> None:
+    def _refuse_after_leader_check(self, refused: list[tuple[Pending, Refusal]]) -> None:
         """Send rejections only after confirming leadership (R1).
 
         A deposed leader could otherwise reject the void of a sale that its successor committed.
         """
 
-        def proven(proof: asyncio.Future[None]) -> None:
+        def on_leader_check_done(proof: asyncio.Future[None]) -> None:
             current = not proof.cancelled() and proof.exception() is None
             for pending, answer in refused:
                 self._forget(pending)
                 if current:
-                    pending.answer(answer)
+                    pending.resolve(answer)
                 else:
-                    pending.fail(self._not_proposed())
+                    pending.fail(self._not_proposed_factory())
 
-        self._prove().add_done_callback(proven)
+        self._prove().add_done_callback(on_leader_check_done)
 
     def pad_log(self) -> None:
         """Queue empty entries for the indexes at which an earlier leader may have proposed (N3).
@@ -128,7 +128,7 @@ class Batcher(CommandQueue):
         """
         window = max(self._max_batches, Limits().batches_under_way)
         for _ in range(window - 1):  # EpochStart has taken the first index
-            self._under_way += 1
+            self._batches_in_flight += 1
             self._admitted.append(Batch([], self._loop.time()))
 
     def propose_admitted(self) -> None:
@@ -141,7 +141,7 @@ class Batcher(CommandQueue):
                 self.on_batch(len(batch.pending))
             self._propose(self._tickets, batch.payload)
         if self._waiting:
-            self._pump_soon()
+            self._schedule_batching()
 
     # -- the way out ----------------------------------------------------------------------------
 
@@ -150,11 +150,11 @@ class Batcher(CommandQueue):
         self._placed[placed.index] = self._proposing.pop(placed.ticket)
 
     def on_not_proposed(self, refused: CoreNotProposed) -> None:
-        """The batch never reached the log."""
+        """Fail the commands of a batch that the replica did not append to the log."""
         batch = self._proposing.pop(refused.ticket, None)
         if batch is not None:
-            self._under_way -= 1
-            self._fail(batch, self._not_proposed())
+            self._batches_in_flight -= 1
+            self._fail(batch, self._not_proposed_factory())
 
     def on_receipts(self, receipts: Sequence[tuple[int, tuple[Receipt, ...]]]) -> None:
         """Complete the commands of applied entries."""
@@ -163,7 +163,7 @@ class Batcher(CommandQueue):
             if batch is not None:
                 self._complete(batch, answers)
         if self._waiting:
-            self._pump_soon()
+            self._schedule_batching()
 
     def on_abandon(self) -> None:
         """On step-down, fail appended commands as unknown and the rest as not proposed (T9)."""
@@ -177,8 +177,9 @@ class Batcher(CommandQueue):
         self._waiting.clear()
         for batch in unplaced:
             self._fail(batch, lambda: NotProposed(endpoint))
-        self._under_way = 0
+        self._batches_in_flight = 0
 
-    def _not_proposed(self) -> Callable[[], EngineError]:
+    def _not_proposed_factory(self) -> Callable[[], EngineError]:
+        """Return a factory of `NotProposed` errors that name the current leader."""
         endpoint = self._leader_endpoint()
         return lambda: NotProposed(endpoint)

@@ -28,7 +28,7 @@ class ExpiryMonitor:
         self._expiring: dict[str, tuple[Identity, float]] = {}
         self._report = NodeStatus()
         self._refresh_at = 0.0
-        tls.on_peer = self._observe
+        tls.on_peer = self._track_client_expiry
 
     def add_to(self, status: NodeStatus) -> NodeStatus:
         """Fill in the certificate fields of `status`, and return it."""
@@ -38,7 +38,7 @@ class ExpiryMonitor:
         status.MergeFrom(self._report)
         return status
 
-    def _observe(self, peer: Identity) -> None:
+    def _track_client_expiry(self, peer: Identity) -> None:
         if peer.role is Role.NODE or peer.cluster != self._tls.identity.cluster:
             return  # nodes report their own
         if peer.until - datetime.now(UTC) < EXPIRY_WARNING:
@@ -47,8 +47,9 @@ class ExpiryMonitor:
             self._expiring.pop(peer.holder, None)
 
     def _build_report(self, now: float) -> NodeStatus:
+        """Build the certificate fields of the status, dropping revoked and inactive clients."""
         for peer in self._tls.connected():
-            self._observe(peer)
+            self._track_client_expiry(peer)
         clients = []
         for name, (peer, seen_at) in self._expiring.copy().items():  # scrape threads add entries
             if now - seen_at > FORGET_S or is_revoked(peer, self._tls.revoked):

@@ -39,11 +39,11 @@ class Pending:
     submitted_at: float
     over: asyncio.Future[None] | None = None
 
-    def is_waited_for(self) -> bool:
+    def has_waiting_caller(self) -> bool:
         """False once every caller has gone away."""
         return any(not future.done() for future in self.futures)
 
-    def answer(self, answer: Answer) -> None:
+    def resolve(self, answer: Answer) -> None:
         """Resolve all callers; all but the first get the receipt marked as replayed."""
         first = True
         for future in self.futures:
@@ -89,11 +89,11 @@ class CommandQueue(ABC):
         self._group_commit = group_commit
         self._timer: asyncio.TimerHandle | None = None
         self._by_key: dict[str, Pending] = {}
-        self._acts: Counter[str] = Counter()  # commands here, by the original that they name
+        self._follow_ups: Counter[str] = Counter()  # commands here, by the original that they name
         self._waiting: deque[Pending] = deque()
-        self._under_way = 0
-        self._pump_due = False
-        self._ordering = False
+        self._batches_in_flight = 0
+        self._batching_scheduled = False
+        self._last_was_control = False
         self.on_batch: Callable[[int], None] = lambda commands: None
 
     def __len__(self) -> int:
@@ -120,10 +120,10 @@ class CommandQueue(ABC):
         pending = Pending(command, [future], self._loop.time())
         self._by_key[command.key] = pending
         if command.original_key:
-            self._acts[command.original_key] += 1
+            self._follow_ups[command.original_key] += 1
         self._waiting.append(pending)
-        if self._timer is None or self._is_complete():
-            self._pump_soon()
+        if self._timer is None or self._has_enough_for_batch():
+            self._schedule_batching()
         return future
 
     @property
@@ -151,74 +151,78 @@ class CommandQueue(ABC):
             return
         del self._by_key[command.key]
         if command.original_key:
-            self._acts[command.original_key] -= 1
-            if not self._acts[command.original_key]:
-                del self._acts[command.original_key]
+            self._follow_ups[command.original_key] -= 1
+            if not self._follow_ups[command.original_key]:
+                del self._follow_ups[command.original_key]
         if pending.over is not None and not pending.over.done():
             pending.over.set_result(None)
 
-    def _pump_soon(self) -> None:
+    def _schedule_batching(self) -> None:
         """Defer batching by one loop iteration, so that ready requests can join."""
-        if not self._pump_due:
-            self._pump_due = True
-            self._loop.call_soon(self._pump)
+        if not self._batching_scheduled:
+            self._batching_scheduled = True
+            self._loop.call_soon(self._start_due_batches)
 
-    def _pump(self) -> None:
-        self._pump_due = False
+    def _start_due_batches(self) -> None:
+        self._batching_scheduled = False
         at_once, most = self._max_batches, self.limits.batch_commands
-        while self._under_way < at_once and self._may_propose() and self._one_waits():
-            if (self._under_way and self._goes_alone()) or self._is_early():
+        while (
+            self._batches_in_flight < at_once and self._may_propose() and self._has_live_commands()
+        ):
+            if (self._batches_in_flight and self._must_batch_alone()) or self._defer_if_early():
                 return
             taken = [self._waiting.popleft()]
-            self._ordering = taken[0].command.type == Type.ORDER
-            while self._one_waits() and len(taken) < most and not self._goes_alone():
+            self._last_was_control = taken[0].command.type == Type.ORDER
+            while self._has_live_commands() and len(taken) < most and not self._must_batch_alone():
                 taken.append(self._waiting.popleft())
-            self._under_way += 1
+            self._batches_in_flight += 1
             now = self._loop.time()
             self._group_commit.start(now, partial(self._prepare, Batch(taken, now)))
 
-    def _one_waits(self) -> bool:
+    def _has_live_commands(self) -> bool:
         """Drop cancelled commands from the head of the queue; return whether any remain."""
-        while self._waiting and not self._waiting[0].is_waited_for():
+        while self._waiting and not self._waiting[0].has_waiting_caller():
             self._forget(self._waiting.popleft())
         return bool(self._waiting)
 
-    def _goes_alone(self) -> bool:
+    def _must_batch_alone(self) -> bool:
         """Whether the next command is or follows a control command, which is batched alone."""
-        return self._ordering or self._waiting[0].command.type == Type.ORDER
+        return self._last_was_control or self._waiting[0].command.type == Type.ORDER
 
-    def _is_complete(self) -> bool:
-        return self._group_commit.is_complete(len(self._waiting), self._under_way)
+    def _has_enough_for_batch(self) -> bool:
+        return self._group_commit.is_complete(len(self._waiting), self._batches_in_flight)
 
-    def _is_early(self) -> bool:
-        """Should the next batch wait for more commands? If so, a timer is set for it."""
+    def _defer_if_early(self) -> bool:
+        """Set a timer and return True if the next batch should wait for more commands."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        wait_s = self._group_commit.due_at(self._under_way) - self._loop.time()
-        if wait_s < TIMER_RESOLUTION_S or self._is_complete():
+        wait_s = self._group_commit.due_at(self._batches_in_flight) - self._loop.time()
+        if wait_s < TIMER_RESOLUTION_S or self._has_enough_for_batch():
             return False
         self._timer = self._loop.call_later(wait_s, self._on_timer)
         return True
 
     def _on_timer(self) -> None:
+        """Start the batch whose delay has expired."""
         self._timer = None
-        self._pump()
+        self._start_due_batches()
 
     @abstractmethod
     def _prepare(self, batch: Batch) -> None:
-        """Start committing a batch, which already counts in `_under_way`."""
+        """Start committing a batch, which already counts in `_batches_in_flight`."""
 
     def _complete(self, batch: Batch, answers: Sequence[Answer]) -> None:
         """Answer the callers of a committed batch."""
-        self._under_way -= 1
+        self._batches_in_flight -= 1
         size, outstanding = len(batch.pending), len(self._by_key)
         self._group_commit.committed(batch.started_at, self._loop.time(), size, outstanding)
         for pending, answer in zip(batch.pending, answers, strict=True):
             self._forget(pending)
-            pending.answer(answer)
+            pending.resolve(answer)
 
     def _fail(self, batch: Batch, error: Callable[[], EngineError]) -> None:
+        """Fail every command of a batch with a new instance of `error`."""
         for pending in batch.pending:
             self._forget(pending)
             pending.fail(error)

@@ -61,8 +61,8 @@ class DamagedNode:
         keys, deadline_ms = Keys(settings.cluster), settings.timings.etcd_deadline_ms
         etcd = EtcdClient(settings.etcd, deadline_ms, tls, settings.external_etcd)
         self._events = EventRecorder(etcd, keys, settings.node, settings.site, wall_ms)
-        self._rebuilder = Rebuilder(settings, etcd, self._report)
-        self._report("halted", self._damage)
+        self._rebuilder = Rebuilder(settings, etcd, self._log_event)
+        self._log_event("halted", self._damage)
         background = [self._events.run(), etcd.run_health_checks(), self._keep_alive()]
         tasks: list[asyncio.Task[object]] = [asyncio.create_task(each) for each in background]
         server = None
@@ -95,9 +95,11 @@ class DamagedNode:
     async def _serve(self) -> grpc.aio.Server:
         """Open the metrics and control ports. Raises `ListenError` or `OSError`."""
         settings, tls = self._settings, self._tls
-        metrics = Metrics(self._status, lambda: (0, 0.0), etcd_reachable=None, reasons=REASONS)
+        metrics = Metrics(
+            self._build_status, lambda: (0, 0.0), etcd_reachable=None, reasons=REASONS
+        )
         disk = DiskMetrics(settings.folder)
-        http.serve(metrics, self._status, settings.bound(settings.metrics)[0], tls, disk)
+        http.serve(metrics, self._build_status, settings.bound(settings.metrics)[0], tls, disk)
         server = build_server(
             [],
             services=[control.SERVICE],
@@ -112,15 +114,17 @@ class DamagedNode:
         return server
 
     def _status_handler(self) -> grpc.GenericRpcHandler:
-        async def status(request: object, context: object) -> NodeStatus:
-            return self._status()
+        """Build a Control handler that serves only `Status`."""
+
+        async def handle_status(request: object, context: object) -> NodeStatus:
+            return self._build_status()
 
         method: grpc.RpcMethodHandler[Any, Any] = grpc.unary_unary_rpc_method_handler(
-            status, deserializer(StatusRequest), NodeStatus.SerializeToString
+            handle_status, deserializer(StatusRequest), NodeStatus.SerializeToString
         )
         return grpc.method_handlers_generic_handler(control.SERVICE, {"Status": method})
 
-    def _status(self) -> NodeStatus:
+    def _build_status(self) -> NodeStatus:
         status = NodeStatus(
             node=self._settings.node,
             disk_id=self._disk.disk_id,
@@ -135,7 +139,7 @@ class DamagedNode:
             self._expiry.add_to(status)
         return status
 
-    def _report(self, kind: str, detail: str) -> None:
+    def _log_event(self, kind: str, detail: str) -> None:
         self._log.write(kind, detail)
         self._events.record(kind, detail)
 
@@ -147,13 +151,17 @@ class DamagedNode:
 
 
 class _Unavailable(grpc.GenericRpcHandler):
-    """Fails every call as a node does whose storage has failed."""
+    """Fails every RPC with the status of a node whose storage has failed."""
 
     def __init__(self, reason: str) -> None:
         self._reason = reason
 
     def service(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any]:
-        async def fail(request: bytes, context: grpc.aio.ServicerContext[Any, Any]) -> None:
+        """Return a handler that rejects any method with `StorageDown`."""
+
+        async def reject_as_storage_down(
+            request: bytes, context: grpc.aio.ServicerContext[Any, Any]
+        ) -> None:
             await refuse(context, of_engine(StorageDown(self._reason)))
 
-        return grpc.unary_unary_rpc_method_handler(fail)
+        return grpc.unary_unary_rpc_method_handler(reject_as_storage_down)

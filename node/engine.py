@@ -26,8 +26,8 @@ from node.ledger.apply import Interim
 from node.ledger.commands import Command, Receipt
 from node.ledger.tables import Record, Table
 
-COURSE_ENTRIES: Final = 4096
-"""How many recent batches an engine remembers for `course`."""
+RECENT_BATCHES_KEPT: Final = 4096
+"""How many recent batches an engine remembers for `recent_batches`."""
 
 
 class EngineError(Exception):
@@ -109,10 +109,10 @@ class InquiryResult(msgspec.Struct, frozen=True):
     commit_index: int
 
 
-def course_reply(
+def recent_batches_reply(
     batches: Iterable[tuple[int, int, int]], after_index: int, waits: Iterable[int]
 ) -> CourseReply:
-    """The reply to `Engine.course`, from each recent batch's index, timestamp and size."""
+    """Build a `CourseReply` from each recent batch's index, timestamp and size."""
     reply = CourseReply(waits=waits)
     for index, stamp_ms, settled in batches:
         if index > after_index and stamp_ms:
@@ -144,10 +144,9 @@ class Engine(Protocol):
         ...
 
     async def interim(self, terminal: str, service: int) -> Interim | Refusal:
-        """Totals of a terminal, `service` 0 for all; may be read on any replica (R2). A service
-        window may refuse them.
+        """Return a terminal's open totals from this replica (R2); `service` 0 means all.
 
-        Raises `StorageDown`.
+        Returns a `Refusal` if a service window blocks the read. Raises `StorageDown`.
         """
         ...
 
@@ -163,7 +162,7 @@ class Engine(Protocol):
         ...
 
     def export(self, at_index: int) -> AsyncIterator[list[str]]:
-        """The ledger at `at_index` (0: now) as JSON lines, some at a time.
+        """Stream the ledger at `at_index` (0: now) as chunks of JSON lines.
 
         Raises `AuditUnavailable`, `StorageDown`, at the first step.
         """
@@ -173,7 +172,7 @@ class Engine(Protocol):
         """Raise `copies_min` and the log format, if every node supports the newest (E6)."""
         ...
 
-    async def course(self, after_index: int) -> CourseReply:
+    async def recent_batches(self, after_index: int) -> CourseReply:
         """Statistics of recent entries after this index, and this node's latency histogram."""
         ...
 
@@ -210,7 +209,7 @@ class QuorumLog(Protocol):
         ...
 
     def since(self, after_index: int) -> AsyncIterator[list[str]]:
-        """What was settled above `after_index`: records as `export` has them, some at a time.
+        """Stream the records after `after_index`, in the format of `export`.
 
         Then, of kind "possible", the commands that are in the log here and not in the ledger: this
         replica cannot know whether they were settled. Raises `StorageDown`, at the first step.

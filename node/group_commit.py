@@ -29,7 +29,8 @@ class Pacer(Protocol):
     """Sets the minimum time between the starts of two pipelined batches."""
 
     @property
-    def gap_s(self) -> float: ...
+    def gap_s(self) -> float:
+        """The minimum time between the starts of two batches, in seconds."""
 
     def run(self, start_batch: Callable[[], None]) -> None:
         """Call `start_batch`, and learn from its cost."""
@@ -43,6 +44,7 @@ class FixedPacer:
         self.gap_s = gap_s
 
     def run(self, start_batch: Callable[[], None]) -> None:
+        """Call `start_batch`. The gap does not adapt."""
         start_batch()
 
 
@@ -81,7 +83,10 @@ class GroupCommit:
         start_batch()
 
     def committed(self, started_at: float, now: float, size: int, outstanding: int) -> None:
-        """A batch of `size` commands has committed; `outstanding` were unanswered, including it."""
+        """Update the concurrency and commit time estimates after a batch has committed.
+
+        `outstanding` counts the commands that had no response yet, including this batch's.
+        """
         self._concurrency.append(outstanding)
         self._commit_times_s.append(now - started_at)
         self._expected_size = min(self._full_size, max(self._concurrency))
@@ -101,6 +106,7 @@ class PipelinedGroupCommit(GroupCommit):
         self._group_answered_at = -inf
 
     def due_at(self, batches_in_flight: int) -> float:
+        """Return when the next batch starts, given the pacer's gap and the batches in flight."""
         gap_s = min(self._max_interval_s, self._pacer.gap_s)
         if batches_in_flight:
             # Spread the window over a commit, or a slow link would use it up and then stall.
@@ -110,10 +116,12 @@ class PipelinedGroupCommit(GroupCommit):
         return max(self._last_start + gap_s, self._group_answered_at + regroup_s)
 
     def start(self, now: float, start_batch: Callable[[], None]) -> None:
+        """Record the start of a batch, and start it through the pacer."""
         self._last_start, self._group_answered_at = now, -inf
         self._pacer.run(start_batch)
 
     def committed(self, started_at: float, now: float, size: int, outstanding: int) -> None:
+        """Update the estimates, and detect a fixed group of callers that wait in lockstep."""
         super().committed(started_at, now, size, outstanding)
         if GROUP_SIZE <= size == outstanding:
             self._group_answered_at = now

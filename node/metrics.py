@@ -58,7 +58,7 @@ class Histogram:
         self._sum += value * count
 
     def family(self, name: str, text: str) -> HistogramMetricFamily:
-        """A Prometheus metric without labels."""
+        """Return this histogram as a Prometheus metric family without labels."""
         family = HistogramMetricFamily(name, text)
         self.add_to(family, ())
         return family
@@ -90,7 +90,7 @@ class Metrics(Collector):
         self._engine_metrics = engine_metrics
         self._etcd_reachable = etcd_reachable
         self._queued = queued
-        self._version = _version()
+        self._version = _package_version()
         self._status = status
         self._fsyncs = fsyncs
         self._settled: Counter[tuple[int, int]] = Counter(
@@ -123,7 +123,7 @@ class Metrics(Collector):
         self._batches.observe(commands)
 
     def takeover(self) -> None:
-        """This node became leader."""
+        """Count that this node became leader."""
         self._takeovers += 1
 
     def snapshot_sent(self, size: int) -> None:
@@ -136,18 +136,18 @@ class Metrics(Collector):
 
     def collect(self) -> Iterable[Metric]:
         """The current value of every metric."""
-        yield from self._traffic()
-        yield from self._stage_times()
+        yield from self._traffic_metrics()
+        yield from self._stage_time_metrics()
         status = self._status()
-        yield from self._state(status)
-        yield from _certificates(status)
+        yield from self._status_metrics(status)
+        yield from _certificate_metrics(status)
         yield GaugeMetricFamily(
             "kessai_queue_length",
             "Requests waiting for admission or for a batch",
             value=self._queued(),
         )
         build = GaugeMetricFamily("kessai_build_info", "Always 1", labels=("version",))
-        yield _labelled(build, {self._version: 1})
+        yield _add_labelled_samples(build, {self._version: 1})
         yield from self._engine_metrics()
         if self._etcd_reachable is not None:  # None: the process has no lease
             yield GaugeMetricFamily(
@@ -156,14 +156,14 @@ class Metrics(Collector):
                 value=float(self._etcd_reachable()),
             )
 
-    def _traffic(self) -> Iterable[Metric]:
+    def _traffic_metrics(self) -> Iterable[Metric]:
         settled = CounterMetricFamily(
             "kessai_settlements",
             "Settlement replies, including replays, by service and outcome",
             labels=("service", "outcome"),
         )
         for (service, outcome), count in sorted(self._settled.items()):
-            settled.add_metric((_service(service), Outcome(outcome).name.lower()), count)
+            settled.add_metric((_service_label(service), Outcome(outcome).name.lower()), count)
         yield settled
         yield self._latency.family(
             "kessai_settlement_seconds", "Latency from decoding a request to its reply"
@@ -183,7 +183,7 @@ class Metrics(Collector):
                 {"sent": self._snapshot_sent, "received": self._snapshot_received},
             ),
         ):
-            yield _labelled(CounterMetricFamily(name, text, labels=(label,)), values)
+            yield _add_labelled_samples(CounterMetricFamily(name, text, labels=(label,)), values)
         yield CounterMetricFamily(
             "kessai_takeovers", "Times this process became leader", value=self._takeovers
         )
@@ -192,7 +192,7 @@ class Metrics(Collector):
             "kessai_fsync_seconds", "Time in fsync", count_value=count, sum_value=seconds
         )
 
-    def _stage_times(self) -> Iterable[Metric]:
+    def _stage_time_metrics(self) -> Iterable[Metric]:
         for name, text, label, values in (
             ("kessai_stage_seconds", "Time of a payment in each stage", "stage", STAGES),
             (
@@ -207,7 +207,7 @@ class Metrics(Collector):
                 self.stages[value].add_to(family, (value,))
             yield family
 
-    def _state(self, now: NodeStatus) -> Iterable[Metric]:
+    def _status_metrics(self, now: NodeStatus) -> Iterable[Metric]:
         yield CounterMetricFamily(
             "kessai_applied_commands", "Commands applied since start", value=now.settled
         )
@@ -257,7 +257,7 @@ class Metrics(Collector):
                 dict.fromkeys(now.open_windows, 1),
             ),
         ):
-            yield _labelled(GaugeMetricFamily(name, text, labels=(label,)), values)
+            yield _add_labelled_samples(GaugeMetricFamily(name, text, labels=(label,)), values)
 
 
 class DiskMetrics(Collector):
@@ -267,7 +267,7 @@ class DiskMetrics(Collector):
         self._folder = folder
 
     def collect(self) -> Iterable[Metric]:
-        """Nothing if the file system fails, so that the other metrics are still served."""
+        """Yield the disk space and archive metrics, or nothing if the file system fails."""
         try:
             usage = shutil.disk_usage(self._folder)
             kept = archives(Path(self._folder))
@@ -280,21 +280,23 @@ class DiskMetrics(Collector):
         )
 
 
-def _version() -> str:
+def _package_version() -> str:
     try:
         return metadata.version("kessai")
     except metadata.PackageNotFoundError:  # copied, not installed
         return "unknown"
 
 
-def _certificates(status: NodeStatus) -> Iterable[Metric]:
+def _certificate_metrics(status: NodeStatus) -> Iterable[Metric]:
     family = GaugeMetricFamily(
         "kessai_certificate_expiry_timestamp_seconds",
         "Expiry of the node's certificate, and the earliest expiry of a trusted CA",
         labels=("certificate",),
     )
     expiries = {"node": status.certificate_expires_ms, "ca": status.ca_expires_ms}
-    yield _labelled(family, {name: at_ms / 1000 for name, at_ms in expiries.items() if at_ms})
+    yield _add_labelled_samples(
+        family, {name: at_ms / 1000 for name, at_ms in expiries.items() if at_ms}
+    )
     yield GaugeMetricFamily(
         "kessai_client_certificates_expiring",
         "Clients seen in the last 24 hours whose certificates have under 14 days left",
@@ -302,7 +304,7 @@ def _certificates(status: NodeStatus) -> Iterable[Metric]:
     )
 
 
-def _labelled(
+def _add_labelled_samples(
     family: CounterMetricFamily | GaugeMetricFamily, values: Mapping[str, float]
 ) -> Metric:
     for label, value in values.items():
@@ -310,5 +312,5 @@ def _labelled(
     return family
 
 
-def _service(number: int) -> str:
+def _service_label(number: int) -> str:
     return Service(number).name.lower() if number else "all"

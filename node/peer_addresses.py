@@ -21,7 +21,7 @@ async def moved_peers(
     path: Path, peers: Iterable[Peer], interval_s: float = RELOAD_INTERVAL_S
 ) -> AsyncIterator[Peer]:
     """Yield each of `peers` whenever its addresses change. An unusable file changes nothing."""
-    known = {(peer.node, peer.site): _addresses(peer) for peer in peers}
+    known = {(peer.node, peer.site): _peer_addresses(peer) for peer in peers}
     while True:
         await asyncio.sleep(interval_s)
         try:
@@ -29,10 +29,10 @@ async def moved_peers(
         except SettingsError:
             continue
         for peer in settings.others:
-            if known.get((peer.node, peer.site)) not in (None, _addresses(peer)):
-                known[peer.node, peer.site] = _addresses(peer)
+            if known.get((peer.node, peer.site)) not in (None, _peer_addresses(peer)):
+                known[peer.node, peer.site] = _peer_addresses(peer)
                 yield peer
 
 
-def _addresses(peer: Peer) -> tuple[str, ...]:
+def _peer_addresses(peer: Peer) -> tuple[str, ...]:
     return peer.replication, peer.terminals, *peer.paths

@@ -65,7 +65,7 @@ RECORDED = frozenset(
 """Event kinds that are written to etcd as well as to the node's log."""
 
 
-_ALIVE_A_RECORD = 5
+_LIVENESS_INTERVALS_PER_RECORD = 5
 """Liveness intervals between updates of the node's record in etcd."""
 
 DISK_FULL = 75
@@ -116,7 +116,7 @@ class Node:
         self._stopping = asyncio.Event()
         self._exit_code = 0
         readers = ThreadPoolExecutor(4, thread_name_prefix="reader")
-        self._peers = Peers({peer.node: self._link_to(peer) for peer in settings.others})
+        self._peers = Peers({peer.node: self._make_peer_link(peer) for peer in settings.others})
         replica = make_replica(
             settings,
             self._recovered,
@@ -175,7 +175,7 @@ class Node:
             incarnation=secrets.token_hex(8),
             clock_ms=wall_ms,
         )
-        self._rebuilder = Rebuilder(settings, etcd, self._record)
+        self._rebuilder = Rebuilder(settings, etcd, self._log_event)
         self._listener = self._make_listener()
         servers: tuple[grpc.aio.Server, ...] = ()
         try:
@@ -199,7 +199,7 @@ class Node:
             disk = DiskMetrics(settings.folder)
             http.serve(metrics, engine.status, settings.bound(settings.metrics)[0], self._tls, disk)
             self._store.start(self._driver)
-            session.on_clock = engine.batcher.stamps.told
+            session.on_clock = engine.batcher.stamps.observe_peer_clock
             self._driver.session = session
             self._driver.start()
             engine.health.start()
@@ -210,8 +210,8 @@ class Node:
             self._log.write("started", f"disk {self._me.disk}, log ends at {self._me.last_index}")
             for note in self._recovered.notes:
                 self._log.write("recovered", note)
-            telling = asyncio.create_task(self._publish_liveness(session))
-            reporting = asyncio.create_task(report_overload(engine.admission, self._record))
+            publishing = asyncio.create_task(self._publish_liveness(session))
+            reporting = asyncio.create_task(report_overload(engine.admission, self._log_event))
             following = asyncio.create_task(self._follow_moved_peers())
             rebuilding = asyncio.create_task(self._rebuild_when_damaged())
             try:
@@ -220,7 +220,7 @@ class Node:
                 rebuilding.cancel()
                 following.cancel()
                 reporting.cancel()
-                telling.cancel()
+                publishing.cancel()
             await hand_over(self._driver)
         except (CertificateError, ListenError, OSError, UnsupportedVersion) as problem:
             print_error(f"refused to start: {problem}")
@@ -245,26 +245,28 @@ class Node:
         session.on_news = revocations.deliver
         return Access(self._tls, self._settings.gateways), Access(self._tls)
 
-    def _link_to(self, peer: Peer) -> PeerLink:
+    def _make_peer_link(self, peer: Peer) -> PeerLink:
         return PeerLink(
             peer.node,
             path_addresses(peer.replication, peer.paths),
-            self._hello,
+            self._build_handshake,
             lambda node: self._driver.feed(PeerRefused(node)),
             lambda node, why: self._log.write("rejected", f"by {node}: {why}"),
             tls=self._tls,
         )
 
     async def _follow_moved_peers(self) -> None:
+        """Reconnect to each peer whose address changes in the settings file."""
         if self._settings_file is None:
             return
         async for peer in moved_peers(self._settings_file, self._settings.others):
             self._nodes[:] = [peer if each.node == peer.node else each for each in self._nodes]
             self._engine.set_endpoint(peer.node, peer.terminals)
-            await self._peers.replace(self._link_to(peer))
+            await self._peers.replace(self._make_peer_link(peer))
             self._log.write("peer-moved", f"{peer.node} is now at {peer.replication}")
 
     def _make_listener(self) -> Listener:
+        """Build the listener for replication connections and snapshot requests."""
         sites = {peer.node: peer.site for peer in self._settings.others}
         snapshots = SnapshotSender(
             lambda: self._engine.cluster_id,
@@ -275,15 +277,15 @@ class Node:
             guard=self._store.guard,
         )
         return Listener(
-            self._hello,
+            self._build_handshake,
             sites,
-            lambda sender, heard: self._driver.receive(sender, heard),
+            lambda sender, messages: self._driver.receive(sender, messages),
             lambda problem: self._log.write("stranger", problem),
             snapshots.send,
             tls=self._tls,
         )
 
-    def _hello(self) -> Hello:
+    def _build_handshake(self) -> Hello:
         settings = self._settings
         return Hello(
             settings.cluster,
@@ -313,6 +315,7 @@ class Node:
         )
 
     def _on_event(self, event: Event) -> None:
+        """Log a replica event, record important ones in etcd, and react to a halt."""
         self._log.write(event.kind, event.detail, event.facts)
         if event.kind in RECORDED:
             state = self._driver.replica.state
@@ -321,35 +324,37 @@ class Node:
             self._on_halt(event.detail)
 
     def _on_halt(self, reason: str) -> None:
+        """Publish the halt in etcd, then restart on a full disk or wait for a rebuild on damage."""
         # At once, so that no other node counts this one as an intact copy.
         self._session.publish(self._driver.replica.state.log.last_index, f"halted: {reason}")
         if self._store.is_full:
-            self._stop(DISK_FULL)
+            self._request_stop(DISK_FULL)
         elif DAMAGED in reason:
             self._damage = reason
             self._damage_found.set()
 
     def _on_election(self, event: ElectionEvent) -> None:
-        """Stop where the cluster is another one, or its log too new for this release (E6)."""
+        """Pass an etcd event to the engine, or stop on a wrong cluster or log format (E6)."""
         newest = newest_format()
         if isinstance(event, ConfigurationSeen) and event.configuration.log_format > newest:
             log_format = event.configuration.log_format
-            self._refuse(log_format_error(self._settings.node, newest, log_format))
+            self._log_refusal_and_stop(log_format_error(self._settings.node, newest, log_format))
             return
         try:
             self._engine.on_election(event)
         except StoreRefused as problem:
-            self._refuse(str(problem))
+            self._log_refusal_and_stop(str(problem))
         if self._engine.cluster_id:
             self._configured.set()
 
-    def _refuse(self, why: str) -> None:
+    def _log_refusal_and_stop(self, why: str) -> None:
         self._log.write("refused", why)
-        self._stop(1)
+        self._request_stop(1)
 
     # -- damaged data ---------------------------------------------------------------------------
 
     def _extend_status(self, status: NodeStatus) -> None:
+        """Add certificate expiry, page checksum and damage details to the status."""
         if self._expiry is not None:
             self._expiry.add_to(status)
         status.page_checksums_off = not self._store.has_checksums
@@ -363,7 +368,7 @@ class Node:
         finally:
             joining.cancel()
         await self._rebuilder.acquire(self._disk_identity(), self._damage)
-        self._stop(REBUILD)
+        self._request_stop(REBUILD)
 
     async def _join_cluster(self) -> None:
         """Save which cluster the disk belongs to, and finish the rebuild that made it, if any."""
@@ -380,36 +385,37 @@ class Node:
 
     def _on_signal(self) -> None:
         """Stop, and cancel a restart that the node was about to make."""
-        self._stop(0 if self._exit_code in (DISK_FULL, REBUILD) else self._exit_code)
+        self._request_stop(0 if self._exit_code in (DISK_FULL, REBUILD) else self._exit_code)
 
-    def _stop(self, exit_code: int) -> None:
+    def _request_stop(self, exit_code: int) -> None:
         self._exit_code = exit_code
         self._stopping.set()
 
     async def _wait_for_stop(self, session: Session) -> None:
-        told = asyncio.ensure_future(self._stopping.wait())
-        standing = asyncio.ensure_future(session.wait())
-        await asyncio.wait((told, standing), return_when=asyncio.FIRST_COMPLETED)
-        if standing.done() and (problem := standing.exception()) is not None:
+        stop_requested = asyncio.ensure_future(self._stopping.wait())
+        session_ended = asyncio.ensure_future(session.wait())
+        await asyncio.wait((stop_requested, session_ended), return_when=asyncio.FIRST_COMPLETED)
+        if session_ended.done() and (problem := session_ended.exception()) is not None:
             self._log.write("broken", f"the session with etcd ended: {problem!r}")
             self._exit_code = 1
-        for waiting in (told, standing):
+        for waiting in (stop_requested, session_ended):
             waiting.cancel()
 
     async def _publish_liveness(self, session: Session) -> None:
         """Periodically touch the liveness file and update this node's record in etcd."""
         while True:
-            for _ in range(_ALIVE_A_RECORD):
+            for _ in range(_LIVENESS_INTERVALS_PER_RECORD):
                 await touch_alive(self._settings)
                 await asyncio.sleep(ALIVE_S)
             role = self._driver.replica.role
             health = READY if not isinstance(role, Halted) else f"halted: {role.reason}"
             session.publish(self._driver.replica.state.log.last_index, health)
 
-    def _record(self, kind: str, detail: str) -> None:
+    def _log_event(self, kind: str, detail: str) -> None:
         self._on_event(Event(kind, detail))
 
     async def _shut_down(self, session: Session, servers: tuple[grpc.aio.Server, ...]) -> None:
+        """Stop the listener, servers, driver, peer connections and etcd session, in that order."""
         await self._listener.stop()
         for server in servers:
             with contextlib.suppress(Exception):

@@ -34,7 +34,7 @@ from node.batcher import Batcher
 from node.command_queue import Answer
 from node.driver import Driver, Receipts
 from node.engine import (
-    COURSE_ENTRIES,
+    RECENT_BATCHES_KEPT,
     EtcdUnavailable,
     InquiryResult,
     NoQuorum,
@@ -42,7 +42,7 @@ from node.engine import (
     OutcomeUnknown,
     Overloaded,
     StorageDown,
-    course_reply,
+    recent_batches_reply,
 )
 from node.health.monitor import HealthMonitor
 from node.ledger.admission import Refusal
@@ -66,7 +66,7 @@ from node.replication.leader import Leader
 from node.replication.messages import Promise
 from node.replication.replica import Halted
 from node.stages import LogTimer
-from node.status import node_status
+from node.status import fence_reply, node_status, upgrade_blocker
 from node.storage import Storage, StoreClosed, StoreFailed
 
 QUORUM_CHECK_MS = 50
@@ -113,27 +113,27 @@ class ReplicatedLedger:
         """The service windows, as of the last order that this leader has applied."""
         self.registry = RegistryView(lambda table, keys: {})  # loaded when this node leads
         self._edge_ms = 0  # the last one that is marked in the log
-        self._asked: dict[int, asyncio.Future[Any]] = {}  # reads and fences
-        self._questions = 0
+        self._pending_requests: dict[int, asyncio.Future[Any]] = {}  # reads and fences
+        self._last_request_number = 0
         self._inquiries = 0  # those that wait for a command in flight
-        self._heir = ""  # the transfer target, until the new leader is known
+        self._transfer_target = ""  # the transfer target, until the new leader is known
         self._serving = False
         self._accepting = False
         self._no_quorum = ""
         self._quorum_checked_at = 0.0
         self._settled = 0
-        self._course: deque[tuple[int, int, int]] = deque(maxlen=COURSE_ENTRIES)
+        self._recent_batches: deque[tuple[int, int, int]] = deque(maxlen=RECENT_BATCHES_KEPT)
         self.waits: Callable[[], Sequence[int]] = tuple
         """Returns this node's latency histogram; set by the owner of the metrics."""
         self.log_timer: LogTimer | None = None
         self.extend_status: Callable[[NodeStatus], object] = lambda status: None
-        self._unchanging = asyncio.Event()  # no change of the configuration is in flight here
+        self._no_change_in_flight = asyncio.Event()  # refers to configuration changes
         self.on_serving: Callable[[], None] = lambda: None
         driver.on_answer = self._on_answer
         driver.on_receipts = self._on_receipts
         driver.on_abandon = self._on_abandon
         driver.on_step = self._on_step
-        driver.before_apply = self._advance_timer  # an inline apply must not count as commit
+        driver.before_apply = self._advance_stage_timer  # an inline apply must not count as commit
 
     @property
     def _replica(self) -> Replica:
@@ -145,22 +145,22 @@ class ReplicatedLedger:
 
     def leader_endpoint(self) -> str:
         """The payment address of the current or incoming leader, or "" if unknown."""
-        return self._terminals.get(self._replica.leader or self._heir, "")
+        return self._terminals.get(self._replica.leader or self._transfer_target, "")
 
-    def _does_not_lead(self) -> str:
+    def _not_leader_message(self) -> str:
         return f"this node is not the leader (leader: {self._replica.leader or 'unknown'})"
 
     # -- calls from the API ---------------------------------------------------------------------
 
     def submit(self, command: Command) -> asyncio.Future[Answer]:
-        self._must_serve()
+        self._require_serving()
         return self.batcher.submit(command)
 
     def _is_backlogged(self) -> bool:
-        """Never without a quorum: callers must learn of that at once, and try another node."""
+        """Whether calls should wait for admission. False without a quorum, so they fail fast."""
         return not self._no_quorum and self.batcher.is_backlogged()
 
-    def _must_serve(self, *, probe: bool = False) -> None:
+    def _require_serving(self, *, probe: bool = False) -> None:
         """Raise an `EngineError` unless this node is a serving leader with a quorum."""
         if self._serving:
             if self._no_quorum:
@@ -174,34 +174,34 @@ class ReplicatedLedger:
         raise NotLeader(endpoint, silent_ms)
 
     async def inquire(self, key: str) -> InquiryResult:
-        self._must_serve(probe=key == PROBE_KEY)
-        if len(self._asked) + self._inquiries >= READS_BOUND:
+        self._require_serving(probe=key == PROBE_KEY)
+        if len(self._pending_requests) + self._inquiries >= READS_BOUND:
             raise Overloaded()
         self._inquiries += 1
         try:
-            await self.batcher.settled(key)  # what is in flight here must not be denied (C5)
+            await self.batcher.wait_for_key(key)  # what is in flight here must not be denied (C5)
         finally:
             self._inquiries -= 1
-        await self.prove()
+        await self.confirm_leadership()
         commit_index = self._replica.state.applied
         read = self._read if key == PROBE_KEY else self._read_for_client
         return InquiryResult(await read(self._store.inquire, key), commit_index)
 
-    def prove(self) -> asyncio.Future[None]:
+    def confirm_leadership(self) -> asyncio.Future[None]:
         """Return a future that resolves once a ledger read is linearizable (R1).
 
         It fails with `OutcomeUnknown` if the leader steps down first.
         """
-        return self._ask(core.Inquired)
+        return self._request_from_replica(core.Inquired)
 
-    def _ask(self, question: Callable[[int], core.Input]) -> asyncio.Future[Any]:
+    def _request_from_replica(self, make_input: Callable[[int], core.Input]) -> asyncio.Future[Any]:
         """Send the replica a numbered request and return a future for its result."""
-        self._questions += 1
-        number = self._questions
+        self._last_request_number += 1
+        number = self._last_request_number
         answer: asyncio.Future[Any] = self._loop.create_future()
-        self._asked[number] = answer
-        answer.add_done_callback(lambda _: self._asked.pop(number, None))
-        self.driver.feed(question(number))
+        self._pending_requests[number] = answer
+        answer.add_done_callback(lambda _: self._pending_requests.pop(number, None))
+        self.driver.feed(make_input(number))
         return answer
 
     async def _read(self, read: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
@@ -213,8 +213,10 @@ class ReplicatedLedger:
             raise StorageDown(str(problem), self.leader_endpoint()) from problem
 
     async def _read_for_client(self, read: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Like `_read`, but a backlog waits outside the thread pool, which probes and replication
-        also use: a probe that times out there can cause a site failover. Raises `Overloaded`."""
+        """Read the ledger for a client, with bounded concurrency. Raises `Overloaded`.
+
+        A backlog waits outside the thread pool: a probe delayed there can cause a site failover.
+        """
         if self._client_reads >= READS_BOUND:
             raise Overloaded()
         self._client_reads += 1
@@ -225,15 +227,17 @@ class ReplicatedLedger:
             self._client_reads -= 1
 
     async def interim(self, terminal: str, service: int) -> Interim | Refusal:
+        """Return a terminal's totals since its last close, from this replica (R2)."""
         return await self._read_for_client(self._store.interim, terminal, service)
 
     async def read_rows(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
         return await self._read_for_client(self._store.read_rows, table, keys)
 
     async def order_windows(self, text: bytes) -> WindowsReply:
+        """Replace the service windows, or reply with the reason for rejecting them."""
         now_ms = self.batcher.stamps.next()
         if not self._serving:
-            return WindowsReply(refused=self._does_not_lead())
+            return WindowsReply(refused=self._not_leader_message())
         if self._replica.state.log_format < 2:
             return WindowsReply(refused="the log format is too old: run `kessai upgrade finish`")
         try:
@@ -251,18 +255,18 @@ class ReplicatedLedger:
         return WindowsReply(windows=encode_windows(windows), now_ms=now_ms, refused=refused)
 
     async def handover(self, target: str) -> MoveReply:
-        return self._move(core.HandoverAsked(target))
+        return self._start_transfer(core.HandoverAsked(target))
 
     async def switch_site(self, site: str) -> MoveReply:
-        return self._move(core.SwitchAsked(site))
+        return self._start_transfer(core.SwitchAsked(site))
 
-    def _move(self, asked: core.HandoverAsked | core.SwitchAsked) -> MoveReply:
+    def _start_transfer(self, request: core.HandoverAsked | core.SwitchAsked) -> MoveReply:
         """Start a leadership transfer; reply with its target or the reason for rejecting it."""
         leader = self._replica.role
         if not isinstance(leader, Leader):
-            return MoveReply(reason=self._does_not_lead())
+            return MoveReply(reason=self._not_leader_message())
         before = leader.move
-        self.driver.feed(asked)
+        self.driver.feed(request)
         if self._replica.role is leader and leader.move is not None and leader.move is not before:
             return MoveReply(started=True, target=leader.move.target.node)
         return MoveReply(reason=leader.move_refused or self._replica.state.last_change)
@@ -270,34 +274,38 @@ class ReplicatedLedger:
     async def finish_upgrade(self, copies_min: int = 0) -> FinishUpgradeReply:
         state, leader = self._replica.state, self._replica.role
         if not isinstance(leader, Leader) or self.driver.session is None:
-            return FinishUpgradeReply(refused=self._does_not_lead())
+            return FinishUpgradeReply(refused=self._not_leader_message())
         reads = {state.me.node: newest_format()}
         for node in state.identity.peers:
             record = self.driver.session.nodes.get(node)
             reads[node] = record.log_format if record is not None else 0
         newest = max(reads.values())
-        refused = "; ".join(_cannot_read(*each) for each in reads.items() if each[1] < newest)
+        refused = "; ".join(upgrade_blocker(*each) for each in reads.items() if each[1] < newest)
         copies_min = max(copies_min, leader.configuration.copies_min)
         due = newest > state.log_format or copies_min > leader.configuration.copies_min
         if not refused and due:
-            self._unchanging.clear()
+            self._no_change_in_flight.clear()
             self.driver.feed(core.UpgradeAsked(newest, copies_min))
             refused = leader.move_refused
             if not refused:
-                await self._unchanging.wait()
+                await self._no_change_in_flight.wait()
                 if state.log_format < newest or leader.configuration.copies_min < copies_min:
                     refused = f"the change was not made ({state.last_change}): try again"
         return FinishUpgradeReply(log_format=state.log_format, refused=refused)
 
-    async def course(self, after_index: int) -> CourseReply:
-        return course_reply(self._course, after_index, self.waits())
+    async def recent_batches(self, after_index: int) -> CourseReply:
+        """Return statistics of the recent batches after an index, and the latency histogram."""
+        return recent_batches_reply(self._recent_batches, after_index, self.waits())
 
     async def fence(self, epoch: int) -> FenceReply:
+        """Durably promise `epoch`, if a forced failover holds the leader key at it (X4)."""
         if isinstance(self._replica.role, Halted):
             raise StorageDown(self._replica.role.reason)
-        if not await self._is_taken(epoch):
-            return self._fence_reply(promised=False)
-        reply: FenceReply = await self._ask(lambda number: core.FenceAsked(number, epoch))
+        if not await self._is_forced_failover_epoch(epoch):
+            return fence_reply(self._replica, promised=False)
+        reply: FenceReply = await self._request_from_replica(
+            lambda number: core.FenceAsked(number, epoch)
+        )
         return reply
 
     async def _is_taken(self, epoch: int) -> bool:
@@ -319,10 +327,11 @@ class ReplicatedLedger:
         return audit.export(self._store, at_index)
 
     def since(self, after_index: int) -> AsyncIterator[list[str]]:
+        """Stream the records after `after_index`, then the unapplied commands of the log."""
         return audit.since(self._store, after_index)
 
     def status(self) -> NodeStatus:
-        said = node_status(
+        status = node_status(
             self.driver,
             self._store,
             cluster_id=self.cluster_id,
@@ -333,19 +342,19 @@ class ReplicatedLedger:
             settled=self._settled,
         )
         now = self._loop.time()
-        said.shed = self.admission.shed
-        said.overloaded = self.admission.is_overloaded(now)
-        said.queue_delay_ms = round(1000 * self.admission.delay_s(now))
+        status.shed = self.admission.shed
+        status.overloaded = self.admission.is_overloaded(now)
+        status.queue_delay_ms = round(1000 * self.admission.delay_s(now))
         if self._serving:
-            said.open_windows.extend(self.windows.open_at(self.batcher.stamps.next()))
-        self.health.add_to(said)
-        self.extend_status(said)
-        return said
+            status.open_windows.extend(self.windows.open_at(self.batcher.stamps.next()))
+        self.health.add_to(status)
+        self.extend_status(status)
+        return status
 
-    # -- what etcd tells ------------------------------------------------------------------------
+    # -- events from etcd -----------------------------------------------------------------------
 
     def on_election(self, event: ElectionEvent) -> None:
-        """Hand it to the replica; the cluster's id is on disk before anything is promised (E1).
+        """Pass an etcd event to the replica, after binding the disk to the cluster's id (E1).
 
         Raises `StoreRefused` for the configuration of another cluster.
         """
@@ -356,13 +365,14 @@ class ReplicatedLedger:
             try:
                 self._store.bind_cluster(cluster_id)
             except StoreFailed:
-                return  # the store has told the driver why: the replica has halted
+                return  # the store has reported the failure, and the replica has halted
             self.cluster_id = cluster_id
         self.driver.feed(event)
 
-    # -- what the driver tells ------------------------------------------------------------------
+    # -- callbacks of the driver ----------------------------------------------------------------
 
     def _on_answer(self, answer: core.Answer) -> None:
+        """Route a result from the replica to the batcher, or to the waiting read or fence."""
         match answer:
             case core.Placed():
                 self.batcher.on_placed(answer)
@@ -371,62 +381,55 @@ class ReplicatedLedger:
             case core.NotProposed():
                 self.batcher.on_not_proposed(answer)
             case core.ReadReady(number) | core.ReadRefused(number) | core.Fenced(number):
-                asked = self._asked.get(number)
-                if asked is None or asked.done():
+                request = self._pending_requests.get(number)
+                if request is None or request.done():
                     return  # nobody waits any more
                 if isinstance(answer, core.Fenced):
                     promised = isinstance(answer.promise, Promise)
-                    asked.set_result(self._fence_reply(promised=promised))
+                    request.set_result(fence_reply(self._replica, promised=promised))
                 elif isinstance(answer, core.ReadReady):
-                    asked.set_result(None)
+                    request.set_result(None)
                 else:
-                    asked.set_exception(OutcomeUnknown(self.leader_endpoint()))
-
-    def _fence_reply(self, *, promised: bool) -> FenceReply:
-        state = self._replica.state
-        return FenceReply(
-            promised=promised,
-            disk_id=state.me.disk,
-            last_epoch=state.log.last.epoch,
-            last_index=state.log.last_index,
-            commit_index=state.commit,
-        )
+                    request.set_exception(OutcomeUnknown(self.leader_endpoint()))
 
     def _on_receipts(self, receipts: Receipts) -> None:
+        """Update statistics and timestamps for applied entries, and complete their commands."""
         for index, answers in receipts:
             self._settled += len(answers)
             if self.log_timer:
                 self.log_timer.on_applied(index, len(answers))
             # A replay's receipt bears the time of what it repeats.
             stamp_ms = max((each.settled_at_ms for each in answers if not each.replayed), default=0)
-            self.batcher.stamps.seen(stamp_ms)
-            self._course.append((index, stamp_ms, len(answers)))
-            if stamp_ms and self._is_new(index):
-                self.batcher.stamps.heard(stamp_ms)
+            self.batcher.stamps.observe_applied(stamp_ms)
+            self._recent_batches.append((index, stamp_ms, len(answers)))
+            if stamp_ms and self._is_fresh_entry(index):
+                self.batcher.stamps.observe_leader(stamp_ms)
             if is_order(answers) and self._serving:
-                self._on_order(answers[0].key)
+                self._on_control_entry(answers[0].key)
         self.batcher.on_receipts(receipts)
 
-    def _on_order(self, key: str) -> None:
+    def _on_control_entry(self, key: str) -> None:
         """Reload windows and registry after a control entry, before later requests are checked."""
         self.registry = self.registry.refreshed()
         before, self.windows = self.windows, self._store.windows()
         for kind, detail in order_events(self.windows, key, changed=self.windows != before):
             self._on_event(core.Event(kind, detail))
 
-    def _mark_edge(self) -> None:
-        """Have it in the log that a window has begun or ended (node/ledger/windows.py)."""
+    def _log_window_boundary(self) -> None:
+        """Submit a marker command when a service window has begun or ended."""
         edge_ms = self.windows.last_edge_ms(self.batcher.stamps.next())
         if edge_ms > self._edge_ms:
             with suppress(Overloaded):  # tried again at the next look
-                self.batcher.submit(edge(edge_ms)).add_done_callback(self._marked)
+                self.batcher.submit(edge(edge_ms)).add_done_callback(
+                    self._retry_boundary_on_failure
+                )
                 self._edge_ms = edge_ms
 
-    def _marked(self, marked: asyncio.Future[Answer]) -> None:
+    def _retry_boundary_on_failure(self, marked: asyncio.Future[Answer]) -> None:
         if marked.cancelled() or marked.exception() is not None:
             self._edge_ms = 0  # this leader, if it still is one, tries again
 
-    def _is_new(self, index: int) -> bool:
+    def _is_fresh_entry(self, index: int) -> bool:
         """Whether the current leader just wrote this entry, as opposed to catch-up traffic."""
         role, state = self._replica.role, self._replica.state
         if not isinstance(role, Follower) or state.configuration is None:
@@ -446,27 +449,29 @@ class ReplicatedLedger:
         return not log.holds(previous) or log.at(previous).epoch > 0
 
     def _on_abandon(self) -> None:
+        """Stop serving and fail the commands in flight, because the leader stepped down."""
         self._serving = False
         self.batcher.on_abandon()
         if self.log_timer:
             self.log_timer.clear()
 
-    def _advance_timer(self) -> None:
+    def _advance_stage_timer(self) -> None:
         if self.log_timer:
             self.log_timer.advance(self._replica.state.durable_index, self._replica.state.commit)
 
     def _on_step(self) -> None:
+        """Refresh the cached serving, quorum and transfer state after each replica step."""
         replica = self._replica
         if not isinstance(replica.role, Leader) or replica.role.change is None:
-            self._unchanging.set()
+            self._no_change_in_flight.set()
         if isinstance(replica.role, Leader) and replica.role.move is not None:
-            self._heir = replica.role.move.target.node
+            self._transfer_target = replica.role.move.target.node
         elif replica.leader:
-            self._heir = ""
+            self._transfer_target = ""
         was_serving, self._serving = self._serving, replica.serving
         if self._serving and not was_serving:
             # What a snapshot brought was never in an entry seen here (C3).
-            self.batcher.stamps.seen(self._store.prune_stamp_ms)
+            self.batcher.stamps.observe_applied(self._store.prune_stamp_ms)
             try:
                 self.windows, self._edge_ms = self._store.windows(), 0
                 self.registry = RegistryView(self._store.read_rows)
@@ -480,21 +485,14 @@ class ReplicatedLedger:
             self._no_quorum = ""
             self._accepting = False
             return
-        self._advance_timer()
+        self._advance_stage_timer()
         now = self.driver.now_ms()
         role = replica.role
         if isinstance(role, Leader) and now - self._quorum_checked_at >= QUORUM_CHECK_MS:
             self._quorum_checked_at = now
             self._no_quorum = role.missing_quorum(now)
             if self.windows.windows and self._accepting:
-                self._mark_edge()
+                self._log_window_boundary()
         was_accepting, self._accepting = self._accepting, replica.accepting
         if self._accepting and not was_accepting:
             self.batcher.propose_admitted()  # a move was called off: what it held back goes on
-
-
-def _cannot_read(node: str, log_format: int) -> str:
-    """Explain why `node` blocks an upgrade; `log_format` is its newest, or 0 if it is down."""
-    if log_format:
-        return f"{node} reads log entries up to format {log_format} only: upgrade it"
-    return f"{node} is down, so its supported log format is unknown: start it"

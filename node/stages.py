@@ -165,5 +165,5 @@ class LogTimer:
 
 
 def _fsync_between(start: tuple[float, float], end: tuple[float, float]) -> float:
-    """An fsync counts when it ends, so the first one may have begun before `start`."""
+    """Return the fsync time between two (clock, fsync total) samples, at most the elapsed time."""
     return min(end[0] - start[0], end[1] - start[1])

@@ -1,11 +1,11 @@
-"""Builds a node's `NodeStatus` from its replica, store and peer connections."""
+"""Describes a node to operators: its status, its fence reply and what blocks an upgrade."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
 from coordinator.configuration import Configuration
-from kessai_wire.control_pb2 import NodeStatus, PeerStatus
+from kessai_wire.control_pb2 import FenceReply, NodeStatus, PeerStatus
 from node.driver import Driver
 from node.ledger.commands import newest_format
 from node.ledger.references import SERIAL_LIMIT, failover_offset
@@ -36,7 +36,7 @@ def node_status(
         node=state.me.node,
         disk_id=state.me.disk,
         site=state.identity.site,
-        role=_role(replica),
+        role=_role_name(replica),
         epoch=state.promised,
         leader=replica.leader,
         leader_endpoint=terminals.get(replica.leader, ""),
@@ -112,20 +112,39 @@ def manoeuvre(replica: Replica) -> str:
         return f"takeover of epoch {role.epoch}: {phase}"
     if not isinstance(role, Leader):
         return ""
-    under_way = []
+    in_progress = []
     if role.change is not None:
-        under_way.append(f"membership change, {role.change.phase}: {role.change.why}")
+        in_progress.append(f"membership change, {role.change.phase}: {role.change.why}")
     if role.move is not None and role.move.site:
-        under_way.append(f"switchover to site {role.move.site}, {role.move.phase}")
+        in_progress.append(f"switchover to site {role.move.site}, {role.move.phase}")
     elif role.move is not None:
-        under_way.append(f"handover to {role.move.target.node}")
-    return "; ".join(under_way)
+        in_progress.append(f"handover to {role.move.target.node}")
+    return "; ".join(in_progress)
 
 
-def _role(replica: Replica) -> str:
+def _role_name(replica: Replica) -> str:
     role = replica.role
     if replica.state.configuration is None and not isinstance(role, Halted):
         return "unconfigured"
     if isinstance(role, Follower) and role.campaigning:
         return "campaigning"
     return role.role
+
+
+def fence_reply(replica: Replica, *, promised: bool) -> FenceReply:
+    """Build the reply to a fence request from the end of the replica's log."""
+    state = replica.state
+    return FenceReply(
+        promised=promised,
+        disk_id=state.me.disk,
+        last_epoch=state.log.last.epoch,
+        last_index=state.log.last_index,
+        commit_index=state.commit,
+    )
+
+
+def upgrade_blocker(node: str, log_format: int) -> str:
+    """Explain why `node` blocks an upgrade; `log_format` is its newest, or 0 if it is down."""
+    if log_format:
+        return f"{node} reads log entries up to format {log_format} only: upgrade it"
+    return f"{node} is down, so its supported log format is unknown: start it"

@@ -31,36 +31,38 @@ class TimestampSource:
         self._alarm = alarm
         self._offset_ms = -inf  # from the steady clock to the right time
         self._others: dict[str, float] = {}  # the same by the clocks of others
-        self._doubted = False
+        self._wall_clock_untrusted = False
         self.last_ms = 0
 
     def next(self) -> int:
         """Return the timestamp for a new entry."""
         wall_ms, steady_ms = self._clock_ms(), self._steady_ms()
         if self._offset_ms == -inf:
-            self._offset_ms = max(self._believed(wall_ms - steady_ms), self.last_ms - steady_ms)
+            self._offset_ms = max(
+                self._initial_offset(wall_ms - steady_ms), self.last_ms - steady_ms
+            )
         due_ms = int(steady_ms + self._offset_ms)
         ahead_ms = wall_ms - due_ms
         if ahead_ms > MAX_CLOCK_AHEAD_MS:
-            if not self._doubted:
+            if not self._wall_clock_untrusted:
                 self._alarm(
                     f"the wall clock is {ahead_ms // 1000} s ahead of the log's time: timestamps "
                     "follow the monotonic clock instead"
                 )
             wall_ms = due_ms
-        self._doubted = ahead_ms > MAX_CLOCK_AHEAD_MS
+        self._wall_clock_untrusted = ahead_ms > MAX_CLOCK_AHEAD_MS
         self.last_ms = max(self.last_ms, wall_ms)
         return self.last_ms
 
-    def seen(self, stamp_ms: int) -> None:
+    def observe_applied(self, stamp_ms: int) -> None:
         """Record an applied entry's timestamp as a lower bound."""
         self.last_ms = max(self.last_ms, stamp_ms)
 
-    def told(self, who: str, wall_ms: int) -> None:
+    def observe_peer_clock(self, source: str, wall_ms: int) -> None:
         """Record the current wall clock of another process."""
-        self._others[who] = wall_ms - self._steady_ms()
+        self._others[source] = wall_ms - self._steady_ms()
 
-    def _believed(self, own_ms: float) -> float:
+    def _initial_offset(self, own_ms: float) -> float:
         """Choose the initial offset when no leader's timestamp has been observed.
 
         The log's last timestamp is no guide, because the cluster may have been down for days.
@@ -70,6 +72,6 @@ class TimestampSource:
             return own_ms
         return median_low([own_ms, *others])  # of two the earlier: time can be put on, not back
 
-    def heard(self, stamp_ms: int) -> None:
+    def observe_leader(self, stamp_ms: int) -> None:
         """Use another leader's fresh timestamp as the reference, unless ours is later."""
         self._offset_ms = max(self._offset_ms, stamp_ms - self._steady_ms())

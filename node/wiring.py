@@ -34,11 +34,11 @@ from node.storage import Recovered, Storage
 from node.storage.log_table import newest_stamp
 from node.timestamps import TimestampSource
 
-_TRIES: Final = 3
+_HANDOVER_ATTEMPTS: Final = 3
 """Handover attempts before a leader shuts down."""
 
-_LOOKS: Final = 50
-_LOOK_S: Final = 0.01
+_POLLS_PER_ATTEMPT: Final = 50
+_POLL_S: Final = 0.01
 
 
 def make_replica(
@@ -62,7 +62,7 @@ def make_replica(
             settings.site,
             {peer.node: peer.site for peer in settings.others},
             incarnation,
-            _batches(settings),
+            _standby_intervals_ms(settings),
         ),
         core_timings(settings.timings, settings.limits),
         random,
@@ -91,7 +91,7 @@ def core_timings(timings: node_settings.Timings, limits: Limits) -> Timings:
     )
 
 
-def _batches(settings: Settings) -> dict[str, int]:
+def _standby_intervals_ms(settings: Settings) -> dict[str, int]:
     """The replication interval of each asynchronous standby site, in milliseconds."""
     every = {peer.site: peer.batch_every_ms for peer in settings.others}
     every[settings.site] = settings.batch_every_ms
@@ -121,7 +121,7 @@ def make_engine(
     clocks, see `TimestampSource`. `processor` defaults to this machine's.
     """
 
-    def tell(node: str, message: PeerMessage) -> None:
+    def send_with_wall_clock(node: str, message: PeerMessage) -> None:
         if isinstance(message, Promise):  # a new leader may have no reference clock yet (C3)
             message = msgspec.structs.replace(message, wall_ms=clock_ms())
         send(node, message)
@@ -129,16 +129,16 @@ def make_engine(
     driver = Driver(
         replica,
         store,
-        send=tell,
+        send=send_with_wall_clock,
         on_event=FailoverReporter(settings.node, on_event, steady_ms),
         log=log,
         fetch_file=fetch_file,
         readers=readers,
     )
-    stamps = TimestampSource(clock_ms, steady_ms, lambda words: on_event(Event("alarm", words)))
-    driver.on_clock = stamps.told
+    stamps = TimestampSource(clock_ms, steady_ms, lambda message: on_event(Event("alarm", message)))
+    driver.on_clock = stamps.observe_peer_clock
     # A later stamp must not be less than the newest there (C3).
-    stamps.seen(newest_stamp(reversed(recovered.entries), recovered.meta.prune_stamp_ms))
+    stamps.observe_applied(newest_stamp(reversed(recovered.entries), recovered.meta.prune_stamp_ms))
     admit = supported_only(lambda: replica.state.log_format, store.admit)
     admit = contracted_only(lambda: engine.registry, admit)
     batcher = Batcher(
@@ -149,7 +149,7 @@ def make_engine(
         ),
         propose=driver.propose,
         may_propose=lambda: replica.accepting,
-        prove=lambda: engine.prove(),
+        prove=lambda: engine.confirm_leadership(),
         leader_endpoint=lambda: engine.leader_endpoint(),
         log_format=lambda: replica.state.log_format,
         stamps=stamps,
@@ -183,14 +183,14 @@ def make_engine(
 
 async def hand_over(driver: Driver) -> None:
     """Transfer leadership before shutdown, so that no request fails (H1)."""
-    for _ in range(_TRIES):
+    for _ in range(_HANDOVER_ATTEMPTS):
         if not isinstance(driver.replica.role, Leader):
             break
         driver.feed(HandoverAsked(""))
-        for _ in range(_LOOKS):
+        for _ in range(_POLLS_PER_ATTEMPT):
             role = driver.replica.role
             if not isinstance(role, Leader) or (role.move is None and role.change is None):
                 break  # a change of the in-sync sets comes first: see `Leader.transfer`
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
     # Give queued requests time to be redirected to the new leader.
     await asyncio.sleep(0.05)

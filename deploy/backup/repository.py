@@ -16,7 +16,7 @@ from deploy.backup.layout import Head, Label, Manifest, Segment, Snapshot, Timel
 from deploy.backup.target import Target
 from node.replication.log import Entry
 from node.storage.errors import StoreDamaged
-from node.storage.log_table import follow
+from node.storage.log_table import verify_chain
 
 
 class Repository:
@@ -222,6 +222,6 @@ def decode_entries(content: bytes) -> list[Entry]:
     """Decodes at least one entry, and verifies the hash chain. Raises `ValueError`."""
     base, *rest = msgspec.msgpack.decode(content, type=list[Entry])
     try:
-        return [base, *follow(rest, base)]
+        return [base, *verify_chain(rest, base)]
     except StoreDamaged as problem:
         raise ValueError(str(problem)) from problem

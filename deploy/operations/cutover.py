@@ -197,7 +197,7 @@ def _services(topology: Topology, site: str) -> set[str]:
 def check_window(window: Window) -> None:
     """Raises `ClusterError` if `window` would refuse the payments of the verify step."""
     # Every stop lasts until the end of its window.
-    if window.stops_it(Act.PAY, (), VERIFY_TERMINALS, window.end_ms - 1):
+    if window.blocks(Act.PAY, (), VERIFY_TERMINALS, window.end_ms - 1):
         raise ClusterError(
             f"{window.id} would refuse the payments of the verify step: "
             f'add "{VERIFY_TERMINALS}" to its `passes`'

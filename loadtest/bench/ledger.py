@@ -82,7 +82,7 @@ def fill(disks: Sequence[Path], payments: int) -> None:
             tallies=tallies,
         )
         database.commit(TransactionPlan(becomes, last, last.index))
-        database.cover(becomes.promised, last.index, last.hash)
+        database.set_high_water(becomes.promised, last.index, last.hash)
         database.close(tidy=True)
 
 

@@ -93,7 +93,7 @@ def log_sent_unverified(
     entries: Iterable[Entry], before: Entry, max_bytes: int
 ) -> tuple[Entry, ...]:
     """A replica sends entries from its disk without verifying their hash chain."""
-    return log_table.first_of(entries, before.index + 1, max_bytes)
+    return log_table.take_within_bytes(entries, before.index + 1, max_bytes)
 
 
 @mutant(
@@ -105,6 +105,6 @@ def loses_its_tail(database: Database, in_memory: int) -> Recovered:
     last = high_water.mark.index
     kept = max(meta.prune_index, meta.applied_index, last - DROPPED)
     if kept < last:
-        log_table.cut(database.connection, kept)
+        log_table.truncate_after(database.connection, kept)
         high_water.cover(meta.promised, kept, database.entry_at(kept).hash)
     return _verify(database, in_memory)

@@ -18,7 +18,7 @@ from node.batcher import Batcher
 from node.command_queue import Answer, CommandQueue, Pending
 from node.ledger import admission, apply
 from node.ledger.admission import Refusal
-from node.ledger.apply import _settle, apply_payload, inquire
+from node.ledger.apply import _apply_new_command, apply_payload, inquire
 from node.ledger.commands import Batch, Command, Receipt, decode_batch
 from node.ledger.tables import (
     LedgerStorage,
@@ -41,7 +41,7 @@ _inquire: Final = Leader.inquire
 _install: Final = SimDisk.install
 _submit: Final = ReplicatedLedger.submit
 _write: Final = WorkingSet.write
-_keep_line: Final = WorkingSet.keep_line
+_keep_line: Final = WorkingSet.put_open_total
 _answer_again: Final = replay_receipt
 
 
@@ -58,10 +58,10 @@ def replay_applied_twice(command: Command, records: dict[str, bytes]) -> Receipt
     return _admit(command, {key: row for key, row in records.items() if key != command.key})
 
 
-@replay_applied_twice.also("_again", apply)
+@replay_applied_twice.also("_replay_or_decline", apply)
 def _settle_again(sheet: WorkingSet, command: Command, known: Record) -> Receipt:
     """Mutant: apply a repeated command again instead of replaying its stored result."""
-    return _settle(sheet, command, int(sheet.rrn[-3:], 16))
+    return _apply_new_command(sheet, command, int(sheet.rrn[-3:], 16))
 
 
 @mutant("C1", "replay_receipt", admission, apply, drill="business", checker="wrong_replay")
@@ -91,7 +91,7 @@ def void_refused_too_soon(batcher: Batcher, pending: Pending, answer: Refusal) -
     return False
 
 
-@mutant("C6", "_goes_alone", CommandQueue)
+@mutant("C6", "_must_batch_alone", CommandQueue)
 def orders_not_waited_for(queue: CommandQueue) -> bool:
     """Payments are checked against the old service windows while a change is in flight."""
     return False
@@ -140,10 +140,10 @@ def reads_the_disk_alone(store: Store, key: str) -> Record | None:
         return inquire(ReadRows(connection), key)
 
 
-@mutant("5", "keep_line", WorkingSet, drill="business", checker="conservation")
+@mutant("5", "put_open_total", WorkingSet, drill="business", checker="conservation")
 def voids_not_summed(sheet: WorkingSet, terminal: str, line: OpenTotal) -> None:
     """A void is counted in its terminal's totals, but its amount is not added."""
-    former = sheet.till(terminal).get(line.service)
+    former = sheet.terminal_totals(terminal).get(line.service)
     if former is not None and line.voided_minor > former.voided_minor:
         line = msgspec.structs.replace(line, voided_minor=former.voided_minor)
     _keep_line(sheet, terminal, line)

@@ -176,7 +176,7 @@ class SimDisk:
             raise
         effect()
 
-    def cover(self, promised: int, index: int, chain: bytes) -> None:
+    def set_high_water(self, promised: int, index: int, chain: bytes) -> None:
         """Write the high-water record: the promised epoch and the end of the log."""
         self.mark = Mark(self.disk_id, promised, index, chain)
         self.vouched = self.landed

@@ -141,7 +141,7 @@ def _settlement_of(line: ResultRecord) -> Settlement | None:
 
 def _audit(node: str, frozen: FrozenLedger) -> Audit:
     """The replica's own audit, as `node.storage` makes it."""
-    report = audit.add_up(frozen)
+    report = audit.audit_ledger(frozen)
     return Audit(
         node=node,
         index=report.index,

@@ -190,7 +190,7 @@ class NodeIncarnation:
             incarnation=f"{node.name}.{node.incarnation}",
             clock_ms=node.wall_ms,
         )
-        self.session.on_clock = self.engine.batcher.stamps.told
+        self.session.on_clock = self.engine.batcher.stamps.observe_peer_clock
         self.driver.session = self.session
         store.start(self.driver)
         self.driver.start()

@@ -83,7 +83,7 @@ class SimStore(Storage):
         for part, contents in list(disk.parts.items()):
             if contents.meta.applied_index <= recovered.meta.applied_index:
                 del disk.parts[part]
-        disk.cover(recovered.meta.promised, recovered.end.index, recovered.end.hash)
+        disk.set_high_water(recovered.meta.promised, recovered.end.index, recovered.end.hash)
         self.disk = disk
         self._loop = loop
         self._rng = rng
@@ -119,12 +119,12 @@ class SimStore(Storage):
         """Verify the ledger's pages and the log's hash chain; damage fails the store."""
         with suppress(StoreFailed), self.guard():
             self.disk.rows.verify()
-            for _ in log_table.follow(self.disk.log_after(0), self.disk.meta.base):
+            for _ in log_table.verify_chain(self.disk.log_after(0), self.disk.meta.base):
                 pass
 
     # -- the writer thread -----------------------------------------------------------------------
 
-    def _ask(self, request: Request) -> None:
+    def _enqueue(self, request: Request) -> None:
         """Queue a request for the simulated writer thread."""
         if self._closed or self._failure:
             return
@@ -184,26 +184,26 @@ class SimStore(Storage):
         self._rounds.listener.failed(reason)
 
     def _fail_pending_requests(self) -> None:
-        fail_pending_reads([*self._rounds.abandon(), *self._queue], self._problem())
+        fail_pending_reads([*self._rounds.abandon(), *self._queue], self._stopped_error())
         self._queue.clear()
 
     def close(self) -> None:
         """Finish the queued writes and close the store, without advancing time."""
         if not self._closed:
             if not self._failure:  # a failed writer has already stopped
-                self._ask(Stop())
+                self._enqueue(Stop())
                 self._drain_queue()
             self._closed = True
             self._fail_pending_requests()
 
     # -- snapshots -------------------------------------------------------------------------------
 
-    def _copy(self) -> Future[SnapshotFile]:
+    def _start_snapshot(self) -> Future[SnapshotFile]:
         """Start creating a snapshot of the current ledger."""
         return self._read_at(0, self.copy_contents, self._build_snapshot)
 
     def _build_snapshot(self, frozen: FrozenLedger) -> SnapshotFile:
-        self._check()
+        self._check_open()
         self.disk.rows.verify()
         if self.disk.is_full:
             raise SnapshotFailed(f"cannot create a snapshot: {FULL}")
@@ -249,7 +249,7 @@ class SimStore(Storage):
 
     def read_log(self, first: int, max_bytes: int) -> tuple[Entry, ...]:
         """Return verified log entries from index `first`, up to `max_bytes`."""
-        self._check()
+        self._check_open()
         with self.guard():
             self.disk.check_readable()
             if not self.disk.meta.prune_index < first <= self.disk.last_index:
@@ -273,7 +273,7 @@ class SimStore(Storage):
     @contextmanager
     def _reading(self) -> Iterator[LedgerStorage]:
         """Yield the ledger's rows for reading; a read error fails the store."""
-        self._check()
+        self._check_open()
         with self.guard():
             yield self._rounds.rows
 
@@ -281,6 +281,6 @@ class SimStore(Storage):
         """Return a consistent copy of the log and ledger."""
         return self.copy_contents()
 
-    def _aside(self, work: Callable[[], None]) -> None:
+    def _run_in_background(self, work: Callable[[], None]) -> None:
         """Run `work` after a random delay, as a background thread would."""
         self._loop.call_later(self._rng.uniform(*_ASIDE_S), work)

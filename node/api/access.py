@@ -57,7 +57,7 @@ MAY_CALL: Final[Mapping[str, frozenset[Role]]] = {
 
 
 def table() -> str:
-    """`MAY_CALL` as a Markdown table."""
+    """Render the roles that may call each RPC as a Markdown table."""
     rows = ["| RPC | roles |", "|---|---|"]
     for method, roles in MAY_CALL.items():
         service, _, call = method[1:].partition("/")
@@ -122,7 +122,7 @@ class Access(grpc.aio.ServerInterceptor):
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]],
         details: grpc.HandlerCallDetails,
     ) -> Any:
-        """See grpc.aio."""
+        """Return the RPC's handler wrapped in the access check, cached per method."""
         method = details.method
         guarded = self._guarded.get(method)
         if guarded is None:
@@ -133,16 +133,16 @@ class Access(grpc.aio.ServerInterceptor):
         return guarded
 
     def guard(self, method: str, handler: Handler) -> Handler:
-        """`handler` behind the access check."""
+        """Wrap an RPC handler in the access check."""
         if not handler.request_streaming and not handler.response_streaming:
             answer = cast("Callable[[Any, Context], Awaitable[Any]]", handler.unary_unary)
 
-            async def call(request: Any, context: Context) -> Any:
+            async def authorised_call(request: Any, context: Context) -> Any:
                 await self._authorise(method, request, context)
                 return await answer(request, context)
 
             plain: Handler = grpc.unary_unary_rpc_method_handler(
-                call, handler.request_deserializer, handler.response_serializer
+                authorised_call, handler.request_deserializer, handler.response_serializer
             )
             return plain
         build: Any = grpc.unary_stream_rpc_method_handler
@@ -150,18 +150,21 @@ class Access(grpc.aio.ServerInterceptor):
         if handler.request_streaming:
             build, serve_stream = grpc.stream_stream_rpc_method_handler, handler.stream_stream
 
-        async def stream(request: Any, context: Context) -> None:
+        async def authorised_stream(request: Any, context: Context) -> None:
             holder = await self._authorise(method, request, context)
-            if handler.request_streaming and (caller := self._caller(holder)):
+            if handler.request_streaming and (caller := self._limits_for(holder)):
                 context = cast(Context, _GuardedContext(context, caller))
-            await self._until_revoked(
+            await self._run_until_revoked(
                 holder, run_stream_handler(serve_stream(request, context), context), context
             )
 
-        guarded: Handler = build(stream, handler.request_deserializer, handler.response_serializer)
+        guarded: Handler = build(
+            authorised_stream, handler.request_deserializer, handler.response_serializer
+        )
         return guarded
 
     async def _authorise(self, method: str, request: Any, context: Context) -> Identity:
+        """Check the caller's certificate, role, scope and rate limit, or abort the call."""
         roles = MAY_CALL.get(method, OPERATOR)
         (pem,) = context.auth_context()[PEER_CERTIFICATE]
         try:
@@ -171,14 +174,14 @@ class Access(grpc.aio.ServerInterceptor):
                 # presenting one must not give a node access to more RPCs than it has itself.
                 holder = self._credentials.identify(relayed_certificate(context) or pem)
         except CertificateError as unknown:
-            await refuse(context, _unauthenticated(str(unknown)))
+            await refuse(context, _unauthenticated_error(str(unknown)))
         if holder.role not in roles:
-            await refuse(context, _forbidden(f"{holder} may not call {method}"))
-        if caller := self._caller(holder):
+            await refuse(context, _permission_denied_error(f"{holder} may not call {method}"))
+        if caller := self._limits_for(holder):
             if not _in_scope(caller, request):
                 await refuse(context, _OUT_OF_SCOPE)
             if not caller.try_acquire():
-                await refuse(context, _rate_limited(caller.calls_s))
+                await refuse(context, _rate_limited_error(caller.calls_s))
         elif (
             holder.role is Role.COORDINATOR
             and isinstance(request, pb.InquireRequest)
@@ -187,8 +190,8 @@ class Access(grpc.aio.ServerInterceptor):
             await refuse(context, _OUT_OF_SCOPE)  # a coordinator inquires only as a health probe
         return holder
 
-    def _caller(self, holder: Identity) -> _Caller | None:
-        """The holder's limits, or None if it has none."""
+    def _limits_for(self, holder: Identity) -> _Caller | None:
+        """Return the scope and rate limit of a certificate holder, or None if it has none."""
         if holder.role is Role.GATEWAY:
             return self._gateways.get(holder.name, None if holder.name == ALL else _UNKNOWN_GATEWAY)
         if holder.role is not Role.TERMINAL:
@@ -203,7 +206,7 @@ class Access(grpc.aio.ServerInterceptor):
     async def _until_revoked(
         self, holder: Identity, work: Awaitable[None], context: Context
     ) -> None:
-        """A stream may last for days: it ends when its certificate does."""
+        """Run a stream's handler, and abort it when its certificate expires or is revoked."""
         ended = asyncio.Event()
         self._credentials.opened(holder, ended.set)
         working, waiting = asyncio.ensure_future(work), asyncio.ensure_future(ended.wait())
@@ -214,7 +217,7 @@ class Access(grpc.aio.ServerInterceptor):
             )
             if working.done():
                 return working.result()
-            await refuse(context, _unauthenticated(self._credentials.invalid(holder)))
+            await refuse(context, _unauthenticated_error(self._credentials.invalid(holder)))
         finally:
             self._credentials.closed(ended.set)
             for each in (working, waiting):
@@ -226,7 +229,7 @@ class _GuardedContext:
 
     def __init__(self, context: Context, caller: _Caller) -> None:
         self._context = context
-        self._caller = caller
+        self._limits_for = caller
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._context, name)
@@ -235,10 +238,10 @@ class _GuardedContext:
         """Read a request, delayed to fit the rate limit. One out of scope aborts the stream."""
         message = await self._context.read()
         if isinstance(message, pb.SettleStreamRequest):
-            if not _in_scope(self._caller, message.request):
+            if not _in_scope(self._limits_for, message.request):
                 await refuse(self._context, _OUT_OF_SCOPE)
-            while not self._caller.try_acquire():  # noqa: ASYNC110 - tokens refill over time
-                await asyncio.sleep(1 / self._caller.calls_s)
+            while not self._limits_for.try_acquire():  # noqa: ASYNC110 - tokens refill over time
+                await asyncio.sleep(1 / self._limits_for.calls_s)
         return message
 
 
@@ -254,7 +257,7 @@ def _in_scope(caller: _Caller, request: Any) -> bool:
     return bool(caller.covers(f"{request.merchant_id}/{terminal}"))
 
 
-def _unauthenticated(problem: str) -> Rejection:
+def _unauthenticated_error(problem: str) -> Rejection:
     return Rejection(
         grpc.StatusCode.UNAUTHENTICATED,
         "CERTIFICATE",
@@ -263,14 +266,16 @@ def _unauthenticated(problem: str) -> Rejection:
     )
 
 
-def _forbidden(problem: str) -> Rejection:
+def _permission_denied_error(problem: str) -> Rejection:
     return Rejection(grpc.StatusCode.PERMISSION_DENIED, "FORBIDDEN", f"{problem}: nothing was done")
 
 
-_OUT_OF_SCOPE: Final = _forbidden("the certificate does not cover this merchant and terminal")
+_OUT_OF_SCOPE: Final = _permission_denied_error(
+    "the certificate does not cover this merchant and terminal"
+)
 
 
-def _rate_limited(calls_s: float) -> Rejection:
+def _rate_limited_error(calls_s: float) -> Rejection:
     return Rejection(
         grpc.StatusCode.RESOURCE_EXHAUSTED,
         "TOO_OFTEN",

@@ -46,7 +46,7 @@ class BackupHandler:
     def handler(self) -> grpc.GenericRpcHandler:
         """The handler to register with the control port's server."""
         method = grpc.unary_stream_rpc_method_handler(
-            self._call, deserializer(pb.BackupRequest), pb.BackupChunk.SerializeToString
+            self._serve_backup, deserializer(pb.BackupRequest), pb.BackupChunk.SerializeToString
         )
         return grpc.method_handlers_generic_handler(SERVICE, {"Backup": method})
 
@@ -77,7 +77,7 @@ class BackupHandler:
             await context.abort(grpc.StatusCode.OUT_OF_RANGE, f"entry {after} was pruned")
         if after is not None and entries[0].hash != request.after_hash:
             await context.abort(grpc.StatusCode.OUT_OF_RANGE, f"entry {after} has another hash")
-        chunk = self._header(committed)
+        chunk = self._header_chunk(committed)
         chunk.data = msgspec.msgpack.encode(entries)
         chunk.revocations = msgspec.json.encode(
             dict(self._tls.revoked) if self._tls else {}, order="sorted"
@@ -89,7 +89,7 @@ class BackupHandler:
         async with self._one_snapshot:
             made, file = await asyncio.wrap_future(self._store.open_snapshot())
             try:
-                header = self._header(made.index)
+                header = self._header_chunk(made.index)
                 header.snapshot_bytes = made.size
                 await context.write(header)
                 due = clock()
@@ -101,7 +101,7 @@ class BackupHandler:
             finally:
                 await asyncio.to_thread(release, file)
 
-    def _header(self, index: int) -> pb.BackupChunk:
+    def _header_chunk(self, index: int) -> pb.BackupChunk:
         status = self._status()
         status.wall_ms = wall_ms()
         return pb.BackupChunk(status=status, index=index)

@@ -30,9 +30,9 @@ Request = TypeVar("Request", bound=Message)
 
 
 def handler(engine: Engine) -> grpc.GenericRpcHandler:
-    """The handler to register with a server."""
+    """Build the gRPC handler for the Control service of `engine`."""
 
-    def log() -> QuorumLog:
+    def require_embedded_engine() -> QuorumLog:
         if not isinstance(engine, QuorumLog):
             raise Unsupported(
                 "PostgreSQL replicates this ledger: use the database's own tools, "
@@ -41,40 +41,59 @@ def handler(engine: Engine) -> grpc.GenericRpcHandler:
         return engine
 
     async def status(request: pb.StatusRequest) -> pb.NodeStatus:
+        """Handle `Control.Status`."""
         reply = engine.status()
         reply.wall_ms = wall_ms()
         return reply
 
     async def audit(request: pb.AuditRequest) -> pb.AuditReply:
+        """Handle `Control.Audit`."""
         return await engine.audit(request.at_index, request.incremental and not request.rederive)
 
     return grpc.method_handlers_generic_handler(
         SERVICE,
         {
-            "Status": _unary(pb.StatusRequest, status),
-            "Handover": _unary(
+            "Status": _unary_handler(pb.StatusRequest, status),
+            "Handover": _unary_handler(
                 pb.HandoverRequest,
-                lambda request: log().handover(request.target[:MAX_NAME_LENGTH]),
+                lambda request: require_embedded_engine().handover(
+                    request.target[:MAX_NAME_LENGTH]
+                ),
             ),
-            "SwitchSite": _unary(
+            "SwitchSite": _unary_handler(
                 pb.SwitchSiteRequest,
-                lambda request: log().switch_site(request.site[:MAX_NAME_LENGTH]),
+                lambda request: require_embedded_engine().switch_site(
+                    request.site[:MAX_NAME_LENGTH]
+                ),
             ),
-            "FinishUpgrade": _unary(
+            "FinishUpgrade": _unary_handler(
                 pb.FinishUpgradeRequest, lambda request: engine.finish_upgrade(request.copies_min)
             ),
-            "Course": _unary(pb.CourseRequest, lambda request: engine.course(request.after_index)),
-            "Windows": _unary(pb.WindowsRequest, lambda request: engine.read_windows()),
-            "OrderWindows": _unary(
+            "Course": _unary_handler(
+                pb.CourseRequest, lambda request: engine.recent_batches(request.after_index)
+            ),
+            "Windows": _unary_handler(pb.WindowsRequest, lambda request: engine.read_windows()),
+            "OrderWindows": _unary_handler(
                 pb.OrderWindowsRequest, lambda request: engine.order_windows(request.windows)
             ),
-            "Fence": _unary(pb.FenceRequest, lambda request: log().fence(request.epoch)),
-            "Registry": _unary(pb.RowsRequest, partial(_read_rows, engine, Table.REGISTRY)),
-            "UpdateRegistry": _unary(pb.UpdateRegistryRequest, partial(_update_registry, engine)),
-            "WindowHistory": _unary(pb.RowsRequest, partial(_read_rows, engine, Table.HISTORY)),
-            "Audit": _unary(pb.AuditRequest, audit),
-            "Export": _lines(pb.ExportRequest, lambda request: engine.export(request.at_index)),
-            "Since": _lines(pb.SinceRequest, lambda request: log().since(request.after_index)),
+            "Fence": _unary_handler(
+                pb.FenceRequest, lambda request: require_embedded_engine().fence(request.epoch)
+            ),
+            "Registry": _unary_handler(pb.RowsRequest, partial(_read_rows, engine, Table.REGISTRY)),
+            "UpdateRegistry": _unary_handler(
+                pb.UpdateRegistryRequest, partial(_update_registry, engine)
+            ),
+            "WindowHistory": _unary_handler(
+                pb.RowsRequest, partial(_read_rows, engine, Table.HISTORY)
+            ),
+            "Audit": _unary_handler(pb.AuditRequest, audit),
+            "Export": _json_lines_handler(
+                pb.ExportRequest, lambda request: engine.export(request.at_index)
+            ),
+            "Since": _json_lines_handler(
+                pb.SinceRequest,
+                lambda request: require_embedded_engine().since(request.after_index),
+            ),
         },
     )
 
@@ -95,10 +114,12 @@ async def _update_registry(
     return pb.UpdateRegistryReply(refused=reason)
 
 
-def _unary(
+def _unary_handler(
     message: type[Request], serve: Callable[[Request], Awaitable[Message]]
 ) -> grpc.RpcMethodHandler[Any, Any]:
-    async def call(request: Request | None, context: Context) -> Message:
+    """Wrap `serve` in a unary RPC handler that maps engine errors to statuses."""
+
+    async def handle_call(request: Request | None, context: Context) -> Message:
         if request is None:
             await refuse(context, UNREADABLE)
         try:
@@ -107,16 +128,18 @@ def _unary(
             await refuse(context, of_engine(error))
 
     return grpc.unary_unary_rpc_method_handler(
-        call, deserializer(message), lambda reply: reply.SerializeToString()
+        handle_call, deserializer(message), lambda reply: reply.SerializeToString()
     )
 
 
-def _lines(
+def _json_lines_handler(
     message: type[Request], serve: Callable[[Request], AsyncIterator[list[str]]]
 ) -> grpc.RpcMethodHandler[Any, Any]:
     """A handler that streams JSON lines in chunks."""
 
-    async def call(request: Request | None, context: Context) -> AsyncIterator[pb.ExportChunk]:
+    async def handle_call(
+        request: Request | None, context: Context
+    ) -> AsyncIterator[pb.ExportChunk]:
         if request is None:
             await refuse(context, UNREADABLE)
         try:
@@ -126,5 +149,5 @@ def _lines(
             await refuse(context, of_engine(error))
 
     return grpc.unary_stream_rpc_method_handler(
-        call, deserializer(message), pb.ExportChunk.SerializeToString
+        handle_call, deserializer(message), pb.ExportChunk.SerializeToString
     )

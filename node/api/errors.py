@@ -219,7 +219,7 @@ DETAILS_KEY: Final = "grpc-status-details-bin"
 
 
 def stream_problem(request_id: int, rejection: Rejection) -> pb.SettleStreamReply:
-    """A rejection as the reply to one request of a stream."""
+    """Encode a rejection as the reply to one request of a stream."""
     return pb.SettleStreamReply(
         request_id=request_id,
         problem=pb.Problem(
@@ -249,7 +249,7 @@ def details_of(error: grpc.aio.AioRpcError) -> bytes:
 
 @lru_cache(maxsize=64)  # in a retry storm, thousands of calls get the same few rejections
 def status_details(rejection: Rejection) -> bytes:
-    """google.rpc.Status: BadRequest, RetryInfo, ErrorInfo and our RetryAdvice, as they apply."""
+    """Serialize a rejection as google.rpc.Status, with its field errors and retry advice."""
     details = []
     if rejection.fields:
         details.append(

@@ -106,7 +106,7 @@ class Relay:
         timing = [TIMING_REQUESTED] if timing_requested(context) else []
         call = rpc(request, timeout=timeout_s, metadata=(*_NO_HOP, *caller, *timing))
         self._in_flight[call] = endpoint
-        self._watch()
+        self._ensure_leader_watch()
         try:
             reply = await call
             if timing and (stages := (await call.trailing_metadata()).get(TIMING_KEY)):
@@ -132,7 +132,7 @@ class Relay:
         for channel in channels.values():
             await channel.close()
 
-    def _watch(self) -> None:
+    def _ensure_leader_watch(self) -> None:
         if self._watching is None or self._watching.done():
             self._watching = asyncio.get_running_loop().create_task(self._cancel_on_leader_change())
 

@@ -69,7 +69,7 @@ class Health:
         """Stream the current status and every change, until the client cancels."""
         if self._poller is None:
             self._refresh()
-            self._poller = asyncio.get_running_loop().create_task(self._poll())
+            self._poller = asyncio.get_running_loop().create_task(self._poll_services())
         self._watchers += 1
         sent: int | None = None
         try:

@@ -58,7 +58,9 @@ class _Application(Collector):
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         path, accept = environ["PATH_INFO"].rstrip("/"), environ.get("HTTP_ACCEPT", "")
         if path in _CHECKS:  # for any method: HAProxy's default is OPTIONS
-            code = HTTPStatus.OK if self._passes(path) else HTTPStatus.SERVICE_UNAVAILABLE
+            code = (
+                HTTPStatus.OK if self._health_check_passes(path) else HTTPStatus.SERVICE_UNAVAILABLE
+            )
         elif path in ("", "/metrics") or any(each in accept for each in _SCRAPE_FORMATS):
             return self._scrape(environ, start_response)
         else:
@@ -69,26 +71,29 @@ class _Application(Collector):
         return [] if environ["REQUEST_METHOD"] == "HEAD" else [body]
 
     def collect(self) -> Iterable[Metric]:
-        return self._on_loop(lambda: list(self._metrics.collect()))
+        """Collect the node's metrics on the event loop, for a request thread."""
+        return self._call_on_loop(lambda: list(self._metrics.collect()))
 
-    def _passes(self, path: str) -> bool:
+    def _health_check_passes(self, path: str) -> bool:
         try:
-            return _CHECKS[path](self._on_loop(self._status))
+            return _CHECKS[path](self._call_on_loop(self._status))
         except TimeoutError:
             return False
 
-    def _on_loop(self, read: Callable[[], T]) -> T:
-        async def run() -> T:
+    def _call_on_loop(self, read: Callable[[], T]) -> T:
+        """Call `read` on the event loop, and wait for its result in this thread."""
+
+        async def call_read() -> T:
             return read()
 
-        return asyncio.run_coroutine_threadsafe(run(), self._loop).result(TIMEOUT_S)
+        return asyncio.run_coroutine_threadsafe(call_read(), self._loop).result(TIMEOUT_S)
 
 
 class _QuietHandler(WSGIRequestHandler):
     """An HTTP request handler without an access log."""
 
     def log_message(self, format: str, *args: Any) -> None:
-        """Health checks would flood the node's log."""
+        """Suppress the access log, which health checks would flood."""
 
 
 class _Server(ThreadingMixIn, WSGIServer):
@@ -112,6 +117,7 @@ class _Server(ThreadingMixIn, WSGIServer):
         super().__init__((host, port), _QuietHandler)
 
     def finish_request(self, request: Any, client_address: Any) -> None:
+        """Serve one connection, after checking the client's role if TLS is on."""
         request.settimeout(TIMEOUT_S)  # an idle client must not hold a thread forever
         with suppress(OSError, CertificateError):
             if self._tls is None:

@@ -66,7 +66,7 @@ def close_command(request: pb.CloseRequest) -> Command | list[FieldProblem]:
     """The close request as a command, or all its validation errors."""
     merchant, terminal, service = request.merchant_id, request.terminal_id, request.service
     date, stan = request.business_date, request.stan
-    expected = _totals_in(request.expected[:MAX_TOTALS])
+    expected = _totals_from_proto(request.expected[:MAX_TOTALS])
     problems = check_close(merchant, terminal, date, stan, service, expected)
     if problems:
         return problems
@@ -90,7 +90,7 @@ def close_command(request: pb.CloseRequest) -> Command | list[FieldProblem]:
 
 
 def settle_reply(receipt: Receipt) -> pb.SettleReply:
-    """The reply that carries a receipt. A replay differs in `replayed` only."""
+    """Convert a receipt to a `SettleReply`. A replay differs only in `replayed`."""
     return pb.SettleReply(
         idempotency_key=receipt.key,
         outcome=receipt.outcome,  # type: ignore[arg-type]  # enums on the wire are open
@@ -107,18 +107,18 @@ def settle_reply(receipt: Receipt) -> pb.SettleReply:
 
 
 def close_reply(receipt: Receipt) -> pb.CloseReply:
-    """The reply that carries a close: the centre's totals, and on MISMATCH the terminal's."""
+    """Convert a close's receipt to a reply with the ledger's and the terminal's totals."""
     return pb.CloseReply(
         reply=settle_reply(receipt),
-        totals=_totals_out(receipt.totals),
-        expected=_totals_out(receipt.expected),
+        totals=_totals_to_proto(receipt.totals),
+        expected=_totals_to_proto(receipt.expected),
     )
 
 
 def interim_reply(interim: Interim, merchant: str) -> pb.InterimReply:
     """The reply with the totals since the last close, or none if another merchant owns them."""
     return pb.InterimReply(
-        totals=_totals_out(interim.totals if interim.merchant in ("", merchant) else ()),
+        totals=_totals_to_proto(interim.totals if interim.merchant in ("", merchant) else ()),
         commit_index=interim.index,
         as_of_ms=interim.as_of_ms,
     )
@@ -139,11 +139,11 @@ def inquire_reply(current: InquiryResult, merchant: str = "") -> pb.InquireReply
     )
 
 
-def _totals_out(totals: Iterable[ServiceTotal]) -> list[pb.ServiceTotal]:
+def _totals_to_proto(totals: Iterable[ServiceTotal]) -> list[pb.ServiceTotal]:
     return [pb.ServiceTotal(**asdict(total)) for total in totals]
 
 
-def _totals_in(totals: Sequence[pb.ServiceTotal]) -> tuple[ServiceTotal, ...]:
+def _totals_from_proto(totals: Sequence[pb.ServiceTotal]) -> tuple[ServiceTotal, ...]:
     return tuple(
         ServiceTotal(*(getattr(total, name) for name in ServiceTotal.__struct_fields__))
         for total in totals

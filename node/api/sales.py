@@ -30,13 +30,13 @@ _IDLE_TIMEOUT_S: Final = 30.0
 def handler(
     open_day: OpenDay, errors: tuple[type[Exception], ...], tls: Credentials | None
 ) -> grpc.GenericRpcHandler:
-    """The handler to register with the control port's server. `open_day` may raise `errors`.
+    """Build the gRPC handler for `Control.Sales`. `open_day` may raise `errors`.
 
     All calls share one thread, which bounds what the sales site can take from payments.
     """
     reader = ThreadPoolExecutor(1, "sales")
 
-    async def call(request: pb.SalesRequest | None, context: Context) -> None:
+    async def stream_sales(request: pb.SalesRequest | None, context: Context) -> None:
         if request is None:
             await refuse(context, UNREADABLE)
         revoked = {
@@ -57,7 +57,7 @@ def handler(
             reader.submit(chunks.close)
 
     method = grpc.unary_stream_rpc_method_handler(
-        call, deserializer(pb.SalesRequest), pb.SalesChunk.SerializeToString
+        stream_sales, deserializer(pb.SalesRequest), pb.SalesChunk.SerializeToString
     )
     return grpc.method_handlers_generic_handler(SERVICE, {"Sales": method})
 
@@ -65,11 +65,11 @@ def handler(
 def read_chunks(
     open_day: OpenDay, request: pb.SalesRequest, revoked: Mapping[str, datetime]
 ) -> Generator[pb.SalesChunk]:
-    """The reply: a header, then the records."""
+    """Yield a merchant's business day as a header chunk followed by chunks of records."""
     with open_day(request.merchant, request.business_date) as day:
         yield pb.SalesChunk(
             as_of_ms=day.as_of_ms,
-            name=_name(day.ledger, request.merchant),
+            name=_merchant_name(day.ledger, request.merchant),
             windows=windows.encode_windows(windows.stored(day.ledger)),
             revocations=msgspec.json.encode(revoked),
         )
@@ -78,7 +78,7 @@ def read_chunks(
             yield pb.SalesChunk(records=rows.values(), totals=totals)
 
 
-def _name(ledger: LedgerStorage, merchant: str) -> str:
+def _merchant_name(ledger: LedgerStorage, merchant: str) -> str:
     shard = registry.merchant_shard(merchant)
     row = registry.read_shards(ledger.get, registry.read_head(ledger.get), [shard])[shard]
     found = registry.decode_merchants(row).get(merchant)

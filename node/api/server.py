@@ -25,13 +25,13 @@ Request = TypeVar("Request", bound=Message)
 def deserializer(message: type[Request]) -> Callable[[bytes], Request | None]:
     """A deserializer that returns None for malformed bytes, so the handler can report them."""
 
-    def read(raw: bytes) -> Request | None:
+    def parse_or_none(raw: bytes) -> Request | None:
         try:
             return message.FromString(raw)
         except DecodeError:
             return None
 
-    return read
+    return parse_or_none
 
 
 class ListenError(RuntimeError):

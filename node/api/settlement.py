@@ -83,9 +83,9 @@ class SettleStreamHandler:
 
     async def run(self) -> None:
         """Run until the client has half-closed and every request has its reply."""
-        writer = asyncio.create_task(self._write())
+        writer = asyncio.create_task(self._write_replies())
         try:
-            await self._read()
+            await self._read_requests()
             self._half_closed = True
             self._to_write.set()
             await writer
@@ -113,48 +113,50 @@ class SettleStreamHandler:
             self._on_request(message)
 
     def _on_request(self, message: pb.SettleStreamRequest) -> None:
+        """Validate one request of the stream and submit it to the engine."""
         started = perf_counter()
         request_id = message.request_id
         command = messages.settle_command(message.request)
         if not isinstance(command, Command):
-            self._reject(request_id, of_fields(command))
+            self._queue_rejection(request_id, of_fields(command))
             return
         try:
             answer = self._submit(command)
         except EngineError as error:
-            self._reject(request_id, of_engine(error))
+            self._queue_rejection(request_id, of_engine(error))
             return
         self._waiting.add(answer)
         answer.add_done_callback(partial(self._on_result, request_id, command.service, started))
 
     def _on_result(self, request_id: int, service: int, started: float, answer: Answer) -> None:
+        """Queue the reply or the error for a completed command."""
         self._waiting.discard(answer)
         if self._closed:
             return
         error = OutcomeUnknown() if answer.cancelled() else answer.exception()
         if error is not None:
             if isinstance(error, EngineError):
-                self._reject(request_id, of_engine(error))
+                self._queue_rejection(request_id, of_engine(error))
             else:
                 _log.error("SettleStream failed with an unexpected error", exc_info=error)
-                self._reject(request_id, UNFORESEEN)
+                self._queue_rejection(request_id, UNFORESEEN)
             return
         receipt = answer.result()
         if not isinstance(receipt, Receipt):
-            self._reject(request_id, of_refusal(receipt))
+            self._queue_rejection(request_id, of_refusal(receipt))
             return
         now = perf_counter()
         self._observer.settled(service, receipt.outcome, now - started)
         if self._stages is not None:
             self._stages.record_reply(receipt.index, started, now, False)
         reply = messages.settle_reply(receipt)
-        self._put(pb.SettleStreamReply(request_id=request_id, reply=reply))
+        self._queue_reply(pb.SettleStreamReply(request_id=request_id, reply=reply))
 
-    def _reject(self, request_id: int, rejection: Rejection) -> None:
+    def _queue_rejection(self, request_id: int, rejection: Rejection) -> None:
         self._observer.refused(rejection.reason)
-        self._put(stream_problem(request_id, rejection))
+        self._queue_reply(stream_problem(request_id, rejection))
 
-    def _put(self, reply: pb.SettleStreamReply) -> None:
+    def _queue_reply(self, reply: pb.SettleStreamReply) -> None:
         self._outbox.append(reply)
         self._to_write.set()
 
@@ -203,17 +205,17 @@ class SettlementService:
         self._cluster_id = ""
 
     async def settle(self, request: pb.SettleRequest, context: Context) -> pb.SettleReply:
-        """One settlement."""
+        """Handle `Settle`: process one payment and return its receipt."""
         return messages.settle_reply(await self._execute(request, messages.settle_command, context))
 
     async def settle_stream(self, requests: object, context: Context) -> None:
-        """Many settlements on one stream."""
+        """Handle `SettleStream`: process many payments on one bidirectional stream."""
         await SettleStreamHandler(
             self._engine, self._observer, context, self._stream_requests, self._stages
         ).run()
 
     async def close(self, request: pb.CloseRequest, context: Context) -> pb.CloseReply:
-        """Daily close: a command like any other, with totals in its receipt."""
+        """Handle `Close`: run a terminal's daily close and return its totals."""
         return messages.close_reply(await self._execute(request, messages.close_command, context))
 
     async def inquire(self, request: pb.InquireRequest, context: Context) -> pb.InquireReply:
@@ -233,7 +235,7 @@ class SettlementService:
         return reply
 
     async def interim(self, request: pb.InterimRequest, context: Context) -> pb.InterimReply:
-        """Totals since the last close, from this replica (R2)."""
+        """Handle `Interim`: return a terminal's totals since its last close (R2)."""
         if problems := check_interim(request.merchant_id, request.terminal_id, request.service):
             raise Refused(of_fields(problems))
         found = await self._engine.interim(request.terminal_id, request.service)
@@ -247,6 +249,7 @@ class SettlementService:
         to_command: Callable[[Request], Command | list[FieldProblem]],
         context: Context,
     ) -> Receipt:
+        """Validate a request, submit it to the engine and return its receipt."""
         started = perf_counter()
         command = to_command(request)
         if not isinstance(command, Command):
@@ -283,7 +286,7 @@ class SettlementService:
     ) -> grpc.RpcMethodHandler[Any, Any]:
         """Wrap `serve` in an RPC handler that maps its exceptions to statuses."""
 
-        async def call(request: Request | None, context: Context) -> Message | bytes:
+        async def handle_call(request: Request | None, context: Context) -> Message | bytes:
             try:
                 if request is None:
                     raise Refused(UNREADABLE)
@@ -303,7 +306,7 @@ class SettlementService:
             self._observer.refused(rejection.reason)
             return await refuse(context, rejection)
 
-        return grpc.unary_unary_rpc_method_handler(call, deserializer(message), _to_bytes)
+        return grpc.unary_unary_rpc_method_handler(handle_call, deserializer(message), _to_bytes)
 
     async def _relay_or_redirect(
         self, error: NotLeader, method: str, request: Message, context: Context

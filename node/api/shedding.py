@@ -33,7 +33,7 @@ Call = TypeVar("Call")
 
 
 def has_priority(method: bytes, metadata: Container[object]) -> bool:
-    """Health checks and probes skip the queue: overload must not look like failure."""
+    """Whether a call is a health check or a probe, which skips the admission queue."""
     return method == _HEALTH_CHECK or (method == _INQUIRE and PROBE_HEADER in metadata)
 
 
@@ -110,6 +110,7 @@ class AdmissionQueue(Generic[Call]):
         return now - self._last_shed < COOLDOWN_S
 
     def _note_shedding(self, now: float) -> None:
+        """Record that load is being shed at `now`."""
         if not self.is_shedding(now):
             self._first_shed = now
         self._last_shed = now

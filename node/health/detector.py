@@ -172,25 +172,27 @@ class SlowNodeDetector:
         )
 
     def _find_evidence(self, now: float) -> Evidence | None:
+        """Compare this node's CPU, disk and link delays with its peers', and return any finding."""
         busy_ms = BUSY_ALLOWANCE_MS * max(0.0, self._cpu_share.mean - BUSY_SHARE)
         threshold_ms = self._threshold_ms + LAG_ALLOWANCE * self._lag.mean + busy_ms
         # One good link shows that the fault is at the other end of the bad ones.
         link_ms = min((link.delay.sustained for link in self._measured_links(now)), default=0.0)
-        if found := self._compare(LINK, link_ms, threshold_ms, now):
+        if found := self._compare_with_peers(LINK, link_ms, threshold_ms, now):
             self._bad_link, self._bad_link_at = found, now
         elif now - self._bad_link_at > LINK_HOLD_MS:
             self._bad_link = None
         # A payment passes through the event loop at least twice.
-        lag = self._compare(CPU, self._lag.sustained, self._threshold_ms / 2, now)
+        lag = self._compare_with_peers(CPU, self._lag.sustained, self._threshold_ms / 2, now)
         return (
             self._confirm_starvation(lag, now)
-            or self._compare(DISK, self._disk.sustained, threshold_ms, now)
+            or self._compare_with_peers(DISK, self._disk.sustained, threshold_ms, now)
             or self._bad_link
         )
 
-    def _compare(
+    def _compare_with_peers(
         self, cause: str, delay_ms: float, threshold_ms: float, now: float
     ) -> Evidence | None:
+        """Return evidence if a delay exceeds the threshold and a same-site peer is much faster."""
         if delay_ms < threshold_ms:
             return None
         faster = {}
@@ -225,6 +227,7 @@ class SlowNodeDetector:
         return None
 
     def _update_diagnosis(self, now: float) -> None:
+        """Keep the latest evidence as the diagnosis, and clear it after the probation."""
         quiet_ms = now - self._evidence_at
         if self.evidence is None:
             if quiet_ms >= self._probation_ms:
@@ -237,6 +240,7 @@ class SlowNodeDetector:
         self.diagnosis, self._evidence_at = self.evidence, now
 
     def _fresh_reports(self, now: float) -> Iterator[tuple[str, HealthReport]]:
+        """Yield each peer's name and latest health report, unless the report is stale."""
         for name, link in self.links.items():
             if link.report is not None and link.is_fresh(now):
                 yield name, link.report

@@ -88,7 +88,7 @@ class HealthMonitor:
             return
         link.receive(report, now)
         if report.wants_probe and self._probe is None and now - self._probed_at > PROBE_VALID_MS:
-            self._probe = self._loop.create_task(self._run_probe())
+            self._probe = self._loop.create_task(self._run_cpu_probe())
 
     def add_to(self, status: NodeStatus) -> None:
         """Add this node's diagnosis to its status."""
@@ -106,6 +106,7 @@ class HealthMonitor:
             self._probe, self._probed_at = None, self._now_ms()
 
     def _on_timer(self) -> None:
+        """Take a sample, log a changed diagnosis, send reports and inform the replica."""
         self._timer = self._loop.call_later(SAMPLE_MS / 1000, self._on_timer)
         now, detector = self._now_ms(), self._detector
         before = detector.diagnosis

@@ -29,15 +29,16 @@ class HostProcessor:
     """The CPU of this machine."""
 
     def used_s(self) -> float:
-        """See `Processor.used_s`."""
+        """Return the CPU seconds that this process has used."""
         return time.process_time()
 
     async def probe(self) -> float:
-        """See `Processor.probe`. Hashing releases the interpreter lock for the event loop."""
-        return await asyncio.to_thread(_spin)
+        """Keep one core busy in a thread, and return the share of it that was granted."""
+        return await asyncio.to_thread(_measure_cpu_share)
 
 
-def _spin() -> float:
+def _measure_cpu_share() -> float:
+    """Hash for `PROBE_S` without the GIL, and return CPU time divided by elapsed time."""
     started_s, used_s = time.monotonic(), time.thread_time()
     while time.monotonic() - started_s < PROBE_S:
         hashlib.sha512(_BLOCK)

@@ -113,7 +113,7 @@ class Refusal(msgspec.Struct, frozen=True):
 
     @property
     def may_change(self) -> bool:
-        """Whether to leave the decision to apply while a command acts on the same original."""
+        """Whether another in-flight command on the same original could invalidate this refusal."""
         return self.kind in MAY_CHANGE and not self.final
 
     @property
@@ -147,7 +147,7 @@ _CHARGES_NOTHING: Final = frozenset(
 _REVERSIBLE_CLASSES: Final = (".0100", ".0200")
 
 
-def examine_original(
+def check_follow_up(
     command: Command, original: Record | None, log_format: int = newest_format()
 ) -> Refusal | None:
     """Check a follow-up command against its original; return None if it is valid.
@@ -156,11 +156,13 @@ def examine_original(
     checked here, because it depends on the entry's timestamp.
     """
     if original is None:
-        return _examine_absent(command)
-    refused = examine_identity(command, original, log_format)
+        return _check_missing_original(command)
+    refused = check_original_identity(command, original, log_format)
     if refused is not None or (command.type == Type.REVERSAL and charges_nothing(original)):
         return refused
-    return _examine_state(command, original, log_format) or _examine_amount(command, original)
+    return _check_original_state(command, original, log_format) or _check_follow_up_amount(
+        command, original
+    )
 
 
 def charges_nothing(original: Record) -> bool:
@@ -168,28 +170,29 @@ def charges_nothing(original: Record) -> bool:
     return original.state in _CHARGES_NOTHING
 
 
-def _examine_absent(command: Command) -> Refusal | None:
+def _check_missing_original(command: Command) -> Refusal | None:
+    """Refuse a follow-up of an unknown key, unless it is the terminal's own early reversal."""
     if (
         command.type == Type.REVERSAL
         and terminal_of(command.original_key) == command.terminal
         and command.original_key.endswith(_REVERSIBLE_CLASSES)
     ):
         return None
-    return _not_found(command)
+    return _not_found_refusal(command)
 
 
-def examine_identity(command: Command, original: Record, log_format: int) -> Refusal | None:
+def check_original_identity(command: Command, original: Record, log_format: int) -> Refusal | None:
     """Check that `command` may refer to `original`, regardless of its state."""
     if original.merchant != command.merchant and command.type != Type.ADVICE:
-        return _not_found(command)
+        return _not_found_refusal(command)
     if not original.type:  # a tombstone
-        reverses = command.type == Type.REVERSAL and _is_sender(command, original)
+        reverses = command.type == Type.REVERSAL and _is_original_sender(command, original)
         return None if reverses else wrong_state(original)
     if original.service != command.service:
         return Refusal(
             RefusalKind.ORIGINAL_DIFFERS, "service", "the original is of another service"
         )
-    if command.type == Type.REVERSAL and not _is_sender(command, original):
+    if command.type == Type.REVERSAL and not _is_original_sender(command, original):
         return Refusal(
             RefusalKind.ORIGINAL_DIFFERS,
             "original_key",
@@ -208,10 +211,10 @@ def examine_identity(command: Command, original: Record, log_format: int) -> Ref
         return Refusal(
             RefusalKind.ORIGINAL_DIFFERS, "card_token", "the original is of another card token"
         )
-    return _examine_offer(command.dcc, original.dcc, log_format)
+    return _check_dcc_offer(command.dcc, original.dcc, log_format)
 
 
-def _examine_offer(stated: Dcc | None, offered: Dcc | None, log_format: int) -> Refusal | None:
+def _check_dcc_offer(stated: Dcc | None, offered: Dcc | None, log_format: int) -> Refusal | None:
     """Check that a DCC follow-up uses the currency and rate that the cardholder accepted."""
     if stated is None or offered is None:
         return None
@@ -230,7 +233,7 @@ def _examine_offer(stated: Dcc | None, offered: Dcc | None, log_format: int) -> 
     return None
 
 
-def _examine_state(command: Command, original: Record, log_format: int) -> Refusal | None:
+def _check_original_state(command: Command, original: Record, log_format: int) -> Refusal | None:
     state = original.state
     if state not in _STATES[command.type]:
         return wrong_state(original)
@@ -243,7 +246,11 @@ def _examine_state(command: Command, original: Record, log_format: int) -> Refus
     if command.type == Type.ADVICE:
         if command.card_write not in _CARD_WRITES:
             return Refusal(RefusalKind.NOT_ALLOWED, "card_write", "an advice says what was written")
-        if log_format >= 2 and state != State.UNKNOWN and not _is_sender(command, original):
+        if (
+            log_format >= 2
+            and state != State.UNKNOWN
+            and not _is_original_sender(command, original)
+        ):
             return Refusal(
                 RefusalKind.WRONG_STATE,
                 "original_key",
@@ -260,7 +267,8 @@ def _examine_state(command: Command, original: Record, log_format: int) -> Refus
     return None
 
 
-def _is_sender(command: Command, original: Record) -> bool:
+def _is_original_sender(command: Command, original: Record) -> bool:
+    """Whether the command comes from the merchant and terminal that sent the original."""
     terminal = terminal_of(command.original_key)
     return (command.merchant, command.terminal) == (original.merchant, terminal)
 
@@ -268,19 +276,23 @@ def _is_sender(command: Command, original: Record) -> bool:
 _CARD_WRITES: Final = frozenset({CardWrite.UNKNOWN, CardWrite.WRITTEN, CardWrite.NOT_WRITTEN})
 
 
-def _examine_amount(command: Command, original: Record) -> Refusal | None:
+def _check_follow_up_amount(command: Command, original: Record) -> Refusal | None:
     amount = command.amount_minor
     if command.type == Type.CAPTURE:
-        return _exceeds(amount, original.amount_minor)
+        return _refuse_if_exceeds_remaining(amount, original.amount_minor)
     if command.type == Type.REFUND:
-        return _exceeds(amount, original.captured_minor - original.refunded_minor)
-    whole = original.captured_minor or original.amount_minor
-    if amount == whole or (command.type == Type.ADVICE and amount == 0):
+        return _refuse_if_exceeds_remaining(
+            amount, original.captured_minor - original.refunded_minor
+        )
+    full_amount = original.captured_minor or original.amount_minor
+    if amount == full_amount or (command.type == Type.ADVICE and amount == 0):
         return None
-    return Refusal(RefusalKind.AMOUNT_DIFFERS, "amount_minor", f"must be the whole amount, {whole}")
+    return Refusal(
+        RefusalKind.AMOUNT_DIFFERS, "amount_minor", f"must be the whole amount, {full_amount}"
+    )
 
 
-def _exceeds(amount: int, remaining: int) -> Refusal | None:
+def _refuse_if_exceeds_remaining(amount: int, remaining: int) -> Refusal | None:
     if amount <= remaining:
         return None
     return Refusal(
@@ -288,7 +300,7 @@ def _exceeds(amount: int, remaining: int) -> Refusal | None:
     )
 
 
-def _not_found(command: Command) -> Refusal:
+def _not_found_refusal(command: Command) -> Refusal:
     return Refusal(
         RefusalKind.ORIGINAL_NOT_FOUND,
         "original_key",
@@ -317,6 +329,7 @@ def admit(storage: LedgerStorage, commands: Sequence[Command]) -> list[Receipt |
 
 
 def _admit(command: Command, records: dict[str, bytes]) -> Receipt | Refusal | None:
+    """Return a replayed receipt, a refusal, or None if the command should be proposed."""
     known = records.get(command.key)
     if known is not None:
         return replay_receipt(decode_record(known), command.fingerprint) or Refusal(
@@ -338,12 +351,12 @@ def _admit(command: Command, records: dict[str, bytes]) -> Receipt | Refusal | N
     original = None if row is None else decode_record(row)
     if command.type == Type.ADVICE and _is_hidden_from_advice(command, original):
         # Final, because the decline that apply stores would describe the original.
-        return msgspec.structs.replace(_not_found(command), final=True)
-    return examine_original(command, original)
+        return msgspec.structs.replace(_not_found_refusal(command), final=True)
+    return check_follow_up(command, original)
 
 
 def _is_hidden_from_advice(command: Command, original: Record | None) -> bool:
-    """Whether an advice must not learn if its original exists.
+    """Whether the original's existence must be hidden from the sender of this advice.
 
     Another merchant may only resolve an unknown card write, and must present the card. An absent
     key of another terminal gets the same response as a hidden one.
@@ -367,6 +380,7 @@ def supported_only(log_format: Callable[[], int], admit: Admit) -> Admit:
     """Wrap `admit` to refuse commands that the cluster's log format does not support yet (E6)."""
 
     def admit_supported(commands: Sequence[Command]) -> list[Answer]:
+        """Admit the commands, and refuse those that need a newer log format."""
         answers = admit(commands)
         if log_format() >= 4:
             return answers
@@ -379,6 +393,7 @@ def supported_only(log_format: Callable[[], int], admit: Admit) -> Admit:
 
 
 def _needs_format_4(command: Command) -> Refusal | None:
+    """Return a refusal if the command needs log format 4, or else None."""
     if command.type == Type.EARN and command.original_key:
         field, what = "original_key", "points against a receipt need"
     elif is_update(command):
@@ -393,38 +408,40 @@ def offered_only(site: str, services: Sequence[str], admit: Admit) -> Admit:
     """Wrap `admit` to reject services that `site` does not offer; no `services` means all."""
     if not services:
         return admit
-    refusals = _refusals(site, {Service[name] for name in services})
+    refusals = _not_offered_refusals(site, {Service[name] for name in services})
 
-    def judge(command: Command, answer: Answer) -> Answer:
+    def refuse_if_not_offered(command: Command, answer: Answer) -> Answer:
         if isinstance(answer, Receipt) or command.type in ALWAYS:
             return answer
         return refusals.get(command.service, answer)
 
     def admit_offered(commands: Sequence[Command]) -> list[Answer]:
-        return list(map(judge, commands, admit(commands)))
+        """Admit the commands, and refuse those of services that the site does not offer."""
+        return list(map(refuse_if_not_offered, commands, admit(commands)))
 
     return admit_offered
 
 
-def _refusals(site: str, offered: set[Service]) -> dict[int, Refusal]:
-    """What to say to each service that is not offered."""
+def _not_offered_refusals(site: str, offered: set[Service]) -> dict[int, Refusal]:
+    """Build the refusal, with fallback advice, for each service that is not offered."""
     names = " ".join(service.name for service in sorted(offered))
-    said: dict[int, Refusal] = {}
+    refusals: dict[int, Refusal] = {}
     for service in Service:
         if service in offered:
             continue
-        words = WORDINGS[service]
-        said[service] = Refusal(
+        wording = WORDINGS[service]
+        refusals[service] = Refusal(
             RefusalKind.SERVICE_NOT_OFFERED,
             "",
-            f"site {site} does not offer {words.name} (offered: {names}): "
-            f"{words.fallback}. {words.name_ja}は現在お取り扱いできません。{words.fallback_ja}。",
+            f"site {site} does not offer {wording.name} (offered: {names}): "
+            f"{wording.fallback}. "
+            f"{wording.name_ja}は現在お取り扱いできません。{wording.fallback_ja}。",
             facts=(
                 ("service", service.name),
                 ("site", site),
                 ("offered", names),
-                ("fallback", words.fallback),
-                ("fallback_ja", words.fallback_ja),
+                ("fallback", wording.fallback),
+                ("fallback_ja", wording.fallback_ja),
             ),
         )
-    return said
+    return refusals

@@ -32,14 +32,16 @@ from node.ledger.tables import (
 )
 
 
-def open_totals(till: TerminalTotals, service: int) -> tuple[ServiceTotal, ...]:
+def open_totals(by_service: TerminalTotals, service: int) -> tuple[ServiceTotal, ...]:
     """A terminal's open totals for one service, or for all that have activity if `service` is 0."""
     if service:
-        return (till.get(service, OpenTotal(service)).total(),)
-    return tuple(till[number].total() for number in sorted(till) if till[number].count)
+        return (by_service.get(service, OpenTotal(service)).total(),)
+    return tuple(
+        by_service[number].total() for number in sorted(by_service) if by_service[number].count
+    )
 
 
-def agree(totals: tuple[ServiceTotal, ...], expected: tuple[ServiceTotal, ...]) -> bool:
+def totals_match(totals: tuple[ServiceTotal, ...], expected: tuple[ServiceTotal, ...]) -> bool:
     """Whether two sets of totals match, treating a missing service as zero."""
     ours = {total.service: total for total in totals if total != ServiceTotal(total.service)}
     theirs = {total.service: total for total in expected if total != ServiceTotal(total.service)}
@@ -47,25 +49,29 @@ def agree(totals: tuple[ServiceTotal, ...], expected: tuple[ServiceTotal, ...]) 
 
 
 def close(ledger: WorkingSet, command: Command, approval_code: str) -> Receipt:
-    """Close one service of the terminal, or all, and keep the answer.
+    """Apply a terminal's daily close for one service or all, and store its receipt.
 
-    The terminal's own totals, when it sent any, must be the centre's; else the answer is MISMATCH
-    (95) with both, and nothing is reset: the terminal closes again, under a new key.
+    If the terminal sent totals that differ from the ledger's, the result is MISMATCH (95) with
+    both sets, and nothing is reset. The terminal must then close again under a new key.
     """
-    till = ledger.till(command.terminal)
-    totals = open_totals(till, command.service)
-    if command.expected is not None and not agree(totals, command.expected):
-        receipt = _receipt(ledger, command, Outcome.MISMATCH, "", totals, command.expected)
+    by_service = ledger.terminal_totals(command.terminal)
+    totals = open_totals(by_service, command.service)
+    if command.expected is not None and not totals_match(totals, command.expected):
+        receipt = _close_or_control_receipt(
+            ledger, command, Outcome.MISMATCH, "", totals, command.expected
+        )
     else:
-        receipt = _receipt(ledger, command, Outcome.APPROVED, approval_code, totals, ())
+        receipt = _close_or_control_receipt(
+            ledger, command, Outcome.APPROVED, approval_code, totals, ()
+        )
         for total in totals:
             if total.count:
-                number = till[total.service].close_number
-                ledger.keep_closing(
+                number = by_service[total.service].close_number
+                ledger.put_closing(
                     Closing(command.terminal, number, total, command.key, ledger.stamp_ms)
                 )
-                ledger.keep_line(command.terminal, OpenTotal(total.service, number + 1))
-    ledger.keep(
+                ledger.put_open_total(command.terminal, OpenTotal(total.service, number + 1))
+    ledger.put_record(
         Record(receipt, command.merchant, command.service, command.type, int(State.DONE), 0)
     )
     return receipt
@@ -73,7 +79,7 @@ def close(ledger: WorkingSet, command: Command, approval_code: str) -> Receipt:
 
 def apply_control(ledger: WorkingSet, command: Command) -> Receipt:
     """Apply a control command: a registry update, new windows or, without a memo, a marker."""
-    receipt = _receipt(ledger, command, Outcome.APPROVED, "", (), ())
+    receipt = _close_or_control_receipt(ledger, command, Outcome.APPROVED, "", (), ())
     if registry.is_update(command):
         if reason := registry.apply_part(ledger.storage, command.memo, ledger.stamp_ms):
             receipt = msgspec.structs.replace(
@@ -85,11 +91,11 @@ def apply_control(ledger: WorkingSet, command: Command) -> Receipt:
             )
     elif command.memo:
         windows.store(ledger, command)
-    ledger.keep(Record(receipt, "", 0, command.type, receipt.state, 0))
+    ledger.put_record(Record(receipt, "", 0, command.type, receipt.state, 0))
     return receipt
 
 
-def _receipt(
+def _close_or_control_receipt(
     ledger: WorkingSet,
     command: Command,
     outcome: Outcome,
@@ -97,6 +103,7 @@ def _receipt(
     totals: tuple[ServiceTotal, ...],
     expected: tuple[ServiceTotal, ...],
 ) -> Receipt:
+    """Build the receipt of a daily close or a control command."""
     approved = outcome == Outcome.APPROVED
     return Receipt(
         key=command.key,
@@ -125,7 +132,7 @@ _MAY_BE_ZERO: Final = frozenset({int(Type.BALANCE), int(Type.ADVICE)})
 
 
 def apply_payload(storage: LedgerStorage, index: int, payload: bytes) -> tuple[Receipt, ...]:
-    """Apply the entry at `index`: one receipt a command, in order; none for an empty payload.
+    """Apply the log entry at `index`, and return one receipt per command, in order.
 
     All rows are read first (one `get` a table) and written last (one `put` a table). Commands see
     what those before them in the batch did. Raises `PayloadError` for bytes this version cannot
@@ -142,9 +149,9 @@ def apply_payload(storage: LedgerStorage, index: int, payload: bytes) -> tuple[R
         ledger.rrn = f"{serial}{position:03X}"
         known = ledger.records.get(command.key)
         if known is None:
-            receipts.append(_settle(ledger, command, position))
+            receipts.append(_apply_new_command(ledger, command, position))
         else:
-            receipts.append(_again(ledger, command, known))
+            receipts.append(_replay_or_decline(ledger, command, known))
     ledger.write(storage)
     return tuple(receipts)
 
@@ -154,7 +161,8 @@ def approval_code(serial: int, position: int) -> str:
     return f"{(serial * 4096 + position) * 736_339 % 1_000_000:06d}"
 
 
-def _settle(ledger: WorkingSet, command: Command, position: int) -> Receipt:
+def _apply_new_command(ledger: WorkingSet, command: Command, position: int) -> Receipt:
+    """Run the payment rule for a command with an unused key, and store its record."""
     if command.type == _CLOSE and not ledger.is_foreign(command.terminal, command.merchant):
         return close(ledger, command, approval_code(ledger.serial, position))
     if command.type == _ORDER:
@@ -202,11 +210,12 @@ def _settle(ledger: WorkingSet, command: Command, position: int) -> Receipt:
         command.dcc if approved and ledger.log_format == 1 else verdict.dcc,
         command.brand,
     )
-    ledger.keep(record)
+    ledger.put_record(record)
     return receipt
 
 
-def _again(ledger: WorkingSet, command: Command, known: Record) -> Receipt:
+def _replay_or_decline(ledger: WorkingSet, command: Command, known: Record) -> Receipt:
+    """Replay the stored receipt of a known key, or decline a key reused with other content."""
     first = replay_receipt(known, command.fingerprint)
     if first is not None:
         return first
@@ -232,7 +241,7 @@ _INVALID_AMOUNT: Final = declined(INVALID_AMOUNT, "the amount is out of range")
 
 
 def inquire(storage: LedgerStorage, key: str) -> Record | None:
-    """What became of an idempotency key; None when the ledger does not know it.
+    """Return the record of an idempotency key, or None if the ledger has none.
 
     A tombstone shows as a declined receipt, REVERSED: its original was, or will be, refused. An
     authorisation that has run out stays AUTHORISED until something touches it.

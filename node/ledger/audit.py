@@ -83,7 +83,7 @@ class AuditSums(msgspec.Struct):
     closes: dict[str, tuple[ServiceTotal, ...]] = msgspec.field(default_factory=dict)
     problems: list[str] = msgspec.field(default_factory=list)
 
-    def say(self, problem: str) -> None:
+    def add_problem(self, problem: str) -> None:
         if len(self.problems) < PROBLEMS_MAX:
             self.problems.append(problem)
 
@@ -99,25 +99,25 @@ def verify(storage: LedgerStorage) -> list[str]:
     one that awarded its points.
     """
     books = AuditSums()
-    for key, record in _rows(storage, Table.RECORD, decode_record, books):
-        gather(books, key, record)
-    for key, record in _rows(storage, Table.RECORD, decode_record, books):
+    for key, record in _scan_decoded_rows(storage, Table.RECORD, decode_record, books):
+        accumulate_record(books, key, record)
+    for key, record in _scan_decoded_rows(storage, Table.RECORD, decode_record, books):
         check_record(books, key, record)
     for key, acts in books.acts.items():
         if acts.captured_minor or acts.refunded_minor or acts.undone:
-            books.say(f"{key}: acted on, but not in the ledger")
+            books.add_problem(f"{key}: acted on, but not in the ledger")
     for table, decode in UNSUMMED.items():
-        for _ in _rows(storage, table, decode, books):
+        for _ in _scan_decoded_rows(storage, table, decode, books):
             pass
     for problem in registry.find_problems(storage.get):
-        books.say(problem)
+        books.add_problem(problem)
     _compare_totals(storage, books)
     _compare_balances(storage, books)
     _compare_claims(storage, books)
     return books.problems
 
 
-def _rows(
+def _scan_decoded_rows(
     storage: LedgerStorage, table: Table, decode: Callable[[bytes], Row], books: AuditSums
 ) -> Iterator[tuple[str, Row]]:
     return decode_rows(table, storage.scan(table), decode, books)
@@ -134,28 +134,30 @@ def decode_rows(
         try:
             yield key, decode(row)
         except msgspec.MsgspecError as problem:
-            books.say(f"{table} {key}: cannot be read: {problem}")
+            books.add_problem(f"{table} {key}: cannot be read: {problem}")
 
 
-def gather(books: AuditSums, key: str, record: Record) -> None:
+def accumulate_record(books: AuditSums, key: str, record: Record) -> None:
     """Adds one record to the sums in `books`."""
     if record.receipt.key != key:
-        books.say(f"{key}: holds the receipt of {record.receipt.key}")
+        books.add_problem(f"{key}: holds the receipt of {record.receipt.key}")
     if record.receipt.outcome != Outcome.APPROVED:
         if record.close_number or record.captured_minor:
-            books.say(f"{key}: not approved, but included in totals")
+            books.add_problem(f"{key}: not approved, but included in totals")
         return
     if record.type == Type.CLOSE:
         books.closes[key] = tuple(total for total in record.receipt.totals if total.count)
         return
     if record.close_number:
         terminal = terminal_of(record.original_key if record.type == Type.ADVICE else key)
-        _add_record(books, (terminal, record.service, record.close_number), record)
+        _add_to_period_total(books, (terminal, record.service, record.close_number), record)
     if record.type == Type.EARN:
         if record.original_key and record.state == State.CAPTURED:
             receipt = claim_key(record.merchant, record.original_key)
             if books.claims.setdefault(receipt, key) != key:
-                books.say(f"claim {receipt}: awarded by {books.claims[receipt]} and by {key}")
+                books.add_problem(
+                    f"claim {receipt}: awarded by {books.claims[receipt]} and by {key}"
+                )
     elif record.original_key:
         acts = books.acts.setdefault(record.original_key, FollowUpSums())
         acts.reversed |= record.type == Type.REVERSAL
@@ -167,7 +169,8 @@ def gather(books: AuditSums, key: str, record: Record) -> None:
             acts.undone += 1
 
 
-def _add_record(books: AuditSums, place: _Place, record: Record) -> None:
+def _add_to_period_total(books: AuditSums, place: _Place, record: Record) -> None:
+    """Add a record's amount to the total of its terminal, service and close number."""
     total = books.sums.get(place, ServiceTotal(record.service))
     refunds = record.type == Type.REFUND
     voids = record.type in _UNDOES
@@ -186,20 +189,20 @@ def check_record(books: AuditSums, key: str, record: Record) -> None:
     acts = books.acts.pop(key, FollowUpSums())
     if record.type not in BEGINS or record.receipt.outcome != Outcome.APPROVED:
         if acts.captured_minor or acts.refunded_minor or acts.undone > (not record.type):
-            books.say(f"{key}: acted on, though it never took effect")
+            books.add_problem(f"{key}: acted on, though it never took effect")
         return
     authorised = record.type == Type.AUTHORISE
     captured = acts.captured_minor if authorised else record.amount_minor
     if record.captured_minor != captured or captured > record.amount_minor:
-        books.say(f"{key}: {record.captured_minor} captured, its records sum to {captured}")
+        books.add_problem(f"{key}: {record.captured_minor} captured, its records sum to {captured}")
     if record.refunded_minor != acts.refunded_minor or acts.refunded_minor > captured:
-        books.say(
+        books.add_problem(
             f"{key}: {record.refunded_minor} refunded, its records sum to {acts.refunded_minor}"
         )
     if acts.undone != (record.state in _UNDONE):
-        books.say(f"{key}: {State(record.state).name}, but undone {acts.undone} times")
+        books.add_problem(f"{key}: {State(record.state).name}, but undone {acts.undone} times")
     if acts.reversed and not charges_nothing(record):
-        books.say(f"{key}: reversed, and yet {State(record.state).name}")
+        books.add_problem(f"{key}: reversed, and yet {State(record.state).name}")
     left = 0 if record.state in _UNDONE else record.captured_minor - record.refunded_minor
     service = record.service
     books.live_minor[service] = books.live_minor.get(service, 0) + left
@@ -210,76 +213,89 @@ def check_record(books: AuditSums, key: str, record: Record) -> None:
     elif service == Service.COUPON and record.state == State.CAPTURED:
         account = account_key(service, record.card_token)
         if account in books.coupons:
-            books.say(f"coupon {account}: redeemed by {books.coupons[account]} and by {key}")
+            books.add_problem(
+                f"coupon {account}: redeemed by {books.coupons[account]} and by {key}"
+            )
         books.coupons[account] = key
 
 
 def _compare_totals(storage: LedgerStorage, books: AuditSums) -> None:
+    """Compare the stored closings and open totals with the sums of their records."""
     net: dict[int, int] = {}
     closed: Counter[tuple[str, int]] = Counter()
     taken: dict[str, list[ServiceTotal]] = {key: [] for key in books.closes}
-    for key, closing in _rows(storage, Table.CLOSING, decode_closing, books):
+    for key, closing in _scan_decoded_rows(storage, Table.CLOSING, decode_closing, books):
         total = closing.total
         place = (closing.terminal, total.service, closing.close_number)
         if key != closing_key(*place):
-            books.say(f"closing {key}: stored under the wrong key")
+            books.add_problem(f"closing {key}: stored under the wrong key")
         if closing.key not in taken:
-            books.say(f"closing {key}: its close {closing.key} is not an approved one")
+            books.add_problem(f"closing {key}: its close {closing.key} is not an approved one")
         taken.setdefault(closing.key, []).append(total)
-        _compare(books, f"closing {key}", total, books.sums.pop(place, None))
+        _report_if_totals_differ(books, f"closing {key}", total, books.sums.pop(place, None))
         net[total.service] = net.get(total.service, 0) + net_minor(total)
         closed[closing.terminal, total.service] += 1
     for key, totals in books.closes.items():
         if sorted(taken[key], key=lambda total: total.service) != list(totals):
-            books.say(f"{key}: its closings differ from its receipt")
-    for terminal, till in _rows(storage, Table.TOTAL, decode_terminal_totals, books):
-        for service, line in till.items():
+            books.add_problem(f"{key}: its closings differ from its receipt")
+    for terminal, by_service in _scan_decoded_rows(
+        storage, Table.TOTAL, decode_terminal_totals, books
+    ):
+        for service, line in by_service.items():
             place = (terminal, service, line.close_number)
             total = line.total()
             found = books.sums.pop(place, ServiceTotal(service))
-            _compare(books, f"total {terminal} service {service}", total, found)
+            _report_if_totals_differ(books, f"total {terminal} service {service}", total, found)
             net[service] = net.get(service, 0) + net_minor(total)
             if closed.pop((terminal, service), 0) != line.close_number - 1:
-                books.say(f"total {terminal} service {service}: closes have gaps")
+                books.add_problem(f"total {terminal} service {service}: closes have gaps")
     for terminal, service in closed:
-        books.say(f"total {terminal} service {service}: closed, but has no open line")
+        books.add_problem(f"total {terminal} service {service}: closed, but has no open line")
     for place in books.sums:
-        books.say(f"close {closing_key(*place)}: missing, but records refer to it")
+        books.add_problem(f"close {closing_key(*place)}: missing, but records refer to it")
     for service in sorted(net.keys() | books.live_minor.keys()):
         kept, live = net.get(service, 0), books.live_minor.get(service, 0)
         if kept != live:
-            books.say(f"service {service}: totals sum to {kept}, records to {live}")
+            books.add_problem(f"service {service}: totals sum to {kept}, records to {live}")
 
 
-def _compare(books: AuditSums, name: str, stored: ServiceTotal, found: ServiceTotal | None) -> None:
+def _report_if_totals_differ(
+    books: AuditSums, name: str, stored: ServiceTotal, found: ServiceTotal | None
+) -> None:
     if stored != found:
-        books.say(f"{name}: {stored}, its records sum to {found}")
+        books.add_problem(f"{name}: {stored}, its records sum to {found}")
 
 
 def net_minor(total: ServiceTotal) -> int:
-    """Captured, less voided and refunded."""
+    """Return the captured amount minus the voided and refunded amounts."""
     return total.captured_minor - total.voided_minor - total.refunded_minor
 
 
 def _compare_balances(storage: LedgerStorage, books: AuditSums) -> None:
-    for key, account in _rows(storage, Table.BALANCE, decode_account, books):
+    """Compare the stored balances and coupon holders with what their records imply."""
+    for key, account in _scan_decoded_rows(storage, Table.BALANCE, decode_account, books):
         balance = books.balances.pop(key, 0)
         if account.balance_minor != balance or balance < 0:
-            books.say(f"balance {key}: {account.balance_minor}, its records sum to {balance}")
+            books.add_problem(
+                f"balance {key}: {account.balance_minor}, its records sum to {balance}"
+            )
         holder = books.coupons.pop(key, "")
         if account.used_by != holder:
-            books.say(f"coupon {key}: used by {account.used_by!r}, its records say {holder!r}")
+            books.add_problem(
+                f"coupon {key}: used by {account.used_by!r}, its records say {holder!r}"
+            )
     for key in [*(key for key, left in books.balances.items() if left), *books.coupons]:
-        books.say(f"balance {key}: has records, but no row")
+        books.add_problem(f"balance {key}: has records, but no row")
 
 
 def _compare_claims(storage: LedgerStorage, books: AuditSums) -> None:
-    for key, holder in _rows(storage, Table.CLAIM, decode_text, books):
+    """Compare the stored points claims with the EARN records that made them."""
+    for key, holder in _scan_decoded_rows(storage, Table.CLAIM, decode_text, books):
         recorded = books.claims.pop(key, "")
         if holder != recorded:
-            books.say(f"claim {key}: held by {holder!r}, its records say {recorded!r}")
+            books.add_problem(f"claim {key}: held by {holder!r}, its records say {recorded!r}")
     for key in books.claims:
-        books.say(f"claim {key}: has a record, but no row")
+        books.add_problem(f"claim {key}: has a record, but no row")
 
 
 def digest(storage: LedgerStorage) -> bytes:
@@ -320,7 +336,7 @@ def rederive(
     entries: Iterable[tuple[int, bytes]],
     base: LedgerStorage | None = None,
 ) -> list[str]:
-    """Apply (index, payload) pairs again and compare every row with `storage`; empty: all agree.
+    """Replay (index, payload) pairs, and describe the rows that differ from `storage`.
 
     `base` is the ledger before the first entry: None for a log that is whole, from index 1.
     Raises `PayloadError` for an entry that cannot be read.
@@ -331,7 +347,9 @@ def rederive(
     return differences(storage, again)
 
 
-def unlogged(storage: LedgerStorage, index: int, entries: Iterable[tuple[int, bytes]]) -> list[str]:
+def compare_with_entries(
+    storage: LedgerStorage, index: int, entries: Iterable[tuple[int, bytes]]
+) -> list[str]:
     """Compare the records created after `index` with `entries`, and return the differences.
 
     Used for a pruned log, which cannot be replayed. `verify` checks the other tables against the
@@ -348,7 +366,7 @@ def unlogged(storage: LedgerStorage, index: int, entries: Iterable[tuple[int, by
             if record is None or (
                 record.type  # else it was reversed before it came
                 and record.receipt.index > index
-                and not _is_made_by(record, command, at)
+                and not _record_matches_command(record, command, at)
             ):
                 problems.append(f"{Table.RECORD} {key}: differs from the log")
         logged.update(first)
@@ -359,7 +377,7 @@ def unlogged(storage: LedgerStorage, index: int, entries: Iterable[tuple[int, by
     return problems[:PROBLEMS_MAX]
 
 
-def _is_made_by(record: Record, command: Command, index: int) -> bool:
+def _record_matches_command(record: Record, command: Command, index: int) -> bool:
     begun = record.type in BEGINS and record.receipt.outcome == Outcome.APPROVED
     return (
         (record.receipt.index, record.receipt.fingerprint) == (index, command.fingerprint)
@@ -394,7 +412,7 @@ _SUMS: Final = (
 
 
 def add_total(sums: dict[str, dict[str, int]], total: ServiceTotal, net: str) -> None:
-    """Adds `total` to a result of `totals`; its net amount goes to the column `net`."""
+    """Add `total` to per-service sums, with its net amount in the column named `net`."""
     row = sums[Service(total.service).name]
     for name in ("count", "captured_minor", "voided_minor", "refunded_minor"):
         row[name] += getattr(total, name)

@@ -122,7 +122,7 @@ _decoder = msgspec.msgpack.Decoder(Batch)
 
 
 def fingerprint(*content: object) -> bytes:
-    """16 bytes of SHA-256 over what matters in a request: equal content, equal fingerprint (C1)."""
+    """Hash a request's significant fields to 16 bytes, to tell a retry from a reused key (C1)."""
     return hashlib.sha256(_encoder.encode(content)).digest()[:16]
 
 
@@ -137,7 +137,7 @@ def encode_batch(
     log_format: int = newest_format(),
     reference_offset: int = 0,
 ) -> bytes:
-    """The payload of one entry. `stamp_ms` is Unix time in milliseconds, the leader's (C3).
+    """Encode commands as a log entry's payload, with the leader's Unix time in ms (C3).
 
     Raises `ValueError` for an offset that the format cannot hold.
     """

@@ -34,31 +34,32 @@ class RegistryView:
         self._contracts: dict[str, tuple[Contract, ...]] = {}
 
     def refreshed(self) -> RegistryView:
-        """A view of the live revision: this one, unless an update was committed."""
+        """Return this view if the registry is unchanged, or else a view of the new revision."""
         view = RegistryView(self._read)
         return self if view.head == self.head else view
 
     def merchant_of(self, terminal: str) -> str:
         """The merchant of a registered terminal, or ""."""
-        self._load((terminal_shard(terminal),))
+        self._load_shards((terminal_shard(terminal),))
         return self._merchant_of.get(terminal, "")
 
     def contracts(self, merchant: str) -> tuple[Contract, ...]:
         """A merchant's contracts; empty only if it is not registered."""
-        self._load((merchant_shard(merchant),))
+        self._load_shards((merchant_shard(merchant),))
         return self._contracts.get(merchant, ())
 
     def check(self, commands: Sequence[Command]) -> list[Refusal | None]:
         """The rejection of each command, if any. Uncached shards are fetched in one read."""
         terminals = {each.terminal for each in commands}.difference(self._merchant_of)
         merchants = {each.merchant for each in commands}.difference(self._contracts)
-        self._load((*map(terminal_shard, terminals), *map(merchant_shard, merchants)))
-        return list(map(self._check, commands))
+        self._load_shards((*map(terminal_shard, terminals), *map(merchant_shard, merchants)))
+        return list(map(self._check_command, commands))
 
-    def _check(self, command: Command) -> Refusal | None:
+    def _check_command(self, command: Command) -> Refusal | None:
+        """Refuse a command from another merchant's terminal or for an uncontracted service."""
         merchant = command.merchant
         if self._merchant_of.get(command.terminal, merchant) != merchant:
-            return None if self._may_finish(command) else _WRONG_MERCHANT
+            return None if self._is_allowed_for_previous_merchant(command) else _WRONG_MERCHANT
         contracts = self._contracts.get(merchant)
         if not contracts or command.service in contracts or command.type not in _NEEDS_CONTRACT:
             return None
@@ -66,14 +67,14 @@ class RegistryView:
             return None
         return _NOT_CONTRACTED.get(command.service)
 
-    def _may_finish(self, command: Command) -> bool:
-        """A terminal's previous merchant can still resolve its payments and close its totals."""
+    def _is_allowed_for_previous_merchant(self, command: Command) -> bool:
+        """Whether a terminal's previous merchant may send this reversal, advice or close."""
         if command.type != Type.CLOSE:
             return command.type in ALWAYS
         row = self._read(Table.OWNER, (command.terminal,)).get(command.terminal)
         return row is not None and decode_text(row) == command.merchant
 
-    def _load(self, shards: Iterable[int]) -> None:
+    def _load_shards(self, shards: Iterable[int]) -> None:
         if not (missing := set(shards) - self._loaded):
             return
         for shard, row in registry.read_shards(self._read, self.head, missing).items():
@@ -90,6 +91,7 @@ def contracted_only(view: Callable[[], RegistryView], admit: Admit) -> Admit:
     """Wrap `admit` to reject what the registry forbids. Replays still get their receipt."""
 
     def admit_contracted(commands: Sequence[Command]) -> list[Answer]:
+        """Admit the commands, and refuse those that the merchant registry forbids."""
         answers, now = admit(commands), view()
         if not now.head.merchants:
             return answers
@@ -118,8 +120,8 @@ _NOT_CONTRACTED: Final[dict[int, Refusal]] = {
     service: Refusal(
         RefusalKind.NOT_CONTRACTED,
         "",
-        f"the merchant has no contract for {words.name}. {words.name_ja}のご契約がありません。",
+        f"the merchant has no contract for {wording.name}. {wording.name_ja}のご契約がありません。",
         facts=(("service", service.name),),
     )
-    for service, words in WORDINGS.items()
+    for service, wording in WORDINGS.items()
 }

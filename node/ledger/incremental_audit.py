@@ -65,7 +65,7 @@ class _Sums(Generic[T]):
 
     def __init__(self, storage: SumStorage, kind: str, shape: type[T]) -> None:
         self._storage, self._kind, self._shape = storage, kind, shape
-        self._decode = msgspec.json.Decoder(shape).decode
+        self._decode_rows = msgspec.json.Decoder(shape).decode
 
     @contextmanager
     def editing(self, keys: Collection[str]) -> Iterator[dict[str, T]]:
@@ -75,11 +75,15 @@ class _Sums(Generic[T]):
         self._storage.put(self._kind, {k: msgspec.json.encode(v) for k, v in values.items()})
 
     def changed(self) -> Iterator[dict[str, T]]:
+        """Yield the sums that this audit has changed, in batches."""
         return map(self._load, self._storage.changed(self._kind))
 
     def _load(self, keys: Collection[str]) -> dict[str, T]:
+        """Read and decode the sums of `keys`. A missing sum gets its empty value."""
         found = self._storage.get(self._kind, keys)
-        return {key: self._decode(found[key]) if key in found else self._shape() for key in keys}
+        return {
+            key: self._decode_rows(found[key]) if key in found else self._shape() for key in keys
+        }
 
 
 class IncrementalAudit:
@@ -110,27 +114,31 @@ class IncrementalAudit:
     def add(self, inserted: Mapping[Table, Rows]) -> int:
         """Adds a batch of new rows. Returns the highest log index among its records."""
 
-        def rows(table: Table, decode: Callable[[bytes], T]) -> dict[str, T]:
-            return self._decode(table, inserted.get(table, ()), decode)
+        def decode_inserted_rows(table: Table, decode: Callable[[bytes], T]) -> dict[str, T]:
+            return self._decode_rows(table, inserted.get(table, ()), decode)
 
-        records = rows(Table.RECORD, tables.decode_record)
+        records = decode_inserted_rows(Table.RECORD, tables.decode_record)
         self._add_records(records)
-        self._add_closings(rows(Table.CLOSING, tables.decode_closing))
+        self._add_closings(decode_inserted_rows(Table.CLOSING, tables.decode_closing))
         for table, decode in audit.UNSUMMED.items():
-            rows(table, decode)
+            decode_inserted_rows(table, decode)
         self._has_control |= any(record.type == Type.ORDER for record in records.values())
         # Marked as changed, so that a row which no record accounts for is checked too.
         periods = [
             closing_key(terminal, service, line.close_number)
-            for terminal, lines in rows(Table.TOTAL, tables.decode_terminal_totals).items()
+            for terminal, lines in decode_inserted_rows(
+                Table.TOTAL, tables.decode_terminal_totals
+            ).items()
             for service, line in lines.items()
         ]
-        accounts = rows(Table.BALANCE, tables.decode_account)
+        accounts = decode_inserted_rows(Table.BALANCE, tables.decode_account)
         with (
             self._periods.editing(periods),
             self._balances.editing(accounts),
             self._holders[Table.BALANCE].editing([k for k, v in accounts.items() if v.used_by]),
-            self._holders[Table.CLAIM].editing(rows(Table.CLAIM, tables.decode_text)),
+            self._holders[Table.CLAIM].editing(
+                decode_inserted_rows(Table.CLAIM, tables.decode_text)
+            ),
         ):
             return max((record.receipt.index for record in records.values()), default=0)
 
@@ -151,27 +159,36 @@ class IncrementalAudit:
         for table, holders in self._holders.items():
             for batch in holders.changed():
                 self._check_holders(table, batch)
-        self._read(Table.WINDOWS, [tables.WINDOWS_KEY], decode_windows)
+        self._read_decoded_rows(Table.WINDOWS, [tables.WINDOWS_KEY], decode_windows)
         for problem in registry.find_problems(self._ledger.get) if self._has_control else ():
-            self._report.say(problem)
+            self._report.add_problem(problem)
         for service, live in self._sums.live_minor.items():
             totals = self._sums.totals[Service(service).name]
             if (net := totals["open_minor"] + totals["closed_minor"]) != live:
-                self._report.say(f"service {service}: totals sum to {net}, records to {live}")
+                self._report.add_problem(
+                    f"service {service}: totals sum to {net}, records to {live}"
+                )
         return self._report.problems
 
     def _add_records(self, records: Mapping[str, Record]) -> None:
+        """Add new records to the running sums, and mark the originals that they refer to."""
         books, alone = AuditSums(problems=self._report.problems), AuditSums()
         originals: set[str] = set()
         for key, record in records.items():
-            audit.gather(books, key, record)
+            audit.accumulate_record(books, key, record)
             audit.check_record(alone, key, record)
             if alone.problems:  # other records may explain its state: `check` decides
                 alone.problems.clear()
                 originals.add(key)
             if record.original_key:
                 originals.add(record.original_key)
-        self._add_live([(each, _initial_minor(each)) for each in records.values() if _begins(each)])
+        self._add_net_amounts(
+            [
+                (each, _initial_minor(each))
+                for each in records.values()
+                if _is_approved_original(each)
+            ]
+        )
         with self._originals.editing(originals) as stored:
             for key, new in books.acts.items():
                 acts = stored[key].acts
@@ -187,13 +204,14 @@ class IncrementalAudit:
                 audit.add_total(self._sums.totals, total, "open_minor")
 
     def _add_closings(self, closings: Mapping[str, tables.Closing]) -> None:
+        """Add new closings to the running sums, moving their amounts from open to closed."""
         periods: list[str] = []
         with self._closes.editing({each.key for each in closings.values()}) as closes:
             for key, closing in closings.items():
                 total, number = closing.total, closing.close_number
                 closed = closing_key(closing.terminal, total.service, number)
                 if key != closed:
-                    self._report.say(f"closing {key}: contains {closed}")
+                    self._report.add_problem(f"closing {key}: contains {closed}")
                 periods += closed, closing_key(closing.terminal, total.service, number + 1)
                 closes[closing.key].append(total)
                 totals = self._sums.totals[Service(total.service).name]
@@ -202,8 +220,8 @@ class IncrementalAudit:
         with self._periods.editing(periods):
             pass
 
-    def _add_live(self, changes: Iterable[tuple[Record, int]]) -> None:
-        """Books changes of transactions' live amounts to their services, accounts and holders."""
+    def _add_net_amounts(self, changes: Iterable[tuple[Record, int]]) -> None:
+        """Add changes in transactions' net amounts to the service, account and holder sums."""
         live = self._sums.live_minor
         moved: Counter[str] = Counter()
         taken: dict[Table, dict[str, set[str]]] = {t: defaultdict(set) for t in self._holders}
@@ -227,32 +245,36 @@ class IncrementalAudit:
                     holders[key] |= keys
 
     def _check_originals(self, keys: Collection[str]) -> None:
-        records = self._read(Table.RECORD, keys, tables.decode_record)
+        """Check each original transaction against the running sums of its follow-ups."""
+        records = self._read_decoded_rows(Table.RECORD, keys, tables.decode_record)
         changes = []
         with self._originals.editing(keys) as originals:
             for key, original in originals.items():
                 record, acts = records.get(key), original.acts
                 if record is None:
                     if acts.captured_minor or acts.refunded_minor or acts.undone:
-                        self._report.say(f"{key}: acted on, but not in the ledger")
+                        self._report.add_problem(f"{key}: acted on, but not in the ledger")
                     continue
                 books = AuditSums(acts={key: acts}, problems=self._report.problems)
                 audit.check_record(books, key, record)
-                if _begins(record):
+                if _is_approved_original(record):
                     before, live = original.live_minor, books.live_minor[record.service]
                     before = _initial_minor(record) if before is None else before
                     changes.append((record, live - before))
                     original.live_minor = live
-        self._add_live(changes)
+        self._add_net_amounts(changes)
 
     def _check_periods(self, periods: Mapping[str, list[int]]) -> None:
+        """Compare the stored total of each period between two closes with its running sum."""
         parts = {}
         for key in periods:
             terminal, *numbers = key.rsplit(".", 2)
             parts[key] = (terminal, int(numbers[0]), int(numbers[1]))
         previous = {key: closing_key(t, s, n - 1) for key, (t, s, n) in parts.items() if n > 1}
-        closings = self._read(Table.CLOSING, {*periods, *previous.values()}, tables.decode_closing)
-        lines = self._read(
+        closings = self._read_decoded_rows(
+            Table.CLOSING, {*periods, *previous.values()}, tables.decode_closing
+        )
+        lines = self._read_decoded_rows(
             Table.TOTAL, {each[0] for each in parts.values()}, tables.decode_terminal_totals
         )
         for key, (terminal, service, number) in parts.items():
@@ -262,52 +284,62 @@ class IncrementalAudit:
             elif line is not None and line.close_number == number:
                 stored = line.total()
             if stored != (expected := ServiceTotal(service, *periods[key])):
-                self._report.say(f"total {key}: {stored}, its records sum to {expected}")
+                self._report.add_problem(f"total {key}: {stored}, its records sum to {expected}")
             if key in previous and previous[key] not in closings:
-                self._report.say(f"closing {previous[key]}: missing")
+                self._report.add_problem(f"closing {previous[key]}: missing")
 
     def _check_closes(self, closes: Mapping[str, list[ServiceTotal]]) -> None:
+        """Check that each daily close's receipt matches its closing rows."""
         books = AuditSums()
-        for key, record in self._read(Table.RECORD, closes, tables.decode_record).items():
-            audit.gather(books, key, record)
+        for key, record in self._read_decoded_rows(
+            Table.RECORD, closes, tables.decode_record
+        ).items():
+            audit.accumulate_record(books, key, record)
         for key, totals in closes.items():
             if tuple(sorted(totals, key=lambda total: total.service)) != books.closes.get(key):
-                self._report.say(f"{key}: its closings differ from its receipt")
+                self._report.add_problem(f"{key}: its closings differ from its receipt")
 
     def _check_balances(self, balances: Mapping[str, int]) -> None:
-        accounts = self._read(Table.BALANCE, balances, tables.decode_account)
+        """Compare each account's stored balance with its running sum."""
+        accounts = self._read_decoded_rows(Table.BALANCE, balances, tables.decode_account)
         for key, expected in balances.items():
             stored = accounts.get(key, tables.Account()).balance_minor
             if stored != expected or expected < 0:
-                self._report.say(f"balance {key}: {stored}, its records sum to {expected}")
+                self._report.add_problem(f"balance {key}: {stored}, its records sum to {expected}")
 
     def _check_holders(self, table: Table, takers: Mapping[str, set[str]]) -> None:
-        stored = self._read(table, takers, tables.decode_text if table is Table.CLAIM else _used_by)
+        """Check that each coupon or points claim is held by its one captured record."""
+        stored = self._read_decoded_rows(
+            table, takers, tables.decode_text if table is Table.CLAIM else _decode_coupon_holder
+        )
         keys = {key for each in takers.values() for key in each}
-        records = self._read(Table.RECORD, keys, tables.decode_record)
+        records = self._read_decoded_rows(Table.RECORD, keys, tables.decode_record)
         live = {key for key, record in records.items() if record.state == State.CAPTURED}
         for key, candidates in takers.items():
             holder, expected = stored.get(key, ""), sorted(candidates & live)
             if [holder] != (expected or [""]):
-                self._report.say(f"{table} {key}: held by {holder!r}, its records say {expected}")
+                self._report.add_problem(
+                    f"{table} {key}: held by {holder!r}, its records say {expected}"
+                )
 
-    def _read(
+    def _read_decoded_rows(
         self, table: Table, keys: Collection[str], decode: Callable[[bytes], T]
     ) -> dict[str, T]:
-        return self._decode(table, self._ledger.get(table, keys).items(), decode)
+        return self._decode_rows(table, self._ledger.get(table, keys).items(), decode)
 
-    def _decode(self, table: Table, rows: Rows, decode: Callable[[bytes], T]) -> dict[str, T]:
+    def _decode_rows(self, table: Table, rows: Rows, decode: Callable[[bytes], T]) -> dict[str, T]:
         return dict(audit.decode_rows(table, rows, decode, self._report))
 
 
-def _begins(record: Record) -> bool:
+def _is_approved_original(record: Record) -> bool:
+    """Whether the record is an approved payment, as opposed to a follow-up or a decline."""
     return record.type in BEGINS and record.receipt.outcome == Outcome.APPROVED
 
 
 def _initial_minor(record: Record) -> int:
-    """A transaction's live amount before any other record acts on it."""
+    """Return a transaction's net amount before any follow-up: 0 for an authorisation."""
     return 0 if record.type == Type.AUTHORISE else record.amount_minor
 
 
-def _used_by(row: bytes) -> str:
+def _decode_coupon_holder(row: bytes) -> str:
     return tables.decode_account(row).used_by

@@ -21,7 +21,7 @@ def check_receipt(ledger: WorkingSet, command: Command) -> tuple[str, str] | Non
     """The response code and reason with which an EARN is declined, or None if it may proceed."""
     key = command.original_key or command.key
     if claimed_by := ledger.claim(command.merchant, key):
-        return _duplicate(claimed_by)
+        return _already_awarded(claimed_by)
     purchase = ledger.records.get(key)
     if purchase is None:
         return None
@@ -30,12 +30,13 @@ def check_receipt(ledger: WorkingSet, command: Command) -> tuple[str, str] | Non
     if purchase.type not in _PURCHASES or purchase.original_key:
         return NOT_PERMITTED, f"{key} is not the receipt of a purchase"
     if purchase.type == Type.EARN:
-        return _duplicate(key) if purchase.state == State.CAPTURED else None
+        return _already_awarded(key) if purchase.state == State.CAPTURED else None
     # A declined or reversed payment is still a purchase: the customer paid by other means.
     if purchase.state == State.VOIDED or 0 < purchase.captured_minor == purchase.refunded_minor:
         return NO_ACTION, "the purchase was voided or fully refunded"
     return None
 
 
-def _duplicate(earn_key: str) -> tuple[str, str]:
+def _already_awarded(earn_key: str) -> tuple[str, str]:
+    """Return the response code and reason for a receipt whose points were already awarded."""
     return DUPLICATE, f"points for this receipt were already awarded by {earn_key}"

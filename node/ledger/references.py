@@ -49,7 +49,7 @@ def restore_index(highest_serial: int, age_ms: int = 0) -> int:
 
 
 def serial_of(rrn: str) -> int:
-    """The serial in an RRN. Raises `ValueError` for any other text."""
+    """Extract the log serial from a retrieval reference number. Raises `ValueError`."""
     if not re.fullmatch(r"[0-9A-Fa-f]{12}", rrn):
         raise ValueError(f"a reference number has 12 hexadecimal digits, not {rrn!r}")
     return int(rrn[:9], 16)

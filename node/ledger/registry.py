@@ -195,7 +195,7 @@ def apply_part(storage: LedgerStorage, text: str, stamp_ms: int) -> str:
     shards: dict[int, Mapping[str, object]] = {**part.merchants, **part.terminals}
     if any(staged.key(shard) != live.key(shard) for shard in shards):
         return "the update holds a shard twice"
-    staged = _with_shards(staged, shards, read_shards(storage.get, live, shards))
+    staged = _head_with_updated_shards(staged, shards, read_shards(storage.get, live, shards))
     rows = {live.key(shard, spare=True): _encode(entries) for shard, entries in shards.items()}
     rows[_UPLOAD_KEY] = _encode(_Upload(part.upload, part.number + 1, staged))
     if part.last:
@@ -217,9 +217,10 @@ def _staged_head(storage: LedgerStorage, part: Part, live: Head, stamp_ms: int) 
     return upload.head if (part.upload, part.number, part.base) == expected else None
 
 
-def _with_shards(
+def _head_with_updated_shards(
     head: Head, shards: Mapping[int, Mapping[str, object]], before: Mapping[int, bytes]
 ) -> Head:
+    """Return `head` with these shards' live slots flipped and its counts adjusted."""
     slots, counts = bytearray(head.slots), [head.merchants, head.terminals]
     for shard, entries in shards.items():
         slots[shard // 8] ^= 1 << shard % 8

@@ -11,8 +11,8 @@ import msgspec
 from node.ledger.admission import (
     DECLINE_CODE,
     charges_nothing,
-    examine_identity,
-    examine_original,
+    check_follow_up,
+    check_original_identity,
     wrong_state,
 )
 from node.ledger.commands import CardWrite, Command, Dcc, Outcome, Receipt, Service, State, Type
@@ -34,7 +34,7 @@ from node.ledger.services import (
     WRONG_TERMINAL,
 )
 from node.ledger.tables import Account, OpenTotal, Record, WorkingSet, business_date_of, terminal_of
-from node.ledger.validation import part
+from node.ledger.validation import prorate_dcc
 
 
 class Verdict(msgspec.Struct, frozen=True, gc=False):
@@ -76,17 +76,17 @@ _SIGN: Final[dict[int, int]] = {Type.SALE: -1, Type.REDEEM: -1, Type.TOP_UP: 1, 
 def begin(ledger: WorkingSet, command: Command) -> Verdict:
     """SALE, TOP_UP, REDEEM and a valid EARN: capture the amount immediately."""
     if command.card_token.endswith(TEST_ENDINGS):
-        return _test_decline(command)
+        return _decline_test_token(command)
     amount = command.amount_minor
     if ledger.is_foreign(command.terminal, command.merchant):
         return FOREIGN_TERMINAL
-    line = _line(ledger, command.terminal, command.service)
+    line = _open_total(ledger, command.terminal, command.service)
     captured = line.captured_minor + amount
     if captured > SUM_MAX_MINOR:
         return _FULL
     balance = None
     if command.service in KEEPS_ACCOUNT:
-        moved = _move(ledger, command, _SIGN[command.type], amount, command.key)
+        moved = _update_account(ledger, command, _SIGN[command.type], amount, command.key)
         if isinstance(moved, Verdict):
             return moved
         balance = moved
@@ -119,36 +119,36 @@ def earn(ledger: WorkingSet, command: Command) -> Verdict:
         return declined(*problem)
     verdict = begin(ledger, command)
     if receipt_key and verdict.code == APPROVED:
-        ledger.keep_claim(command.merchant, receipt_key, command.key)
+        ledger.put_claim(command.merchant, receipt_key, command.key)
     return verdict
 
 
 def authorise(ledger: WorkingSet, command: Command) -> Verdict:
-    """AUTHORISE: holds an amount, moves nothing."""
+    """AUTHORISE: place a hold for the amount, without changing any total."""
     if command.card_token.endswith(TEST_ENDINGS):
-        return _test_decline(command)
+        return _decline_test_token(command)
     return Verdict(_AUTHORISED, command.amount_minor, dcc=command.dcc)
 
 
 def balance(ledger: WorkingSet, command: Command) -> Verdict:
     """BALANCE: return the account's balance, which is 0 for a new account."""
     if command.card_token.endswith(TEST_ENDINGS):
-        return _test_decline(command)
+        return _decline_test_token(command)
     account = ledger.account(command.service, command.card_token)
     return Verdict(_DONE, 0, balance_minor=account.balance_minor)
 
 
 def capture(ledger: WorkingSet, command: Command) -> Verdict:
     """CAPTURE: once, up to the authorised amount; the remainder is released."""
-    original = _original(ledger, command)
+    original = _original_or_decline(ledger, command)
     if isinstance(original, Verdict):
         return original
-    if _expire(ledger, original):
+    if _expire_if_due(ledger, original):
         return _EXPIRED
     amount = command.amount_minor
     if ledger.is_foreign(command.terminal, command.merchant):
         return FOREIGN_TERMINAL
-    line = _line(ledger, command.terminal, command.service)
+    line = _open_total(ledger, command.terminal, command.service)
     if line.captured_minor + amount > SUM_MAX_MINOR:
         return _FULL
     ledger.book(
@@ -156,31 +156,31 @@ def capture(ledger: WorkingSet, command: Command) -> Verdict:
         command.merchant,
         _replace(line, count=line.count + 1, captured_minor=line.captured_minor + amount),
     )
-    ledger.keep(_replace(original, state=_CAPTURED, captured_minor=amount))
-    holders = part(original.dcc, original.amount_minor, 0, amount)
+    ledger.put_record(_replace(original, state=_CAPTURED, captured_minor=amount))
+    holders = prorate_dcc(original.dcc, original.amount_minor, 0, amount)
     return Verdict(_DONE, amount, close_number=line.close_number, dcc=holders)
 
 
 def void(ledger: WorkingSet, command: Command) -> Verdict:
     """VOID, or CANCEL for points and coupons: undo the full amount, once."""
-    original = _original(ledger, command)
+    original = _original_or_decline(ledger, command)
     if isinstance(original, Verdict):
         return original
-    return _undo(ledger, command, original, State.VOIDED, command.terminal)
+    return _undo_payment(ledger, command, original, State.VOIDED, command.terminal)
 
 
 def refund(ledger: WorkingSet, command: Command) -> Verdict:
-    """REFUND: as often as asked, up to what was captured."""
-    original = _original(ledger, command)
+    """REFUND: return part or all of a payment, repeatedly, up to the captured amount."""
+    original = _original_or_decline(ledger, command)
     if isinstance(original, Verdict):
         return original
     amount = command.amount_minor
     if ledger.is_foreign(command.terminal, command.merchant):
         return FOREIGN_TERMINAL
-    line = _line(ledger, command.terminal, command.service)
+    line = _open_total(ledger, command.terminal, command.service)
     if line.refunded_minor + amount > SUM_MAX_MINOR:
         return _FULL
-    left = _move(ledger, command, 1, amount, "")
+    left = _update_account(ledger, command, 1, amount, "")
     if isinstance(left, Verdict):
         return left
     ledger.book(
@@ -188,14 +188,14 @@ def refund(ledger: WorkingSet, command: Command) -> Verdict:
         command.merchant,
         _replace(line, count=line.count + 1, refunded_minor=line.refunded_minor + amount),
     )
-    ledger.keep(
+    ledger.put_record(
         _replace(
             original,
             state=int(State.REFUNDED),
             refunded_minor=original.refunded_minor + amount,
         )
     )
-    holders = part(original.dcc, original.amount_minor, original.refunded_minor, amount)
+    holders = prorate_dcc(original.dcc, original.amount_minor, original.refunded_minor, amount)
     return Verdict(_DONE, amount, 0, line.close_number, left, holders)
 
 
@@ -206,21 +206,23 @@ def reverse(ledger: WorkingSet, command: Command) -> Verdict:
     """
     original = ledger.records.get(command.original_key)
     old = ledger.log_format < 3
-    refused = examine_original(command, original, ledger.log_format)
+    refused = check_follow_up(command, original, ledger.log_format)
     if old and original is not None and original.state not in (_AUTHORISED, _CAPTURED):
-        refused = examine_identity(command, original, ledger.log_format) or wrong_state(original)
+        refused = check_original_identity(command, original, ledger.log_format) or wrong_state(
+            original
+        )
     if refused is not None:
         return declined(DECLINE_CODE[refused.kind], refused.message)
     if original is None:
-        ledger.keep(_tombstone(ledger, command))
+        ledger.put_record(_tombstone(ledger, command))
         return Verdict(_DONE, command.amount_minor)
     if charges_nothing(original):
-        return Verdict(_DONE, 0, dcc=part(original.dcc, original.amount_minor, 0, 0))
+        return Verdict(_DONE, 0, dcc=prorate_dcc(original.dcc, original.amount_minor, 0, 0))
     if original.state != _AUTHORISED:
-        return _undo(ledger, command, original, State.REVERSED, command.terminal)
-    if old and _expire(ledger, original):
+        return _undo_payment(ledger, command, original, State.REVERSED, command.terminal)
+    if old and _expire_if_due(ledger, original):
         return _EXPIRED
-    ledger.keep(_replace(original, state=int(State.REVERSED)))
+    ledger.put_record(_replace(original, state=int(State.REVERSED)))
     return Verdict(_DONE, original.amount_minor, dcc=original.dcc)
 
 
@@ -230,14 +232,14 @@ def advise(ledger: WorkingSet, command: Command) -> Verdict:
     UNKNOWN (処理未了) leaves the value unchanged, WRITTEN confirms it, and NOT_WRITTEN undoes it
     in the totals of the original's terminal.
     """
-    original = _original(ledger, command)
+    original = _original_or_decline(ledger, command)
     if isinstance(original, Verdict):
         return original
     if command.card_write == CardWrite.NOT_WRITTEN:
         terminal = terminal_of(command.original_key)
-        return _undo(ledger, command, original, State.NOT_DONE, terminal)
+        return _undo_payment(ledger, command, original, State.NOT_DONE, terminal)
     unknown = command.card_write == CardWrite.UNKNOWN
-    ledger.keep(
+    ledger.put_record(
         _replace(
             original,
             state=int(State.UNKNOWN) if unknown else _CAPTURED,
@@ -248,37 +250,38 @@ def advise(ledger: WorkingSet, command: Command) -> Verdict:
     return Verdict(_DONE, 0, balance_minor=account.balance_minor)
 
 
-def _undo(
+def _undo_payment(
     ledger: WorkingSet, command: Command, original: Record, state: State, terminal: str
 ) -> Verdict:
+    """Undo a captured payment: update its state, its account and the terminal's totals."""
     amount = original.captured_minor
     if ledger.is_foreign(terminal, original.merchant):
         return FOREIGN_TERMINAL
-    line = _line(ledger, terminal, command.service)
+    line = _open_total(ledger, terminal, command.service)
     if line.voided_minor + amount > SUM_MAX_MINOR:
         return _FULL
     sign = -_SIGN.get(original.type, 0)
-    left = _move(ledger, command, sign, amount, "")
+    left = _update_account(ledger, command, sign, amount, "")
     if isinstance(left, Verdict):
         return left
     if ledger.log_format >= 4 and original.type == Type.EARN and original.original_key:
-        ledger.keep_claim(original.merchant, original.original_key, "")
+        ledger.put_claim(original.merchant, original.original_key, "")
     ledger.book(
         terminal,
         original.merchant,
         _replace(line, count=line.count + 1, voided_minor=line.voided_minor + amount),
     )
-    ledger.keep(
+    ledger.put_record(
         _replace(original, state=int(state), card_write=command.card_write or original.card_write)
     )
-    holders = part(original.dcc, original.amount_minor, 0, amount)
+    holders = prorate_dcc(original.dcc, original.amount_minor, 0, amount)
     return Verdict(_DONE, amount, 0, line.close_number, left, holders)
 
 
-def _move(
+def _update_account(
     ledger: WorkingSet, command: Command, sign: int, amount_minor: int, used_by: str
 ) -> int | Verdict | None:
-    """Move value on the account, where the service keeps one; its new balance, or why not.
+    """Change a stored-value balance or a coupon. Return the new balance, or a decline.
 
     A coupon is used by the key `used_by`, or given back when that is empty.
     """
@@ -289,35 +292,37 @@ def _move(
     if service == _COUPON:
         if used_by and account.used_by:
             return declined(NOT_PERMITTED, "the coupon is already redeemed")
-        ledger.keep_account(service, token, Account(0, used_by))
+        ledger.put_account(service, token, Account(0, used_by))
         return None
     left = account.balance_minor + sign * amount_minor
     if left < 0:
         return declined(NO_FUNDS, "not enough stored value", account.balance_minor)
     if left > AMOUNT_MAX_MINOR:
         return declined(OVER_LIMIT, "more than an account can hold", account.balance_minor)
-    ledger.keep_account(service, token, Account(left))
+    ledger.put_account(service, token, Account(left))
     return left
 
 
-def _original(ledger: WorkingSet, command: Command) -> Record | Verdict:
+def _original_or_decline(ledger: WorkingSet, command: Command) -> Record | Verdict:
+    """Return the record that a follow-up refers to, or the decline if it is invalid."""
     original = ledger.records.get(command.original_key)
-    refused = examine_original(command, original, ledger.log_format)
+    refused = check_follow_up(command, original, ledger.log_format)
     if refused is not None:
         return declined(DECLINE_CODE[refused.kind], refused.message)
     assert original is not None, "examine lets only a reversal pass without its original"
     return original
 
 
-def _expire(ledger: WorkingSet, original: Record) -> bool:
+def _expire_if_due(ledger: WorkingSet, original: Record) -> bool:
     """Whether the authorisation has expired by the entry's timestamp; if so, store that."""
     if ledger.stamp_ms - original.receipt.settled_at_ms < AUTHORISATION_LIFE_MS:
         return False
-    ledger.keep(_replace(original, state=int(State.EXPIRED)))
+    ledger.put_record(_replace(original, state=int(State.EXPIRED)))
     return True
 
 
 def _tombstone(ledger: WorkingSet, command: Command) -> Record:
+    """Build the record that declines a payment which arrives after its reversal."""
     # It is its original's stored answer already: whatever arrives under that key hears it.
     receipt = Receipt(
         key=command.original_key,
@@ -335,11 +340,13 @@ def _tombstone(ledger: WorkingSet, command: Command) -> Record:
     return Record(receipt, command.merchant, command.service, 0, int(State.REVERSED), 0)
 
 
-def _line(ledger: WorkingSet, terminal: str, service: int) -> OpenTotal:
-    return ledger.till(terminal).get(service) or OpenTotal(service)
+def _open_total(ledger: WorkingSet, terminal: str, service: int) -> OpenTotal:
+    """Return a terminal's open total for one service."""
+    return ledger.terminal_totals(terminal).get(service) or OpenTotal(service)
 
 
-def _test_decline(command: Command) -> Verdict:
+def _decline_test_token(command: Command) -> Verdict:
+    """Return the decline that a test card token's suffix selects."""
     token = command.card_token
     return declined(*TEST_DECLINES[token[token.rindex("-") :]])
 

@@ -60,7 +60,7 @@ TEST_ENDINGS: Final = tuple(TEST_DECLINES)
 
 
 class Wording(msgspec.Struct, frozen=True):
-    """A service's name, and what the shop does without it, in English and in Japanese."""
+    """A service's name and the merchant's fallback procedure, in English and in Japanese."""
 
     name: str
     name_ja: str

@@ -43,7 +43,7 @@ class LedgerStorage(Protocol):
     """Key-value access to the ledger's tables. Reads see earlier writes in the transaction."""
 
     def get(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
-        """The rows that exist among `keys`; a missing key is absent from the answer."""
+        """Return the rows that exist among `keys`."""
         ...
 
     def put(self, table: Table, rows: Sequence[tuple[str, bytes]]) -> None:
@@ -133,24 +133,24 @@ decode_text = msgspec.msgpack.Decoder(str).decode
 
 
 def account_key(service: int, card_token: str) -> str:
-    """The row of a stored-value account or coupon in table BALANCE."""
+    """Build the BALANCE table key of a stored-value account or coupon."""
     return f"{service}:{card_token}"
 
 
 def closing_key(terminal: str, service: int, close_number: int) -> str:
-    """The row of one close of one service in table CLOSING."""
+    """Build the CLOSING table key of one close of one service."""
     return f"{terminal}.{service}.{close_number:08d}"
 
 
 def claim_key(merchant: str, receipt_key: str) -> str:
-    """The row of a merchant's receipt in table CLAIM."""
+    """Build the CLAIM table key of a merchant's receipt."""
     return f"{merchant}/{receipt_key}"
 
 
 def replay_receipt(record: Record, fingerprint: bytes) -> Receipt | None:
-    """The stored answer, marked as replayed; None when the key was used with other content (C1).
+    """Return the stored receipt marked as replayed, or None if the fingerprint differs (C1).
 
-    A tombstone answers whatever comes under its key.
+    A tombstone is replayed for any fingerprint.
     """
     first = record.receipt
     if first.fingerprint == fingerprint or not record.type:
@@ -198,16 +198,16 @@ class WorkingSet:
     def __init__(self, storage: LedgerStorage, batch: Batch, index: int) -> None:
         """Read every row the commands can touch: one `get` a table."""
         keys: set[str] = set()
-        tills: set[str] = set()
+        terminals: set[str] = set()
         accounts: set[str] = set()
         claims: set[str] = set()
         for command in batch.commands:
             keys.add(command.key)
-            tills.add(command.terminal)
+            terminals.add(command.terminal)
             if command.original_key:
                 keys.add(command.original_key)
                 if command.type == _ADVICE:
-                    tills.add(terminal_of(command.original_key))
+                    terminals.add(terminal_of(command.original_key))
             if command.service in KEEPS_ACCOUNT:
                 accounts.add(account_key(command.service, command.card_token))
                 if command.type == _EARN:
@@ -215,20 +215,21 @@ class WorkingSet:
         self.records: dict[str, Record] = {
             key: decode_record(row) for key, row in storage.get(Table.RECORD, keys).items()
         }
-        self._tills: dict[str, TerminalTotals] = {
-            key: decode_terminal_totals(row) for key, row in storage.get(Table.TOTAL, tills).items()
+        self._totals: dict[str, TerminalTotals] = {
+            key: decode_terminal_totals(row)
+            for key, row in storage.get(Table.TOTAL, terminals).items()
         }
         self._accounts: dict[str, Account] = {}
         if accounts:
             for key, row in storage.get(Table.BALANCE, accounts).items():
                 self._accounts[key] = decode_account(row)
-        self._owners = read_texts(storage, Table.OWNER, tills if batch.log_format >= 4 else ())
+        self._owners = read_texts(storage, Table.OWNER, terminals if batch.log_format >= 4 else ())
         self._claims = read_texts(storage, Table.CLAIM, claims)
         self._changed_owners: set[str] = set()
         self._changed_claims: set[str] = set()
         self._changed_records: set[str] = set()
         self._changed_accounts: set[str] = set()
-        self._changed_tills: set[str] = set()
+        self._changed_totals: set[str] = set()
         self._closings: list[tuple[str, bytes]] = []
         self.index = index
         self.serial = index + batch.reference_offset
@@ -237,33 +238,36 @@ class WorkingSet:
         self.rrn = ""
         self.storage = storage  # for control commands, whose tables are not cached here
 
-    def keep(self, record: Record) -> None:
+    def put_record(self, record: Record) -> None:
         """Write a record under its receipt's key."""
         key = record.receipt.key
         self.records[key] = record
         self._changed_records.add(key)
 
-    def till(self, terminal: str) -> TerminalTotals:
+    def terminal_totals(self, terminal: str) -> TerminalTotals:
         """A terminal's open totals."""
-        till = self._tills.get(terminal)
-        if till is None:
-            till = self._tills[terminal] = {}
-        return till
+        by_service = self._totals.get(terminal)
+        if by_service is None:
+            by_service = self._totals[terminal] = {}
+        return by_service
 
-    def keep_line(self, terminal: str, line: OpenTotal) -> None:
-        """Write one service's line of a terminal."""
-        self.till(terminal)[line.service] = line
-        self._changed_tills.add(terminal)
+    def put_open_total(self, terminal: str, line: OpenTotal) -> None:
+        """Replace a terminal's open total for one service."""
+        self.terminal_totals(terminal)[line.service] = line
+        self._changed_totals.add(terminal)
 
     def is_foreign(self, terminal: str, merchant: str) -> bool:
         """Whether another merchant has open totals at this terminal."""
         return self._owners.get(terminal, merchant) != merchant and any(
-            line.count for line in self.till(terminal).values()
+            line.count for line in self.terminal_totals(terminal).values()
         )
 
     def book(self, terminal: str, merchant: str, line: OpenTotal) -> None:
-        """Write a line that `merchant` has added to. Requires that `is_foreign` is false."""
-        self.keep_line(terminal, line)
+        """Store an updated open total, and record `merchant` as the terminal's owner.
+
+        Requires that `is_foreign` is false.
+        """
+        self.put_open_total(terminal, line)
         if self.log_format >= 4 and self._owners.get(terminal) != merchant:
             self._owners[terminal] = merchant
             self._changed_owners.add(terminal)
@@ -272,7 +276,7 @@ class WorkingSet:
         """The key of the EARN that awarded a receipt's points afterwards, or ""."""
         return self._claims.get(claim_key(merchant, receipt_key), "")
 
-    def keep_claim(self, merchant: str, receipt_key: str, earn_key: str) -> None:
+    def put_claim(self, merchant: str, receipt_key: str, earn_key: str) -> None:
         """Mark a receipt as used by `earn_key`, or release it if that is empty."""
         key = claim_key(merchant, receipt_key)
         self._claims[key] = earn_key
@@ -282,22 +286,22 @@ class WorkingSet:
         """The account or coupon of a card token; a new one is empty."""
         return self._accounts.get(account_key(service, card_token), _EMPTY)
 
-    def keep_account(self, service: int, card_token: str, account: Account) -> None:
+    def put_account(self, service: int, card_token: str, account: Account) -> None:
         """Write the account or coupon of a card token."""
         key = account_key(service, card_token)
         self._accounts[key] = account
         self._changed_accounts.add(key)
 
-    def keep_closing(self, closing: Closing) -> None:
-        """Write one close of one service."""
+    def put_closing(self, closing: Closing) -> None:
+        """Store the final totals of one service at a daily close."""
         key = closing_key(closing.terminal, closing.total.service, closing.close_number)
         self._closings.append((key, encode(closing)))
 
     def write(self, storage: LedgerStorage) -> None:
-        """Put every changed row: one `put` a table, rows in order of key."""
+        """Write all changed rows to `storage`, with one sorted `put` per table."""
         changes: tuple[tuple[Table, Mapping[str, object], set[str]], ...] = (
             (Table.RECORD, self.records, self._changed_records),
-            (Table.TOTAL, self._tills, self._changed_tills),
+            (Table.TOTAL, self._totals, self._changed_totals),
             (Table.BALANCE, self._accounts, self._changed_accounts),
             (Table.OWNER, self._owners, self._changed_owners),
             (Table.CLAIM, self._claims, self._changed_claims),

@@ -21,7 +21,9 @@ from kessai_wire.validation import passes_luhn as passes_luhn
 from kessai_wire.values import Dcc
 
 
-def part(dcc: Dcc | None, whole_minor: int, before_minor: int, amount_minor: int) -> Dcc | None:
+def prorate_dcc(
+    dcc: Dcc | None, whole_minor: int, before_minor: int, amount_minor: int
+) -> Dcc | None:
     """The cardholder's share of a partial DCC capture or refund.
 
     The first n of `whole_minor` JPY map to the same fraction of the card amount, rounded down. A

@@ -74,7 +74,7 @@ class Window(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """The times at which the set of refused requests changes."""
         return (self.start_ms, *(stop.start_ms for stop in self.stops), self.end_ms)
 
-    def stops_it(self, act: Act, services: Collection[int], terminal: str, at_ms: int) -> bool:
+    def blocks(self, act: Act, services: Collection[int], terminal: str, at_ms: int) -> bool:
         """Is this act refused to this terminal, for any of these services?"""
         if not self.is_open(at_ms) or terminal.startswith(self.passes):
             return False
@@ -101,10 +101,10 @@ class Windows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def find(
         self, act: Act, services: Collection[int], terminal: str, at_ms: int
     ) -> tuple[Window, int] | None:
-        """The window that refuses this, and the first moment at which none does."""
+        """Return the window that blocks this operation and the time at which it resumes."""
         first: Window | None = None
         while stopping := [
-            each for each in self.windows if each.stops_it(act, services, terminal, at_ms)
+            each for each in self.windows if each.blocks(act, services, terminal, at_ms)
         ]:
             first = first or stopping[0]
             at_ms = max(each.end_ms for each in stopping)
@@ -171,7 +171,7 @@ def stored(rows: LedgerStorage) -> Windows:
 
 
 def store(ledger: WorkingSet, command: Command) -> None:
-    """Apply an `order`. The history lets a notifier that was down catch up on every change."""
+    """Store a new window schedule and its history row, which notifiers use to catch up."""
     text = command.memo.encode()
     ledger.storage.put(Table.WINDOWS, [(WINDOWS_KEY, text)])
     if ledger.log_format >= 4:
@@ -190,7 +190,7 @@ def order(windows: Windows) -> Command:
 
 
 def edge(at_ms: int) -> Command:
-    """The command that logs the start of a window or stop, or the end of a window, at `at_ms`.
+    """Build the control command that logs a window boundary (a start or an end) at `at_ms`.
 
     No later entry has an earlier timestamp, however slow the next leader's clock is.
     """
@@ -231,22 +231,24 @@ def within_hours(
     """Wrap `admit` to reject what a service window blocks. Replays still get their receipt."""
 
     def admit_at(commands: Sequence[Command], stamp_ms: int) -> list[Answer]:
+        """Admit the commands, and refuse those that a service window blocks at `stamp_ms`."""
         answers, now = admit(commands), windows()
         if not now.open_at(stamp_ms):
             return answers
         return [
             answer
             if isinstance(answer, Receipt)
-            else (_judge(now, command, stamp_ms, contracts) or answer)
+            else (_window_refusal(now, command, stamp_ms, contracts) or answer)
             for command, answer in zip(commands, answers, strict=True)
         ]
 
     return admit_at
 
 
-def _judge(
+def _window_refusal(
     windows: Windows, command: Command, stamp_ms: int, contracts: Contracts
 ) -> Refusal | None:
+    """Return the refusal if a service window blocks this command, or else None."""
     if command.type == Type.CLOSE:
         held = contracts(command.merchant)
         return refused(windows, Act.CLOSE, command.service, command.terminal, stamp_ms, held)
@@ -277,10 +279,10 @@ def refused(
     name, name_ja = "the close of all services", "一括日計"
     fallback, fallback_ja = "retry after the service window", "再開後にもう一度操作してください"
     if service:
-        words = WORDINGS[Service(service)]
-        name, name_ja = words.name, words.name_ja
+        wording = WORDINGS[Service(service)]
+        name, name_ja = wording.name, wording.name_ja
         if act is Act.PAY:
-            fallback, fallback_ja = words.fallback, words.fallback_ja
+            fallback, fallback_ja = wording.fallback, wording.fallback_ja
     return Refusal(
         RefusalKind.SERVICE_RESTRICTED,
         "",

@@ -61,6 +61,7 @@ class Work:
     def _admit(
         self, rows: LedgerStorage, registry: RegistryView, stamp_ms: int, log_format: int
     ) -> list[Answer]:
+        """Run the admission checks: log format, contracts, offered services and windows."""
         supported = supported_only(lambda: log_format, partial(admit, rows))
         offered = offered_only(
             self.site, self.services, contracted_only(lambda: registry, supported)
@@ -69,7 +70,7 @@ class Work:
         return admit_at(self.commands, stamp_ms)
 
     def _defer_dependent(self, answers: list[Answer]) -> list[Answer]:
-        """Leave to apply the rejections that another command of the batch may invalidate (C5)."""
+        """Defer to apply any refusal that another command in the batch may invalidate (C5)."""
         doubtful = [
             position
             for position, answer in enumerate(answers)

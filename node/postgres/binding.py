@@ -91,20 +91,21 @@ class HighWaterMark:
         if self._file and due and (self._saving is None or self._saving.done()):
             self._saved_index, self._save_at_ms = self._index, steady_ms() + SAVE_EVERY_MS
             text, loop = f"{cluster_id} {self._index}", asyncio.get_running_loop()
-            self._saving = loop.run_in_executor(None, _try_write, self._file, text)
+            self._saving = loop.run_in_executor(None, _try_write_durably, self._file, text)
 
 
 def bind(folder: Path, cluster_id: str) -> None:
     """Let the node of this data directory serve only that ledger. Raises `OSError`."""
-    _write(folder / LEDGER_ID_FILE, cluster_id)
+    _write_durably(folder / LEDGER_ID_FILE, cluster_id)
 
 
-def _try_write(path: Path, line: str) -> None:
+def _try_write_durably(path: Path, line: str) -> None:
     with suppress(OSError):  # a full disk must not stop payments
-        _write(path, line)
+        _write_durably(path, line)
 
 
-def _write(path: Path, line: str) -> None:
+def _write_durably(path: Path, line: str) -> None:
+    """Atomically replace a file with one line, and sync it."""
     part = path.with_suffix(".part")
     with part.open("w") as file:
         print(line, file=file, flush=True)

@@ -26,11 +26,11 @@ class LedgerClock:
     def set_reference(self, now_ms: int) -> None:
         """Take `now_ms` as the current time, from which the monotonic clock continues."""
         self.has_reference = True
-        self._source.heard(now_ms)
+        self._source.observe_leader(now_ms)
 
     def limit(self, proposed_ms: int, last_stamp_ms: int) -> int:
         """The timestamp for a batch: `proposed_ms`, unless that has jumped ahead."""
         self._proposed_ms = proposed_ms
-        self._source.heard(last_stamp_ms)
+        self._source.observe_leader(last_stamp_ms)
         self._source.last_ms = last_stamp_ms  # the ledger's order counts, also after a restore
         return self._source.next()

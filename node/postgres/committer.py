@@ -91,12 +91,13 @@ class Committer(CommandQueue):
         self._has_work = asyncio.Event()
 
     def submit(self, command: Command) -> asyncio.Future[Answer]:
+        """Queue a command. Raises `StorageDown` while the database is unusable."""
         if self.problem:
             raise _unavailable()
         return super().submit(command)
 
     def fetch(self, read: Read = lambda rows, stamp_ms: None) -> asyncio.Future[Transaction]:
-        """A later, committed transaction. It has the windows and the rows that `read` needs."""
+        """Queue a read, and return a future of the committed transaction that has its rows."""
         if self.problem:
             raise _unavailable()
         if len(self._reads) >= MAX_WAITING_READS:
@@ -128,17 +129,19 @@ class Committer(CommandQueue):
             self._writer.close()
 
     def _prepare(self, batch: Batch) -> None:
+        """Hand a batch to the commit loop."""
         self._batch = batch
         self._has_work.set()
 
     async def _commit_next(self) -> None:
+        """Commit the waiting batch and reads, or an empty heartbeat, and resolve their callers."""
         batch, self._batch = self._batch or Batch([]), None
         reads = list(islice(self._reads, self.limits.batch_commands))
         parts = deque([_Calls(batch.pending, reads)])
         while parts:
             calls, started = parts.popleft(), self._loop.time()
             try:
-                transaction = await self._writer.commit(self._work(calls))
+                transaction = await self._writer.commit(self._build_work(calls))
             except BaseException as problem:
                 if isinstance(problem, DataDamaged) and calls:
                     self._isolate(calls, problem, parts)
@@ -152,11 +155,11 @@ class Committer(CommandQueue):
             if batch.pending and not parts:
                 self.on_batch(len(batch.pending))
                 self._complete(Batch(calls.pending, batch.started_at), transaction.answers)
-                self._pump_soon()
+                self._schedule_batching()
             else:
                 for pending, answer in zip(calls.pending, transaction.answers, strict=True):
                     self._forget(pending)
-                    pending.answer(answer)
+                    pending.resolve(answer)
             for _, future in calls.reads:
                 if not future.done():
                     future.set_result(transaction)
@@ -164,7 +167,7 @@ class Committer(CommandQueue):
         for _ in reads:
             self._reads.popleft()
 
-    def _work(self, calls: _Calls) -> Work:
+    def _build_work(self, calls: _Calls) -> Work:
         return Work(
             [pending.command for pending in calls.pending],
             [read for read, future in calls.reads if not future.done()],
@@ -173,7 +176,7 @@ class Committer(CommandQueue):
         )
 
     def _isolate(self, calls: _Calls, damage: DataDamaged, parts: deque[_Calls]) -> None:
-        """Queue the calls again in smaller parts, or fail the only one.
+        """After a damage error, retry the calls in smaller groups, or fail a single call.
 
         The last part of a batch must commit. If even an empty one cannot, the damage is in a row
         that every transaction reads, and the node stops serving.
@@ -190,6 +193,7 @@ class Committer(CommandQueue):
             parts.append(_Calls())
 
     def _reject_all(self, problem: str) -> None:
+        """Fail every queued command and read, and reject new ones because of `problem`."""
         self.problem = problem
         for batch in (self._batch or Batch([]), Batch(list(self._waiting))):
             self._fail(batch, _unavailable)
@@ -198,4 +202,4 @@ class Committer(CommandQueue):
                 future.set_exception(_unavailable())
         self._waiting.clear()
         self._reads.clear()
-        self._batch, self._under_way = None, 0
+        self._batch, self._batches_in_flight = None, 0

@@ -76,7 +76,7 @@ def with_defaults(dsn: str, *, primary: bool = True) -> str:
     if primary:
         options["target_session_attrs"] = "read-write"
     hosts = options.get("hostaddr") or options.get("host") or os.environ.get("PGHOST", "")
-    if not all(map(_is_local, hosts.split(","))) and "PGSSLMODE" not in os.environ:
+    if not all(map(_is_local_host, hosts.split(","))) and "PGSSLMODE" not in os.environ:
         options.setdefault("sslmode", "verify-full")
     return make_conninfo("", **options)
 
@@ -84,7 +84,7 @@ def with_defaults(dsn: str, *, primary: bool = True) -> str:
 def check_encryption(info: psycopg.ConnectionInfo) -> None:
     """Refuse opportunistic TLS to a remote server, which a service file gets by default."""
     mode = info.get_parameters().get("sslmode", "prefer")
-    if mode in ("allow", "prefer") and not _is_local(info.hostaddr):
+    if mode in ("allow", "prefer") and not _is_local_host(info.hostaddr):
         raise DatabaseError(
             f"sslmode={mode} does not protect the connection to {info.host}: "
             "set sslmode=verify-full and sslrootcert"
@@ -97,7 +97,7 @@ def route_of(info: psycopg.ConnectionInfo) -> dict[str, str]:
     return {"host": info.host, "hostaddr": info.hostaddr, "port": str(info.port), "sslmode": mode}
 
 
-def _is_local(host: str) -> bool:
+def _is_local_host(host: str) -> bool:
     try:
         return ip_address(host).is_loopback
     except ValueError:
@@ -156,7 +156,7 @@ def database_errors() -> Iterator[None]:
 
 
 def no_server_error(dsn: str, search: ServerSearch) -> DatabaseError:
-    """The error for a search that has passed over every candidate."""
+    """Build the error that explains why none of a DSN's servers could be used."""
     causes = search.summary()
     if "no password supplied" in causes:
         causes = f"{_password_problem(dsn)}: {causes}"
@@ -175,13 +175,13 @@ def _find_server(dsn: str, primary: bool) -> Connection:
     search = ServerSearch(with_defaults(dsn, primary=primary))
     for candidate in search.candidates(conninfo_attempts(search.options)):
         try:
-            return _open(candidate, search.timeout_s)
+            return _connect_to_candidate(candidate, search.timeout_s)
         except (psycopg.Error, DatabaseError) as problem:
             search.pass_over(candidate, problem)
     raise no_server_error(dsn, search)
 
 
-def _open(candidate: Candidate, timeout_s: float) -> Connection:
+def _connect_to_candidate(candidate: Candidate, timeout_s: float) -> Connection:
     connection = psycopg.connect(candidate.conninfo, autocommit=True)
     try:
         check_encryption(connection.info)
@@ -206,12 +206,12 @@ def _deadline(connection: Connection, timeout_s: float) -> Iterator[threading.Ev
     expired = threading.Event()
     with socket.socket(fileno=os.dup(connection.fileno())) as line:
 
-        def abandon() -> None:
+        def shut_down_socket() -> None:
             expired.set()
             with suppress(OSError):
                 line.shutdown(socket.SHUT_RDWR)
 
-        timer = threading.Timer(timeout_s, abandon)
+        timer = threading.Timer(timeout_s, shut_down_socket)
         timer.start()
         try:
             yield expired
@@ -231,6 +231,7 @@ def confirmed_commit(connection: Connection, timeout_s: float) -> Iterator[None]
     doubts: list[str] = []
 
     def on_notice(notice: psycopg.errors.Diagnostic) -> None:
+        """Record a server warning that leaves the commit in doubt."""
         if leaves_commit_in_doubt(notice):
             doubts.append(describe(notice))
 

@@ -47,10 +47,10 @@ def naming_damage(fetched: Mapping[Table, Mapping[str, bytes]]) -> Iterator[None
             for table, rows in fetched.items()
             for key in unreadable_keys(table, rows.items())
         ]
-        names = ", ".join(_name(*row) for row in damaged[:3]) or type(problem).__name__
+        names = ", ".join(_redacted_row_name(*row) for row in damaged[:3]) or type(problem).__name__
         raise DataDamaged(f"a ledger row is damaged: {names}", damaged) from problem
 
 
-def _name(table: Table, key: str) -> str:
-    """An account's key contains its card token, which must not reach events and alarms."""
+def _redacted_row_name(table: Table, key: str) -> str:
+    """Name a row for events and alarms, hiding the card token in an account's key."""
     return f"{table} ...{key[-4:]}" if table is Table.BALANCE else f"{table} {key}"

@@ -118,7 +118,10 @@ def missing_standbys(server: ServerSettings, reached: Iterable[str]) -> set[str]
 
 
 def _replication_problem(setting: str, copies_min: int) -> str:
-    """If a commit can choose among standbys, promoting one does not fence the old primary."""
+    """Explain why `synchronous_standby_names` would not survive a failover, or return "".
+
+    If a commit can choose among standbys, promoting one does not fence the old primary.
+    """
     awaited, names = parse_standbys(setting)
     if "*" in names:
         return "name each synchronous standby (Patroni sets * while it has none)"

@@ -22,12 +22,12 @@ from kessai_wire.control_pb2 import (
 from node.api.shedding import AdmissionQueue
 from node.command_queue import Answer
 from node.engine import (
-    COURSE_ENTRIES,
+    RECENT_BATCHES_KEPT,
     AuditUnavailable,
     InquiryResult,
     Overloaded,
     StorageDown,
-    course_reply,
+    recent_batches_reply,
 )
 from node.ledger import apply, windows
 from node.ledger.admission import Refusal
@@ -78,7 +78,7 @@ class PostgresLedger:
         self._last: Transaction | None = None
         self._reported: deque[str] = deque(maxlen=16)  # the problems of the current outage
         self._settled = 0
-        self._course: deque[tuple[int, int, int]] = deque(maxlen=COURSE_ENTRIES)
+        self._recent_batches: deque[tuple[int, int, int]] = deque(maxlen=RECENT_BATCHES_KEPT)
         self._edge_ms = 0
         self._audits: dict[object, int] = {}
 
@@ -91,18 +91,23 @@ class PostgresLedger:
         return seen.rows.get(table, storable)
 
     async def inquire(self, key: str) -> InquiryResult:
-        await self.committer.settled(key)  # what is in flight here must not be denied (C5)
+        """Look up an idempotency key in a committed transaction."""
+        await self.committer.wait_for_key(key)  # what is in flight here must not be denied (C5)
         seen = await self.committer.fetch(lambda rows, _: apply.inquire(rows, key))
         return InquiryResult(self._decode(seen, lambda: apply.inquire(seen.rows, key)), seen.index)
 
     async def interim(self, terminal: str, service: int) -> apply.Interim | Refusal:
-        def read(rows: LedgerStorage, stamp_ms: int, index: int = 0) -> apply.Interim | Refusal:
+        """Return a terminal's totals since its last close, unless a window blocks the read."""
+
+        def read_totals(
+            rows: LedgerStorage, stamp_ms: int, index: int = 0
+        ) -> apply.Interim | Refusal:
             return interim_refusal(rows, terminal, service, stamp_ms) or apply.Interim(
                 apply.interim(rows, terminal, service), index, stamp_ms, apply.owner(rows, terminal)
             )
 
-        seen = await self.committer.fetch(read)
-        return self._decode(seen, lambda: read(seen.rows, seen.stamp_ms, seen.index))
+        seen = await self.committer.fetch(read_totals)
+        return self._decode(seen, lambda: read_totals(seen.rows, seen.stamp_ms, seen.index))
 
     def _decode(self, seen: Transaction, read: Callable[[], T]) -> T:
         """Run a read on a transaction's rows. Raises `StorageDown` if one is damaged."""
@@ -119,6 +124,7 @@ class PostgresLedger:
         return WindowsReply(windows=text, now_ms=seen.stamp_ms, refused=refused)
 
     async def order_windows(self, text: bytes) -> WindowsReply:
+        """Replace the service windows, or reply with the reason for rejecting them."""
         try:
             wanted = windows.decode_windows(text)
         except msgspec.MsgspecError as problem:
@@ -146,12 +152,13 @@ class PostgresLedger:
     async def _log_format(self) -> int:
         return (await self.committer.fetch()).meta.log_format
 
-    async def course(self, after_index: int) -> CourseReply:
-        return course_reply(self._course, after_index, self.waits())
+    async def recent_batches(self, after_index: int) -> CourseReply:
+        """Return statistics of the recent batches after an index, and the latency histogram."""
+        return recent_batches_reply(self._recent_batches, after_index, self.waits())
 
     async def audit(self, at_index: int, incremental: bool = False) -> AuditReply:
-        """Always a full audit, since there is no log that lists the recent changes."""
-        _require_current(at_index)
+        """Run a full audit in a child process. This engine has no incremental audit."""
+        _reject_historical_index(at_index)
         node = self._settings.node
         job = snapshot_worker.run("audit", self._writer.primary_dsn, node)
         self._audits[job] = 0
@@ -167,7 +174,8 @@ class PostgresLedger:
         raise StorageDown("the audit process exited without a report")
 
     async def export(self, at_index: int) -> AsyncIterator[list[str]]:
-        _require_current(at_index)
+        """Stream the current ledger as chunks of JSON lines, from a child process."""
+        _reject_historical_index(at_index)
         job = snapshot_worker.run("export", self._writer.primary_dsn, self._settings.node)
         async with aclosing(job):
             async for message in job:
@@ -193,11 +201,11 @@ class PostgresLedger:
         for code, message in self._alarms.active():
             status.database_alarms.add(code=code, message=message)
         if self._last is not None:
-            self._describe_database(status, self._last)
+            self._add_database_status(status, self._last)
         self.extend_status(status)
         return status
 
-    def _describe_database(self, status: NodeStatus, last: Transaction) -> None:
+    def _add_database_status(self, status: NodeStatus, last: Transaction) -> None:
         status.cluster_id = last.meta.cluster_id
         status.log_format = last.meta.log_format
         status.schema_version = last.meta.schema_version
@@ -211,6 +219,7 @@ class PostgresLedger:
             status.open_windows.extend(windows.stored(last.rows).open_at(last.stamp_ms))
 
     def _on_failure(self, problem: str) -> None:
+        """Count a database failure, and log each distinct problem of an outage once."""
         self.metrics.failures += 1
         self._edge_ms = 0  # its marker may have been lost
         if problem not in self._reported:
@@ -218,6 +227,7 @@ class PostgresLedger:
             self._record("database", f"not serving: {problem}")
 
     def _on_commit(self, transaction: Transaction, seconds: float) -> None:
+        """Update metrics, recent batches and window events after a committed transaction."""
         self.metrics.transactions.observe(seconds)
         resumed, self._last = self._last is None or bool(self._reported), transaction
         if resumed:
@@ -227,7 +237,7 @@ class PostgresLedger:
         applied = [a for a in transaction.answers if isinstance(a, Receipt) and not a.replayed]
         if applied:
             self._settled += len(applied)
-            self._course.append((transaction.index, transaction.stamp_ms, len(applied)))
+            self._recent_batches.append((transaction.index, transaction.stamp_ms, len(applied)))
             if self.stages:  # the rules run before the commit here
                 commit_s = self._writer.last_commit_s
                 apply_s = self._writer.last_prepare_s
@@ -237,17 +247,17 @@ class PostgresLedger:
             changed = Table.WINDOWS in transaction.rows.changed
             for kind, detail in windows.order_events(schedule, applied[0].key, changed=changed):
                 self._record(kind, detail)
-        self._mark_edge(schedule.last_edge_ms(transaction.stamp_ms))
+        self._log_window_boundary(schedule.last_edge_ms(transaction.stamp_ms))
 
-    def _mark_edge(self, edge_ms: int) -> None:
-        """Record that a window began or ended. All nodes try, and all but one get a replay."""
+    def _log_window_boundary(self, edge_ms: int) -> None:
+        """Log that a window began or ended. All nodes try, and all but one get a replay."""
         if edge_ms > self._edge_ms:
             with suppress(Overloaded):  # retried after the next commit
                 self.submit(windows.edge(edge_ms)).add_done_callback(asyncio.Future.exception)
                 self._edge_ms = edge_ms
 
 
-def _require_current(at_index: int) -> None:
+def _reject_historical_index(at_index: int) -> None:
     if at_index:
         raise AuditUnavailable(
             "the PostgreSQL engine reads only the current ledger: omit the index"

@@ -20,6 +20,7 @@ class DatabaseMetrics(Collector):
         self._status = status
 
     def collect(self) -> Iterable[Metric]:
+        """Yield the transaction, failure, standby and index usage metrics."""
         status = self._status()
         yield self.transactions.family(
             "kessai_database_transaction_seconds", "Time from BEGIN to the confirmed commit"

@@ -56,13 +56,16 @@ def import_ledger(
             stamp_ms = ledger.meta.prune_stamp_ms
             copied = transfer.load(dsn, cluster, ledger, configuration.log_format, stamp_ms)
         for folder in folders.values():
-            _set_aside(folder, ledger.meta.cluster_id)
+            _mark_disk_imported(folder, ledger.meta.cluster_id)
     transfer.finish(dsn, ledger.meta.cluster_id, ledger.last.index)
     return Moved(ledger.last.index, copied.hex())
 
 
 def _find_disk(folder: Path, replica: ReplicaId, resuming: bool) -> tuple[Path, Entry]:
-    """A disk that was set aside is stale, unless the import that did so never finished."""
+    """Find an in-sync replica's disk directory, and return it with its last log entry.
+
+    A disk that was set aside is stale, unless the import that did so never finished.
+    """
     for disk in (*folder.glob(DISK), *(folder.glob(f"{IMPORTED}*") if resuming else ())):
         recovered = offline.inspect_disk(disk)
         if recovered.meta.disk_id == replica.disk:
@@ -70,7 +73,8 @@ def _find_disk(folder: Path, replica: ReplicaId, resuming: bool) -> tuple[Path, 
     raise StoreRefused(folder, f"the in-sync disk {replica} is missing, or was already imported")
 
 
-def _set_aside(folder: Path, cluster_id: str) -> None:
+def _mark_disk_imported(folder: Path, cluster_id: str) -> None:
+    """Bind a data directory to the imported ledger, and rename its disk to `imported-*`."""
     with refusing(folder, "cannot set the disk aside"):
         if (folder / DISK).exists():
             bind(folder, cluster_id)
@@ -95,13 +99,13 @@ def dump_ledger(dsn: str, cluster: str, file: Path, *, retire: bool = False) -> 
                     with snapshot_on(connection) as snapshot:  # fail while payments continue
                         _require_intact(snapshot, cluster)
                     schema.retire(connection, cluster)
-                moved = _write(connection, cluster, part)
+                moved = _write_dump(connection, cluster, part)
             part.rename(file)
         sync_folder(file.parent)
     return moved
 
 
-def _write(connection: Connection, cluster: str, file: Path) -> Moved:
+def _write_dump(connection: Connection, cluster: str, file: Path) -> Moved:
     with snapshot_on(connection) as snapshot:
         _require_intact(snapshot, cluster)
         ledger = snapshot.frozen(digest(snapshot), snapshot.highest_index())
@@ -110,7 +114,10 @@ def _write(connection: Connection, cluster: str, file: Path) -> Moved:
 
 
 def _require_intact(snapshot: Snapshot, cluster: str) -> None:
-    """A dump gives every row a new checksum, so replicas would trust a damaged one."""
+    """Raise `DatabaseError` unless the ledger is this cluster's and passes its audit.
+
+    A dump gives every row a new checksum, so replicas would trust a damaged one.
+    """
     snapshot.meta.check_owner(cluster)
     if snapshot.meta.state != "retired":
         snapshot.meta.check_ready()

@@ -52,7 +52,7 @@ def to_payment(key: str, value: bytes) -> Payment:
         key,
         record.merchant,
         terminal,
-        _date(business_date),
+        _iso_date(business_date),
         _SERVICES.get(record.service),
         record.brand or None,
         _TYPES.get(record.type),
@@ -63,13 +63,13 @@ def to_payment(key: str, value: bytes) -> Payment:
         record.refunded_minor,
         record.original_key or None,
         receipt.rrn,
-        _timestamp(receipt.settled_at_ms),
+        _iso_timestamp(receipt.settled_at_ms),
         "\\x" + value.hex(),
     )
 
 
 @lru_cache(maxsize=64)
-def _date(digits: str) -> str | None:
+def _iso_date(digits: str) -> str | None:
     try:
         return date.fromisoformat(digits).isoformat()
     except ValueError:  # a reversal can leave a tombstone under any eight digits
@@ -77,5 +77,5 @@ def _date(digits: str) -> str | None:
 
 
 @lru_cache(maxsize=64)
-def _timestamp(stamp_ms: int) -> str:
+def _iso_timestamp(stamp_ms: int) -> str:
     return (_EPOCH + timedelta(milliseconds=stamp_ms)).isoformat()

@@ -26,6 +26,7 @@ class Position(ServerSettings, frozen=True):
 
     @property
     def marker(self) -> Marker:
+        """The decoded record of the last index skip."""
         return Marker.decode(self.encoded_marker)
 
     @property
@@ -34,7 +35,7 @@ class Position(ServerSettings, frozen=True):
         return max(self.last_index, self.marker.floor)
 
     def stamp_ms(self, node_clock_ms: int) -> int:
-        """The database's time, but never an earlier one, nor one far ahead of the node's (C3)."""
+        """Return the database's time, clamped between the last timestamp and the node's (C3)."""
         return max(self.last_stamp_ms, min(self.clock_ms, node_clock_ms + MAX_CLOCK_AHEAD_MS))
 
     def may_be_restored(self, highest_seen: int) -> bool:
@@ -42,7 +43,10 @@ class Position(ServerSettings, frozen=True):
         return self.marker.incarnation != self.incarnation or highest_seen > self.highest_index
 
     def next_marker(self, highest_seen: int, node_clock_ms: int) -> Marker:
-        """The skip that makes a restored database safe. Repeating it does not skip twice."""
+        """Return the index skip that keeps a restored database from repeating RRNs.
+
+        Repeating the call does not skip twice.
+        """
         now_ms = max(self.clock_ms, node_clock_ms)
         age_ms = now_ms - (self.last_stamp_ms or self.marker.written_ms or now_ms)
         floor = next_floor(self.highest_index, highest_seen, age_ms)

@@ -71,8 +71,9 @@ class PostgresNode:
         return 0
 
     async def _start(self) -> None:
+        """Start the engine, the servers and the background tasks."""
         settings, tls = self._settings, self._tls
-        engine = PostgresLedger(settings, self._database, self._record)
+        engine = PostgresLedger(settings, self._database, self._log_event)
         await asyncio.to_thread(Path(settings.folder).mkdir, 0o700, parents=True, exist_ok=True)
         self._connect_etcd()
         metrics = Metrics(
@@ -98,7 +99,7 @@ class PostgresNode:
             await server.start()
             self._cleanup.push_async_callback(server.stop, DRAIN_S)
         http.serve(metrics, engine.status, settings.bound(settings.metrics)[0], tls)
-        self._spawn(report_overload(engine.admission, self._record))
+        self._spawn(report_overload(engine.admission, self._log_event))
         self._spawn(self._publish_liveness())
         self._log.write("started", "PostgreSQL engine")
 
@@ -114,13 +115,17 @@ class PostgresNode:
         etcd = EtcdClient(settings.etcd, deadline_ms, self._tls, settings.external_etcd)
         self._cleanup.push_async_callback(etcd.close)
         self._recorder = EventRecorder(etcd, self._keys, settings.node, settings.site, wall_ms)
-        for work in (etcd.run_health_checks(), self._recorder.run(), self._check_etcd(etcd)):
+        for work in (
+            etcd.run_health_checks(),
+            self._recorder.run(),
+            self._poll_etcd_reachability(etcd),
+        ):
             self._spawn(work)
         if revocations is not None:
             self._spawn(Watcher(etcd, prefix, revocations.deliver, deadline_ms).run())
         self._cleanup.push_async_callback(self._recorder.flush)
 
-    def _record(self, kind: str, detail: str) -> None:
+    def _log_event(self, kind: str, detail: str) -> None:
         self._log.write(kind, detail)
         if self._recorder is not None:
             self._recorder.record(kind, detail)
@@ -135,12 +140,13 @@ class PostgresNode:
             await asyncio.sleep(ETCD_CHECK_S)
 
     async def _publish_liveness(self) -> None:
+        """Touch the liveness file periodically."""
         while True:
             await touch_alive(self._settings)
             await asyncio.sleep(ALIVE_S)
 
     def _spawn(self, work: Coroutine[Any, Any, object]) -> None:
-        """Run `work` until everything that was started after it has stopped."""
+        """Start a background task, which is cancelled in reverse start order at shutdown."""
         task = asyncio.create_task(work)
         self._tasks.append(task)
         self._cleanup.push_async_callback(asyncio.wait, [task])

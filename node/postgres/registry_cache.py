@@ -23,10 +23,13 @@ class RegistryCache:
     def view(self, rows: TransactionRows) -> RegistryView:
         """The registry as of `rows`. Its lookups may raise `RowsMissing`."""
         self._rows = rows
-        self._view = self._view.refreshed() if self._view else RegistryView(self._read)
+        self._view = (
+            self._view.refreshed() if self._view else RegistryView(self._read_or_require_refetch)
+        )
         return self._view
 
-    def _read(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
+    def _read_or_require_refetch(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
+        """Read registry rows. Raises `RowsMissing` if the transaction has not fetched them."""
         found = self._rows.get(table, keys)
         if not self._rows.is_complete:
             raise RowsMissing  # the view would cache an unfetched shard as empty

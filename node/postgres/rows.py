@@ -36,28 +36,33 @@ class TransactionRows:
             self.fetched[table][key] = value
 
     def get(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
-        self._require(table, keys)
+        """Return fetched or changed rows, and add any missing keys to the footprint."""
+        self._extend_footprint(table, keys)
         layers = (self.fetched[table], self.changed.get(table))
         return {key: rows[key] for rows in layers if rows for key in keys if key in rows}
 
     def put(self, table: Table, rows: Sequence[tuple[str, bytes]]) -> None:
+        """Buffer changed rows, and add the locks that they need to the footprint."""
         if table not in GUARDS:
             self._require_exclusive()
         elif table is Table.CLOSING:  # always a new row, whose key is not known in advance
-            self._require(Table.TOTAL, [terminal_of(key) for key, _ in rows])
+            self._extend_footprint(Table.TOTAL, [terminal_of(key) for key, _ in rows])
         else:
-            self._require(table, [key for key, _ in rows])
+            self._extend_footprint(table, [key for key, _ in rows])
         self.changed[table].update(rows)
 
     def scan(self, table: Table) -> Iterator[tuple[str, bytes]]:
+        """Raise `TypeError`, because a transaction reads only by key."""
         raise TypeError("a transaction reads only by key: use a snapshot")
 
-    def _require(self, table: Table, keys: Collection[str]) -> None:
+    def _extend_footprint(self, table: Table, keys: Collection[str]) -> None:
+        """Add keys to the footprint, and mark the transaction incomplete if any was missing."""
         covered = self._footprint.keys[table]
         if not covered.issuperset(keys):
             covered.update(keys)
             self.is_complete = False
 
     def _require_exclusive(self) -> None:
+        """Mark the transaction as needing the exclusive ledger lock."""
         self.is_complete &= self._footprint.exclusive
         self._footprint.exclusive = True

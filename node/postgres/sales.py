@@ -14,17 +14,17 @@ from node.storage.sales import MerchantDay
 
 @contextmanager
 def open_day(dsn: str, merchant: str, day: int) -> Iterator[MerchantDay]:
-    """An `OpenDay`, once `dsn` is bound. Raises `DatabaseError`."""
+    """Open a merchant's business day on a standby or the primary. Raises `DatabaseError`."""
     with ExitStack() as opened:
 
-        def snapshot_of(server: str) -> Snapshot:
+        def open_snapshot_on(server: str) -> Snapshot:
             return opened.enter_context(
                 open_snapshot(make_conninfo(dsn, target_session_attrs=server))
             )
 
-        snapshot = snapshot_of("prefer-standby")
+        snapshot = open_snapshot_on("prefer-standby")
         if snapshot.is_disconnected():
             with suppress(DatabaseError):  # old figures with their time are better than none
-                snapshot = snapshot_of("primary")
+                snapshot = open_snapshot_on("primary")
         records = opened.enter_context(closing(snapshot.payments_of(merchant, day)))
         yield MerchantDay(snapshot, snapshot.stamp_ms, records)

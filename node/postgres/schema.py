@@ -67,7 +67,7 @@ class DatabaseMeta(_Version, frozen=True):
 
 def decode_meta(text: bytes | str) -> DatabaseMeta:
     """Decode the result of `READ_META`. Raises `DatabaseError` if this release cannot use it."""
-    if (version := _known_version(text)) < len(MIGRATIONS):
+    if (version := _supported_schema_version(text)) < len(MIGRATIONS):
         raise DatabaseError(
             f"the database has schema version {version}, and this release needs "
             f"{len(MIGRATIONS)}: run `kessai init` to migrate it"
@@ -81,7 +81,7 @@ def decode_meta(text: bytes | str) -> DatabaseMeta:
     return meta
 
 
-def _known_version(text: bytes | str) -> int:
+def _supported_schema_version(text: bytes | str) -> int:
     try:
         version = msgspec.json.decode(text, type=_Version).schema_version
     except msgspec.MsgspecError:
@@ -94,7 +94,7 @@ def _known_version(text: bytes | str) -> int:
     return version
 
 
-def _meta_text(connection: Connection) -> str | None:
+def _read_meta_json(connection: Connection) -> str | None:
     if connection.execute(HAS_META).fetchone() != (True,):
         return None
     row = connection.execute(READ_META).fetchone()
@@ -103,7 +103,7 @@ def _meta_text(connection: Connection) -> str | None:
 
 def read_meta(connection: Connection) -> DatabaseMeta:
     """The `meta` row. Raises `DatabaseError` if the schema is missing or of another version."""
-    if (text := _meta_text(connection)) is None:
+    if (text := _read_meta_json(connection)) is None:
         raise DatabaseError(NOT_INITIALISED)
     return decode_meta(text)
 
@@ -115,12 +115,13 @@ def exclusive_transaction(dsn: str, patience_s: int = 0) -> Iterator[Connection]
     The server ends it if the caller is silent for `IDLE_S`, so that payments can resume. A bulk
     load passes a longer `patience_s`, which also gives the standbys time to receive it.
     """
-    with connect(dsn) as connection, _exclusively(connection, patience_s):
+    with connect(dsn) as connection, _with_exclusive_lock(connection, patience_s):
         yield connection
 
 
 @contextmanager
-def _exclusively(connection: Connection, patience_s: int = 0) -> Iterator[None]:
+def _with_exclusive_lock(connection: Connection, patience_s: int = 0) -> Iterator[None]:
+    """Run a transaction under the exclusive ledger lock, and confirm its commit."""
     with ExitStack() as around_commit, connection.transaction():
         connection.execute(b"SET LOCAL lock_timeout = '%ds'" % WAIT_S)
         idle_s = max(IDLE_S, patience_s)
@@ -141,8 +142,8 @@ def initialise(dsn: str, cluster: str) -> str:
 
 def migrate(connection: Connection, cluster: str) -> DatabaseMeta:
     """Apply the missing migrations. Requires an `exclusive_transaction`."""
-    text = _meta_text(connection)
-    version = 0 if text is None else _known_version(text)
+    text = _read_meta_json(connection)
+    version = 0 if text is None else _supported_schema_version(text)
     # IF NOT EXISTS would need the CREATE privilege even if an administrator has made the schema.
     if connection.execute("SELECT to_regnamespace('kessai')").fetchone() == (None,):
         connection.execute("CREATE SCHEMA kessai")
@@ -171,7 +172,7 @@ def start_numbering(connection: Connection, index: int) -> None:
 
 def retire(connection: Connection, cluster: str) -> None:
     """Stop the payments of `cluster` on all nodes. Raises `DatabaseError`."""
-    with _exclusively(connection):
+    with _with_exclusive_lock(connection):
         read_meta(connection).check_owner(cluster)
         # A repetition writes too, so that it also waits for the standbys.
         connection.execute("UPDATE meta SET state = 'retired' WHERE state <> 'importing'")

@@ -98,7 +98,7 @@ class ServerSearch:
 
 
 def _effective_options(conninfo: str) -> ConnDict:
-    """The options, with the servers that a service file or the environment supplies.
+    """Return the DSN's options, including those from a service file or the environment.
 
     psycopg does not read service files, so it would give all their hosts one timeout.
     """

@@ -54,7 +54,7 @@ class Session:
             attempts = await conninfo_attempts_async(search.options)
         for candidate in search.candidates(attempts):
             try:
-                session = await cls._open(candidate, 1000 * search.timeout_s)
+                session = await cls._connect_to_candidate(candidate, 1000 * search.timeout_s)
             except (psycopg.Error, DatabaseError) as problem:
                 search.pass_over(candidate, problem)
             else:
@@ -76,10 +76,11 @@ class Session:
         return session
 
     def _on_notice(self, notice: psycopg.errors.Diagnostic) -> None:
+        """Record a server warning as a doubt about the commit, or pass it to `on_warning`."""
         if leaves_commit_in_doubt(notice):
-            self.doubts.append(_text(notice))
+            self.doubts.append(_diagnostic_text(notice))
         else:
-            self.on_warning(notice.sqlstate or "", _text(notice))
+            self.on_warning(notice.sqlstate or "", _diagnostic_text(notice))
 
     def close(self) -> None:
         """Disconnect. An open transaction is rolled back, and a waiting COMMIT keeps waiting."""
@@ -102,8 +103,8 @@ class Session:
                 with database_errors():
                     self._pgconn.send_query(b";".join(statements))
                     while self._pgconn.flush():
-                        await self._wait(writing=True)
-                    return await self._results()
+                        await self._wait_for_socket(writing=True)
+                    return await self._collect_results()
         except TimeoutError:
             raise DatabaseError(
                 f"PostgreSQL at {self.server} did not respond within {self._timeout_ms} ms"
@@ -114,7 +115,7 @@ class Session:
         damage = ""
         while True:
             while self._pgconn.is_busy():
-                await self._wait()
+                await self._wait_for_socket()
             result = self._pgconn.get_result()
             if result is None:
                 if damage:  # raised only now, so that the session can take the next statement
@@ -123,8 +124,8 @@ class Session:
             if result.status == pq.ExecStatus.FATAL_ERROR:
                 diagnostic = psycopg.errors.Diagnostic(result)
                 if not depends_on_data(diagnostic):
-                    raise DatabaseError(f"PostgreSQL: {_text(diagnostic)}")
-                damage = f"PostgreSQL: {_text(diagnostic)}"
+                    raise DatabaseError(f"PostgreSQL: {_diagnostic_text(diagnostic)}")
+                damage = f"PostgreSQL: {_diagnostic_text(diagnostic)}"
             if result.status == pq.ExecStatus.TUPLES_OK:
                 values.append((result.ntuples and result.get_value(0, 0)) or b"null")
 
@@ -142,5 +143,5 @@ class Session:
         self._pgconn.consume_input()
 
 
-def _text(diagnostic: psycopg.errors.Diagnostic) -> str:
+def _diagnostic_text(diagnostic: psycopg.errors.Diagnostic) -> str:
     return describe(diagnostic) or "the connection was lost"

@@ -18,7 +18,7 @@ from node.postgres.numbering import READ_MARKER, Marker
 from node.postgres.payments import is_payment, to_payment
 from node.postgres.schema import read_meta
 from node.replication.log import Entry
-from node.storage.audit import AuditReport, Progress, add_up, summarise
+from node.storage.audit import AuditReport, Progress, audit_ledger, summarise
 from node.storage.export import lines
 from node.storage.schema import Meta
 from node.storage.snapshot import FrozenLedger
@@ -66,21 +66,22 @@ class Snapshot:
         return dict(found.fetchall())
 
     def put(self, table: Table, rows: Sequence[tuple[str, bytes]]) -> None:
+        """Raise `TypeError`, because a snapshot is read-only."""
         raise TypeError("a snapshot is read-only")
 
     def scan(self, table: Table) -> Generator[tuple[str, bytes]]:
-        return self._stream(_ROWS + "ORDER BY key", table=table.value)
+        return self._stream_query_rows(_ROWS + "ORDER BY key", table=table.value)
 
     def payments_of(self, merchant: str, day: int) -> Generator[tuple[str, bytes]]:
         """A merchant's rows of table RECORD for one business date (YYYYMMDD)."""
-        return self._stream(
+        return self._stream_query_rows(
             "SELECT key, record FROM payments "
             "WHERE merchant = %(merchant)s AND business_date = %(day)s::date ORDER BY key",
             merchant=merchant,
             day=str(day),
         )
 
-    def _stream(self, query: str, **arguments: str) -> Generator[tuple[str, bytes]]:
+    def _stream_query_rows(self, query: str, **arguments: str) -> Generator[tuple[str, bytes]]:
         with self._connection.cursor(f"scan_{next(self._cursors)}", binary=True) as cursor:
             cursor.execute(query, arguments)
             while rows := cursor.fetchmany(_FETCH_ROWS):
@@ -141,7 +142,7 @@ class Snapshot:
                 progress.total = _AUDIT_PASSES * self.size()
                 problems = self.unindexed_rows()
                 try:
-                    report = add_up(self.frozen(b""), progress)
+                    report = audit_ledger(self.frozen(b""), progress)
                     problems += [report.problem] if report.problem else []
                     problems = problems or self.edited_payments(progress)
                 except DECODE_ERRORS as problem:
@@ -158,7 +159,7 @@ class Snapshot:
         return int(max(self.index, Marker.decode(marker).floor))
 
     def frozen(self, chain_hash: bytes, index: int = 0) -> FrozenLedger:
-        """The ledger as a replica would hold it after pruning its whole log, up to `index`."""
+        """Return this snapshot as a `FrozenLedger` with an empty log that ends at `index`."""
         last = Entry(index or self.index, 0, b"", chain_hash)
         meta = Meta("", cluster_id=self.meta.cluster_id, applied_index=last.index)
         return FrozenLedger(

@@ -64,26 +64,26 @@ async def run(kind: Literal["audit", "export"], dsn: str, node: str) -> AsyncGen
 
 
 def main(kind: str, dsn: str, node: str) -> None:
-    """The child. If the node has gone, it exits at its next message."""
+    """Run an audit or export in the child process, and print its messages as JSON lines."""
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)
     os.nice(NICENESS)
     try:
         if kind == "audit":
-            _send(Message(report=snapshot.audit(dsn, Progress(_send_progress))))
+            _print_message(Message(report=snapshot.audit(dsn, Progress(_send_progress))))
         else:
             lines = snapshot.export(dsn, node)
             while chunk := list(islice(lines, EXPORT_LINES)):
-                _send(Message(lines=chunk))
+                _print_message(Message(lines=chunk))
     except DatabaseError as problem:
-        _send(Message(failure=str(problem)))
+        _print_message(Message(failure=str(problem)))
 
 
 @lru_cache(maxsize=1)  # only when it changes
 def _send_progress(percent: int) -> None:
-    _send(Message(percent))
+    _print_message(Message(percent))
 
 
-def _send(message: Message) -> None:
+def _print_message(message: Message) -> None:
     print(msgspec.json.encode(message).decode(), flush=True)
 
 

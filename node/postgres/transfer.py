@@ -27,11 +27,12 @@ def reserve(dsn: str, cluster: str) -> str:
     Returns its cluster id. Raises `DatabaseError` if it holds a ledger that has been in use.
     """
     with exclusive_transaction(dsn) as connection:
-        _reserve(connection, cluster)
+        _mark_importing(connection, cluster)
         return read_meta(connection).cluster_id
 
 
-def _reserve(connection: Connection, cluster: str) -> None:
+def _mark_importing(connection: Connection, cluster: str) -> None:
+    """Migrate the schema and mark the ledger as importing. Fails if it has been in use."""
     if migrate(connection, cluster).state != "importing" and Snapshot(connection).index:
         raise DatabaseError("the database already holds a ledger: import into an empty database")
     connection.execute("UPDATE meta SET state = 'importing'")
@@ -45,7 +46,7 @@ def load(dsn: str, cluster: str, source: FrozenLedger, log_format: int, stamp_ms
     """
     expected, index = digest(source.rows), source.last.index
     with exclusive_transaction(dsn, LOAD_IDLE_S) as connection:
-        _reserve(connection, cluster)
+        _mark_importing(connection, cluster)
         connection.execute("TRUNCATE ledger, payments, writer")
         _copy(connection, source.rows)
         connection.execute("INSERT INTO writer VALUES ('', %s, %s, 0)", (index, stamp_ms))
@@ -72,6 +73,7 @@ def finish(dsn: str, cluster_id: str, index: int) -> None:
 
 
 def _copy(connection: Connection, rows: LedgerStorage) -> None:
+    """Bulk-load all ledger rows into the `payments` and `ledger` tables with COPY."""
     with connection.cursor().copy(_COPY_PAYMENTS.encode()) as copy:
         for key, value in rows.scan(Table.RECORD):
             if is_payment(Table.RECORD, key):

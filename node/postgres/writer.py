@@ -131,19 +131,19 @@ class Writer:
         Raises `CommitInDoubt`; after any other `DatabaseError`, nothing was written.
         """
         try:
-            outcome = await self._run(self._session or await self._connect(), work)
+            outcome = await self._run_transaction(self._session or await self._connect(), work)
         except BaseException:
             self.close()
             raise
         if isinstance(outcome, DataDamaged):
             raise outcome
-        self._remember(outcome)
+        self._update_high_water(outcome)
         return outcome
 
     async def _run(self, session: Session, work: Work) -> Transaction | DataDamaged:
-        """Damage is returned, because the session remains usable for other rows."""
+        """Prepare and commit `work`. Damage is returned, because the session stays usable."""
         if steady_ms() >= self._inspect_at_ms:
-            await self._inspect(session)
+            await self._check_safeguards(session)
         try:
             started = perf_counter()
             transaction = await self._prepare(session, work)
@@ -155,8 +155,8 @@ class Writer:
             return problem
         return transaction
 
-    def _remember(self, transaction: Transaction) -> None:
-        """Compare a committed transaction with what the node knew, and record it."""
+    def _update_high_water(self, transaction: Transaction) -> None:
+        """Advance the highest known index after a commit, and raise an alarm on a rollback."""
         if self._binding and transaction.index:
             self._binding.save()
         cluster_id, position = transaction.meta.cluster_id, transaction.position
@@ -172,6 +172,7 @@ class Writer:
         self.alarms.report(alarms.GRANT_MISSING, "" if position.may_skip else unable)
 
     async def _connect(self) -> Session:
+        """Open a session to the primary, and verify its schema, privileges and settings."""
         timeout_ms = self._settings.timeout_ms
         self._registry = RegistryCache()  # a failover may have lost what an unconfirmed batch read
         self._inspect_at_ms = 0.0
@@ -200,12 +201,14 @@ class Writer:
         return session
 
     def _on_warning(self, sqlstate: str, message: str) -> None:
+        """Raise an alarm for a PostgreSQL warning, unless it only announces a shutdown."""
         if sqlstate.startswith("57"):  # a shutdown or crash, which the lost connection reports
             return
         code = alarms.DAMAGED if sqlstate in ("XX001", "XX002") else alarms.SERVER_WARNING
         self.alarms.report(code, f"PostgreSQL warns: {message}")
 
     async def _inspect(self, session: Session) -> None:
+        """Raise or clear the alarms for disabled checksums and unsafe standbys."""
         self._inspect_at_ms = steady_ms() + INSPECT_EVERY_MS
         if self._settings.durability == "checked":
             safeguards = _decode_safeguards(*await session.execute(b"EXECUTE read_safeguards"))
@@ -221,7 +224,7 @@ class Writer:
                 begin,
                 *self._lock(footprint),
                 b"EXECUTE read_meta",
-                _read(session, footprint),
+                _read_statement(session, footprint),
                 read_position,
             )
             begin, meta = b"ROLLBACK AND CHAIN", self._check_meta(meta_text)
@@ -249,6 +252,7 @@ class Writer:
                 return Transaction(answers, rows, meta, position, stamp_ms)
 
     def _lock(self, footprint: Footprint) -> Iterator[bytes]:
+        """Yield the SQL statements that take a footprint's advisory locks, in order."""
         first = (node_lock(self._node), LEDGER_LOCK)
         if footprint.exclusive:
             yield b"EXECUTE lock_all('{%d,%d}')" % first
@@ -258,6 +262,7 @@ class Writer:
             yield b"EXECUTE lock_all('{%b}')" % locks
 
     def _check_meta(self, text: bytes) -> schema.DatabaseMeta:
+        """Decode the `meta` row, and check that this node may serve that ledger."""
         meta = schema.decode_meta(text)
         meta.check_owner(self._cluster)
         meta.check_ready()
@@ -266,6 +271,7 @@ class Writer:
         return meta
 
     def _check_position(self, text: bytes, meta: schema.DatabaseMeta) -> Position:
+        """Decode the ledger's position, and check durability settings and RRN uniqueness."""
         position = _decode_position(text)
         check_durability(position, self._settings)
         check_standbys(position, position.connected, self._settings)
@@ -307,7 +313,7 @@ class Writer:
         """Write and commit. Returns the WAL positions around the commit, if they are checked."""
         row = (session.literal(self._node), transaction.index, transaction.stamp_ms)
         with naming_damage(transaction.rows.fetched):
-            writes = list(_write(session, transaction.rows))
+            writes = list(_write_statements(session, transaction.rows))
         bounds = await session.execute(
             *writes,
             b"EXECUTE advance(%b, %d, %d, %d)" % (*row, newest_format()),
@@ -351,14 +357,16 @@ async def _confirm(session: Session, position: Position, before: bytes, after: b
         await asyncio.sleep(delay_s)
 
 
-def _read(session: Session, footprint: Footprint) -> bytes:
+def _read_statement(session: Session, footprint: Footprint) -> bytes:
+    """Build the SQL statement that fetches a footprint's rows."""
     records = footprint.keys[Table.RECORD]
     payments = {key for key in records if is_payment(Table.RECORD, key)}
     others = {**footprint.keys, Table.RECORD: records - payments}
     return b"EXECUTE read_rows(%b, %b)" % (session.literal(payments), session.literal(others))
 
 
-def _write(session: Session, rows: TransactionRows) -> Iterator[bytes]:
+def _write_statements(session: Session, rows: TransactionRows) -> Iterator[bytes]:
+    """Yield the SQL statements that write a transaction's changed rows."""
     inserted: list[Payment] = []
     updated: list[Payment] = []
     others: dict[Table, dict[str, str]] = {}

@@ -75,12 +75,12 @@ class Rebuilder:
             return
         while True:
             with suppress(EtcdRequestError):
-                view = await self._read()
-                if not self._holds(view):
+                view = await self._read_cluster_view()
+                if not self._holds_lock(view):
                     return
                 asynchronous = self._settings.batch_every_ms > 0
                 is_complete = policy.is_caught_up(view, replica, applied(), asynchronous)
-                if is_complete and await self._release(view):
+                if is_complete and await self._release_lock(view):
                     self._report("rebuild", f"{replica} has caught up: the rebuild is complete")
                     return
             await asyncio.sleep(POLL_S)
@@ -88,7 +88,7 @@ class Rebuilder:
     async def _try_acquire(self, disk: DiskIdentity, damage: str) -> str:
         """Take the lock and mark the files. Returns why that is not possible now, or ""."""
         try:
-            view = await self._read()
+            view = await self._read_cluster_view()
             blocker = (
                 policy.cluster_blocker(view, self._settings.node, disk)
                 or await self._on_disk(files.disk_blocker, self._settings.rebuild.max_archives)
@@ -96,9 +96,11 @@ class Rebuilder:
                 or await self._on_disk(files.mark_damaged, damage)
             )
             if not blocker:
-                return "" if await self._take(view, disk) else "the cluster is changing"
-            if self._holds(view):
-                await self._release(view)  # a node that cannot rebuild must not hold up the others
+                return "" if await self._take_lock(view, disk) else "the cluster is changing"
+            if self._holds_lock(view):
+                await self._release_lock(
+                    view
+                )  # a node that cannot rebuild must not hold up the others
         except EtcdRequestError as problem:
             return f"etcd is unavailable: {problem}"
         return blocker
@@ -111,14 +113,15 @@ class Rebuilder:
             return f"{self._folder} cannot be used: {problem.strerror or problem}"
 
     def _lock_blocker(self, view: ClusterView) -> str:
-        if view.lock is None or self._holds(view) or policy.is_lock_finished(view):
+        """Explain why another node's rebuild lock blocks this one, or return ""."""
+        if view.lock is None or self._holds_lock(view) or policy.is_lock_finished(view):
             return ""
         holder, now = view.lock.holder, self._clock()
         if policy.is_catching_up(view, holder) or self._idle_lock[0] != view.lock_revision:
             self._idle_lock = (view.lock_revision, now)
         return "" if now - self._idle_lock[1] > ABANDONED_S else f"{holder} is being rebuilt"
 
-    def _holds(self, view: ClusterView) -> bool:
+    def _holds_lock(self, view: ClusterView) -> bool:
         return view.lock is not None and view.lock.holder == self._settings.node
 
     async def _take(self, view: ClusterView, disk: DiskIdentity) -> bool:

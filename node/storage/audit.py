@@ -74,16 +74,20 @@ class _CountedRows:
         self._rows, self._progress = rows, progress
 
     def scan(self, table: Table) -> Iterator[tuple[str, bytes]]:
+        """Scan a table, counting its rows as progress."""
         before = self._progress.done
         yield from self._progress.counting(self._rows.scan(table))
         self.sizes[table] = self._progress.done - before
 
 
 def audit_everything(view: ReadView, progress: Progress) -> AuditReport:
-    """`add_up`, then SQLite's index, tallies and pages. Raises `StoreDamaged`, `apsw.Error`."""
+    """Run a full audit: sums, log, index, tallies and pages. Raises `StoreDamaged`.
+
+    It can also raise `apsw.Error`.
+    """
     rows = ledger_tables.last_rowid(view.connection)
     progress.total = _PASSES * rows + view.last.index - view.meta.prune_index
-    report = add_up(view, progress)
+    report = audit_ledger(view, progress)
     for after in range(0, rows, _INDEX_BATCH_ROWS):
         ledger_tables.check_index(view.connection, after, after + _INDEX_BATCH_ROWS)
         progress.advance(_INDEX_BATCH_ROWS)
@@ -92,7 +96,7 @@ def audit_everything(view: ReadView, progress: Progress) -> AuditReport:
     return report
 
 
-def add_up(frozen: FrozenLedger, progress: Progress | None = None) -> AuditReport:
+def audit_ledger(frozen: FrozenLedger, progress: Progress | None = None) -> AuditReport:
     """Checks every total, closing and balance against the records, and those against the log.
 
     A complete log is replayed and the result compared row by row. With a pruned log, each record
@@ -101,7 +105,7 @@ def add_up(frozen: FrozenLedger, progress: Progress | None = None) -> AuditRepor
     progress = progress or Progress()
     rows, base = _CountedRows(frozen.rows, progress), frozen.meta.base
     compare = (
-        partial(ledger_audit.unlogged, rows, base.index)
+        partial(ledger_audit.compare_with_entries, rows, base.index)
         if base.index
         else partial(ledger_audit.rederive, rows)
     )
@@ -118,7 +122,7 @@ def add_up(frozen: FrozenLedger, progress: Progress | None = None) -> AuditRepor
 
 
 def summarise(problems: Sequence[str]) -> str:
-    """The first few problems on one line."""
+    """Join the first few problems into one line."""
     return "; ".join(problems[:_PROBLEMS_SHOWN])
 
 
@@ -127,10 +131,10 @@ def compare_with_log(
     entries: Iterable[Entry],
     compare: Callable[[Iterable[tuple[int, bytes]]], list[str]],
 ) -> list[str]:
-    """Breaks in the hash chain after `base`, and what `compare` finds in the (index, payload)s."""
+    """Verify the log's hash chain after `base`, and run `compare` on its payloads."""
     broken: list[str] = []
 
-    def payloads() -> Iterator[tuple[int, bytes]]:
+    def verified_payloads() -> Iterator[tuple[int, bytes]]:
         chain = base.hash
         for entry in entries:
             chain = chain_hash(chain, entry.index, entry.epoch, entry.payload)
@@ -140,7 +144,7 @@ def compare_with_log(
             yield entry.index, entry.payload
 
     try:
-        differences = compare(payloads())
+        differences = compare(verified_payloads())
     except (msgspec.MsgspecError, PayloadError) as problem:
         differences = [f"the log cannot be replayed: {problem}"]
     return [*broken, *differences]

@@ -46,33 +46,38 @@ class Checkpoint:
         self._poll = poll
 
     def get(self, kind: str, keys: Collection[str]) -> dict[str, bytes]:
-        rows = self._execute(_GET, [(kind, key) for key in keys])
+        """Return the stored sums of `keys`. Raises `CheckpointDamaged` on a bad checksum."""
+        rows = self._execute_sql(_GET, [(kind, key) for key in keys])
         for key, value, crc in rows:
             if not isinstance(value, bytes) or zlib.crc32(value) != crc:
                 raise CheckpointDamaged(f"{FILE}: checksum mismatch in {kind} {key}")
         return {key: value for key, value, _ in rows}
 
     def put(self, kind: str, values: Mapping[str, bytes]) -> None:
+        """Store sums with their checksums, and mark them as changed in this audit."""
         rows = [(kind, key, value, zlib.crc32(value)) for key, value in values.items()]
-        self._execute("REPLACE INTO sums VALUES (?, ?, ?, ?, 1)", rows)
+        self._execute_sql("REPLACE INTO sums VALUES (?, ?, ?, ?, 1)", rows)
 
     def changed(self, kind: str) -> Iterator[list[str]]:
+        """Yield the keys that this audit has changed, in batches."""
         keys = [""]
-        while keys := [key for (key,) in self._execute(_CHANGED, [(kind, keys[-1], _BATCH_KEYS)])]:
+        while keys := [
+            key for (key,) in self._execute_sql(_CHANGED, [(kind, keys[-1], _BATCH_KEYS)])
+        ]:
             yield keys
 
     def clear(self) -> None:
         """Forgets all previous audits."""
-        self._execute("DELETE FROM sums", [()])
+        self._execute_sql("DELETE FROM sums", [()])
 
     def commit(self) -> None:
         """Makes this audit the starting point of the next one."""
-        self._execute("UPDATE sums INDEXED BY changed_sums SET changed = 0 WHERE changed", [()])
-        self._execute("COMMIT", [()])
+        self._execute_sql("UPDATE sums INDEXED BY changed_sums SET changed = 0 WHERE changed", [()])
+        self._execute_sql("COMMIT", [()])
 
-    def _execute(self, statement: str, bindings: Collection[tuple[Any, ...]]) -> list[Any]:
+    def _execute_sql(self, statement: str, bindings: Collection[tuple[Any, ...]]) -> list[Any]:
         self._poll()
-        with _own_errors():
+        with _checkpoint_errors():
             return list(self._connection.executemany(statement, bindings))
 
 
@@ -83,17 +88,17 @@ def open_checkpoint(folder: Path, poll: Callable[[], None]) -> Iterator[Checkpoi
     Raises `AuditFailed`. After `CheckpointDamaged` the file is gone.
     """
 
-    def wait(attempts: int) -> bool:
+    def wait_for_lock(attempts: int) -> bool:
         poll()
         time.sleep(0.05)
         return True
 
-    with _own_errors():
+    with _checkpoint_errors():
         connection = apsw.Connection(str(folder / FILE))
     try:
         with closing(connection):
-            connection.set_busy_handler(wait)
-            with _own_errors():
+            connection.set_busy_handler(wait_for_lock)
+            with _checkpoint_errors():
                 pages.reserve_checksums(connection)
                 connection.execute(f"{_SCHEMA}; BEGIN IMMEDIATE").fetchall()
                 connection.pragma("cache_size", -32768)
@@ -104,8 +109,8 @@ def open_checkpoint(folder: Path, poll: Callable[[], None]) -> Iterator[Checkpoi
 
 
 @contextmanager
-def _own_errors() -> Iterator[None]:
-    """Keeps this file's errors apart from the ledger's, which stop the node."""
+def _checkpoint_errors() -> Iterator[None]:
+    """Convert SQLite errors in `audit.db` to audit failures, which do not halt the node."""
     try:
         yield
     except (apsw.Error, UnicodeDecodeError) as problem:

@@ -73,7 +73,9 @@ class AuditJob:
             if last_rowid(view.connection) > INLINE_ROWS:
                 return self._run_worker(view, release_flushes)
             release_flushes()
-            return AUDITS[self.kind](view, Progress(lambda percent: self._check(view)))
+            return AUDITS[self.kind](
+                view, Progress(lambda percent: self._abort_if_cancelled_or_full(view))
+            )
         finally:
             release_flushes()
             try:
@@ -91,16 +93,17 @@ class AuditJob:
                 )
             except OSError as problem:
                 raise AuditFailed(f"cannot start the audit process: {problem}") from problem
-            return self._follow(worker, view, release_flushes)
+            return self._read_worker_output(worker, view, release_flushes)
 
-    def _follow(
+    def _read_worker_output(
         self, worker: subprocess.Popen[bytes], view: ReadView, release_flushes: Callable[[], None]
     ) -> AuditReport:
+        """Track the worker's progress messages, and return its report or raise its error."""
         assert worker.stdout is not None, "it is a pipe"
         output, partial_line = select.poll(), b""
         output.register(worker.stdout, select.POLLIN)
         while True:
-            self._check(view)
+            self._abort_if_cancelled_or_full(view)
             if not output.poll(_POLL_S * 1000):
                 continue
             release_flushes()
@@ -119,7 +122,7 @@ class AuditJob:
                     raise AuditFailed(message.failure)
                 self.percent = message.percent
 
-    def _check(self, view: ReadView) -> None:
+    def _abort_if_cancelled_or_full(self, view: ReadView) -> None:
         if self._cancelled:
             raise AuditFailed("the audit was cancelled")
         folder = Path(view.connection.filename).parent

@@ -27,17 +27,18 @@ def main(kind: str, database: str, index: str) -> None:
     workers.exit_with_parent()
     gc.set_threshold(200_000)  # batches are large and have no cycles
     try:
-        _send(WorkerMessage(report=_audit(kind, Path(database), int(index))))
+        _print_message(WorkerMessage(report=_audit(kind, Path(database), int(index))))
     except IndexPassed as problem:
-        _send(WorkerMessage(passed_index=problem.current))
+        _print_message(WorkerMessage(passed_index=problem.current))
     except (AuditFailed, SnapshotFailed, StoreDamaged, apsw.Error) as problem:
         if errors.is_damage(problem):
-            _send(WorkerMessage(damage=errors.describe(problem)))
+            _print_message(WorkerMessage(damage=errors.describe(problem)))
         else:
-            _send(WorkerMessage(failure=str(problem)))
+            _print_message(WorkerMessage(failure=str(problem)))
 
 
 def _audit(kind: str, database: Path, index: int) -> AuditReport:
+    """Open the database at `index`, lower this process's priority and run the audit."""
     view = freeze(database, None)
     if view.last.index != index:
         raise IndexPassed(index, view.last.index)
@@ -52,10 +53,10 @@ def _audit(kind: str, database: Path, index: int) -> AuditReport:
 
 @lru_cache(maxsize=1)  # only when it changes
 def _send_progress(percent: int) -> None:
-    _send(WorkerMessage(percent))
+    _print_message(WorkerMessage(percent))
 
 
-def _send(message: WorkerMessage) -> None:
+def _print_message(message: WorkerMessage) -> None:
     sys.stdout.buffer.write(msgspec.json.encode(message) + b"\n")
     sys.stdout.buffer.flush()
 

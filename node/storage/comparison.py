@@ -22,9 +22,11 @@ class LedgerFile:
         self._view = view
 
     def unapplied_entries(self) -> list[Entry]:
-        """The end of the log, which may or may not have been committed."""
+        """Return the log entries after the applied index, which may not be committed."""
         last = self._view.last
-        return list(log_table.follow(log_table.log_after(self._view.connection, last.index), last))
+        return list(
+            log_table.verify_chain(log_table.log_after(self._view.connection, last.index), last)
+        )
 
     def log_end(self) -> tuple[int, int]:
         """The epoch and index of the last entry."""
@@ -51,7 +53,7 @@ class LedgerFile:
 
 @contextmanager
 def open_ledger(file: Path) -> Iterator[LedgerFile]:
-    """Storage errors, also those within the block, are raised as `StoreRefused`."""
+    """Open a stopped ledger read-only. Storage errors in the block become `StoreRefused`."""
     with refusing(file, "cannot be read"):
         try:
             view = snapshot.freeze(file, None)

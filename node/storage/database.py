@@ -90,6 +90,7 @@ class Database:
 
     @property
     def mark(self) -> Mark:
+        """The current high-water mark."""
         return self.high_water.mark
 
     @property
@@ -102,28 +103,31 @@ class Database:
     def log_after(self, index: int) -> Iterator[Entry]:
         return log_table.log_after(self.connection, index)
 
-    def cover(self, promised: int, index: int, chain: bytes) -> None:
+    def set_high_water(self, promised: int, index: int, chain: bytes) -> None:
+        """Durably update the high-water mark, and count the time as commit time."""
         started = time.perf_counter()
         self.high_water.cover(promised, index, chain)
         self.commit_seconds += time.perf_counter() - started
 
     def commit(self, plan: TransactionPlan) -> None:
+        """Atomically truncate the log, append entries and replace the meta row."""
         page_count = 4 + len(plan.rows) + plan.size // 4096
         if len(plan.rows) == 1 and plan.cut is None and plan.meta is self.meta:
             # The common case: one statement is a transaction by itself.
             started = time.perf_counter()
             log_table.append(self.connection, plan.rows)
-            self._count(started, page_count)
+            self._record_commit(started, page_count)
             return
         with self._transaction(page_count):
             if plan.cut is not None:
-                log_table.cut(self.connection, plan.cut.index)
+                log_table.truncate_after(self.connection, plan.cut.index)
             log_table.append(self.connection, plan.rows)
             if plan.meta is not self.meta:
                 self.connection.execute(*plan.meta.update()).fetchall()
         self.meta = plan.meta
 
     def flush(self, applied: int, changes: Changes) -> None:
+        """Write the ledger's changed rows and the applied index in one transaction."""
         with self._transaction(4 + sum(map(len, changes.values())) // 4):
             self.rows.write(changes)
             meta = msgspec.structs.replace(
@@ -134,12 +138,14 @@ class Database:
         self.has_unprotected_rows = True
 
     def prune(self, to: int) -> None:
+        """Delete the log up to and including entry `to`."""
         with self._transaction(4 + (to - self.meta.prune_index) // 4):
             meta = log_table.prune(self.connection, self.meta, to)
             self.connection.execute(*meta.update()).fetchall()
         self.meta = meta
 
     def install(self, install: Install, file: Path) -> None:
+        """Replace the ledger and the log with a snapshot, and delete its file."""
         self.before_install()
         started = time.perf_counter()
         self.connection.pragma("temp_store", "file")  # all keys are sorted, and need not fit
@@ -147,7 +153,7 @@ class Database:
         self.connection.pragma("temp_store", "memory")
         self.rows.forget(self.meta.tallies)
         self.has_unprotected_rows = True
-        self._count(started, file.stat().st_size // 4096)
+        self._record_commit(started, file.stat().st_size // 4096)
         with contextlib.suppress(OSError):
             file.unlink()
 
@@ -168,7 +174,7 @@ class Database:
             self.has_unprotected_rows &= copied < frames
         self._retry_at = time.monotonic() + CHECKPOINT_RETRY_S * self.has_unprotected_rows
 
-    def give_up(self, *, doubted: bool) -> None:
+    def roll_back_after_error(self, *, doubted: bool) -> None:
         """Rolls back after an error. With `doubted`, tries to force a full check at next start."""
         with contextlib.suppress(apsw.Error):
             if self.connection.in_transaction:
@@ -192,20 +198,20 @@ class Database:
         try:
             self.wal.check_committed(self.connection)
         except (StoreDamaged, apsw.Error, OSError):
-            self.give_up(doubted=True)
+            self.roll_back_after_error(doubted=True)
             return False
         return True
 
     @contextmanager
     def _transaction(self, page_count: int) -> Iterator[None]:
-        """After an error it stays open: the store stops, and `give_up` ends it."""
+        """Run a write transaction. After an error it stays open, for `roll_back_after_error`."""
         self.connection.execute("BEGIN IMMEDIATE").fetchall()
         yield
         started = time.perf_counter()
         self.connection.execute("COMMIT").fetchall()
-        self._count(started, page_count)
+        self._record_commit(started, page_count)
 
-    def _count(self, started: float, page_count: int) -> None:
+    def _record_commit(self, started: float, page_count: int) -> None:
         self.commit_seconds += time.perf_counter() - started
         self.commits += 1
         self._pages += page_count

@@ -70,14 +70,14 @@ class InvalidWrite(Exception):
 class IndexPassed(Exception):
     """An audit or export was requested at an index that the ledger has already passed."""
 
-    def __init__(self, asked: int, current: int) -> None:
-        super().__init__(f"index {asked} has passed: the ledger is at {current}")
-        self.asked = asked
+    def __init__(self, requested: int, current: int) -> None:
+        super().__init__(f"index {requested} has passed: the ledger is at {current}")
+        self.requested = requested
         self.current = current
 
 
 def check_format(found: int, known: int) -> None:
-    """Raises `UnknownFormat` for a file that another version has written."""
+    """Raise `UnknownFormat` if a file's format version is not the supported one."""
     if found != known:
         raise UnknownFormat(
             f"is in format {found}, and this node reads format {known}: run the version of Kessai "
@@ -95,7 +95,7 @@ LOG_BYTES: Final = 4 * 1024 * 1024
 
 
 def check_room(folder: Path, needed_bytes: int, what: str) -> None:
-    """Raises `OSError` (ENOSPC) when `folder` has no space for `what`, and for the log besides."""
+    """Raise `OSError` (ENOSPC) unless `folder` has `needed_bytes` free beyond the log's reserve."""
     free = free_bytes(folder)
     if free < needed_bytes + LOG_BYTES:
         raise OSError(
@@ -148,8 +148,10 @@ def reason(problem: BaseException, folder: Path) -> str:
         return str(problem)
     if is_damage(problem):
         return read_failure(problem, folder)
-    words = f"{type(problem).__name__}: {problem}"
-    return f"{FULL}: {folder} has no space left ({words})" if is_full(problem, folder) else words
+    message = f"{type(problem).__name__}: {problem}"
+    return (
+        f"{FULL}: {folder} has no space left ({message})" if is_full(problem, folder) else message
+    )
 
 
 @contextmanager
@@ -164,15 +166,15 @@ def refusing(file: Path, what: str) -> Iterator[None]:
     except (apsw.Error, OSError) as problem:
         if is_damage(problem):
             raise StoreCorrupt(file, f"{what}: {describe(problem)}") from problem
-        words = (problem.strerror if isinstance(problem, OSError) else "") or str(problem)
+        message = (problem.strerror if isinstance(problem, OSError) else "") or str(problem)
         if not is_full(problem, file if file.is_dir() else file.parent):
-            raise StoreRefused(file, f"{what}: {words}") from problem
-        if not words.startswith(FULL):
-            words = f"{FULL}: free disk space; the data is intact ({words})"
-        raise StoreFull(file, f"{what}: {words}") from problem
+            raise StoreRefused(file, f"{what}: {message}") from problem
+        if not message.startswith(FULL):
+            message = f"{FULL}: free disk space; the data is intact ({message})"
+        raise StoreFull(file, f"{what}: {message}") from problem
 
 
 def free_bytes(folder: Path) -> int:
-    """What the file system that `folder` is on has left for us. Raises `OSError`."""
+    """Return the bytes available on the file system of `folder`. Raises `OSError`."""
     status = os.statvfs(folder)
     return status.f_bavail * status.f_frsize

@@ -68,10 +68,10 @@ _encode = msgspec.json.Encoder().encode
 
 
 def lines(frozen: FrozenLedger, node: str) -> Generator[str]:
-    """The lines; closes `frozen` at the end, or when the iterator is closed."""
+    """Yield the log and the ledger as JSON lines, and close `frozen` afterwards."""
     try:
         count = 0
-        for fields in _objects(frozen, node):
+        for fields in _export_objects(frozen, node):
             yield _encode(fields).decode()
             count += 1
         yield _encode({"kind": "end", "lines": count}).decode()
@@ -79,7 +79,8 @@ def lines(frozen: FrozenLedger, node: str) -> Generator[str]:
         frozen.close()
 
 
-def _objects(frozen: FrozenLedger, node: str) -> Iterator[dict[str, object]]:
+def _export_objects(frozen: FrozenLedger, node: str) -> Iterator[dict[str, object]]:
+    """Yield the export's objects: the meta row, the log entries, then the ledger rows."""
     meta = frozen.meta
     yield {
         "kind": "meta",
@@ -93,11 +94,12 @@ def _objects(frozen: FrozenLedger, node: str) -> Iterator[dict[str, object]]:
         "prune_index": meta.prune_index,
         "prune_hash": meta.prune_hash,
     }
-    yield from map(_entry, frozen.entries())
-    yield from _ledger(frozen.rows)
+    yield from map(_entry_object, frozen.entries())
+    yield from _ledger_objects(frozen.rows)
 
 
-def _ledger(rows: LedgerStorage) -> Iterator[dict[str, object]]:
+def _ledger_objects(rows: LedgerStorage) -> Iterator[dict[str, object]]:
+    """Yield an export object for each record, balance, open total and closing."""
     for _, value in rows.scan(Table.RECORD):
         yield record_fields(decode_record(value))
     for key, value in rows.scan(Table.BALANCE):
@@ -117,7 +119,7 @@ def _ledger(rows: LedgerStorage) -> Iterator[dict[str, object]]:
                 "kind": "total",
                 "terminal": terminal,
                 "close_number": line.close_number,
-                **_fields(line, _SUMS),
+                **_pick_fields(line, _SUMS),
             }
     for key, value in rows.scan(Table.CLOSING):
         closing = decode_closing(value)
@@ -126,13 +128,14 @@ def _ledger(rows: LedgerStorage) -> Iterator[dict[str, object]]:
             "key": key,
             "terminal": closing.terminal,
             "close_number": closing.close_number,
-            **_fields(closing.total, _SUMS),
+            **_pick_fields(closing.total, _SUMS),
             "close_key": closing.key,
             "settled_at_ms": closing.settled_at_ms,
         }
 
 
-def _entry(entry: Entry) -> dict[str, object]:
+def _entry_object(entry: Entry) -> dict[str, object]:
+    """Convert a log entry to its export object."""
     batch = decode_batch(entry.payload) if entry.payload else None
     commands = batch.commands if batch else ()
     return {
@@ -142,12 +145,12 @@ def _entry(entry: Entry) -> dict[str, object]:
         "hash": entry.hash.hex(),
         "stamp_ms": batch.stamp_ms if batch else None,
         "keys": [command.key for command in commands],
-        "commands": [_fields(command, _COMMAND) for command in commands],
+        "commands": [_pick_fields(command, _COMMAND) for command in commands],
     }
 
 
 def record_fields(record: Record) -> dict[str, object]:
-    """The fields of a `record` line."""
+    """Convert a ledger record to its export object."""
     receipt = record.receipt
     # What an advice takes back is booked where the original was.
     booked = terminal_of(record.original_key if record.type == Type.ADVICE else receipt.key)
@@ -155,8 +158,8 @@ def record_fields(record: Record) -> dict[str, object]:
     return {
         "kind": "record",
         "terminal": terminal_of(receipt.key),
-        **_fields(receipt, _RECEIPT),
-        **_fields(record, _RECORD),
+        **_pick_fields(receipt, _RECEIPT),
+        **_pick_fields(record, _RECORD),
         "booked_terminal": booked,
         "closing": closing if record.close_number else "",
         "card_amount_minor": record.dcc.card_amount_minor if record.dcc else 0,
@@ -165,6 +168,7 @@ def record_fields(record: Record) -> dict[str, object]:
     }
 
 
-def _fields(of: msgspec.Struct, names: str) -> dict[str, object]:
+def _pick_fields(of: msgspec.Struct, names: str) -> dict[str, object]:
+    """Copy the named fields of a struct to a dict, with bytes as hexadecimal."""
     values = {name: getattr(of, name) for name in names.split()}
     return {name: v.hex() if isinstance(v, bytes) else v for name, v in values.items()}

@@ -50,14 +50,14 @@ class DiskFaults:
         self._next_check = 0.0
 
     def before_read(self) -> None:
-        """Raises `OSError` where a read must fail."""
-        if self._now().read_error:
+        """Raise `OSError` if a read fault is injected."""
+        if self._current_fault().read_error:
             self._report_hit()
             raise OSError(errno.EIO, "injected: the disk cannot be read")
 
     def before_write(self) -> None:
-        """Raises `OSError` where a write must fail."""
-        fault = self._now()
+        """Raise `OSError` if a write fault or a full disk is injected."""
+        fault = self._current_fault()
         if fault.full:
             self._report_hit()
             raise OSError(errno.ENOSPC, "injected: no space left on the disk")
@@ -67,7 +67,7 @@ class DiskFaults:
 
     def before_sync(self) -> None:
         """Waits as long as a slow disk would; raises `OSError` where a sync must fail."""
-        fault = self._now()
+        fault = self._current_fault()
         if fault.slow_sync_ms:
             self._report_hit()
             time.sleep(fault.slow_sync_ms / 1000)
@@ -84,14 +84,14 @@ class DiskFaults:
             line = {"at_ms": at_ms, "event": "disk-fault", "detail": hit_marker(stamp[0])}
             os.write(_STDERR, msgspec.json.encode(line) + b"\n")
 
-    def _now(self) -> DiskFault:
-        """The fault in force, from a look at the file at most `CHECK_MS` old."""
+    def _current_fault(self) -> DiskFault:
+        """Return the injected fault, rereading the fault file at most every `CHECK_MS`."""
         if self._file is not None and time.monotonic() >= self._next_check:
             self._next_check = time.monotonic() + CHECK_MS / 1000
-            self._read(self._file)
+            self._reload_fault_file(self._file)
         return self._fault
 
-    def _read(self, file: Path) -> None:
+    def _reload_fault_file(self, file: Path) -> None:
         try:
             status = os.stat(file)
             stamp = (status.st_mtime_ns, status.st_size)
@@ -118,12 +118,13 @@ class FaultyVfs(apsw.VFS):
         super().__init__(self.name, "")
 
     def xOpen(self, name: str | apsw.URIFilename | None, flags: list[int]) -> apsw.VFSFile:
-        """Opens through the shim."""
+        """Open a SQLite file whose I/O is subject to the injected faults."""
         return _FaultyFile(self._faults, name, flags)
 
 
 @contextmanager
-def _as_of_sqlite() -> Iterator[None]:
+def _as_sqlite_errors() -> Iterator[None]:
+    """Convert an injected `OSError` to the matching SQLite error."""
     try:
         yield
     except OSError as problem:
@@ -141,16 +142,19 @@ class _FaultyFile(apsw.VFSFile):
         super().__init__("", name, flags)
 
     def xRead(self, amount: int, offset: int) -> bytes:
-        with _as_of_sqlite():
+        """Read from the file, unless a read fault is injected."""
+        with _as_sqlite_errors():
             self._faults.before_read()
         return super().xRead(amount, offset)
 
     def xWrite(self, data: object, offset: int) -> None:
-        with _as_of_sqlite():
+        """Write to the file, unless a write fault is injected."""
+        with _as_sqlite_errors():
             self._faults.before_write()
         super().xWrite(data, offset)
 
     def xSync(self, flags: int) -> None:
-        with _as_of_sqlite():
+        """Sync the file, after any injected delay or failure."""
+        with _as_sqlite_errors():
             self._faults.before_sync()
         super().xSync(flags)

@@ -62,7 +62,7 @@ class _Slot(msgspec.Struct, frozen=True):
 
 
 def in_use(database: Path) -> State:
-    """The state of a disk that is open, or was when its process ended.
+    """Return the shutdown state that marks this database file as open in this boot.
 
     Its first half identifies the `database` file and differs for a copy. Its second half identifies
     this boot of the machine. Raises `OSError`.
@@ -101,7 +101,7 @@ class HighWater:
 
     @property
     def mark(self) -> Mark:
-        """What the disk must still have."""
+        """The promised epoch and log position that the disk must still contain."""
         return self._slot.mark
 
     @property
@@ -116,38 +116,38 @@ class HighWater:
 
     def cover(self, promised: int, index: int, chain: bytes) -> None:
         """Durably updates the mark if it has changed. Raises `OSError`."""
-        self._write(replace(self._slot, mark=Mark(self.mark.disk_id, promised, index, chain)))
+        self._write_slot(replace(self._slot, mark=Mark(self.mark.disk_id, promised, index, chain)))
 
     def become(self, state: State) -> None:
         """Durably updates the shutdown state if it has changed. Raises `OSError`."""
-        self._write(replace(self._slot, state=state))
+        self._write_slot(replace(self._slot, state=state))
 
     def record_checksums(self, state: State) -> None:
         """Durably record that every page now has a valid checksum. Raises `OSError`."""
-        self._write(replace(self._slot, state=state, checksum_format=pages.FORMAT_VERSION))
+        self._write_slot(replace(self._slot, state=state, checksum_format=pages.FORMAT_VERSION))
 
     def close(self) -> None:
         """Closes the file."""
         os.close(self._descriptor)
 
-    def _write(self, slot: _Slot) -> None:
+    def _write_slot(self, slot: _Slot) -> None:
         if slot == self._slot:
             return
         slot = replace(slot, sequence=slot.sequence + 1)
         self._faults.before_write()
         self._faults.before_sync()
-        os.pwrite(self._descriptor, _encode(slot), slot.sequence % 2 * SLOT_BYTES)
+        os.pwrite(self._descriptor, _encode_slot(slot), slot.sequence % 2 * SLOT_BYTES)
         self._slot = slot
 
     def _read(self) -> tuple[_Slot, str]:
         """The newest valid slot, and a note when the other one is not valid."""
         content = os.pread(self._descriptor, 2 * SLOT_BYTES, 0)
-        slots = [_decode(content[at : at + SLOT_BYTES]) for at in (0, SLOT_BYTES)]
+        slots = [_decode_slot(content[at : at + SLOT_BYTES]) for at in (0, SLOT_BYTES)]
         found = [slot for slot in slots if slot is not None]
         if not found:
             is_ours = content.startswith(_MAGIC) and len(content) == 2 * SLOT_BYTES
-            if is_ours and _version(content) not in _BODIES:
-                check_format(_version(content), FORMAT_VERSION)
+            if is_ours and _slot_format_version(content) not in _BODIES:
+                check_format(_slot_format_version(content), FORMAT_VERSION)
             raise StoreDamaged("neither slot of the high-water record has a valid checksum")
         newest = max(found, key=lambda slot: slot.sequence)
         if newest.checksum_format:
@@ -162,18 +162,20 @@ class HighWater:
 
 
 def create(file: Path, mark: Mark, state: State = DOUBTED, *, has_checksums: bool = True) -> None:
-    """Writes a new record, both slots, synced."""
+    """Create and sync a high-water file with `mark` in both slots."""
     descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
         for sequence in (0, 1):
             slot = _Slot(sequence, mark, state, pages.FORMAT_VERSION if has_checksums else 0)
-            os.pwrite(descriptor, _encode(slot).ljust(SLOT_BYTES, b"\0"), sequence * SLOT_BYTES)
+            os.pwrite(
+                descriptor, _encode_slot(slot).ljust(SLOT_BYTES, b"\0"), sequence * SLOT_BYTES
+            )
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
 
 
-def _encode(slot: _Slot) -> bytes:
+def _encode_slot(slot: _Slot) -> bytes:
     mark = slot.mark
     fields = (mark.disk_id.encode(), mark.promised, mark.index, mark.hash)
     body = _BODY.pack(_MAGIC, FORMAT_VERSION, slot.sequence, *fields, slot.state)
@@ -181,16 +183,17 @@ def _encode(slot: _Slot) -> bytes:
 
 
 def _trailer(body: bytes, checksum_format: int) -> bytes:
+    """Encode the slot trailer that records the format of the page checksums."""
     return _TRAILER.pack(checksum_format, zlib.crc32(body + _CRC.pack(checksum_format)))
 
 
-def _version(slot: bytes) -> int:
+def _slot_format_version(slot: bytes) -> int:
     return int.from_bytes(slot[8:12], "big")
 
 
-def _decode(slot: bytes) -> _Slot | None:
+def _decode_slot(slot: bytes) -> _Slot | None:
     """A slot's content; None if it is corrupt or in an unknown format."""
-    layout = _BODIES.get(_version(slot))
+    layout = _BODIES.get(_slot_format_version(slot))
     if layout is None or len(slot) < layout.size + _CRC.size or not slot.startswith(_MAGIC):
         return None
     body = slot[: layout.size]

@@ -23,7 +23,7 @@ from node.ledger.windows import Windows, stored
 from node.replication.interface import Install, Write
 from node.replication.log import Entry
 from node.replication.messages import Offer
-from node.storage.audit import AuditReport, add_up
+from node.storage.audit import AuditReport, audit_ledger
 from node.storage.audit_job import AuditJob
 from node.storage.errors import StoreClosed, StoreDamaged, StoreFailed, StoreRefused, read_failure
 from node.storage.export import lines
@@ -67,8 +67,8 @@ class Storage(ABC):
     # -- writing ---------------------------------------------------------------------------------
 
     def write(self, write: Write) -> None:
-        """Queues one durable step; `Listener.persisted` names it when it is on disk."""
-        self._ask(write)
+        """Queue a log and promise write. `Listener.persisted` reports when it is durable."""
+        self._enqueue(write)
 
     def apply(self, entries: Sequence[Entry], *, inline: bool = False) -> None:
         """Queues committed entries, next in order; `Listener.applied` reports them.
@@ -77,7 +77,7 @@ class Storage(ABC):
         which saves two thread switches. It never writes to the disk there.
         """
         if entries and not (inline and self._apply_inline(entries)):
-            self._ask(Apply(tuple(entries)))
+            self._enqueue(Apply(tuple(entries)))
 
     def _apply_inline(self, entries: Sequence[Entry]) -> bool:
         """Apply the entries on this thread if that is possible now. Return whether it was."""
@@ -90,33 +90,33 @@ class Storage(ABC):
         shows its progress. Each chunk is a commit, so advance `index` in large steps.
         """
         self._unneeded = max(self._unneeded, index)
-        self._ask(Prune(index))
+        self._enqueue(Prune(index))
 
     def install(self, install: Install, path: Path) -> None:
-        """Queues the durable step of `install`, from the checked file at `path` (M4).
+        """Queue the installation of the verified snapshot file at `path` (M4).
 
-        Done after what was asked before, in one transaction; then `Listener.persisted` names it,
+        Done after all earlier requests, in one transaction; then `Listener.persisted` names it,
         the ledger is at the offer's index, the log begins after it, and the file is removed.
         """
-        self._ask(InstallFile(install, path))
+        self._enqueue(InstallFile(install, path))
 
     def bind_cluster(self, cluster_id: str) -> None:
         """Permanently binds this disk to `cluster_id`, ahead of any later write (E1).
 
         Raises `StoreRefused` when it is another cluster's.
         """
-        self._check()
+        self._check_open()
         if self._bound not in ("", cluster_id):
             raise StoreRefused(self._file, f"belongs to cluster {self._bound}, not to {cluster_id}")
         if not self._bound:
             self._bound = cluster_id
-            self._ask(Bind(cluster_id))
+            self._enqueue(Bind(cluster_id))
 
     # -- where it stands -------------------------------------------------------------------------
 
     @property
     def prune_index(self) -> int:
-        """The log on disk begins after this index."""
+        """The index of the last pruned entry. The log on disk begins after it."""
         return self._rounds.disk.meta.prune_index
 
     @property
@@ -131,14 +131,14 @@ class Storage(ABC):
 
     @property
     def fsync_seconds(self) -> float:
-        """The time these took, high-water record included."""
+        """The total seconds spent in commits, including the high-water record's syncs."""
         return self._rounds.disk.commit_seconds
 
     # -- reading ---------------------------------------------------------------------------------
 
     @abstractmethod
     def read_log(self, first: int, max_bytes: int) -> tuple[Entry, ...]:
-        """Committed rows of the log from index `first` on, payloads of at most `max_bytes` in all.
+        """Read log entries from index `first`, with at most `max_bytes` of payload in total.
 
         At least one entry, if there is one; none when `first` is beyond the end or was pruned.
         The entries are verified: damage stops the store and raises `StoreFailed`.
@@ -150,7 +150,7 @@ class Storage(ABC):
             return admission.admit(rows, commands)
 
     def inquire(self, key: str) -> Record | None:
-        """What became of an idempotency key: see `node.ledger.apply`."""
+        """Return the ledger record of an idempotency key, or None."""
         with self._reading() as rows:
             return inquire(rows, key)
 
@@ -182,11 +182,11 @@ class Storage(ABC):
         This default, for disks without files, always runs a full audit to its end.
         """
 
-        def read(frozen: FrozenLedger) -> AuditReport:
+        def audit_and_close(frozen: FrozenLedger) -> AuditReport:
             with closing(frozen):
-                return add_up(frozen)
+                return audit_ledger(frozen)
 
-        return self._read_at(at_index, self._freeze, read)
+        return self._read_at(at_index, self._freeze, audit_and_close)
 
     @property
     def audit_progress(self) -> str:
@@ -216,11 +216,11 @@ class Storage(ABC):
         grows with all that is settled.
         """
 
-        def read(frozen: FrozenLedger) -> Generator[str]:
+        def guarded_export_lines(frozen: FrozenLedger) -> Generator[str]:
             with self.guard():
                 yield from lines(frozen, self.node)
 
-        return self._read_at(at_index, self._freeze, read)
+        return self._read_at(at_index, self._freeze, guarded_export_lines)
 
     # -- snapshots -------------------------------------------------------------------------------
 
@@ -231,23 +231,23 @@ class Storage(ABC):
         Concurrent callers share a future. It fails with `SnapshotFailed` (the store is unaffected),
         `StoreFailed` or `StoreClosed`.
         """
-        self._check()
+        self._check_open()
         if self._snapshot is None or (
-            self._snapshot.done() and self._made_at < max(self.prune_index, self._unneeded)
+            self._snapshot.done() and self._snapshot_index < max(self.prune_index, self._unneeded)
         ):
-            self._snapshot = self._copy()
+            self._snapshot = self._start_snapshot()
         return self._snapshot
 
     def snapshot_file(self, index: int, chain: bytes) -> SnapshotFile | None:
         """The snapshot made here at `index` with this chain hash, if it is the last one."""
-        if self._snapshot is None or self._made_at != index:
+        if self._snapshot is None or self._snapshot_index != index:
             return None
         made = self._snapshot.result()
         return made if made.hash == chain else None
 
     @property
-    def _made_at(self) -> float:
-        """The index of the last snapshot, once it is there."""
+    def _snapshot_index(self) -> float:
+        """The index of the last completed snapshot, or minus infinity if there is none."""
         made = self._snapshot
         if made is None or not made.done() or made.cancelled() or made.exception() is not None:
             return -math.inf
@@ -271,21 +271,23 @@ class Storage(ABC):
     # -- what differs with the disk --------------------------------------------------------------
 
     @abstractmethod
-    def _ask(self, request: Request) -> None: ...
+    def _enqueue(self, request: Request) -> None:
+        """Queue a request for the writer."""
 
     @abstractmethod
     def _reading(self) -> AbstractContextManager[LedgerStorage]:
-        """The ledger's rows as they are now, on disk or not yet."""
+        """Open the current ledger rows for reading, including unflushed changes."""
 
     @abstractmethod
     def _freeze(self) -> FrozenLedger:
-        """Log and ledger as they are on disk now."""
+        """Open a point-in-time view of the log and the ledger on disk."""
 
     @abstractmethod
-    def _copy(self) -> Future[SnapshotFile]: ...
+    def _start_snapshot(self) -> Future[SnapshotFile]:
+        """Start copying the ledger to a snapshot file in the background."""
 
     @abstractmethod
-    def _aside(self, work: Callable[[], None]) -> None:
+    def _run_in_background(self, work: Callable[[], None]) -> None:
         """Runs slow work off the writer thread."""
 
     @contextmanager
@@ -295,15 +297,15 @@ class Storage(ABC):
             yield
         except (apsw.Error, StoreDamaged, OSError) as problem:
             reason = read_failure(problem, self._file)
-            self._ask(Fail(reason))
+            self._enqueue(Fail(reason))
             raise StoreFailed(reason) from problem
 
     def _read_at(self, index: int, freeze: Callable[[], F], read: Callable[[F], T]) -> Future[T]:
         """Calls `freeze` on the writer thread at `index`, then `read` in the background."""
-        self._check()
+        self._check_open()
         done: Future[T] = Future()
 
-        def answer(frozen: F) -> None:
+        def read_and_resolve(frozen: F) -> None:
             try:
                 with self.guard():
                     found = read(frozen)
@@ -312,20 +314,21 @@ class Storage(ABC):
             else:
                 done.set_result(found)
 
-        def begin() -> None:
+        def freeze_and_start_read() -> None:
             try:
                 with self.guard():
                     frozen = freeze()
-                self._aside(partial(answer, frozen))
+                self._run_in_background(partial(read_and_resolve, frozen))
             except Exception as problem:
                 done.set_exception(problem)
 
-        self._ask(ReadAt(index, begin, done))
+        self._enqueue(ReadAt(index, freeze_and_start_read, done))
         return done
 
-    def _check(self) -> None:
+    def _check_open(self) -> None:
+        """Raise `StoreFailed` or `StoreClosed` if the store has stopped."""
         if self._closed or self._failure:
-            raise self._problem()
+            raise self._stopped_error()
 
-    def _problem(self) -> StoreFailed | StoreClosed:
+    def _stopped_error(self) -> StoreFailed | StoreClosed:
         return StoreFailed(self._failure) if self._failure else StoreClosed("the store was closed")

@@ -62,13 +62,13 @@ def fetch(
     for (answer,) in connection.execute(_SELECT, bindings):
         for key, text, crc in _decode(str(answer)):
             value = bytes.fromhex(text)
-            _check(table, key, value, crc)
+            _verify_row(table, key, value, crc)
             found[key] = (value, crc)
     return found
 
 
-def _check(table: Table, key: object, value: object, crc: object) -> tuple[str, bytes]:
-    """The row, when it is as it was written. Raises `StoreDamaged` naming it."""
+def _verify_row(table: Table, key: object, value: object, crc: object) -> tuple[str, bytes]:
+    """Verify a row's types and checksum, and return its key and value. Raises `StoreDamaged`."""
     if not (isinstance(key, str) and isinstance(value, bytes)):
         raise StoreDamaged(f"ledger {table}: a row has values of the wrong type")
     if row_crc(table, key, value) != crc:
@@ -90,7 +90,7 @@ def read_range(
         table = _TABLE.get(number)
         if table is None:
             raise StoreDamaged(f"ledger: row {key!r} has an unknown table number")
-        yield table, _check(table, key, value, crc)
+        yield table, _verify_row(table, key, value, crc)
 
 
 def read_prefix(
@@ -102,7 +102,7 @@ def read_prefix(
         ((answer,),) = connection.execute(_RANGE, (TABLE_NUMBER[table], after, end, _RANGE_ROWS))
         rows = sorted(_decode(str(answer)))
         for after, text, crc in rows:
-            yield _check(table, after, bytes.fromhex(text), crc)
+            yield _verify_row(table, after, bytes.fromhex(text), crc)
         if len(rows) < _RANGE_ROWS:
             return
 
@@ -121,7 +121,7 @@ def check_index(connection: apsw.Connection, after: int, last: int) -> None:
 
 
 def check_tallies(connection: apsw.Connection, tallies: Mapping[str, Tally]) -> None:
-    """Raises `StoreDamaged` where a row is missing, or is an older one."""
+    """Compare each table's row count and checksum sum with `tallies`. Raises `StoreDamaged`."""
     ((rows, *found),) = connection.execute(_TALLIES)
     if rows != sum(found[::2]):
         raise StoreDamaged("ledger: some rows have an unknown table number")
@@ -144,12 +144,12 @@ class ReadRows:
         return {key: value for key, (value, _) in fetch(self._connection, table, keys).items()}
 
     def put(self, table: Table, rows: Sequence[tuple[str, bytes]]) -> None:
-        """Never: changes gather in `PendingRows`."""
+        """Raise `TypeError`. Changes must go through `PendingRows`."""
         raise TypeError("these rows are for reading")
 
     def scan(self, table: Table) -> Iterator[tuple[str, bytes]]:
         for key, value, crc in self._connection.execute(_SCAN, (TABLE_NUMBER[table],)):
-            yield _check(table, key, value, crc)
+            yield _verify_row(table, key, value, crc)
 
 
 class PendingRows:
@@ -168,15 +168,18 @@ class PendingRows:
         return sum(map(len, self.changes.values()))
 
     def get(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
+        """Return the rows among `keys`, preferring unflushed changes to the rows on disk."""
         changed = self.changes[table]
         found = self._below.get(table, [key for key in keys if key not in changed])
         found.update((key, changed[key]) for key in keys if key in changed)
         return found
 
     def put(self, table: Table, rows: Sequence[tuple[str, bytes]]) -> None:
+        """Buffer changed rows in memory until the next flush."""
         self.changes[table].update(rows)
 
     def scan(self, table: Table) -> Iterator[tuple[str, bytes]]:
+        """Yield a table's rows in key order, merging unflushed changes with the rows on disk."""
         changed = self.changes[table]
         added = sorted(changed.items(), reverse=True)
         for key, value in self._below.scan(table):
@@ -254,7 +257,7 @@ class WriteRows(ReadRows):
         self._before = {table: {} for table in Table}
 
     def _upsert(self, bindings: list[int | str | bytes]) -> None:
-        """One statement for up to `_CHUNK` rows.
+        """Insert or update up to `_CHUNK` rows with one statement.
 
         SQLite prepares a statement for each number of rows; to keep these few, larger numbers are
         filled up to a multiple of eight by writing the last row again, which changes nothing.

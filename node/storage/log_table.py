@@ -19,14 +19,14 @@ _BEFORE: Final = "SELECT idx, epoch, payload, hash FROM log WHERE idx <= ? ORDER
 
 
 def append(connection: apsw.Connection, entries: Iterable[Entry]) -> None:
-    """Adds these at the end."""
+    """Append entries to the log table."""
     for entry in entries:
         bindings = (entry.index, entry.epoch, entry.payload, entry.hash)
         connection.execute(_INSERT, bindings).fetchall()
 
 
-def cut(connection: apsw.Connection, after: int) -> None:
-    """Drops what follows entry `after`."""
+def truncate_after(connection: apsw.Connection, after: int) -> None:
+    """Delete the log entries after index `after`."""
     connection.execute("DELETE FROM log WHERE idx > ?", (after,)).fetchall()
 
 
@@ -41,8 +41,8 @@ def prune(connection: apsw.Connection, meta: Meta, to: int) -> Meta:
 
 
 def stamp_at(connection: apsw.Connection, meta: Meta, index: int) -> int:
-    """The leader's time as of entry `index` (C3)."""
-    unverified = _entries(connection, _BEFORE, index)
+    """Return the newest leader timestamp at or before entry `index` (C3)."""
+    unverified = _query_entries(connection, _BEFORE, index)
     verified = (entry_at(connection, meta, entry.index) for entry in unverified)
     return newest_stamp(verified, meta.prune_stamp_ms)
 
@@ -61,19 +61,19 @@ def entry_at(connection: apsw.Connection, meta: Meta, index: int) -> Entry:
 
     The entry at the prune point has no payload.
     """
-    entry = _stored_entry(connection, meta, index)
+    entry = _read_unverified_entry(connection, meta, index)
     if index == meta.prune_index:
         return entry
-    return next(follow([entry], _stored_entry(connection, meta, index - 1)))
+    return next(verify_chain([entry], _read_unverified_entry(connection, meta, index - 1)))
 
 
 def read_verified(
     connection: apsw.Connection, meta: Meta, after: int, last: int, max_bytes: int
 ) -> tuple[Entry, ...]:
-    """The entries after `after`, up to `last`, that `first_of` selects. Raises `StoreDamaged`."""
+    """Read and verify entries after `after`, up to `last` or `max_bytes`. Raises `StoreDamaged`."""
     if after >= last:
         return ()
-    before = _stored_entry(connection, meta, after)
+    before = _read_unverified_entry(connection, meta, after)
     entries = first_verified(log_after(connection, after, last - after), before, max_bytes)
     if not entries:
         raise StoreDamaged(f"log: entry {after + 1} is missing")
@@ -86,7 +86,7 @@ def last_index(connection: apsw.Connection, meta: Meta) -> int:
     return last if isinstance(last, int) else meta.prune_index
 
 
-def _stored_entry(connection: apsw.Connection, meta: Meta, index: int) -> Entry:
+def _read_unverified_entry(connection: apsw.Connection, meta: Meta, index: int) -> Entry:
     if index == meta.prune_index:
         return meta.base
     for entry in log_after(connection, index - 1, 1):
@@ -97,10 +97,10 @@ def _stored_entry(connection: apsw.Connection, meta: Meta, index: int) -> Entry:
 
 def log_after(connection: apsw.Connection, index: int, limit: int = -1) -> Iterator[Entry]:
     """Entries above `index`, ascending, at most `limit` unless negative. Raises `StoreDamaged`."""
-    return _entries(connection, _AFTER, index, limit)
+    return _query_entries(connection, _AFTER, index, limit)
 
 
-def _entries(connection: apsw.Connection, select: str, *bindings: int) -> Iterator[Entry]:
+def _query_entries(connection: apsw.Connection, select: str, *bindings: int) -> Iterator[Entry]:
     for number, epoch, payload, chain in connection.execute(select, bindings):
         if not (
             isinstance(number, int)
@@ -112,8 +112,8 @@ def _entries(connection: apsw.Connection, select: str, *bindings: int) -> Iterat
         yield Entry(number, epoch, payload, chain)
 
 
-def first_of(entries: Iterable[Entry], first: int, max_bytes: int) -> tuple[Entry, ...]:
-    """Those from index `first` on whose payloads fit: at least one, if it is there."""
+def take_within_bytes(entries: Iterable[Entry], first: int, max_bytes: int) -> tuple[Entry, ...]:
+    """Take consecutive entries from index `first` up to `max_bytes`, but at least one."""
     found: list[Entry] = []
     for entry in entries:
         max_bytes -= len(entry.payload)
@@ -123,7 +123,7 @@ def first_of(entries: Iterable[Entry], first: int, max_bytes: int) -> tuple[Entr
     return tuple(found)
 
 
-def follow(entries: Iterable[Entry], before: Entry) -> Iterator[Entry]:
+def verify_chain(entries: Iterable[Entry], before: Entry) -> Iterator[Entry]:
     """Yields the entries while verifying their hash chain from `before`. Raises `StoreDamaged`."""
     for entry in entries:
         if entry.index != before.index + 1:
@@ -139,5 +139,5 @@ def follow(entries: Iterable[Entry], before: Entry) -> Iterator[Entry]:
 
 
 def first_verified(entries: Iterable[Entry], before: Entry, max_bytes: int) -> tuple[Entry, ...]:
-    """Like `first_of`, for entries that must follow `before`. Raises `StoreDamaged`."""
-    return first_of(follow(entries, before), before.index + 1, max_bytes)
+    """Take entries up to `max_bytes`, verifying their chain. Raises `StoreDamaged`."""
+    return take_within_bytes(verify_chain(entries, before), before.index + 1, max_bytes)

@@ -58,13 +58,13 @@ def add_page_checksums(disk: Path) -> str:
             database.high_water.record_checksums(CLOSED)
     finally:
         database.close(tidy=False)
-        _remove(copy)
+        _remove_unfinished_copy(copy)
     return f"added page checksums to {database.file} in {time.monotonic() - started:.1f} s"
 
 
 def _write_verified_copy(database: Database, copy: Path) -> None:
     with refusing(database.file, "cannot be given page checksums"):
-        _remove(copy)
+        _remove_unfinished_copy(copy)
         size = database.connection.pragma("page_count") * pages.PAGE_BYTES
         errors.check_room(copy.parent, size, "a copy of the database")
         copy_with_checksums(database.file, copy)
@@ -94,6 +94,6 @@ def copy_with_checksums(source: Path, target: Path) -> None:
             connection.execute(f"INSERT INTO main.{table} SELECT * FROM source.{table}").fetchall()
 
 
-def _remove(copy: Path) -> None:
+def _remove_unfinished_copy(copy: Path) -> None:
     for file in copy.parent.glob(f"{copy.name}*"):
         file.unlink()

@@ -21,7 +21,7 @@ from node.storage.snapshot import FrozenLedger
 
 
 @contextmanager
-def _opened(disk: Path) -> Iterator[tuple[Database, recovery.Recovered]]:
+def _open_and_verify(disk: Path) -> Iterator[tuple[Database, recovery.Recovered]]:
     database = Database(disk, None)
     try:
         with refusing(database.file, "SQLite cannot read it"):
@@ -32,7 +32,7 @@ def _opened(disk: Path) -> Iterator[tuple[Database, recovery.Recovered]]:
 
 def inspect_disk(disk: Path) -> recovery.Recovered:
     """A disk's ids and the end of its log. Requires its `Lock`. Raises `StoreRefused`."""
-    with _opened(disk) as (_, recovered):
+    with _open_and_verify(disk) as (_, recovered):
         return recovered
 
 
@@ -42,7 +42,7 @@ def ledger_at_end_of_log(disk: Path) -> Iterator[FrozenLedger]:
 
     Requires the disk's `Lock`. Raises `StoreRefused`.
     """
-    with _opened(disk) as (database, recovered):
+    with _open_and_verify(disk) as (database, recovered):
         meta, last = recovered.meta, recovered.end
         read_all(database.connection)
         rows = PendingRows(ReadRows(database.connection))
@@ -59,7 +59,7 @@ def write_snapshot(ledger: FrozenLedger, file: Path) -> None:
     """Durably fill an empty file with a ledger that has no log. Raises `StoreRefused`."""
     tallies: dict[str, schema.Tally] = {}
 
-    def rows(table: Table) -> Iterator[tuple[int, str, bytes, int]]:
+    def checksummed_rows(table: Table) -> Iterator[tuple[int, str, bytes, int]]:
         count = crc_sum = 0
         for key, value in ledger.rows.scan(table):
             crc = schema.row_crc(table, key, value)
@@ -73,6 +73,8 @@ def write_snapshot(ledger: FrozenLedger, file: Path) -> None:
         with connection:
             connection.execute(schema.snapshot_tables("main")).fetchall()
             for table in Table:
-                connection.executemany("INSERT INTO ledger VALUES (?, ?, ?, ?)", rows(table))
+                connection.executemany(
+                    "INSERT INTO ledger VALUES (?, ?, ?, ?)", checksummed_rows(table)
+                )
             meta = msgspec.structs.replace(ledger.meta, tallies=tallies)
             connection.execute("INSERT INTO meta VALUES (1, ?, ?)", schema.pack_meta(meta))

@@ -18,7 +18,7 @@ from node.storage import errors, hard_state, ledger_tables, schema
 from node.storage.database import DATABASE, HIGH_WATER, Database
 from node.storage.errors import StoreDamaged, StoreRefused, refusing
 from node.storage.hard_state import CLOSED, Mark, in_use
-from node.storage.log_table import follow, newest_stamp
+from node.storage.log_table import newest_stamp, verify_chain
 from node.storage.rounds import Disk
 from node.storage.schema import FORMAT_VERSION, Meta
 
@@ -102,7 +102,7 @@ def set_aside(folder: Path) -> Path:
 
 
 def sync_folder(folder: Path) -> None:
-    """Makes the directory's entries durable. Raises `OSError`."""
+    """Sync a directory, so that its entries are durable. Raises `OSError`."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
@@ -136,25 +136,29 @@ class Recovered(msgspec.Struct, frozen=True):
 
     @property
     def restored(self) -> tuple[str, int] | msgspec.UnsetType:
-        """See `NodeRecord.restored`. Only a restore creates an entry of epoch 0."""
+        """The cluster id and index of a freshly restored disk, for `NodeRecord.restored`.
+
+        Only a restore creates an entry of epoch 0.
+        """
         if self.end.index and not self.end.epoch and not self.meta.promised:
             return self.meta.cluster_id, self.end.index
         return msgspec.UNSET
 
     @property
     def stamp_ms(self) -> int:
-        """The leader's time in the newest applied entry that settled something; 0: none is here.
+        """The timestamp of the newest applied, non-empty entry in memory, or 0.
 
-        Of the entries in memory only: an early time is true as well (R2).
+        A timestamp that is too early is still valid for interim totals (R2).
         """
         applied = self.meta.applied_index
         return newest_stamp((e for e in reversed(self.entries) if e.index <= applied), 0)
 
 
 def must_read_all(database: Database) -> bool:
-    """Whether to read the whole disk before using it: it is small, had an error, has a damaged
-    write-ahead log, or is a copy of files that were in use. SQLite's recovery covers a crash or a
-    power loss. Raises `OSError`.
+    """Whether startup must verify the whole disk before using it. Raises `OSError`.
+
+    It must if the disk is small, had an error, has a damaged write-ahead log, or is a copy of
+    files that were in use. SQLite's recovery covers a crash or a power loss.
     """
     trusted = database.high_water.state in (CLOSED, in_use(database.file)) or lost_power(database)
     return (
@@ -215,7 +219,7 @@ def make_durable(database: Database, recovered: Recovered) -> None:
 
 
 def check_log(disk: Disk, entries_in_memory: int) -> Recovered:
-    """Follows the hash chain of the end of the log, which goes into memory.
+    """Verify the hash chain of the log's tail, and return that tail as the recovered state.
 
     Raises `StoreDamaged` where it is broken, or lacks what was acknowledged (D5).
     """
@@ -231,7 +235,7 @@ def check_log(disk: Disk, entries_in_memory: int) -> Recovered:
         )
     base_index = max(meta.prune_index, min(meta.applied_index, disk.last_index - entries_in_memory))
     base = disk.entry_at(base_index)
-    tail = tuple(follow(disk.log_after(base_index), base))
+    tail = tuple(verify_chain(disk.log_after(base_index), base))
     end = tail[-1] if tail else base
     if meta.applied_index > end.index:
         raise StoreDamaged(

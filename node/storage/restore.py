@@ -70,7 +70,7 @@ class LedgerImage:
         """Applies the entries that follow `meta.applied_index`, checking their hash chain."""
         pending, last, stamp_ms = PendingRows(self._rows), self.meta.base, self.meta.prune_stamp_ms
         with refusing(self.file, "cannot be restored"):
-            for last in log_table.follow(entries, self.meta.base):
+            for last in log_table.verify_chain(entries, self.meta.base):
                 try:
                     receipts = apply_payload(pending, last.index, last.payload)
                 except PayloadError as problem:
@@ -119,6 +119,7 @@ class LedgerImage:
         self._connection.close()
 
     def _flush(self, changes: ledger_tables.Changes, last: Entry, stamp_ms: int) -> None:
+        """Write changed rows, and advance the meta row to entry `last`, in one transaction."""
         self._connection.execute("BEGIN").fetchall()
         self._rows.write(changes)
         self.meta = msgspec.structs.replace(
@@ -158,7 +159,7 @@ def highest_serial(folder: Path) -> int:
     ):
         base = schema.read_meta(connection).base
         index = base.index
-        for entry in log_table.follow(log_table.log_after(connection, index), base):
+        for entry in log_table.verify_chain(log_table.log_after(connection, index), base):
             index = entry.index
             if entry.payload:
                 offset = decode_batch(entry.payload).reference_offset
@@ -187,6 +188,7 @@ def install_disk(image: IO[bytes], folder: Path) -> None:
 
 
 def _assign_disk_id(disk: Path) -> None:
+    """Give a restored database a random disk id, and create its high-water file."""
     schema.check_header(disk / DATABASE, schema.APPLICATION_ID)
     snapshot.check_size(disk / DATABASE)
     with closing(apsw.Connection(str(disk / DATABASE))) as connection:

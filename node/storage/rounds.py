@@ -53,14 +53,14 @@ class Listener(Protocol):
     """
 
     def persisted(self, number: int) -> None:
-        """Every write up to `number` is on disk, and so is the high-water record (D2, D5).
+        """Report that every write up to `number` and the high-water record are durable (D2, D5).
 
         Where it was an installation, the ledger is at the offer's index from now on.
         """
         ...
 
     def applied(self, index: int, receipts: list[tuple[int, tuple[Receipt, ...]]]) -> None:
-        """The ledger is at `index`; the receipts of each entry since the last call.
+        """Report that the ledger has reached `index`, with the receipts of each new entry.
 
         Before any fsync here: the entries are on a write quorum already. Reads on this store see
         their effect from now on.
@@ -68,7 +68,7 @@ class Listener(Protocol):
         ...
 
     def failed(self, reason: str) -> None:
-        """The store met an error and has stopped; called once, and nothing is called after it.
+        """Report that the store has halted after an error. This is the last callback.
 
         The reason begins with `node.storage.FULL` for a full disk, and `DAMAGED` for corrupt data.
         """
@@ -100,18 +100,18 @@ class Disk(Protocol):
 
     @property
     def last_index(self) -> int:
-        """Where the log ends."""
+        """The index of the last log entry."""
         ...
 
     def entry_at(self, index: int) -> Entry:
-        """An entry of the log, or the one before the first; that without its payload."""
+        """Return the log entry at `index`. The entry at the prune point has no payload."""
         ...
 
     def log_after(self, index: int) -> Iterator[Entry]:
         """The entries that follow `index`, ascending."""
         ...
 
-    def cover(self, promised: int, index: int, chain: bytes) -> None:
+    def set_high_water(self, promised: int, index: int, chain: bytes) -> None:
         """Updates the high-water mark."""
         ...
 
@@ -120,15 +120,15 @@ class Disk(Protocol):
         ...
 
     def flush(self, applied: int, changes: Changes) -> None:
-        """Writes the ledger's changed rows, and the applied index that they make true."""
+        """Write the ledger's changed rows and the matching applied index."""
         ...
 
     def prune(self, to: int) -> None:
-        """Drops the log up to and with entry `to`."""
+        """Delete the log up to and including entry `to`."""
         ...
 
     def install(self, install: Install, file: Path) -> None:
-        """Makes ledger and log those of the snapshot in `file`: all of it or nothing (M4)."""
+        """Atomically replace the ledger and the log with the snapshot in `file` (M4)."""
         ...
 
 
@@ -205,13 +205,16 @@ class TransactionPlan(msgspec.Struct):
     size: int = 0
 
     def add_write(self, write: Write, entry_at: Callable[[int], Entry]) -> None:
-        """Raises `InvalidWrite` if it lowers the promise, drops applied entries or leaves a gap."""
+        """Merge a log write into this transaction.
+
+        Raises `InvalidWrite` if it lowers the promise, drops applied entries or leaves a gap.
+        """
         if write.promised < self.meta.promised:
             raise InvalidWrite(
                 f"promise {write.promised} is below {self.meta.promised}, the one on disk"
             )
         if write.truncate_after is not None and write.truncate_after < self.end.index:
-            self._cut(write.truncate_after, entry_at)
+            self._truncate_after(write.truncate_after, entry_at)
         for entry in write.entries:
             if entry.index != self.end.index + 1:
                 raise InvalidWrite(
@@ -228,7 +231,7 @@ class TransactionPlan(msgspec.Struct):
         self.number = write.number
 
     def add_entry(self, entry: Entry) -> None:
-        """Raises `InvalidWrite` where it does not follow the applied ones, or is not in the log."""
+        """Add the next entry to apply. Raises `InvalidWrite` if it is out of order or unlogged."""
         if entry.index != self.applied + 1:
             raise InvalidWrite(
                 f"entry {entry.index} does not follow {self.applied}, the applied one"
@@ -241,7 +244,7 @@ class TransactionPlan(msgspec.Struct):
         self.applied = entry.index
         self.size += len(entry.payload)
 
-    def _cut(self, after: int, entry_at: Callable[[int], Entry]) -> None:
+    def _truncate_after(self, after: int, entry_at: Callable[[int], Entry]) -> None:
         if after < self.applied:
             raise InvalidWrite(f"dropping what follows {after}, but {self.applied} is applied")
         while self.rows and self.rows[-1].index > after:
@@ -272,7 +275,7 @@ class WriteScheduler:
         flush_rows: int = FLUSH_ROWS,
         prune_entries: int = PRUNE_ENTRIES,
     ) -> None:
-        """`end` is the last entry of the log on `disk`. `is_idle`: has nothing else been asked for?
+        """`end` is the last entry of the log on `disk`. `is_idle` is true if no request waits.
 
         `listener` must be set before the first write.
         """
@@ -295,12 +298,12 @@ class WriteScheduler:
         self._reads: list[ReadAt] = []
         self._unneeded = 0
 
-    def work(self, asked: Iterable[Request]) -> Generator[Step]:
+    def work(self, requests: Iterable[Request]) -> Generator[Step]:
         """Processes the requests in order, then any flushing and pruning that is due."""
-        self._backlog.extend(asked)
+        self._backlog.extend(requests)
         while self._backlog and not self.stopped:
-            yield from self._round()
-        yield from self._tidy()
+            yield from self._run_next_transaction()
+        yield from self._flush_and_prune()
 
     def apply_only(self, entries: Iterable[Entry]) -> bool:
         """Apply entries outside `work`, unless an earlier request is unfinished. Syncs nothing."""
@@ -315,7 +318,7 @@ class WriteScheduler:
 
     @property
     def prunable(self) -> int:
-        """How many entries can be dropped now: never one that the ledger on disk lacks."""
+        """The number of entries that can be pruned now, all of them flushed to the ledger."""
         meta = self.disk.meta
         return max(0, min(self._unneeded, meta.applied_index) - meta.prune_index)
 
@@ -326,18 +329,23 @@ class WriteScheduler:
         self._backlog.clear()
         return left
 
-    def _round(self) -> Generator[Step]:
-        """One transaction from the front of the backlog, and the reads that are due after it."""
+    def _run_next_transaction(self) -> Generator[Step]:
+        """Run one transaction from the head of the backlog, then the reads that are due."""
         plan = self.plan = TransactionPlan(self.disk.meta, self.plan.end, self.applied)
         alone: InstallFile | Fail | Stop | None = None
-        while self._backlog and alone is None and plan.size < BYTES_MAX and not self._due(plan):
+        while (
+            self._backlog
+            and alone is None
+            and plan.size < BYTES_MAX
+            and not self._has_due_read(plan)
+        ):
             match request := self._backlog.popleft():
                 case Write():
                     plan.add_write(request, self.disk.entry_at)
                 case Apply(entries):
                     for count, entry in enumerate(entries, 1):
                         plan.add_entry(entry)
-                        if self._due(plan) and count < len(entries):
+                        if self._has_due_read(plan) and count < len(entries):
                             self._backlog.appendleft(Apply(entries[count:]))
                             break
                 case Bind(cluster_id):
@@ -359,13 +367,14 @@ class WriteScheduler:
             case Stop():
                 yield from self._flush()
                 self.stopped = True
-        yield from self._answer_reads()
+        yield from self._serve_due_reads()
 
-    def _due(self, plan: TransactionPlan) -> bool:
+    def _has_due_read(self, plan: TransactionPlan) -> bool:
         """Whether a read is waiting at or below the plan's applied index."""
         return any(read.index <= plan.applied for read in self._reads)
 
     def _apply(self, plan: TransactionPlan) -> None:
+        """Apply a plan's entries to the in-memory ledger, and report their receipts."""
         receipts = []
         for entry in plan.entries:
             with self.changing:
@@ -385,15 +394,19 @@ class WriteScheduler:
             # between leaves it too low, never too high (D5).
             mark = self.disk.mark
             if plan.cut is not None and plan.cut.index < mark.index:
-                yield partial(self.disk.cover, mark.promised, plan.cut.index, plan.cut.hash)
+                yield partial(
+                    self.disk.set_high_water, mark.promised, plan.cut.index, plan.cut.hash
+                )
             yield partial(self.disk.commit, plan)
-            yield partial(self.disk.cover, plan.meta.promised, plan.end.index, plan.end.hash)
+            yield partial(
+                self.disk.set_high_water, plan.meta.promised, plan.end.index, plan.end.hash
+            )
         self.applied_in_log = plan.applied
         if plan.number is not None:
             self.listener.persisted(plan.number)
 
     def _install(self, install: Install, file: Path) -> Generator[Step]:
-        """Raises `InvalidWrite` where the promise or something applied would go back."""
+        """Install a snapshot. Raises `InvalidWrite` if it lowers the promise or applied index."""
         disk, offer = self.disk, install.offer
         if install.promised < disk.meta.promised:
             raise InvalidWrite(
@@ -406,17 +419,18 @@ class WriteScheduler:
         if disk.mark.index >= offer.index:
             # Down to what holds before and after.
             applied = disk.entry_at(self.applied)
-            yield partial(disk.cover, disk.mark.promised, applied.index, applied.hash)
+            yield partial(disk.set_high_water, disk.mark.promised, applied.index, applied.hash)
         with self.changing:
             yield partial(disk.install, install, file)
             # The newest entry's time is not in a snapshot: that of before stays true, if early.
             self.applied = offer.index
             self.rows = PendingRows(disk.rows)
         self.plan.end = disk.meta.base
-        yield partial(disk.cover, install.promised, offer.index, offer.hash)
+        yield partial(disk.set_high_water, install.promised, offer.index, offer.hash)
         self.listener.persisted(install.number)
 
-    def _answer_reads(self) -> Generator[Step]:
+    def _serve_due_reads(self) -> Generator[Step]:
+        """Flush the ledger, and start the reads that were waiting for the applied index."""
         due = [read for read in self._reads if read.index <= self.applied]
         if due:
             yield from self._flush()
@@ -430,11 +444,12 @@ class WriteScheduler:
                 read.read()
 
     def _flush(self) -> Generator[Step]:
+        """Write the unflushed ledger rows to disk, if there are any."""
         if self.applied != self.disk.meta.applied_index:
             yield partial(self.disk.flush, self.applied, self.rows.changes)
             self.rows = PendingRows(self.disk.rows)
 
-    def _tidy(self) -> Generator[Step]:
+    def _flush_and_prune(self) -> Generator[Step]:
         """Flushes and prunes when idle, or when the backlog is too large."""
         behind = max(self.rows.pending, self.applied - self.disk.meta.applied_index)
         is_due = behind >= self._flush_rows * (1 if self._is_idle() else MAX_DEFERRAL_FACTOR)

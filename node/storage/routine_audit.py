@@ -18,7 +18,7 @@ from typing import Final
 import apsw
 import msgspec
 
-from node.ledger.audit import unlogged
+from node.ledger.audit import compare_with_entries
 from node.ledger.incremental_audit import IncrementalAudit, ServiceSums
 from node.ledger.tables import Table
 from node.storage import ledger_tables, log_table
@@ -79,6 +79,7 @@ class _RoutineAudit:
         self._position = self._load_position()
 
     def run(self) -> AuditReport:
+        """Audit the rows and entries since the checkpoint, and advance it if they pass."""
         view, position = self._view, self._position
         since, last_rowid = position.index, ledger_tables.last_rowid(self._connection)
         base = log_table.entry_at(self._connection, view.meta, max(since, view.meta.prune_index))
@@ -93,7 +94,9 @@ class _RoutineAudit:
             found = self._connection.executemany(_ROWID, [(key,) for key in keys])
             self._sum_blocks({rowid // _BLOCK_ROWS for (rowid,) in found})
         entries = log_table.log_after(self._connection, base.index, entry_count)
-        compare = partial(unlogged, _NewRows(self._connection, logged_after), base.index)
+        compare = partial(
+            compare_with_entries, _NewRows(self._connection, logged_after), base.index
+        )
         problems = [
             *audit.check(),
             *compare_with_log(base, self._progress.counting(entries), compare),
@@ -101,7 +104,7 @@ class _RoutineAudit:
         ]
         if not problems:
             position.index, position.rowid = view.last.index, last_rowid
-            position.identity = self._identity(last_rowid)
+            position.identity = self._rowid_fingerprint(last_rowid)
             self._checkpoint.put(_POSITION, {_POSITION: msgspec.json.encode(position)})
             self._checkpoint.commit()
         tallies = {table: tally for table, tally in view.meta.tallies.items() if tally.rows}
@@ -117,6 +120,7 @@ class _RoutineAudit:
         )
 
     def _load_position(self) -> _Position:
+        """Load where the last audit ended, or start over if the checkpoint is stale."""
         position = _Position()
         with suppress(KeyError, msgspec.MsgspecError):
             stored = self._checkpoint.get(_POSITION, [_POSITION])[_POSITION]
@@ -125,13 +129,13 @@ class _RoutineAudit:
             with closing(connect(Path(self._connection.filename), None, 64, readonly=True)) as live:
                 if position.index <= read_meta(live).applied_index:  # another audit overtook us
                     raise IndexPassed(self._view.last.index, position.index)
-        elif position.identity == self._identity(position.rowid):
+        elif position.identity == self._rowid_fingerprint(position.rowid):
             return position
         self._checkpoint.clear()
         return _Position()
 
-    def _identity(self, rowid: int) -> str:
-        """Changes when rows are renumbered: installing a snapshot raises the schema version."""
+    def _rowid_fingerprint(self, rowid: int) -> str:
+        """Return text that changes when rows are renumbered, as by installing a snapshot."""
         version = self._connection.pragma("schema_version")
         row = self._connection.execute("SELECT tab, key FROM ledger WHERE rowid = ?", (rowid,))
         return f"{CHECKPOINT_FORMAT} {self._view.meta.disk_id} {version} {row.fetchall()}"
@@ -149,6 +153,7 @@ class _RoutineAudit:
         return inserted
 
     def _sum_blocks(self, blocks: Collection[int]) -> None:
+        """Recompute the checksum sums of these rowid blocks, and update the running total."""
         ranges = [(block * _BLOCK_ROWS, (block + 1) * _BLOCK_ROWS) for block in blocks]
         sums = [b"%d" % total for (total,) in self._connection.executemany(_CRC_SUM, ranges)]
         keys = [f"{block:010x}" for block in blocks]
@@ -157,7 +162,7 @@ class _RoutineAudit:
         self._checkpoint.put("block", dict(zip(keys, sums, strict=True)))
 
     def _check_tallies(self) -> Iterator[str]:
-        """Ties the tallies, by which replicas are compared, to the rows that are on disk."""
+        """Compare the row counts and checksum sum read so far with the stored tallies."""
         for table in Table:
             written = self._view.meta.tallies.get(table, Tally())
             if (found := self._position.rows.get(table, 0)) != written.rows:
@@ -174,5 +179,6 @@ class _NewRows(ReadRows):
         self._after = after
 
     def scan(self, table: Table) -> Iterator[tuple[str, bytes]]:
+        """Yield a table's rows that were inserted after the starting rowid."""
         rows = ledger_tables.read_range(self._connection, self._after)
         return (row for each, row in rows if each is table)

@@ -80,12 +80,12 @@ class SalesReader:
 
     @contextmanager
     def open_day(self, merchant: str, day: int) -> Iterator[MerchantDay]:
-        """An `OpenDay`. Raises one of `READ_ERRORS`."""
+        """Open a consistent view of a merchant's business day. Raises one of `READ_ERRORS`."""
         view, as_of_ms = self._store.open_view().result()
         with closing(view), self._store.guard():
-            self._catch_up(view.connection)
+            self._index_new_rows(view.connection)
             if day not in self._probed_days:
-                self._probe(view.connection, day)
+                self._discover_terminals(view.connection, day)
             records = (
                 row
                 for terminal in sorted(self._terminals.get(merchant, ()))
@@ -94,19 +94,24 @@ class SalesReader:
             # Installing a snapshot advances only the second of these times.
             yield MerchantDay(view.rows, max(as_of_ms, view.meta.prune_stamp_ms), records)
 
-    def _catch_up(self, connection: apsw.Connection) -> None:
-        """Learn from the rows added since the last call, unless a snapshot has renumbered them."""
+    def _index_new_rows(self, connection: apsw.Connection) -> None:
+        """Map the terminals of newly added rows to merchants, or reset after a snapshot."""
         last = last_rowid(connection)
-        renumbered = _row_key(connection, self._last_rowid) != self._last_row
+        renumbered = _key_at_rowid(connection, self._last_rowid) != self._last_row
         if renumbered or last - self._last_rowid > _CATCH_UP_ROWS:
             self._probed_days.clear()
         else:
             for after in range(self._last_rowid, last, _BATCH_ROWS):
-                self._learn(_decode_records(_batch(connection, _ADDED, after=after)[0]))
-        self._last_rowid, self._last_row = last, _row_key(connection, last)
+                self._remember_terminals(
+                    _decode_records(_query_batch(connection, _ADDED, after=after)[0])
+                )
+        self._last_rowid, self._last_row = last, _key_at_rowid(connection, last)
 
-    def _probe(self, connection: apsw.Connection, day: int) -> None:
-        """Read a terminal's whole day only if its ends and its owner differ in their merchant."""
+    def _discover_terminals(self, connection: apsw.Connection, day: int) -> None:
+        """Find the merchants that used each terminal on `day`.
+
+        A terminal's whole day is read only if its first record, last record and owner disagree.
+        """
         for terminal, *ends, owner in _terminals_of_day(connection, day):
             merchants = {decode_record(bytes.fromhex(end)).merchant for end in ends}
             if owner:
@@ -115,10 +120,10 @@ class SalesReader:
                 self._terminals[merchants.pop()].add(terminal)
             else:
                 rows = read_prefix(connection, Table.RECORD, f"{terminal}.{day}.")
-                self._learn(decode_record(value) for _, value in rows)
+                self._remember_terminals(decode_record(value) for _, value in rows)
         self._probed_days.add(day)
 
-    def _learn(self, records: Iterable[Record]) -> None:
+    def _remember_terminals(self, records: Iterable[Record]) -> None:
         for record in records:
             self._terminals[record.merchant].add(terminal_of(record.receipt.key))
 
@@ -127,13 +132,15 @@ def _terminals_of_day(connection: apsw.Connection, day: int) -> Iterator[list[st
     """Each terminal used on `day`, with its first record, last record and owner in hexadecimal."""
     after: str | None = ""
     while after is not None:
-        after, found = _batch(connection, _PROBE, after=after, day=day)
+        after, found = _query_batch(connection, _PROBE, after=after, day=day)
         yield from msgspec.json.decode(found)
 
 
-def _batch(connection: apsw.Connection, query: str, **arguments: int | str) -> tuple[Any, ...]:
+def _query_batch(
+    connection: apsw.Connection, query: str, **arguments: int | str
+) -> tuple[Any, ...]:
     return connection.execute(query, {"rows": _BATCH_ROWS, **_TABLES, **arguments}).fetchall()[0]
 
 
-def _row_key(connection: apsw.Connection, rowid: int) -> object:
+def _key_at_rowid(connection: apsw.Connection, rowid: int) -> object:
     return connection.execute("SELECT tab, key FROM ledger WHERE rowid = ?", (rowid,)).fetchall()

@@ -98,7 +98,7 @@ class Meta(msgspec.Struct, frozen=True):
         return Entry(self.prune_index, self.prune_epoch, b"", bytes.fromhex(self.prune_hash))
 
     def pruned(self, last: Entry, stamp_ms: int) -> Meta:
-        """The same with the log beginning after `last`; `stamp_ms` is stamped there, or before."""
+        """Return a copy whose prune point is entry `last`, with the timestamp `stamp_ms`."""
         return msgspec.structs.replace(
             self,
             prune_index=last.index,
@@ -108,7 +108,7 @@ class Meta(msgspec.Struct, frozen=True):
         )
 
     def update(self) -> tuple[str, tuple[str, int]]:
-        """The statement that makes this the row, and its bindings."""
+        """Return the SQL statement and bindings that store this meta row."""
         return "UPDATE main.meta SET state = ?, crc = ? WHERE one = 1", pack_meta(self)
 
 
@@ -120,7 +120,7 @@ def row_crc(table: Table, key: str, value: bytes) -> int:
 def connect(
     file: Path, vfs: str | None, cache_kib: int, *, readonly: bool = False
 ) -> apsw.Connection:
-    """A connection with our settings. Raises `apsw.Error`.
+    """Open a SQLite connection with the store's durability settings. Raises `apsw.Error`.
 
     Memory mapping stays off: a failing read of a mapped page is a SIGBUS, not an error. The log is
     checkpointed by the writer, when it has time.
@@ -155,7 +155,7 @@ def read_transaction(connection: apsw.Connection) -> Iterator[None]:
 
 
 def create(file: Path, disk_id: str) -> None:
-    """A new database for `disk_id`, empty, synced."""
+    """Create and sync an empty replica database for `disk_id`."""
     connection = apsw.Connection(str(file))
     try:
         pages.reserve_checksums(connection)
@@ -170,7 +170,7 @@ def create(file: Path, disk_id: str) -> None:
 
 
 def snapshot_tables(schema: str) -> str:
-    """Statements that make a snapshot of the empty, attached database `schema`: no log, no index.
+    """Return the SQL that creates a snapshot's tables in the attached database `schema`.
 
     Rows are copied in their order, and their order by key is the receiver's to make.
     """
@@ -182,13 +182,13 @@ def snapshot_tables(schema: str) -> str:
 
 
 def pack_meta(meta: Meta) -> tuple[str, int]:
-    """The row's two columns."""
+    """Encode the meta row as its JSON text and checksum."""
     state = msgspec.json.encode(meta)
     return state.decode(), zlib.crc32(state)
 
 
 def read_meta(connection: apsw.Connection, schema: str = "main") -> Meta:
-    """The row. Raises `StoreDamaged` when it is not there or not what was written."""
+    """Read the meta row. Raises `StoreDamaged` if it is missing or its checksum is wrong."""
     for state, crc in connection.execute(f"SELECT state, crc FROM {schema}.meta WHERE one = 1"):
         if isinstance(state, str) and zlib.crc32(state.encode()) == crc:
             return msgspec.json.decode(state, type=Meta)
@@ -224,7 +224,7 @@ def _was_written_in_this_format(first_page: bytes) -> bool:
 
 
 def check_pages(connection: apsw.Connection) -> None:
-    """Raises `StoreDamaged` unless SQLite finds its own file in good order.
+    """Run SQLite's `quick_check`. Raises `StoreDamaged` if it finds a problem.
 
     It does not see that a row stands under another key in the index: `scrub` does.
     """

@@ -17,7 +17,7 @@ import apsw
 from node.storage import ledger_tables
 from node.storage.database import Database
 from node.storage.errors import StoreClosed, StoreDamaged, read_failure
-from node.storage.log_table import entry_at, follow, log_after
+from node.storage.log_table import entry_at, log_after, verify_chain
 from node.storage.pages import PAGE_BYTES, PageReader, find_mismatches
 from node.storage.schema import WAL_BYTES_KEPT, check_pages, connect, read_meta, read_transaction
 from node.storage.wal import frame_counts
@@ -93,7 +93,7 @@ class Scanner(threading.Thread, ABC):
         """Run one scan."""
 
     def _sleep(self, seconds: float) -> None:
-        """Raises `StoreClosed` once the scanner is stopped."""
+        """Sleep between scans or chunks. Raises `StoreClosed` once the scanner is stopped."""
         if self._stopped.wait(seconds):
             raise StoreClosed("the store is being closed")
 
@@ -117,23 +117,26 @@ class PageScanner(Scanner):
         self._wal_due = 0.0
 
     def _scan(self, connection: apsw.Connection) -> None:
+        """Verify the write-ahead log, then the checksum of every database page."""
         self._check_wal(connection)
         if self._database.has_checksums:
-            scan_pages(connection, self._database.page_reader, partial(self._advance, connection))
+            scan_pages(
+                connection, self._database.page_reader, partial(self._after_chunk, connection)
+            )
 
-    def _advance(self, connection: apsw.Connection, page_count: int) -> None:
-        """Pace the scan. It can take hours, so ledger pages in the write-ahead log do not wait."""
-        self._pace(page_count)
+    def _after_chunk(self, connection: apsw.Connection, page_count: int) -> None:
+        """Throttle the scan, and recheck the write-ahead log if it holds ledger pages."""
+        self._sleep_for_io_budget(page_count)
         if self._database.has_unprotected_rows and time.monotonic() >= self._wal_due:
             self._check_wal(connection)
 
     def _check_wal(self, connection: apsw.Connection) -> None:
         frames, _ = frame_counts(connection)
         self._database.wal.check_committed(connection)
-        self._pace(frames)
+        self._sleep_for_io_budget(frames)
         self._wal_due = time.monotonic() + PAGE_SCAN_PAUSE_S
 
-    def _pace(self, page_count: int) -> None:
+    def _sleep_for_io_budget(self, page_count: int) -> None:
         self._sleep(page_count * PAGE_BYTES / self._bytes_s)
 
 
@@ -146,9 +149,10 @@ class Scrubber(Scanner):
         self._used_s = 0.0
 
     def _scan(self, connection: apsw.Connection) -> None:
-        read_all(connection, self._rest)
+        """Verify the log, the ledger's rows and the tallies, within the CPU budget."""
+        read_all(connection, self._sleep_for_cpu_budget)
 
-    def _rest(self, seconds: float, share: float) -> None:
+    def _sleep_for_cpu_budget(self, seconds: float, share: float) -> None:
         used_s = time.thread_time() - self._used_s
         self._used_s += used_s
         self._sleep(max(seconds, used_s * (1 / share - 1)))
@@ -181,16 +185,19 @@ def scan_pages(
         pace(len(chunk))
 
 
-def read_all(connection: apsw.Connection, rest: Throttle = lambda seconds, share: None) -> None:
-    """Returns when all that was there has been read. Raises `StoreDamaged`, `apsw.Error`."""
-    _read_log(connection, rest)
-    _read_ledger(connection, rest)
-    _run_long_check(connection, rest, lambda: check_pages(connection))
-    _run_long_check(connection, rest, lambda: _check_tallies(connection))
+def read_all(connection: apsw.Connection, throttle: Throttle = lambda seconds, share: None) -> None:
+    """Verify the whole database: log, rows, index, pages and tallies.
+
+    Raises `StoreDamaged`, `apsw.Error`.
+    """
+    _verify_log(connection, throttle)
+    _verify_ledger_rows(connection, throttle)
+    _run_long_check(connection, throttle, lambda: check_pages(connection))
+    _run_long_check(connection, throttle, lambda: _check_tallies(connection))
 
 
-def _read_log(connection: apsw.Connection, rest: Throttle) -> None:
-    """Up to where the ledger stands now: what follows was read at the start."""
+def _verify_log(connection: apsw.Connection, throttle: Throttle) -> None:
+    """Verify the log's hash chain up to the applied index. Startup verified the rest."""
     last = read_meta(connection).applied_index
     at = None
     while at is None or at.index < last:
@@ -200,19 +207,19 @@ def _read_log(connection: apsw.Connection, rest: Throttle) -> None:
                 at = entry_at(connection, meta, meta.prune_index)
                 continue
             count = min(_ENTRIES, last - at.index)
-            piece = list(follow(log_after(connection, at.index, count), at))
+            piece = list(verify_chain(log_after(connection, at.index, count), at))
             if not piece:
                 raise StoreDamaged(f"log: entry {at.index + 1} is missing")
             at = piece[-1]
-        rest(0, SHARE)
+        throttle(0, SHARE)
 
 
-def _read_ledger(connection: apsw.Connection, rest: Throttle) -> None:
-    """Each row is as it was written, and is found by its key."""
+def _verify_ledger_rows(connection: apsw.Connection, throttle: Throttle) -> None:
+    """Verify each row's checksum and index entry."""
     for first in range(0, ledger_tables.last_rowid(connection), _ROWS):
         ledger_tables.check_rows(connection, first, first + _ROWS)
         ledger_tables.check_index(connection, first, first + _ROWS)
-        rest(0, SHARE)
+        throttle(0, SHARE)
 
 
 def _check_tallies(connection: apsw.Connection) -> None:
@@ -220,7 +227,9 @@ def _check_tallies(connection: apsw.Connection) -> None:
         ledger_tables.check_tallies(connection, read_meta(connection).tallies)
 
 
-def _run_long_check(connection: apsw.Connection, rest: Throttle, look: Callable[[], None]) -> None:
+def _run_long_check(
+    connection: apsw.Connection, throttle: Throttle, check: Callable[[], None]
+) -> None:
     """Runs a long read; retries later if it makes the write-ahead log grow too large.
 
     After a few attempts it is left to the next scan, so that it cannot hold up the other checks.
@@ -228,15 +237,15 @@ def _run_long_check(connection: apsw.Connection, rest: Throttle, look: Callable[
     log = Path(connection.filename_wal)
 
     def has_grown() -> bool:
-        rest(0, WHOLE_SHARE)
+        throttle(0, WHOLE_SHARE)
         return log.stat().st_size > 2 * WAL_BYTES_KEPT
 
     for _ in range(_LONG_CHECK_ATTEMPTS):
         connection.set_progress_handler(has_grown, _POLL_STEPS)
         try:
-            look()
+            check()
             return
         except apsw.InterruptError:
-            rest(_PUT_OFF_S, SHARE)
+            throttle(_PUT_OFF_S, SHARE)
         finally:
             connection.set_progress_handler(None)

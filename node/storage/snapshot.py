@@ -102,9 +102,10 @@ class ReadView(FrozenLedger, frozen=True):
 
 
 def freeze(file: Path, vfs: str | None, *, readonly: bool = True) -> ReadView:
-    """What is committed now. Raises `apsw.Error`, `StoreDamaged`, `SnapshotFailed`.
+    """Open a point-in-time view of the committed log and ledger.
 
-    Only if not `readonly` can its connection write to a file that it attaches.
+    Its connection can write to an attached file only if `readonly` is false.
+    Raises `apsw.Error`, `StoreDamaged`, `SnapshotFailed`.
     """
     with contextlib.ExitStack() as opened:
         try:
@@ -139,7 +140,7 @@ def copy(view: ReadView, check_open: Callable[[], None], suffix: str = "snapshot
         folder.mkdir(exist_ok=True)
         try:
             file.write_bytes(b"")  # only what is there can be attached
-            _fill(view, file, check_open)
+            _copy_rows_and_meta(view, file, check_open)
             with file.open("rb") as written:
                 checksums = tuple(map(zlib.crc32, iter(partial(written.read, CHUNK_BYTES), b"")))
             snapshot_check.verify(file, check_open)
@@ -159,7 +160,7 @@ def copy(view: ReadView, check_open: Callable[[], None], suffix: str = "snapshot
     return SnapshotFile(last.index, last.epoch, last.hash, file, file.stat().st_size, checksums)
 
 
-def _fill(view: ReadView, file: Path, check_open: Callable[[], None]) -> None:
+def _copy_rows_and_meta(view: ReadView, file: Path, check_open: Callable[[], None]) -> None:
     connection = view.connection
     connection.execute("ATTACH ? AS copy", (str(file),)).fetchall()
     connection.execute(snapshot_tables("copy")).fetchall()
@@ -184,7 +185,7 @@ def release(file: IO[bytes]) -> None:
 
 
 def part(disk: Path, index: int, chain: bytes) -> Path:
-    """Where the file fetched for this offer is put together; parts of other offers are removed.
+    """Return the download path for a snapshot offer, and delete other partial downloads.
 
     Raises `OSError`.
     """
@@ -208,14 +209,14 @@ def sweep(disk: Path, applied: int | None = None) -> None:
 
 
 def check(file: Path, offer: Offer, cluster_id: str, check_open: Callable[[], None]) -> None:
-    """Reads the whole file. Raises `SnapshotDamaged` naming what is wrong, and removes it then.
+    """Verify a downloaded snapshot. Deletes it and raises `SnapshotDamaged` if it is corrupt.
 
-    Whole and in order; of `cluster_id`; at the offer's index, with its epoch and chain hash; every
-    row with its checksum, and as many as were written. Raises `OSError` (ENOSPC) where it is sound,
-    but there is no space to install it: it can stay until there is; `check_open` as in `copy`.
+    Checks its size, pages, cluster id, index, epoch, chain hash, row checksums and tallies. Raises
+    `OSError` (ENOSPC), and keeps the file, if it is intact but there is no space to install it.
+    `check_open` is as in `copy`.
     """
 
-    def stops() -> bool:
+    def abort_if_closed() -> bool:
         check_open()
         return False
 
@@ -223,7 +224,7 @@ def check(file: Path, offer: Offer, cluster_id: str, check_open: Callable[[], No
         check_header(file, SNAPSHOT_APPLICATION_ID)
         check_size(file)
         connection = apsw.Connection(str(file), flags=apsw.SQLITE_OPEN_READONLY)
-        connection.set_progress_handler(stops, _LOOK_STEPS)
+        connection.set_progress_handler(abort_if_closed, _LOOK_STEPS)
         try:
             check_pages(connection)
             check_offer(read_meta(connection), offer, cluster_id)
@@ -240,7 +241,7 @@ def check(file: Path, offer: Offer, cluster_id: str, check_open: Callable[[], No
 
 
 def check_size(file: Path) -> None:
-    """SQLite would take a file that lacks whole pages at its end for one not yet grown."""
+    """Raise `StoreDamaged` if the file's size differs from the page count in its header."""
     with file.open("rb") as stream:
         header = stream.read(32)
     page = int.from_bytes(header[16:18], "big")
@@ -250,7 +251,7 @@ def check_size(file: Path) -> None:
 
 
 def check_offer(meta: Meta, offer: Offer, cluster_id: str) -> None:
-    """A snapshot's meta row is that of `offer`, of this cluster. Raises `StoreDamaged`."""
+    """Raise `StoreDamaged` unless a snapshot's meta row matches the offer and the cluster."""
     if not cluster_id:
         raise StoreDamaged("cannot install a snapshot before this replica has joined a cluster")
     if meta.cluster_id != cluster_id:

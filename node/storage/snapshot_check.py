@@ -31,8 +31,10 @@ def check_contents(connection: apsw.Connection) -> None:
 
 
 def verify(file: Path, check_open: Callable[[], None]) -> None:
-    """Raises `StoreDamaged` or `apsw.Error` for damage, and `SnapshotFailed` or `OSError` if the
-    check cannot run. `check_open` is called often, and raises to cancel it.
+    """Verify a new snapshot's rows, in a worker process if the file is large.
+
+    Raises `StoreDamaged` or `apsw.Error` for damage, and `SnapshotFailed` or `OSError` if the check
+    cannot run. `check_open` is called often, and raises to cancel it.
     """
     if file.stat().st_size <= INLINE_BYTES:
         check_file(file)

@@ -43,7 +43,7 @@ class Store(Storage):
     """A replica's SQLite storage with its own writer thread. Call `open`, then `start`."""
 
     def __init__(
-        self, node: str, lock: Lock, database: Database, rounds: WriteScheduler, asked: Queue
+        self, node: str, lock: Lock, database: Database, rounds: WriteScheduler, requests: Queue
     ) -> None:
         """For `open` only."""
         super().__init__(node, database.file, rounds)
@@ -51,13 +51,13 @@ class Store(Storage):
         """Whether it stopped only because the disk is full, and can be reopened later."""
         self._lock = lock
         self._database = database
-        self._asked = asked
+        self._requests = requests
         self._wake_ups: SimpleQueue[None] = SimpleQueue()
         self._working = threading.Lock()  # free only while the writer thread waits for a request
         self._working.acquire()
         self._inline_error: Exception | None = None
         self._ended = False
-        self._thread = threading.Thread(target=self._run, name="store-writer", daemon=True)
+        self._thread = threading.Thread(target=self._run_writer, name="store-writer", daemon=True)
         self._readers = Readers(database.file, database.vfs, self.guard)
         database.before_install = self._readers.drain
         self._scanners: list[Scanner] = []
@@ -105,22 +105,22 @@ class Store(Storage):
                     recovery.check_recent_rows(database)
                 snapshot.sweep(disk, recovered.meta.applied_index)
                 recovery.make_durable(database, recovered)
-                asked: Queue = SimpleQueue()
+                requests: Queue = SimpleQueue()
                 rounds = WriteScheduler(
                     database,
                     recovered.end,
                     recovered.stamp_ms,
-                    asked.empty,
+                    requests.empty,
                     flush_rows=flush_rows,
                 )
-                store = Store(node, lock, database, rounds, asked)
+                store = Store(node, lock, database, rounds, requests)
                 opened.pop_all()
         except StoreFull:
             snapshot.sweep(disk)  # so that the next try may do
             raise
-        store._scanners.append(Scrubber(database.file, store._fail, starts_now=not at_once))
+        store._scanners.append(Scrubber(database.file, store._request_halt, starts_now=not at_once))
         store._scanners.append(
-            PageScanner(database, store._fail, scrub_bytes_s, starts_now=not at_once)
+            PageScanner(database, store._request_halt, scrub_bytes_s, starts_now=not at_once)
         )
         return store, recovered
 
@@ -130,26 +130,26 @@ class Store(Storage):
         return self._database.has_checksums
 
     def start(self, listener: Listener) -> None:
-        """Starts the writer thread; what was asked before is done first."""
+        """Start the writer thread and the scanners. Earlier requests are processed first."""
         self._rounds.listener = listener
         self._thread.start()
         for scanner in self._scanners:
             scanner.start()
 
     def close(self) -> None:
-        """Finishes what was queued, closes the files, gives the folder back. Safe to call twice."""
+        """Finish the queued requests, close the files and release the lock. Idempotent."""
         if self._closed:
             return
         self._closed = True
         for scanner in self._scanners:
             scanner.stop()
-        self._ask(Stop())
+        self._enqueue(Stop())
         if self._thread.ident is None:
-            self._run()  # it was never started
+            self._run_writer()  # it was never started
         else:
             self._thread.join()
         self._ended = True
-        self._turn_away(self._rounds.abandon())
+        self._fail_queued_reads(self._rounds.abandon())
         if self._snapshot is not None:
             wait([self._snapshot])  # a moment: it sees that the store is closed
         for job in self._audits.copy():
@@ -161,8 +161,8 @@ class Store(Storage):
         self._lock.release()
 
     def read_log(self, first: int, max_bytes: int) -> tuple[Entry, ...]:
-        """See `Storage.read_log`."""
-        self._check()
+        """Read verified log entries from index `first`, up to `max_bytes` of payload."""
+        self._check_open()
         with self._readers.borrow() as connection, read_transaction(connection):
             meta = read_meta(connection)
             if first <= meta.prune_index:
@@ -175,7 +175,7 @@ class Store(Storage):
 
         Entry `after` (None: the last one) has no payload. There are no entries if the log lacks it.
         """
-        self._check()
+        self._check_open()
         committed = self._rounds.applied_in_log
         with self._readers.borrow() as connection, read_transaction(connection):
             meta = read_meta(connection)
@@ -188,11 +188,11 @@ class Store(Storage):
         return committed, (Entry(base.index, base.epoch, b"", base.hash), *rest)
 
     def open_snapshot(self) -> Future[tuple[SnapshotFile, IO[bytes]]]:
-        """A new, unlinked snapshot, to be freed by `snapshot.release`. Fails as `make_snapshot`."""
+        """Create an unlinked snapshot for a backup. Free it with `snapshot.release`."""
 
-        def read(view: snapshot.ReadView) -> tuple[SnapshotFile, IO[bytes]]:
+        def copy_and_open(view: snapshot.ReadView) -> tuple[SnapshotFile, IO[bytes]]:
             with closing(view):
-                made = snapshot.copy(view, self._check, f"backup-{secrets.token_hex(4)}")
+                made = snapshot.copy(view, self._check_open, f"backup-{secrets.token_hex(4)}")
             try:
                 return made, made.path.open("r+b")
             except OSError as problem:
@@ -201,34 +201,34 @@ class Store(Storage):
                 made.path.unlink(missing_ok=True)
 
         freeze = partial(snapshot.freeze, self._file, self._database.vfs, readonly=False)
-        return self._read_at(0, freeze, read)
+        return self._read_at(0, freeze, copy_and_open)
 
     def open_view(self) -> Future[tuple[snapshot.ReadView, int]]:
         """The ledger as it is now, and its newest timestamp. The caller closes the view."""
 
-        def freeze() -> tuple[snapshot.ReadView, int]:
+        def open_view_with_timestamp() -> tuple[snapshot.ReadView, int]:
             return snapshot.freeze(self._file, self._database.vfs), self._rounds.stamp_ms
 
-        return self._read_at(0, freeze, lambda frozen: frozen)
+        return self._read_at(0, open_view_with_timestamp, lambda frozen: frozen)
 
     def snapshot_part(self, index: int, chain: bytes) -> Path:
-        """See `Storage.snapshot_part`."""
+        """Return the download path for a snapshot, and delete other partial downloads."""
         return snapshot.part(self._file.parent, index, chain)
 
     def check_snapshot(self, path: Path, offer: Offer) -> None:
-        """See `Storage.check_snapshot`."""
-        snapshot.check(path, offer, self._bound, self._check)
+        """Verify a downloaded snapshot against its offer. Raises `SnapshotDamaged`."""
+        snapshot.check(path, offer, self._bound, self._check_open)
 
     def audit(self, at_index: int, job: AuditJob | None = None) -> Future[AuditReport]:
-        """See `Storage.audit`."""
+        """Start a full or routine audit at exactly `at_index` (0: now)."""
         running, holds = job or AuditJob(), self._rounds.flush_holds
 
-        def freeze() -> snapshot.ReadView:
+        def open_view_and_hold_flushes() -> snapshot.ReadView:
             view = snapshot.freeze(self._file, self._database.vfs, readonly=False)
             holds.add(running)
             return view
 
-        def read(view: snapshot.ReadView) -> AuditReport:
+        def run_audit_job(view: snapshot.ReadView) -> AuditReport:
             self._audits.append(running)
             if self._closed:
                 running.cancel()
@@ -237,12 +237,13 @@ class Store(Storage):
             finally:
                 self._audits.remove(running)
 
-        return self._read_at(at_index, freeze, read)
+        return self._read_at(at_index, open_view_and_hold_flushes, run_audit_job)
 
     # -- the writer thread -----------------------------------------------------------------------
 
-    def _run(self) -> None:
-        asked, rounds = self._asked, self._rounds
+    def _run_writer(self) -> None:
+        """Process queued requests until the store closes or fails."""
+        requests, rounds = self._requests, self._rounds
         try:
             while not rounds.stopped:
                 self._working.release()
@@ -251,17 +252,17 @@ class Store(Storage):
                 if self._inline_error is not None:
                     raise self._inline_error
                 taken = []
-                while not asked.empty():
-                    taken.append(asked.get_nowait())
-                self._work(taken)
-                self._database.checkpoint(is_idle=asked.empty())
+                while not requests.empty():
+                    taken.append(requests.get_nowait())
+                self._process_requests(taken)
+                self._database.checkpoint(is_idle=requests.empty())
         except Exception as problem:
             folder = self._file.parent
             self.is_full = errors.is_full(problem, folder)
             self._failure = errors.reason(problem, folder)
             self._ended = True
-            self._database.give_up(doubted=not self.is_full)
-            self._turn_away(rounds.abandon())
+            self._database.roll_back_after_error(doubted=not self.is_full)
+            self._fail_queued_reads(rounds.abandon())
             with suppress(Exception):
                 rounds.listener.failed(self._failure)
 
@@ -274,10 +275,11 @@ class Store(Storage):
             self._wake_ups.get_nowait()
 
     def _apply_inline(self, entries: Sequence[Entry]) -> bool:
+        """Apply entries on the calling thread if the writer is idle. Return whether it did."""
         if not self._working.acquire(blocking=False):
             return False
         try:
-            is_idle = self._asked.empty() and self._inline_error is None
+            is_idle = self._requests.empty() and self._inline_error is None
             return is_idle and self._rounds.apply_only(entries)
         except Exception as problem:  # the writer thread stops the store, as for its own errors
             self._inline_error = problem
@@ -286,48 +288,50 @@ class Store(Storage):
         finally:
             self._working.release()
 
-    def _fail(self, reason: str) -> None:
-        self._ask(Fail(reason))
+    def _request_halt(self, reason: str) -> None:
+        self._enqueue(Fail(reason))
 
-    def _work(self, asked: Sequence[Request]) -> None:
-        with closing(self._rounds.work(asked)) as steps:
+    def _process_requests(self, requests: Sequence[Request]) -> None:
+        with closing(self._rounds.work(requests)) as steps:
             for step in steps:
                 step()
 
-    def _ask(self, request: Request) -> None:
-        self._asked.put(request)
+    def _enqueue(self, request: Request) -> None:
+        self._requests.put(request)
         self._wake_ups.put(None)
         if self._ended:
-            self._turn_away()  # the writer thread has exited
+            self._fail_queued_reads()  # the writer thread has exited
 
-    def _turn_away(self, left: Iterable[Request] = ()) -> None:
+    def _fail_queued_reads(self, left: Iterable[Request] = ()) -> None:
         """Fails the reads in `left` and in the queue."""
         waiting = [*left]
         with suppress(Empty):
             while True:
-                waiting.append(self._asked.get_nowait())
-        fail_pending_reads(waiting, self._problem())
+                waiting.append(self._requests.get_nowait())
+        fail_pending_reads(waiting, self._stopped_error())
 
     # -- readers ---------------------------------------------------------------------------------
 
     @contextmanager
     def _reading(self) -> Iterator[PendingRows]:
-        self._check()
+        """Open the current ledger rows on a pooled connection, including unflushed changes."""
+        self._check_open()
         with self._readers.borrow() as connection:
             # Taken before the connection reads: what is written in between is seen twice, not
             # missed. Not before it is borrowed: an installation waits for who holds changes.
             yield PendingRows(ReadRows(connection), self._rounds.rows.changes)
 
     def _freeze(self) -> FrozenLedger:
+        """Open a point-in-time view of the log and the ledger on disk."""
         return snapshot.freeze(self._file, self._database.vfs)
 
-    def _copy(self) -> Future[SnapshotFile]:
-        def read(view: snapshot.ReadView) -> SnapshotFile:
+    def _start_snapshot(self) -> Future[SnapshotFile]:
+        def copy_and_close(view: snapshot.ReadView) -> SnapshotFile:
             with closing(view):
-                return snapshot.copy(view, self._check)
+                return snapshot.copy(view, self._check_open)
 
         freeze = partial(snapshot.freeze, self._file, self._database.vfs, readonly=False)
-        return self._read_at(0, freeze, read)
+        return self._read_at(0, freeze, copy_and_close)
 
-    def _aside(self, work: Callable[[], None]) -> None:
+    def _run_in_background(self, work: Callable[[], None]) -> None:
         threading.Thread(target=work, name="store-reader", daemon=True).start()

@@ -57,7 +57,9 @@ class WriteAheadLog:
 
         No other thread may write to the database meanwhile.
         """
-        if after < last and not self._is_valid(connection, self._read_header(), after, last):
+        if after < last and not self._frames_are_valid(
+            connection, self._read_header(), after, last
+        ):
             raise StoreDamaged("write-ahead log: the checksum of a frame does not match")
 
     def check_committed(self, connection: apsw.Connection) -> None:
@@ -77,7 +79,7 @@ class WriteAheadLog:
         """
         header = self._read_header()
         number, _ = frame_counts(connection)
-        while frame := self._read(number, _FRAME_HEADER_BYTES):
+        while frame := self._read_at_frame(number, _FRAME_HEADER_BYTES):
             salt = frame[_SALT]
             if salt[:4] != header[16:20] and salt[4:] != header[20:24]:
                 break  # left over from an earlier use of the file
@@ -89,24 +91,28 @@ class WriteAheadLog:
     def page_numbers(self, connection: apsw.Connection) -> set[int]:
         """The pages that a checkpoint would overwrite. No other thread may write meanwhile."""
         frames = range(frame_counts(connection)[0])
-        headers = (self._read(frame, _FRAME_HEADER_BYTES) for frame in frames)
+        headers = (self._read_at_frame(frame, _FRAME_HEADER_BYTES) for frame in frames)
         return {int.from_bytes(header[_PAGE_NUMBER], "big") for header in headers}
 
     def _read_header(self) -> bytes:
         return os.pread(self._descriptor, _HEADER_BYTES, 0)
 
-    def _read(self, after: int, size: int) -> bytes:
+    def _read_at_frame(self, after: int, size: int) -> bytes:
         return os.pread(self._descriptor, size, _HEADER_BYTES + after * _FRAME_BYTES)
 
-    def _is_valid(self, connection: apsw.Connection, header: bytes, after: int, last: int) -> bool:
+    def _frames_are_valid(
+        self, connection: apsw.Connection, header: bytes, after: int, last: int
+    ) -> bool:
         if len(header) < _HEADER_BYTES or not header.startswith(_LITTLE_ENDIAN_MAGIC):
             return False
         salt = header[16:24]
-        blocks = [_block(bytes(8), header[:24], b"", header[24:])]
-        checksum = self._read(after - 1, _FRAME_HEADER_BYTES)[16:] if after else header[24:]
+        blocks = [_checksum_block(bytes(8), header[:24], b"", header[24:])]
+        checksum = (
+            self._read_at_frame(after - 1, _FRAME_HEADER_BYTES)[16:] if after else header[24:]
+        )
         for first in range(after, last, _CHUNK_FRAMES):
             size = min(_CHUNK_FRAMES, last - first) * _FRAME_BYTES
-            chunk = self._read(first, size)
+            chunk = self._read_at_frame(first, size)
             if len(chunk) < size:
                 return False
             for at in range(0, size, _FRAME_BYTES):
@@ -114,15 +120,15 @@ class WriteAheadLog:
                     return False
                 before, checksum = checksum, chunk[at + 16 : at + 24]
                 page = chunk[at + _FRAME_HEADER_BYTES : at + _FRAME_BYTES]
-                blocks.append(_block(before, chunk[at : at + 8], page, checksum))
+                blocks.append(_checksum_block(before, chunk[at : at + 8], page, checksum))
             if find_mismatches(connection, blocks):
                 return False
             blocks = []
         return True
 
 
-def _block(before: bytes, header: bytes, page: bytes, after: bytes) -> bytes:
-    """A block that `find_mismatches` accepts if header and page take checksum `before` to `after`.
+def _checksum_block(before: bytes, header: bytes, page: bytes, after: bytes) -> bytes:
+    """Pack a frame as a block whose checksum `find_mismatches` can verify.
 
     Pages and frames use the same running checksum, so SQLite can do the arithmetic: leading zeros
     keep it at zero, and the next two words set it to `before`.

@@ -34,8 +34,8 @@ def running(module: str, *arguments: str) -> Iterator[subprocess.Popen[bytes]]:
 def exit_with_parent() -> None:
     """In the child: exit as soon as the parent closes the input pipe, as it does when it dies."""
 
-    def watch() -> None:
+    def exit_on_eof() -> None:
         os.read(0, 1)
         os._exit(1)
 
-    threading.Thread(target=watch, daemon=True).start()
+    threading.Thread(target=exit_on_eof, daemon=True).start()

@@ -96,7 +96,7 @@ async def test_close_returns_and_resets_the_interim_totals(engine, command):
     await asyncio.gather(*(engine.submit(command(CREDIT, Type.SALE)) for _ in range(300)))
     interim = await engine.interim("T1", 0)
     assert (interim.totals, interim.merchant) == ((ServiceTotal(CREDIT, 300, 300_000),), "SHOP-1")
-    assert sum((await engine.course(0)).settled) == engine.status().settled == 300
+    assert sum((await engine.recent_batches(0)).settled) == engine.status().settled == 300
     assert (await engine.submit(command(0, Type.CLOSE))).totals == interim.totals
     assert (await engine.interim("T1", 0)).totals == ()
 

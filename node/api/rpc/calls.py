@@ -39,6 +39,7 @@ class Status(NamedTuple):
 
     @classmethod
     def of(cls, code: grpc.StatusCode, message: str = "", trailers: Metadata = ()) -> Status:
+        """Build a status from a gRPC code, a message and trailers."""
         return cls(trailers, code.value[0], message.encode(errors="replace"))
 
 
@@ -54,11 +55,11 @@ def reject(accepted: Any, status: Status) -> None:
         cygrpc.ReceiveCloseOnServerOperation(0),
         cygrpc.SendStatusFromServerOperation(*status, 0),
     )
-    accepted.call.start_server_batch(operations, _ignore)
+    accepted.call.start_server_batch(operations, _ignore_completion)
 
 
-def _ignore(event: Any) -> None:
-    """The tag of an operation whose result changes nothing."""
+def _ignore_completion(event: Any) -> None:
+    """Do nothing: the completion callback of an operation whose result is not needed."""
 
 
 class _Abort(BaseException):
@@ -109,13 +110,15 @@ class UnaryCall:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        self._submit(self._on_closed, cygrpc.ReceiveCloseOnServerOperation(0))
+        """Start reading the request, and watch for the call's cancellation."""
+        self._start_operations(self._on_closed, cygrpc.ReceiveCloseOnServerOperation(0))
         if self._handler.request_streaming:
-            self._task = self._loop.create_task(self._run(b""))
+            self._task = self._loop.create_task(self._run_handler(b""))
         else:
-            self._submit(self._on_request, cygrpc.ReceiveMessageOperation(0))
+            self._start_operations(self._on_request, cygrpc.ReceiveMessageOperation(0))
 
     def time_remaining(self) -> float | None:
+        """Return the seconds until the call's deadline, or None if it has none."""
         remaining_s = self._deadline - time.time()
         return None if remaining_s > _NO_DEADLINE_S else max(0.0, remaining_s)
 
@@ -132,51 +135,59 @@ class UnaryCall:
     async def abort(
         self, code: grpc.StatusCode, details: str = "", trailing_metadata: Metadata = ()
     ) -> NoReturn:
+        """End the call with an error status, by unwinding its handler."""
         raise _Abort(Status.of(code, details, tuple(trailing_metadata)))
 
     def _on_request(self, event: Any) -> None:
+        """Start the handler once the request message has arrived."""
         request = event.batch_operations[0].message()
         if request is None:
-            self._finish(_NO_REQUEST)
+            self._send_status(_NO_REQUEST)
         elif self._call is not None:
-            self._task = self._loop.create_task(self._run(request))
+            self._task = self._loop.create_task(self._run_handler(request))
 
     def _on_closed(self, event: Any) -> None:
+        """Cancel the handler when the call ends or the client cancels it."""
         task, self._task, self._call = self._task, None, None
         if task is not None:
             task.cancel()
 
     async def _run(self, request: bytes) -> None:
+        """Run the handler, and convert an abort or an exception to a final status."""
         try:
-            await self._serve(request)
+            await self._invoke_handler(request)
         except _Abort as abort:
-            self._finish(abort.status)
+            self._send_status(abort.status)
         except asyncio.CancelledError:
-            self._finish(Status.of(grpc.StatusCode.CANCELLED))
+            self._send_status(Status.of(grpc.StatusCode.CANCELLED))
             raise
         except Exception:  # whatever it was, the caller must not wait for its deadline
             _log.exception("a gRPC handler failed")
-            self._finish(_CRASHED)
+            self._send_status(_CRASHED)
 
     async def _serve(self, request: bytes) -> None:
         handler = self._handler
         response = await handler.unary_unary(handler.request_deserializer(request), self)
-        self._send(
-            _ignore,
+        self._send_with_headers(
+            _ignore_completion,
             cygrpc.SendMessageOperation(handler.response_serializer(response), 0),
             cygrpc.SendStatusFromServerOperation(self._trailers, _OK.code, _OK.message, 0),
         )
 
-    def _finish(self, status: Status) -> None:
-        self._send(_ignore, cygrpc.SendStatusFromServerOperation(*status, 0))
+    def _send_status(self, status: Status) -> None:
+        self._send_with_headers(
+            _ignore_completion, cygrpc.SendStatusFromServerOperation(*status, 0)
+        )
 
-    def _send(self, done: Tag, *operations: Any) -> None:
+    def _send_with_headers(self, done: Tag, *operations: Any) -> None:
+        """Start send operations, preceded by the initial metadata if that is still unsent."""
         if not self._headers_sent:
             self._headers_sent = True
             operations = (cygrpc.SendInitialMetadataOperation(None, 0), *operations)
-        self._submit(done, *operations)
+        self._start_operations(done, *operations)
 
-    def _submit(self, done: Tag, *operations: Any) -> None:
+    def _start_operations(self, done: Tag, *operations: Any) -> None:
+        """Pass a batch of operations to gRPC's core, unless the call is closed."""
         if self._call is not None:
             self._call.start_server_batch(operations, done)
 
@@ -206,6 +217,7 @@ class StreamingCall(UnaryCall):
         self._writing = False
 
     async def read(self) -> Any:
+        """Return the next request, or EOF. Waits while the engine is backlogged."""
         while self._is_backlogged():  # noqa: ASYNC110 - a backlog is defined by elapsed time
             await asyncio.sleep(BACKLOG_POLL_S)
         while not self._inbox:
@@ -217,30 +229,33 @@ class StreamingCall(UnaryCall):
         return self._handler.request_deserializer(self._inbox.popleft())
 
     async def write(self, message: Any) -> None:
+        """Queue a response. Waits while the send buffer is full."""
         while len(self._outbox) >= STREAM_BUFFER:
             self._writable.clear()
             await self._writable.wait()
-        self._enqueue(self._handler.response_serializer(message))
+        self._queue_for_sending(self._handler.response_serializer(message))
 
     async def _serve(self, request: bytes) -> None:
         handler = self._handler
         if handler.request_streaming:
-            responses = handler.stream_stream(self._requests(), self)
+            responses = handler.stream_stream(self._iterate_requests(), self)
         else:
             responses = handler.unary_stream(handler.request_deserializer(request), self)
         await run_stream_handler(responses, self)
-        self._finish(_OK)
+        self._send_status(_OK)
 
     async def _requests(self) -> AsyncIterator[Any]:
         while (request := await self.read()) is not grpc.aio.EOF:
             yield request
 
     def _read_ahead(self) -> None:
+        """Request the next message from gRPC's core, unless the read buffer is full."""
         if not self._reading and len(self._inbox) < STREAM_BUFFER:
             self._reading = True
-            self._submit(self._on_message, cygrpc.ReceiveMessageOperation(0))
+            self._start_operations(self._on_message, cygrpc.ReceiveMessageOperation(0))
 
     def _on_message(self, event: Any) -> None:
+        """Buffer a received message, and wake the reader."""
         message = event.batch_operations[0].message()
         self._reading = False
         self._inbox.append(message)
@@ -248,27 +263,28 @@ class StreamingCall(UnaryCall):
         if message is not None:
             self._read_ahead()
 
-    def _finish(self, status: Status) -> None:
-        self._enqueue(status)
+    def _send_status(self, status: Status) -> None:
+        self._queue_for_sending(status)
 
-    def _enqueue(self, item: bytes | Status) -> None:
+    def _queue_for_sending(self, item: bytes | Status) -> None:
         self._outbox.append(item)
         if not self._writing:
             self._writing = True
             self._loop.call_soon(self._write_next)
 
     def _write_next(self, event: Any = None) -> None:
+        """Send the next queued response or the final status."""
         if not self._outbox:
             self._writing = False
             return
         item = self._outbox.popleft()
         self._writable.set()
         if isinstance(item, Status):
-            super()._finish(item)
+            super()._send_status(item)
         else:
             # Messages that are followed by another share one system call.
             flags = cygrpc.WriteFlag.buffer_hint if self._outbox and self._headers_sent else 0
-            self._send(self._write_next, cygrpc.SendMessageOperation(item, flags))
+            self._send_with_headers(self._write_next, cygrpc.SendMessageOperation(item, flags))
 
 
 async def run_stream_handler(responses: Any, context: Any) -> None:

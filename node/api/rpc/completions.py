@@ -36,17 +36,20 @@ class CompletionPump:
         self.is_idle = True
 
     def start(self) -> None:
-        threading.Thread(target=self._wait, name="grpc-completions", daemon=True).start()
+        """Start the thread that waits for events while the queue is idle."""
+        threading.Thread(target=self._wait_for_events, name="grpc-completions", daemon=True).start()
 
     def stop(self) -> None:
         """End the thread. Call this from the tag of the last event."""
         self._stopped = True
 
-    def _wait(self) -> None:
+    def _wait_for_events(self) -> None:
+        """Block on the idle queue in a thread, and hand its next event to the loop."""
         while self._idle.acquire() and not self._stopped:
-            self._loop.call_soon_threadsafe(self._turn, self.queue.poll())
+            self._loop.call_soon_threadsafe(self._process_events, self.queue.poll())
 
-    def _turn(self, first: Any = None) -> None:
+    def _process_events(self, first: Any = None) -> None:
+        """Run the callbacks of up to `EVENTS_PER_TURN` events, then yield to the loop."""
         poll = self.queue.poll
         busy = True
         try:
@@ -62,6 +65,6 @@ class CompletionPump:
         finally:  # the loop logs an exception, and the other calls carry on
             self.is_idle = not busy
             if busy:
-                self._loop.call_soon(self._turn)
+                self._loop.call_soon(self._process_events)
             else:
                 self._idle.release()

@@ -82,14 +82,15 @@ class RpcServer(grpc.aio.Server):
         self._services.extend(generic_rpc_handlers)
 
     def add_insecure_port(self, address: str) -> int:
-        return self._bind(address, None)
+        return self._bind_port(address, None)
 
     def add_secure_port(self, address: str, server_credentials: grpc.ServerCredentials) -> int:
-        return self._bind(address, cast(Any, server_credentials)._credentials)
+        return self._bind_port(address, cast(Any, server_credentials)._credentials)
 
     async def start(self) -> None:
+        """Start the gRPC core and begin accepting calls."""
         core, queue = self._core, self._pump.queue
-        settle = self._find(_SETTLE.encode())
+        settle = self._find_handler(_SETTLE.encode())
         if settle is not None:
             core.register_method(_SETTLE)
         core.start()
@@ -97,7 +98,7 @@ class RpcServer(grpc.aio.Server):
         self._accept(partial(core.request_call, queue, queue), self._dispatch)
         if settle is not None:
             request = partial(core.request_registered_call, queue, queue, _SETTLE)
-            self._accept(request, partial(self._enqueue, settle))
+            self._accept(request, partial(self._queue_for_admission, settle))
         self._pump.start()
 
     async def stop(self, grace: float | None) -> None:
@@ -113,17 +114,18 @@ class RpcServer(grpc.aio.Server):
             await self._stopped.wait()
 
     async def wait_for_termination(self, timeout: float | None = None) -> bool:  # noqa: ASYNC109
-        """Returns whether the timeout passed first."""
+        """Wait until the server has stopped. Return True if the timeout expired first."""
         await (self._stopped.wait() if timeout is None else wait_for_event(self._stopped, timeout))
         return not self._stopped.is_set()
 
-    def _bind(self, address: str, credentials: Any) -> int:
+    def _bind_port(self, address: str, credentials: Any) -> int:
         port: int = self._core.add_http2_port(address.encode(), credentials)
         if not port:
             raise RuntimeError(f"cannot bind {address}")
         return port
 
     def _on_shutdown(self, event: Any) -> None:
+        """Release the gRPC core once its shutdown has completed."""
         self._pump.stop()
         self._core.destroy()
         self._stopped.set()
@@ -131,18 +133,19 @@ class RpcServer(grpc.aio.Server):
     def _accept(self, request_call: Callable[[Tag], object], on_call: Tag) -> None:
         """Pass every call of one queue in the core to `on_call`, until the server stops."""
 
-        def accepted(event: Any) -> None:
+        def on_accepted(event: Any) -> None:
             if not self._stopping:
-                request_call(accepted)
+                request_call(on_accepted)
             if event.success:
                 on_call(event)
 
         for _ in range(ACCEPT_SLOTS):
-            request_call(accepted)
+            request_call(on_accepted)
 
     def _dispatch(self, event: Any) -> None:
+        """Start a stream or a priority call at once, and queue any other call for admission."""
         method = event.call_details.method
-        handler = self._handlers.get(method) or self._find(method)
+        handler = self._handlers.get(method) or self._find_handler(method)
         if handler is None:
             reject(event, _UNKNOWN_METHOD)
         elif handler.response_streaming:
@@ -150,9 +153,9 @@ class RpcServer(grpc.aio.Server):
         elif has_priority(method, event.invocation_metadata):
             UnaryCall(self._loop, event, handler).start()
         else:
-            self._enqueue(handler, event)
+            self._queue_for_admission(handler, event)
 
-    def _enqueue(self, handler: Handler, event: Any) -> None:
+    def _queue_for_admission(self, handler: Handler, event: Any) -> None:
         if self._stopping:  # a queued call would hold up the shutdown
             UnaryCall(self._loop, event, handler).start()
             return
@@ -160,7 +163,8 @@ class RpcServer(grpc.aio.Server):
         remaining_s = event.call_details.deadline - time.time()
         self._admission.push((event, handler, time.perf_counter()), self._loop.time(), remaining_s)
 
-    def _find(self, method: bytes) -> Handler | None:
+    def _find_handler(self, method: bytes) -> Handler | None:
+        """Look up a method's handler, wrap it in the access check and cache it."""
         details: Any = _CallDetails(method.decode(errors="replace"))
         for service in self._services:
             if (handler := service.service(details)) is not None:
@@ -187,21 +191,22 @@ class RpcServer(grpc.aio.Server):
         admitted, shed = self._admission.take(GROUP_SIZE if may_start else 0, self._loop.time())
         if admitted:
             self._accepted = self._turns = 0
-            self._throttle.served(len(admitted))
+            self._throttle.record_served(len(admitted))
         for call in admitted:
             UnaryCall(self._loop, *call).start()
         for event, _, _ in shed:
-            self._throttle.rejected(event.call)
+            self._throttle.record_rejection(event.call)
             reject(event, _SHED)
         self._schedule_recheck()
         return bool(admitted or shed)
 
     def _schedule_recheck(self) -> None:
-        """Queued and held calls must be dealt with even if no further event comes."""
+        """Set a timer to process queued and throttled calls even if no further event arrives."""
         if self._recheck is None and (self._admission or self._throttle):
             self._recheck = self._loop.call_later(BACKLOG_POLL_S, self._on_recheck)
 
     def _on_recheck(self) -> None:
+        """Admit queued calls, and release throttled ones once shedding has ended."""
         self._recheck = None
         if self._pump.is_idle:  # otherwise its next turn admits
             self._admit(caught_up=True)

@@ -49,7 +49,8 @@ class ConnectionThrottle:
     def __len__(self) -> int:
         return len(self._held)
 
-    def rejected(self, call: Any) -> None:
+    def record_rejection(self, call: Any) -> None:
+        """Count a rejected call, and hold it if its connection is flooding the node."""
         peer = call.peer()
         if (
             peer in self._flooding
@@ -64,11 +65,13 @@ class ConnectionThrottle:
             self._flooding = {each for each in counts if counts[each] >= MIN_SHARE * WINDOW}
             self._recent.clear()
 
-    def served(self, calls: int) -> None:
+    def record_served(self, calls: int) -> None:
+        """Release one held call for every `SERVED_PER_RELEASE` calls served."""
         due, self._served = divmod(self._served + calls, SERVED_PER_RELEASE)
         self.release(due)
 
     def release(self, most: int) -> None:
+        """Release up to `most` held calls, oldest first, which raises their connections' limits."""
         for _ in range(min(most, len(self._held))):
             peer, _ = self._held.popleft()
             self._by_peer[peer] -= 1

@@ -248,7 +248,7 @@ def test_lost_head_object_starts_a_new_timeline_and_the_old_one_expires(harness)
 def test_backup_verify_audits_the_restored_ledger(harness, monkeypatch):
     harness.pay()
     harness.ship()
-    monkeypatch.setattr("node.ledger.tables.WorkingSet.keep_line", lambda *arguments: None)
+    monkeypatch.setattr("node.ledger.tables.WorkingSet.put_open_total", lambda *arguments: None)
     status, result = harness.command("verify")
     assert status == 1
     assert "the audit failed" in result["problems"][0]

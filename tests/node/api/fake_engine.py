@@ -114,7 +114,7 @@ class FakeEngine:
             raise self.read_error
         return Interim(self.totals, 42, 1_795_400_000_123)
 
-    async def course(self, after_index: int) -> CourseReply:
+    async def recent_batches(self, after_index: int) -> CourseReply:
         return CourseReply(index=[after_index + 1], stamp_ms=[1], settled=[1])
 
     async def read_windows(self) -> WindowsReply:

@@ -151,18 +151,18 @@ def test_throttling_is_bounded_per_connection_and_in_total_and_eases_as_calls_ar
     limiter, held = throttle.ConnectionThrottle(), []
     for peer in range(6):
         for _ in range(3 * throttle.MAX_CALLS):
-            limiter.rejected(SimpleNamespace(peer=lambda peer=peer: peer))
+            limiter.record_rejection(SimpleNamespace(peer=lambda peer=peer: peer))
         held.append(len(limiter) / throttle.MAX_HELD_PER_CONNECTION)
     assert held == [1, 2, 3, 3, 3, 3]
     for _ in range(3 * throttle.SERVED_PER_RELEASE):
-        limiter.served(1)
+        limiter.record_served(1)
     assert len(limiter) == throttle.MAX_HELD - 3
 
 
 def test_no_calls_are_held_for_a_flood_over_many_connections():
     limiter = throttle.ConnectionThrottle()
     for number in range(10 * throttle.WINDOW):
-        limiter.rejected(SimpleNamespace(peer=lambda number=number: number % 20))
+        limiter.record_rejection(SimpleNamespace(peer=lambda number=number: number % 20))
     assert len(limiter) == 0
 
 

@@ -45,7 +45,7 @@ def test_C3_timestamp_never_decreases_when_the_clock_is_set_back() -> None:
     clocks = Clocks()
     first = clocks.after(0)
     assert clocks.after(10, set_by_ms=-HOUR_MS) == first
-    clocks.stamps.seen(first + 5)
+    clocks.stamps.observe_applied(first + 5)
     assert clocks.after(10) == first + 5
     assert clocks.after(HOUR_MS) == first + 20
 
@@ -63,7 +63,7 @@ def test_C3_forward_clock_jump_is_ignored_and_raises_an_alarm() -> None:
 
 def test_first_timestamp_after_days_of_downtime_follows_the_wall_clock() -> None:
     clocks = Clocks()
-    clocks.stamps.seen(clocks.wall_ms - 8 * DAY_MS)
+    clocks.stamps.observe_applied(clocks.wall_ms - 8 * DAY_MS)
     assert clocks.after(0) == clocks.wall_ms
     assert clocks.alarms == []
 
@@ -71,8 +71,8 @@ def test_first_timestamp_after_days_of_downtime_follows_the_wall_clock() -> None
 def test_C3_new_leader_with_a_fast_clock_continues_from_earlier_timestamps() -> None:
     clocks = Clocks()
     right_ms = clocks.wall_ms - 8 * DAY_MS
-    clocks.stamps.seen(right_ms)
-    clocks.stamps.heard(right_ms)
+    clocks.stamps.observe_applied(right_ms)
+    clocks.stamps.observe_leader(right_ms)
     assert clocks.after(14 * HOUR_MS) == right_ms + 14 * HOUR_MS
     assert len(clocks.alarms) == 1
 
@@ -81,10 +81,10 @@ def test_C3_slow_clock_of_the_previous_leader_does_not_delay_new_timestamps() ->
     """The slow leader keeps repeating the last timestamp of its own predecessor."""
     clocks = Clocks()
     last_ms = clocks.wall_ms
-    clocks.stamps.heard(last_ms)
+    clocks.stamps.observe_leader(last_ms)
     clocks.wall_ms += HOUR_MS
     clocks.steady_ms += HOUR_MS
-    clocks.stamps.heard(last_ms)
+    clocks.stamps.observe_leader(last_ms)
     assert clocks.after(0) == last_ms + HOUR_MS
     assert clocks.alarms == []
 
@@ -122,8 +122,8 @@ async def test_C3_brief_forward_clock_jump_does_not_expire_an_authorisation(
 def test_C3_leader_without_an_earlier_timestamp_checks_its_clock_against_its_peers() -> None:
     wrong, right = Clocks(9 * DAY_MS), Clocks(DAY_MS)
     for clocks, a1_ms in ((wrong, DAY_MS), (right, 9 * DAY_MS)):
-        clocks.stamps.told("a1", a1_ms)
-        clocks.stamps.told("ca", DAY_MS + 40)
+        clocks.stamps.observe_peer_clock("a1", a1_ms)
+        clocks.stamps.observe_peer_clock("ca", DAY_MS + 40)
         assert clocks.after(0) - DAY_MS in (0, 40)
     assert (len(wrong.alarms), right.alarms) == (1, [])
 
@@ -131,7 +131,7 @@ def test_C3_leader_without_an_earlier_timestamp_checks_its_clock_against_its_pee
 @pytest.mark.parametrize(("own_ms", "other_ms"), [(DAY_MS, 9 * DAY_MS), (9 * DAY_MS, DAY_MS)])
 def test_C3_earlier_clock_is_used_when_two_nodes_disagree(own_ms: int, other_ms: int) -> None:
     clocks = Clocks(own_ms)
-    clocks.stamps.told("a2", other_ms)
+    clocks.stamps.observe_peer_clock("a2", other_ms)
     assert clocks.after(0) == DAY_MS
 
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from node.ledger.apply import apply_payload
-from node.ledger.audit import differences, digest, rederive, totals, unlogged, verify
+from node.ledger.audit import compare_with_entries, differences, digest, rederive, totals, verify
 from node.ledger.commands import CardWrite, Service, Type, encode_batch
 from node.ledger.tables import MemoryStorage, Table, decode_record, encode
 from tests.node.ledger.days import Batches, days
@@ -104,7 +104,7 @@ def test_audit_checks_each_record_against_its_entry_when_the_log_is_pruned(
     for entry in log:
         apply_payload(now, *entry)
     cut = data.draw(st.integers(0, len(log)))
-    assert unlogged(now, cut, log[cut:]) == []
+    assert compare_with_entries(now, cut, log[cut:]) == []
     for key, row in now.scan(Table.RECORD):
         record = decode_record(row)
         if record.receipt.index > cut and record.type:
@@ -112,9 +112,11 @@ def test_audit_checks_each_record_against_its_entry_when_the_log_is_pruned(
             changed.put(Table.RECORD, [(key, encode(replace(record, merchant="another")))])
             lost.put(Table.RECORD, [each for each in now.scan(Table.RECORD) if each[0] != key])
             for spoilt in (changed, lost):
-                assert unlogged(spoilt, cut, log[cut:]) == [f"record {key}: differs from the log"]
+                assert compare_with_entries(spoilt, cut, log[cut:]) == [
+                    f"record {key}: differs from the log"
+                ]
             less = [entry for entry in log[cut:] if entry[0] != record.receipt.index]
-            assert any(key in problem for problem in unlogged(now, cut, less))
+            assert any(key in problem for problem in compare_with_entries(now, cut, less))
 
 
 def test_audit_totals_split_closed_and_open_amounts_by_service(populated: LedgerHarness) -> None:

@@ -115,7 +115,7 @@ def test_migration_refuses_a_damaged_index_and_changes_nothing(released):
 
 
 @pytest.mark.parametrize(
-    "step", ["os.fsync", "pathlib.Path.rename", "node.storage.hard_state.HighWater._write"]
+    "step", ["os.fsync", "pathlib.Path.rename", "node.storage.hard_state.HighWater._write_slot"]
 )
 def test_interrupted_checksum_migration_is_repeated_at_the_next_start(released, monkeypatch, step):
     def interrupt(*arguments):
