@@ -39,7 +39,10 @@ def node(request, tmp_path, monkeypatch):
     return PostgresNode(request.getfixturevalue("postgres"), tmp_path, monkeypatch)
 
 
-@pytest.fixture(params=[EmbeddedReplicas, PostgresReplicas], ids=["embedded", "postgres"])
+@pytest.fixture(
+    params=[EmbeddedReplicas, pytest.param(PostgresReplicas, marks=pytest.mark.soak)],
+    ids=["embedded", "postgres"],
+)
 def replicas(request, tmp_path):
     with request.param.running(tmp_path) as running:
         yield running

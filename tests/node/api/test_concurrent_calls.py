@@ -33,7 +33,8 @@ async def pay_at_once(stubs: list[SettlementStub]) -> None:
 
 
 # gRPC's own bound is 3,000.
-@pytest.mark.parametrize("calls", [3500, pytest.param(10_000, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("calls", [3500, 10_000])
+@pytest.mark.soak
 async def test_thousands_of_concurrent_payments_on_one_connection_are_all_approved(
     tmp_path: Path, calls: int
 ) -> None:

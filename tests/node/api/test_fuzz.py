@@ -8,6 +8,7 @@ from typing import Any
 
 import grpc
 import grpc.aio
+import pytest
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
@@ -88,9 +89,20 @@ def assert_settleable(command: Command) -> None:
     assert len(command.memo) <= 64
 
 
-@RANDOM
+@settings(RANDOM, max_examples=3)
 @given(st.lists(calls | noise, min_size=60, max_size=60))
 def test_fuzzed_requests_get_a_documented_status_code(sent: list[tuple[str, bytes]]) -> None:
+    assert_documented_statuses(sent)
+
+
+@pytest.mark.soak
+@RANDOM
+@given(st.lists(calls | noise, min_size=60, max_size=60))
+def test_many_fuzzed_requests_get_a_documented_status_code(sent: list[tuple[str, bytes]]) -> None:
+    assert_documented_statuses(sent)
+
+
+def assert_documented_statuses(sent: list[tuple[str, bytes]]) -> None:
     async def send() -> None:
         engine = FakeEngine()
         async with api_channel(engine) as channel:

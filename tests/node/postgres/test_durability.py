@@ -218,6 +218,7 @@ async def test_commit_waits_for_a_standby_that_lacks_only_the_commit_record(
         await commit
 
 
+@pytest.mark.soak
 async def test_other_sessions_wal_is_not_awaited_once_commits_are_known_to_wait(primary, standby):
     reloaded = "SELECT now() > pg_conf_load_time() + '2 s'"
     with closing(writer(primary.dsn(), copies_min=2)) as node:
@@ -232,6 +233,7 @@ async def test_other_sessions_wal_is_not_awaited_once_commits_are_known_to_wait(
             assert json.loads(found)[1] == reached
 
 
+@pytest.mark.soak
 async def test_an_audit_and_an_export_read_the_server_that_the_node_commits_to(primary, standby):
     """Two servers accept writes after a promotion, and one of them is stale."""
     require_standby(primary, "")
@@ -246,6 +248,7 @@ async def test_an_audit_and_an_export_read_the_server_that_the_node_commits_to(p
         assert sale.key in "".join([line async for chunk in node.export(0) for line in chunk])
 
 
+@pytest.mark.soak
 async def test_a_role_that_cannot_see_replication_progress_still_commits(primary, standby):
     primary.execute(f"CREATE ROLE plain LOGIN PASSWORD '{primary.password}'")
     primary.execute("GRANT pg_read_all_data, pg_write_all_data TO plain")

@@ -50,7 +50,14 @@ def digest_of(folder):
         return digest(ledger.rows).hex()
 
 
-@pytest.mark.parametrize("step", ["transfer._copy", "move.sync_folder", "transfer.finish"])
+@pytest.mark.parametrize(
+    "step",
+    [
+        pytest.param("transfer._copy", marks=pytest.mark.soak),
+        "move.sync_folder",
+        pytest.param("transfer.finish", marks=pytest.mark.soak),
+    ],
+)
 async def test_an_interrupted_import_serves_nothing_and_can_be_repeated(
     empty_database, old, checks, monkeypatch, step
 ):
@@ -193,7 +200,7 @@ async def test_a_dump_restores_as_the_same_embedded_ledger(database, old, tmp_pa
     assert not list(tmp_path.glob(".dump-*"))
 
 
-@pytest.mark.parametrize("stale_state", ["ready", "retired"])
+@pytest.mark.parametrize("stale_state", ["ready", pytest.param("retired", marks=pytest.mark.soak)])
 def test_a_final_dump_comes_from_the_server_that_was_retired(
     postgres, database, old, tmp_path, monkeypatch, stale_state
 ):

@@ -122,6 +122,7 @@ def assert_refuses(status, settle, reason):
         settle()
 
 
+@pytest.mark.soak
 def test_node_refuses_a_database_that_holds_a_different_ledger(postgres, database, tmp_path):
     """`kessai up` creates an empty ledger in whichever database a mistaken DSN names."""
     other = postgres.create_database()

@@ -221,6 +221,11 @@ def run_trials(template, tmp_path, seeds):
 
 
 def test_one_flipped_bit_gives_no_wrong_result(template, tmp_path):
+    run_trials(template, tmp_path, range(len(KINDS)))
+
+
+@pytest.mark.soak
+def test_one_flipped_bit_gives_no_wrong_result_for_every_file_and_role(template, tmp_path):
     run_trials(template, tmp_path, range(len(KINDS) * len(ROLES)))
 
 

@@ -49,7 +49,15 @@ for entry in log(5000):
 """
 
 
-@pytest.mark.parametrize(("lines", "keep"), [(3, 5000), (40, 5000), (25, 4), (60, 30)])
+@pytest.mark.parametrize(
+    ("lines", "keep"),
+    [
+        (3, 5000),
+        pytest.param(40, 5000, marks=pytest.mark.soak),
+        (25, 4),
+        pytest.param(60, 30, marks=pytest.mark.soak),
+    ],
+)
 def test_writes_reported_as_persisted_survive_sigkill(
     tmp_path: Path, lines: int, keep: int
 ) -> None:
@@ -186,7 +194,9 @@ def replica(folder: Path, tail: int) -> None:
     store.close()
 
 
-@pytest.mark.parametrize("tail", [0, 7, 9])
+@pytest.mark.parametrize(
+    "tail", [pytest.param(0, marks=pytest.mark.soak), pytest.param(7, marks=pytest.mark.soak), 9]
+)
 def test_snapshot_install_is_atomic_under_sigkill_at_any_step(
     tmp_path: Path, donor: tuple[SnapshotFile, AuditReport], tail: int
 ) -> None:

@@ -73,7 +73,9 @@ def replica(tmp_path):
     return replica
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize(
+    "seed", [0, 1, *(pytest.param(n, marks=pytest.mark.soak) for n in range(2, 8))]
+)
 def test_routine_audit_agrees_with_the_full_audit_on_random_payments(tmp_path, monkeypatch, seed):
     monkeypatch.setattr(routine_audit, "_BATCH_ROWS", 7)
     monkeypatch.setattr(routine_audit, "_BLOCK_ROWS", 2)
@@ -92,7 +94,9 @@ def test_routine_audit_agrees_with_the_full_audit_on_random_payments(tmp_path, m
     assert since
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(n, marks=pytest.mark.soak) for n in range(1, 4))]
+)
 def test_routine_audit_detects_every_lost_write_that_the_full_audit_detects(tmp_path, seed):
     before, after, batches = MemoryStorage(), MemoryStorage(), day(seed, 90)
     for index, (stamp_ms, batch) in enumerate(batches, 1):
