@@ -99,7 +99,7 @@ def log_sent_unverified(
 @mutant(
     "D5", "verify", recovery, drill="power-lost-early", checker="lost_approval", simulated=False
 )
-def loses_its_tail(database: Database, in_memory: int) -> Recovered:
+def loses_its_tail(database: Database, in_memory: int, *notes: str) -> Recovered:
     """A restart drops the log's last entries and rewinds the high-water record to match."""
     meta, high_water = database.meta, database.high_water
     last = high_water.mark.index
@@ -107,4 +107,4 @@ def loses_its_tail(database: Database, in_memory: int) -> Recovered:
     if kept < last:
         log_table.truncate_after(database.connection, kept)
         high_water.cover(meta.promised, kept, database.entry_at(kept).hash)
-    return _verify(database, in_memory)
+    return _verify(database, in_memory, *notes)
