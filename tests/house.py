@@ -126,9 +126,10 @@ def test_restricted_libraries_are_imported_only_where_allowed() -> None:
         f"{location(path, line)}: {module(path)} imports {name}; "
         f"only {', '.join(allowed) or 'nobody'}"
         for path in sources()
+        if not within(module(path), ("tests",))
         for line, name in imports(path)
         for library, allowed in IMPORTERS.items()
-        if within(name, (library,)) and not within(module(path), (*allowed, "tests"))
+        if within(name, (library,)) and not within(module(path), allowed)
     ]
     assert not found, "\n".join(found)
 

@@ -14,7 +14,10 @@ from typing import Any
 
 import pytest
 
+from loadtest.drills import drill
+from loadtest.drills.faults.process import Kill
 from tests.deploy.small import on_free_ports
+from tests.loadtest.sample_evidence import generate_evidence
 
 ROOT = Path(__file__).resolve().parents[1]
 PAGES = {
@@ -33,6 +36,15 @@ from loadtest.evidence.events import sentence
 from loadtest.simulator.drill import play_drill
 verdict, log = play_drill(find(sys.argv[1]), seed=1, keep=Path())
 print(verdict.ruling, *map(sentence, log.events), sep="\\n")
+"""
+
+RUN_CHECKERS = """
+import json, sys
+from pathlib import Path
+from loadtest.checkers import ask_all
+from loadtest.evidence import bundle
+findings = ask_all(bundle.read(Path(sys.argv[1])))
+print(json.dumps({each.checker: each.verdict for each in findings}))
 """
 
 
@@ -110,7 +122,13 @@ class Project:
         return rows
 
 
-@pytest.fixture(scope="module", params=versions("A service", "diff"))
+@pytest.fixture(
+    scope="module",
+    params=[
+        pytest.param(page, marks=pytest.mark.soak if number else ())
+        for number, page in enumerate(versions("A service", "diff"))
+    ],
+)
 def project(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Project]:
@@ -142,17 +160,35 @@ def test_documented_new_service_accepts_payments(project: Project) -> None:
     assert "QR code" in slip
 
 
+def add_checkers(project: Project) -> None:
+    for page in PAGES:
+        checker = project.root / "loadtest" / "checkers" / f"reference_numbers_{page}.py"
+        checker.write_text(printed(page, "A checker", "python"))
+
+
+def test_documented_checker_is_discovered_and_passes_on_valid_evidence(project, tmp_path):
+    add_checkers(project)
+    folder = generate_evidence(actions=20).write(tmp_path)
+    found = json.loads(project.run("-c", RUN_CHECKERS, str(folder)).stdout)
+    assert {found[f"reference_numbers_{page}"] for page in PAGES} == {"pass"}
+
+
+@pytest.mark.parametrize("page", versions("A drill", "toml"))
+def test_documented_new_drill_is_valid(page, tmp_path):
+    (tmp_path / "mine.toml").write_text(printed(page, "A drill", "toml"))
+    assert any(isinstance(step, Kill) for step in drill.load(tmp_path / "mine.toml").steps)
+
+
+@pytest.mark.soak
 @pytest.mark.parametrize("page", versions("A drill", "toml"))
 def test_documented_new_drill_runs_with_the_new_checker(project: Project, page: str) -> None:
     (project.root / "mine.toml").write_text(printed(page, "A drill", "toml"))
-    for each in PAGES:
-        checker = project.root / "loadtest" / "checkers" / f"reference_numbers_{each}.py"
-        checker.write_text(printed(each, "A checker", "python"))
-    # A busy machine may leave the drill without a steady state: what was settled is judged anyway.
+    add_checkers(project)
+    # On a busy machine the drill may miss its steady state, but the checkers still run.
     done = project.run("kessai.py", "drill", "run", "mine.toml", "--json", status=2)
-    (played,) = json.loads(done.stdout)["runs"]
+    (run,) = json.loads(done.stdout)["runs"]
     assert "kill" in done.stderr
-    found = {each["checker"]: each["verdict"] for each in played["findings"]}
+    found = {each["checker"]: each["verdict"] for each in run["findings"]}
     assert {found[f"reference_numbers_{each}"] for each in PAGES} == {"pass"}
 
 
@@ -163,5 +199,5 @@ def test_documented_new_fault_is_injected_and_healed(project: Project, page: str
     (project.root / "flapping.toml").write_text(printed(page, "A fault", "toml"))
     ruling, *happened = project.run("-c", IN_VIRTUAL_TIME, "flapping.toml").stdout.splitlines()
     assert ruling == "pass"
-    assert any(words.startswith("flapping a") for words in happened)
-    assert any(words.endswith("is healed") for words in happened)
+    assert any(line.startswith("flapping a") for line in happened)
+    assert any(line.endswith("is healed") for line in happened)

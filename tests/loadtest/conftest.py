@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from loadtest.drills import record
+from loadtest.drills.drill import Drill, catalogue
 from loadtest.reports.build import build
 from loadtest.reports.model import DrillReport
 from tests.loadtest.fake_api import CliHarness, FakeSettlementApi
@@ -38,3 +39,9 @@ def drill_evidence(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="session")
 def drill_report(drill_evidence: Path) -> DrillReport:
     return build(record.read(drill_evidence))
+
+
+@pytest.fixture(scope="session")
+def built_in_drills() -> tuple[Drill, ...]:
+    """The catalogue, loaded once because validating every drill takes about a second."""
+    return tuple(catalogue())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import re
+import shutil
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -19,26 +20,23 @@ from rich.console import Console
 
 from deploy.clusters import ClusterError
 from kessai import main
-from loadtest.checkers import run_checkers
 from loadtest.cli import drill as command
 from loadtest.cli import drill_batch
 from loadtest.cli.drill import progress_display
 from loadtest.cli.output import show_markdown
-from loadtest.drills.drill import STEPS, catalogue, load
+from loadtest.drills import record
+from loadtest.drills.drill import STEPS, find, load
 from loadtest.drills.faults import FAULTS
 from loadtest.drills.faults.process import Kill
 from loadtest.drills.runner import DrillResult, RunOptions
 from loadtest.drills.steps import MeasureCapacity
 from loadtest.drills.verdict import DrillVerdict, Row
-from loadtest.evidence import bundle
 from loadtest.evidence.events import CutoverStepDone
-from loadtest.evidence.metrics import measure
 from loadtest.evidence.ruling import Ruling
 from loadtest.load.generator import GeneratorFailed
 from loadtest.load.plan import Progress
 from loadtest.reports.markdown import escape_markdown, markdown
 from loadtest.runs.progress import CurrentStep, ProgressReporter
-from tests.loadtest import sample_drill
 from tests.loadtest.load.test_traffic_files import EXAMPLES
 
 TABLE, REPLAY = f"--rate-table={EXAMPLES}/rates.csv", f"--replay={EXAMPLES}/sales.csv"
@@ -62,7 +60,7 @@ def test_drill_steps_command_describes_every_step_and_fault() -> None:
 def test_drill_show_prints_a_file_that_loads_as_the_same_drill(tmp_path: Path) -> None:
     path = tmp_path / "copy.toml"
     path.write_text(kessai("show", "leader-crash").output)
-    (original,) = (each for each in catalogue() if each.name == "leader-crash")
+    original = find("leader-crash")
     assert msgspec.structs.replace(load(path), name=original.name) == original
     assert kessai("show", "tea-break").exit_code == 1
 
@@ -73,8 +71,9 @@ def test_drill_show_prints_a_file_that_loads_as_the_same_drill(tmp_path: Path) -
 class FakeDrillRunner:
     """Replaces `run_drill`: calls `before_verdict`, then returns the next of `rulings`."""
 
-    def __init__(self, folder: Path, rulings: list[Ruling]) -> None:
-        self.folder = sample_drill.write_sample_drill(folder)
+    def __init__(self, folder: Path, sealed: DrillVerdict, rulings: list[Ruling]) -> None:
+        self.folder = folder
+        self.sealed = sealed
         self.rulings = rulings
         self.row = "what"
         self.seeds: list[int] = []
@@ -89,16 +88,16 @@ class FakeDrillRunner:
         reporter.log("-- kill a1 (leader)")
         reporter.progress(SECOND)
         self.before_verdict()
-        evidence = bundle.read(self.folder)
         ruling = self.rulings.pop(0)
         rows = (Row(self.row, "何", "3 ms"),)
-        verdict = DrillVerdict(ruling, rows, run_checkers(evidence), measure(evidence.history))
+        verdict = DrillVerdict(ruling, rows, self.sealed.findings, self.sealed.figures)
         return DrillResult(verdict, self.folder)
 
 
 @pytest.fixture
-def fake_runner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeDrillRunner:
-    runner = FakeDrillRunner(tmp_path / "evidence", [Ruling.PASS])
+def fake_runner(drill_evidence, tmp_path, monkeypatch) -> FakeDrillRunner:
+    folder = shutil.copytree(drill_evidence, tmp_path / "evidence")
+    runner = FakeDrillRunner(folder, record.read_verdict(folder), [Ruling.PASS])
     monkeypatch.setattr(command, "run_drill", runner)
     return runner
 
@@ -277,9 +276,10 @@ def test_drill_batch_exits_with_the_worst_status_and_writes_junit(
 
 def test_an_interrupted_batch_reports_the_remaining_drills_as_errors(tmp_path, monkeypatch):
     monkeypatch.setattr(drill_batch, "_run_child", Mock(side_effect=KeyboardInterrupt))
-    assert kessai("run", "--all", "--junit", str(tmp_path / "j.xml")).exit_code == 130
+    names = ("demo", "leader-crash", "site-loss")
+    assert kessai("run", *names, "--junit", str(tmp_path / "j.xml")).exit_code == 130
     errors = ElementTree.parse(tmp_path / "j.xml").getroot().get("errors")
-    assert int(errors) == len(list(drill_batch.runnable_drills("")))
+    assert int(errors) == len(names)
 
 
 @pytest.mark.parametrize("arguments", [("tea-break",), ("demo", "--rate=x"), ("demo", "--mix=no")])

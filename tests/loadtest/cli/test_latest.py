@@ -1,5 +1,7 @@
 """`latest` names the run that it selects, and warns about newer ones."""
 
+import shutil
+
 import pytest
 
 from loadtest.cli import report
@@ -8,18 +10,17 @@ from loadtest.client.history_file import Recorder
 from loadtest.gate.result import HISTORY, Criteria, evaluate, seal
 from loadtest.load.verdict import LoadThresholds
 from tests.compatibility.command_line import kessai
-from tests.loadtest import sample_drill
 from tests.loadtest.gate.test_gate import MANIFEST, STEADY, WORKLOAD
 
 DRILL, NEWER = "20300101-000000-demo", "20300102-000000-ABC"
 
 
 @pytest.fixture
-def state(tmp_path, monkeypatch):
+def state(drill_evidence, tmp_path, monkeypatch):
     monkeypatch.setattr(report, "STATE", tmp_path)
     monkeypatch.chdir(tmp_path)
     (tmp_path / "evidence").mkdir()
-    sample_drill.write_sample_drill(tmp_path / "evidence" / DRILL)
+    shutil.copytree(drill_evidence, tmp_path / "evidence" / DRILL)
     return tmp_path
 
 

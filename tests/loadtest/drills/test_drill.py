@@ -24,7 +24,6 @@ from loadtest.drills.drill import (
     Load,
     ShortForm,
     Thresholds,
-    catalogue,
     find,
     from_plain,
     load,
@@ -35,9 +34,11 @@ from loadtest.drills.targets import RoleSnapshot
 from loadtest.drills.targets import find as find_targets
 
 
-def test_network_faults_of_built_in_drills_target_existing_links_and_switches() -> None:
+def test_network_faults_of_built_in_drills_target_existing_links_and_switches(
+    built_in_drills,
+) -> None:
     broken = 0
-    for drill in catalogue():
+    for drill in built_in_drills:
         topology = drill.changed(find_topology(drill.topology))
         leader, etcd = topology.nodes[0].name, topology.etcd[0].name
         now = RoleSnapshot(topology, leader, topology.active_site, etcd)
@@ -49,8 +50,8 @@ def test_network_faults_of_built_in_drills_target_existing_links_and_switches() 
     assert broken > 20
 
 
-def test_built_in_drills_are_runnable_and_have_the_documented_thresholds() -> None:
-    drills = {drill.name: drill for drill in catalogue()}
+def test_built_in_drills_are_runnable_and_have_the_documented_thresholds(built_in_drills) -> None:
+    drills = {drill.name: drill for drill in built_in_drills}
     for drill in drills.values():
         assert isinstance(drill.steps[0], Steady), drill.name
         assert isinstance(drill.steps[-1], Steady), drill.name

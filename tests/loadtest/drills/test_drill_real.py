@@ -121,6 +121,7 @@ def test_evidence_of_a_real_drill_passes_verification(
     assert verified.now is Ruling.PASS
 
 
+@pytest.mark.soak
 def test_interrupted_drill_leaves_no_process_running(tmp_path: Path) -> None:
     layout = topology()
 

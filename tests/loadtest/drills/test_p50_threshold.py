@@ -26,6 +26,7 @@ def test_p50_ratio_needs_both_medians_within_the_limit(steady_ms, fault_ms, ruli
     assert compute_verdict(Thresholds(p50_ratio=2), figures(), course, PASSED).ruling is ruling
 
 
+@pytest.mark.soak
 def test_slow_disk_drill_misses_p50_ratio_if_the_leader_stays(tmp_path):
     drill = replace(find("leader-slow-disk"), overrides=Overrides(timings={"slow_node_ms": 0}))
     verdict, _ = play_drill(drill, seed=1, keep=tmp_path)

@@ -31,7 +31,8 @@ def test_a_comparison_skips_the_faults_that_postgres_clusters_lack():
     assert set(plan.lacking()) == {(each.name, plan.before) for each in drills[2:]}
 
 
-def test_running_all_drills_skips_those_of_the_other_engine():
+def test_running_all_drills_skips_those_of_the_other_engine(built_in_drills, monkeypatch):
+    monkeypatch.setattr("loadtest.cli.drill_batch.catalogue", lambda: built_in_drills)
     names = {"leader-disk-error", "postgres-patroni-crash"}
     assert names & set(runnable_drills("renewed-3node")) == {"leader-disk-error"}
     assert names & set(runnable_drills("postgres-3node")) == {"postgres-patroni-crash"}
