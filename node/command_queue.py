@@ -135,7 +135,7 @@ class CommandQueue(ABC):
         """Should new commands wait outside, where they can still be shed cheaply?"""
         return bool(self._waiting) and self._loop.time() - self._waiting[0].submitted_at > BACKLOG_S
 
-    async def settled(self, key: str) -> None:
+    async def wait_for_key(self, key: str) -> None:
         """Wait until no command with this key is in flight (C5)."""
         pending = self._by_key.get(key)
         if pending is None:

@@ -308,7 +308,7 @@ class ReplicatedLedger:
         )
         return reply
 
-    async def _is_taken(self, epoch: int) -> bool:
+    async def _is_forced_failover_epoch(self, epoch: int) -> bool:
         """Whether a forced failover holds the leader key at `epoch`.
 
         Promising a fabricated epoch would lock out every leader below it.

@@ -203,7 +203,7 @@ class Access(grpc.aio.ServerInterceptor):
             known = self._terminals[holder.name] = _Caller(own.__contains__, TERMINAL_CALLS_S)
         return known
 
-    async def _until_revoked(
+    async def _run_until_revoked(
         self, holder: Identity, work: Awaitable[None], context: Context
     ) -> None:
         """Run a stream's handler, and abort it when its certificate expires or is revoked."""

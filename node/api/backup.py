@@ -50,7 +50,7 @@ class BackupHandler:
         )
         return grpc.method_handlers_generic_handler(SERVICE, {"Backup": method})
 
-    async def _call(self, request: pb.BackupRequest | None, context: Context) -> None:
+    async def _serve_backup(self, request: pb.BackupRequest | None, context: Context) -> None:
         if request is None:
             await refuse(context, UNREADABLE)
         try:

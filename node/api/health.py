@@ -93,7 +93,7 @@ class Health:
             self._changed.set()
             self._changed = asyncio.Event()
 
-    async def _poll(self) -> None:
+    async def _poll_services(self) -> None:
         while True:
             await asyncio.sleep(WATCH_MS / 1000)
             self._refresh()

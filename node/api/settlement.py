@@ -97,7 +97,7 @@ class SettleStreamHandler:
             writer.cancel()
             await asyncio.gather(writer, return_exceptions=True)
 
-    async def _read(self) -> None:
+    async def _read_requests(self) -> None:
         read = self._context.read
         while True:
             while self._in_flight >= self._max_in_flight:
@@ -160,7 +160,7 @@ class SettleStreamHandler:
         self._outbox.append(reply)
         self._to_write.set()
 
-    async def _write(self) -> None:
+    async def _write_replies(self) -> None:
         write, outbox = self._context.write, self._outbox
         while True:
             while outbox:

@@ -99,7 +99,7 @@ class HealthMonitor:
     def _now_ms(self) -> float:
         return self._loop.time() * 1000
 
-    async def _run_probe(self) -> None:
+    async def _run_cpu_probe(self) -> None:
         try:
             self._spare_cpu = await self._processor.probe()
         finally:

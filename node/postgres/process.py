@@ -130,7 +130,7 @@ class PostgresNode:
         if self._recorder is not None:
             self._recorder.record(kind, detail)
 
-    async def _check_etcd(self, etcd: EtcdClient) -> None:
+    async def _poll_etcd_reachability(self, etcd: EtcdClient) -> None:
         while True:
             try:
                 await etcd.transact((), (Get(self._keys.revoked),))

@@ -63,7 +63,7 @@ class Session:
         raise no_server_error(dsn, search)
 
     @classmethod
-    async def _open(cls, candidate: Candidate, timeout_ms: int) -> Session:
+    async def _connect_to_candidate(cls, candidate: Candidate, timeout_ms: int) -> Session:
         connection = await psycopg.AsyncConnection.connect(candidate.conninfo, autocommit=True)
         session = cls(connection, timeout_ms)
         try:
@@ -110,7 +110,7 @@ class Session:
                 f"PostgreSQL at {self.server} did not respond within {self._timeout_ms} ms"
             ) from None
 
-    async def _results(self) -> list[bytes]:
+    async def _collect_results(self) -> list[bytes]:
         values: list[bytes] = []
         damage = ""
         while True:
@@ -129,7 +129,7 @@ class Session:
             if result.status == pq.ExecStatus.TUPLES_OK:
                 values.append((result.ntuples and result.get_value(0, 0)) or b"null")
 
-    async def _wait(self, *, writing: bool = False) -> None:
+    async def _wait_for_socket(self, *, writing: bool = False) -> None:
         loop, ready, socket = asyncio.get_running_loop(), asyncio.Event(), self._pgconn.socket
         loop.add_reader(socket, ready.set)
         if writing:

@@ -140,7 +140,7 @@ class Writer:
         self._update_high_water(outcome)
         return outcome
 
-    async def _run(self, session: Session, work: Work) -> Transaction | DataDamaged:
+    async def _run_transaction(self, session: Session, work: Work) -> Transaction | DataDamaged:
         """Prepare and commit `work`. Damage is returned, because the session stays usable."""
         if steady_ms() >= self._inspect_at_ms:
             await self._check_safeguards(session)
@@ -207,7 +207,7 @@ class Writer:
         code = alarms.DAMAGED if sqlstate in ("XX001", "XX002") else alarms.SERVER_WARNING
         self.alarms.report(code, f"PostgreSQL warns: {message}")
 
-    async def _inspect(self, session: Session) -> None:
+    async def _check_safeguards(self, session: Session) -> None:
         """Raise or clear the alarms for disabled checksums and unsafe standbys."""
         self._inspect_at_ms = steady_ms() + INSPECT_EVERY_MS
         if self._settings.durability == "checked":

@@ -124,7 +124,7 @@ class Rebuilder:
     def _holds_lock(self, view: ClusterView) -> bool:
         return view.lock is not None and view.lock.holder == self._settings.node
 
-    async def _take(self, view: ClusterView, disk: DiskIdentity) -> bool:
+    async def _take_lock(self, view: ClusterView, disk: DiskIdentity) -> bool:
         keys = self._keys
         guards = (
             Unchanged(keys.rebuild, view.lock_revision),
@@ -133,11 +133,11 @@ class Rebuilder:
         put = Put(keys.rebuild, RebuildRecord(self._settings.node, disk.disk_id).to_json())
         return (await self._etcd.transact(guards, (put,))).succeeded
 
-    async def _release(self, view: ClusterView) -> bool:
+    async def _release_lock(self, view: ClusterView) -> bool:
         guard = Unchanged(self._keys.rebuild, view.lock_revision)
         return (await self._etcd.transact((guard,), (Delete(self._keys.rebuild),))).succeeded
 
-    async def _read(self) -> ClusterView:
+    async def _read_cluster_view(self) -> ClusterView:
         keys = self._keys
         reads = (Get(keys.configuration), Get(keys.leader), Get(keys.rebuild))
         outcome = await self._etcd.transact((), reads)

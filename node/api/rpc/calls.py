@@ -152,7 +152,7 @@ class UnaryCall:
         if task is not None:
             task.cancel()
 
-    async def _run(self, request: bytes) -> None:
+    async def _run_handler(self, request: bytes) -> None:
         """Run the handler, and convert an abort or an exception to a final status."""
         try:
             await self._invoke_handler(request)
@@ -165,7 +165,7 @@ class UnaryCall:
             _log.exception("a gRPC handler failed")
             self._send_status(_CRASHED)
 
-    async def _serve(self, request: bytes) -> None:
+    async def _invoke_handler(self, request: bytes) -> None:
         handler = self._handler
         response = await handler.unary_unary(handler.request_deserializer(request), self)
         self._send_with_headers(
@@ -235,7 +235,7 @@ class StreamingCall(UnaryCall):
             await self._writable.wait()
         self._queue_for_sending(self._handler.response_serializer(message))
 
-    async def _serve(self, request: bytes) -> None:
+    async def _invoke_handler(self, request: bytes) -> None:
         handler = self._handler
         if handler.request_streaming:
             responses = handler.stream_stream(self._iterate_requests(), self)
@@ -244,7 +244,7 @@ class StreamingCall(UnaryCall):
         await run_stream_handler(responses, self)
         self._send_status(_OK)
 
-    async def _requests(self) -> AsyncIterator[Any]:
+    async def _iterate_requests(self) -> AsyncIterator[Any]:
         while (request := await self.read()) is not grpc.aio.EOF:
             yield request
 
