@@ -15,8 +15,17 @@ const CHANNEL_OPTIONS = {
   "grpc.keepalive_time_ms": 2000,
   "grpc.keepalive_timeout_ms": 2000,
 };
-const { CANCELLED, DEADLINE_EXCEEDED, INTERNAL, RESOURCE_EXHAUSTED, UNAVAILABLE, UNKNOWN } = grpc.status;
-const TRANSPORT_FAILURES = new Set([CANCELLED, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE, UNKNOWN]);
+// Any other status may come from the transport or a proxy, after the request was delivered.
+const REFUSALS = new Set([
+  grpc.status.ALREADY_EXISTS,
+  grpc.status.FAILED_PRECONDITION,
+  grpc.status.INVALID_ARGUMENT,
+  grpc.status.NOT_FOUND,
+  grpc.status.OUT_OF_RANGE,
+  grpc.status.PERMISSION_DENIED,
+  grpc.status.UNAUTHENTICATED,
+  grpc.status.UNIMPLEMENTED,
+]);
 
 const types = loadSync(["settlement.proto", "status.proto"], {
   includeDirs: [".", "../.."].map((path) => fileURLToPath(new URL(path, import.meta.url))),
@@ -49,8 +58,12 @@ export class Client {
   /**
    * Returns the SettleReply, which may be a decline. Throws NotSettledError or OutcomeUnknownError.
    * Store `request` durably first. Set `resume` if an earlier call or process may have sent it.
+   * A reply with `replayed` is the original one, even if the payment was reversed since.
    */
   async settle(request, { resume = false, timeoutMs = 30_000 } = {}) {
+    request = structuredClone(request); // a retry must not see the caller's later changes
+    if (!request || typeof request !== "object") throw new NotSettledError("the request is not an object");
+    checkIntegers(request);
     const giveUpAt = performance.now() + timeoutMs;
     const remainingMs = () => Math.max(0, giveUpAt - performance.now());
     let mayHaveSettled = resume;
@@ -74,7 +87,7 @@ export class Client {
             const Failure = mayHaveSettled ? OutcomeUnknownError : NotSettledError;
             throw new Failure(`${address}: ${error.message}`, { cause: error });
           }
-          if (error.code === RESOURCE_EXHAUSTED) break; // overload: back off instead of moving on
+          if (error.code === grpc.status.RESOURCE_EXHAUSTED) break; // overload: back off instead of moving on
         }
       }
       await sleep(Math.min(failure.retryAfterMs + backoffMs * Math.random(), remainingMs()));
@@ -94,13 +107,28 @@ export class Client {
   }
 }
 
-/** Reads the node's advice. Without any, a transport failure leaves the outcome unknown. */
+/** protobuf.js would silently truncate a fraction, and wrap a number that is too large. */
+function checkIntegers(request) {
+  for (const [name, value, limit] of [
+    ["amount_minor", request.amount_minor, 2 ** 53],
+    ["dcc.card_amount_minor", request.dcc?.card_amount_minor, 2 ** 53],
+    ["business_date", request.business_date, 2 ** 31],
+    ["stan", request.stan, 2 ** 31],
+  ]) {
+    if (!/^-?\d+$/.test(String(value ?? 0)) || Math.abs(Number(value)) >= limit) {
+      throw new NotSettledError(`${name} is not an integer, or is too large`);
+    }
+  }
+}
+
+/** Reads the node's advice. Without any, only a refusal shows that the attempt had no effect. */
 function classify(error) {
+  const mayHaveArrived = error.code !== undefined && !REFUSALS.has(error.code); // no code: closed
   const advice = statusDetail(error, "kessai.settlement.v1.RetryAdvice");
   const delay = statusDetail(error, "google.rpc.RetryInfo")?.retry_delay;
   return {
-    retryable: advice?.retry_same_key ?? TRANSPORT_FAILURES.has(error.code),
-    outcomeUnknown: advice?.outcome_unknown ?? TRANSPORT_FAILURES.has(error.code),
+    retryable: advice?.retry_same_key ?? mayHaveArrived,
+    outcomeUnknown: advice?.outcome_unknown ?? mayHaveArrived,
     leader: advice?.leader_endpoint,
     retryAfterMs: delay ? delay.seconds * 1000 + delay.nanos / 1e6 : 0,
   };

@@ -21,10 +21,6 @@ try {
   for await (const line of createInterface({ input: process.stdin })) {
     if (!line.trim()) continue;
     const request = JSON.parse(line);
-    // protobuf.js would silently truncate a fraction.
-    if (![request.amount_minor, request.stan].every(Number.isSafeInteger)) {
-      throw new NotSettledError("amount_minor and stan must be integers");
-    }
     const { idempotency_key, outcome, rrn, replayed } = await client.settle(request, options);
     console.log(JSON.stringify({ idempotency_key, outcome, rrn, replayed }));
   }
