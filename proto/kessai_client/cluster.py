@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import logging
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -31,6 +31,7 @@ from kessai_client.wire import Response
 from kessai_wire import settlement_pb2 as pb
 
 REFRESH_INTERVAL_MS: Final = 60_000.0
+_RECONNECT_INTERVAL_MS: Final = 5_000.0
 _log = logging.getLogger("kessai.client")
 
 
@@ -48,6 +49,8 @@ class ClusterView:
         proxy: bool | None,
         cache: Path | None,
     ) -> None:
+        if not isinstance(policy, RetryPolicy):
+            raise exceptions.ConfigurationError(f"retry must be a RetryPolicy, not {policy!r}")
         for name, value in dataclasses.asdict(policy).items():
             if not value > 0:
                 raise exceptions.ConfigurationError(f"retry: {name} must be positive")
@@ -62,7 +65,7 @@ class ClusterView:
         self._remembered = self._cache.load() if self._cache else None
         self._listed: NodeList | None = None
         self._connected = False
-        self._refresh_at_ms = -math.inf
+        self._refresh_at_ms = self._reconnect_at_ms = -math.inf
         # Until the seeds are known to be nodes, a leader hint could lead to another cluster.
         self.nodes = Directory(self._seeds, proxied=not self._direct)
         self._selector = self.nodes.selector()
@@ -82,6 +85,8 @@ class ClusterView:
             yield from self._discover(self._policy.attempt_timeout_ms)
         call = new_call(request, self._selector, self._policy)
         yield call, self._policy.deadline_ms
+        if call.attempt.result is None and self.nodes.proxied:
+            self._reconnect()
         return call
 
     def inquire(self, merchant: str, key: str) -> Operation[Transaction | None]:
@@ -106,6 +111,13 @@ class ClusterView:
             raise self._unavailable(call)
         return call.attempt.response
 
+    def _reconnect(self) -> None:
+        """Let the proxy choose another node, and check before the next call whether it is down."""
+        if monotonic_ms() >= self._reconnect_at_ms:
+            self._reconnect_at_ms = monotonic_ms() + _RECONNECT_INTERVAL_MS
+            self._refresh_at_ms = -math.inf
+            self._channels.discard(self._seeds)
+
     def _discover(self, within_ms: float) -> Operation[RecordedCall]:
         if self._remembered is not None and not self._connected:
             call = yield from self._list_with_remembered(self._remembered, within_ms)
@@ -115,20 +127,41 @@ class ClusterView:
         responded = call.attempt.result is not None
         if not responded and self._listed is None:
             return call
+        responder = call.last.endpoint if call.last and responded else ""
         listed = NodeList.from_call(call) or self._listed
-        # A probe delays a payment, so it is repeated only if the proxy has stopped responding.
-        if listed and self._proxy is None and (self._listed is None or not responded):
-            self._direct = self._direct or (
-                yield from can_call_directly(listed, self._seeds, self._channels, self._policy)
-            )
+        replaced = self._report_replacement(listed, responder)
+        if replaced and self._listed and self._proxy is None:
+            self._direct = False
+            self._route(self._listed, "")
+            if responder not in self._seeds:  # the seeds decide which cluster is meant
+                return (yield from self._discover(within_ms))
+        # A probe delays a payment, so it is repeated only if the proxy has failed or was moved.
+        if listed and (self._listed is None or replaced or not responded):
+            yield from self._check_direct(listed, responder)
         if listed is None and len(self._seeds) == 1 and not (self._connected or self._proxy):
             _log.warning(
                 "%s cannot list its cluster; pass every address for failover", *self._seeds
             )
-        self._route(listed, call.last.endpoint if call.last and responded else "")
+        self._route(listed, responder)
         self._connected = True
         self._refresh_at_ms = monotonic_ms() + REFRESH_INTERVAL_MS
         return call
+
+    def _report_replacement(self, listed: NodeList | None, responder: str) -> bool:
+        """Warn and return True if `listed` has another cluster ID than the one last seen."""
+        old, new = (each and each.cluster_id for each in (self._listed or self._remembered, listed))
+        if not old or not new or old == new:
+            return False
+        _log.warning("%s now leads to cluster %s, not to cluster %s", responder, new, old)
+        return True
+
+    def _check_direct(self, listed: NodeList, responder: str) -> Operation[None]:
+        """Allow direct calls if the nodes accept them. A failure never undoes another's success."""
+        if self._direct or self._proxy:
+            return
+        known = (*self._seeds, responder)
+        if (yield from can_call_directly(listed, known, self._channels, self._policy)):
+            self._direct = True
 
     def _list_with_remembered(
         self, remembered: NodeList, within_ms: float
@@ -143,7 +176,7 @@ class ClusterView:
         if call.attempt.result is None or (call.last and call.last.endpoint in self._seeds):
             return call
         listed = NodeList.from_call(call)
-        if listed is not None and listed.is_same_cluster(remembered):
+        if listed is not None and remembered.is_same_cluster(listed):
             return call
         _log.warning("the remembered nodes no longer belong to the same cluster; ignoring them")
         self._remembered = None
@@ -176,9 +209,10 @@ class ClusterView:
 
 
 def _parse_addresses(address: str | Sequence[str]) -> tuple[str, ...]:
-    addresses = tuple(address.replace(",", " ").split() if isinstance(address, str) else address)
+    given = address.replace(",", " ").split() if isinstance(address, str) else address
+    addresses = tuple(given) if isinstance(given, Iterable) else (given,)
     for each in addresses or ("",):
-        host, _, port = each.rpartition(":")
+        host, _, port = (each if isinstance(each, str) else "").rpartition(":")
         valid_port = port.isascii() and port.isdigit() and len(port) <= 5 and 0 < int(port) < 65536
         if not host or "/" in host or not valid_port:
             raise exceptions.ConfigurationError(

@@ -57,8 +57,8 @@ class NodeList(msgspec.Struct, frozen=True):
         return not set(self.nodes.addresses).isdisjoint(addresses)
 
     def is_same_cluster(self, other: NodeList) -> bool:
-        """Compare the cluster IDs, or the nodes if an ID is missing."""
-        if self.cluster_id and other.cluster_id:
+        """Whether `other` proves to be this cluster: by its ID or, if this has none, its nodes."""
+        if self.cluster_id:
             return self.cluster_id == other.cluster_id
         return self.nodes == other.nodes
 
@@ -69,15 +69,18 @@ class NodeList(msgspec.Struct, frozen=True):
 
 
 class _Probe(RecordedCall):
-    """A call that gives up when it has failed once per address."""
+    """A call that gives up when it has failed once per address and certificate name."""
 
-    _failures = 0.0
+    _failures = 0
+    _rounds = 1
 
     def on_attempt(self, attempt: AttemptResult) -> Send | WaitUntil | None:
         action = super().on_attempt(attempt)
-        self._failures += 0.5 if attempt.is_name_mismatch else 1  # there are two names to try
+        self._failures += 1
+        if attempt.is_name_mismatch:
+            self._rounds = 2
         paths = sum(map(len, self._selector.paths.values()))
-        if action is not None and self._failures >= len(self.endpoints) + paths:
+        if action is not None and self._failures >= self._rounds * (len(self.endpoints) + paths):
             self.give_up()
             return None
         return action
@@ -115,7 +118,7 @@ def can_call_directly(
     if listed.includes_any(seeds):
         return True
     found = NodeList.from_call((yield from probe(listed.nodes, policy)))
-    if found is not None and found.is_same_cluster(listed):
+    if found is not None and listed.is_same_cluster(found):
         return True
     channels.discard(listed.nodes.addresses)
     return False
@@ -143,9 +146,11 @@ def discover(seeds: tuple[str, ...], channels: ChannelPool, within_ms: float) ->
 
 
 def detect_proxy(nodes: Directory, channels: ChannelPool, policy: RetryPolicy) -> Directory:
-    """Return `nodes`, marked as proxied if their addresses are the only way to the cluster."""
-    listed = NodeList.from_call(run_operation(probe(nodes, policy), channels))
-    if listed is None:
+    """Return `nodes`, marked as proxied if their addresses may be the only way to the cluster."""
+    call = run_operation(probe(nodes, policy), channels)
+    if call.attempt.result is None:  # relaying is safe either way, but following a hint is not
+        return msgspec.structs.replace(nodes, proxied=True)
+    if (listed := NodeList.from_call(call)) is None:
         return nodes
     direct = run_operation(can_call_directly(listed, nodes.addresses, channels, policy), channels)
     return msgspec.structs.replace(nodes, proxied=not direct)

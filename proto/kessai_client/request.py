@@ -160,9 +160,13 @@ class Request(msgspec.Struct, frozen=True, omit_defaults=True):
     def from_json(cls, text: str | bytes) -> Request:
         """Read the result of `to_json`. Raises `ValueError` if it is not a request."""
         try:
-            return msgspec.json.decode(text, type=cls)
+            request = msgspec.json.decode(text, type=cls)
+            fields = msgspec.json.decode(text, type=dict[str, msgspec.Raw])
         except msgspec.MsgspecError as error:
             raise ValueError(f"not a stored request: {error}") from None
+        if unknown := fields.keys() - cls.__struct_fields__:  # dropping it would change the request
+            raise ValueError(f"not a stored request: unknown field {min(unknown)!r}")
+        return request
 
 
 def derive_key(terminal: str, business_date: int, stan: int, type_: int) -> str:

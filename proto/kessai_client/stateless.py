@@ -78,6 +78,7 @@ def send(cluster: ClusterView, request: Request) -> Operation[Receipt]:
     receipt = _to_receipt(call, in_doubt=call.in_doubt, original_is_final=False)
     if receipt.replayed and not call.in_doubt:
         _log.warning("%s was already settled: was its STAN used twice?", request.key)
+    if receipt.replayed:
         yield from _reject_if_reversed(cluster, request)
     return receipt
 
@@ -150,6 +151,7 @@ def _validated(request: Request) -> Request:
 
 
 def _date(date: datetime.date) -> int:
-    if not isinstance(date, datetime.date):
+    # A datetime read back in another time zone would have another date, and so another key.
+    if not isinstance(date, datetime.date) or isinstance(date, datetime.datetime):
         raise TypeError(f"business_date must be a datetime.date, not {type(date).__name__}")
     return date_of(date)

@@ -56,6 +56,7 @@ class BasePool:
         self._channels: dict[str, Any] = {}
         self._stubs: dict[str, dict[Call, Any]] = {}
         self._by_server_name: set[str] = set()
+        self._discarded_addresses: set[str] = set()
         self._credentials: grpc.ChannelCredentials | None = None
         if tls:
             with suppress(OSError):  # reported when the first channel is opened
@@ -69,6 +70,7 @@ class BasePool:
 
     def _discard(self, address: str) -> Any:
         """Forget a channel and return it. A blocking one closes when its last call ends."""
+        self._discarded_addresses.add(address)
         self._stubs.pop(address, None)
         return self._channels.pop(address, None)
 
@@ -101,14 +103,16 @@ class BasePool:
             return self._stubs[address]
 
     def _open_channel(self, address: str) -> Any:
+        options: list[tuple[str, object]] = [*wire.CHANNEL_OPTIONS]
+        if address in self._discarded_addresses:  # otherwise gRPC may reuse the old connection
+            options.append(("grpc.use_local_subchannel_pool", 1))
         if not self._tls:
-            return self._api.insecure_channel(address, wire.CHANNEL_OPTIONS)
+            return self._api.insecure_channel(address, options)
         try:
             self._credentials = wire.credentials(self._tls)
         except OSError:  # a request may already be journaled, so use what was read earlier
             if self._credentials is None:
                 raise
-        options: list[tuple[str, object]] = [*wire.CHANNEL_OPTIONS]
         if address in self._by_server_name:
             options.append(("grpc.default_authority", self._server_name))
         return self._api.secure_channel(address, self._credentials, options)

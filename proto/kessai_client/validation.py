@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import msgspec
-from msgspec.structs import astuple, replace
+from msgspec.structs import asdict, astuple, replace
 
 from kessai_client.exceptions import InvalidRequestError
 from kessai_client.request import Call, Request, Type
@@ -14,9 +14,13 @@ from kessai_wire.values import Dcc, ServiceTotal
 def validate(request: Request) -> None:
     """Raise `InvalidRequestError`, naming each invalid field. The STAN may still be 0."""
     try:  # a float amount, for example, would make the journal unreadable
-        msgspec.json.decode(msgspec.json.encode(request), type=Request)
+        stored = msgspec.json.decode(msgspec.json.encode(request), type=Request)
     except (msgspec.ValidationError, TypeError, UnicodeError) as error:
         raise InvalidRequestError(str(error)) from None
+    if stored != request:  # JSON turns a UUID into a string, and a dict into a `Dcc`
+        for name, value in asdict(request).items():
+            if value != getattr(stored, name):
+                raise InvalidRequestError(f"{name}: wrong type ({type(value).__name__})")
     if problems := field_problems(request):
         raise InvalidRequestError("; ".join(f"{field}: {text}" for field, text in problems))
 

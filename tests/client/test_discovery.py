@@ -52,10 +52,17 @@ async def test_unreachable_nodes_are_left_out(serve):
 
 
 @pytest.mark.parametrize(
-    ("name", "cluster_id", "proxied"), [("a", "c2", True), ("a", "", False), ("b", "", True)]
+    ("name", "ids", "proxied"),
+    [
+        ("a", ("c1", "c2"), True),
+        ("a", ("c1", ""), True),
+        ("a", ("", "c1"), False),
+        ("a", ("", ""), False),
+        ("b", ("", ""), True),
+    ],
 )
-async def test_cluster_is_identified_by_its_id_or_else_its_nodes(serve, name, cluster_id, proxied):
+async def test_cluster_is_identified_by_its_id_or_else_its_nodes(serve, name, ids, proxied):
     seed, node = free_addresses(2)
-    await serve(seed, [Peer("a1", "a", "", node)])
-    await serve(node, [Peer(f"{name}1", name, "", node)], cluster_id)
+    await serve(seed, [Peer("a1", "a", "", node)], ids[0])
+    await serve(node, [Peer(f"{name}1", name, "", node)], ids[1])
     assert (await discovered(seed)).proxied == proxied

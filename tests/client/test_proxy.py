@@ -35,12 +35,16 @@ PROJECT = Path(__file__).parents[2]
 
 
 @contextmanager
-def tunnel(target):
-    """Forward a port of `localhost` to `target`, as `ssh -L` does, and yield its address."""
-    closed = threading.Event()
+def tunnel(*targets):
+    """Forward a port of `localhost`, as `ssh -L` does, and yield its address.
+
+    Each connection goes to the next target, and all later ones to the last.
+    """
+    closed, upcoming = threading.Event(), iter(targets)
 
     class Forward(socketserver.BaseRequestHandler):
         def handle(self):
+            target = next(upcoming, targets[-1])
             with suppress(OSError), socket.create_connection(split_address(target)) as remote:
                 other = {remote: self.request, self.request: remote}
                 while not closed.is_set():
