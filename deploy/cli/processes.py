@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator, Sequence
 from typing import Final
 
@@ -17,6 +16,7 @@ from deploy.clusters import ClusterError, etcd_health
 from deploy.clusters.interface import Cluster
 from deploy.clusters.live import process_names
 from deploy.clusters.node_client import WRITER, leader_of
+from deploy.clusters.waiting import wait_for_process
 from deploy.local.folder import Folder
 from deploy.operations.alarms import fresh
 from deploy.operations.damage import require_undamaged
@@ -133,13 +133,14 @@ def _is_member(cluster: Cluster, name: str, since_ms: int = 0) -> bool:
 
 
 def _await_rejoin(cluster: Cluster, name: str) -> None:
-    deadline = time.monotonic() + _REJOIN_TIMEOUT_S
     restarted_ms = wall_ms()
-    while not _is_member(cluster, name, restarted_ms):
-        if name not in cluster.running():
-            raise ClusterError(f"{name} exited after its restart: see `kessai logs {name}`")
-        if time.monotonic() >= deadline:
-            raise ClusterError(
-                f"{name} has not rejoined after {_REJOIN_TIMEOUT_S:.0f} s: see `kessai status`"
-            )
-        time.sleep(0.2)
+    exited = f"{name} exited after its restart: see `kessai logs {name}`"
+    wait_for_process(
+        lambda: _is_member(cluster, name, restarted_ms),
+        describe_exit=lambda: "" if name in cluster.running() else exited,
+        timeout_message=(
+            f"{name} has not rejoined after {_REJOIN_TIMEOUT_S:.0f} s: see `kessai status`"
+        ),
+        timeout_s=_REJOIN_TIMEOUT_S,
+        poll_interval_s=0.2,
+    )

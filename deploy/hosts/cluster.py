@@ -21,6 +21,7 @@ from deploy.clusters import ClusterError, cluster_status, etcd_health
 from deploy.clusters.interface import Ability, Cut, Impairment, Loss
 from deploy.clusters.live import LiveCluster
 from deploy.clusters.node_client import leader_of
+from deploy.clusters.waiting import wait_for_process
 from deploy.hosts.agent.fault import NETWORK
 from deploy.hosts.agent.firewall import DropRule
 from deploy.hosts.agent.system import BIN, DATA, unit_name
@@ -28,7 +29,7 @@ from deploy.hosts.archive import host_archive, kind_of
 from deploy.hosts.bundle import host_archives
 from deploy.hosts.network import by_host, drop_rules
 from deploy.hosts.probes import clock_offset_ms, ip_addresses
-from deploy.hosts.ssh import HostUnreachable, Ssh, on_each
+from deploy.hosts.ssh import HostUnreachable, Ssh, by_machine, on_each
 from deploy.local import etcd
 from deploy.local.folder import Folder
 from deploy.operations import etcd_auth
@@ -96,14 +97,7 @@ class SshCluster(LiveCluster):
         self._machines(self.topology.hosts)
 
     def _machines(self, hosts: Iterable[Host]) -> dict[str, Host]:
-        found: dict[str, Host] = {}
-        for host, machine in on_each(hosts, lambda h: self._call(h, "admin", "identify")).items():
-            if (other := found.setdefault(machine, host)) != host:
-                raise ClusterError(
-                    f"{other.name} and {host.name} are the same machine, by host name and "
-                    "/etc/machine-id: check their `ssh`"
-                )
-        return found
+        return by_machine(on_each(hosts, lambda host: self._call(host, "admin", "identify")))
 
     # Starting and stopping ----------------------------------------------------------------------
 
@@ -135,7 +129,8 @@ class SshCluster(LiveCluster):
             # Last, or the coordinators would see a failed site.
             self._start(clients, wait_s)
             self._await_reports(of_kind("coordinator"), wait_s)
-            self._raise_if_crashed([*of_kind("etcd"), *of_kind("service")])
+            if crash := self._describe_crash([*of_kind("etcd"), *of_kind("service")]):
+                raise ClusterError(crash)
 
     def stop(self, names: Sequence[str] = (), *, grace_s: float = 10.0) -> None:
         """They stay stopped after a reboot. The unit's `TimeoutStopSec` replaces `grace_s`."""
@@ -196,9 +191,11 @@ class SshCluster(LiveCluster):
         for name, address in nodes.items() if wait_s else ():
             responds = partial(self._responds, name)
             self._await(f"{name} to respond at {address}", [name], wait_s, responds)
-        if services := [name for name in names if wait_s and name not in self.topology.programs]:
-            # A service reports no health, but a mistake in its command makes it exit early.
-            self.wait(partial(self._raise_if_crashed, services), _SERVICE_WATCH_S, 0.5)
+        services = [name for name in names if wait_s and name not in self.topology.programs]
+        # A service reports no health, but a mistake in its command makes it exit early.
+        find_crash = partial(self._describe_crash, services)
+        if services and (crash := self.wait(find_crash, _SERVICE_WATCH_S, 0.5)):
+            raise ClusterError(crash)
 
     def _initialise(self) -> None:
         # Authentication comes first, so that an interrupted first start cannot leave it off.
@@ -253,22 +250,26 @@ class SshCluster(LiveCluster):
         involved: Sequence[str] = (),
     ) -> None:
         """Fails early if a `needed` process crashes. An `involved` one may explain a timeout."""
-        deadline = time.monotonic() + wait_s
-        while not self.wait(condition, min(wait_s, _CRASH_CHECK_INTERVAL_S), _POLL_INTERVAL_S):
-            self._raise_if_crashed(needed)
-            if time.monotonic() >= deadline:
-                self._raise_if_crashed(involved)
-                raise ClusterError(
-                    f"timed out after {wait_s:.0f} s waiting for {what}: see `kessai logs NAME`, "
-                    f"and check host names, clocks and the ports in {doc_path('install.md')}"
-                )
+        timed_out = (
+            f"timed out after {wait_s:.0f} s waiting for {what}: see `kessai logs NAME`, "
+            f"and check host names, clocks and the ports in {doc_path('install.md')}"
+        )
+        wait_for_process(
+            condition,
+            describe_exit=lambda: self._describe_crash(needed),
+            timeout_message=lambda: self._describe_crash(involved) or timed_out,
+            timeout_s=wait_s,
+            poll_interval_s=_POLL_INTERVAL_S,
+            exit_check_interval_s=_CRASH_CHECK_INTERVAL_S,
+            clock=self,
+        )
 
-    def _raise_if_crashed(self, names: Sequence[str]) -> None:
+    def _describe_crash(self, names: Sequence[str]) -> str:
         for name, state in self._states(by_host(self.topology, names)).items():
             if name in names and state == "crashed":
                 tail = b"\n".join(self.read_log(name).splitlines()[-5:]).decode(errors="replace")
-                host = self._host(name).name
-                raise ClusterError(f"{name} exited on {host}; the end of its log:\n{tail}")
+                return f"{name} exited on {self._host(name).name}; the end of its log:\n{tail}"
+        return ""
 
     @contextmanager
     def _reachable(self) -> Iterator[Callable[[str], list[str]]]:

@@ -106,6 +106,18 @@ def on_each(hosts: Iterable[Host], action: Callable[[Host], T]) -> dict[Host, T]
     return results
 
 
+def by_machine(machine_ids: dict[Host, str]) -> dict[str, Host]:
+    """The hosts by machine id. Raises `ClusterError` if two of them are the same machine."""
+    found: dict[str, Host] = {}
+    for host, machine in machine_ids.items():
+        if (other := found.setdefault(machine, host)) != host:
+            raise ClusterError(
+                f"{other.name} and {host.name} are the same machine, by host name and "
+                "/etc/machine-id: check their `ssh`"
+            )
+    return found
+
+
 def _failure(host: Host, status: int, stderr: str) -> ClusterError:
     reason = stderr.splitlines()[-1].rstrip(".") if stderr else f"exit status {status}"
     reason += next((f": {advice}" for text, advice in _ADVICE.items() if text in stderr), "")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
@@ -10,6 +9,7 @@ from coordinator.configuration import majority
 from coordinator.installation import doc_path
 from deploy.clusters import etcd_health
 from deploy.clusters.cluster_status import read
+from deploy.clusters.waiting import wait_for_process
 from deploy.local import etcd
 from deploy.local.folder import Folder
 from deploy.local.program import Program, ProgramFailed
@@ -66,29 +66,43 @@ class EtcdStartup:
     def _await(self, count: int) -> None:
         """Wait until `count` members are healthy, or report an alarm that waiting cannot clear."""
         tls = self._topology.credentials()
-        deadline = time.monotonic() + self._wait_s
-        while True:
+        problems: dict[str, str] = {}
+
+        def enough_are_healthy() -> bool:
+            nonlocal problems
             checks = {
                 each.name: etcd_health.health(each.client, tls) for each in self._topology.etcd
             }
             self.alarm = max((check.alarm for check in checks.values()), default="")
-            failing = [name for name, check in checks.items() if not (check.ok or check.alarm)]
-            if len(checks) - len(failing) >= count:
-                return
+            problems = {
+                name: check.problem
+                for name, check in checks.items()
+                if not (check.ok or check.alarm)
+            }
+            return len(checks) - len(problems) >= count
+
+        def describe_exits() -> str:
+            """The logs of the members that exited, if too few remain; otherwise empty."""
             exited = [program for program in self._members.values() if not program.running()]
-            if len(checks) - len(exited) < count:
-                raise ProgramFailed(
-                    "\n".join(
-                        f"etcd member {each.name} exited; the end of {each.log}:\n{each.log_tail()}"
-                        for each in exited
-                    )
-                )
-            if time.monotonic() >= deadline:
-                raise ProgramFailed(
-                    f"etcd is not healthy after {self._wait_s:.0f} s:"
-                    + "".join(
-                        f"\n  {name}: {checks[name].problem} (log: {self._members[name].log})"
-                        for name in failing
-                    )
-                )
-            time.sleep(_POLL_INTERVAL_S)
+            if len(self._members) - len(exited) >= count:
+                return ""
+            return "\n".join(
+                f"etcd member {each.name} exited; the end of {each.log}:\n{each.log_tail()}"
+                for each in exited
+            )
+
+        def describe_timeout() -> str:
+            """The timeout message, with each unhealthy member's last error."""
+            return f"etcd is not healthy after {self._wait_s:.0f} s:" + "".join(
+                f"\n  {name}: {problem} (log: {self._members[name].log})"
+                for name, problem in problems.items()
+            )
+
+        wait_for_process(
+            enough_are_healthy,
+            describe_exit=describe_exits,
+            timeout_message=describe_timeout,
+            timeout_s=self._wait_s,
+            poll_interval_s=_POLL_INTERVAL_S,
+            error=ProgramFailed,
+        )

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import shutil
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -13,6 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from deploy.clusters import ClusterError, etcd_health
+from deploy.clusters.waiting import wait_for_process
 from deploy.environment import child_environment
 from deploy.local import etcd
 from deploy.local.folder import Folder
@@ -193,14 +193,24 @@ class EtcdPeerMigration:
         return command
 
     def _wait(self, member: EtcdMember, what: str, done: Callable[[], bool]) -> None:
-        program, deadline = self._programs[member.name], time.monotonic() + _TIMEOUT_S
-        while not done():
-            if not program.running() or time.monotonic() > deadline:
-                raise ProgramFailed(
-                    f"etcd member {member.name} did not {what}, so the migration was rolled back; "
-                    f"the end of {program.log}:\n{program.log_tail()}"
-                )
-            time.sleep(0.05)
+        """Waits until `done`. Raises `ProgramFailed` on timeout or if the member exits."""
+        program = self._programs[member.name]
+
+        def describe_failure() -> str:
+            """The error message, with the end of the member's log."""
+            return (
+                f"etcd member {member.name} did not {what}, so the migration was rolled back; "
+                f"the end of {program.log}:\n{program.log_tail()}"
+            )
+
+        wait_for_process(
+            done,
+            describe_exit=lambda: "" if program.running() else describe_failure(),
+            timeout_message=describe_failure,
+            timeout_s=_TIMEOUT_S,
+            poll_interval_s=0.05,
+            error=ProgramFailed,
+        )
 
 
 def _sync(path: Path) -> None:

@@ -23,6 +23,7 @@ from deploy.clusters import ClusterError
 from deploy.clusters.interface import Ability, Corruption
 from deploy.clusters.live import LiveCluster
 from deploy.clusters.node_client import leader_of
+from deploy.clusters.waiting import wait_for_process
 from deploy.environment import child_environment
 from deploy.local import etcd, observe
 from deploy.local.bit_flip import BitFlip, flip_random_bit
@@ -31,7 +32,13 @@ from deploy.local.etcd_startup import EtcdStartup
 from deploy.local.folder import Folder
 from deploy.local.migrations import EtcdPeerMigration
 from deploy.local.ports import check_free
-from deploy.local.program import ClusterWatchdog, Program, ProgramFailed, end_all
+from deploy.local.program import (
+    ClusterWatchdog,
+    Program,
+    ProgramFailed,
+    describe_first_exit,
+    end_all,
+)
 from deploy.local.tools import faketime
 from deploy.operations.damage import require_undamaged
 from deploy.operations.initialisation import initialise_etcd, refuse_lost_ledger
@@ -415,21 +422,15 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
     ) -> None:
         """Waits for `condition`. Raises `ProgramFailed` on timeout or if a named process exits."""
         needed = [self._programs[name] for name in names]
-        deadline = time.monotonic() + wait_s
-        while not condition():
-            for program in needed:
-                if not program.running():
-                    raise ProgramFailed(
-                        f"{program.name} exited while waiting for {what}; the end of {program.log}:"
-                        f"\n{program.log_tail()}"
-                    )
-            if time.monotonic() >= deadline:
-                logs = ", ".join(str(program.log) for program in needed)
-                raise ProgramFailed(
-                    f"timed out after {wait_s:.0f} s waiting for {what}; "
-                    f"see {logs or self.root / 'log'}"
-                )
-            time.sleep(_POLL_INTERVAL_S)
+        logs = ", ".join(str(program.log) for program in needed) or self.root / "log"
+        wait_for_process(
+            condition,
+            describe_exit=lambda: describe_first_exit(needed, what),
+            timeout_message=f"timed out after {wait_s:.0f} s waiting for {what}; see {logs}",
+            timeout_s=wait_s,
+            poll_interval_s=_POLL_INTERVAL_S,
+            error=ProgramFailed,
+        )
 
     def _stop(self, names: Iterable[str], grace_s: float) -> None:
         """Stops the processes concurrently, with one shared grace period."""

@@ -171,6 +171,17 @@ class Program:
             return None  # pid files are written atomically, so a malformed one is not ours
 
 
+def describe_first_exit(programs: Sequence[Program], awaited: str) -> str:
+    """An error message with the log of the first program that has exited; empty if all run."""
+    for each in programs:
+        if not each.running():
+            return (
+                f"{each.name} exited while waiting for {awaited}; the end of {each.log}:"
+                f"\n{each.log_tail()}"
+            )
+    return ""
+
+
 def recorded(root: Path) -> list[Program]:
     """Every process with a pid file under `root`, running or not, sorted by name."""
     return [Program(path.stem, root) for path in sorted((root / "run").glob("*.json"))]

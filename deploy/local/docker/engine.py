@@ -11,7 +11,6 @@ import fcntl
 import os
 import signal
 import subprocess
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -22,6 +21,7 @@ import docker
 from docker.errors import DockerException
 
 from deploy.clusters import ClusterError
+from deploy.clusters.waiting import wait_for_process
 from deploy.local.tools import apt
 from deploy.local.tools.tool import Tool, ToolMissing, version_of
 from deploy.state import STATE
@@ -192,11 +192,10 @@ def _start(dockerd: Path, environment: Mapping[str, str]) -> docker.DockerClient
             stderr=log,
             start_new_session=True,
         )
-    _await(lambda: engine.poll() is not None or _try_connect(environment) is not None, "start")
-    client = _try_connect(environment)
-    if client is None:
-        raise ClusterError(f"the Docker engine did not start: see {FOLDER / 'engine.log'}")
-    return client
+    _await(
+        lambda: _try_connect(environment) is not None, "start", lambda: engine.poll() is not None
+    )
+    return connect(environment)
 
 
 def _try_connect(environment: Mapping[str, str]) -> docker.DockerClient | None:
@@ -206,9 +205,15 @@ def _try_connect(environment: Mapping[str, str]) -> docker.DockerClient | None:
         return None
 
 
-def _await(condition: Callable[[], bool], what: str) -> None:
-    deadline = time.monotonic() + _TIMEOUT_S
-    while not condition():
-        if time.monotonic() > deadline:
-            raise ClusterError(f"the Docker engine did not {what}: see {FOLDER / 'engine.log'}")
-        time.sleep(0.05)
+def _await(
+    condition: Callable[[], bool], what: str, has_exited: Callable[[], bool] = lambda: False
+) -> None:
+    """Waits for the engine to `what` (start or stop). Raises `ClusterError`."""
+    message = f"the Docker engine did not {what}: see {FOLDER / 'engine.log'}"
+    wait_for_process(
+        condition,
+        describe_exit=lambda: message if has_exited() else "",
+        timeout_message=message,
+        timeout_s=_TIMEOUT_S,
+        poll_interval_s=0.05,
+    )

@@ -18,6 +18,7 @@ from deploy.clusters import ClusterError, database
 from deploy.clusters.database import DatabaseStatus
 from deploy.clusters.interface import NETWORK, Ability
 from deploy.clusters.node_client import NodeStatus, leader_of
+from deploy.clusters.waiting import wait_for_process
 from deploy.environment import child_environment
 from deploy.local.netns import NetnsCluster
 from deploy.local.postgres import patroni, programs
@@ -205,17 +206,25 @@ class PatroniCluster(PostgresCluster):
     def _await_servers(
         self, what: str, names: Iterable[str], wait_s: float, condition: Callable[[], bool]
     ) -> None:
-        def reached() -> bool:
-            for each in (server.patroni for server in self._servers_of(names)):
-                if not each.running():
-                    raise ProgramFailed(
-                        f"Patroni exited; the end of {each.log}:\n{each.log_tail()}"
-                    )
-            return condition()
+        patronis = [server.patroni for server in self._servers_of(names)]
 
-        if not self.wait(reached, wait_s, _POLL_INTERVAL_S):
-            logs = self.root / "log" / "*.db.log"
-            raise ProgramFailed(f"timed out after {wait_s:.0f} s waiting for {what}; see {logs}")
+        def describe_exit() -> str:
+            """An error message with the log of a Patroni that has exited; empty if all run."""
+            for each in patronis:
+                if not each.running():
+                    return f"Patroni exited; the end of {each.log}:\n{each.log_tail()}"
+            return ""
+
+        logs = self.root / "log" / "*.db.log"
+        wait_for_process(
+            lambda: not describe_exit() and condition(),
+            describe_exit=describe_exit,
+            timeout_message=f"timed out after {wait_s:.0f} s waiting for {what}; see {logs}",
+            timeout_s=wait_s,
+            poll_interval_s=_POLL_INTERVAL_S,
+            error=ProgramFailed,
+            clock=self,
+        )
 
     def _launch(self, name: str, *, bootstrap: bool = False) -> None:
         if name in self.servers:

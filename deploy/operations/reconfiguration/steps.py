@@ -11,6 +11,7 @@ from coordinator.etcd_admin import EtcdAdmin
 from coordinator.keyvalue import Unavailable
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import Cluster
+from deploy.clusters.waiting import wait_for_process
 from deploy.operations import etcd_auth
 from deploy.operations.alarms import fresh
 from deploy.operations.reconfiguration import safety
@@ -127,17 +128,30 @@ class StepRunner:
 
     def _await(self, obstacle: Callable[[], str], needed: str = "") -> None:
         """Wait until `obstacle` returns nothing. Fails early if the process `needed` exits."""
-        cluster = self.cluster
-        deadline_ms = cluster.now_ms() + self.timeout_s * 1000
-        round_s = min(self.timeout_s, _EXIT_CHECK_INTERVAL_S)
-        reported = ""
-        while not cluster.wait(lambda: not obstacle(), round_s, _POLL_INTERVAL_S):
-            if needed and needed not in cluster.running():
-                raise ClusterError(f"{needed} exited: see `kessai logs {needed}`")
-            if not (why := obstacle()):
-                return
+        why = reported = ""
+
+        def is_clear() -> bool:
+            """Whether the obstacle is gone. Remembers it otherwise."""
+            nonlocal why
+            why = obstacle()
+            return not why
+
+        def check_and_report() -> str:
+            """An error message if `needed` has exited. Otherwise reports a new obstacle."""
+            nonlocal reported
+            if needed and needed not in self.cluster.running():
+                return f"{needed} exited: see `kessai logs {needed}`"
             if why != reported:
                 self.say(f"waiting: {why}")
                 reported = why
-            if cluster.now_ms() >= deadline_ms:
-                raise ClusterError(f"timed out after {self.timeout_s:g} s: {why}")
+            return ""
+
+        wait_for_process(
+            is_clear,
+            describe_exit=check_and_report,
+            timeout_message=lambda: f"timed out after {self.timeout_s:g} s: {why}",
+            timeout_s=self.timeout_s,
+            poll_interval_s=_POLL_INTERVAL_S,
+            exit_check_interval_s=_EXIT_CHECK_INTERVAL_S,
+            clock=self.cluster,
+        )

@@ -1,0 +1,90 @@
+"""`wait_for_process` on a simulated clock, and with a real process."""
+
+import subprocess
+from unittest.mock import Mock
+
+import pytest
+
+from deploy.clusters import ClusterError
+from deploy.clusters.waiting import wait_for_process
+from deploy.local.program import ProgramFailed
+from tests.waiting import LIMIT_S
+
+
+class FakeClock:
+    def __init__(self):
+        self.now_s = 0
+
+    def now_ms(self):
+        return self.now_s * 1000
+
+    def sleep(self, seconds):
+        self.now_s += seconds
+
+
+@pytest.fixture
+def clock():
+    return FakeClock()
+
+
+def wait(clock, is_ready=lambda: False, **changed):
+    """Poll once a second for ten seconds, for a process that keeps running."""
+    options = {
+        "describe_exit": lambda: "",
+        "timeout_message": "timed out",
+        "timeout_s": 10,
+        "poll_interval_s": 1,
+    }
+    wait_for_process(is_ready, clock=clock, **options | changed)
+
+
+@pytest.mark.parametrize("ready_at_s", [0, 3, 10])
+def test_wait_returns_at_the_first_successful_poll(clock, ready_at_s):
+    wait(clock, lambda: clock.now_s >= ready_at_s)
+    assert clock.now_s == ready_at_s
+
+
+def test_ready_process_needs_no_liveness_check_even_with_a_zero_timeout(clock):
+    describe_exit = Mock(return_value="exited")
+    wait(clock, lambda: True, describe_exit=describe_exit, timeout_s=0)
+    describe_exit.assert_not_called()
+
+
+@pytest.mark.parametrize("timeout_s", [0, 10])
+def test_timeout_raises_the_given_error_with_the_timeout_message(clock, timeout_s):
+    with pytest.raises(ProgramFailed, match=r"^timed out$"):
+        wait(clock, timeout_s=timeout_s, error=ProgramFailed)
+    assert clock.now_s == timeout_s
+
+
+def test_callable_timeout_message_is_evaluated_at_the_timeout(clock):
+    with pytest.raises(ClusterError, match=r"^after 10 s$"):
+        wait(clock, timeout_message=lambda: f"after {clock.now_s} s")
+
+
+def test_process_exit_ends_the_wait_before_the_timeout(clock):
+    with pytest.raises(ProgramFailed, match=r"^exited$"):
+        wait(clock, describe_exit=lambda: "exited" if clock.now_s >= 2 else "", error=ProgramFailed)
+    assert clock.now_s == 2
+
+
+def test_liveness_is_checked_once_per_interval_and_at_the_timeout(clock):
+    checked_at_s = []
+
+    def describe_exit():
+        checked_at_s.append(clock.now_s)
+        return "exited" if clock.now_s >= 9 else ""
+
+    with pytest.raises(ClusterError, match=r"^exited$"):
+        wait(clock, describe_exit=describe_exit, exit_check_interval_s=4)
+    assert checked_at_s == [4, 8, 10]
+
+
+def test_exit_of_a_real_process_is_reported_with_the_default_clock():
+    with subprocess.Popen(["false"]) as process, pytest.raises(ClusterError, match="status 1"):
+        wait(
+            None,
+            describe_exit=lambda: "" if process.poll() is None else f"status {process.returncode}",
+            timeout_s=LIMIT_S,
+            poll_interval_s=0.01,
+        )
