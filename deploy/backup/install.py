@@ -66,40 +66,47 @@ class Destination(Protocol):
 class Directories:
     """A data directory per node under `root`, for the operator to copy to the nodes."""
 
-    def __init__(self, topology: Topology, root: Path, say: Callable[[str], None]) -> None:
+    def __init__(self, topology: Topology, root: Path, report: Callable[[str], None]) -> None:
         self._topology = topology
         self._root = root
         self._folders = [root / node.name for node in topology.nodes]
-        self._say = say
+        self._report = report
 
     def check(self) -> None:
+        """Refuses a node directory that already holds data."""
         for folder in self._folders:
             check_unused(folder)
 
     def retained_state(self, on_damage: OnDamage, *, start_etcd: bool) -> RetainedState:
+        """Reads the revocation lists that must survive the restore."""
         copies = read_local_copies(self._root)
-        return read_revocation_lists(self._topology, copies, on_damage, self._say)
+        return read_revocation_lists(self._topology, copies, on_damage, self._report)
 
     def replaced_disks(self) -> list[Path] | None:
+        """Always empty: a restore into directories replaces no disk."""
         return []
 
     def install(self, image: Path, state: RetainedState) -> None:
+        """Writes the restored ledger into each node directory."""
         for folder in self._folders:
-            self._say(f"writing {folder}")
-            _write_node(image, state.revoked, folder)
+            self._report(f"writing {folder}")
+            _write_node_directory(image, state.revoked, folder)
 
 
 class LocalNodes:
     """The cluster of `kessai up`. With `replace`, its data is archived instead of refused."""
 
-    def __init__(self, cluster: ProcessCluster, replace: bool, say: Callable[[str], None]) -> None:
+    def __init__(
+        self, cluster: ProcessCluster, replace: bool, report: Callable[[str], None]
+    ) -> None:
         self._cluster = cluster
         self._replace = replace
-        self._say = say
+        self._report = report
         self._data = cluster.root / "data"
-        self._directories = Directories(cluster.topology, self._data, say)
+        self._directories = Directories(cluster.topology, self._data, report)
 
     def check(self) -> None:
+        """Refuses a running cluster, or existing data without `--replace`."""
         topology = self._cluster.topology
         _require_stopped(self._cluster)
         Folder(self._cluster.root).check_certificates(topology)
@@ -114,50 +121,57 @@ class LocalNodes:
                 raise BackupError(f"etcd member {member.name} holds data: {_ADVICE}")
 
     def retained_state(self, on_damage: OnDamage, *, start_etcd: bool) -> RetainedState:
+        """Reads the revocations and etcd settings that must survive the restore."""
         cluster, copies = self._cluster, read_local_copies(self._data)
         if not copies:  # an interrupted restore may have archived them already
-            archives = list(itertools.takewhile(Path.exists, self._archives()))
+            archives = list(itertools.takewhile(Path.exists, self._archive_paths()))
             copies = read_local_copies(archives[-1]) if archives else {}
-        state = read_revocation_lists(cluster.topology, copies, on_damage, self._say)
+        state = read_revocation_lists(cluster.topology, copies, on_damage, self._report)
         if start_etcd and self._replace:
             with Folder(cluster.root).lock("restore"):
                 _require_stopped(cluster)
-                read_stopped_etcd(cluster, state, self._say)
+                read_stopped_etcd(cluster, state, self._report)
         return state
 
     def replaced_disks(self) -> list[Path] | None:
+        """The databases that `--replace` would archive; None while the cluster runs."""
         if not self._replace:
             return []
         return None if self._cluster.running() else sorted(self._data.glob(f"*/{DISK}/{DATABASE}"))
 
     def install(self, image: Path, state: RetainedState) -> None:
+        """Installs the restored ledger on every local node, and starts the cluster."""
         with Folder(self._cluster.root).lock("restore"):
             self.check()
             if self._replace and self._data.exists():
-                archive = self._data.rename(next(p for p in self._archives() if not p.exists()))
-                self._say(f"archived the previous data in {archive}")
+                archive = self._data.rename(
+                    next(p for p in self._archive_paths() if not p.exists())
+                )
+                self._report(f"archived the previous data in {archive}")
             self._directories.install(image, state)
-        _start(self._cluster, state, self._say)
+        _start(self._cluster, state, self._report)
 
-    def _archives(self) -> Iterator[Path]:
+    def _archive_paths(self) -> Iterator[Path]:
         return (self._data.with_name(f"data-aside-{number}") for number in itertools.count(1))
 
 
 class HostNodes:
     """A cluster on the topology's hosts. For `replace`, see `LocalNodes`."""
 
-    def __init__(self, cluster: SshCluster, replace: bool, say: Callable[[str], None]) -> None:
+    def __init__(self, cluster: SshCluster, replace: bool, report: Callable[[str], None]) -> None:
         self._cluster = cluster
         self._replace = replace
-        self._say = say
+        self._report = report
 
     def check(self) -> None:
+        """Refuses a running cluster, or hosts with data without `--replace`."""
         self._cluster.topology.credentials()  # fails without the operator's certificate
         _require_stopped(self._cluster)
-        if (used := self._with_data()) and not self._replace:
+        if (used := self._processes_with_data()) and not self._replace:
             raise BackupError(f"there is data on {', '.join(used)}: {_ADVICE}")
 
     def retained_state(self, on_damage: OnDamage, *, start_etcd: bool) -> RetainedState:
+        """Reads the revocations that must survive the restore from the hosts."""
         topology = self._cluster.topology
         copies: dict[str, bytes | None] = {}
         for node in topology.nodes:
@@ -167,35 +181,40 @@ class HostNodes:
                     copies[where] = content
             except ClusterError as problem:
                 copies[f"{where} ({problem})"] = None
-        return read_revocation_lists(topology, copies, on_damage, self._say)
+        return read_revocation_lists(topology, copies, on_damage, self._report)
 
     def replaced_disks(self) -> list[Path] | None:
-        return None if self._replace and self._with_data() else []
+        """None if remote disks would be archived, as they cannot be read here; else empty."""
+        return None if self._replace and self._processes_with_data() else []
 
     def install(self, image: Path, state: RetainedState) -> None:
+        """Archives old data, copies the restored ledger to each host, and starts the cluster."""
         cluster = self._cluster
         self.check()
-        for name in self._with_data():
-            self._say(f"archiving the data of {name}")
+        for name in self._processes_with_data():
+            self._report(f"archiving the data of {name}")
             cluster.replace_disk(name)
         for node in cluster.topology.nodes:
-            self._say(f"copying the ledger to {node.name}")
+            self._report(f"copying the ledger to {node.name}")
             with tempfile.TemporaryDirectory(dir=image.parent) as folder:
-                _write_node(image, state.revoked, Path(folder))
+                _write_node_directory(image, state.revoked, Path(folder))
                 cluster.put_data(node.name, Path(folder))
-        _start(cluster, state, self._say)
+        _start(cluster, state, self._report)
 
-    def _with_data(self) -> list[str]:
+    def _processes_with_data(self) -> list[str]:
         topology = self._cluster.topology
         names = [each.name for each in topology.nodes] + [each.name for each in topology.etcd]
         return [name for name in names if not self._cluster.has_empty_disk(name)]
 
 
 def _start(
-    cluster: ProcessCluster | SshCluster, state: RetainedState, say: Callable[[str], None]
+    cluster: ProcessCluster | SshCluster, state: RetainedState, report: Callable[[str], None]
 ) -> None:
-    """Raises `StartFailed`. The revocations reach etcd even if some process does not start."""
-    say("every node has the ledger; starting the cluster")
+    """Starts the restored cluster.
+
+    Raises `StartFailed`. The revocations reach etcd even if some process does not start.
+    """
+    report("every node has the ledger; starting the cluster")
     failure, remedy = None, "run `kessai up`"
     try:
         cluster.start()
@@ -205,7 +224,7 @@ def _start(
         failure = problem
     try:
         publish_revocations(cluster.topology, state.revoked)
-        _restore_etcd_settings(cluster.topology, state, say)
+        _restore_etcd_settings(cluster.topology, state, report)
     except _START_ERRORS as problem:
         failure = failure or problem
         remedy += ", then `kessai backup restore --revocations-only`"
@@ -216,22 +235,22 @@ def _start(
 
 
 def _restore_etcd_settings(
-    topology: Topology, state: RetainedState, say: Callable[[str], None]
+    topology: Topology, state: RetainedState, report: Callable[[str], None]
 ) -> None:
     if pause := state.pause:
         key = Keys(topology.cluster).pause
         with_etcd(topology, lambda client: client.transact((), [Put(key, pause)]))
-        say("automatic failover is paused, as before")
+        report("automatic failover is paused, as before")
     if state.has_etcd_auth:
         etcd_auth.enable(topology)
-        say("etcd authentication is enabled, as before")
+        report("etcd authentication is enabled, as before")
 
 
 def _require_stopped(cluster: ProcessCluster | SshCluster) -> None:
     topology, name = cluster.topology, cluster.topology.cluster
     if cluster.running():
         raise BackupError(f"{name} is running: {_ADVICE}")
-    if not topology.etcd and with_etcd(topology, lambda registry: existing(registry, name)):
+    if not topology.etcd and with_etcd(topology, lambda etcd_store: existing(etcd_store, name)):
         namespace = topology.external_etcd.prefix if topology.external_etcd else ""
         prefix = namespace + Keys(name).prefix
         raise BackupError(f"the external etcd knows {name}: delete the keys in {prefix}")
@@ -241,18 +260,19 @@ def publish_revocations(topology: Topology, revoked: RevocationList) -> None:
     """Merges the list into etcd's, from which nodes that join later get it."""
     prefix = Keys(topology.cluster).revoked
 
-    async def merge(registry: KeyValueStore) -> None:
-        known = {each.key: parse_time(each.value) for each in (await registry.list(prefix)).pairs}
+    async def merge(etcd_store: KeyValueStore) -> None:
+        """Writes each revocation that etcd lacks or has with an earlier cutoff."""
+        known = {each.key: parse_time(each.value) for each in (await etcd_store.list(prefix)).pairs}
         for name, cutoff in revoked.items():
             key = prefix + name
             if not name.endswith("#last-valid") and (key not in known or known[key] < cutoff):
-                await registry.transact((), [Put(key, cutoff.isoformat().encode())])
+                await etcd_store.transact((), [Put(key, cutoff.isoformat().encode())])
 
     with_etcd(topology, merge)
     etcd_auth.remove_revoked_users(topology)  # etcd itself ignores the list
 
 
-def _write_node(image: Path, revoked: RevocationList, folder: Path) -> None:
+def _write_node_directory(image: Path, revoked: RevocationList, folder: Path) -> None:
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     # First, so that the node refuses revoked terminals before etcd has the list.
     save_revocations(folder / REVOKED_FILE, revoked)

@@ -80,7 +80,10 @@ class Decryptor:
         self.recipients = tuple(str(each.to_public()) for each in self._keys)
 
     def decrypt(self, content: bytes) -> bytes:
-        """Raises `ValueError` if the content was changed, or is for other keys."""
+        """Decrypts and decompresses a backup object.
+
+        Raises `ValueError` if the content was changed, or is for other keys.
+        """
         import pyrage
 
         try:
@@ -90,6 +93,7 @@ class Decryptor:
 
 
 def _key_lines(file: Path) -> Iterator[tuple[int, str]]:
+    """Yields the numbered lines of a key file, without comments and blank lines."""
     for number, line in enumerate(map(clean, read_text(file).splitlines()), 1):
         if line and not line.startswith("#"):
             yield number, line

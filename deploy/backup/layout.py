@@ -40,6 +40,7 @@ class Timeline(NamedTuple):
 
     @classmethod
     def parse(cls, name: str) -> Timeline | None:
+        """The timeline with this folder name; None if the name is not a timeline's."""
         found = re.fullmatch(r"(\d{6})-(\d{12})-([\w-]+)-(\d{1,9})-([\da-f]{8})", name, re.ASCII)
         if found is None:
             return None
@@ -47,11 +48,13 @@ class Timeline(NamedTuple):
 
     @property
     def path(self) -> str:
+        """The timeline's folder in the backup target."""
         position = f"{self.number:06d}-{self.start_index:012d}"
         return f"{TIMELINES}/{position}-{self.cluster_id}-{self.discarded}-{self.keys}"
 
     @property
     def head(self) -> str:
+        """The path of the object that records how far the log was uploaded."""
         return f"{self.path}/head.json"
 
 
@@ -77,11 +80,13 @@ class Segment(NamedTuple):
 
     @classmethod
     def parse(cls, timeline: Timeline, name: str) -> Segment | None:
+        """The log segment with this object name; None if the name is not a segment's."""
         found = re.fullmatch(r"(\d{12})-(\d{12})\.gz\.age", name, re.ASCII)
         return cls(timeline, int(found[1]), int(found[2])) if found else None
 
     @property
     def path(self) -> str:
+        """The log segment's path in the backup target."""
         return f"{self.timeline.path}/log/{self.first:012d}-{self.last:012d}.gz.age"
 
 
@@ -98,24 +103,31 @@ class Snapshot(NamedTuple):
 
     @classmethod
     def parse(cls, timeline: Timeline, name: str) -> Snapshot | None:
+        """The snapshot with this folder name; None if the name is not a snapshot's."""
         found = re.fullmatch(r"(\d{12})-(\d{13})-([\da-f]{8})", name, re.ASCII)
         return cls(timeline, int(found[1]), int(found[2]), found[3]) if found else None
 
     @property
     def path(self) -> str:
+        """The snapshot's folder in the backup target."""
         name = f"{self.last_index:012d}-{self.at_ms:013d}-{self.upload}"
         return f"{self.timeline.path}/snapshots/{name}"
 
     @property
     def incomplete(self) -> str:
-        """Exists during an upload or a deletion, when missing parts are not damage."""
+        """The path of the marker for an incomplete snapshot.
+
+        Exists during an upload or a deletion, when missing parts are not damage.
+        """
         return f"{self.path}/incomplete"
 
     @property
     def manifest(self) -> str:
+        """The path of the snapshot's manifest."""
         return f"{self.path}/manifest.json"
 
     def part(self, number: int) -> str:
+        """The path of the snapshot's part with this number."""
         return f"{self.path}/{number:06d}.gz.age"
 
 
@@ -139,7 +151,10 @@ class _Envelope(msgspec.Struct, frozen=True):
 
 
 def encode_record(record: Head | Manifest) -> bytes:
-    """JSON with a checksum. Records are not encrypted, because the service has to read them."""
+    """Encodes a metadata record.
+
+    JSON with a checksum. Records are not encrypted, because the service has to read them.
+    """
     content = msgspec.json.encode(record)
     return msgspec.json.encode(_Envelope(zlib.crc32(content), msgspec.Raw(content)))
 

@@ -52,6 +52,7 @@ class LeftOut:
         return LossReport(index, 0, 0)
 
     def _from_backup(self, kept: LedgerFile) -> Iterator[str]:
+        """Yields the backed-up payments that the restored ledger lacks, as JSON lines."""
         if self._backup is None or self._restored.timeline is None:
             return
         repository, keys = self._backup
@@ -63,6 +64,7 @@ class LeftOut:
     def _from_timeline(
         self, kept: LedgerFile, repository: Repository, keys: Decryptor, timeline: Timeline
     ) -> Iterator[str]:
+        """Yields one timeline's payments that the restored ledger lacks."""
         reader = BackupReader(repository, keys, self._add_gap, lambda line: None)
         segments, snapshots = repository.segments(timeline), repository.snapshots(timeline)
         end = max([0, *(s.last for s in segments), *(s.last_index for s in snapshots)])
@@ -84,7 +86,10 @@ class LeftOut:
                     self._add_possible(kept, (each for each in entries if each.index > compared))
 
     def _from_disks(self, kept: LedgerFile, disks: Sequence[Path]) -> Iterator[str]:
-        """Reads the disk with the newest log, or else the next one."""
+        """Yields the payments that only the replaced disks have.
+
+        Reads the disk with the newest log, or else the next one.
+        """
         ends = {}
         for file in disks:
             with self._noting_gaps("a replaced disk"), open_ledger(file) as ledger:
@@ -95,6 +100,7 @@ class LeftOut:
                 return
 
     def _missing_records(self, kept: LedgerFile, file: Path) -> Iterator[str]:
+        """Yields the records in `file` that the restored ledger lacks, each once."""
         with open_ledger(file) as ledger:
             for record in ledger.records_missing_from(kept):
                 receipt = record.receipt
@@ -105,20 +111,24 @@ class LeftOut:
             self._add_possible(kept, ledger.unapplied_entries())
 
     def _add_possible(self, kept: LedgerFile, entries: Iterable[Entry]) -> None:
+        """Notes logged requests with an unknown outcome that the restored ledger lacks."""
         for entry in entries:
             lines = {msgspec.json.decode(line)["key"]: line for line in possible_lines(entry)}
             known = kept.known_keys(lines)
             self._possible.update((key, line) for key, line in lines.items() if key not in known)
 
     def _uncertain(self) -> Iterator[str]:
+        """Yields the requests that may have been settled and are not already listed."""
         yield from (line for key, line in self._possible.items() if key not in self._listed)
 
     def _add_gap(self, problem: object) -> None:
+        """Records a reason why the list of omitted payments may be incomplete."""
         if str(problem) not in self.gaps:
             self.gaps.append(str(problem))
 
     @contextmanager
     def _noting_gaps(self, source: str) -> Iterator[None]:
+        """Records a read failure within the block as a gap, instead of raising it."""
         try:
             yield
         except (BackupError, StoreRefused, OSError) as problem:

@@ -34,7 +34,10 @@ class TimelineSummary(msgspec.Struct):
 
 
 def summarise(repository: Repository, timeline: Timeline) -> TimelineSummary:
-    """Needs no key. Raises `BackupError` if the target is unavailable."""
+    """Lists the backup's timelines with their restorable periods.
+
+    Needs no key. Raises `BackupError` if the target is unavailable.
+    """
     found = TimelineSummary(
         timeline.number, timeline.cluster_id, len(repository.segments(timeline))
     )

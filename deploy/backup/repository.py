@@ -31,7 +31,7 @@ class Repository:
         self.url = target.url
 
     def create(self, cluster: str) -> None:
-        """Labels the target, unless it has a label."""
+        """Writes the backup format marker to the target, unless it has one."""
         if self.target.get(layout.LABEL) is None:
             self.target.put(layout.LABEL, msgspec.json.encode(Label(layout.FORMAT, cluster)))
 
@@ -51,21 +51,28 @@ class Repository:
         return ObjectDamaged(f"{self.url}/{name} is missing")
 
     def timelines(self) -> list[Timeline]:
+        """The backup's timelines, oldest first."""
         return sorted(filter(None, map(Timeline.parse, self.target.children(layout.TIMELINES))))
 
     def head(self, timeline: Timeline) -> Head:
+        """Reads the record of how far a timeline's log was uploaded."""
         with self._reading(timeline.head) as content:
             return layout.decode_record(content, Head)
 
     def put_head(self, timeline: Timeline, head: Head) -> None:
+        """Stores the record of how far a timeline's log was uploaded."""
         self.target.put(timeline.head, layout.encode_record(head))
 
     def segments(self, timeline: Timeline) -> list[Segment]:
+        """Lists a timeline's log segments."""
         names = self.target.children(f"{timeline.path}/log")
         return [each for name in names if (each := Segment.parse(timeline, name))]
 
     def put_segment(self, timeline: Timeline, entries: Sequence[Entry], keys: Encryptor) -> None:
-        """`entries` start with the one before the segment, which anchors the hash chain."""
+        """Encrypts and uploads a log segment.
+
+        `entries` start with the one before the segment, which anchors the hash chain.
+        """
         segment = Segment(timeline, entries[1].index, entries[-1].index)
         self.target.put(segment.path, keys.encrypt(msgspec.msgpack.encode(entries)))
 
@@ -89,6 +96,7 @@ class Repository:
         return found
 
     def manifest(self, snapshot: Snapshot) -> Manifest:
+        """Reads a snapshot's manifest."""
         with self._reading(snapshot.manifest) as content:
             return layout.decode_record(content, Manifest)
 
@@ -154,6 +162,7 @@ class Repository:
         return manifest
 
     def read_part(self, snapshot: Snapshot, number: int, digest: str, keys: Decryptor) -> bytes:
+        """Downloads a snapshot part, checks its SHA-256 and decrypts it."""
         with self._reading(snapshot.part(number)) as content:
             _check_digest(content, digest)
             return keys.decrypt(content)
@@ -191,9 +200,11 @@ class Repository:
         return {each[2]: int(each[1]) for each in found if each}
 
     def record_restore(self, cluster_id: str, index: int) -> None:
+        """Records in the backup that a cluster was restored from it, starting at `index`."""
         self.target.put(f"{layout.RESTORES}/{index:012d}-{cluster_id}", b"")
 
     def _is_finished(self, snapshot: Snapshot) -> bool:
+        """Whether the snapshot's upload completed and its deletion has not begun."""
         if not self.target.children(snapshot.path):
             return False  # a directory can exist before its first object, and after its last
         if self.target.get(snapshot.incomplete) is None:
@@ -204,6 +215,7 @@ class Repository:
 
     @contextmanager
     def _reading(self, name: str) -> Iterator[bytes]:
+        """Yields an object's content, and reports a parse error in the block as damage."""
         content = self.target.get(name)
         if content is None:
             raise self.missing(name)

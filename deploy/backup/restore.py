@@ -60,7 +60,10 @@ def from_snapshot_file(file: Path, folder: Path, used_serial: int = 0) -> Restor
 
 
 def _fork(image: LedgerImage, used_serial: int, end_ms: int, revoked: RevocationList) -> Restored:
-    """`end_ms` is the newest time that the restore's source knows, or 0."""
+    """Turns the restored ledger into that of a new cluster.
+
+    `end_ms` is the newest time that the restore's source knows, or 0.
+    """
     old = image.meta
     image.fork(used_serial, wall_ms() - end_ms if end_ms else 0)
     records = tally.rows if (tally := old.tallies.get(Table.RECORD)) else 0
@@ -73,7 +76,7 @@ class BackupReader:
     """Reads a backup with its private keys. Methods raise `BackupError`.
 
     `on_damage` is called where data may be lost. It raises to stop; if it returns, the reader goes
-    on without the object. `say` receives progress.
+    on without the object. `report` receives progress.
     """
 
     def __init__(
@@ -81,13 +84,13 @@ class BackupReader:
         repository: Repository,
         keys: Decryptor,
         on_damage: Callable[[ObjectDamaged], None],
-        say: Callable[[str], None],
+        report: Callable[[str], None],
     ) -> None:
         repository.label()
         self.repository = repository
         self._keys = keys
         self._on_damage = on_damage
-        self._say = say
+        self._report = report
 
     def restore(
         self,
@@ -127,7 +130,7 @@ class BackupReader:
             if found := [s for s in snapshots if until_ms is None or complete_ms(s) <= until_ms]:
                 return found[::-1]
             if not snapshots:
-                self._say(f"Warning: timeline {timeline.number} has no complete snapshot")
+                self._report(f"Warning: timeline {timeline.number} has no complete snapshot")
         where = "" if number is None else f" in timeline {number}"
         when = "" if until_ms is None else f" from before {format_time(until_ms)}"
         raise BackupError(
@@ -142,8 +145,11 @@ class BackupReader:
                 self._on_damage(ObjectDamaged(f"{url} has a later log, but no complete snapshot"))
 
     def head(self, timeline: Timeline) -> Head | None:
-        """The head, unless it is damaged. Raises `BackupError` if the keys are the wrong ones."""
-        if problem := self._key_problem(timeline):
+        """Reads a timeline's head record.
+
+        The head, unless it is damaged. Raises `BackupError` if the keys are the wrong ones.
+        """
+        if problem := self._describe_key_mismatch(timeline):
             raise BackupError(problem)
         with self.reporting():
             return self.repository.head(timeline)
@@ -159,9 +165,11 @@ class BackupReader:
         if head is not None and until_ms is not None:
             end_ms = max(head.at_ms, self.repository.complete_ms(snapshots[0]))
             if until_ms > end_ms:
-                self._say(f"Warning: timeline {timeline.number} ends at {format_time(end_ms)}")
-        with closing(self._first_intact(snapshots, until_ms, folder / "ledger.db")) as image:
-            self._say(f"replaying the log after entry {image.meta.applied_index}")
+                self._report(f"Warning: timeline {timeline.number} ends at {format_time(end_ms)}")
+        with closing(
+            self._download_first_intact_snapshot(snapshots, until_ms, folder / "ledger.db")
+        ) as image:
+            self._report(f"replaying the log after entry {image.meta.applied_index}")
             end = max(head.index if head else 0, snapshots[0].last_index)
             entries = self._entries(timeline, image.meta.base, end)
             if until_ms is not None:
@@ -174,7 +182,7 @@ class BackupReader:
         merged: dict[str, datetime] = {}
         timelines = [each for each in self.repository.timelines() if each >= first]
         for timeline in timelines:
-            if problem := self._key_problem(timeline):
+            if problem := self._describe_key_mismatch(timeline):
                 if timeline == first:
                     raise BackupError(problem)
                 self._on_damage(ObjectDamaged(f"cannot read a later revocation list: {problem}"))
@@ -182,7 +190,7 @@ class BackupReader:
             names = set(self.repository.revocation_lists(timeline))
             if self.repository.snapshots(timeline) and (head := self.head(timeline)):
                 names.add(head.revocations)
-            newest = self._newest_list(timeline)
+            newest = self._newest_revocation_list(timeline)
             for name in sorted(names):
                 with self.reporting():
                     for key, cutoff in self.repository.read_revocations(name, self._keys).items():
@@ -191,7 +199,7 @@ class BackupReader:
                             merged[key] = max(cutoff, merged.get(key, cutoff))
         return merged
 
-    def _key_problem(self, timeline: Timeline) -> str:
+    def _describe_key_mismatch(self, timeline: Timeline) -> str:
         with suppress(ObjectDamaged):
             recipients = self.repository.head(timeline).recipients
             if set(recipients).isdisjoint(self._keys.recipients):
@@ -224,25 +232,25 @@ class BackupReader:
         except ObjectDamaged as problem:
             self._on_damage(problem)
 
-    def _newest_list(self, timeline: Timeline) -> str:
+    def _newest_revocation_list(self, timeline: Timeline) -> str:
         with suppress(ObjectDamaged):
             return self.repository.head(timeline).revocations
         return ""
 
-    def _first_intact(
+    def _download_first_intact_snapshot(
         self, snapshots: list[Snapshot], until_ms: int | None, file: Path
     ) -> LedgerImage:
         for snapshot in snapshots[:-1]:
             try:
                 return self.download(snapshot, until_ms, file)
             except ObjectDamaged as problem:
-                self._say(f"Warning: {problem}; using an older snapshot")
+                self._report(f"Warning: {problem}; using an older snapshot")
         return self.download(snapshots[-1], until_ms, file)
 
     def download(self, snapshot: Snapshot, until_ms: int | None, file: Path) -> LedgerImage:
         """Decrypts a snapshot into `file` and checks every row. Raises `ObjectDamaged`."""
         manifest, url = self.repository.manifest(snapshot), f"{self.repository.url}/{snapshot.path}"
-        self._say(f"reading {url} ({manifest.size_bytes:,} bytes)")
+        self._report(f"reading {url} ({manifest.size_bytes:,} bytes)")
         try:
             with file.open("wb") as output:
                 for number, digest in enumerate(manifest.parts):

@@ -36,7 +36,7 @@ class RetainedState:
     pause: bytes | None = None
 
     def add_revocations(self, more: RevocationList) -> None:
-        """Merges a list. The later cutoff of a name wins."""
+        """Merges a revocation list. The later cutoff of a name wins."""
         for key, cutoff in more.items():
             self.revoked[key] = max(cutoff, self.revoked.get(key, cutoff))
 
@@ -45,7 +45,7 @@ def read_revocation_lists(
     topology: Topology,
     copies: Mapping[str, bytes | None],
     on_damage: Callable[[ObjectDamaged], None],
-    say: Callable[[str], None],
+    report: Callable[[str], None],
 ) -> RetainedState:
     """Merges the nodes' `copies`, by location, and the list in the certificate directory.
 
@@ -62,7 +62,7 @@ def read_revocation_lists(
         if len(damaged) == len(copies):
             on_damage(ObjectDamaged(problem))
         else:
-            say(f"Warning: {problem}; using the other nodes' copies")
+            report(f"Warning: {problem}; using the other nodes' copies")
     if topology.secured and topology.tls:
         try:
             state.add_revocations(read_revocations(Path(topology.tls) / REVOKED_FILE))
@@ -83,7 +83,7 @@ def read_local_copies(data: Path) -> dict[str, bytes | None]:
 
 
 def read_stopped_etcd(
-    cluster: ProcessCluster, state: RetainedState, say: Callable[[str], None]
+    cluster: ProcessCluster, state: RetainedState, report: Callable[[str], None]
 ) -> None:
     """Starts a stopped cluster's etcd just long enough to add its state. A failure only warns."""
     topology, folder, keys = cluster.topology, Folder(cluster.root), Keys(cluster.topology.cluster)
@@ -93,19 +93,21 @@ def read_stopped_etcd(
     quorum = majority(len(topology.etcd))
 
     def is_settled() -> bool:
+        """Whether etcd has a healthy quorum, or too few members left to form one."""
         checks = (etcd_health.health(each.client, topology.credentials()) for each in members)
         return (
             len(cluster.running()) < quorum or sum(c.ok or bool(c.alarm) for c in checks) >= quorum
         )
 
     async def read(client: KeyValueStore) -> None:
+        """Copies the revocations and the failover pause from etcd into `state`."""
         pairs = (await client.list(keys.revoked)).pairs
         state.add_revocations(
             {p.key.removeprefix(keys.revoked): parse_time(p.value) for p in pairs}
         )
         state.pause = next((each.value for each in (await client.list(keys.pause)).pairs), None)
 
-    say("reading the settings in the previous etcd")
+    report("reading the settings in the previous etcd")
     try:
         if len(members) >= quorum:
             cluster.start([each.name for each in members])
@@ -115,7 +117,7 @@ def read_stopped_etcd(
         state.has_etcd_auth = etcd_auth.is_enabled(topology)
         with_etcd(topology, read)
     except (CertificateError, ClusterError, EtcdRequestError) as problem:
-        say(
+        report(
             f"Warning: cannot read the previous etcd ({problem}). If you had run `kessai init "
             "--etcd-auth` or `kessai pause`, run it again after the restore"
         )

@@ -50,7 +50,7 @@ class S3Target:
         options = _client_options()
 
         def open_store(config: S3Config) -> S3Store:
-            with self._errors("open", ""):
+            with self._translating_errors("open", ""):
                 return S3Store(
                     bucket,
                     prefix=prefix or None,
@@ -64,59 +64,66 @@ class S3Target:
         self._has_checksums = self._has_bulk_delete = True
 
     def put(self, name: str, content: bytes) -> None:
+        """Uploads an object, without a checksum if the server does not support one."""
         if self._has_checksums:
             try:
-                with self._errors("write", name):
+                with self._translating_errors("write", name):
                     self._store.put(name, content, use_multipart=False)
             except BackupError as problem:
                 if not _UNSUPPORTED.search(str(problem)):
                     raise
                 try:
-                    self._put_plain(name, content)
+                    self._put_without_checksum(name, content)
                 except BackupError:
                     raise problem from None  # the checksum was not the cause
                 self._has_checksums = False
             return
         try:
-            self._put_plain(name, content)
+            self._put_without_checksum(name, content)
         except BackupError:
             self._has_checksums = True  # the bucket may have begun to require them
             raise
 
     def get(self, name: str) -> bytes | None:
-        with self._errors("read", name), suppress(FileNotFoundError):
+        """Downloads an object; None if it does not exist."""
+        with self._translating_errors("read", name), suppress(FileNotFoundError):
             return bytes(self._store.get(name).bytes())
         return None
 
     def children(self, folder: str) -> list[str]:
-        with self._errors("list", folder):
+        """The sorted names of the objects and folders directly in `folder`."""
+        with self._translating_errors("list", folder):
             found = self._store.list_with_delimiter(folder)
         paths = [*found["common_prefixes"], *(each["path"] for each in found["objects"])]
         return sorted(path.rpartition("/")[2] for path in paths if path != folder)
 
     def delete(self, names: Sequence[str]) -> None:
+        """Deletes objects in bulk, or one by one if the server lacks bulk deletion."""
         is_bulk = self._has_bulk_delete and len(names) > 1
         if is_bulk:
-            with suppress(BackupError), self._errors("delete", names[0]):
+            with suppress(BackupError), self._translating_errors("delete", names[0]):
                 self._store.delete(list(names))
                 return
         for name in names:
-            with self._errors("delete", name), suppress(FileNotFoundError):
+            with self._translating_errors("delete", name), suppress(FileNotFoundError):
                 self._plain.delete(name)
         if is_bulk:
             self._has_bulk_delete = False
 
     def delete_folder(self, folder: str) -> None:
-        with self._errors("list", folder):
+        with self._translating_errors("list", folder):
             names = [each["path"] for page in self._store.list(folder) for each in page]
         self.delete(names)
 
-    def _put_plain(self, name: str, content: bytes) -> None:
-        with self._errors("write", name):
+    def _put_without_checksum(self, name: str, content: bytes) -> None:
+        with self._translating_errors("write", name):
             self._plain.put(name, content, use_multipart=False)
 
     def _static_credentials(self) -> S3Config:
-        """Without keys, obstore would query the instance metadata service."""
+        """The S3 access keys from the environment.
+
+        Without keys, obstore would query the instance metadata service.
+        """
         key, secret = (
             os.environ.get(name, "").strip()
             for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
@@ -129,7 +136,8 @@ class S3Target:
         return {"access_key_id": key, "secret_access_key": secret}
 
     @contextmanager
-    def _errors(self, verb: str, name: str) -> Iterator[None]:
+    def _translating_errors(self, verb: str, name: str) -> Iterator[None]:
+        """Converts S3 errors within the block to `BackupError`."""
         from obstore.exceptions import BaseError
 
         try:
@@ -157,6 +165,7 @@ def describe_error(message: str) -> str:
 
 
 def _client_options() -> ClientConfig:
+    """The S3 client's HTTP options, including the CAs in AWS_CA_BUNDLE."""
     is_http = any(os.environ.get(name, "").startswith("http:") for name in _ENDPOINTS)
     options: ClientConfig = {"allow_http": is_http, "timeout": "60s"}
     if bundle := os.environ.get("AWS_CA_BUNDLE"):
@@ -171,7 +180,10 @@ def _client_options() -> ClientConfig:
 
 
 def _check_settings() -> None:
-    """obstore panics on a value that does not fit into a URL or a header."""
+    """Rejects malformed S3 settings.
+
+    obstore panics on a value that does not fit into a URL or a header.
+    """
     for names, pattern, expected in _SETTINGS:
         for name in os.environ.keys() & names:
             found = re.fullmatch(pattern, os.environ[name], re.ASCII)

@@ -113,6 +113,7 @@ class BackupService:
 
     @contextmanager
     def _connect(self) -> Iterator[ClusterSource]:
+        """Yields a connection to the cluster that `cancel` can interrupt."""
         with closing(ClusterSource(self._endpoints, self._report_damage)) as source:
             self._sources.add(source)
             try:
@@ -123,6 +124,7 @@ class BackupService:
                 self._sources.discard(source)
 
     def _ship(self, source: ClusterSource) -> tuple[Timeline, Head]:
+        """Uploads the committed log, and logs when the leader becomes unreachable."""
         shipped = self._shipper.ship(source)
         if self.has_leader and source.leader is None:
             self._log(
@@ -134,6 +136,7 @@ class BackupService:
         return shipped
 
     def _ship_log(self) -> tuple[Timeline, Head] | None:
+        """Uploads the committed log and updates the metrics; None after a failure."""
         with self._reporting(), self._connect() as source:
             timeline, head = self._ship(source)
             if (snapshot := self._snapshot) and snapshot.timeline == timeline:
@@ -142,6 +145,7 @@ class BackupService:
         return None
 
     def _maintain(self, shipped: tuple[Timeline, Head] | None) -> None:
+        """Takes a snapshot and applies retention, if they are due."""
         with self._reporting():
             if shipped and time.monotonic() >= self._retry_at and self._is_snapshot_due(shipped[0]):
                 self._snapshot_with_backoff(*shipped)
@@ -168,7 +172,10 @@ class BackupService:
         return newest.at_ms <= due_ms and started_ms <= max(due_ms, wall_ms() - _PEER_UPLOAD_MS)
 
     def _snapshot_with_backoff(self, timeline: Timeline, head: Head) -> None:
-        """Every attempt makes a node copy its whole ledger, so failed ones are spaced out."""
+        """Uploads a snapshot, and delays the next attempt if that fails.
+
+        Every attempt makes a node copy its whole ledger, so failed ones are spaced out.
+        """
         try:
             with self._connect() as source:
                 source.discover()
@@ -205,6 +212,7 @@ class BackupService:
         snapshot = Snapshot(timeline, header.index, taken_ms, secrets.token_hex(4))
 
         def verify() -> tuple[int, bool]:
+            """Verifies the snapshot. Returns the time it covers, and whether it was checked."""
             try:
                 meta = check.verify(header.index, logged, self._stop)
             except ValueError as problem:
@@ -223,11 +231,13 @@ class BackupService:
         self._log("snapshot", f"{header.snapshot_bytes:,} bytes from {node}: {snapshot.path}")
 
     def _record_snapshot(self, snapshot: Snapshot) -> None:
+        """Remembers the newest snapshot, and updates its metric."""
         self._snapshot = snapshot
         complete_ms = self._repository.complete_ms(snapshot)
         self.metrics.last_snapshot.set(min(complete_ms, wall_ms()) / 1000)
 
     def _prune(self) -> None:
+        """Deletes the snapshots and log segments that the retention period no longer needs."""
         keep_s = self._schedule.keep_s
         if math.isinf(keep_s) or not self._shipper.owns_target or self._stop.is_set():
             return
@@ -239,7 +249,10 @@ class BackupService:
         self._prune_at = time.monotonic() + _PRUNE_EVERY_S
 
     def _is_intact(self, snapshot: Snapshot) -> bool:
-        """Cached until retention succeeds, so that its retries download nothing."""
+        """Whether a stored snapshot still matches its checksums.
+
+        Cached until retention succeeds, so that its retries download nothing.
+        """
         if snapshot not in self._intact:
             found = retention.read_back(self._repository, self._report_damage, snapshot)
             self._intact[snapshot] = found

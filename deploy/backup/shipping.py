@@ -62,6 +62,7 @@ class LogShipper:
         return timeline, head
 
     def _reason_to_fork(self, newest: Timeline, source: ClusterSource) -> str:
+        """Why the backup needs a new timeline, if it does."""
         url, (cluster_id, discarded) = self._repository.url, source.lineage
         if cluster_id != newest.cluster_id:
             # Otherwise a cluster that was wiped and started empty would supersede its own backup.
@@ -80,6 +81,7 @@ class LogShipper:
         return "forced failover" if discarded != newest.discarded else ""
 
     def _extend(self, timeline: Timeline, head: Head, source: ClusterSource) -> Head:
+        """Uploads log batches until the timeline reaches the cluster's commit index."""
         batch = source.read_log(head)
         goal = batch.committed
         while True:
@@ -91,6 +93,7 @@ class LogShipper:
     def _upload(
         self, timeline: Timeline, batch: LogBatch, source: ClusterSource, at_ms: int
     ) -> Head:
+        """Uploads one log batch with its revocation list, and returns the new head."""
         repository, keys, last = self._repository, self._keys, batch.entries[-1]
         if len(batch.entries) > 1:
             repository.put_segment(timeline, batch.entries, keys)

@@ -49,7 +49,7 @@ class SnapshotCheck:
             self._give_up(problem.strerror)
 
     def copying(self, parts: Iterable[bytes]) -> Iterator[bytes]:
-        """Yields the parts, and appends each to the copy."""
+        """Yields the snapshot's parts, and appends each to the scratch copy."""
         for part in parts:
             try:
                 if not self.problem:
@@ -67,7 +67,7 @@ class SnapshotCheck:
         """
         if self.problem:
             return None
-        call = DaemonCall(self._read)
+        call = DaemonCall(self._read_metadata)
         call.start()
         while not call.wait(0.2):
             if stop.is_set():
@@ -90,23 +90,25 @@ class SnapshotCheck:
     def close(self) -> None:
         self._cleanup.close()
 
-    def _read(self) -> Meta:
+    def _read_metadata(self) -> Meta:
         with closing(LedgerImage(self._file)) as image:
             return image.meta
 
     def _give_up(self, reason: str | None) -> None:
+        """Abandons the verification because the scratch directory is unusable."""
         self.problem = f"cannot use {self._scratch}: {reason}"
         self.close()
 
 
 def _lock(folder: Path, held: ExitStack) -> None:
+    """Takes an exclusive lock on `folder` until `held` closes, without waiting."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     held.callback(os.close, descriptor)
     fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
 def _delete_abandoned(scratch: Path) -> None:
-    """Deletes the copies of services that were killed."""
+    """Deletes the scratch copies that killed backup services left behind."""
     for folder in scratch.glob(f"{_PREFIX}*"):
         with suppress(OSError), ExitStack() as held:
             if folder.stat().st_mtime < time.time() - _LOCKED_WITHIN_S:

@@ -112,7 +112,7 @@ class ClusterSource:
         problems: list[NodeError] = []
         for node in self.nodes:
             try:
-                with self._errors(node):
+                with self._translating_errors(node):
                     (chunk,) = self._stubs[node].Backup(request, timeout=_LOG_TIMEOUT_S)
                     self._check_lineage(chunk)
                 batch = self._verify_log(node, chunk, after)
@@ -145,7 +145,7 @@ class ClusterSource:
 
     def read_snapshot(self, node: str, min_index: int) -> tuple[pb.BackupChunk, Iterator[bytes]]:
         """A new snapshot's header, and its content in parts. Both raise `NodeError`."""
-        with self._errors(node):
+        with self._translating_errors(node):
             chunks = self._stubs[node].Backup(pb.BackupRequest(snapshot=True))
             header = next(chunks)
             self._check_lineage(header)
@@ -168,8 +168,9 @@ class ClusterSource:
         return LogBatch(entries, chunk.index, chunk.revocations)
 
     def _parts(self, node: str, chunks: Iterator[pb.BackupChunk], left: int) -> Iterator[bytes]:
+        """Regroups a node's snapshot stream into parts, and detects truncation."""
         part = bytearray()
-        with self._errors(node):
+        with self._translating_errors(node):
             for chunk in chunks:
                 part += chunk.data
                 if len(part) >= min(left, PART_BYTES):
@@ -180,14 +181,15 @@ class ClusterSource:
                 raise ValueError("its snapshot was cut short")
 
     def _statuses(self) -> dict[str, pb.NodeStatus]:
+        """Queries the status of all nodes concurrently."""
         calls = {}
         for node, stub in self._stubs.items():
-            with self._errors(node):  # fails only after `close`
+            with self._translating_errors(node):  # fails only after `close`
                 calls[node] = stub.Status.future(pb.StatusRequest(), timeout=_STATUS_TIMEOUT_S)
         statuses, problems = {}, []
         for node, call in calls.items():
             try:
-                with self._errors(node):
+                with self._translating_errors(node):
                     statuses[node] = call.result()
             except NodeError as problem:
                 problems.append(str(problem))
@@ -196,11 +198,13 @@ class ClusterSource:
         return statuses
 
     def _check_lineage(self, chunk: pb.BackupChunk) -> None:
+        """Raises `ValueError` if a restore or forced failover changed the node's history."""
         if lineage_of(chunk.status) != self.lineage:
             raise ValueError("its history changed during the call")
 
     @contextmanager
-    def _errors(self, node: str) -> Iterator[None]:
+    def _translating_errors(self, node: str) -> Iterator[None]:
+        """Converts RPC and decoding errors within the block to `NodeError`."""
         where = f"{node} at {self._endpoints[node]}"
         try:
             yield

@@ -57,9 +57,10 @@ class DirectoryTarget:
         self._root = root
 
     def put(self, name: str, content: bytes) -> None:
+        """Writes a file atomically and durably."""
         path = self._root / name
         part = path.with_name(f".{secrets.token_hex(8)}.part")
-        with self._errors("write", name):
+        with self._translating_errors("write", name):
             for folder in (self._root / each for each in reversed(Path(name).parents)):
                 if not folder.is_dir():
                     folder.mkdir(exist_ok=True)
@@ -75,26 +76,29 @@ class DirectoryTarget:
             _sync_entries(path.parent)
 
     def get(self, name: str) -> bytes | None:
-        with self._errors("read", name), suppress(FileNotFoundError):
+        """A file's content; None if it does not exist."""
+        with self._translating_errors("read", name), suppress(FileNotFoundError):
             return (self._root / name).read_bytes()
         return None
 
     def children(self, folder: str) -> list[str]:
-        with self._errors("list", folder), suppress(FileNotFoundError):
+        """The sorted names in `folder`, without hidden files."""
+        with self._translating_errors("list", folder), suppress(FileNotFoundError):
             return sorted(each for each in os.listdir(self._root / folder) if each[0] != ".")
         return []
 
     def delete(self, names: Sequence[str]) -> None:
         for name in names:
-            with self._errors("delete", name):
+            with self._translating_errors("delete", name):
                 (self._root / name).unlink(missing_ok=True)
 
     def delete_folder(self, folder: str) -> None:
-        with self._errors("delete", folder), suppress(FileNotFoundError):
+        with self._translating_errors("delete", folder), suppress(FileNotFoundError):
             shutil.rmtree(self._root / folder)
 
     @contextmanager
-    def _errors(self, verb: str, name: str) -> Iterator[None]:
+    def _translating_errors(self, verb: str, name: str) -> Iterator[None]:
+        """Converts an `OSError` within the block to `BackupError`."""
         try:
             yield
         except OSError as problem:

@@ -37,6 +37,7 @@ class DaemonCall(Generic[T]):
         return self._future.result()
 
     def _run(self, function: Callable[[], T]) -> None:
+        """Calls `function` in the thread, and stores its result or exception."""
         try:
             self._future.set_result(function())
         except BaseException as problem:

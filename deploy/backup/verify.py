@@ -33,11 +33,13 @@ class Verification(msgspec.Struct):
 class Verifier:
     """One run of `kessai backup verify`. It does not write to the target."""
 
-    def __init__(self, repository: Repository, keys: Decryptor, say: Callable[[str], None]) -> None:
+    def __init__(
+        self, repository: Repository, keys: Decryptor, report: Callable[[str], None]
+    ) -> None:
         self._repository = repository
         self._keys = keys
-        self._say = say
-        self._reader = BackupReader(repository, keys, self._add_problem, say)
+        self._report = report
+        self._reader = BackupReader(repository, keys, self._add_problem, report)
         self._result = Verification()
 
     def run(self, number: int | None, folder: Path) -> Verification:
@@ -47,11 +49,14 @@ class Verifier:
             result = self._attempt(number, folder)
             if not result.problems or self._oldest_objects() == oldest:
                 return result
-            self._say("old objects expired during the check: starting again")
+            self._report("old objects expired during the check: starting again")
         return self._attempt(number, folder)
 
     def _oldest_objects(self) -> list[tuple[list[Snapshot], list[Segment]]]:
-        """What retention deletes first. To a check that has listed them, they look lost."""
+        """The backup objects that retention would delete next.
+
+        What retention deletes first. To a check that has listed them, they look lost.
+        """
         repository = self._repository
         return [
             (repository.snapshots(each)[:1], repository.segments(each)[:1])
@@ -59,6 +64,7 @@ class Verifier:
         ]
 
     def _attempt(self, number: int | None, folder: Path) -> Verification:
+        """Makes one verification pass over the backup."""
         reader = self._reader
         result = self._result = Verification()
         newest = reader.choose(number, None)[0]
@@ -67,7 +73,7 @@ class Verifier:
         timelines = [each for each in self._repository.timelines() if number in (None, each.number)]
         for timeline in timelines:
             if snapshots := self._repository.snapshots(timeline):
-                self._say(f"reading every object of timeline {timeline.number}")
+                self._report(f"reading every object of timeline {timeline.number}")
                 head = reader.head(timeline)
                 result.until_ms = head.at_ms if head else 0
                 self._check_log(snapshots[0], head.index if head else 0)
@@ -75,7 +81,7 @@ class Verifier:
                     self._check_snapshot(snapshot, None if snapshot == newest else folder)
         result.revocations = len(reader.revocations_since(timelines[0]))
         with reader.reporting(), reader.rebuild([newest], None, folder) as image:
-            self._say("auditing the ledger")
+            self._report("auditing the ledger")
             report = image.audit()
             result.index, result.records = report.index, report.records
             result.until_ms = max(result.until_ms, image.meta.prune_stamp_ms)
@@ -100,6 +106,7 @@ class Verifier:
                     self._repository.read_part(snapshot, number, digest, self._keys)
 
     def _check_rows(self, snapshot: Snapshot, file: Path) -> None:
+        """Checks a snapshot's rows, and that the log continues from it."""
         with closing(self._reader.download(snapshot, None, file)) as image:
             base = image.meta.base
         for segment in self._repository.segments(snapshot.timeline):
@@ -112,6 +119,7 @@ class Verifier:
                     )
 
     def _check_log(self, oldest: Snapshot, end: int) -> None:
+        """Checks a timeline's log segments for gaps and a broken hash chain."""
         timeline, covered, last = oldest.timeline, oldest.last_index, None
         for segment in self._repository.segments(timeline):
             self._result.segments += 1
@@ -124,6 +132,7 @@ class Verifier:
         self._check_gap(Segment(timeline, covered + 1, end))
 
     def _check_gap(self, gap: Segment) -> None:
+        """Reports the entries in `gap` as missing, unless the range is empty."""
         if gap.first <= gap.last:
             self._add_problem(self._repository.missing(gap.path))
 

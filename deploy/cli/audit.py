@@ -68,13 +68,15 @@ def audit(
         while True:
             next_round = time.monotonic() + every_s
             with cli_errors():
-                found = audit_cluster(endpoints, full=full or rederive, show_progress=_printer())
+                found = audit_cluster(
+                    endpoints, full=full or rederive, show_progress=_progress_printer()
+                )
             rounds += 1
             agreed += found.ok
             if as_json:
                 click.echo(msgspec.json.encode({**msgspec.to_builtins(found), "ok": found.ok}))
             elif topology.postgres:
-                click.echo(_database_line(found))
+                click.echo(_format_postgres_audit(found))
             else:
                 click.echo(line(found, len(endpoints)))
             if next_round > end:
@@ -88,11 +90,12 @@ def audit(
     sys.exit(0 if rounds and agreed == rounds else 1)
 
 
-def _printer() -> ShowProgress:
+def _progress_printer() -> ShowProgress:
     """Prints progress on standard error when it changes, at most every `PROGRESS_EVERY_S`."""
     printed, printed_at = "", time.monotonic()
 
     def show(progress: Mapping[str, str]) -> None:
+        """Prints the nodes' audit progress if it has changed."""
         nonlocal printed, printed_at
         text = "  ".join(f"{name} {each}" for name, each in progress.items() if each)
         if text not in ("", printed) and time.monotonic() - printed_at >= PROGRESS_EVERY_S:
@@ -102,7 +105,7 @@ def _printer() -> ShowProgress:
     return show
 
 
-def _database_line(found: ClusterAudit) -> str:
+def _format_postgres_audit(found: ClusterAudit) -> str:
     words = [local(wall_ms(), "%H:%M:%S JST"), f"index {found.index}"]
     words += [f"digest {a.ledger_digest[:16]}  {a.records} records" for a in found.replicas]
     if found.problems:
@@ -113,7 +116,7 @@ def _database_line(found: ClusterAudit) -> str:
 
 
 def line(found: ClusterAudit, replicas: int) -> str:
-    """One round on one line. It passes only if every replica was compared."""
+    """Formats one audit round as a line. It passes only if every replica was compared."""
     words = [local(wall_ms(), "%H:%M:%S JST"), f"index {found.index}"]
     if found.replicas:
         first = found.replicas[0]

@@ -38,7 +38,9 @@ _STOP_GRACE_S: Final = 10.0
 
 
 def parse_retention(text: str, warn: Callable[[str], None] = lambda message: None) -> float:
-    """Seconds. A plausible misreading must not delete history, so a unit is required.
+    """Parses a retention period into seconds.
+
+    Seconds. A plausible misreading must not delete history, so a unit is required.
 
     `6M` is refused. `6m` is accepted, as by earlier releases, but with the longer of its meanings.
     """
@@ -160,10 +162,12 @@ def run(
             os.nice(10)  # a node on the same host has priority
 
         def serve() -> None:
+            """Runs the backup service until it is stopped."""
             log("started", f"backing up to {repository.url}")
             service.run()
 
         def report_stop() -> int:
+            """Reports that the service has stopped, and returns exit status 0."""
             log("stopped", "")
             print_result(as_json, {"target": repository.url})
             return 0
@@ -203,7 +207,10 @@ def _print_event(kind: str, detail: str) -> None:
 
 
 def _endpoints(topology: Topology) -> dict[str, Endpoint]:
-    """With the backup certificate, unless there is only the operator's."""
+    """The nodes' control endpoints.
+
+    With the backup certificate, unless there is only the operator's.
+    """
     roles = (Role.BACKUP, Role.OPERATOR)
     present = (each for each in roles if Path(topology.certificate(each), CERTIFICATE).exists())
     tls = topology.credentials(next(present, Role.BACKUP))
@@ -224,11 +231,11 @@ def list_backups(target: str, instance_credentials: bool, as_json: bool) -> None
         as_json,
         {"target": repository.url, "cluster": cluster, "timelines": timelines},
         f"{repository.url}: {'backups' if timelines else 'no backups yet'} of {cluster}",
-        *(line for each in timelines for line in _describe(each)),
+        *(line for each in timelines for line in _describe_timeline(each)),
     )
 
 
-def _describe(timeline: TimelineSummary) -> Iterator[str]:
+def _describe_timeline(timeline: TimelineSummary) -> Iterator[str]:
     span = timeline.problem or "no complete snapshot"
     if timeline.from_ms is not None and timeline.until_ms is not None:
         span = f"{format_time(timeline.from_ms)} to {format_time(timeline.until_ms)}"

@@ -43,12 +43,12 @@ scratch_option: Final = click.option(
 )
 
 
-def _recipient(text: str) -> str:
+def _parse_recipient_option(text: str) -> str:
     extras.require("backup")
     return parse_recipient(text)
 
 
-RECIPIENT: Final = params.Parsed("public key", _recipient)
+RECIPIENT: Final = params.Parsed("public key", _parse_recipient_option)
 
 
 def open_repository(target: str, instance_credentials: bool) -> Repository:

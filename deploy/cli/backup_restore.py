@@ -80,7 +80,7 @@ def restore(
     TARGET may also be a snapshot file from `kessai database dump`. Nodes that hold data are
     refused. The payments that are left out are listed in a file.
     """
-    is_file, say = os.path.isfile(target), progress_printer(as_json)
+    is_file, report = os.path.isfile(target), progress_printer(as_json)
     if is_file and (until or timeline):
         raise click.UsageError(f"{target} is a snapshot file: it has no log")
     if sum((replace, out is not None, revocations_only)) > 1:
@@ -93,11 +93,15 @@ def restore(
             topology = started.current(topology)
     with options.scratch_folder(scratch) as folder:
         rebuild, is_rehearsal = partial(from_snapshot_file, Path(target)), False
-        on_damage, reader, backup = _warn if skip_damaged else _refuse, None, None
+        on_damage, reader, backup = (
+            _warn_of_damage if skip_damaged else _abort_on_damage,
+            None,
+            None,
+        )
         if not is_file:
             repository = options.open_repository(target, instance_credentials)
             backup = repository, options.read_identities(identities)
-            reader = BackupReader(*backup, on_damage, say)
+            reader = BackupReader(*backup, on_damage, report)
             if is_default and (owner := repository.label().cluster) != topology.cluster:
                 raise BackupError(
                     f"{repository.url} holds backups of {owner}, but the default cluster is "
@@ -108,7 +112,7 @@ def restore(
             is_rehearsal = read_only and repository.label().cluster != topology.cluster
         destination = _destination(topology, out, replace, as_json)
         if revocations_only:
-            state = destination.retained_state(_warn, start_etcd=False)
+            state = destination.retained_state(_warn_of_damage, start_etcd=False)
             _restore_revocations(reader, state, topology, timeline, dry_run, as_json)
             return
         refusal = _check(destination, dry_run)
@@ -120,8 +124,8 @@ def restore(
         restored = dataclasses.replace(restored, revoked=state.revoked)
         left_out = LeftOut(restored, backup)
         path = _list_path(out or cluster_of(topology).root / "given-up", dry_run)
-        loss = _list_left_out(left_out, destination, path, say)
-        result = _result(restored, topology, loss, left_out.gaps)
+        loss = _list_left_out(left_out, destination, path, report)
+        result = _restore_result_json(restored, topology, loss, left_out.gaps)
         if dry_run:
             _report_preview(restored, result, refusal, as_json)
             return
@@ -129,7 +133,8 @@ def restore(
             destination.install(restored.image, state)
         except install.StartFailed as problem:
             raise BackupError(
-                f"{problem}\n{_summary(restored)}\nDo not restore again: {topology.cluster} may "
+                f"{problem}\n{_format_restore_summary(restored)}\n"
+                f"Do not restore again: {topology.cluster} may "
                 f"have accepted payments since. Fix the error above and {problem.remedy}."
             ) from problem
     if out is None:
@@ -137,11 +142,14 @@ def restore(
         if loss.path:
             record_action(topology, "given-up", f"the restore left out {loss.words()}")
     end = f"The data directories are in {out}." if out else f"{topology.cluster} is serving."
-    print_result(as_json, result, _summary(restored), end)
+    print_result(as_json, result, _format_restore_summary(restored), end)
 
 
 def _check(destination: install.Destination, dry_run: bool) -> str:
-    """Raises for a destination in use. A preview goes on, and gets the reason."""
+    """Checks that the restore's destination is unused.
+
+    Raises for a destination in use. A preview goes on, and gets the reason.
+    """
     try:
         destination.check()
     except (ClusterError, StoreRefused) as problem:
@@ -152,7 +160,10 @@ def _check(destination: install.Destination, dry_run: bool) -> str:
 
 
 def _list_path(folder: Path, dry_run: bool) -> Path:
-    """A new file name, so that an earlier list is never overwritten."""
+    """The path for the list of omitted payments.
+
+    A new file name, so that an earlier list is never overwritten.
+    """
     stem, suffix = time.strftime("restore-%Y%m%d-%H%M%S"), "-preview" * dry_run + ".jsonl"
     while (folder / f"{stem}{suffix}").exists():
         stem += "+"
@@ -160,14 +171,15 @@ def _list_path(folder: Path, dry_run: bool) -> Path:
 
 
 def _list_left_out(
-    left_out: LeftOut, destination: install.Destination, path: Path, say: Callable[[str], None]
+    left_out: LeftOut, destination: install.Destination, path: Path, report: Callable[[str], None]
 ) -> LossReport:
-    say("looking for later payments")
+    """Writes the list of payments that the restore omits."""
+    report("looking for later payments")
     disks = destination.replaced_disks()
     if disks is None:
         left_out.gaps.append("the nodes' disks were not read: they are in use or on other hosts")
     loss = left_out.write(disks or [], path)
-    say(f"Left out: {loss.words()}" if loss.path else "No later payment was found.")
+    report(f"Left out: {loss.words()}" if loss.path else "No later payment was found.")
     for gap in left_out.gaps:
         click.echo(f"Warning: more payments may be left out: {gap}", err=True)
     return loss
@@ -176,13 +188,14 @@ def _list_left_out(
 def _destination(
     topology: Topology, out: Path | None, replace: bool, as_json: bool
 ) -> install.Destination:
-    say = progress_printer(as_json)
+    """Selects where to restore to: directories, local nodes or hosts."""
+    report = progress_printer(as_json)
     if out is not None:
-        return install.Directories(topology, out, say)
+        return install.Directories(topology, out, report)
     cluster = cluster_of(topology, as_json)
     if isinstance(cluster, SshCluster):
-        return install.HostNodes(cluster, replace, say)
-    return install.LocalNodes(cluster, replace, say)
+        return install.HostNodes(cluster, replace, report)
+    return install.LocalNodes(cluster, replace, report)
 
 
 def _replaced_serial(topology: Topology) -> int:
@@ -209,15 +222,15 @@ def _restore_revocations(
     print_result(as_json, {"revocations": len(state.revoked), "dry_run": dry_run}, text)
 
 
-def _refuse(damage: ObjectDamaged) -> None:
+def _abort_on_damage(damage: ObjectDamaged) -> None:
     raise BackupError(f"{damage}; nothing was restored. --skip-damaged accepts the loss")
 
 
-def _warn(damage: ObjectDamaged) -> None:
+def _warn_of_damage(damage: ObjectDamaged) -> None:
     click.echo(f"Warning: {damage}; restoring without it", err=True)
 
 
-def _summary(restored: Restored, verb: str = "Restored") -> str:
+def _format_restore_summary(restored: Restored, verb: str = "Restored") -> str:
     until = f" up to {format_time(restored.last_entry_ms)}" if restored.last_entry_ms else ""
     return (
         f"{verb} {restored.records:,} records{until} (entry {restored.index}), and "
@@ -225,7 +238,7 @@ def _summary(restored: Restored, verb: str = "Restored") -> str:
     )
 
 
-def _result(
+def _restore_result_json(
     restored: Restored, topology: Topology, loss: LossReport, gaps: list[str]
 ) -> dict[str, object]:
     return {
@@ -243,11 +256,11 @@ def _result(
 def _report_preview(
     restored: Restored, result: dict[str, object], refusal: str, as_json: bool
 ) -> None:
-    """Exits with 1 if the restore would be refused."""
+    """Prints the result of a dry run. Exits with 1 if the restore would be refused."""
     print_result(
         as_json,
         result | {"cluster_id": None, "dry_run": True, "refusal": refusal},
-        _summary(restored, "Would restore"),
+        _format_restore_summary(restored, "Would restore"),
         f"The restore would be refused: {refusal}" if refusal else "Nothing was changed.",
     )
     if refusal:

@@ -72,7 +72,7 @@ def create(topology: Topology, folder: Path | None, as_json: bool) -> None:
     A second run keeps the CAs and replaces those certificates; no restart is needed.
     """
     is_own = folder is None
-    folder = _writable(topology, folder)
+    folder = _writable_folder(topology, folder)
     has_new_ca = not all((folder / name).exists() for name in BUNDLES)
     with cli_errors():
         directory.create(folder, topology)
@@ -108,7 +108,9 @@ def issue(topology: Topology, folder: Path | None, holder: Holder, as_json: bool
         raise click.UsageError(f"use `kessai certificates create` for the role {holder.role}")
     with cli_errors():
         issued = str(
-            directory.issue(_writable(topology, folder), topology.cluster, holder.role, holder.name)
+            directory.issue(
+                _writable_folder(topology, folder), topology.cluster, holder.role, holder.name
+            )
         )
     print_result(as_json, {"directory": issued}, issued)
     if topology.hosts and topology.etcd and holder.role not in {*MERCHANT_ROLES, Role.BACKUP}:
@@ -122,13 +124,15 @@ def issue(topology: Topology, folder: Path | None, holder: Holder, as_json: bool
 @click.option("--offline", is_flag=True, help="Use the directory's revocation list, not etcd's.")
 def renew(topology: Topology, folder: Path | None, offline: bool, as_json: bool) -> None:
     """Renew every certificate in the directory, except revoked ones."""
-    folder = _writable(topology, folder)
+    folder = _writable_folder(topology, folder)
     if not directory.has_ca_key(folder):
         raise click.ClickException(f"{folder} has no CA key: renew with the CA that issued them")
     with cli_errors():
         try:
             revoked = (
-                read_revocations(folder / REVOKED_FILE) if offline else _sync(topology, folder)
+                read_revocations(folder / REVOKED_FILE)
+                if offline
+                else _sync_revocations(topology, folder)
             )
         except EtcdRequestError as problem:
             raise click.ClickException(
@@ -160,14 +164,14 @@ def revoke(
     topology: Topology, folder: Path | None, holder: Holder, serial: int | None, as_json: bool
 ) -> None:
     """Revoke all current certificates of ROLE/NAME. One issued later is valid."""
-    folder, name = _resolve(topology, folder), str(holder)
+    folder, name = _certificate_folder(topology, folder), str(holder)
     keys = [name if serial is None else serial_key(name, serial)]
     if serial is None:
         # Also by serial number, in case this host's clock is behind the CA's.
         with suppress(CertificateError):
             keys.append(serial_key(name, read_certificates(holder.file(folder))[0].serial_number))
     with cli_errors():
-        _sync(topology, folder, *keys)
+        _sync_revocations(topology, folder, *keys)
     scope = "its current certificates" if serial is None else f"serial number {serial:X}"
     record_action(
         msgspec.structs.replace(topology, tls=str(folder.absolute())), "revoked", f"{name}: {scope}"
@@ -202,11 +206,12 @@ def revoke(
 def check(topology: Topology, folder: Path | None, as_json: bool) -> None:
     """Check every certificate. Exit 1 if one is unusable or expires within 14 days."""
     with cli_errors():
-        findings = check_all(_resolve(topology, folder), topology)
+        findings = check_all(_certificate_folder(topology, folder), topology)
         _report([(each.holder, each.ok, each.message) for each in findings], as_json)
 
 
-def _resolve(topology: Topology, folder: Path | None) -> Path:
+def _certificate_folder(topology: Topology, folder: Path | None) -> Path:
+    """The certificate directory: `--folder`, or else the topology's."""
     if folder is None and not topology.secured:
         raise click.UsageError(
             f'{topology.cluster} has tls = "off" and uses no certificates: set `tls` to a '
@@ -218,9 +223,9 @@ def _resolve(topology: Topology, folder: Path | None) -> Path:
         raise click.UsageError(f"{folder}: no such home directory") from problem
 
 
-def _writable(topology: Topology, folder: Path | None) -> Path:
-    """Like `_resolve`, for a command that replaces certificates."""
-    folder = _resolve(topology, folder)
+def _writable_folder(topology: Topology, folder: Path | None) -> Path:
+    """The certificate directory, for a command that replaces certificates."""
+    folder = _certificate_folder(topology, folder)
     with cli_errors():
         directory.refuse_other_cluster(folder, topology.cluster)
     return folder
@@ -236,12 +241,13 @@ def _report(results: list[tuple[Holder, bool, str]], as_json: bool) -> None:
     raise SystemExit(0 if all(ok for _, ok, _ in results) else 1)
 
 
-def _sync(topology: Topology, folder: Path, *new_keys: str) -> RevocationList:
+def _sync_revocations(topology: Topology, folder: Path, *new_keys: str) -> RevocationList:
     """Add `new_keys` to the revocation list in etcd. If Kessai is the CA of `folder`, merge the
     list into the copy there and return the result."""
     prefix, now = Keys(topology.cluster).revoked, datetime.now(UTC).isoformat().encode()
 
     async def update(etcd: KeyValueStore) -> Listing:
+        """Adds the new revocations to etcd, and returns its whole list."""
         if new_keys:
             await etcd.transact((), [Put(prefix + key, now) for key in new_keys])
         return await etcd.list(prefix)

@@ -143,7 +143,7 @@ def up(topology: Topology, new_ledger: bool, as_json: bool) -> None:
     running = cluster.running()
     with cli_errors():
         try:
-            _start(cluster, new_ledger)
+            _start_local_cluster(cluster, new_ledger)
         except EtcdDegraded:
             started.mark_up(cluster.root)
             raise
@@ -160,7 +160,7 @@ def up(topology: Topology, new_ledger: bool, as_json: bool) -> None:
     with cli_errors():
         require_undamaged(cluster, new)
     if as_json:
-        print_json(_up_document(topology, cluster.root, new))
+        print_json(_up_result_json(topology, cluster.root, new))
         return
     already = "" if new else " already, and nothing was started"
     click.echo(f"\n{topology.cluster} is up{already}; data and logs are in {cluster.root}\n")
@@ -181,7 +181,7 @@ def up(topology: Topology, new_ledger: bool, as_json: bool) -> None:
     click.echo("Next: kessai status, kessai pay, kessai load. To stop: kessai down")
 
 
-def _start(cluster: ProcessCluster | SshCluster, new_ledger: bool) -> None:
+def _start_local_cluster(cluster: ProcessCluster | SshCluster, new_ledger: bool) -> None:
     if not new_ledger:
         cluster.start()
         return
@@ -200,7 +200,7 @@ def _up_on_hosts(topology: Topology, new_ledger: bool, as_json: bool) -> None:
     cluster = cluster_of(topology, as_json)
     with cli_errors():
         running = cluster.running()
-        _start(cluster, new_ledger)
+        _start_local_cluster(cluster, new_ledger)
         new = [name for name in cluster.running() if name not in running]
     if new:
         record_action(topology, "started", ", ".join(new))
@@ -209,14 +209,14 @@ def _up_on_hosts(topology: Topology, new_ledger: bool, as_json: bool) -> None:
     gateway = topology.certificate(Role.GATEWAY)
     print_result(
         as_json,
-        _up_document(topology, cluster.root, new),
+        _up_result_json(topology, cluster.root, new),
         f"{topology.cluster} is up; started {', '.join(new) or 'nothing'}",
         *(f"  {host.name}  {', '.join(host.processes)}" for host in topology.hosts),
         *([f"  gateway certificate  {gateway}"] if gateway else []),
     )
 
 
-def _up_document(topology: Topology, root: Path, new: list[str]) -> dict[str, object]:
+def _up_result_json(topology: Topology, root: Path, new: list[str]) -> dict[str, object]:
     return {
         "cluster": topology.cluster,
         "directory": str(root),
@@ -336,7 +336,10 @@ def _read_events(topology: Topology) -> list[EventRecord]:
 
 
 def _new_events(topology: Topology, known: list[EventRecord]) -> Iterator[EventRecord]:
-    """Polls etcd forever. An outage is reported once, and retried."""
+    """Yields cluster events as they are recorded.
+
+    Polls etcd forever. An outage is reported once, and retried.
+    """
     reachable = True
     while True:
         time.sleep(_FOLLOW_INTERVAL_S)
@@ -441,7 +444,10 @@ def new_disk(topology: Topology, node: str, force: bool, as_json: bool) -> None:
 
 
 def _refuse_needed_replica(cluster: Cluster, current: ClusterStatus, node: str) -> None:
-    """Without a serving leader, an in-sync disk may hold the only copy of a payment."""
+    """Refuses to replace the disk of a replica that the cluster may need.
+
+    Without a serving leader, an in-sync disk may hold the only copy of a payment.
+    """
     if current.leader or cluster.topology.postgres:
         return
     configuration = current.records.configuration if current.records else None

@@ -83,7 +83,9 @@ def plan(topology: Topology, to: str, windows: Path, name: str, as_json: bool) -
         if REHEARSED.exists():
             done = msgspec.json.decode(REHEARSED.read_bytes(), type=Rehearsed)
             way_back_ms = done.way_back_ms if done.topology == new.cluster else 0
-        _show(_runner(topology, as_json).plan(new, by_id[name], way_back_ms), as_json)
+        _print_cutover_status(
+            _make_cutover_runner(topology, as_json).plan(new, by_id[name], way_back_ms), as_json
+        )
 
 
 @click.command("next")
@@ -93,13 +95,13 @@ def plan(topology: Topology, to: str, windows: Path, name: str, as_json: bool) -
 def next_(topology: Topology, instead: bool, as_json: bool) -> None:
     """Run the next step, or resume an interrupted one."""
     with cli_errors():
-        runner = _runner(_current(topology), as_json)
+        runner = _make_cutover_runner(_current(topology), as_json)
         if topology.hosts and (cutover := runner.read()).next is Step.COPY:
             _check_hosts(topology, cutover.topology)  # before the old standby is stopped
         taken = runner.next(instead=instead)
         print_result(
             as_json,
-            _step_document(taken),
+            _step_json(taken),
             f"{taken.step} ({taken.took_ms / 1000:.1f} s): {taken.said}",
         )
         if taken.step is Step.COPY and not topology.hosts:
@@ -113,7 +115,7 @@ def next_(topology: Topology, instead: bool, as_json: bool) -> None:
 def back(topology: Topology, instead: bool, as_json: bool) -> None:
     """Roll back to the old site, if it is in sync."""
     with cli_errors():
-        result = _runner(_current(topology), as_json).back(instead=instead)
+        result = _make_cutover_runner(_current(topology), as_json).back(instead=instead)
     print_result(as_json, {"result": result}, result)
 
 
@@ -123,7 +125,7 @@ def back(topology: Topology, instead: bool, as_json: bool) -> None:
 def status(topology: Topology, as_json: bool) -> None:
     """Show the completed and the remaining steps."""
     with cli_errors():
-        _show(_runner(topology, as_json).read(), as_json)
+        _print_cutover_status(_make_cutover_runner(topology, as_json).read(), as_json)
 
 
 def cutover_group(pay: TestPayments) -> click.Group:
@@ -138,7 +140,7 @@ def cutover_group(pay: TestPayments) -> click.Group:
     return cutover
 
 
-def _step_document(step: StepRecord) -> dict[str, object]:
+def _step_json(step: StepRecord) -> dict[str, object]:
     return {
         "step": step.step,
         "by": step.by,
@@ -148,7 +150,7 @@ def _step_document(step: StepRecord) -> dict[str, object]:
     }
 
 
-def _show(cutover: Cutover, as_json: bool) -> None:
+def _print_cutover_status(cutover: Cutover, as_json: bool) -> None:
     window = cutover.window
     if as_json:
         print_json(
@@ -157,7 +159,7 @@ def _show(cutover: Cutover, as_json: bool) -> None:
                 "new_site": cutover.new_site,
                 "window": {"id": window.id, "start_ms": window.start_ms, "end_ms": window.end_ms},
                 "rollback_by_ms": cutover.back_by_ms if cutover.way_back_ms else None,
-                "completed": [_step_document(step) for step in cutover.taken],
+                "completed": [_step_json(step) for step in cutover.taken],
                 "next": cutover.next,
                 "in_progress_by": cutover.begun or None,
             }
@@ -184,22 +186,26 @@ def _show(cutover: Cutover, as_json: bool) -> None:
 
 
 def _check_hosts(now: Topology, new: Topology) -> None:
+    """Checks that every host of the new topology is reachable and usable."""
     if now.hosts and isinstance(target := cluster_of(carry_over(now, new)), SshCluster):
         target.connect()
 
 
 def _current(topology: Topology) -> Topology:
-    """After the copy step, hosts run the new system even if the operator names the old file."""
-    if topology.hosts and (cutover := _runner(topology, False).read()).taken:
+    """The topology that the cluster runs at this stage of the cutover.
+
+    After the copy step, hosts run the new system even if the operator names the old file.
+    """
+    if topology.hosts and (cutover := _make_cutover_runner(topology, False).read()).taken:
         return carry_over(topology, cutover.topology)
     return topology
 
 
-def _runner(topology: Topology, as_json: bool) -> CutoverRunner:
+def _make_cutover_runner(topology: Topology, as_json: bool) -> CutoverRunner:
     pay: TestPayments = click.get_current_context().meta[_TEST_PAYMENTS]
     return CutoverRunner(
         cluster_of(topology, as_json),
         by=operator(),
         sell=partial(pay, topology),
-        say=progress_printer(as_json),
+        report=progress_printer(as_json),
     )

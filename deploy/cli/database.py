@@ -52,20 +52,20 @@ def import_(old: Topology, data: Path | None, topology: Topology, yes: bool, as_
     Stops the old cluster, copies its ledger, compares digests and sets the old disks aside.
     After an interruption, run it again.
     """
-    dsn, say = _dsn_of(topology), progress_printer(as_json)
+    dsn, report = _dsn_of(topology), progress_printer(as_json)
     from node.postgres import move, transfer
 
     folders = _data_directories(old, data)
     _require_own_addresses(old, topology)
     _confirm(f"Stop {old.cluster} and move its ledger to PostgreSQL?", yes or as_json)
-    with _errors():
+    with _database_errors():
         transfer.reserve(dsn, topology.cluster)  # fail before anything is stopped
-        say(f"stopping {old.cluster}")
+        report(f"stopping {old.cluster}")
         in_place = bool(topology.patroni) and old.cluster == topology.cluster
         configuration = _stop(options.cluster_of(old, as_json), keep_etcd=in_place)
         if unknown := {each.node for each in configuration.members} - folders.keys():
             raise ClusterError(f"--from lacks the in-sync nodes {', '.join(sorted(unknown))}")
-        say("copying the ledger")
+        report("copying the ledger")
         moved = move.import_ledger(folders, configuration, dsn, topology.cluster)
     print_result(
         as_json,
@@ -91,13 +91,14 @@ def dump(file: Path, retire: bool, topology: Topology, yes: bool, as_json: bool)
 
     if retire:
         _confirm(f"Stop all payments of {topology.cluster} on PostgreSQL?", yes or as_json)
-    with _errors():
+    with _database_errors():
         moved = move.dump_ledger(dsn, topology.cluster, file, retire=retire)
     note = "the database is retired" if retire else "later payments are not in it: see --retire"
     print_result(as_json, moved, f"wrote {file}: index {moved.index}, digest {moved.digest}", note)
 
 
 def _dsn_of(topology: Topology) -> str:
+    """The topology's PostgreSQL connection string. Raises `click.UsageError` without one."""
     if not topology.postgres:
         raise click.UsageError(f"{topology.cluster} has no [postgres] table: pass --topology")
     require("postgres")
@@ -105,7 +106,10 @@ def _dsn_of(topology: Topology) -> str:
 
 
 def _require_own_addresses(old: Topology, new: Topology) -> None:
-    """A local Patroni cluster runs during the import, and so does the old cluster's etcd."""
+    """Refuses a new topology that reuses the old cluster's addresses.
+
+    A local Patroni cluster runs during the import, and so does the old cluster's etcd.
+    """
     used = {*new.etcd_endpoints, *(node.peers for node in new.nodes)}
     shared = used & {*(each.client for each in old.etcd), *(node.peers for node in old.nodes)}
     if shared and new.patroni and old.cluster != new.cluster:
@@ -116,6 +120,7 @@ def _require_own_addresses(old: Topology, new: Topology) -> None:
 
 
 def _data_directories(old: Topology, data: Path | None) -> dict[str, Path]:
+    """The data directory of each node of the embedded cluster to import."""
     if old.postgres:
         raise click.UsageError("--from must be a topology without a [postgres] table")
     local = Folder(options.CLUSTERS / old.cluster)
@@ -126,12 +131,14 @@ def _data_directories(old: Topology, data: Path | None) -> dict[str, Path]:
 
 
 def _confirm(question: str, confirmed: bool) -> None:
+    """Asks for confirmation at an interactive shell, unless it was already given."""
     if not confirmed and is_interactive():
         click.confirm(question, abort=True)
 
 
 @contextmanager
-def _errors() -> Iterator[None]:
+def _database_errors() -> Iterator[None]:
+    """Turns database and storage failures into one-line command errors."""
     try:
         with options.cli_errors():
             yield

@@ -39,6 +39,7 @@ def removed_option(
     """Rejects `old` with exit status 2, before any other option is processed."""
 
     def reject(context: click.Context, _: click.Parameter, value: object) -> None:
+        """Raises `RemovedError` if the removed option was given."""
         if value not in (None, False) and not context.resilient_parsing:
             raise RemovedError(old, replacement)
 

@@ -26,8 +26,8 @@ def docker(arguments: tuple[str, ...]) -> None:
     command = arguments if ("docker", "--") in pairwise(sys.argv[:5]) else ("docker", *arguments)
     with cli_errors():
         if command[:2] == ("docker", "compose"):
-            command = (*engine.compose_command(_say), *command[2:])
-        with engine.running(_say) as found:
+            command = (*engine.compose_command(_print_progress), *command[2:])
+        with engine.running(_print_progress) as found:
             status = found.run(command)
     sys.exit(status)
 
@@ -44,9 +44,9 @@ def compose(topology: Topology, name: str, new_ledger: bool) -> None:
     with cli_errors():
         if not name:
             require_supported(topology)
-            with engine.running(_say) as found:
+            with engine.running(_print_progress) as found:
                 engine.check_local(found.client)
-                name = image.build(found.client, _say)
+                name = image.build(found.client, _print_progress)
         # Not beside the data of a cluster that `up` starts: etcd knows its members by address.
         made = document(
             topology, CLUSTERS / f"{topology.cluster}-compose", name, new_ledger=new_ledger
@@ -54,5 +54,5 @@ def compose(topology: Topology, name: str, new_ledger: bool) -> None:
     click.echo(msgspec.json.format(msgspec.json.encode(made)).decode())
 
 
-def _say(line: str) -> None:
+def _print_progress(line: str) -> None:
     click.echo(line, err=True)

@@ -19,4 +19,5 @@ class Interrupted(click.ClickException):
     exit_code = 130
 
     def show(self, file: IO[Any] | None = None) -> None:
+        """Prints the message to standard error, without click's "Error:" prefix."""
         click.echo(self.message, file, err=True)

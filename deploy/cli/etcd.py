@@ -52,6 +52,7 @@ def etcdutl(arguments: tuple[str, ...]) -> None:
 
 
 def _exec(name: str, arguments: Sequence[str]) -> None:
+    """Replaces this process with the etcd tool `name`."""
     with cli_errors():
-        path = etcd.admin_tool(name).find(say=lambda line: click.echo(line, err=True))
+        path = etcd.admin_tool(name).find(report=lambda line: click.echo(line, err=True))
     os.execve(path, [name, *arguments], child_environment())

@@ -26,7 +26,7 @@ new_ledger_option: Final = click.option(
 def cluster_with_record(topology: Topology, as_json: bool) -> ProcessCluster | SshCluster:
     """Like `cluster_of`, but a Compose cluster has its own folder."""
     if _is_compose(topology):
-        return ProcessCluster(topology, _root(topology))
+        return ProcessCluster(topology, _cluster_directory(topology))
     return options.cluster_of(topology, as_json)
 
 
@@ -37,7 +37,7 @@ def record_observed_id(topology: Topology, leader: NodeStatus | None) -> str:
     """
     if leader is None or not leader.cluster_id:
         return ""
-    folder = Folder(_root(topology))
+    folder = Folder(_cluster_directory(topology))
     with suppress(ClusterError):
         # A drill's cluster has the same name as the one in the folder, but other addresses.
         if topology.hosts or folder.topology().terminal_endpoints == topology.terminal_endpoints:
@@ -45,10 +45,11 @@ def record_observed_id(topology: Topology, leader: NodeStatus | None) -> str:
     return leader.cluster_id
 
 
-def _root(topology: Topology) -> Path:
+def _cluster_directory(topology: Topology) -> Path:
     suffix = "-compose" if _is_compose(topology) else ""
     return options.CLUSTERS / f"{topology.cluster}{suffix}"
 
 
 def _is_compose(topology: Topology) -> bool:
+    """Whether the topology describes a cluster that Docker Compose runs."""
     return Folder(options.CLUSTERS / topology.cluster).is_compose_twin(topology)

@@ -15,7 +15,9 @@ def is_japanese() -> bool:
     """Whether the running command prints Japanese where a translation exists."""
     context = click.get_current_context(silent=True)
     chosen = context.meta.get(_KEY) if context else None
-    return _code(chosen or next(filter(None, map(os.environ.get, _VARIABLES)), "en")) == "ja"
+    return (
+        _language_code(chosen or next(filter(None, map(os.environ.get, _VARIABLES)), "en")) == "ja"
+    )
 
 
 def tr(english: str, japanese: str) -> str:
@@ -23,13 +25,13 @@ def tr(english: str, japanese: str) -> str:
     return japanese if japanese and is_japanese() else english
 
 
-def _code(locale: str) -> str:
+def _language_code(locale: str) -> str:
     return locale.strip().lower().replace("-", "_").partition("_")[0].partition(".")[0]
 
 
-def _choose(context: click.Context, _: click.Parameter, value: str | None) -> None:
+def _store_language_option(context: click.Context, _: click.Parameter, value: str | None) -> None:
     if value is not None:
-        if _code(value) not in ("en", "ja"):
+        if _language_code(value) not in ("en", "ja"):
             raise click.BadParameter(f"expected en or ja, not {value!r}")
         context.meta[_KEY] = value
 
@@ -39,6 +41,6 @@ language_option: Final = click.option(
     metavar="[en|ja]",
     is_eager=True,
     expose_value=False,
-    callback=_choose,
+    callback=_store_language_option,
     help="Output language. Default: from the locale.",
 )

@@ -44,24 +44,24 @@ def apply(topology: Topology, file: Path, dry_run: bool, yes: bool, as_json: boo
 
     The update is all or nothing. Payments continue meanwhile, and it survives a failover.
     """
-    with _connect(topology) as leader:
+    with _connect_to_leader(topology) as leader:
         wanted = registry_file.read(file, lambda text: click.echo(f"Warning: {text}", err=True))
-        head, current = _download(leader)
+        head, current = _download_registry(leader)
         changes = registry.compare(current, wanted)
         parts = registry.split(current, wanted, head.revision, topology.limits.message_bytes)
-        _preview(changes, len(changes) if dry_run and not as_json else _PREVIEW_LINES)
+        _print_change_preview(changes, len(changes) if dry_run and not as_json else _PREVIEW_LINES)
         if applied := bool(changes) and not dry_run:
             confirm([], skip=yes or as_json)
             with click.progressbar(length=len(parts), label="uploading", file=sys.stderr) as bar:
                 registry.upload(leader, parts, lambda sent: bar.update(1))
-            record_action(topology, "merchants-changed", _summary(changes))
+            record_action(topology, "merchants-changed", _summarise_changes(changes))
     revision = head.revision + applied
     counts = {"merchants": len(wanted.merchants), "terminals": len(wanted.terminals)}
     label = "dry run: nothing changed; the result would be" if dry_run else f"revision {revision}"
     print_result(
         as_json,
         {"revision": revision, **counts, "changes": changes, "dry_run": dry_run},
-        f"{label}: {', '.join(_count(n, kind.removesuffix('s')) for kind, n in counts.items())}",
+        f"{label}: {', '.join(_count_of(n, kind.removesuffix('s')) for kind, n in counts.items())}",
     )
 
 
@@ -71,8 +71,8 @@ def apply(topology: Topology, file: Path, dry_run: bool, yes: bool, as_json: boo
 @json_option
 def list_(topology: Topology, name: str | None, as_json: bool) -> None:
     """List merchants, or show one by merchant or terminal ID."""
-    with _connect(topology) as leader:
-        head, found = _download(leader)
+    with _connect_to_leader(topology) as leader:
+        head, found = _download_registry(leader)
         terminals = found.terminals_by_merchant()
         if name is not None:
             owner = name if name in terminals else found.terminals.get(name)
@@ -98,33 +98,33 @@ def list_(topology: Topology, name: str | None, as_json: bool) -> None:
 @topology_option
 def export(topology: Topology) -> None:
     """Print the registry as CSV that `apply` accepts."""
-    with _connect(topology) as leader:
-        registry_file.write_csv(_download(leader)[1], text := io.StringIO())
+    with _connect_to_leader(topology) as leader:
+        registry_file.write_csv(_download_registry(leader)[1], text := io.StringIO())
     click.echo(text.getvalue().encode("utf-8-sig"), nl=False)  # Excel needs the byte order mark
 
 
 @contextmanager
-def _connect(topology: Topology) -> Iterator[LeaderConnection]:
+def _connect_to_leader(topology: Topology) -> Iterator[LeaderConnection]:
     with cli_errors(), closing(LeaderConnection(lambda: topology.control_endpoints)) as leader:
         yield leader
 
 
-def _download(leader: LeaderConnection) -> tuple[Head, Registry]:
+def _download_registry(leader: LeaderConnection) -> tuple[Head, Registry]:
     return leader.call(lambda control: registry.download(control.read_rows), _READ_TIMEOUT_S)
 
 
-def _preview(changes: Sequence[Change], limit: int) -> None:
+def _print_change_preview(changes: Sequence[Change], limit: int) -> None:
     lines = [f"{each.action} {each.kind} {each.id}: {each.detail}" for each in changes[:limit]]
     if len(changes) > limit:
         lines.append(f"... and {len(changes) - limit:,} more; --dry-run lists all")
-    click.echo("\n".join([*lines, _summary(changes)]), err=True)
+    click.echo("\n".join([*lines, _summarise_changes(changes)]), err=True)
 
 
-def _count(number: int, noun: str) -> str:
+def _count_of(number: int, noun: str) -> str:
     return f"{number:,} {noun}{'s' * (number != 1)}"
 
 
-def _summary(changes: Sequence[Change]) -> str:
+def _summarise_changes(changes: Sequence[Change]) -> str:
     counts = Counter((each.action, each.kind) for each in changes)
-    parts = [f"{action} {_count(n, kind)}" for (action, kind), n in counts.items()]
+    parts = [f"{action} {_count_of(n, kind)}" for (action, kind), n in counts.items()]
     return ", ".join(parts) or "no changes"

@@ -95,7 +95,7 @@ def list_(
     print_result(
         as_json,
         {"through_ms": through_ms, "behind": behind, "unreached": unreached, "notices": found},
-        *([line for each in found for line in _lines(each)] or ["no notices"]),
+        *([line for each in found for line in _format_broadcast(each)] or ["no notices"]),
     )
     if behind:
         when = (
@@ -162,6 +162,7 @@ def _outbox_folder(topology: Topology, state: Path | None) -> Path:
 
 
 def _broadcasts(outbox: Outbox, window: str, *, delivered: bool = False) -> list[Broadcast]:
+    """The notices in the outbox, for one window or all. Raises if `window` has none."""
     found = outbox.broadcasts(window, delivered=delivered)
     if window and not found:
         raise ClusterError(f"there are no notices for window {window!r}")
@@ -169,10 +170,11 @@ def _broadcasts(outbox: Outbox, window: str, *, delivered: bool = False) -> list
 
 
 def _log(line: str) -> None:
+    """Prints a timestamped line to standard error."""
     click.echo(f"{local(wall_ms(), _TIME)}  {line}", err=True)
 
 
-def _lines(broadcast: Broadcast) -> Iterator[str]:
+def _format_broadcast(broadcast: Broadcast) -> Iterator[str]:
     reached = f"{broadcast.counts[State.DELIVERED]:,} of {sum(broadcast.counts.values()):,} reached"
     yield f"{local(broadcast.at_ms, _TIME)}  {broadcast.window} {broadcast.kind}: {reached}"
     for each in broadcast.messages:

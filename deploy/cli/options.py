@@ -41,6 +41,7 @@ class TopologyFile(click.ParamType[Topology]):
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> Topology:
+        """Loads the topology that a built-in name, a path or a local cluster's name gives."""
         try:
             return find(str(value))
         except TopologyError as problem:
@@ -65,6 +66,7 @@ def _option(
     def callback(
         ctx: click.Context, param: click.Parameter, given: Topology | None
     ) -> Topology | None:
+        """Applies the default topology, and rejects a cluster that is down or unsupported."""
         if given is None and not ctx.resilient_parsing:
             with cli_errors():
                 given = default()
@@ -85,7 +87,7 @@ def _option(
     )
 
 
-def _needed() -> Topology:
+def _require_running_topology() -> Topology:
     found = started.default_topology(CLUSTERS)
     if found is None:
         raise NotRunningError("no cluster is up: `kessai up` starts one")
@@ -95,9 +97,13 @@ def _needed() -> Topology:
 no_hedge_option = click.option(
     "--no-hedge", is_flag=True, help="Do not also send a late request to other nodes."
 )
-topology_option = _option(_needed, "the cluster that is up", must_run=lambda _: True)
+topology_option = _option(
+    _require_running_topology, "the cluster that is up", must_run=lambda _: True
+)
 topology_or_database = _option(
-    _needed, "the cluster that is up", must_run=lambda t: not (t.postgres and t.postgres.dsn)
+    _require_running_topology,
+    "the cluster that is up",
+    must_run=lambda t: not (t.postgres and t.postgres.dsn),
 )
 topology_or_default = _option(
     lambda: started.default_topology(CLUSTERS) or find(str(DEFAULT)),
@@ -146,8 +152,8 @@ def cli_errors() -> Iterator[None]:
 def cluster_of(topology: Topology, as_json: bool = False) -> ProcessCluster | SshCluster:
     """The cluster that `kessai up` starts for this topology."""
     if topology.hosts:
-        return SshCluster(topology, CLUSTERS / topology.cluster, say=progress_printer(as_json))
+        return SshCluster(topology, CLUSTERS / topology.cluster, report=progress_printer(as_json))
     backend: type[ProcessCluster] = ProcessCluster
     if topology.postgres:
         backend = PatroniCluster if topology.patroni else PostgresCluster
-    return backend(topology, CLUSTERS / topology.cluster, say=progress_printer(as_json))
+    return backend(topology, CLUSTERS / topology.cluster, report=progress_printer(as_json))

@@ -20,7 +20,8 @@ class Parsed(click.ParamType[_T]):
         self._parse = parse
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> _T:
-        return _parsed(self._parse, value, param, ctx)
+        """Converts a command-line value with the given parser."""
+        return _parse_or_usage_error(self._parse, value, param, ctx)
 
 
 class Integer(click.IntRange):
@@ -29,7 +30,10 @@ class Integer(click.IntRange):
     name = "integer"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        return super().convert(_parsed(values.parse_integer, value, param, ctx), param, ctx)
+        """Parses an integer option, and checks its range."""
+        return super().convert(
+            _parse_or_usage_error(values.parse_integer, value, param, ctx), param, ctx
+        )
 
 
 class Number(click.FloatRange):
@@ -43,7 +47,8 @@ class Number(click.FloatRange):
     def convert(
         self, value: Any, param: click.Parameter | None, ctx: click.Context | None
     ) -> float:
-        return super().convert(_parsed(self.parse, value, param, ctx), param, ctx)
+        """Parses a numeric option, and checks its range."""
+        return super().convert(_parse_or_usage_error(self.parse, value, param, ctx), param, ctx)
 
 
 class Duration(Number):
@@ -69,10 +74,13 @@ class Choice(click.Choice[str]):
     """A `click.Choice` that accepts any case and `-` or `_`, and suggests the closest choice."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
-        return _parsed(lambda text: values.parse_choice(text, self.choices), value, param, ctx)
+        """Matches an option value to a choice, ignoring case and separators."""
+        return _parse_or_usage_error(
+            lambda text: values.parse_choice(text, self.choices), value, param, ctx
+        )
 
 
-def _parsed(
+def _parse_or_usage_error(
     parse: Callable[[str], _T],
     value: object,
     param: click.Parameter | None,

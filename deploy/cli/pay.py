@@ -90,7 +90,7 @@ class _ServiceChoice(click.Choice[Any]):
         return params.SERVICE.convert(value, param, ctx)
 
 
-def _names(kind: type[Service | Type | CardWrite]) -> list[str]:
+def _option_names(kind: type[Service | Type | CardWrite]) -> list[str]:
     return [each.name.lower().replace("_", "-") for each in kind if each]
 
 
@@ -112,14 +112,14 @@ def _parse_dcc(text: str) -> Dcc | None:
 @click.option(
     "--service",
     "-s",
-    type=_ServiceChoice(_names(Service)),
+    type=_ServiceChoice(_option_names(Service)),
     help="Default: credit, or all services with --close.",
 )
 @click.option(
     "--type",
     "-y",
     "kind",
-    type=params.Choice(_names(Type)),
+    type=params.Choice(_option_names(Type)),
     default="sale",
     show_default=True,
     help="Transaction type.",
@@ -150,7 +150,7 @@ def _parse_dcc(text: str) -> Dcc | None:
 @click.option(
     "--dcc", type=params.Parsed("AMOUNT,CUR,RATE", _parse_dcc), help="For dcc: 800,USD,0.00667"
 )
-@click.option("--card-write", type=params.Choice(_names(CardWrite)), help="For advice.")
+@click.option("--card-write", type=params.Choice(_option_names(CardWrite)), help="For advice.")
 @click.option("--memo", type=params.TEXT, default="", help="Free text of up to 64 characters.")
 @click.option(
     "--merchant",
@@ -225,28 +225,28 @@ def pay(
         )
     _exit_if_invalid(field_problems(request), as_json)
     require_reachable(topology)
-    with _journal(terminal) as journal:
+    with _open_journal(terminal) as journal:
         if stan and not date:
             request = _with_original_date(journal, request, day)
         intent = journal.begin(request) if stan else journal.begin_new(request)
     request = intent.request
     try:
-        heard, call = _send(topology, journal, intent, deadline, not no_hedge)
+        result, call = _send(topology, journal, intent, deadline, not no_hedge)
     except KeyboardInterrupt:
         raise _OutcomeUnknown(
             f"Interrupted: the outcome is unknown.\n{_retry_advice(request)}"
         ) from None
     if as_json:
-        _print_json(heard, call.attempt.response)
+        _print_json(result, call.attempt.response)
     else:
-        _print_slip([*receipt(request, heard, tr), *_total_lines(call.attempt.response)])
-        if heard.result is Result.UNKNOWN:
+        _print_slip([*receipt(request, result, tr), *_format_totals(call.attempt.response)])
+        if result.result is Result.UNKNOWN:
             click.echo(_retry_advice(request))
-        if request.type in REVERSIBLE and (heard.result is Result.UNKNOWN or call.needs_reversal):
+        if request.type in REVERSIBLE and (result.result is Result.UNKNOWN or call.needs_reversal):
             click.echo(
                 f"{tr('Paid by other means', '別手段で支払済')}: kessai reverse {request.key}"
             )
-    sys.exit(_EXIT[heard.result])
+    sys.exit(_EXIT[result.result])
 
 
 @click.command()
@@ -264,7 +264,7 @@ def reverse(topology: Topology, key: str, as_json: bool) -> None:
     not sent.
     """
     _exit_if_invalid(check_key(key), as_json)
-    with _journal(terminal_of(key)) as journal:
+    with _open_journal(terminal_of(key)) as journal:
         payments = journal.reversible(key) if journal.path.exists() else []
         # Earlier releases also journaled invalid requests, which cannot have been settled.
         payments = [each for each in payments if not field_problems(replace(each, memo=""))]
@@ -273,14 +273,14 @@ def reverse(topology: Topology, key: str, as_json: bool) -> None:
         require_reachable(topology)
         for payment in payments:
             intent = journal.begin_reversal(payment)
-            heard, _ = _send(topology, journal, intent, _REVERSAL_DEADLINE_S)
-            if heard.result in (Result.OK, Result.UNKNOWN):
+            result, _ = _send(topology, journal, intent, _REVERSAL_DEADLINE_S)
+            if result.result in (Result.OK, Result.UNKNOWN):
                 break
     if as_json:
-        _print_json(heard)
+        _print_json(result)
     else:
-        _print_slip(receipt(intent.request, heard, tr))
-    sys.exit(_EXIT[heard.result])
+        _print_slip(receipt(intent.request, result, tr))
+    sys.exit(_EXIT[result.result])
 
 
 @click.command()
@@ -302,15 +302,15 @@ def inquire(topology: Topology, key: str, merchant: str, as_json: bool) -> None:
     """
     _exit_if_invalid(check_inquiry(key, merchant), as_json)
     require_reachable(topology)
-    with _journal("inquiries") as journal:
+    with _open_journal("inquiries") as journal:
         intent = journal.begin(Request(merchant, "", 0, call=Call.INQUIRE, target=key))
-    heard, call = _send(topology, journal, intent, _DEADLINE_S)
+    result, call = _send(topology, journal, intent, _DEADLINE_S)
     answer = call.attempt.response
     if as_json:
-        _print_json(heard, answer)
+        _print_json(result, answer)
     if not isinstance(answer, pb.InquireReply):
-        click.echo(f"Error: {heard.result}: {heard.code} {heard.detail}".rstrip(), err=True)
-        sys.exit(_EXIT[heard.result])
+        click.echo(f"Error: {result.result}: {result.code} {result.detail}".rstrip(), err=True)
+        sys.exit(_EXIT[result.result])
     if not as_json:
         _print_inquiry(key, answer)
     sys.exit(0 if answer.found else 1)
@@ -344,7 +344,7 @@ def _exit_if_invalid(problems: list[FieldProblem], as_json: bool) -> None:
 
 
 @contextmanager
-def _journal(name: str) -> Iterator[TerminalJournal]:
+def _open_journal(name: str) -> Iterator[TerminalJournal]:
     try:
         yield TerminalJournal(STATE / "terminals" / f"{name}.ndjson")
     except JournalError as problem:
@@ -435,7 +435,7 @@ def _retry_advice(request: Request) -> str:
     )
 
 
-def _total_lines(answer: wire.Response | None) -> list[str]:
+def _format_totals(answer: wire.Response | None) -> list[str]:
     return [
         f"{_service_name(total.service)}  count {total.count}  "
         f"captured {money(total.captured_minor, 'JPY')}  "
@@ -471,11 +471,11 @@ def _print_slip(lines: Iterable[str]) -> None:
     click.echo("-" * 48)
 
 
-def _print_json(heard: ResultRecord, answer: wire.Response | None = None) -> None:
-    document: dict[str, Any] = msgspec.to_builtins(heard)
-    if heard.reply is not None:
-        document["reply"]["outcome_name"] = _outcome_name(heard.reply.outcome)
-        document["reply"]["state_name"] = _state_name(heard.reply.state)
+def _print_json(result: ResultRecord, answer: wire.Response | None = None) -> None:
+    document: dict[str, Any] = msgspec.to_builtins(result)
+    if result.reply is not None:
+        document["reply"]["outcome_name"] = _outcome_name(result.reply.outcome)
+        document["reply"]["state_name"] = _state_name(result.reply.state)
     if isinstance(answer, pb.CloseReply):
         document["totals"] = [
             {name: getattr(total, name) for name in Total.__struct_fields__}

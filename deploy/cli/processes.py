@@ -133,6 +133,7 @@ def _is_member(cluster: Cluster, name: str, since_ms: int = 0) -> bool:
 
 
 def _await_rejoin(cluster: Cluster, name: str) -> None:
+    """Waits until a restarted process has rejoined the cluster. Raises `ClusterError`."""
     restarted_ms = wall_ms()
     exited = f"{name} exited after its restart: see `kessai logs {name}`"
     wait_for_process(

@@ -37,23 +37,23 @@ Translate = Callable[[str, str], str]
 """Given the English and the Japanese text, returns what to print."""
 
 
-def _both(english: str, japanese: str) -> str:
-    """Labels side by side, sentences on separate lines."""
+def _bilingual(english: str, japanese: str) -> str:
+    """Joins English and Japanese: labels side by side, sentences on separate lines."""
     return ("\n" if english.endswith(".") else " ").join(dict.fromkeys((english, japanese)))
 
 
-def receipt(request: Request, heard: ResultRecord, tr: Translate = _both) -> tuple[str, ...]:
+def receipt(request: Request, result: ResultRecord, tr: Translate = _bilingual) -> tuple[str, ...]:
     """Format a receipt, or a fault slip if the result is UNKNOWN."""
-    if heard.result is Result.UNKNOWN:
+    if result.result is Result.UNKNOWN:
         return fault_slip(request, tr)
-    english, japanese = _HEADLINES[heard.result]
-    if heard.result is Result.OK and request.type == Type.REVERSAL:
+    english, japanese = _HEADLINES[result.result]
+    if result.result is Result.OK and request.type == Type.REVERSAL:
         english, japanese = "NOT CHARGED", "請求なし"
     lines = [tr(english, japanese), *_request_lines(request, tr)]
-    reply = heard.reply
+    reply = result.reply
     if reply is not None:
         lines.append(
-            f"{tr('response', '応答コード')} {reply.response_code}" + _suffix(reply.reason)
+            f"{tr('response', '応答コード')} {reply.response_code}" + _colon_suffix(reply.reason)
         )
         lines.append(f"{tr('reference', '照会番号')} {reply.rrn}")
         if reply.approval_code:
@@ -64,13 +64,13 @@ def receipt(request: Request, heard: ResultRecord, tr: Translate = _both) -> tup
             lines.append(
                 tr("settled before; this is the first answer again", "処理済み（再送応答）")
             )
-    elif heard.result is Result.REFUSED:
-        lines.append(f"{heard.code}" + _suffix(heard.detail))
+    elif result.result is Result.REFUSED:
+        lines.append(f"{result.code}" + _colon_suffix(result.detail))
     lines.append(f"{tr('key', '取引キー')} {request.key}")
     return tuple(lines)
 
 
-def fault_slip(request: Request, tr: Translate = _both) -> tuple[str, ...]:
+def fault_slip(request: Request, tr: Translate = _bilingual) -> tuple[str, ...]:
     """Format the slip for a request whose deadline passed without a response."""
     advice = (
         tr(
@@ -112,6 +112,7 @@ def money(amount_minor: int, currency: str) -> str:
 
 
 def _request_lines(request: Request, tr: Translate) -> list[str]:
+    """The receipt lines that describe the request."""
     service = WORDINGS[Service(request.service)] if request.service else None
     if request.call is Call.CLOSE:
         act, act_ja = "daily close", "日計"
@@ -134,5 +135,5 @@ def _request_lines(request: Request, tr: Translate) -> list[str]:
     return lines
 
 
-def _suffix(words: str) -> str:
+def _colon_suffix(words: str) -> str:
     return f": {words}" if words else ""

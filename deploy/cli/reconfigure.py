@@ -71,9 +71,11 @@ def reconfigure(
         (options.CLUSTERS / new.cluster / started.CUT_OVER).touch()
     try:
         with cli_errors():
-            say = progress_printer(as_json)
-            runner = StepRunner(cluster_of(plan.current, as_json), timeout_s, allow_downtime, say)
-            record.run(plan, runner.run, say)
+            report = progress_printer(as_json)
+            runner = StepRunner(
+                cluster_of(plan.current, as_json), timeout_s, allow_downtime, report
+            )
+            record.run(plan, runner.run, report)
     except (click.ClickException, KeyboardInterrupt):
         click.echo("The change is unfinished: the same command resumes it.", err=True)
         raise
@@ -111,10 +113,14 @@ def _check_destination(old: Topology, new: Topology) -> None:
         return
     Folder(cluster.root).topology()  # raises unless `kessai up` started the cluster
     check_local(new)
-    ours = _labels(old)
-    check_free((label, address) for address, label in _labels(new).items() if address not in ours)
+    ours = _labels_by_address(old)
+    check_free(
+        (label, address)
+        for address, label in _labels_by_address(new).items()
+        if address not in ours
+    )
 
 
-def _labels(topology: Topology) -> dict[str, str]:
+def _labels_by_address(topology: Topology) -> dict[str, str]:
     groups = (topology.nodes, topology.etcd)
     return {at: label for group in groups for each in group for label, at in each.addresses()}

@@ -44,6 +44,7 @@ class RootGroup(click.Group):
         )
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Lists the commands in the help text by section, in the chosen language."""
         width = max(map(len, self.commands))
         for title, entries in self._sections.items():
             with formatter.section(tr(*title)):
@@ -56,6 +57,7 @@ class RootGroup(click.Group):
                 )
 
     def invoke(self, ctx: click.Context) -> Any:
+        """Runs the command, and also prints a failure as JSON if `--json` was given."""
         # From the raw arguments, because the error may be that they cannot be parsed.
         as_json = "--json" in takewhile(lambda argument: argument != "--", ctx.args)
         try:

@@ -85,6 +85,7 @@ def status(topology: Topology, as_json: bool) -> None:
 
 
 def _switch_over(topology: Topology, to: str, *, dry_run: bool, yes: bool, as_json: bool) -> None:
+    """Runs or previews a planned switchover, and prints the result."""
     site_switch.check_site(topology, to)
     current = fetch_status(topology)
     unchanged = {"changed": False, "from_site": current.active_site, "to_site": to}
@@ -96,7 +97,7 @@ def _switch_over(topology: Topology, to: str, *, dry_run: bool, yes: bool, as_js
         return
     if actions.is_interactive() and not (yes or as_json):
         actions.confirm([site_switch.preview(current, to)])
-    moved = site_switch.switch(topology, to, by=operator(), say=progress_printer(as_json))
+    moved = site_switch.switch(topology, to, by=operator(), report=progress_printer(as_json))
     print_result(
         as_json,
         {"changed": True, **asdict(moved)},
@@ -114,9 +115,11 @@ def _force_failover(
     dry_run: bool,
     as_json: bool,
 ) -> None:
-    say = progress_printer(as_json)
+    """Runs or previews a failover that may lose payments, and prints the result."""
+    report = progress_printer(as_json)
 
     def confirmed(question: str, site: str) -> bool:
+        """Whether the operator confirmed `site` by name, in an option or at the prompt."""
         if dry_run:  # the loss has been printed, and nothing changes before the first question
             print_result(as_json, {"changed": False, "to_site": to}, "dry run: nothing changed")
             click.get_current_context().exit()
@@ -128,20 +131,20 @@ def _force_failover(
         return (answer or "").strip() == site
 
     keep = cluster_of(topology).root / "given-up"
-    done = Promotion(topology, to, operator(), confirmed, keep, say=say).run()
-    say(
+    done = Promotion(topology, to, operator(), confirmed, keep, report=report).run()
+    report(
         f"site {done.to_site} is active since revision {done.revision}, with "
         f"{', '.join(done.survivors)}; site {done.from_site} is discarded"
         + ("" if done.fenced else ", and not fenced")
     )
     if done.lost is not None:
-        say(f"lost: {done.lost.words()}")
+        report(f"lost: {done.lost.words()}")
     try:
         leader = site_switch.await_leader_in(topology, to, site_switch.WAIT_S, None)
     except SwitchRefused as problem:
         raise click.ClickException(str(problem)) from problem
-    say(f"{leader.node} leads in site {to}, epoch {leader.epoch}")
-    say(f"`kessai new-disk NODE` rejoins each node of site {done.from_site}")
+    report(f"{leader.node} leads in site {to}, epoch {leader.epoch}")
+    report(f"`kessai new-disk NODE` rejoins each node of site {done.from_site}")
     result = {
         "changed": True,
         "from_site": done.from_site,

@@ -48,7 +48,7 @@ def status(topology: Topology, check: bool, wait_s: float | None, as_json: bool)
     try:
         with cli_errors():
             cluster = await_recovery(topology, wait_s or 0.0)
-            windows = _open_windows(cluster)
+            windows = _fetch_active_windows(cluster)
     except click.ClickException as problem:
         if check or wait_s is not None:  # exit status 1 would mean "degraded, but serving"
             raise CannotRunError(problem.message) from problem
@@ -74,7 +74,7 @@ def await_recovery(topology: Topology, timeout_s: float) -> ClusterStatus:
     return cluster
 
 
-def _open_windows(cluster: ClusterStatus) -> list[Window]:
+def _fetch_active_windows(cluster: ClusterStatus) -> list[Window]:
     if cluster.leader is None:
         return []
     try:

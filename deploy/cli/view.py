@@ -55,7 +55,7 @@ _JAPANESE: Final = {
 }
 
 
-def _term(english: str) -> str:
+def _translate_term(english: str) -> str:
     return tr(english, _JAPANESE.get(english, english))
 
 
@@ -68,7 +68,7 @@ def health(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> str:
 
 def headline(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> str:
     """The leader, the replication mode, a failover pause and open service windows."""
-    parts = [_term("no leader")]
+    parts = [_translate_term("no leader")]
     if database := cluster.database:
         parts = _database_headline(cluster, database)
     elif leader := cluster.leader:
@@ -78,9 +78,11 @@ def headline(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> str
             f"リーダー {leader.node}（サイト {leader.site}、エポック {leader.epoch}）",
         )
     if cluster.mode:
-        parts.append(_term("asynchronous standby" if cluster.mode == "batches" else cluster.mode))
+        parts.append(
+            _translate_term("asynchronous standby" if cluster.mode == "batches" else cluster.mode)
+        )
     if cluster.pause:
-        parts.append(_term("failover paused"))
+        parts.append(_translate_term("failover paused"))
     for window in open_windows:
         end = local(window.end_ms)
         parts.append(
@@ -93,6 +95,7 @@ def headline(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> str
 
 
 def _database_headline(cluster: ClusterStatus, database: DatabaseStatus) -> list[str]:
+    """The parts of the status headline for a PostgreSQL cluster."""
     serving, total = len(cluster.serving), len(cluster.statuses)
     parts = [tr(f"{serving} of {total} nodes serve", f"{total} 台中 {serving} 台が稼働")]
     if database.primary:
@@ -115,16 +118,19 @@ def tables(cluster: ClusterStatus) -> Iterator[Table]:
 
 
 def _database_nodes(cluster: ClusterStatus, database: DatabaseStatus) -> Table:
-    """`database` is the role of the server beside the node, or else the node's primary."""
-    result = _table("node", "site", "state", "database")
-    result.add_column(_term("processed"), justify="right")
+    """The node table of a PostgreSQL cluster.
+
+    `database` is the role of the server beside the node, or else the node's primary.
+    """
+    result = _empty_table("node", "site", "state", "database")
+    result.add_column(_translate_term("processed"), justify="right")
     for name, each in cluster.statuses.items():
         state = "unreachable" if each is None else "serving" if each.serving else "unavailable"
         connected = each.database_primary if each else ""
         result.add_row(
             name,
             cluster.topology.site_of(name),
-            Text(_term(state), "" if state == "serving" else "red"),
+            Text(_translate_term(state), "" if state == "serving" else "red"),
             Text(database.role_of(name) if database.members else connected or "-"),
             str(each.settled) if each else "-",
         )
@@ -132,13 +138,13 @@ def _database_nodes(cluster: ClusterStatus, database: DatabaseStatus) -> Table:
 
 
 def sites(cluster: ClusterStatus) -> Table:
-    """One row per site."""
-    result = _table("site", "role", "replication", "in sync", "replicas")
+    """The status table of the sites."""
+    result = _empty_table("site", "role", "replication", "in sync", "replicas")
     for site in cluster.sites():
         result.add_row(
             site.name,
-            _term(site.role) or "?",
-            _replication(cluster, site),
+            _translate_term(site.role) or "?",
+            _replication_state_cell(cluster, site),
             f"{len(site.in_sync)} of {len(site.nodes)}",
             " ".join(_member(cluster, replica) for replica in site.in_sync) or "-",
         )
@@ -153,37 +159,47 @@ def _member(cluster: ClusterStatus, replica: str) -> str:
     return name + tr("(old disk)", "(旧ディスク)") if replaced else name
 
 
-def _replication(cluster: ClusterStatus, site: SiteStatus) -> str | Text:
+def _replication_state_cell(cluster: ClusterStatus, site: SiteStatus) -> str | Text:
     if site.role == "active":
-        return _term("serving") if cluster.leader else Text(_term("unavailable"), "red")
+        return (
+            _translate_term("serving")
+            if cluster.leader
+            else Text(_translate_term("unavailable"), "red")
+        )
     if not site.role:
         return "?"
     if cluster.mode == "batches":
         return f"a batch every {cluster.batch_every_ms(site.name) / 1000:g} s"
-    return _term("in sync") if cluster.mode == "in sync" else Text(_term("not in sync"), "red")
+    return (
+        _translate_term("in sync")
+        if cluster.mode == "in sync"
+        else Text(_translate_term("not in sync"), "red")
+    )
 
 
 def table(cluster: ClusterStatus) -> Table:
-    """One row per node."""
+    """The status table of the nodes."""
     leader = cluster.leader
     peers = {peer.node: peer for peer in leader.peers} if leader else {}
     synced = {replica for site in cluster.sites() for replica in site.in_sync}
-    result = _table("node", "site", "role", "epoch", "in sync")
+    result = _empty_table("node", "site", "role", "epoch", "in sync")
     for name in ("commit", "applied", "lag"):
-        result.add_column(_term(name), no_wrap=True, justify="right")
-    result.add_column(_term("replication"), no_wrap=True)
-    result.add_column(_term("processed"), no_wrap=True, justify="right")
+        result.add_column(_translate_term(name), no_wrap=True, justify="right")
+    result.add_column(_translate_term("replication"), no_wrap=True)
+    result.add_column(_translate_term("processed"), no_wrap=True, justify="right")
     for name, each in cluster.statuses.items():
         if each is None:
-            result.add_row(name, cluster.topology.site_of(name), Text(_term("unreachable"), "red"))
+            result.add_row(
+                name, cluster.topology.site_of(name), Text(_translate_term("unreachable"), "red")
+            )
             continue
         peer = peers.get(name)
         result.add_row(
             name,
             each.site,
-            _role(each, leader),
+            _role_cell(each, leader),
             str(each.epoch),
-            "" if leader is None else _in_sync(cluster, each, synced),
+            "" if leader is None else _in_sync_cell(cluster, each, synced),
             str(each.commit_index),
             str(each.applied_index),
             str(peer.lag) if peer else "-",
@@ -193,26 +209,32 @@ def table(cluster: ClusterStatus) -> Table:
     return result
 
 
-def _in_sync(cluster: ClusterStatus, status: NodeStatus, synced: Container[str]) -> str | Text:
+def _in_sync_cell(cluster: ClusterStatus, status: NodeStatus, synced: Container[str]) -> str | Text:
+    """The text of a node's "in sync" column."""
     if status.replica in synced:
-        return _term("yes")
-    return _term("never") if cluster.batch_every_ms(status.site) else Text(_term("no"), "red")
+        return _translate_term("yes")
+    return (
+        _translate_term("never")
+        if cluster.batch_every_ms(status.site)
+        else Text(_translate_term("no"), "red")
+    )
 
 
-def _role(status: NodeStatus, leader: NodeStatus | None) -> str | Text:
+def _role_cell(status: NodeStatus, leader: NodeStatus | None) -> str | Text:
+    """The text of a node's "role" column."""
     if status is leader:
-        return Text(_term("leader"), "bold")
-    return "leader, not serving" if status.role == "leader" else _term(status.role)
+        return Text(_translate_term("leader"), "bold")
+    return "leader, not serving" if status.role == "leader" else _translate_term(status.role)
 
 
 def coordinators(cluster: ClusterStatus) -> Table:
     """One row per coordinator: what it last reported."""
-    result = _table("coordinator", "location", "reported", "mode", "etcd")
-    result.add_column(_term("assessment"))
+    result = _empty_table("coordinator", "location", "reported", "mode", "etcd")
+    result.add_column(_translate_term("assessment"))
     for each in cluster.topology.coordinators:
         report = cluster.report_of(each.place)
         if report is None:
-            result.add_row(each.name, each.place, Text(_term("never"), "red"))
+            result.add_row(each.name, each.place, Text(_translate_term("never"), "red"))
             continue
         result.add_row(
             each.name,
@@ -220,12 +242,12 @@ def coordinators(cluster: ClusterStatus) -> Table:
             f"{max(0, cluster.at_ms - report.at_ms) / 1000:.1f} s ago",
             report.mode,
             report.etcd,
-            report.says or _assessment(report.active_site, report.unserved_ms),
+            report.says or _describe_site_availability(report.active_site, report.unserved_ms),
         )
     return result
 
 
-def _assessment(active_site: str, unserved_ms: int) -> str:
+def _describe_site_availability(active_site: str, unserved_ms: int) -> str:
     if unserved_ms:
         return f"site {active_site} has been unavailable for {unserved_ms} ms"
     return f"site {active_site} serves"
@@ -291,8 +313,8 @@ def document(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> byt
     return msgspec.json.format(msgspec.json.encode(result), indent=2)
 
 
-def _table(*columns: str) -> Table:
+def _empty_table(*columns: str) -> Table:
     result = Table(box=None, pad_edge=False, header_style="bold")
     for column in columns:
-        result.add_column(_term(column), no_wrap=True)
+        result.add_column(_translate_term(column), no_wrap=True)
     return result

@@ -51,6 +51,7 @@ def apply(topology: Topology, file: Path, **options: bool) -> None:
 
     @cache  # apply what was confirmed, even if the file changes meanwhile
     def read(current: Windows) -> tuple[Window, ...]:
+        """Reads the window file as the next revision of the schedule."""
         return service_windows.read(file, current.revision + 1, current.windows).windows
 
     _submit(topology, lambda current, _: read(current), **options)
@@ -66,6 +67,7 @@ def end(topology: Topology, name: str, **options: bool) -> None:
     """End an active window now, or cancel a scheduled one."""
 
     def change(current: Windows, now_ms: int) -> tuple[Window, ...]:
+        """Returns the windows with the named one ended now, or cancelled."""
         by_id = {each.id: each for each in current.windows}
         if (found := by_id.get(name)) is None:
             raise ClusterError(f"no window {name!r}; windows: {', '.join(by_id) or 'none'}")
@@ -86,15 +88,17 @@ def _submit(
     yes: bool = False,
     as_json: bool = False,
 ) -> None:
+    """Previews a change to the service windows, confirms it and sends it to the leader."""
     with cli_errors(), connect_to_leader(topology, "change windows") as control:
         reply = control.windows()
         before = decode_windows(reply.windows)
         after = Windows(before.revision + 1, change(before, reply.now_ms))
         if refusal := before.refusal(after, reply.now_ms):
             raise ClusterError(f"nothing is changed: {refusal}")
-        changes = list(_differences(before, after, reply.now_ms))
+        changes = list(_describe_window_changes(before, after, reply.now_ms))
 
         def confirmed_change(current: Windows, now_ms: int) -> tuple[Window, ...]:
+            """Applies the change, unless the windows have changed since the preview."""
             if current != before:
                 raise ClusterError("another operator changed the windows; run the command again")
             return change(current, now_ms)
@@ -112,7 +116,7 @@ def _submit(
     _print_windows(after, reply.now_ms, as_json, changes=changes, dry_run=dry_run)
 
 
-def _differences(before: Windows, after: Windows, now_ms: int) -> Iterator[str]:
+def _describe_window_changes(before: Windows, after: Windows, now_ms: int) -> Iterator[str]:
     old = {each.id: each for each in before.windows}
     for each in after.windows:
         if (previous := old.pop(each.id, None)) != each:
@@ -126,7 +130,7 @@ def _print_windows(windows: Windows, now_ms: int, as_json: bool, **extra: object
     listed = [
         {
             **asdict(each),
-            "state": _state(each, now_ms),
+            "state": _window_state(each, now_ms),
             "stops": [
                 {**asdict(stop), "services": [service.name for service in stop.services]}
                 for stop in each.stops
@@ -138,18 +142,19 @@ def _print_windows(windows: Windows, now_ms: int, as_json: bool, **extra: object
     print_result(as_json, {"windows": listed, **extra}, *lines)
 
 
-def _state(each: Window, now_ms: int) -> str:
+def _window_state(each: Window, now_ms: int) -> str:
     return "active" if each.is_open(now_ms) else "scheduled" if now_ms < each.start_ms else "ended"
 
 
 def line(each: Window, now_ms: int) -> str:
-    """One window on one line."""
+    """Formats a service window as one line."""
     start, ends = map(service_windows.local, (each.start_ms, each.end_ms))
     stops = "; ".join(_describe_stop(stop, each) for stop in each.stops)
-    return f"{each.id}: {_state(each, now_ms)}, {start} to {ends}, stops {stops}"
+    return f"{each.id}: {_window_state(each, now_ms)}, {start} to {ends}, stops {stops}"
 
 
 def _describe_stop(stop: Stop, within: Window) -> str:
+    """Describes which operations and services a stop blocks, and from when."""
     text = " ".join(stop.acts)
     if set(stop.acts) != {Act.WEB}:
         text += f" of {' '.join(service.name for service in stop.services) or 'all services'}"

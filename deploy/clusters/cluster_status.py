@@ -51,7 +51,7 @@ def with_etcd(
 ) -> _Result:
     """Runs `request` on a temporary etcd connection and returns its result."""
 
-    async def asked() -> _Result:
+    async def connect_and_request() -> _Result:
         asyncio.get_running_loop().set_exception_handler(ignore_late_completion)
         etcd = etcd_client.connect(topology, role)
         try:
@@ -59,11 +59,14 @@ def with_etcd(
         finally:
             await etcd.close()
 
-    return asyncio.run(asked())
+    return asyncio.run(connect_and_request())
 
 
 def ignore_late_completion(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """gRPC's completion queue is global, so this loop also gets what an earlier one cancelled."""
+    """An event loop exception handler that ignores gRPC completions of closed loops.
+
+    gRPC's completion queue is global, so this loop also gets what an earlier one cancelled.
+    """
     from_grpc = "PollerCompletionQueue" in context["message"]
     if not (from_grpc and str(context.get("exception")) == "Event loop is closed"):
         loop.default_exception_handler(context)
@@ -156,7 +159,7 @@ class ClusterStatus:
 
     @property
     def database(self) -> DatabaseStatus | None:
-        """None with the embedded engine."""
+        """The state of the PostgreSQL servers; None with the embedded engine."""
         if self.topology.postgres is None:
             return None
         return DatabaseStatus.of(self.topology, self.leader, self.patroni)
@@ -168,7 +171,7 @@ class ClusterStatus:
 
     @property
     def active_site(self) -> str:
-        """According to the leader, or else etcd; empty if unknown."""
+        """The active site according to the leader, or else etcd; empty if unknown."""
         if database := self.database:
             return database.site
         if self.leader is not None:
@@ -218,7 +221,7 @@ class ClusterStatus:
         return tuple(found)
 
     def report_of(self, place: str) -> ReportRecord | None:
-        """The last report from `place`."""
+        """The last report of the coordinator in the failure domain `place`."""
         reports = self.records.reports if self.records else ()
         return next((report for report in reports if report.place == place), None)
 
@@ -244,7 +247,7 @@ def fetch_status(
     tls = topology.credentials(role)
     endpoints = {node.name: Endpoint(node.peers, tls) for node in topology.nodes}
     with ThreadPoolExecutor(2 + len(topology.etcd)) as pool:
-        asked = pool.submit(read, topology, role)
+        records_future = pool.submit(read, topology, role)
         healthy = {
             member.name: pool.submit(etcd_health.health, member.client, tls, timeout_s)
             for member in topology.etcd
@@ -252,12 +255,12 @@ def fetch_status(
         members = pool.submit(poll_members, topology.database_servers, timeout_s)
         statuses = poll_nodes(endpoints, timeout_s)
         try:
-            found = asked.result()
+            found = records_future.result()
         except EtcdRequestError as caught:
             problem = str(caught)
         etcd = {name: answer.result() for name, answer in healthy.items()}
-    sight = ClusterStatus(topology, statuses, found, {}, problem, time.time_ns() // 1_000_000)
-    return replace(sight, patroni=members.result()).with_etcd_health(etcd)
+    status = ClusterStatus(topology, statuses, found, {}, problem, time.time_ns() // 1_000_000)
+    return replace(status, patroni=members.result()).with_etcd_health(etcd)
 
 
 def poll_nodes(endpoints: Mapping[str, Endpoint], timeout_s: float) -> dict[str, NodeStatus | None]:

@@ -42,6 +42,7 @@ class PatroniMember(msgspec.Struct, frozen=True):
 
     @property
     def healthy(self) -> bool:
+        """Whether the server is a running primary or a streaming standby."""
         return self.is_primary or self.replication_state == "streaming"
 
     @property

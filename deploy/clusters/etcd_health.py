@@ -81,9 +81,9 @@ def request(
     )
     try:
         connection.request(method, path, body)
-        said = json.loads(connection.getresponse().read())
+        response = json.loads(connection.getresponse().read())
     except (OSError, http.client.HTTPException, ValueError) as problem:
         return {"reason": str(problem) or type(problem).__name__}
     finally:
         connection.close()
-    return said if isinstance(said, dict) else {}
+    return response if isinstance(response, dict) else {}

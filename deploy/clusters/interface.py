@@ -287,4 +287,5 @@ class Cluster(ABC):
         return None
 
     def _lacks(self, ability: Ability) -> NoReturn:
+        """Raises `NotAble` for an ability that this backend does not support."""
         raise NotAble(f"the backend of {self.topology.cluster} does not support {ability}")

@@ -35,23 +35,28 @@ class LiveCluster(Cluster):
     _poll: StatusPoll | None = None
 
     def statuses(self, timeout_s: float = 1.0) -> dict[str, NodeStatus | None]:
+        """Each node's status; None for an unreachable node."""
         return self._poll_statuses(timeout_s)
 
     def view(self) -> ClusterStatus:
+        """A status snapshot of the nodes and etcd."""
         return cluster_status.fetch_status(self.topology)
 
     def etcd_leader(self) -> str:
         return etcd_health.leader(self.topology.etcd, self.topology.credentials())
 
     def handover(self, leader: str) -> MoveReply:
+        """Asks the leader to transfer leadership within its site."""
         with Control(self.topology.control_endpoints[leader]) as control:
             return control.handover()
 
     def switch_site(self, leader: str, site: str) -> MoveReply:
+        """Asks the leader for a planned switchover to `site`."""
         with Control(self.topology.control_endpoints[leader]) as control:
             return control.switch_site(site)
 
     def _resolve(self, names: Iterable[str]) -> list[str]:
+        """Validates process names, and expands selectors such as "site:a"."""
         return resolve_names(self.topology, names)
 
     def _poll_statuses(
@@ -60,11 +65,13 @@ class LiveCluster(Cluster):
         return self._status_poll().ask(timeout_s, names)
 
     def _status_poll(self) -> StatusPoll:
+        """The poller that keeps a connection to each node, created on first use."""
         if self._poll is None:
             self._poll = StatusPoll(self.topology.control_endpoints)
         return self._poll
 
     def _close_poll(self) -> None:
+        """Closes the status poller's connections."""
         if self._poll is not None:
             self._poll.close()
             self._poll = None

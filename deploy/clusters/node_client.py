@@ -150,10 +150,10 @@ def node_status(reply: control_pb2.NodeStatus) -> NodeStatus:
 def _field_values(kind: type[Any], reply: Any) -> dict[str, Any]:
     """The message's values for the fields of dataclass `kind`; bytes as hex, lists as tuples."""
     names = (each.name for each in fields(kind) if each.name != "clock_skew_ms")
-    return {name: _plain(getattr(reply, name)) for name in names}
+    return {name: _from_protobuf_value(getattr(reply, name)) for name in names}
 
 
-def _plain(value: Any) -> Any:
+def _from_protobuf_value(value: Any) -> Any:
     match value:
         case str() | int() | float():
             return value
@@ -163,7 +163,7 @@ def _plain(value: Any) -> Any:
             return PeerStatus(**_field_values(PeerStatus, value))
         case control_pb2.DatabaseAlarm():
             return DatabaseAlarm(value.code, value.message)
-    return tuple(map(_plain, value))
+    return tuple(map(_from_protobuf_value, value))
 
 
 OPTIONS: Final = (
@@ -358,6 +358,7 @@ class StatusPoll:
             return None
 
     def _result(self, name: str, call: Any, sent_ms: int) -> NodeStatus | None:
+        """A finished Status call's reply with the node's clock skew; None if it failed."""
         try:
             reply = call.result()
         except grpc.RpcError:

@@ -69,6 +69,7 @@ def host_archive(topology: Topology, host: Host) -> bytes:
 
 
 def _host_files(topology: Topology, host: Host) -> Files:
+    """Yields every file of a host's configuration archive."""
     processes = {name: _program_files(topology, name) for name in host.programs}
     processes |= {each.name: _service_files(topology, each) for each in host.services}
     for name, files in processes.items():
@@ -84,6 +85,7 @@ def _host_files(topology: Topology, host: Host) -> Files:
 
 
 def _program_files(topology: Topology, name: str) -> Files:
+    """Yields the settings and certificates of one node, coordinator or etcd member."""
     yield from _certificate_files(topology, name)
     installed = yield from _relocate(topology, name)
     match kind_of(topology, name):
@@ -107,6 +109,7 @@ def _relocate(topology: Topology, name: str) -> Generator[tuple[str, bytes], Non
 
 
 def _etcd_variables(topology: Topology, name: str) -> Iterator[str]:
+    """Yields an etcd member's options as lines of an environment file."""
     member = next(each for each in topology.etcd if each.name == name)
     for option in etcd.command(BIN / "etcd", topology, member, DATA / name)[1:]:
         key, _, value = option.removeprefix("--").partition("=")
@@ -114,6 +117,7 @@ def _etcd_variables(topology: Topology, name: str) -> Iterator[str]:
 
 
 def _service_files(topology: Topology, service: HostService) -> Files:
+    """Yields the files that an auxiliary service on a host needs."""
     for holder in dict.fromkeys(service.certificates):
         if holder.partition("/")[0] not in set(Role) - SERVER_ROLES:
             roles = ", ".join(sorted(set(Role) - SERVER_ROLES))
@@ -133,6 +137,7 @@ def _service_files(topology: Topology, service: HostService) -> Files:
 
 
 def _certificate_files(topology: Topology, holder: str) -> Files:
+    """Yields the files in a certificate holder's directory."""
     folder = Path(topology.certificate(holder))
     if not (folder / CERTIFICATE).exists():
         raise ClusterError(f"{folder} has no certificate: issue it with `kessai certificates`")

@@ -48,7 +48,10 @@ class Bundle(msgspec.Struct, frozen=True):
 
 
 def read_bundle(folder: Path, cluster: str) -> Bundle:
-    """Raises `ClusterError` unless `folder` is a bundle for `cluster`."""
+    """Reads a bundle's description.
+
+    Raises `ClusterError` unless `folder` is a bundle for `cluster`.
+    """
     try:
         found = read(folder / _INDEX, Bundle)
     except SettingsError as problem:
@@ -81,7 +84,7 @@ def write_bundle(
     topology: Topology,
     folder: Path,
     python: str,
-    say: Callable[[str], None],
+    report: Callable[[str], None],
     servers_from: Path | None = None,
 ) -> Bundle:
     """Creates or updates the bundle in `folder`. Raises `ClusterError` or `CertificateError`."""
@@ -94,11 +97,11 @@ def write_bundle(
         if any(each.name not in (_PACKAGE, package.PARTIAL) for each in folder.glob("*")):
             read_bundle(folder, topology.cluster)  # never overwrite other files
         folder.mkdir(parents=True, exist_ok=True)
-        built = package.build(folder / _PACKAGE, python, say, servers_from)
+        built = package.build(folder / _PACKAGE, python, report, servers_from)
         bundle = Bundle(topology.cluster, built.version, built.log_format)
         (folder / _INDEX).write_bytes(dump(bundle))
         files["inventory.json"] = json.dumps(
-            _inventory(topology, bundle, archives), indent=2
+            _ansible_inventory(topology, bundle, archives), indent=2
         ).encode()
         for stale in folder.glob("hosts/*.tar"):
             stale.unlink()
@@ -112,7 +115,7 @@ def write_bundle(
     return bundle
 
 
-def _inventory(
+def _ansible_inventory(
     topology: Topology, bundle: Bundle, archives: Mapping[str, bytes]
 ) -> dict[str, object]:
     hosts: dict[str, dict[str, object]] = {}

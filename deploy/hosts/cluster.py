@@ -64,11 +64,10 @@ class SshCluster(LiveCluster):
         root: Path,
         *,
         repair_after_s: float = 120.0,
-        say: Callable[[str], None] = lambda line: None,
+        report: Callable[[str], None] = lambda line: None,
     ) -> None:
         self.topology, self.root, self.abilities = topology, root, self.ABLE
-        self.repair_after_s = repair_after_s
-        self._say = say
+        self.repair_after_s, self._report = repair_after_s, report
         self._ssh = Ssh(topology.ssh_config)
         self._drilling = False
         self._unreachable: dict[str, tuple[float, str]] = {}  # by host: when, and why
@@ -78,14 +77,14 @@ class SshCluster(LiveCluster):
         self._addresses: dict[Host, list[str]] = {}
         self._counters: dict[Impairment, int] = {}
         self._rules: dict[Host, list[DropRule]] = {}
-        self._journals: dict[str, tuple[bytes, str]] = {}  # by process: text, and next cursor
+        self._logs: dict[str, tuple[bytes, str]] = {}  # by process: text, and next cursor
 
     def __exit__(self, *problem: object) -> None:
         self.take_away()
 
     def take_away(self) -> None:
         try:
-            self._repair(self._faulted)
+            self._repair_faults(self._faulted)
         finally:
             self._close_poll()
             self._ssh.close()
@@ -94,22 +93,22 @@ class SshCluster(LiveCluster):
         """Raises `ClusterError` unless every host could receive its files. Changes nothing."""
         for host in self.topology.hosts:  # a program's certificate may be issued later
             host_archive(self.topology, msgspec.structs.replace(host, programs=()))
-        self._machines(self.topology.hosts)
+        self._identify_machines(self.topology.hosts)
 
-    def _machines(self, hosts: Iterable[Host]) -> dict[str, Host]:
+    def _identify_machines(self, hosts: Iterable[Host]) -> dict[str, Host]:
         return by_machine(on_each(hosts, lambda host: self._call(host, "admin", "identify")))
 
     # Starting and stopping ----------------------------------------------------------------------
 
     def start(self, names: Sequence[str] = (), *, wait_s: float = 60.0) -> None:
-        """Also enables the processes at boot. With names, `wait_s=0` does not wait."""
+        """Starts processes and enables them at boot. With names, `wait_s=0` does not wait."""
         if names:
             self._start(self._resolve(names), wait_s)
             return
         with self._reachable() as of_kind:
             if not self._unobserved:  # otherwise a silent host may have the data
                 refuse_lost_ledger(self)
-            self._say(f"starting the stopped processes of {self.topology.cluster}")
+            self._report(f"starting the stopped processes of {self.topology.cluster}")
             alarm = self._start_etcd(of_kind("etcd"), of_kind("node"), wait_s)
             if not alarm:
                 etcd_auth.add_users(self.topology)
@@ -128,14 +127,14 @@ class SshCluster(LiveCluster):
             self._await("a leader", of_kind("node"), wait_s, lambda: leader_of(self.statuses()))
             # Last, or the coordinators would see a failed site.
             self._start(clients, wait_s)
-            self._await_reports(of_kind("coordinator"), wait_s)
+            self._await_coordinators(of_kind("coordinator"), wait_s)
             if crash := self._describe_crash([*of_kind("etcd"), *of_kind("service")]):
                 raise ClusterError(crash)
 
     def stop(self, names: Sequence[str] = (), *, grace_s: float = 10.0) -> None:
-        """They stay stopped after a reboot. The unit's `TimeoutStopSec` replaces `grace_s`."""
+        """Stops and disables processes. The unit's `TimeoutStopSec` replaces `grace_s`."""
         if names and self._drilling:
-            self._inject("stop", names)
+            self._inject_fault("stop", names)
         elif names:
             self._for_names("admin", ["stop"], names)
         else:
@@ -157,7 +156,7 @@ class SshCluster(LiveCluster):
         etcd_auth.add_users(topology)
         staying = {host.ssh for host in topology.hosts}
         # A new SSH user or alias may lead to the same machine, which must not be retired.
-        machines = self._machines(topology.hosts)
+        machines = self._identify_machines(topology.hosts)
 
         def configure(host: Host, archive: bytes) -> None:
             self._call(host, "admin", "configure", "--force", stdin=archive)
@@ -167,7 +166,7 @@ class SshCluster(LiveCluster):
                 if self._call(host, "admin", "identify") not in machines:
                     configure(host, host_archive(topology, Host(host.name, host.ssh)))
             except ClusterError as problem:
-                self._say(f"warning: {problem}; purge its kessai package before reconnecting it")
+                self._report(f"warning: {problem}; purge its kessai package before reconnecting it")
 
         on_each(topology.hosts, lambda host: configure(host, archives[host.name]))
         on_each((host for host in self.topology.hosts if host.ssh not in staying), retire)
@@ -189,22 +188,22 @@ class SshCluster(LiveCluster):
             self._for_names("admin", ["start"], [name for name in names if name not in joining])
         nodes = {node.name: node.peers for node in self.topology.nodes if node.name in names}
         for name, address in nodes.items() if wait_s else ():
-            responds = partial(self._responds, name)
+            responds = partial(self._node_responds, name)
             self._await(f"{name} to respond at {address}", [name], wait_s, responds)
         services = [name for name in names if wait_s and name not in self.topology.programs]
         # A service reports no health, but a mistake in its command makes it exit early.
-        find_crash = partial(self._describe_crash, services)
-        if services and (crash := self.wait(find_crash, _SERVICE_WATCH_S, 0.5)):
+        crashed = partial(self._describe_crash, services)
+        if services and (crash := self.wait(crashed, _SERVICE_WATCH_S, 0.5)):
             raise ClusterError(crash)
 
     def _initialise(self) -> None:
-        # Authentication comes first, so that an interrupted first start cannot leave it off.
+        """Enables etcd authentication first, so that an interrupted start cannot leave it off."""
         if cluster_status.read(self.topology).configuration is None:
             etcd_auth.enable(self.topology)
         if not self.topology.postgres:
             initialise_etcd(self)
 
-    def _responds(self, node: str) -> bool:
+    def _node_responds(self, node: str) -> bool:
         return self._poll_statuses(2.0, [node])[node] is not None
 
     def _start_etcd(self, names: Sequence[str], nodes: Sequence[str], wait_s: float) -> str:
@@ -235,11 +234,11 @@ class SshCluster(LiveCluster):
         self._start([name for name in names if name not in first], wait_s)
         return max(check.alarm for check in checks)
 
-    def _await_reports(self, names: Sequence[str], wait_s: float) -> None:
-        def reported() -> bool:
+    def _await_coordinators(self, names: Sequence[str], wait_s: float) -> None:
+        def all_have_reported() -> bool:
             return {report.source for report in fresh(self.view())}.issuperset(names)
 
-        self._await(f"reports from {', '.join(names)}", names, wait_s, reported)
+        self._await(f"reports from {', '.join(names)}", names, wait_s, all_have_reported)
 
     def _await(
         self,
@@ -298,7 +297,7 @@ class SshCluster(LiveCluster):
     # Status -------------------------------------------------------------------------------------
 
     def running(self) -> tuple[str, ...]:
-        """Outside a drill, the processes of an unreachable or broken host count as not running."""
+        """The running processes. Outside a drill, those of a broken host do not count."""
         states = self._states(self.topology.hosts)
         return tuple(name for name, state in states.items() if state in ("running", "paused"))
 
@@ -306,15 +305,15 @@ class SshCluster(LiveCluster):
         return self._states([self._host(name)]).get(name) == "paused"
 
     def read_log(self, name: str, from_byte: int = 0) -> bytes:
-        """Offsets count from the first journal line that this object fetched."""
-        text, cursor = self._journals.get(name, (b"", ""))
-        more: dict[str, str] = self._call(self._host(name), self._observer, "journal", name, cursor)
+        """A process's log. Offsets count from the first line that this object fetched."""
+        text, cursor = self._logs.get(name, (b"", ""))
+        more = self._call(self._host(name), self._status_program, "journal", name, cursor)
         text += more["text"].encode()
-        self._journals[name] = text, more["cursor"]
+        self._logs[name] = text, more["cursor"]
         return text[from_byte:]
 
     def log_command(self, name: str, lines: int, *, follow: bool) -> list[str]:
-        """A local command that prints the end of a process's journal."""
+        """A local command that prints the end of a process's log."""
         host, unit = self._host(name), unit_name(kind_of(self.topology, name), name)
         self._call(host, "admin", "status")  # fails with a better message than the command would
         words = ["journalctl", "--quiet", "--output=cat", f"--lines={lines}", f"--unit={unit}"]
@@ -328,7 +327,7 @@ class SshCluster(LiveCluster):
     def _states(self, hosts: Iterable[Host]) -> dict[str, str]:
         def fetch(host: Host) -> dict[str, str]:
             try:
-                found = self._call(host, self._observer, "status")
+                found = self._call(host, self._status_program, "status")
             except ClusterError as problem:
                 if self._drilling:
                     raise
@@ -370,7 +369,7 @@ class SshCluster(LiveCluster):
                 return str(self._call(host, "admin", *words) or "")
             except ClusterError as problem:
                 if "invalid choice" not in str(problem) and host not in self._unobserved:
-                    self._say(f"warning: cannot reach the record of the cluster id: {problem}")
+                    self._report(f"warning: cannot reach the record of the cluster id: {problem}")
                 return ""
 
         return list(on_each(self.topology.hosts, call).values())
@@ -381,7 +380,7 @@ class SshCluster(LiveCluster):
         return not self._call(self._host(node), "admin", "has-data", node)
 
     def replace_disk(self, node: str) -> None:
-        """Also accepts an etcd member. The archive stays in /var/lib/kessai/NAME."""
+        """Archives the data of a node or etcd member, in /var/lib/kessai/NAME."""
         self._call(self._host(node), "admin", "new-disk", node)
 
     def read_json(self, node: str, name: str) -> bytes:
@@ -410,10 +409,10 @@ class SshCluster(LiveCluster):
         self._states(self.topology.hosts)
 
     def kill(self, names: Iterable[str]) -> None:
-        self._inject("kill", list(names))
+        self._inject_fault("kill", list(names))
 
     def pause(self, names: Iterable[str]) -> None:
-        self._inject("pause", list(names))
+        self._inject_fault("pause", list(names))
 
     def resume(self, names: Iterable[str]) -> None:
         self._for_names("fault", ["repair"], list(names))
@@ -433,7 +432,7 @@ class SshCluster(LiveCluster):
             self._rules[host] = []  # unknown, so that a failed call is repeated or repaired
             if host in rules:
                 request = msgspec.json.encode(rules[host])
-                self._call(host, "fault", "network", self._lifetime, stdin=request)
+                self._call(host, "fault", "network", self._fault_ttl, stdin=request)
                 self._rules[host] = rules[host]
             else:
                 self._call(host, "fault", "repair", NETWORK)
@@ -452,26 +451,26 @@ class SshCluster(LiveCluster):
 
     def repair(self) -> dict[str, list[str]]:
         """Ends all faults, whoever injected them. Returns them by host."""
-        return self._repair(self.topology.hosts)
+        return self._repair_faults(self.topology.hosts)
 
-    def _repair(self, hosts: Iterable[Host]) -> dict[str, list[str]]:
+    def _repair_faults(self, hosts: Iterable[Host]) -> dict[str, list[str]]:
         repaired = on_each(hosts, lambda host: self._call(host, "fault", "repair"))
         self._faulted, self._rules = set(), {}
         return {host.name: list(map(str.lower, each)) for host, each in repaired.items() if each}
 
-    def _inject(self, action: str, names: Sequence[str]) -> None:
+    def _inject_fault(self, action: str, names: Sequence[str]) -> None:
         self._faulted.update(by_host(self.topology, names))
-        if not any(self._for_names("fault", [action, self._lifetime], names)) and action != "stop":
+        if not any(self._for_names("fault", [action, self._fault_ttl], names)) and action != "stop":
             raise ClusterError(f"not running: {', '.join(names)}")
 
     # Calling the programs in deploy/hosts/agent -------------------------------------------------
 
     @property
-    def _lifetime(self) -> str:
+    def _fault_ttl(self) -> str:
         return str(math.ceil(self.repair_after_s))
 
     @property
-    def _observer(self) -> str:
+    def _status_program(self) -> str:
         return "fault" if self._drilling else "admin"
 
     def _host(self, name: str) -> Host:

@@ -77,7 +77,7 @@ class Package(NamedTuple):
 
 
 def build(
-    target: Path, python: str, say: Callable[[str], None], servers_from: Path | None = None
+    target: Path, python: str, report: Callable[[str], None], servers_from: Path | None = None
 ) -> Package:
     """Writes the package to `target`, unless that file is current. Raises `ClusterError`.
 
@@ -88,15 +88,17 @@ def build(
     if servers_from is not None:
         log_format = _log_format_of(servers_from)
         for name in _SERVER_PACKAGES:
-            files.update(_tree(servers_from / name, _HOME / "servers" / Path(name).name))
-    files[_HOME / "bin/etcd"] = etcd.find(say=say)
-    version = f"{metadata.version('kessai')}+py{python}.{_digest(files)}"
+            files.update(
+                _source_files_below(servers_from / name, _HOME / "servers" / Path(name).name)
+            )
+    files[_HOME / "bin/etcd"] = etcd.find(report=report)
+    version = f"{metadata.version('kessai')}+py{python}.{_content_digest(files)}"
     if _version_of(target) != version:
-        cached = libraries(python, say)
-        say(f"building kessai {version} for {architecture}")
+        cached = libraries(python, report)
+        report(f"building kessai {version} for {architecture}")
         with tempfile.TemporaryDirectory(prefix=".", dir=_CACHE) as work:
             root, built = Path(work, "root"), Path(work, target.name)
-            _stage(root, files, python)
+            _stage_package_tree(root, files, python)
             # No hard links: tar fails if a concurrent build links a file while it is being read.
             shutil.copytree(cached, root / _HOME / "python", dirs_exist_ok=True)
             control = _CONTROL.format(version=version, architecture=architecture, python=python)
@@ -117,7 +119,7 @@ def library_names() -> set[str]:
     )
 
 
-def libraries(python: str, say: Callable[[str], None]) -> Path:
+def libraries(python: str, report: Callable[[str], None]) -> Path:
     """A cached directory with the libraries. Raises `ClusterError`."""
     pinned = wheels.requirements(library_names(), python)
     folder = _CACHE / hashlib.sha256(f"{python} {OWN_PYTHON} {pinned}".encode()).hexdigest()[:12]
@@ -125,7 +127,7 @@ def libraries(python: str, say: Callable[[str], None]) -> Path:
     with (_CACHE / ".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not folder.exists():
-            say(f"downloading the libraries for Python {python}")
+            report(f"downloading the libraries for Python {python}")
             with tempfile.TemporaryDirectory(prefix=".", dir=_CACHE) as work:
                 staged = Path(work, _HOME, "python")
                 wheels.install(pinned, python, staged, "--no-compile")
@@ -141,8 +143,8 @@ def _own_files() -> Iterator[tuple[Path, Path]]:
     code = _HOME / "python"
     yield code / "kessai.py", PROJECT / "kessai.py"
     for name in _PACKAGES:
-        yield from _tree(Path(import_module(name).__path__[0]), code / name)
-    yield from _tree(DOCS, code / PACKAGED_DOCS)
+        yield from _source_files_below(Path(import_module(name).__path__[0]), code / name)
+    yield from _source_files_below(DOCS, code / PACKAGED_DOCS)
     for script in ("postinst", "prerm", "postrm"):
         yield Path("DEBIAN", script), _DEBIAN / script
     for unit in _DEBIAN.glob("*.service"):
@@ -153,13 +155,13 @@ def _own_files() -> Iterator[tuple[Path, Path]]:
     yield Path("etc/sudoers.d/kessai-drill"), _DEBIAN / "sudoers"
 
 
-def _tree(source: Path, target: Path) -> Iterator[tuple[Path, Path]]:
+def _source_files_below(source: Path, target: Path) -> Iterator[tuple[Path, Path]]:
     for file in source.rglob("*"):
         if file.is_file() and _SOURCE_FILE.fullmatch(file.name):
             yield target / file.relative_to(source), file
 
 
-def _stage(root: Path, files: dict[Path, Path], python: str) -> None:
+def _stage_package_tree(root: Path, files: dict[Path, Path], python: str) -> None:
     release = metadata.version("kessai")
     contents = {str(path): source.read_bytes() for path, source in files.items()}
     contents |= {path: _LAUNCHER.format(module=name).encode() for path, name in _PROGRAMS.items()}
@@ -177,13 +179,16 @@ def _stage(root: Path, files: dict[Path, Path], python: str) -> None:
 
 
 def _compile(root: Path, python: str) -> None:
-    """The units cannot write bytecode. For another Python version, postinst compiles it."""
+    """Compiles the package's Python files to bytecode.
+
+    The units cannot write bytecode. For another Python version, postinst compiles it.
+    """
     if python == OWN_PYTHON:
         mode = PycInvalidationMode.CHECKED_HASH
         compileall.compile_dir(root, ddir="/", quiet=2, invalidation_mode=mode)
 
 
-def _digest(files: dict[Path, Path]) -> str:
+def _content_digest(files: dict[Path, Path]) -> str:
     digest = hashlib.sha256()
     for path, source in sorted(files.items()):
         digest.update(bytes(path) + hashlib.sha256(source.read_bytes()).digest())
@@ -191,6 +196,7 @@ def _digest(files: dict[Path, Path]) -> str:
 
 
 def _version_of(package: Path) -> str:
+    """The version of a Debian package file; empty if it cannot be read."""
     try:
         return _run("dpkg-deb", "--field", package, "Version")
     except ClusterError:
@@ -208,6 +214,7 @@ def _log_format_of(checkout: Path) -> int:
 
 
 def _run(*command: str | Path, cwd: Path | None = None) -> str:
+    """Runs a build tool and returns its output. Raises `ClusterError`."""
     if not shutil.which(command[0]):
         raise ClusterError(f"building the package needs {command[0]}, which is not installed")
     done = subprocess.run(command, cwd=cwd, capture_output=True, text=True, check=False)

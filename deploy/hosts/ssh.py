@@ -65,7 +65,7 @@ class Ssh:
         *,
         root: bool = False,
     ) -> bytes:
-        """A command's output. Raises `ClusterError`, naming the host.
+        """Runs a command on a host and returns its output. Raises `ClusterError`, naming the host.
 
         There is no time limit if `stdin` is a file, which may be large.
         """
@@ -82,12 +82,14 @@ class Ssh:
         except subprocess.TimeoutExpired:
             raise HostUnreachable(f"{host.name}: no response within {TIMEOUT_S:.0f} s") from None
         if done.returncode:
-            raise _failure(host, done.returncode, done.stderr.decode(errors="replace").strip())
+            raise _error_for_failed_command(
+                host, done.returncode, done.stderr.decode(errors="replace").strip()
+            )
         return done.stdout
 
     def close(self) -> None:
         """Closes the connections. The next command reopens its own."""
-        _close_all(self._sockets)
+        _close_control_sockets(self._sockets)
 
 
 def on_each(hosts: Iterable[Host], action: Callable[[Host], T]) -> dict[Host, T]:
@@ -118,7 +120,7 @@ def by_machine(machine_ids: dict[Host, str]) -> dict[str, Host]:
     return found
 
 
-def _failure(host: Host, status: int, stderr: str) -> ClusterError:
+def _error_for_failed_command(host: Host, status: int, stderr: str) -> ClusterError:
     reason = stderr.splitlines()[-1].rstrip(".") if stderr else f"exit status {status}"
     reason += next((f": {advice}" for text, advice in _ADVICE.items() if text in stderr), "")
     if status == _SSH_FAILED:
@@ -126,12 +128,13 @@ def _failure(host: Host, status: int, stderr: str) -> ClusterError:
     return ClusterError(f"{host.name}: {reason}")
 
 
-def _close_all(sockets: Path) -> None:
+def _close_control_sockets(sockets: Path) -> None:
     for socket in sockets.glob("*"):
         stop = ["ssh", "-F", "none", "-S", str(socket), "-O", "exit", "localhost"]
         subprocess.run(stop, stdin=subprocess.DEVNULL, capture_output=True, check=False)
 
 
 def _dispose(sockets: Path) -> None:
-    _close_all(sockets)
+    """Closes the SSH master connections, and deletes their socket directory."""
+    _close_control_sockets(sockets)
     shutil.rmtree(sockets, ignore_errors=True)

@@ -90,7 +90,7 @@ class CsvTable:
             self._header = _find_header(path, HeaderFinder(columns))
             self._source, self.headings = self._header.source, self._header.record.cells
             self.separator = self._source.separator
-            self.found = self._positions()
+            self.found = self._column_positions()
             self._columns = [each for each in columns if each.name in self.found]
             self.units = {name: each[0].unit for name, each in self._header.matches.items()}
             self._units_line = self._read_units()
@@ -114,12 +114,12 @@ class CsvTable:
         for line in range(1, self._header.record.line):
             self._skipped["above the header"].add(line)
         with _reading(self.path):
-            for record in self._body():
+            for record in self._records_after_header():
                 labels = totals.find_labels(record.cells)
                 if reason := self._reason_to_skip(record, labels):
                     self._skipped[reason].add(record.line)
                     continue
-                self._check(record)
+                self._check_record(record)
                 self._rows += 1
                 yield self._row(record, labels)
 
@@ -165,7 +165,7 @@ class CsvTable:
             warnings=[f"{lines}: {warning}" for warning, lines in self._warnings.items()],
         )
 
-    def _positions(self) -> dict[str, int]:
+    def _column_positions(self) -> dict[str, int]:
         for name, (best, *others) in self._header.matches.items():
             if others and others[0].rank == best.rank <= 1:
                 first, second = self.headings[best.position], self.headings[others[0].position]
@@ -195,18 +195,20 @@ class CsvTable:
                 break
         return 0
 
-    def _body(self) -> Iterator[Record]:
+    def _records_after_header(self) -> Iterator[Record]:
         records = self._source.records(self._header.record.line)
         next(records, None)
         return records
 
     def _unchecked_rows(self) -> Iterator[Row]:
-        for record in self._body():
+        """Yields the data rows, without validating them."""
+        for record in self._records_after_header():
             labels = totals.find_labels(record.cells)
             if not self._reason_to_skip(record, labels):
                 yield self._row(record, labels)
 
     def _row(self, record: Record, labels: Sequence[int]) -> Row:
+        """Builds a `Row` whose cells are keyed by column name."""
         cells = record.cells
         named = {name: cells[at] for name, at in self.found.items() if at < len(cells)}
         return Row(self.path, record.line, named, cells, labels)
@@ -236,7 +238,8 @@ class CsvTable:
                 return True
         return False
 
-    def _check(self, record: Record) -> None:
+    def _check_record(self, record: Record) -> None:
+        """Warns of or rejects suspicious cells, such as ditto marks and lost characters."""
         line, cells, warning = record
         if warning:
             self.warn(line, warning)
@@ -297,6 +300,7 @@ class CsvTable:
             raise InputError(f"line {line}: {problem}put quotes around a value that contains ','")
 
     def _shape(self, at: int | None) -> _Shape:
+        """What the column at position `at` usually holds, to detect split numbers."""
         if at not in self._shapes:
             usual, whole, widths = set(), set(), set()
             ids = [self.found[each.name] for each in self._columns if each.free_text]
@@ -368,6 +372,7 @@ def _split_sheet(path: Path) -> tuple[Path, str]:
 
 
 def _signature(path: Path) -> bytes:
+    """The first bytes of a regular file, which identify its format."""
     if not stat.S_ISREG(path.stat().st_mode):
         raise InputError("is not a regular file")
     with path.open("rb") as file:
@@ -375,15 +380,18 @@ def _signature(path: Path) -> bytes:
 
 
 def _looks_split(cells: Sequence[str], at: int) -> bool:
+    """Whether two adjacent cells look like one number split at a thousands comma."""
     return _has_later_group(cells, at) and bool(_FIRST_GROUP.fullmatch(to_ascii(cells[at])))
 
 
 def _has_later_group(cells: Sequence[str], at: int) -> bool:
+    """Whether the next cell looks like the digit group after a thousands comma."""
     return at + 1 < len(cells) and bool(_LATER_GROUP.fullmatch(to_ascii(cells[at + 1])))
 
 
 @contextmanager
 def _reading(path: Path) -> Iterator[None]:
+    """Converts read and parse errors within the block to an `InputError` with the path."""
     try:
         yield
     except OSError as problem:

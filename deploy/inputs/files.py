@@ -77,7 +77,7 @@ def naming(where: Path | str) -> Iterator[None]:
 
 def detect_encoding(file: BinaryIO) -> str:
     """Find the encoding in which a whole seekable file is text. Raises `InputError`."""
-    for encoding in _candidates(file.read(_CHUNK_BYTES)):
+    for encoding in _candidate_encodings(file.read(_CHUNK_BYTES)):
         file.seek(0)
         # Python maps the bytes that CP932 leaves undefined to these instead of failing.
         invalid = re.compile("[\0\x80\uf8f0-\uf8f3]" if encoding == "cp932" else "\0")
@@ -88,7 +88,7 @@ def detect_encoding(file: BinaryIO) -> str:
     raise InputError("is not text in UTF-8, UTF-16 or CP932 (Shift_JIS); save it as UTF-8")
 
 
-def _candidates(data: bytes) -> tuple[str, ...]:
+def _candidate_encodings(data: bytes) -> tuple[str, ...]:
     for marks, encoding in _BOMS:
         if data.startswith(marks):
             return (encoding,)

@@ -77,7 +77,9 @@ class HeaderFinder:
     def find(self, sources: Sequence[Source]) -> list[Header]:
         """The first header in each source that has one, best first. Raises `InputError`."""
         rows = [Header(s, each, self._match(each.cells)) for s in sources for each in s.head()]
-        complete = [each for each in rows if each.matches and not self._missing(each)]
+        complete = [
+            each for each in rows if each.matches and not self._missing_required_columns(each)
+        ]
         if not complete:
             raise self._not_found(rows)
         expected = {each.name for each in self._columns if each.expected}
@@ -88,6 +90,7 @@ class HeaderFinder:
         return list(first.values())
 
     def _match(self, headings: list[str]) -> dict[str, list[Match]]:
+        """For each known column, the headings that may name it, best first."""
         matches: dict[str, list[Match]] = {}
         for position, heading in enumerate(headings):
             if 0 < len(heading) <= _MAX_HEADING_CHARS:
@@ -96,6 +99,7 @@ class HeaderFinder:
         return {name: sorted(each, key=lambda m: m.rank) for name, each in matches.items()}
 
     def _readings(self, heading: str) -> Iterator[tuple[Column, int, str]]:
+        """Yields each column that a heading may name, with its rank and unit."""
         if heading in self._spellings:
             yield *self._spellings[heading], ""
         elif (parts := _WITH_UNIT.fullmatch(heading)) and parts[1] in self._spellings:
@@ -103,15 +107,22 @@ class HeaderFinder:
             if parts[2] in column.units:
                 yield column, rank or 1, parts[2]
 
-    def _missing(self, header: Header) -> list[Column]:
+    def _missing_required_columns(self, header: Header) -> list[Column]:
         return [each for each in self._columns if each.required and each.name not in header.matches]
 
     def _not_found(self, rows: list[Header]) -> HeaderError:
+        """The error for a missing header, based on the row that resembles one most."""
+
         def closeness(row: Header) -> tuple[int, int]:
+            """Ranks a row by its matched columns, then by its filled cells."""
             return len(row.matches), sum(map(bool, row.record.cells))
 
         closest = max(rows, key=closeness, default=None)
-        missing = self._missing(closest) if closest else [e for e in self._columns if e.required]
+        missing = (
+            self._missing_required_columns(closest)
+            if closest
+            else [e for e in self._columns if e.required]
+        )
         wanted = "; ".join(" or ".join((e.name, *e.aliases)) for e in missing or self._columns)
         found = ""
         if closest and any(closest.record.cells):

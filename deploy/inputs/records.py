@@ -79,9 +79,11 @@ class CsvSource:
                 raise InputError(f"line {line}: {problem}; check the row's quotes") from problem
 
     def _reader(self, lines: Iterable[str]) -> Iterator[list[str]]:
+        """A strict CSV reader for this source's separator."""
         return csv.reader(lines, delimiter=self.separator, skipinitialspace=True, strict=True)
 
     def _record(self, line: int, cells: list[str], *, spans_lines: bool = False) -> Record:
+        """Builds a record, with a warning if a quoted cell seems to swallow a row."""
         if len(cells) > MAX_COLUMNS:
             raise InputError(f"line {line}: has more than {MAX_COLUMNS:,} columns")
         warning = ""
@@ -93,6 +95,7 @@ class CsvSource:
         return Record(line, [_unwrap(each.strip()) for each in cells], warning)
 
     def _holds_row(self, cell: str, width: int) -> bool:
+        """Whether a multi-line cell seems to contain another row."""
         opened_by_lone_quote = cell.startswith(("\n", self.separator))
         needed = 1 if opened_by_lone_quote else max(1, width - 1)
         return "\n" in cell and cell.count(self.separator) >= needed
@@ -108,6 +111,7 @@ def csv_sources(path: Path) -> list[Source]:
 
 
 def _lines(file: TextIO) -> Iterator[str]:
+    """Yields a file's lines without byte order marks, and rejects overlong ones."""
     for number, line in enumerate(iter(lambda: file.readline(MAX_LINE_CHARS + 1), ""), 1):
         if len(line) > MAX_LINE_CHARS:
             raise InputError(f"line {number}: is longer than {MAX_LINE_CHARS:,} characters")
@@ -116,5 +120,8 @@ def _lines(file: TextIO) -> Iterator[str]:
 
 
 def _unwrap(cell: str) -> str:
-    """Exports write `="0012"` so that Excel keeps the leading zeros."""
+    """Strips Excel's text formula from a cell.
+
+    Exports write `="0012"` so that Excel keeps the leading zeros.
+    """
     return cell[2:-1] if cell.startswith('="') and cell.find('"', 2) == len(cell) - 1 else cell

@@ -62,39 +62,46 @@ def convert(raw: object, kind: type[_T], key: str = "") -> _T:
 
 
 def _coerce(raw: object, shape: inspect.Type, key: str) -> object:
+    """Converts a raw TOML value to the declared type, recursively."""
     match shape.type if isinstance(shape, inspect.Metadata) else shape, raw:
         case inspect.UnionType() as union, _:
-            return _union(raw, union, key)
+            return _coerce_union(raw, union, key)
         case inspect.StructType() as struct, dict() as table:
-            return _struct(table, struct, key)
+            return _coerce_struct(table, struct, key)
         case inspect.DictType(value_type=item), dict() as table:
-            return {name: _coerce(each, item, _join(key, name)) for name, each in table.items()}
+            return {
+                name: _coerce(each, item, _join_key_path(key, name)) for name, each in table.items()
+            }
         case inspect.CollectionType(item_type=item), (list() | tuple()) as items:
             return [_coerce(each, item, f"{key}[{index}]") for index, each in enumerate(items)]
         case inspect.CollectionType(item_type=item), str() | dict():  # one item, without brackets
             return [_coerce(raw, item, key)]
     try:
-        return _scalar(raw, shape, key)
+        return _coerce_scalar(raw, shape, key)
     except ValueError as problem:
         raise _error(key, str(problem)) from problem
 
 
-def _struct(table: dict[str, object], shape: inspect.StructType, key: str) -> dict[str, object]:
+def _coerce_struct(
+    table: dict[str, object], shape: inspect.StructType, key: str
+) -> dict[str, object]:
     fields = {field.encode_name: field for field in shape.fields}
     result = dict(table)
     for name, raw in table.items():
         if name in fields:
-            result[name] = _coerce(raw, fields[name].type, _join(key, name))
+            result[name] = _coerce(raw, fields[name].type, _join_key_path(key, name))
         elif shape.forbid_unknown_fields and name != shape.tag_field:
             hint = did_you_mean(name, fields) or f"; valid keys: {', '.join(fields) or 'none'}"
             raise _error(key, f"unknown key {quote(name)}{hint}")
     for name, field in fields.items():
         if field.required and name not in table:
-            raise _error(key, f"missing key {name!r}: expected {_expected(field.type, name)}")
+            raise _error(
+                key, f"missing key {name!r}: expected {_describe_expected_type(field.type, name)}"
+            )
     return result
 
 
-def _union(raw: object, shape: inspect.UnionType, key: str) -> object:
+def _coerce_union(raw: object, shape: inspect.UnionType, key: str) -> object:
     options = [each for each in shape.types if not isinstance(each, inspect.NoneType)]
     if raw is None or (isinstance(raw, str) and inspect.StrType() in options):
         return raw
@@ -103,17 +110,19 @@ def _union(raw: object, shape: inspect.UnionType, key: str) -> object:
     tagged = {str(each.tag): each for each in options if isinstance(each, inspect.StructType)}
     if len(tagged) > 1 and isinstance(raw, dict):
         field = str(next(iter(tagged.values())).tag_field)
-        tag = _coerce(raw.get(field, ""), inspect.LiteralType(tuple(tagged)), _join(key, field))
-        return _struct({**raw, field: tag}, tagged[str(tag)], key)
+        tag = _coerce(
+            raw.get(field, ""), inspect.LiteralType(tuple(tagged)), _join_key_path(key, field)
+        )
+        return _coerce_struct({**raw, field: tag}, tagged[str(tag)], key)
     for option in sorted(options, key=lambda each: isinstance(each, inspect.CollectionType)):
         try:
             return _coerce(raw, option, key)
         except InputError:
             continue
-    raise _error(key, _mismatch(raw, shape, key))
+    raise _error(key, _describe_type_mismatch(raw, shape, key))
 
 
-def _scalar(raw: object, declared: inspect.Type, key: str) -> object:
+def _coerce_scalar(raw: object, declared: inspect.Type, key: str) -> object:
     shape = declared
     if isinstance(shape, inspect.Metadata):
         if isinstance(raw, str) and shape.extra and "parse" in shape.extra:
@@ -124,7 +133,7 @@ def _scalar(raw: object, declared: inspect.Type, key: str) -> object:
     match shape:
         case inspect.IntType() | inspect.FloatType():
             if isinstance(raw, str | int | float) and not isinstance(raw, bool):
-                return _number(raw, shape, key)
+                return _coerce_number(raw, shape, key)
         case inspect.EnumType() | inspect.LiteralType():
             choices = _choices(shape)
             if raw in choices.values():
@@ -142,10 +151,10 @@ def _scalar(raw: object, declared: inspect.Type, key: str) -> object:
                 return raw
         case _:
             return raw
-    raise InputError(_mismatch(raw, declared, key))
+    raise InputError(_describe_type_mismatch(raw, declared, key))
 
 
-def _number(raw: str | float, shape: inspect.IntType | inspect.FloatType, key: str) -> float:
+def _coerce_number(raw: str | float, shape: inspect.IntType | inspect.FloatType, key: str) -> float:
     whole = isinstance(shape, inspect.IntType)
     if isinstance(raw, DottedThousands):
         if whole:
@@ -153,14 +162,14 @@ def _number(raw: str | float, shape: inspect.IntType | inspect.FloatType, key: s
         number = float(raw)
     elif not isinstance(raw, str):
         number = raw
-    elif unit := _unit(key):
+    elif unit := _duration_unit_of_key(key):
         number = values.parse_duration(raw, unit)
     else:
         number = values.parse_integer(raw) if whole else values.parse_number(raw)
     if not abs(number) <= values.INT64_MAX:  # also true for NaN
         raise InputError(f"expected a number of up to 18 digits, not {quote(raw)}")
     if whole and number != int(number):
-        of_unit = f" of {_unit(key)}" if _unit(key) else ""
+        of_unit = f" of {_duration_unit_of_key(key)}" if _duration_unit_of_key(key) else ""
         raise InputError(f"expected a whole number{of_unit}, such as 3, not {quote(raw)}")
     for name, words in _BOUNDS.items():
         bound = getattr(shape, name)
@@ -169,7 +178,7 @@ def _number(raw: str | float, shape: inspect.IntType | inspect.FloatType, key: s
     return int(number) if whole else number
 
 
-def _unit(key: str) -> values.Unit | None:
+def _duration_unit_of_key(key: str) -> values.Unit | None:
     name = re.sub(r"\[\d+\]$", "", key)
     if name.endswith(_RATES):
         return None
@@ -177,6 +186,7 @@ def _unit(key: str) -> values.Unit | None:
 
 
 def _choices(shape: inspect.EnumType | inspect.LiteralType) -> dict[str, object]:
+    """The allowed values of a literal or enum type, by their spelling."""
     if isinstance(shape, inspect.LiteralType):
         return {str(each): each for each in shape.values}
     return {
@@ -184,34 +194,35 @@ def _choices(shape: inspect.EnumType | inspect.LiteralType) -> dict[str, object]
     }
 
 
-def _expected(shape: inspect.Type, key: str) -> str:
+def _describe_expected_type(shape: inspect.Type, key: str) -> str:
     match shape:
         case inspect.Metadata():
             described = (shape.extra_json_schema or {}).get("description")
-            return described or _expected(shape.type, key)
+            return described or _describe_expected_type(shape.type, key)
         case inspect.UnionType():
             options = [each for each in shape.types if not isinstance(each, inspect.NoneType)]
-            return ", or ".join(_expected(each, key) for each in options)
+            return ", or ".join(_describe_expected_type(each, key) for each in options)
         case inspect.CollectionType():
-            return f"a list in which each item is {_expected(shape.item_type, key)}"
+            return f"a list in which each item is {_describe_expected_type(shape.item_type, key)}"
         case inspect.StructType():
             fields = [each for each in shape.fields if each.required] or shape.fields[:3]
             return f"a table with keys such as {', '.join(each.encode_name for each in fields)}"
         case inspect.EnumType() | inspect.LiteralType():
             return f"one of {', '.join(_choices(shape))}"
-        case inspect.IntType() | inspect.FloatType() if _unit(key):
+        case inspect.IntType() | inspect.FloatType() if _duration_unit_of_key(key):
             return 'a duration, such as "30s"'
     return _EXPECTED.get(type(shape), "a value")
 
 
-def _mismatch(raw: object, shape: inspect.Type, key: str) -> str:
+def _describe_type_mismatch(raw: object, shape: inspect.Type, key: str) -> str:
     found = "a table" if isinstance(raw, dict) else "a list" if isinstance(raw, list) else ""
-    return f"expected {_expected(shape, key)}, not {found or quote(raw)}"
+    return f"expected {_describe_expected_type(shape, key)}, not {found or quote(raw)}"
 
 
-def _join(key: str, name: str) -> str:
+def _join_key_path(key: str, name: str) -> str:
     return f"{key}.{name}" if key else name
 
 
 def _error(key: str, reason: str) -> InputError:
+    """An `InputError` that starts with the key, if there is one."""
     return InputError(f"{key}: {reason}" if key else reason)

@@ -52,21 +52,25 @@ class DottedThousands(float):
 def parse(text: str) -> dict[str, Any]:
     """Parse a TOML document. Raises `InputError` with the offending line."""
     normal = _normalise(text)
-    _check_depth(normal)
+    _check_nesting_depth(normal)
     try:
         return tomllib.loads(normal, parse_float=_parse_float)
     except tomllib.TOMLDecodeError as problem:
-        raise InputError(f"is not TOML: {_explain(str(problem), normal)}") from problem
+        raise InputError(f"is not TOML: {_explain_syntax_error(str(problem), normal)}") from problem
     except ValueError as problem:  # Python's limit on the length of an integer
         raise InputError("is not TOML: a number has too many digits") from problem
 
 
 def _parse_float(text: str) -> float:
+    """Parses a TOML float, and marks one such as `1.000` that may mean a thousand."""
     return DottedThousands(text) if re.fullmatch(r"[+-]?[1-9]\d{0,2}\.000", text) else float(text)
 
 
 def _normalise(text: str) -> str:
+    """Replaces typographic quotes and full-width syntax with their ASCII forms."""
+
     def replace(token: re.Match[str]) -> str:
+        """The normalised text of one token."""
         kind = token.lastgroup or ""
         if mark := _QUOTES.get(kind):
             return mark + token[f"{kind}_text"] + (mark if token[f"{kind}_end"] else "")
@@ -82,7 +86,7 @@ def _syntax(text: str) -> str:
     return _TOKEN.sub(lambda token: token["syntax"] or "\n" * token[0].count("\n"), text)
 
 
-def _check_depth(text: str) -> None:
+def _check_nesting_depth(text: str) -> None:
     line, brackets, dots = 1, 0, 0
     for mark in re.findall(r"[][{}.,=\n]", _syntax(text)):
         line += mark == "\n"
@@ -92,7 +96,7 @@ def _check_depth(text: str) -> None:
             raise InputError(f"line {line}: nested deeper than the limit of {MAX_DEPTH} levels")
 
 
-def _explain(message: str, text: str) -> str:
+def _explain_syntax_error(message: str, text: str) -> str:
     reason, _, position = message.rpartition(" (at ")
     found = re.match(r"line (\d+)", position)
     number = int(found[1]) if found else text.rstrip().count("\n") + 1
@@ -101,11 +105,11 @@ def _explain(message: str, text: str) -> str:
     if syntax.count("{") > syntax.count("}") and syntax.rstrip().endswith((",", "{")):
         hint = "an inline table must be on one line, from { to }"
     else:
-        hint = _hint(reason, line[:200])
+        hint = _syntax_error_hint(reason, line[:200])
     return f"line {number}: {reason[:200]} in {quote(line)}; {hint}"
 
 
-def _hint(reason: str, line: str) -> str:
+def _syntax_error_hint(reason: str, line: str) -> str:
     if reason.startswith(("Cannot", "Duplicate")):
         return "define each key and table only once"
     for pattern, hint in _HINTS:

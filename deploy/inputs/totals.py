@@ -24,20 +24,24 @@ def find_labels(cells: Sequence[str]) -> list[int]:
     """The positions of the cells that could label a total: `Total`, `【合　計】` or `T1 小計`."""
     if not _ANY.search(unicodedata.normalize("NFKC", "\n".join(cells))):
         return []
-    return [at for at, e in enumerate(cells) if is_certain(e) or _POSSIBLE.fullmatch(_word(e))]
+    return [
+        at
+        for at, e in enumerate(cells)
+        if is_certain(e) or _POSSIBLE.fullmatch(_normalise_label(e))
+    ]
 
 
 def is_certain(label: str) -> bool:
     """Whether the label is no plausible name, as `Total` and `山田会計` are."""
-    return bool(_CERTAIN.fullmatch(_word(label)))
+    return bool(_CERTAIN.fullmatch(_normalise_label(label)))
 
 
 def is_sum(label: str) -> bool:
     """Whether the label is a usual one for a sum, although it may also be a name."""
-    return is_certain(label) or bool(re.fullmatch(r"(.* )?totals?|sum", _word(label)))
+    return is_certain(label) or bool(re.fullmatch(r"(.* )?totals?|sum", _normalise_label(label)))
 
 
-def _word(cell: str) -> str:
+def _normalise_label(cell: str) -> str:
     if len(cell) > _MAX_CHARS:
         return ""
     return _DECORATION.sub("", _COUNT.sub("", unicodedata.normalize("NFKC", cell).casefold()))

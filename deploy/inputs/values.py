@@ -153,7 +153,7 @@ def parse_service(text: str) -> Service:
 
 def parse_number(text: str) -> float:
     """Parse a finite number: `2.5`, `1,000` or `1e3`."""
-    return float(_number(text, "a number, such as 2.5 or 1,000"))
+    return float(_parse_decimal(text, "a number, such as 2.5 or 1,000"))
 
 
 def parse_integer(text: str) -> int:
@@ -161,7 +161,7 @@ def parse_integer(text: str) -> int:
     expected = "a whole number, such as 3 or 1,000"
     if "." in clean(text):  # 1.000 means a thousand in some countries
         raise _invalid(expected, text)
-    number = _number(text, expected)
+    number = _parse_decimal(text, expected)
     if number != int(number):
         raise _invalid(expected, text)
     return int(number)
@@ -184,7 +184,9 @@ def parse_duration(text: str, unit: Unit = "s") -> float:
         total_ms = sum(_decimal(count) * _MS_PER_UNIT[name] for count, name in spans)
         return float((-total_ms if found[1] == "-" else total_ms) / _MS_PER_UNIT[unit])
     bare = {"ms": "milliseconds", "s": "seconds", "min": "minutes"}[unit]
-    return float(_number(text, f"a duration, such as 300ms, 30s, 1h30m or a number of {bare}"))
+    return float(
+        _parse_decimal(text, f"a duration, such as 300ms, 30s, 1h30m or a number of {bare}")
+    )
 
 
 def parse_date(text: str, order: DateOrder | None = None) -> date:
@@ -245,7 +247,9 @@ def parse_clock(text: str, *, dated: bool = False, offset: bool = False) -> Cloc
             seconds = (found["seconds"] or found["seconds_ja"] or "").replace(",", ".")
             elapsed = timedelta(hours=hours, minutes=minutes, seconds=float(seconds or 0))
             return Clock(
-                elapsed, _zone(found["zone"]), 0 if "." in seconds else 1 if seconds else 60
+                elapsed,
+                _parse_time_zone(found["zone"]),
+                0 if "." in seconds else 1 if seconds else 60,
             )
     raise _invalid("a time of day, such as 03:30", text)
 
@@ -322,14 +326,14 @@ def _date_readings(found: re.Match[str]) -> dict[DateOrder, date]:
     return readings if year in _YEARS else {}
 
 
-def _zone(name: str | None) -> timezone:
+def _parse_time_zone(name: str | None) -> timezone:
     if name in (None, "jst"):
         return JST
     offset = "+00" if name in ("z", "utc") else name
     return timezone(time.fromisoformat(f"00:00{offset}").utcoffset() or timedelta())
 
 
-def _number(text: str, expected: str) -> Decimal:
+def _parse_decimal(text: str, expected: str) -> Decimal:
     found = _match(_NUMBER, text)
     if found is None:
         raise _invalid_number(expected, text)
@@ -337,22 +341,27 @@ def _number(text: str, expected: str) -> Decimal:
 
 
 def _decimal(digits: str) -> Decimal:
+    """Converts digits, which may have thousands commas, to a `Decimal`."""
     return Decimal(digits.replace(",", ""))
 
 
 def _match(pattern: str, text: str) -> re.Match[str] | None:
+    """Matches the whole of the normalised, lower-case text; None if it is too long."""
     text = clean(text).lower()
     return re.fullmatch(pattern, text, re.ASCII) if len(text) <= _LONGEST else None
 
 
 def _fold(name: str) -> str:
+    """Normalises a name for comparison, ignoring case and separators."""
     return re.sub(r"[-_ ]", "", clean(name)).casefold()
 
 
 def _invalid_number(expected: str, text: str) -> InputError:
+    """The error for an invalid number, with a hint for common mistakes."""
     hint = next((hint for pattern, hint in _NUMBER_HINTS if _match(pattern, text)), "")
     return InputError(f"{_invalid(expected, text)}{hint}")
 
 
 def _invalid(expected: str, text: str) -> InputError:
+    """The error "expected X, not Y"."""
     return InputError(f"expected {expected}, not {quote(text)}")

@@ -73,7 +73,7 @@ class Sheet:
 
     def records(self, start: int) -> Iterator[Record]:
         """The rows from `start` on, including hidden ones, with merged cells filled downwards."""
-        with _open(self._path) as workbook:
+        with _open_workbook(self._path) as workbook:
             worksheet = workbook[self.name]
             if self._layout is None:
                 with worksheet._get_source() as xml:  # openpyxl has no public access to it
@@ -85,7 +85,7 @@ class Sheet:
 
 def read_sheets(path: Path, name: str = "") -> list[Sheet]:
     """The visible worksheets, or the one with this `name`. Raises `InputError` or `OSError`."""
-    with _open(path) as workbook:
+    with _open_workbook(path) as workbook:
         every = workbook.worksheets
         if len(every) > MAX_SHEETS:
             raise InputError(f"has more than {MAX_SHEETS} sheets")
@@ -97,7 +97,7 @@ def read_sheets(path: Path, name: str = "") -> list[Sheet]:
 
 
 @contextmanager
-def _open(path: Path) -> Iterator[Any]:
+def _open_workbook(path: Path) -> Iterator[Any]:
     with path.open("rb") as file:
         try:
             _check_size(file)
@@ -114,7 +114,10 @@ def _open(path: Path) -> Iterator[Any]:
 
 
 def _check_size(file: IO[bytes]) -> None:
-    """`zipfile` never returns more than the size that a part declares."""
+    """Rejects a workbook whose parts decompress to more than the limit.
+
+    `zipfile` never returns more than the size that a part declares.
+    """
     with zipfile.ZipFile(file) as archive:
         parts = archive.infolist()
     advice = "bytes when decompressed; save the sheet as CSV, which has no size limit"
@@ -161,6 +164,7 @@ class _Layout:
             yield Record(line, cells, "a hidden row is read like any other" if is_hidden else "")
 
     def _start(self, tag: str, attributes: dict[str, str]) -> None:
+        """Handles an opening XML tag of the worksheet."""
         match tag.rpartition("/main ")[2]:
             case "row":
                 self._row, self._column = int(float(attributes.get("r", self._row + 1))), 0
@@ -180,9 +184,11 @@ class _Layout:
                     self._merged[first].append((column - 1, last))
 
     def _text(self, _: str) -> None:
+        """Handles XML text, which shows that a formula has a saved result."""
         self._awaits_result &= not self._in_value
 
     def _end(self, tag: str) -> None:
+        """Handles a closing XML tag, and notes a formula without a saved result."""
         self._in_value = False
         if self._awaits_result and tag.endswith(" c"):
             column = coordinate_to_tuple(self._cell["r"])[1] if "r" in self._cell else self._column
@@ -194,6 +200,7 @@ class _Layout:
 
 
 def _records(worksheet: Any) -> Iterator[Record]:
+    """Yields a worksheet's rows as text records, up to the row limit."""
     worksheet.reset_dimensions()  # some programs declare too few rows
     for line, row in enumerate(worksheet.iter_rows(), 1):
         if line > MAX_ROWS:
@@ -220,6 +227,7 @@ def _text(cell: Any) -> str:
 
 
 def _number_text(value: float, form: str) -> str:
+    """Formats a numeric cell as text, keeping the zero padding of its format."""
     if abs(value) >= 10**_EXACT_DIGITS:  # the id parsers refuse this spelling as rounded
         return f"{value:.5E}"
     text = f"{Decimal(f'{value:.{_EXACT_DIGITS}g}'):f}"
@@ -234,6 +242,7 @@ def _number_text(value: float, form: str) -> str:
 
 
 def _time_text(value: date | time | timedelta, form: str) -> str:
+    """Formats a date, time or duration cell as text."""
     day = ""
     if isinstance(value, time):
         value = datetime.combine(date.min, value) - datetime.min

@@ -47,10 +47,12 @@ class Container(Program):
         self._container: Any = None
 
     def start(self, command: Sequence[str], folder: Path, environment: Mapping[str, str]) -> None:
+        """Starts the container, and reapplies the current network faults to it."""
         super().start(command, folder, environment)
         self._cluster.restore_faults(self.name)
 
     def _run(self, command: Sequence[str], folder: Path, environment: Mapping[str, str]) -> int:
+        """Runs `command` in a new container, and returns its pid."""
         cluster, client, name = self._cluster, self._cluster.client, self._cluster.network
         endpoint = EndpointConfig(client.api._version, ipv4_address=cluster.addresses[self.name])
         self.log.touch()  # Docker would create a missing mount source as a directory
@@ -110,6 +112,7 @@ class DockerCluster(ProcessCluster):
         )
 
     def take_away(self) -> None:
+        """Removes the network faults, the containers and their network."""
         self.set_network(())
         remove(self.client, self.root)
         self.client.close()
@@ -120,12 +123,12 @@ class DockerCluster(ProcessCluster):
             if each.needs not in self.abilities:
                 self._lacks(each.needs)
         before, self._impairments = self._impairments, tuple(wrong)
-        for name in {name for each in (*wrong, *before) for name in self._members(each)}:
+        for name in {name for each in (*wrong, *before) for name in self._receiving_hosts(each)}:
             self._apply_drop_rules(name)
 
     def restore_faults(self, name: str) -> None:
         """Apply the current network faults to a new container. Only that needs root."""
-        if any(self._drops(name, self._impairments)):
+        if any(self._drop_rules_of(name, self._impairments)):
             self._apply_drop_rules(name)
 
     def _apply_drop_rules(self, name: str) -> None:
@@ -135,7 +138,7 @@ class DockerCluster(ProcessCluster):
             return
         done = subprocess.run(
             [*where, *nft.command(nft.find()), "-f", "-"],
-            input=ruleset(self._drops(name, self._impairments)),
+            input=ruleset(self._drop_rules_of(name, self._impairments)),
             capture_output=True,
             text=True,
             check=False,
@@ -144,11 +147,14 @@ class DockerCluster(ProcessCluster):
             raise ClusterError(f"the network of {name} cannot be changed: {done.stderr}")
 
     def impairment_hit(self, impairment: Impairment) -> bool:
+        """Whether the impairment's rules have dropped a packet in any container."""
         return any(
             has_dropped(
-                where, self._drops(name, self._impairments), [*self._drops(name, [impairment])]
+                where,
+                self._drop_rules_of(name, self._impairments),
+                [*self._drop_rules_of(name, [impairment])],
             )
-            for name in self._members(impairment)
+            for name in self._receiving_hosts(impairment)
             if (where := self._enter(name)) is not None
         )
 
@@ -159,17 +165,18 @@ class DockerCluster(ProcessCluster):
         pid = self.pid(host)
         return None if pid is None else ["nsenter", f"--net=/proc/{pid}/ns/net", "--"]
 
-    def _drops(self, host: str, impairments: Collection[Impairment]) -> Iterator[str]:
+    def _drop_rules_of(self, host: str, impairments: Collection[Impairment]) -> Iterator[str]:
         for each in impairments:
-            if isinstance(each, Cut | Loss) and host in self._members(each):
+            if isinstance(each, Cut | Loss) and host in self._receiving_hosts(each):
                 sources = ", ".join(self.addresses[name] for name in self._hosts(each.src))
                 share = match_fraction(each.share) + " " if isinstance(each, Loss) else ""
                 yield f"ip saddr {{ {sources} }} {share}drop"
 
-    def _members(self, wrong: Impairment) -> tuple[str, ...]:
+    def _receiving_hosts(self, wrong: Impairment) -> tuple[str, ...]:
         return self._hosts(wrong.dst) if isinstance(wrong, Cut | Loss) else ()
 
     def _hosts(self, name: str) -> tuple[str, ...]:
+        """The hosts that a process name or a selector such as "site:a" means."""
         if name.startswith(SITE):
             return self.topology.at(name.removeprefix(SITE))
         if name not in self.addresses:
@@ -177,13 +184,16 @@ class DockerCluster(ProcessCluster):
         return (name,)
 
     def _program_of(self, name: str) -> Program:
+        """Creates the handle of the named process, which runs in a container."""
         return Container(name, self.root, self)
 
     @cached_property
     def _etcd_binary(self) -> Path:
+        """The path of etcd inside the image."""
         return ETCD
 
     def _addresses(self, running: Collection[str]) -> Iterator[tuple[str, str]]:
+        """Yields no address to check: containers use no ports of this machine."""
         yield from ()  # ports cannot conflict on a dedicated network
 
     def _make_network(self, root: Path) -> str:

@@ -54,7 +54,7 @@ find: Final = Tool(
 
 
 def admin_tool(name: str) -> Tool:
-    """`etcdctl` or `etcdutl`."""
+    """The locator of `etcdctl` or `etcdutl`."""
     return Tool(
         packages=("etcd-client" if name == "etcdctl" else "etcd-server",),
         inside=f"usr/bin/{name}",
@@ -78,6 +78,7 @@ def command(
     listen = listen_host(member)
 
     def urls(addresses: tuple[str, ...]) -> str:
+        """Joins addresses into a comma-separated list of URLs."""
         return ",".join(f"{scheme}://{each}" for each in addresses)
 
     options = {
@@ -137,6 +138,6 @@ def awaits_join(topology: Topology, member: EtcdMember) -> bool:
 
 if __name__ == "__main__":
     try:
-        print(find(say=lambda line: print(f"kessai: {line}", file=sys.stderr, flush=True)))
+        print(find(report=lambda line: print(f"kessai: {line}", file=sys.stderr, flush=True)))
     except ToolMissing as refusal:
         sys.exit(f"kessai: {refusal}")

@@ -34,7 +34,7 @@ _STORED_URLS: Final = {
 _TIMEOUT_S: Final = 60.0
 
 
-def move_legacy_folder(root: Path, say: Callable[[str], None]) -> None:
+def move_legacy_folder(root: Path, report: Callable[[str], None]) -> None:
     """Moves `.kessai/NAME`, where the first release kept a cluster, to `root`.
 
     Raises `ClusterError` if that cluster is still running or cannot be moved.
@@ -43,7 +43,7 @@ def move_legacy_folder(root: Path, say: Callable[[str], None]) -> None:
     if not (legacy / "data").is_dir():
         return
     if (root / "data").exists():
-        say(f"warning: ignoring the older ledger in {legacy}; to use it, move {root} away")
+        report(f"warning: ignoring the older ledger in {legacy}; to use it, move {root} away")
         return
     if pids := [str(pid) for program in recorded(legacy) if (pid := program.pid())]:
         raise ClusterError(
@@ -60,7 +60,7 @@ def move_legacy_folder(root: Path, say: Callable[[str], None]) -> None:
             legacy.rmdir()
     except OSError as problem:
         raise ClusterError(f"cannot move {legacy} to {root}: {problem.strerror}") from problem
-    say(f"moved the cluster's data from {legacy} to {root}")
+    report(f"moved the cluster's data from {legacy} to {root}")
 
 
 def registered_scheme(data: Path, member: EtcdMember) -> str | None:
@@ -96,7 +96,7 @@ class EtcdPeerMigration:
         self._old, self._new = ("http", "https") if topology.secured else ("https", "http")
         self._programs = {each.name: Program(each.name, folder.root) for each in topology.etcd}
 
-    def run(self, say: Callable[[str], None]) -> None:
+    def run(self, report: Callable[[str], None]) -> None:
         """Migrates if necessary, and leaves etcd stopped. Call it under the cluster's lock.
 
         A migration that fails is rolled back; one that is killed, by the next call. Raises
@@ -112,7 +112,7 @@ class EtcdPeerMigration:
                 if registered_scheme(self._folder.data(each.name), each) == self._old
             ]
             if members:
-                say(f"migrating etcd's peer URLs from {self._old} to {self._new}")
+                report(f"migrating etcd's peer URLs from {self._old} to {self._new}")
                 try:
                     self._migrate(members)
                 finally:
@@ -121,13 +121,14 @@ class EtcdPeerMigration:
             raise ClusterError(f"cannot migrate etcd's data: {problem}") from problem
 
     def _migrate(self, members: Sequence[EtcdMember]) -> None:
+        """Backs up the members' data, then changes the scheme of their peer URLs."""
         scratch = self._backup.with_suffix(".tmp")
         for member in members:
             shutil.copytree(self._folder.data(member.name), scratch / member.name)
         for path in scratch.rglob("*"):
-            _sync(path)
+            _fsync_path(path)
         scratch.rename(self._backup)
-        _sync(self._backup.parent)
+        _fsync_path(self._backup.parent)
         with self._running(members, self._old):
             for member in members:
                 self._wait(member, "accept the new URLs", partial(self._update_urls, member))
@@ -135,7 +136,7 @@ class EtcdPeerMigration:
             pass  # the migrated members form a quorum
         self._backup.rename(scratch)
         # A backup that reappeared after a power loss would roll epochs back.
-        _sync(self._backup.parent)
+        _fsync_path(self._backup.parent)
 
     def _roll_back(self) -> None:
         """Restores the backup if there is one, and removes temporary files."""
@@ -151,16 +152,16 @@ class EtcdPeerMigration:
 
     def _update_urls(self, member: EtcdMember) -> bool:
         """Updates the outdated URLs that `member` lists; True if there were none."""
-        listed = self._call(member, "list").get("members", [])
+        listed = self._call_member_api(member, "list").get("members", [])
         done = bool(listed)
         for each in listed:
             urls = [url.replace(f"{self._old}://", f"{self._new}://") for url in each["peerURLs"]]
             if urls != each["peerURLs"]:
-                self._call(member, "update", ID=each["ID"], peerURLs=urls)
+                self._call_member_api(member, "update", ID=each["ID"], peerURLs=urls)
                 done = False
         return done
 
-    def _call(self, member: EtcdMember, method: str, **body: object) -> dict[str, Any]:
+    def _call_member_api(self, member: EtcdMember, method: str, **body: object) -> dict[str, Any]:
         tls, path = self._topology.credentials(), f"/v3/cluster/member/{method}"
         return etcd_health.request(member.client, tls, 5.0, "POST", path, json.dumps(body))
 
@@ -181,6 +182,7 @@ class EtcdPeerMigration:
             program.kill()
 
     def _command(self, member: EtcdMember, scheme: str) -> list[str]:
+        """A member's command line, with peer URLs of this scheme."""
         data = self._folder.data(member.name)
         command = [
             word.replace(f"{self._new}://", f"{scheme}://")
@@ -213,7 +215,7 @@ class EtcdPeerMigration:
         )
 
 
-def _sync(path: Path) -> None:
+def _fsync_path(path: Path) -> None:
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)

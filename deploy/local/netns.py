@@ -34,13 +34,17 @@ class NetnsCluster(ProcessCluster):
         return super().__enter__()
 
     def take_away(self) -> None:
+        """Deletes the cluster's network namespaces."""
         self._network.__exit__()
 
     def command_on(self, host: str, command: Sequence[str]) -> list[str]:
+        """Wraps `command` so that it runs in the host's network namespace."""
         return network.command_on(host, command)
 
     def set_network(self, wrong: Collection[Impairment]) -> None:
+        """Replaces the active network faults."""
         self._network.set(wrong)
 
     def impairment_hit(self, impairment: Impairment) -> bool:
+        """Whether the kernel shows that the impairment has had an effect."""
         return self._network.hit(impairment)

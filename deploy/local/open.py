@@ -63,7 +63,7 @@ def choose(who: str, needs: Collection[Ability], kind: Kind | None = None) -> Ki
 def enter(
     kind: Kind,
     needs: Collection[Ability],
-    say: Callable[[str], None],
+    report: Callable[[str], None],
     topologies: Iterable[Topology] = (),
 ) -> None:
     """Prepares the backend's environment for clusters of `topologies`. Raises `ClusterError`.
@@ -73,16 +73,16 @@ def enter(
     os.environ.pop("KESSAI_TLS", None)  # exported for another cluster; ours has its own CA
     if any(each.postgres for each in topologies):
         _patroni_backend(kind)
-        programs.find(say)
-        patroni.find(say)
+        programs.find(report)
+        patroni.find(report)
     if kind is Kind.DOCKER and NETWORK & set(needs):
         if os.geteuid() != 0:
             raise ClusterError("network faults in containers need root: use sudo, or `--on netns`")
-        nft.find(say=say)
+        nft.find(report=report)
     if kind is Kind.DOCKER and IMAGE not in os.environ:
-        with engine.running(say) as found:
+        with engine.running(report) as found:
             engine.check_local(found.client)
-            built = image.build(found.client, say)
+            built = image.build(found.client, report)
             if not found.inside:
                 os.environ[IMAGE] = built
                 return
@@ -91,10 +91,10 @@ def enter(
         sys.exit(status)
     if kind is Kind.NETNS and not namespaces.inside():
         # The namespace has no outside network, so download tools first.
-        etcd.find(say=say)
-        nft.find(say=say)
+        etcd.find(report=report)
+        nft.find(report=report)
         if Ability.CLOCK in needs:
-            faketime.find(say=say)
+            faketime.find(report=report)
         namespaces.enter()
     if kind is Kind.NETNS and NETWORK & set(needs):
         network.check_dropping()
@@ -126,6 +126,7 @@ def opened(kind: Kind, topology: Topology, root: Path, **options: Any) -> Iterat
 
 
 def _patroni_backend(kind: Kind) -> type[ProcessCluster]:
+    """The class that runs Patroni on this backend. Raises `NotAble` if there is none."""
     if kind not in PATRONI_KINDS:
         raise NotAble(f"a local Patroni cluster runs on {' or '.join(PATRONI_KINDS)}, not {kind}")
     return PATRONI_KINDS[kind]

@@ -53,6 +53,7 @@ def check_local(topology: Topology) -> None:
 
 
 def _bind_error(host: str, port: int) -> OSError | None:
+    """The error from binding this address; None if it can be bound."""
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -69,6 +70,7 @@ def without_hosts(topology: Topology) -> Topology:
     replace, numbers = msgspec.structs.replace, itertools.count(1)
 
     def moved(server: _Server, **first_ports: int) -> _Server:
+        """A copy of `server` with unique loopback addresses."""
         number = next(numbers)
         addresses = {key: f"127.0.0.1:{port + number}" for key, port in first_ports.items()}
         return replace(server, paths=(), listen="", **addresses)

@@ -92,7 +92,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
         initialise: Callable[[Topology], object] | None = None,
         command: Callable[[Path], Sequence[str]] = node_command,
         watcher: Callable[[Path], Sequence[str]] = coordinator_command,
-        say: Callable[[str], None] = lambda line: None,
+        report: Callable[[str], None] = lambda line: None,
     ) -> None:
         costly = {Ability.DISK_FAULTS, Ability.CLOCK}
         if costly <= set(needs):  # a slow disk sleeps, and Debian 12's libfaketime breaks that
@@ -105,7 +105,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
         self._owned = owned
         self._initialise = initialise or (lambda _: self._initialise_ledger())
         self._command, self._coordinator_command = command, watcher
-        self._say = say
+        self._report = report
         self._programs: dict[str, Program] = {}
         self._flips: dict[str, BitFlip] = {}
         self._set_topology(with_certificates(topology, root))
@@ -144,7 +144,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
             if self._etcd:
                 _ = self._etcd_binary  # download tools before starting any process
             if Ability.CLOCK in self.abilities:
-                _ = self._faketime
+                _ = self._faketime_library
             check_free(self._addresses(before))
             if self._owned and self._watchdog is None:
                 self._watchdog = ClusterWatchdog(self.root)
@@ -184,6 +184,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
             self._folder.clear()
 
     def become(self, topology: Topology) -> None:
+        """Changes the topology, and kills the processes that it no longer contains."""
         running, before = self.running(), self._programs
         self._set_topology(topology)
         for name in running:
@@ -213,6 +214,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
         refuse_lost_ledger(self)
 
     def _prepare(self, *, in_use: bool) -> None:
+        """Writes the topology and each process's settings."""
         faulty_disks = Ability.DISK_FAULTS in self.abilities
         self._folder.prepare(self.topology, in_use=in_use, faulty_disks=faulty_disks)
 
@@ -237,6 +239,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
     # Status -------------------------------------------------------------------------------------
 
     def running(self) -> tuple[str, ...]:
+        """The names of running processes, including suspended ones."""
         return tuple(name for name, program in self._programs.items() if program.running())
 
     def pid(self, name: str) -> int | None:
@@ -263,13 +266,15 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
             self._programs[name].kill()
 
     def pause(self, names: Iterable[str]) -> None:
+        """Suspends the processes with SIGSTOP."""
         self._signal(names, signal.SIGSTOP)
 
     def resume(self, names: Iterable[str]) -> None:
+        """Resumes the processes with SIGCONT."""
         self._signal(names, signal.SIGCONT)
 
     def replace_disk(self, node: str) -> None:
-        """The archive stays in the node's data directory."""
+        """Archives a stopped node's data within its data directory."""
         if self._program(node).running():
             raise ClusterError(f"{node} is running: its disk cannot be replaced; stop it first")
         if node in self._etcd:
@@ -291,6 +296,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
             self._folder.write(file, msgspec.json.encode(fault))
 
     def corrupt_disk(self, node: str, rng: random.Random) -> str:
+        """Flips one random bit in a node's database, and says which."""
         if Ability.CORRUPT not in self.abilities:
             self._lacks(Ability.CORRUPT)
         flip = self._flips[node] = flip_random_bit(self._folder.data(self._node(node)), rng)
@@ -313,6 +319,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
         return observe.disk_fault_hit(self._folder.disk_fault(node), self.read_log(node))
 
     def corruption(self, node: str) -> Corruption | None:
+        """The state of the bit that `corrupt_disk` flipped last on this node."""
         return self._flips[node].state() if node in self._flips else None
 
     def clock_is_offset(self, node: str, offset_s: int) -> bool:
@@ -322,24 +329,28 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
 
     @cached_property
     def _etcd_binary(self) -> Path:
-        return etcd.find(say=self._say)
+        return etcd.find(report=self._report)
 
     @cached_property
-    def _faketime(self) -> Path:
-        return faketime.find(say=self._say)
+    def _faketime_library(self) -> Path:
+        return faketime.find(report=self._report)
 
     def _program_of(self, name: str) -> Program:
+        """Creates the handle of the named process."""
         return Program(name, self.root)
 
     def _program(self, name: str) -> Program:
+        """The handle of the named process. Raises `ClusterError` if it is unknown."""
         return self._programs[self._resolve([name])[0]]
 
     def _node(self, name: str) -> str:
+        """Returns `name`. Raises `ClusterError` unless it is a node's."""
         if name not in self._nodes:
             raise ClusterError(f"{name!r} is not a node; expected one of {', '.join(self._nodes)}")
         return name
 
     def _signal(self, names: Iterable[str], number: signal.Signals) -> None:
+        """Signals the processes. Raises `ClusterError` if none is running."""
         chosen = self._resolve(names)
         hit = [name for name in chosen if self._programs[name].signal(number)]
         if not hit:
@@ -365,7 +376,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
                 clock = self._folder.clock(name)
                 if not clock.exists():
                     self.set_clock(name, 0)
-                command = [*faketime.under(self._faketime, clock), *command]
+                command = [*faketime.under(self._faketime_library, clock), *command]
         program, environment = self._programs[name], self._environment()
         if not self._owned:  # an owned cluster is short-lived, and its logs may become evidence
             environment[log_rotation.LOG_FILE] = str(program.log)
@@ -377,13 +388,14 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
         """Launches those of `names` that are not running."""
         missing = [name for name in names if not self._programs[name].running()]
         if missing:
-            self._say(f"starting {what}: {', '.join(missing)}")
+            self._report(f"starting {what}: {', '.join(missing)}")
         for name in missing:
             self._launch(name, bootstrap=bootstrap)
 
     def _start_all(self, startup: EtcdStartup, wait_s: float) -> None:
+        """Starts etcd, the storage, the nodes and the coordinators, in order."""
         if self._etcd:
-            EtcdPeerMigration(self._etcd_binary, self.topology, self._folder).run(self._say)
+            EtcdPeerMigration(self._etcd_binary, self.topology, self._folder).run(self._report)
         startup.start_quorum(
             lambda names: self._launch_all("etcd", names, bootstrap=startup.is_new)
         )
@@ -400,9 +412,10 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
         """Hook: prepares whatever holds the ledger outside the nodes."""
 
     def _await_serving(self, wait_s: float) -> None:
+        """Initialises the cluster if necessary, and waits for a leader."""
         self._initialise(self.topology)
         if leader_of(self.statuses()) is None:
-            self._say("waiting for a leader")
+            self._report("waiting for a leader")
             try:
                 self._await("a leader", (), wait_s, lambda: leader_of(self.statuses()) is not None)
             except ProgramFailed:
@@ -410,9 +423,11 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
                 raise
 
     def _environment(self) -> dict[str, str]:
+        """The environment of the cluster's processes."""
         return child_environment()
 
     def _await_nodes(self, names: Sequence[str], wait_s: float) -> None:
+        """Waits until the named nodes respond."""
         endpoints = {name: self.topology.control_endpoints[name] for name in names}
         what = ", ".join(f"{name} to respond at {at}" for name, at in endpoints.items())
         self._await(what, names, wait_s, lambda: all(self._poll_statuses(0.5, names).values()))
@@ -440,7 +455,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
         deadline = time.monotonic() + grace_s
         for program in programs:
             if not program.wait(max(0.0, deadline - time.monotonic())):
-                self._say(f"{program.name} did not stop within {grace_s:.0f} s; killing it")
+                self._report(f"{program.name} did not stop within {grace_s:.0f} s; killing it")
                 program.kill()
             program.forget()
 

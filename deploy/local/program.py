@@ -104,12 +104,12 @@ class Program:
         """The pid, or None if the process is not running."""
         if self._child is not None:
             self._child.poll()
-        record = self._read()
+        record = self._read_pid_file()
         return record.pid if record is not None and _is_alive(record) else None
 
     def signal(self, number: signal.Signals) -> bool:
         """Sends a signal. Returns False if the process was not running."""
-        record = self._read()
+        record = self._read_pid_file()
         if record is None:
             return False
         try:
@@ -164,7 +164,7 @@ class Program:
             return "  (no log)"
         return "\n".join(f"  {line}" for line in tail) or "  (an empty log)"
 
-    def _read(self) -> ProcessRecord | None:
+    def _read_pid_file(self) -> ProcessRecord | None:
         try:
             return msgspec.json.decode(self._record.read_bytes(), type=ProcessRecord)
         except (FileNotFoundError, msgspec.MsgspecError):
@@ -219,6 +219,7 @@ def _boot_id() -> str:
 
 
 def _is_alive(record: ProcessRecord) -> bool:
+    """Whether the process in a pid file still runs, and its pid was not reused."""
     return record.boot == _boot_id() and _started(record.pid) == record.started
 
 

@@ -52,6 +52,7 @@ def parse_terminal_id(text: str) -> str:
 
 
 def _parse_id(text: str, max_chars: int) -> str:
+    """Parse a merchant or terminal id: letters, digits and hyphens."""
     name = clean(text)
     if len(name) <= max_chars and re.fullmatch(r"[A-Za-z0-9-]+", name):
         if not name.strip("-"):
@@ -120,6 +121,7 @@ def parse_contracts(text: str) -> tuple[Contract, ...]:
 
 
 def _parse_contract(text: str) -> Contract:
+    """Parse one contract name, or one of its aliases."""
     name = unicodedata.normalize("NFKC", text)
     with suppress(InputError):
         return _CONTRACT_ALIASES.get(name.upper()) or Contract(parse_service(name))

@@ -78,10 +78,11 @@ def _compare(
     new: Mapping[str, T],
     describe: Callable[[T], dict[str, str]],
 ) -> Iterator[Change]:
-    for name in sorted(_changed(old, new)):
+    """Yield the additions, removals and changes between two tables of the registry."""
+    for name in sorted(_changed_keys(old, new)):
         if name in old and name in new:
             before, after = describe(old[name]), describe(new[name])
-            keys = _changed(before, after)
+            keys = _changed_keys(before, after)
             details = [f"{k} {before[k] or 'none'} -> {after[k] or 'none'}" for k in sorted(keys)]
             yield Change("change", kind, name, "; ".join(details))
         else:
@@ -90,7 +91,7 @@ def _compare(
             yield Change("add" if name in new else "remove", kind, name, detail)
 
 
-def _changed(old: Mapping[str, T], new: Mapping[str, T]) -> list[str]:
+def _changed_keys(old: Mapping[str, T], new: Mapping[str, T]) -> list[str]:
     return [name for name in old.keys() | new.keys() if old.get(name) != new.get(name)]
 
 
@@ -136,10 +137,11 @@ def split(old: Registry, new: Registry, base: int, message_bytes: int = _PART_BY
 def _changed_shards(
     old: Mapping[str, T], new: Mapping[str, T], shard_of: Callable[[str], int]
 ) -> dict[int, dict[str, T]]:
+    """The new content of each registry shard that has a changed entry."""
     contents: dict[int, dict[str, T]] = defaultdict(dict)
     for name, value in new.items():
         contents[shard_of(name)][name] = value
-    return {shard: contents[shard] for shard in sorted(set(map(shard_of, _changed(old, new))))}
+    return {shard: contents[shard] for shard in sorted(set(map(shard_of, _changed_keys(old, new))))}
 
 
 def upload(

@@ -151,6 +151,7 @@ def _similar_ids(ids: Iterable[str], kind: str) -> Iterator[tuple[str, str]]:
 
 
 def _likely_mistakes(drafts: Mapping[str, _Draft], *, is_table: bool) -> Iterator[str]:
+    """Yield a warning for each value that is valid but probably wrong."""
     for draft in drafts.values():
         name = draft.values.get("name", "")
         if "\ufffd" in name and not is_table:  # a table checks all its cells
@@ -164,10 +165,12 @@ def _likely_mistakes(drafts: Mapping[str, _Draft], *, is_table: bool) -> Iterato
 
 
 def _first_few(items: Sequence[str]) -> str:
+    """Join the first five items, and count the rest."""
     return ", ".join(items[:5]) + (f" and {len(items) - 5:,} more" if len(items) > 5 else "")
 
 
 def _merge(draft: _Draft, where: str, cells: Mapping[str, str]) -> None:
+    """Merge a row into its merchant's draft, and reject conflicting values."""
     for column, parse in _SINGLE_VALUED.items():
         if text := cells.get(column):
             with files.naming(column):
@@ -193,7 +196,7 @@ def _is_same(first: object, second: object) -> bool:
 
 
 def _add_terminals(terminals: dict[str, str], merchant: str, text: str) -> set[str]:
-    """Returns the doubts about `text`."""
+    """Add the terminals in `text` to a merchant, and return any warnings."""
     doubts: set[str] = set()
     with files.naming("terminals"):
         for terminal in fields.parse_terminal_ids(text, doubts.add):
@@ -203,12 +206,14 @@ def _add_terminals(terminals: dict[str, str], merchant: str, text: str) -> set[s
 
 
 def _table_rows(table: CsvTable, warn: Callable[[str], None]) -> _Rows:
+    """Yield the merchant rows of a CSV file or workbook."""
     absent = [each.name for each in COLUMNS if each.name not in table.found]
     for heading in table.ignored:
         warn(f"{table.path}: ignoring the column {quote(heading)}{did_you_mean(heading, absent)}")
 
     @cache
     def with_contracts() -> set[str]:
+        """The merchants that have contracts listed in some row."""
         return {row["merchant"] for row in table.scan() if not _COUNT.fullmatch(row["contracts"])}
 
     for row in table:
@@ -228,6 +233,7 @@ def _has_total_label(table: CsvTable, row: Row) -> bool:
 
 
 def _toml_rows(path: Path) -> _Rows:
+    """Yield the merchants of a TOML file as rows."""
     text = files.read_text(path, MAX_TOML_BYTES)
     with files.naming(path):
         tables = schema.convert(toml_text.parse(text), MerchantFile).merchant
@@ -264,10 +270,12 @@ def write_csv(registry: Registry, file: TextIO) -> None:
 
 
 def _escape(column: str, text: str) -> str:
+    """Protect a cell from a spreadsheet's formula and number conversion."""
     if column in _IDENTIFIERS:
         return as_text(text)
     return f"'{text}" if _FORMULA.match(text) else text
 
 
 def _unescape(column: str, text: str) -> str:
+    """Remove the apostrophe that `_escape` added to a cell."""
     return text.removeprefix("'") if column in _IDENTIFIERS or _FORMULA.match(text) else text

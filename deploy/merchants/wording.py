@@ -34,7 +34,11 @@ def stopped(stop: Stop) -> Text:
     acts_ja = "・".join(ACT_NAMES[act][1] for act in stop.acts)
     if set(stop.acts) == {Act.WEB}:
         return Text(acts, acts_ja)
-    names = _names(stop.services) if stop.services else Text("all services", "全サービス")
+    names = (
+        _bilingual_service_names(stop.services)
+        if stop.services
+        else Text("all services", "全サービス")
+    )
     return Text(f"{acts} ({names.en})", f"{acts_ja}（{names.ja}）")
 
 
@@ -44,13 +48,17 @@ def instructions(stop: Stop) -> list[Text]:
     for service in (stop.services or Service) if Act.PAY in stop.acts else ():
         by_fallback[fallback(service)].append(service)
     lines = [
-        Text(f"For {_names(services).en}: {text.en}.", f"{_names(services).ja}：{text.ja}。")
+        Text(
+            f"For {_bilingual_service_names(services).en}: {text.en}.",
+            f"{_bilingual_service_names(services).ja}：{text.ja}。",
+        )
         for text, services in by_fallback.items()
     ]
     return [*lines, _close_of_all(stop)] if Act.CLOSE in stop.acts and stop.services else lines
 
 
 def _close_of_all(stop: Stop) -> Text:
+    """The instruction for a stop that blocks the daily close of all services."""
     e_money = Service.E_MONEY in stop.services
     exempt = Text(", other than transit IC", "（交通系ICを除く）") if e_money else Text("", "")
     return Text(
@@ -65,7 +73,7 @@ def fallback(service: Service) -> Text:
     return Text(WORDINGS[service].fallback, WORDINGS[service].fallback_ja)
 
 
-def _names(services: Collection[Service]) -> Text:
+def _bilingual_service_names(services: Collection[Service]) -> Text:
     words = [WORDINGS[each] for each in services]
     return Text(", ".join(each.name for each in words), "・".join(each.name_ja for each in words))
 

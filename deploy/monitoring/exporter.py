@@ -40,6 +40,7 @@ class AlarmCollector(Collector):
         self._expires_at = clock()
 
     def collect(self) -> list[Metric]:
+        """Return the alarm metrics, cached for `CACHE_S`."""
         with self._lock:
             if self._clock() >= self._expires_at:
                 self._metrics = list(_metrics(self._fetch()))
@@ -48,6 +49,7 @@ class AlarmCollector(Collector):
 
 
 def _metrics(status: ClusterStatus) -> Iterator[Metric]:
+    """Yield the Prometheus metrics for a cluster's alarms."""
     # Alarms that differ only in their text are one series.
     raised = {(a.kind, a.about, a.type.severity, a.type.runbook) for a in alarms(status)}
     each = GaugeMetricFamily(

@@ -117,10 +117,12 @@ class Alarm:
 
     @property
     def type(self) -> AlarmType:
+        """The definition of this kind of alarm, with its severity and runbook."""
         return ALARM_TYPES[self.kind]
 
     @property
     def summary_ja(self) -> str:
+        """The alarm's summary in Japanese."""
         return self.type.summary_ja.format(self.about)
 
     @property
@@ -146,43 +148,43 @@ def tolerates_node_loss(leader: NodeStatus) -> bool:
 
 
 def alarms(cluster: ClusterStatus) -> list[Alarm]:
-    """Empty for a healthy cluster."""
+    """The cluster's active alarms; empty if it is healthy."""
     if database := cluster.database:
         return list(_postgres_alarms(cluster, database))
     return [
-        *_availability(cluster),
-        *_identity(cluster),
+        *_availability_alarms(cluster),
+        *_cluster_id_mismatch_alarms(cluster),
         *_etcd_alarms(cluster),
-        *_overload(cluster),
-        *_services(cluster),
+        *_overload_alarms(cluster),
+        *_limited_services_alarms(cluster),
         *_standby_down(cluster),
-        *_standby(cluster),
+        *_standby_out_of_sync_alarms(cluster),
         *_asynchronous_standby(cluster),
-        *_proposals(cluster),
+        *_failover_proposal_alarms(cluster),
         *_nodes(cluster),
-        *_slow_nodes(cluster),
-        *_page_checksums(cluster),
+        *_slow_node_alarms(cluster),
+        *_page_checksum_alarms(cluster),
         *_redundancy(cluster),
-        *_etcd_members(cluster),
-        *_coordinators(cluster),
-        *_clocks(cluster),
-        *_certificates(cluster),
-        *_reference_numbers(cluster),
-        *_pause(cluster),
+        *_etcd_member_alarms(cluster),
+        *_coordinator_alarms(cluster),
+        *_clock_skew_alarms(cluster),
+        *_certificate_expiry_alarms(cluster),
+        *_reference_number_alarms(cluster),
+        *_failover_paused_alarms(cluster),
     ]
 
 
 def _postgres_alarms(cluster: ClusterStatus, database: DatabaseStatus) -> Iterator[Alarm]:
     yield from starmap(Alarm, outage_conditions(cluster))
-    yield from _identity(cluster)
+    yield from _cluster_id_mismatch_alarms(cluster)
     if cluster.topology.patroni:  # its failover depends on this etcd
-        yield from (*_etcd_alarms(cluster), *_etcd_members(cluster))
+        yield from (*_etcd_alarms(cluster), *_etcd_member_alarms(cluster))
     else:
         yield from starmap(Alarm, revocation_conditions(cluster))
-    yield from _overload(cluster)
+    yield from _overload_alarms(cluster)
     yield from starmap(Alarm, database_conditions(cluster, database))
-    yield from _clocks(cluster)
-    yield from _certificates(cluster)
+    yield from _clock_skew_alarms(cluster)
+    yield from _certificate_expiry_alarms(cluster)
 
 
 def fresh(cluster: ClusterStatus) -> list[ReportRecord]:
@@ -191,7 +193,7 @@ def fresh(cluster: ClusterStatus) -> list[ReportRecord]:
     return [report for report in reports if cluster.at_ms - report.at_ms <= QUIET_ALARM_MS]
 
 
-def _availability(cluster: ClusterStatus) -> Iterator[Alarm]:
+def _availability_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     statuses = cluster.statuses
     if cluster.leader is None:
         reasons = sorted({each.reason for each in statuses.values() if each and each.reason})
@@ -204,7 +206,7 @@ def _availability(cluster: ClusterStatus) -> Iterator[Alarm]:
         yield Alarm("unavailable", f"payments unavailable: {text}")
 
 
-def _identity(cluster: ClusterStatus) -> Iterator[Alarm]:
+def _cluster_id_mismatch_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     statuses = cluster.statuses
     identities = {each.cluster_id for each in statuses.values() if each and each.cluster_id}
     if len(identities) > 1:
@@ -212,13 +214,13 @@ def _identity(cluster: ClusterStatus) -> Iterator[Alarm]:
         yield Alarm("cluster-mismatch", f"nodes of different clusters: {text}")
 
 
-def _overload(cluster: ClusterStatus) -> Iterator[Alarm]:
+def _overload_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     for name, status in cluster.statuses.items():
         if status is not None and status.overloaded:
             yield Alarm("overloaded", f"{name} is overloaded and is shedding load", name)
 
 
-def _services(cluster: ClusterStatus) -> Iterator[Alarm]:
+def _limited_services_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     if cluster.leader is not None:
         offered = cluster.topology.site(cluster.leader.site).services
         refused = [each.name for each in Service if offered and each.name not in offered]
@@ -231,7 +233,7 @@ def _services(cluster: ClusterStatus) -> Iterator[Alarm]:
             )
 
 
-def _reference_numbers(cluster: ClusterStatus) -> Iterator[Alarm]:
+def _reference_number_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     if cluster.leader and cluster.leader.index_used >= INDEX_ALARM:
         yield Alarm(
             "reference-numbers-low",
@@ -240,7 +242,7 @@ def _reference_numbers(cluster: ClusterStatus) -> Iterator[Alarm]:
         )
 
 
-def _pause(cluster: ClusterStatus) -> Iterator[Alarm]:
+def _failover_paused_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     if pause := cluster.pause:
         text = f"automatic site failover was paused by {pause.by} at {local(pause.at_ms)}"
         yield Alarm(
@@ -249,7 +251,10 @@ def _pause(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _standby_down(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """If only the link between the sites has failed, a coordinator still reaches the standby."""
+    """Yields an alarm if no node of the standby site can be reached.
+
+    If only the link between the sites has failed, a coordinator still reaches the standby.
+    """
     if cluster.leader is None or cluster.mode != "degraded":
         return
     reachable = {name for name, status in cluster.statuses.items() if status} | {
@@ -264,7 +269,7 @@ def _standby_down(cluster: ClusterStatus) -> Iterator[Alarm]:
             yield Alarm("standby-down", f"standby site {site.name} is down: {text}", site.name)
 
 
-def _standby(cluster: ClusterStatus) -> Iterator[Alarm]:
+def _standby_out_of_sync_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     if cluster.mode != "degraded":
         return
     for site in cluster.sites():
@@ -279,7 +284,10 @@ def _standby(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _asynchronous_standby(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Its recovery point is a time, so it is monitored in seconds instead of log entries."""
+    """Yields an alarm if an asynchronous standby has stopped receiving batches.
+
+    Its recovery point is a time, so it is monitored in seconds instead of log entries.
+    """
     peers = cluster.leader.peers if cluster.leader else ()
     for site in cluster.sites():
         interval_ms = cluster.batch_every_ms(site.name)
@@ -293,7 +301,7 @@ def _asynchronous_standby(cluster: ClusterStatus) -> Iterator[Alarm]:
             )
 
 
-def _proposals(cluster: ClusterStatus) -> Iterator[Alarm]:
+def _failover_proposal_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     for proposal in sorted({report.proposal for report in fresh(cluster)} - {""}):
         yield Alarm("failover-proposed", f"proposed: {proposal}")
 
@@ -333,7 +341,7 @@ def _nodes(cluster: ClusterStatus) -> Iterator[Alarm]:
             yield Alarm("not-in-sync", f"{peer.node} is {peer.lag} entries behind", peer.node)
 
 
-def _slow_nodes(cluster: ClusterStatus) -> Iterator[Alarm]:
+def _slow_node_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     for name, status in cluster.statuses.items():
         if status is not None and status.slow_cause:
             yield Alarm("slow-node", f"{name} is slow: {status.slow_detail}", name)
@@ -379,12 +387,13 @@ def _redundancy(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _etcd_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
+    """Yields an alarm for each alarm that etcd itself has raised, such as NOSPACE."""
     for alarm in sorted(set(cluster.etcd_alarms.values())):
         kind = "etcd-full" if alarm == etcd_health.NOSPACE else "etcd-faulty"
         yield Alarm(kind, etcd_health.describe_alarm(alarm))
 
 
-def _etcd_members(cluster: ClusterStatus) -> Iterator[Alarm]:
+def _etcd_member_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     if cluster.records is None and not cluster.etcd_alarms:
         if cluster.etcd_problem:
             text = "etcd is unreachable, so failover is impossible now"
@@ -402,7 +411,7 @@ def _etcd_members(cluster: ClusterStatus) -> Iterator[Alarm]:
         yield Alarm("etcd-member-down", text, names)
 
 
-def _coordinators(cluster: ClusterStatus) -> Iterator[Alarm]:
+def _coordinator_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     if cluster.records is None or cluster.etcd_alarms:  # they report through etcd
         return
     for coordinator in cluster.topology.coordinators:
@@ -418,21 +427,21 @@ def _coordinators(cluster: ClusterStatus) -> Iterator[Alarm]:
             yield Alarm("coordinator-down", text, coordinator.name)
 
 
-def _clocks(cluster: ClusterStatus) -> Iterator[Alarm]:
+def _clock_skew_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     for name, status in cluster.statuses.items():
         if status and abs(skew_ms := status.clock_skew_ms) > SKEW_ALARM_MS:
             offset = f"{abs(skew_ms) / 1000:.1f} s {'ahead of' if skew_ms > 0 else 'behind'}"
             yield Alarm("clock-skew", f"the clock of {name} is {offset} this machine's", name)
 
 
-def _page_checksums(cluster: ClusterStatus) -> Iterator[Alarm]:
+def _page_checksum_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     for name, status in cluster.statuses.items():
         if status and status.page_checksums_off:
             text = f"{name} has no page checksums: free space for a copy of its data and restart it"
             yield Alarm("page-checksums-off", text, name)
 
 
-def _certificates(cluster: ClusterStatus) -> Iterator[Alarm]:
+def _certificate_expiry_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     soon_ms = cluster.at_ms + EXPIRY_WARNING.total_seconds() * 1000
     nodes = [each for each in cluster.statuses.values() if each]
     for what, expiries in (

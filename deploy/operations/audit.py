@@ -89,7 +89,10 @@ def audit(
 def _audit_database(
     controls: Mapping[str, Control], statuses: Mapping[str, NodeStatus], show_progress: ShowProgress
 ) -> ClusterAudit:
-    """All nodes of the PostgreSQL engine read one primary, so one node's audit covers it."""
+    """Audits a PostgreSQL cluster through one of its nodes.
+
+    All nodes of the PostgreSQL engine read one primary, so one node's audit covers it.
+    """
     errors = {name: each.reason for name, each in statuses.items() if not each.serving}
     for name in [name for name in statuses if name not in errors]:
         calls = {name: controls[name].begin_audit(0)}
@@ -127,15 +130,15 @@ def _statuses(controls: Mapping[str, Control], silent: dict[str, str]) -> dict[s
     return statuses
 
 
-def _highest_applied(controls: Mapping[str, Control]) -> int:
+def _highest_applied_index(controls: Mapping[str, Control]) -> int:
     return max((each.applied_index for each in _statuses(controls, {}).values()), default=0)
 
 
 def _choose_index(controls: Mapping[str, Control], ahead: int) -> int:
     """Pick an index that no replica has passed yet. `ahead` scales the margin on retries."""
-    before = _highest_applied(controls)
+    before = _highest_applied_index(controls)
     time.sleep(_POLL_INTERVAL_S)
-    after = _highest_applied(controls)
+    after = _highest_applied_index(controls)
     if after == before:
         return after
     return after + 1 + int((after - before) / _POLL_INTERVAL_S * _AHEAD_S * ahead)
@@ -147,7 +150,7 @@ def _gather(
     index: int,
     show_progress: ShowProgress,
 ) -> tuple[dict[str, NodeAudit], dict[str, str]] | None:
-    """The replies, and why the other nodes gave none.
+    """Waits for the nodes' audit replies. Returns them, and why other nodes gave none.
 
     None if another index must be chosen, because a node had passed this one or none reached it.
     """

@@ -120,7 +120,7 @@ class Cutover(msgspec.Struct, frozen=True):
 
 
 def old_system_within(new: Topology, old: Topology) -> Topology:
-    """The shape of the old topology, made of the new one's sites and nodes.
+    """A rehearsal topology with the old system's shape and the new one's sites and nodes.
 
     Sites correspond by role, and nodes by name or else by position. Raises `ClusterError`.
     """
@@ -129,6 +129,7 @@ def old_system_within(new: Topology, old: Topology) -> Topology:
     by_role = {site.name == old.active_site: site for site in old.sites}
 
     def as_before(site: Site) -> Site:
+        """A new site, reduced to the size and settings of its old counterpart."""
         model = by_role[site.name == new.active_site]
         names = {node.name for node in model.nodes}
         nodes = sorted(site.nodes, key=lambda node: node.name not in names)[: len(names)]
@@ -148,7 +149,7 @@ def check(now: Topology, new: Topology, active: str) -> None:
     """Raise `ClusterError` if a cutover from `now` to `new` is impossible."""
     if now.etcd != new.etcd:
         raise ClusterError("the new system has other etcd members: a cutover cannot change them")
-    if _external_keys(now) != _external_keys(new):
+    if _external_etcd_location(now) != _external_etcd_location(new):
         raise ClusterError("a cutover cannot change the endpoints or prefix of [external_etcd]")
     if new.postgres:
         raise ClusterError("a cutover cannot change the engine: use `kessai database import`")
@@ -160,7 +161,7 @@ def check(now: Topology, new: Topology, active: str) -> None:
             raise ClusterError(f"{node.name} is active and must be unchanged in the new system")
     _check_hosts(now, new, active)
     # The copy step restarts the live nodes with the new settings, and `back` does not undo that.
-    if dropped := _services(now, active) - _services(new, active):
+    if dropped := _offered_services(now, active) - _offered_services(new, active):
         raise ClusterError(
             f"site {active} would stop offering {', '.join(sorted(dropped))} at the copy step: "
             "add them to its `services` in the new topology"
@@ -176,12 +177,13 @@ def check(now: Topology, new: Topology, active: str) -> None:
             )
 
 
-def _external_keys(topology: Topology) -> tuple[set[str], str] | None:
+def _external_etcd_location(topology: Topology) -> tuple[set[str], str] | None:
     external = topology.external_etcd
     return (set(external.endpoints), external.prefix) if external else None
 
 
 def _check_hosts(now: Topology, new: Topology, active: str) -> None:
+    """Refuse a cutover that would move a running node or etcd member to another host."""
     if bool(now.hosts) != bool(new.hosts):
         raise ClusterError("either both systems or neither must have [[hosts]]")
     staying = [each.name for group in (now.site(active).nodes, now.etcd) for each in group]
@@ -190,7 +192,7 @@ def _check_hosts(now: Topology, new: Topology, active: str) -> None:
             raise ClusterError(f"{name} holds live data and must stay on {host.ssh}")
 
 
-def _services(topology: Topology, site: str) -> set[str]:
+def _offered_services(topology: Topology, site: str) -> set[str]:
     return set(topology.site(site).services or Service.__members__)
 
 

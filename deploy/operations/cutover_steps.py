@@ -45,13 +45,13 @@ class CutoverRunner:
     """Plans, advances and rolls back a cutover on behalf of the operator `by`.
 
     `sell(time_ms)` makes and reverses a test payment per service and returns the failures. It must
-    be idempotent for a given time. `say` receives progress messages.
+    be idempotent for a given time. `report` receives progress messages.
     """
 
     cluster: Cluster
     by: str
     sell: Callable[[int], Sequence[str]]
-    say: Callable[[str], None] = lambda line: None
+    report: Callable[[str], None] = lambda line: None
 
     # Planning -----------------------------------------------------------------------------------
 
@@ -136,7 +136,7 @@ class CutoverRunner:
                 f"{self.by} agrees to replace the old servers, which cannot be rolled back; "
                 "a second operator must run this step"
             )
-        self.say(f"{step}: {STEP_DESCRIPTIONS[step]}")
+        self.report(f"{step}: {STEP_DESCRIPTIONS[step]}")
         cutover = msgspec.structs.replace(cutover, sold_at_ms=cutover.sold_at_ms or now_ms)
         revision = self._write(msgspec.structs.replace(cutover, begun=self.by), revision)
         began = time.monotonic()
@@ -182,7 +182,7 @@ class CutoverRunner:
             case Step.DRY_RUN:
                 return self._dry_run(cutover.new_site)
             case Step.ANNOUNCE:
-                self._update_windows(lambda now, _: _with(now, cutover.window))
+                self._update_windows(lambda now, _: _with_window(now, cutover.window))
                 notice = service_windows.notice(cutover.window)
                 return f"{cutover.window.id} is scheduled; notice for merchants:\n\n{notice}"
             case Step.SWITCH:
@@ -198,6 +198,7 @@ class CutoverRunner:
                 return self._complete(cutover)
 
     def _copy(self, cutover: Cutover) -> str:
+        """The copy step: start the new site's nodes on empty disks."""
         cluster, new = self.cluster, cutover.topology
         new_nodes = [node.name for node in new.site(cutover.new_site).nodes]
         # Another machine takes the place of the old standby: it begins with an empty disk.
@@ -214,6 +215,7 @@ class CutoverRunner:
         return f"{', '.join(new_nodes)} started with empty disks"
 
     def _follow(self, cutover: Cutover) -> str:
+        """The follow step: wait until the new site is in sync, and restart its clients."""
         site = cutover.topology.site(cutover.new_site)
         self._await(f"site {site.name} to be in sync", lambda leader: _caught_up(leader, site.name))
         clients = [each.name for each in cutover.topology.coordinators]
@@ -226,6 +228,7 @@ class CutoverRunner:
         return f"{', '.join(node.name for node in site.nodes)} are in sync"
 
     def _dry_run(self, to: str) -> str:
+        """The dry-run step: check that site `to` could take over now."""
         configuration = cluster_status.read(self.cluster.topology).configuration
         if configuration is None or (refused := switch_refusal(configuration, to)):
             raise ClusterError(refused if configuration else "etcd has no configuration")
@@ -247,16 +250,18 @@ class CutoverRunner:
         return f"{len(names)} replicas agree at entry {found.index:,}"
 
     def _switch(self, to: str) -> str:
+        """Make `to` the active site, unless it already is."""
         leader = leader_of(self.cluster.statuses())
         if leader is not None and leader.active_site == to:
             return f"site {to} is already active"
         try:
-            moved = site_switch.switch(self.cluster.topology, to, by=self.by, say=self.say)
+            moved = site_switch.switch(self.cluster.topology, to, by=self.by, report=self.report)
         except SwitchRefused as problem:
             raise ClusterError(str(problem)) from problem
         return f"{moved.leader} leads in site {to} after {moved.took_ms} ms"
 
     def _complete(self, cutover: Cutover) -> str:
+        """The complete step: replace the old site's servers with the new system's."""
         cluster, new = self.cluster, cutover.topology
         names = [node.name for node in new.site(cutover.old_site).nodes]
         for name in names:
@@ -269,7 +274,7 @@ class CutoverRunner:
                 cluster.replace_disk(name)
                 cluster.start([name])
             self._await_in_sync(name)
-        with self._control() as control:
+        with self._connect_to_leader() as control:
             reply = control.finish_upgrade(new.copies_min)
         if reply.refused:
             raise ClusterError(f"copies_min was not changed: {reply.refused}")
@@ -334,6 +339,7 @@ class CutoverRunner:
         return bool(cluster_status.with_etcd(topology, lambda etcd: etcd.transact((), [get])).found)
 
     def _check_owner(self, cutover: Cutover, instead: bool) -> None:
+        """Refuse to act while another operator's step is running, unless `instead`."""
         if cutover.begun not in ("", self.by) and not instead:
             what = "rolling back" if cutover.returning else f"running the step {cutover.next}"
             raise ClusterError(
@@ -341,11 +347,13 @@ class CutoverRunner:
             )
 
     def _restart(self, name: str) -> None:
+        """Restart a node, and wait until it is in sync."""
         self.cluster.stop([name])
         self.cluster.start([name])
         self._await_in_sync(name)
 
     def _leader(self) -> NodeStatus:
+        """The serving leader, after a short wait if needed. Raises `ClusterError`."""
         found = self.cluster.wait(
             lambda: leader_of(self.cluster.statuses()), site_switch.LEADER_GRACE_S, _POLL_INTERVAL_S
         )
@@ -353,11 +361,14 @@ class CutoverRunner:
             raise ClusterError("no leader is serving: see `kessai status`")
         return found
 
-    def _control(self) -> Control:
+    def _connect_to_leader(self) -> Control:
         return Control(self.cluster.topology.control_endpoints[self._leader().node])
 
     def _await(self, what: str, condition: Callable[[NodeStatus], bool]) -> None:
+        """Wait until the leader's status satisfies `condition`. Raises `ClusterError`."""
+
         def reached() -> bool:
+            """Whether a leader serves and satisfies `condition`."""
             leader = leader_of(self.cluster.statuses())
             return leader is not None and condition(leader)
 
@@ -369,7 +380,7 @@ class CutoverRunner:
 
     def _clock(self) -> tuple[int, Windows]:
         """The leader's time and the scheduled service windows."""
-        with self._control() as control:
+        with self._connect_to_leader() as control:
             reply = control.windows()
         return reply.now_ms, decode_windows(reply.windows)
 
@@ -378,7 +389,7 @@ class CutoverRunner:
         change: Callable[[Windows, int], tuple[Window, ...]],
         rolled_back: Window | None = None,
     ) -> None:
-        with self._control() as control:
+        with self._connect_to_leader() as control:
             notifies = rolled_back is not None and _has_registry(control)
             service_windows.order(control, change, rolled_back if notifies else None)
 
@@ -390,9 +401,10 @@ class CutoverRunner:
             return
 
         def change(now: Windows, now_ms: int) -> tuple[Window, ...]:
+            """The windows, with the cutover's window ended or removed."""
             if due[0].is_open(now_ms):
-                return _with(now, msgspec.structs.replace(due[0], end_ms=now_ms))
-            return _without(now, window)
+                return _with_window(now, msgspec.structs.replace(due[0], end_ms=now_ms))
+            return _without_window(now, window)
 
         self._update_windows(change, due[0] if rolling_back else None)
 
@@ -401,6 +413,7 @@ class CutoverRunner:
         key = Keys(self.cluster.topology.cluster).cutover
 
         async def read(etcd: KeyValueStore) -> tuple[Cutover | None, int]:
+            """Fetch and decode the cutover's record in etcd."""
             found = (await etcd.transact((), (Get(key),))).found.get(key)
             if found is None:
                 return None, 0
@@ -422,7 +435,10 @@ class CutoverRunner:
 
 
 def _has_registry(control: Control) -> bool:
-    """Without one there is nobody to notify, and the schedule stays readable by older releases."""
+    """Whether the cluster has a merchant registry.
+
+    Without one there is nobody to notify, and the schedule stays readable by older releases.
+    """
     return control.status().log_format >= 4 and read_head(control.read_rows).revision > 0
 
 
@@ -442,9 +458,9 @@ def _caught_up(leader: NodeStatus, site: str) -> bool:
     return all(peer.replica in leader.counted and peer.lag <= _LAG_MAX for peer in peers)
 
 
-def _with(now: Windows, window: Window) -> tuple[Window, ...]:
-    return (*_without(now, window), window)
+def _with_window(now: Windows, window: Window) -> tuple[Window, ...]:
+    return (*_without_window(now, window), window)
 
 
-def _without(now: Windows, window: Window) -> tuple[Window, ...]:
+def _without_window(now: Windows, window: Window) -> tuple[Window, ...]:
     return tuple(each for each in now.windows if each.id != window.id)

@@ -28,7 +28,10 @@ Condition = tuple[str, str, str]
 
 
 def outage_conditions(cluster: ClusterStatus) -> Iterator[Condition]:
-    """The nodes share one database, so one of their reasons stands for all."""
+    """The alarm conditions for an outage of a PostgreSQL cluster.
+
+    The nodes share one database, so one of their reasons stands for all.
+    """
     if not cluster.serving:
         reasons = [each.reason for each in cluster.statuses.values() if each]
         reason = min(reasons, key=len, default="no node is reachable; `kessai up` starts them")
@@ -36,7 +39,10 @@ def outage_conditions(cluster: ClusterStatus) -> Iterator[Condition]:
 
 
 def database_conditions(cluster: ClusterStatus, database: DatabaseStatus) -> Iterator[Condition]:
-    """Most urgent first. The nodes share one database, so each code is reported once."""
+    """The alarm conditions of the PostgreSQL database.
+
+    Most urgent first. The nodes share one database, so each code is reported once.
+    """
     nodes = filter(None, cluster.statuses.values())
     reported = {alarm.code: alarm.message for node in nodes for alarm in node.database_alarms}
     yield from ((code, reported[code], "") for code in NODE_REPORTED if code in reported)
@@ -58,7 +64,10 @@ def database_conditions(cluster: ClusterStatus, database: DatabaseStatus) -> Ite
 
 
 def revocation_conditions(cluster: ClusterStatus) -> Iterator[Condition]:
-    """With the user's database, etcd holds only revocations and events."""
+    """The alarm conditions for etcd problems that affect revocations.
+
+    With the user's database, etcd holds only revocations and events.
+    """
     if cluster.etcd_problem or cluster.etcd_alarms:
         reason = cluster.etcd_problem or max(cluster.etcd_alarms.values())
         text = f"etcd is unavailable, so certificates cannot be revoked: {reason}"

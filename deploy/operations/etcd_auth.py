@@ -119,6 +119,7 @@ def users(
 
 
 def _uses_etcd(holder: Holder) -> bool:
+    """Whether a certificate holder is a client of etcd."""
     return holder.role not in MERCHANT_ROLES and holder.role is not Role.ETCD
 
 
@@ -127,7 +128,10 @@ def _is_revoked(file: Path, revoked: RevocationList) -> bool:
 
 
 def _revoked(topology: Topology) -> RevocationList:
-    """The directory has a copy only if Kessai is the CA, and a restored etcd may lack entries."""
+    """The revocation list, merged from etcd and the certificate directory.
+
+    The directory has a copy only if Kessai is the CA, and a restored etcd may lack entries.
+    """
     prefix = Keys(topology.cluster).revoked
     listing = with_etcd(topology, lambda etcd: etcd.list(prefix))
     listed = {each.key.removeprefix(prefix): parse_time(each.value) for each in listing.pairs}
@@ -135,6 +139,7 @@ def _revoked(topology: Topology) -> RevocationList:
 
 
 def _grants(keys: Keys) -> dict[str, list[Grant]]:
+    """The key permissions of each etcd role."""
     # Earlier releases treat a denied health check as a failed one.
     read = [Grant(keys.prefix), Grant(HEALTH_KEY)]
     fail_over = [Grant(key, write=True) for key in (keys.configuration, keys.leader, keys.events)]

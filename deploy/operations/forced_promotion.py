@@ -149,7 +149,7 @@ async def promote(
     by: str,
     off: bool,
     stamp: Callable[[], EventStamp],
-    say: Callable[[str], None] = lambda line: None,
+    report: Callable[[str], None] = lambda line: None,
 ) -> PromotionResult:
     """Make `to` the active site, even if it lacks committed entries.
 
@@ -215,7 +215,7 @@ async def promote(
                 raise
             if attempt == _MAX_ATTEMPTS:
                 raise SwitchRefused(str(problem)) from problem
-            say(f"retrying: {problem}")
+            report(f"retrying: {problem}")
     raise AssertionError("the last round returns or raises")
 
 
@@ -232,7 +232,7 @@ class Promotion:
     by: str
     confirmed: Callable[[str, str], bool]
     keep: Path
-    say: Callable[[str], None]
+    report: Callable[[str], None]
     began: str = field(default_factory=lambda: time.strftime("%Y%m%d-%H%M%S"))
     """Part of the report's file name, so that earlier reports are not overwritten."""
 
@@ -243,14 +243,14 @@ class Promotion:
         old = configuration.active_site
         lost_entries = self._preview(old)
         if warning := reference_warning(configuration, lost_entries):
-            self.say(warning)
+            self.report(warning)
         question = "This data will be lost permanently. Type the name of the site that takes over"
         if not self.confirmed(question, self.to):
             raise SwitchRefused(f"not confirmed: site {old} stays active, no data was discarded")
         try:
             done = self._promote(off=False)
         except NotFenced as problem:
-            self.say(problem.reason)
+            self.report(problem.reason)
             question = f"Is everything in site {old} switched off? Type its name"
             if not self.confirmed(question, old):
                 raise SwitchRefused(
@@ -260,6 +260,7 @@ class Promotion:
         return replace(done, lost=self._report_loss(done))
 
     def _promote(self, *, off: bool) -> PromotionResult:
+        """Fence the old site, and write the new configuration to etcd."""
         topology = self.topology
         sites = {node.name: site.name for site in topology.sites for node in site.nodes}
         return cluster_status.with_etcd(
@@ -273,12 +274,15 @@ class Promotion:
                 by=self.by,
                 off=off,
                 stamp=stamp,
-                say=self.say,
+                report=self.report,
             ),
         )
 
     async def _fence(self, epoch: int) -> dict[str, FenceReply]:
+        """Ask all nodes to reject leaders below `epoch`, and return their replies."""
+
         def fence_node(endpoint: Endpoint) -> FenceReply | None:
+            """One node's reply to the fence; None if it is unreachable."""
             with suppress(ControlError), Control(endpoint) as control:
                 return control.fence(epoch, timeout_s=2.0)
             return None
@@ -303,15 +307,17 @@ class Promotion:
         if old_nodes:
             donor = max(old_nodes, key=lambda each: each.commit_index)
             with suppress(ControlError):
-                found = self._fetch_report(donor.node, commit_index, self._path(old, "-preview"))
-                self.say(f"site {self.to} lacks {found.words()}")
+                found = self._fetch_report(
+                    donor.node, commit_index, self._loss_report_path(old, "-preview")
+                )
+                self.report(f"site {self.to} lacks {found.words()}")
                 if any(each.role == "leader" and each.serving for each in old_nodes):
-                    self.say(
+                    self.report(
                         f"site {old} is still serving: whatever it settles until it is "
                         f"fenced will be lost too, and is in the final list"
                     )
                 return donor.commit_index - commit_index
-        self.say(
+        self.report(
             f"site {old} is unreachable: what site {self.to} lacks cannot be listed. Site "
             f"{self.to} is at index {commit_index}; the commit index of site {old} is unknown"
         )
@@ -327,23 +333,23 @@ class Promotion:
         for donor in done.donors:
             try:
                 found = self._fetch_report(
-                    donor.node, donor.after_index, self._path(old), donor.disk_id
+                    donor.node, donor.after_index, self._loss_report_path(old), donor.disk_id
                 )
                 break
             except (ClusterError, OSError) as problem:
                 caveats += f"; {donor.node}, which may have more, gave no report ({problem})"
         if found is not None:
             with suppress(OSError):
-                self._path(old, "-preview").unlink(missing_ok=True)
+                self._loss_report_path(old, "-preview").unlink(missing_ok=True)
         given = found.words() if found else "a loss report: none could be produced"
         why = f"site {self.to} was promoted without {given}{caveats}"
         try:
             cluster_status.record_event(self.topology, self.by, self.to, "given-up", why)
         except EtcdRequestError as problem:
-            self.say(f"could not record the event in etcd ({problem}): {why}")
+            self.report(f"could not record the event in etcd ({problem}): {why}")
         return found
 
-    def _path(self, old: str, which: str = "") -> Path:
+    def _loss_report_path(self, old: str, which: str = "") -> Path:
         return self.keep / f"{old}-to-{self.to}-{self.began}{which}.jsonl"
 
     def _fetch_report(

@@ -99,7 +99,10 @@ def initialise_database(cluster: RecordedCluster) -> str:
 
 
 def _refuse_replaced_disks(cluster: RecordedCluster, configuration: Configuration) -> None:
-    """Without this check, the caller would wait for a leader that can never be elected."""
+    """Refuse to start if the configuration's members have lost their disks.
+
+    Without this check, the caller would wait for a leader that can never be elected.
+    """
     topology, members = cluster.topology, set(map(str, configuration.members))
     nodes = cluster.statuses().values()
     if not all(each and not each.last_index and each.replica not in members for each in nodes):

@@ -37,6 +37,7 @@ def by_restart_order(
     active = leader.site if leader else ""
 
     def rank(name: str) -> tuple[bool, bool, bool]:
+        """The sort key of a process in the restart order."""
         node = status.statuses.get(name)
         return node is None, node is leader, node is not None and node.site == active
 

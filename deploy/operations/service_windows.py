@@ -71,18 +71,18 @@ def read(path: Path, revision: int, in_force: Collection[Window] = ()) -> Window
             with files.naming(f"{path}: {table.id}"):
                 if table.id in windows:
                     raise InputError("two windows have this id")
-                window = windows[table.id] = _window(table)
+                window = windows[table.id] = _window_from_table(table)
                 if all(
                     msgspec.structs.replace(each, end_ms=window.end_ms) != window
                     for each in in_force
                 ):
-                    _check(table)
+                    _check_window_table(table)
     except InputError as problem:
         raise ClusterError(str(problem)) from problem
     return Windows(revision, tuple(windows.values()))
 
 
-def _check(table: FileWindow) -> None:
+def _check_window_table(table: FileWindow) -> None:
     if not table.stop or not all(stop.what for stop in table.stop):
         raise InputError('stop: expected something to stop, such as [{ what = ["PAY"] }]')
     if any(stop.services == () and set(stop.what) != {Act.WEB} for stop in table.stop):
@@ -93,7 +93,7 @@ def _check(table: FileWindow) -> None:
         raise InputError(f"reserve: expected {table.start.date()} or later, not {table.reserve}")
 
 
-def _window(table: FileWindow) -> Window:
+def _window_from_table(table: FileWindow) -> Window:
     start_ms, end_ms = _epoch_ms(table.start), _epoch_ms(table.end)
     if end_ms <= start_ms:
         raise InputError(f"end: expected a time after {local(start_ms)}, not {local(end_ms)}")

@@ -48,7 +48,7 @@ def switch(
     to: str,
     *,
     by: str,
-    say: Callable[[str], None] = lambda line: None,
+    report: Callable[[str], None] = lambda line: None,
     wait_s: float = WAIT_S,
 ) -> SwitchoverResult:
     """Make `to` the active site and wait until a leader serves there.
@@ -59,7 +59,7 @@ def switch(
     began = time.monotonic()
     before = _leader(topology)
     if before is None:
-        return _direct(topology, to, by, say, began, wait_s)
+        return _switch_directly_in_etcd(topology, to, by, report, began, wait_s)
     with suppress(EtcdRequestError):  # the event is best effort
         why = f"asked {before.node} to switch to site {to}"
         about = before.epoch, before.commit_index
@@ -69,14 +69,14 @@ def switch(
             begun = control.switch_site(to)
     except ControlError as problem:
         # It may have begun; what becomes of it shows in who leads where.
-        say(f"{before.node} did not confirm the switchover: {problem}")
+        report(f"{before.node} did not confirm the switchover: {problem}")
     else:
         if not begun.started:
             raise SwitchRefused(f"{before.node} rejected the switchover: {begun.reason}")
-        say(f"{before.node} is draining; {begun.target} will lead in site {to}")
+        report(f"{before.node} is draining; {begun.target} will lead in site {to}")
     after = await_leader_in(topology, to, wait_s, before)
     return SwitchoverResult(
-        before.active_site, to, after.node, after.epoch, _since_ms(began), direct=False
+        before.active_site, to, after.node, after.epoch, _elapsed_ms(began), direct=False
     )
 
 
@@ -131,15 +131,15 @@ def await_leader_in(
         time.sleep(_POLL_INTERVAL_S)
 
 
-def _direct(
+def _switch_directly_in_etcd(
     topology: Topology,
     to: str,
     by: str,
-    say: Callable[[str], None],
+    report: Callable[[str], None],
     began: float,
     wait_s: float,
 ) -> SwitchoverResult:
-    say("no leader is reachable: writing the switchover to etcd directly")
+    report("no leader is reachable: writing the switchover to etcd directly")
     why = f"{by} asked for it, and no leader answered"
     try:
         made = with_etcd(
@@ -153,10 +153,10 @@ def _direct(
             f"{problem.reason} (no leader is reachable; as a last resort, --allow-data-loss "
             f"shows what would be lost)"
         ) from problem
-    say(f"site {to} is active since revision {made.revision}; waiting for its leader")
+    report(f"site {to} is active since revision {made.revision}; waiting for its leader")
     after = await_leader_in(topology, to, wait_s, None)
     old = next((name for name in sorted(made.configuration.in_sync) if name != to), "")
-    return SwitchoverResult(old, to, after.node, after.epoch, _since_ms(began), direct=True)
+    return SwitchoverResult(old, to, after.node, after.epoch, _elapsed_ms(began), direct=True)
 
 
 def _leader(topology: Topology) -> NodeStatus | None:
@@ -170,8 +170,9 @@ def _leader(topology: Topology) -> NodeStatus | None:
 
 
 def _statuses(topology: Topology) -> dict[str, NodeStatus | None]:
+    """Each node's status; None for an unreachable node."""
     return cluster_status.poll_nodes(topology.control_endpoints, 1.0)
 
 
-def _since_ms(began: float) -> int:
+def _elapsed_ms(began: float) -> int:
     return int((time.monotonic() - began) * 1000)

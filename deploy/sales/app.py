@@ -90,16 +90,19 @@ class SalesSite:
         )
 
     def _day(self, request: Request) -> Response:
-        chosen, wanted = self._date(request), _filter(request)
+        """Serve the page with one business day's sales."""
+        chosen, wanted = self._requested_date(request), _filter_from_query(request)
 
         def page(day: Day) -> Response:
+            """Render the day's summary and transactions."""
             summary = summarise(day.transactions(), wanted, request.query_params.get("before", ""))
             return self._render(request, "day", day, date=chosen, wanted=wanted, summary=summary)
 
         return self._read(request, chosen, page)
 
     def _week(self, request: Request) -> Response:
-        last, summaries = self._date(request), {}
+        """Serve the page with the totals of seven days."""
+        last, summaries = self._requested_date(request), {}
         for back in reversed(range(7)):
             chosen = last - timedelta(back)
             day, summaries[chosen] = self._read(
@@ -108,6 +111,7 @@ class SalesSite:
         return self._render(request, "week", day, date=last, summaries=summaries)
 
     def _transaction(self, request: Request) -> Response:
+        """Serve the page of one transaction."""
         key = request.path_params["key"]
         try:
             chosen = parse_date(str(business_date_of(key)))
@@ -115,6 +119,7 @@ class SalesSite:
             raise HTTPException(404) from None
 
         def page(day: Day) -> Response:
+            """Find the transaction in its day and render it, or respond with 404."""
             for each in filter(Filter().matches, day.transactions()):
                 if each.record.receipt.key == key:
                     return self._render(request, "transaction", day, date=chosen, found=each)
@@ -123,9 +128,11 @@ class SalesSite:
         return self._read(request, chosen, page)
 
     def _csv(self, request: Request) -> Response:
-        chosen, wanted = self._date(request), _filter(request)
+        """Serve a day's filtered transactions as a CSV download."""
+        chosen, wanted = self._requested_date(request), _filter_from_query(request)
 
         def download(day: Day) -> Response:
+            """Build the CSV response."""
             name = f"sales-{chosen}-as-of-{formats.format_time(day.as_of_ms, '%Y%m%d-%H%M%S')}.csv"
             return StreamingResponse(
                 _spooled_csv(filter(wanted.matches, day.transactions())),
@@ -136,7 +143,10 @@ class SalesSite:
         return self._read(request, chosen, download)
 
     def _read(self, request: Request, chosen: date, consume: Callable[[Day], T]) -> T:
-        """The only way to the ledger. It checks the certificate, revocations and windows."""
+        """Read one day of the signed-in merchant's sales.
+
+        The only way to the ledger. It checks the certificate, revocations and windows.
+        """
         if not (certificate := request.scope[CLIENT_CERTIFICATE]):
             raise CertificateError("the browser sent no certificate")
         client = self._tls.identify(certificate)
@@ -145,6 +155,7 @@ class SalesSite:
         request.state.expires_ms = round(client.until.timestamp() * 1000)
 
         def checked(day: Day) -> T:
+            """Call `consume`, unless the certificate is revoked or a window stops the site."""
             if is_revoked(client, day.revoked):
                 raise CertificateError(f"the certificate of {client} has been revoked")
             self._windows = day.windows
@@ -158,15 +169,17 @@ class SalesSite:
             raise
 
     def _check_windows(self) -> None:
+        """Raise `_Stopped` if a service window stops the sales site now."""
         if stopped := self._windows.find(Act.WEB, (), "", self._now_ms()):
             raise _Stopped(stopped[1])
 
-    def _date(self, request: Request) -> date:
+    def _requested_date(self, request: Request) -> date:
         if text := request.query_params.get("day"):
             return parse_date(text)
         return datetime.fromtimestamp(self._now_ms() / 1000, JST).date()
 
     def _error(self, request: Request, problem: Exception) -> Response:
+        """Render the error page for an exception, with the matching HTTP status."""
         status, detail, until_ms, retry_s = 503, "", 0, 5
         if isinstance(problem, _Stopped):
             until_ms = problem.until_ms
@@ -184,7 +197,10 @@ class SalesSite:
         return page
 
     def _render(self, request: Request, name: str, day: Day | None, **more: object) -> Response:
+        """Render a template with the variables that all pages share."""
+
         def query(**changed: object) -> str:
+            """The current query string, with some parameters changed."""
             merged = {**request.query_params, **changed}
             return "?" + urlencode({key: value for key, value in merged.items() if value})
 
@@ -194,7 +210,7 @@ class SalesSite:
         return web.render(request, self._templates.get_template(f"{name}.html"), variables | more)
 
 
-def _filter(request: Request) -> Filter:
+def _filter_from_query(request: Request) -> Filter:
     terminal, service, state, text = (
         clean(request.query_params.get(key, "")).removeprefix("'")  # as copied from the CSV
         for key in ("terminal", "service", "state", "find")
@@ -216,6 +232,7 @@ def _spooled_csv(transactions: Iterator[Transaction]) -> Iterator[str]:
         opened.pop_all()
 
     def blocks() -> Iterator[str]:
+        """Yield the spooled file in blocks, then close it."""
         with file:
             file.seek(0)
             yield from iter(lambda: file.read(65_536), "")

@@ -20,7 +20,7 @@ from deploy.topology import Topology
 
 def site_credentials(topology: Topology) -> Credentials:
     """The `sales` certificate, which is issued first if the cluster predates that role."""
-    folder, holder = _folder(topology), certificates.SALES_SITE
+    folder, holder = _certificate_folder(topology), certificates.SALES_SITE
     if not holder.file(folder).exists() and certificates.has_ca_key(folder):
         certificates.issue(folder, topology.cluster, holder.role, holder.name, holder.other_hosts)
     return Credentials(holder.file(folder).parent)
@@ -28,7 +28,9 @@ def site_credentials(topology: Topology) -> Credentials:
 
 def enrol(topology: Topology, merchant: str) -> Path:
     """Issue a merchant's certificate, and return its directory. Raises `CertificateError`."""
-    return certificates.issue(_folder(topology), topology.cluster, Role.MERCHANT, merchant)
+    return certificates.issue(
+        _certificate_folder(topology), topology.cluster, Role.MERCHANT, merchant
+    )
 
 
 def client_context(topology: Topology, merchant: str) -> ssl.SSLContext:
@@ -49,7 +51,7 @@ def browser_bundle(directory: Path, password: str) -> bytes:
     )
 
 
-def _folder(topology: Topology) -> Path:
+def _certificate_folder(topology: Topology) -> Path:
     if not topology.secured:
         raise CertificateError("merchants sign in with certificates, but the topology has TLS off")
     return Path(topology.tls)

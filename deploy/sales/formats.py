@@ -48,13 +48,13 @@ _LAST_MS: Final = 253_402_268_399_000  # the end of the year 9999 in Japan
 
 
 def format_amount(minor: int, service: int = 0) -> str:
-    """Yen, or points."""
+    """Format an amount as yen or points."""
     sign = "−" if minor < 0 else ""
     return f"{sign}{abs(minor):,} pt" if service == Service.POINT else f"{sign}¥{abs(minor):,}"
 
 
 def format_time(at_ms: int, pattern: str = "%Y-%m-%d %H:%M:%S") -> str:
-    """A time in Japan."""
+    """Format a timestamp in Japan time."""
     return datetime.fromtimestamp(min(at_ms, _LAST_MS) / 1000, JST).strftime(pattern)
 
 

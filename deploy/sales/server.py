@@ -33,11 +33,13 @@ class _Protocol(H11Protocol):
     """uvicorn does not put the client's certificate in the ASGI scope."""
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        """Pass the connection's client certificate to each of its requests."""
         super().connection_made(transport)
         der = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
         pem, app = ssl.DER_cert_to_PEM_cert(der) if der else "", self.app
 
         async def with_certificate(scope: Any, receive: Any, send: Any) -> None:
+            """Call the application with the client certificate in its ASGI scope."""
             await app({**scope, CLIENT_CERTIFICATE: pem}, receive, send)
 
         self.app = with_certificate
@@ -47,6 +49,7 @@ def _tls_context(certificate: Path, merchant_ca: Path) -> ssl.SSLContext:
     """A server context that reloads the two files when they change. Raises `OSError`."""
 
     def load() -> ssl.SSLContext:
+        """Build a TLS server context from the current files."""
         context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=merchant_ca)
         context.verify_mode = ssl.CERT_OPTIONAL  # so that a page can say what is missing
         context.verify_flags = VERIFY_FLAGS
@@ -54,11 +57,13 @@ def _tls_context(certificate: Path, merchant_ca: Path) -> ssl.SSLContext:
         return context
 
     def version() -> tuple[int, int]:
+        """The change times of the certificate and the CA bundle."""
         return certificate.stat().st_ctime_ns, merchant_ca.stat().st_ctime_ns
 
     loaded, current = version(), load()
 
     def renew(connection: ssl.SSLObject, *_: object) -> None:
+        """Give a new connection the current context, reloaded if the files changed."""
         nonlocal loaded, current
         with suppress(OSError):  # a half-written file
             if (found := version()) != loaded:

@@ -58,6 +58,7 @@ class Day:
         totals: dict[str, TerminalTotals] = {}
 
         def records() -> Iterator[Record]:
+            """Yield the merchant's records from the stream, and collect terminal totals."""
             for chunk in self._chunks:
                 for terminal, row in chunk.totals.items():
                     totals[terminal] = decode_terminal_totals(row)
@@ -84,6 +85,7 @@ def rank_nodes(statuses: Mapping[str, NodeStatus | None]) -> list[str]:
     }
 
     def preference(name: str) -> tuple[int, int]:
+        """A node's sort key; lower is preferred."""
         if usable[name].replica in in_sync:
             return int(usable[name] is leader), in_sync.index(usable[name].replica)
         return 2, -usable[name].applied_index
@@ -145,6 +147,7 @@ class SalesSource:
                     cleanup.pop_all()
 
     def _endpoints(self) -> list[Endpoint]:
+        """The nodes' endpoints in order of preference, cached briefly."""
         with self._lock:
             if time.monotonic() >= self._expires:
                 nodes = {n.name: Endpoint(n.peers, self._tls) for n in self._topology().nodes}
@@ -158,6 +161,7 @@ class SalesSource:
             return self._ranked
 
     def _rank(self, timeout_s: float) -> list[str]:
+        """Poll the nodes, and return their names in order of preference."""
         statuses = self._poll.ask(timeout_s)
         if not all(statuses.values()):
             self._poll.close()  # else gRPC keeps redialling between requests

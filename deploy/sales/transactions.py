@@ -50,6 +50,7 @@ def to_transactions(
     """
 
     def booked(record: Record, key: str) -> Transaction:
+        """A record as a transaction of the terminal in `key`, with its net amount."""
         terminal = terminal_of(key)
         if not record.close_number:
             return Transaction(record, terminal)
@@ -58,6 +59,7 @@ def to_transactions(
         return Transaction(record, terminal, net_minor, closed)
 
     def unpaired(record: Record, amount_minor: int) -> Transaction:
+        """A record as a transaction of this amount that counts towards no total."""
         record = msgspec.structs.replace(record, amount_minor=amount_minor, close_number=0)
         return booked(record, record.receipt.key)
 
@@ -107,6 +109,7 @@ class Filter:
 
     @cached_property
     def _amount_minor(self) -> int | None:
+        """The search text as an amount in minor units; None if it is not one."""
         digits = self.text.strip("()").lstrip("-").removesuffix("pt")  # as the site shows it
         with suppress(InputError):
             return abs(parse_amount(digits))
@@ -166,6 +169,7 @@ def summarise(transactions: Iterable[Transaction], wanted: Filter, before: str =
     summary = Summary()
 
     def candidates() -> Iterator[Transaction]:
+        """Add every transaction to the summary, and yield those that may be on the page."""
         for each in transactions:
             summary.add(each)
             if wanted.matches(each):

@@ -102,7 +102,7 @@ def sign(
         ca.key.public_key()
     )
     certificate = (
-        _builder(subject, key, now, now + timedelta(days=days), ca=False)
+        _certificate_builder(subject, key, now, now + timedelta(days=days), ca=False)
         .issuer_name(ca.certificate.subject)
         .add_extension(x509.AuthorityKeyIdentifier(issuer.digest, None, None), critical=False)
         .add_extension(x509.SubjectAlternativeName(dict.fromkeys(names)), critical=False)
@@ -121,11 +121,11 @@ def host_san(host: str) -> x509.GeneralName:
 
 
 def _self_sign(subject: x509.Name, key: PrivateKey, start: datetime, end: datetime) -> KeyPair:
-    builder = _builder(subject, key, start, end, ca=True).issuer_name(subject)
+    builder = _certificate_builder(subject, key, start, end, ca=True).issuer_name(subject)
     return KeyPair(builder.sign(key, hashes.SHA256()), key)
 
 
-def _builder(
+def _certificate_builder(
     subject: x509.Name, key: PrivateKey, start: datetime, end: datetime, *, ca: bool
 ) -> x509.CertificateBuilder:
     usage = x509.KeyUsage(
@@ -153,6 +153,7 @@ def _builder(
 
 
 def _subject(common_name: str, *more: x509.NameAttribute[str]) -> x509.Name:
+    """An X.509 subject name with this common name."""
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name[:64]), *more])
 
 

@@ -143,7 +143,7 @@ def create(folder: Path, topology: Topology) -> None:
     """
     for holder in holders(topology):
         _refuse_foreign(folder, holder)
-    cas = {name: _open_ca(folder / name, topology.cluster) for name in BUNDLES}
+    cas = {name: _load_or_create_ca(folder / name, topology.cluster) for name in BUNDLES}
     TrustStore(folder).check_separation()
     for holder in holders(topology):
         _issue(folder, cas[bundle_for(holder.role)], topology.cluster, holder)
@@ -185,7 +185,7 @@ def issue(folder: Path, cluster: str, role: Role, name: str, hosts: Iterable[str
         terminal = name.partition("/")[2]
         for other in (folder / role).glob(f"*/{terminal}/{CERTIFICATE}"):
             raise CertificateError(duplicate_terminal(terminal, other.parents[1].name))
-    _issue(folder, _open_ca(bundle, cluster), cluster, holder)
+    _issue(folder, _load_or_create_ca(bundle, cluster), cluster, holder)
     return holder.file(folder).parent
 
 
@@ -202,7 +202,7 @@ def renew(
                 continue
             _refuse_foreign(folder, holder)
             if (bundle := bundle_for(holder.role)) not in cas:
-                cas[bundle] = _open_ca(folder / bundle, topology.cluster)
+                cas[bundle] = _load_or_create_ca(folder / bundle, topology.cluster)
             _issue(folder, cas[bundle], topology.cluster, holder)
         except CertificateError as problem:
             yield holder, problem
@@ -219,10 +219,12 @@ def duplicate_terminal(terminal: str, merchant: str) -> str:
 
 
 def _host(address: str) -> str:
+    """The host part of `host:port`."""
     return split_address(address)[0]
 
 
 def _refuse_foreign(folder: Path, holder: Holder) -> None:
+    """Raise `CertificateError` if another CA issued the holder's existing certificate."""
     path, bundle = holder.file(folder), folder / bundle_for(holder.role)
     if not path.exists():
         return
@@ -239,7 +241,7 @@ def _refuse_foreign(folder: Path, holder: Holder) -> None:
     )
 
 
-def _open_ca(bundle: Path, cluster: str) -> KeyPair:
+def _load_or_create_ca(bundle: Path, cluster: str) -> KeyPair:
     name, key_file = f"{cluster} {bundle.stem}", bundle.with_suffix(".key")
     if not bundle.exists():
         if key_file.exists():
@@ -257,6 +259,7 @@ def _open_ca(bundle: Path, cluster: str) -> KeyPair:
 
 
 def _issue(folder: Path, ca: KeyPair, cluster: str, holder: Holder) -> None:
+    """Sign a new certificate for `holder`, and write its files."""
     hosts = (*holder.hosts, *holder.other_hosts)
     pair = sign(ca, cluster, holder.role, holder.name, hosts=hosts, days=DAYS)
     files = {name: read_pem(folder / name) for name in BUNDLES}

@@ -69,6 +69,7 @@ def require_usable(folder: Path, topology: Topology) -> None:
 
 
 def _verify(folder: Path, cluster: str, holder: Holder) -> Credentials:
+    """Check one holder's certificate, and return its credentials. Raises `CertificateError`."""
     tls = Credentials(holder.file(folder).parent)
     found, now = tls.identity, datetime.now(UTC)
     if (found.cluster, found.holder) != (cluster, str(holder)):
@@ -80,11 +81,12 @@ def _verify(folder: Path, cluster: str, holder: Holder) -> Credentials:
     if (start := certificate.not_valid_before_utc) > now:
         raise CertificateError(f"is not valid before {start:%Y-%m-%d %H:%M} UTC: check the clocks")
     _check_hosts(certificate, holder)
-    _check_usage(certificate, holder)
+    _check_extended_key_usage(certificate, holder)
     return tls
 
 
 def _check_hosts(certificate: x509.Certificate, holder: Holder) -> None:
+    """Check that the certificate names every host of its holder."""
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     for host in holder.hosts:
         wildcard = x509.DNSName(f"*.{host.partition('.')[2]}")
@@ -92,7 +94,7 @@ def _check_hosts(certificate: x509.Certificate, holder: Holder) -> None:
             raise CertificateError(f"has no subject alternative name for {host}")
 
 
-def _check_usage(certificate: x509.Certificate, holder: Holder) -> None:
+def _check_extended_key_usage(certificate: x509.Certificate, holder: Holder) -> None:
     try:
         usages = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
     except x509.ExtensionNotFound:

@@ -40,7 +40,7 @@ def normalise(given: ExternalEtcd, base: Path) -> ExternalEtcd:
 
 
 def _endpoint(text: str, *, tls: bool) -> str:
-    """Accepts the URLs that etcdctl does, too."""
+    """Parse an etcd endpoint, given as `host:port` or as a URL that etcdctl accepts."""
     scheme, _, address = clean(text).rstrip("/").rpartition("://")
     expected = "https" if tls else "http"
     if scheme.lower() not in ("", expected) or not address:

@@ -61,6 +61,7 @@ def load(path: Path) -> Topology:
 
 def _resolve_host_files(topology: Topology, base: Path) -> Topology:
     def resolve(name: str) -> str:
+        """Make a non-empty path absolute, relative to the topology file."""
         return name and str(files.resolve(name, base))
 
     replace, hosts = msgspec.structs.replace, []

@@ -286,6 +286,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return self._site_of(node).name
 
     def _site_of(self, node: str) -> Site:
+        """The site that contains `node`. Raises `KeyError`."""
         for site in self.sites:
             if any(each.name == node for each in site.nodes):
                 return site
@@ -332,6 +333,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         )
 
     def _postgres_settings(self) -> PostgresSettings | msgspec.UnsetType:
+        """A node's PostgreSQL settings; unset with the embedded engine."""
         if (table := self.postgres) is None:
             return msgspec.UNSET
         return PostgresSettings(
@@ -388,6 +390,7 @@ def readdressed(topology: Topology, hosts: Mapping[str, Sequence[str]]) -> Topol
     """Move each host to the IP addresses in `hosts` (main address first), keeping the ports."""
 
     def moved(shape: msgspec.Struct, name: str, *fields: str) -> dict[str, object]:
+        """A server's address fields on its new host."""
         main, *paths = hosts[name]
         new = {each: join_address(main, split_address(getattr(shape, each))[1]) for each in fields}
         return {**new, "paths": tuple(paths), "listen": ""}

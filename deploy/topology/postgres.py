@@ -24,7 +24,10 @@ _DSN: Final = 'a libpq connection string, such as "service=kessai" or "postgresq
 
 
 def _parse_dsn(text: str) -> str:
-    """Errors never quote the text, which may hold a password."""
+    """Parse a PostgreSQL connection string.
+
+    Errors never quote the text, which may hold a password.
+    """
     dsn = text.strip()
     if _PASSWORD.search(dsn) or "password=" in unquote(dsn):
         raise InputError(
@@ -77,7 +80,7 @@ class DatabaseServer:
 
     @classmethod
     def beside(cls, node: str, peers: str) -> DatabaseServer:
-        """Derives the ports from the node's `peers` address."""
+        """The database server on a node's host, with ports derived from its `peers` address."""
         host, port = split_address(peers)
         above = (_POSTGRES_ABOVE, _PATRONI_ABOVE)
         return cls(node, *(join_address(host, port + each) for each in above))

@@ -36,19 +36,19 @@ existing topologies may use its name, so its default client moves to `ROLE/all` 
 
 def broken(topology: Topology) -> Iterator[str]:
     """Yield a message per violated rule. Take only the first: later rules assume earlier ones."""
-    yield from _names(topology)
-    yield from _places(topology)
-    yield from _hosts(topology)
-    yield from _addresses(topology)
+    yield from _name_and_count_errors(topology)
+    yield from _placement_errors(topology)
+    yield from _host_errors(topology)
+    yield from _address_errors(topology)
     yield from _bound_ports(topology)
-    yield from _standby(topology)
-    yield from postgres(topology) if topology.postgres else _copies(topology)
-    yield from _timings(topology)
+    yield from _standby_site_errors(topology)
+    yield from postgres(topology) if topology.postgres else _copies_min_errors(topology)
+    yield from _timing_errors(topology)
     if topology.postgres and topology.rebuild.automatic:
         yield "rebuild.automatic: expected false with [postgres], whose nodes store no ledger"
 
 
-def _names(topology: Topology) -> Iterator[str]:
+def _name_and_count_errors(topology: Topology) -> Iterator[str]:
     sites = [site.name for site in topology.sites]
     if len(sites) > 2 or not sites:
         yield f"expected one or two sites, not {len(sites)}"
@@ -84,7 +84,7 @@ def _names(topology: Topology) -> Iterator[str]:
             yield f"gateways: expected SHOP/TERMINAL, not {terminal!r}"
 
 
-def _places(topology: Topology) -> Iterator[str]:
+def _placement_errors(topology: Topology) -> Iterator[str]:
     sites = [site.name for site in topology.sites]
     known = (*sites, WITNESS)
     placed: tuple[EtcdMember | Coordinator, ...] = (*topology.etcd, *topology.coordinators)
@@ -116,7 +116,7 @@ def _places(topology: Topology) -> Iterator[str]:
             )
 
 
-def _hosts(topology: Topology) -> Iterator[str]:
+def _host_errors(topology: Topology) -> Iterator[str]:
     if not topology.hosts:
         return
     if not topology.secured:
@@ -135,7 +135,7 @@ def _hosts(topology: Topology) -> Iterator[str]:
             yield f"hosts: expected {name} on exactly one host, not on {', '.join(found) or 'none'}"
 
 
-def _addresses(topology: Topology) -> Iterator[str]:
+def _address_errors(topology: Topology) -> Iterator[str]:
     seen: dict[str, str] = {}
     hosts: tuple[Node | EtcdMember, ...] = (*topology.nodes, *topology.etcd)
     for host in hosts:
@@ -153,7 +153,10 @@ def _addresses(topology: Topology) -> Iterator[str]:
 
 
 def _bound_ports(topology: Topology) -> Iterator[str]:
-    """Different advertised addresses can still collide on their host."""
+    """Yield a message per port that two servers on one host would both bind.
+
+    Different advertised addresses can still collide on their host.
+    """
     servers: tuple[Node | EtcdMember, ...] = (*topology.nodes, *topology.etcd)
     for host in topology.hosts:
         taken: dict[int, dict[str, str]] = {}
@@ -199,7 +202,7 @@ def split(address: str) -> tuple[str, int]:
     return host, port
 
 
-def _standby(topology: Topology) -> Iterator[str]:
+def _standby_site_errors(topology: Topology) -> Iterator[str]:
     for site in topology.sites:
         if site.batch_every_ms and site.name == topology.active_site:
             yield f"batch_every_ms: expected none for {site.name!r}, the initial active site"
@@ -207,7 +210,7 @@ def _standby(topology: Topology) -> Iterator[str]:
             yield f"services: expected some of {', '.join(Service.__members__)}, not {unknown}"
 
 
-def _copies(topology: Topology) -> Iterator[str]:
+def _copies_min_errors(topology: Topology) -> Iterator[str]:
     synchronous = [site for site in topology.sites if not site.batch_every_ms]
     possible = sum(majority(len(site.nodes)) for site in synchronous)
     if not 1 <= topology.copies_min <= possible:
@@ -242,7 +245,7 @@ def postgres(topology: Topology) -> Iterator[str]:
             yield f"{label}: {address} is already used for {taken[address]}"
 
 
-def _timings(topology: Topology) -> Iterator[str]:
+def _timing_errors(topology: Topology) -> Iterator[str]:
     timings, switching = topology.timings, topology.switching
     if timings.suspicion_ms < 3 * timings.heartbeat_ms:
         yield (

@@ -45,6 +45,7 @@ def _parse_address(text: str) -> str:
 
 
 def _parse_tls(text: str) -> str:
+    """Parse the `tls` key: a certificate directory, or "off"."""
     word = clean(text).lower()
     # Taken as a folder, a word such as "false" would receive private keys.
     if word in _SWITCH_WORDS or any(each < " " for each in text):

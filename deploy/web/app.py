@@ -48,11 +48,12 @@ def build_app(
     tabs += extra_tabs
 
     async def run_tasks() -> None:
+        """Run every tab's background tasks and refresh loop."""
         async with asyncio.TaskGroup() as group:
             for tab in tabs:
                 for task in tab.tasks:
                     group.create_task(task())
-                group.create_task(_refresh(tab))
+                group.create_task(_refresh_tab_forever(tab))
 
     return server.application(
         [tab.page for tab in tabs],
@@ -63,6 +64,7 @@ def build_app(
 
 
 def _cluster_tab(observer: ClusterPoller) -> Tab:
+    """The console's tab with the cluster's status."""
     page = Page(
         "/",
         "console.html",
@@ -72,7 +74,7 @@ def _cluster_tab(observer: ClusterPoller) -> Tab:
     return Tab(page, "Console", "運用状況", refresh_s=1.0, tasks=[observer.run])
 
 
-async def _refresh(tab: Tab) -> None:
+async def _refresh_tab_forever(tab: Tab) -> None:
     while True:
         try:
             await tab.page.refresh()

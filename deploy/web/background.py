@@ -35,6 +35,7 @@ def serve_in_thread(config: uvicorn.Config, address: str) -> Iterator[str]:
 
 
 def _listen(address: str) -> socket.socket:
+    """Open a listening socket at `host:port`. Raises `ClusterError`."""
     try:
         host, port = split_address(address)
         family = socket.AF_INET6 if ":" in host else socket.AF_INET

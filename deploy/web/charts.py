@@ -69,7 +69,7 @@ class TrafficHistory:
 
     def rate(self, now_ms: int) -> int:
         """Requests committed in the last full second."""
-        return self._seconds(now_ms)[-1]
+        return self._requests_per_second(now_ms)[-1]
 
     def latency(self, now_ms: int) -> tuple[float, float] | None:
         """The latest p50 and p99 in ms, or None without recent responses."""
@@ -83,7 +83,7 @@ class TrafficHistory:
         commits = [each for each in self._entries if each[1]]
         return self.outages.longest(commits, now_ms, serving=serving, takeovers_ms=takeovers_ms)
 
-    def _seconds(self, now_ms: int) -> list[int]:
+    def _requests_per_second(self, now_ms: int) -> list[int]:
         counts = [0] * SECONDS
         first = now_ms // 1000 - SECONDS
         for stamp_ms, settled in self._entries:
@@ -95,7 +95,7 @@ class TrafficHistory:
 
     def plots(self, now_ms: int, pause: Outage | None) -> dict[str, Any]:
         """Chart data for templates/console.html, with `pause` highlighted."""
-        seconds = self._seconds(now_ms)
+        seconds = self._requests_per_second(now_ms)
         most = top_of(seconds, 100)
         first = now_ms // 1000 - SECONDS
         waits = [self._latencies.get(first + offset) for offset in range(SECONDS)]

@@ -47,7 +47,7 @@ def page(snapshot: ConsoleSnapshot, history: TrafficHistory) -> dict[str, Any]:
         "next": [] if cluster.database else list(next_failures(cluster, snapshot.events)),
         "course": history.plots(now_ms, outage),
         "events": [_event(each) for each in reversed(snapshot.events[-_MAX_EVENTS:])],
-        "planned": list(_planned(snapshot)),
+        "planned": list(_upcoming_window_rows(snapshot)),
     }
 
 
@@ -55,6 +55,7 @@ def page(snapshot: ConsoleSnapshot, history: TrafficHistory) -> dict[str, Any]:
 
 
 def _banner(snapshot: ConsoleSnapshot) -> dict[str, Any]:
+    """The template data of the banner that summarises the cluster's state."""
     cluster, counts = snapshot.cluster, ReplicaCounts(snapshot.cluster)
     leader = cluster.leader
     if leader is None:
@@ -73,12 +74,13 @@ def _banner(snapshot: ConsoleSnapshot) -> dict[str, Any]:
 def _leader_banner(
     snapshot: ConsoleSnapshot, leader: NodeStatus, counts: ReplicaCounts
 ) -> dict[str, Any]:
+    """The banner while a leader serves, with the failures that the cluster can survive."""
     cluster = snapshot.cluster
-    whole = tolerates_site_loss(cluster, counts)
+    survives_site_loss = tolerates_site_loss(cluster, counts)
     node = counts.survives(active=1) and can_elect_leader(cluster)
     site = leader.active_site
     left, more = ("nothing", "なし"), ("any failure stops payments", "次の故障で決済停止")
-    if whole:
+    if survives_site_loss:
         left = ("a whole site", "サイト 1 つ全部")
         more = ("with no lost payments", "決済は継続し、データも失われません")
     elif node:
@@ -91,11 +93,11 @@ def _leader_banner(
     where = (f"in site {site} only", f"サイト {site} のみ")
     reserve = (
         ("site failover ready", "余力は十分です")
-        if whole
+        if survives_site_loss
         else ("reduced redundancy", "余力はわずかです")
     )
     return {
-        "level": "good" if whole else "amber",
+        "level": "good" if survives_site_loss else "amber",
         "word": ("Serving", "稼働中"),
         "reserve": reserve,
         "facts": [
@@ -177,6 +179,7 @@ _LEFT: Final = ("tolerates the loss of", "失っても継続できる範囲")
 def _figures(
     cluster: ClusterStatus, history: TrafficHistory, outage: Outage | None
 ) -> list[tuple[Pair, str, str, str]]:
+    """The headline figures, such as throughput, latency and longest downtime."""
     latency = history.latency(cluster.at_ms)
     long = outage is not None and 1000 * outage.seconds >= OUTAGE_MS
     rate = history.rate(cluster.at_ms)
@@ -202,6 +205,7 @@ def _figures(
 
 
 def _site(cluster: ClusterStatus, name: str) -> dict[str, Any]:
+    """The template data of one site on the cluster map."""
     if database := cluster.database:
         view = database_view.site(cluster, database, cluster.topology.site(name))
         return view | {"helpers": _control_plane(cluster, {name})}
@@ -232,6 +236,7 @@ def _site(cluster: ClusterStatus, name: str) -> dict[str, Any]:
 def _node(
     cluster: ClusterStatus, name: str, in_sync: tuple[str, ...]
 ) -> tuple[str, str, Pair, Pair]:
+    """A node's name, CSS class and labels on the cluster map."""
     status, leader = cluster.statuses.get(name), cluster.leader
     lag = next((peer.lag for peer in leader.peers if peer.node == name), 0) if leader else 0
     if status is None:
@@ -281,6 +286,7 @@ def _link(cluster: ClusterStatus) -> tuple[str, Pair] | None:
 
 
 def _witness(cluster: ClusterStatus) -> list[tuple[Pair, str, str]]:
+    """The etcd members and coordinators in the witness, for the cluster map."""
     topology = cluster.topology
     places = {each.place for each in topology.etcd} | {each.place for each in topology.coordinators}
     return _control_plane(cluster, places - {site.name for site in topology.sites})
@@ -322,6 +328,7 @@ _COMMANDS: Final = {
 
 
 def _alarm(alarm: Alarm) -> dict[str, Any]:
+    """The template data of one alarm, with the operator's next step."""
     # Drop the counter, or screen readers would announce the alarm on every update.
     sentence = re.sub(r" \(no heartbeat for \d+ s\)", "", strip_disk_ids(alarm.sentence))
     return {
@@ -361,6 +368,7 @@ _EVENTS: Final = {
 
 
 def _event(event: Any) -> tuple[str, str, Pair, str]:
+    """The template data of one row in the event list."""
     at = local(event.at_ms, "%H:%M:%S")
     tone, japanese = _EVENTS.get(event.kind, ("", event.kind))
     why = strip_disk_ids(event.why)
@@ -372,7 +380,7 @@ def _event(event: Any) -> tuple[str, str, Pair, str]:
     )
 
 
-def _planned(snapshot: ConsoleSnapshot) -> Iterator[tuple[str, Pair]]:
+def _upcoming_window_rows(snapshot: ConsoleSnapshot) -> Iterator[tuple[str, Pair]]:
     for window in snapshot.windows:
         if window.end_ms > snapshot.cluster.at_ms:
             words = f"service window {window.id} until {local(window.end_ms)[11:]}"

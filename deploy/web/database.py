@@ -61,6 +61,7 @@ def site(cluster: ClusterStatus, database: DatabaseStatus, of: Site) -> dict[str
 def _node(
     cluster: ClusterStatus, database: DatabaseStatus, name: str
 ) -> tuple[str, str, Pair, Pair]:
+    """A node's name, CSS class, state and database role on the cluster map."""
     status, role = cluster.statuses.get(name), database.role_of(name)
     server = _SERVER_ROLES.get(role, ("DB fault", "DB 異常")) if database.members else NONE
     if status is None:

@@ -79,8 +79,9 @@ class ClusterPoller:
             await etcd.close()
 
     async def _poll(self, etcd: Etcd, poll: StatusPoll) -> None:
+        """Polls the nodes, etcd and Patroni once, and updates the snapshot."""
         full_poll = self.polls % _FULL_POLL_EVERY == 0
-        asked_ms = time.time_ns() // 1_000_000
+        requested_ms = time.time_ns() // 1_000_000
         statuses, records, members = await asyncio.gather(
             asyncio.to_thread(poll.ask, 0.8),
             self._read(etcd),
@@ -97,7 +98,7 @@ class ClusterPoller:
         snapshot = replace(records, cluster=cluster)
         if full_poll:
             snapshot = replace(
-                snapshot, cluster=snapshot.cluster.with_etcd_health(await self._health())
+                snapshot, cluster=snapshot.cluster.with_etcd_health(await self._check_etcd_health())
             )
         leader = leader_of(statuses)
         if leader is None and not self._missed and self.snapshot.cluster.leader is not None:
@@ -106,7 +107,7 @@ class ClusterPoller:
         self._missed = False
         # PostgreSQL nodes all serve at once, so a change of node is no interruption.
         term = leader and ("database" if cluster.database else (leader.node, leader.epoch))
-        self.history.outages.record_leader(asked_ms, now_ms, term)
+        self.history.outages.record_leader(requested_ms, now_ms, term)
         waits = {}
         for node in cluster.serving:
             # Leaders share one log, but each PostgreSQL node knows only its own batches.
@@ -136,12 +137,15 @@ class ClusterPoller:
         cluster = replace(self.snapshot.cluster, records=records, etcd_problem="")
         return replace(self.snapshot, cluster=cluster, events=found)
 
-    async def _health(self) -> dict[str, etcd_health.Health]:
+    async def _check_etcd_health(self) -> dict[str, etcd_health.Health]:
         members, tls = self._topology.etcd, self._topology.credentials()
-        asked = (asyncio.to_thread(etcd_health.health, each.client, tls) for each in members)
-        return dict(zip((each.name for each in members), await asyncio.gather(*asked), strict=True))
+        checks = (asyncio.to_thread(etcd_health.health, each.client, tls) for each in members)
+        return dict(
+            zip((each.name for each in members), await asyncio.gather(*checks), strict=True)
+        )
 
     def _query_node(self, node: NodeStatus, source: str) -> tuple[CourseReply, tuple[Window, ...]]:
+        """Fetches a node's recent traffic and, on a full poll, the service windows."""
         with Control(self._topology.control_endpoints[node.node]) as control:
             course = control.course(self.history.last_index.get(source, 0))
             if self.polls % _FULL_POLL_EVERY:

@@ -86,10 +86,16 @@ class OutageFinder:
         ]
         for at_ms in takeovers_ms:
             unobserved = at_ms <= self._first_leader_ms
-            if unobserved and _count(commits, at_ms, at_ms + _RETRY_MS) >= _MIN_STEADY_REQUESTS:
-                found.append(_during_interruption(commits, _last_before(commits, at_ms), at_ms))
+            if (
+                unobserved
+                and _count_requests_between(commits, at_ms, at_ms + _RETRY_MS)
+                >= _MIN_STEADY_REQUESTS
+            ):
+                found.append(
+                    _during_interruption(commits, _last_commit_before(commits, at_ms), at_ms)
+                )
         if not serving:
-            from_ms = max(self._leader_seen_ms, _last_before(commits, now_ms))
+            from_ms = max(self._leader_seen_ms, _last_commit_before(commits, now_ms))
             if _is_steady(commits, from_ms, now_ms):
                 found.append(Outage(from_ms, now_ms))
         return max(filter(None, found), key=lambda each: each.seconds, default=None)
@@ -111,7 +117,7 @@ def _during_interruption(commits: Commits, from_ms: float, to_ms: float) -> Outa
         return None
     retried = _between(commits, to_ms, to_ms + _RETRY_MS)
     pause = _longest_pause(commits, from_ms, retried[0][0] if retried else to_ms)
-    resumed = _count(commits, pause.to_ms, pause.to_ms + _RETRY_MS) > 0
+    resumed = _count_requests_between(commits, pause.to_ms, pause.to_ms + _RETRY_MS) > 0
     if resumed or pause.to_ms - pause.from_ms >= _TIMEOUT_MS:
         return pause if _is_steady(commits, pause.from_ms, pause.to_ms) else None
     return None
@@ -141,10 +147,10 @@ def _between(commits: Commits, from_ms: float, to_ms: float) -> Commits:
     return commits[first : bisect_right(commits, to_ms, key=lambda each: each[0])]
 
 
-def _count(commits: Commits, from_ms: float, to_ms: float) -> int:
+def _count_requests_between(commits: Commits, from_ms: float, to_ms: float) -> int:
     return sum(count for _, count in _between(commits, from_ms, to_ms))
 
 
-def _last_before(commits: Commits, at_ms: float) -> float:
+def _last_commit_before(commits: Commits, at_ms: float) -> float:
     position = bisect_left(commits, at_ms, key=lambda each: each[0])
     return commits[position - 1][0] if position else -math.inf

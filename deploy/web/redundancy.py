@@ -92,7 +92,7 @@ def next_failures(cluster: ClusterStatus, events: Sequence[EventRecord] = ()) ->
                 "intersite-cut" if counts.survives(standby=counts.standby) else "",
                 stops,
             )
-        yield _whole_site(cluster, leader, counts, events)
+        yield _site_loss_row(cluster, leader, counts, events)
     if cluster.topology.external_etcd:  # its members are unknown
         return
     left = sum(cluster.etcd.values()) - 1 >= majority(len(cluster.topology.etcd))
@@ -110,7 +110,7 @@ def _row(cluster: ClusterStatus, what: Pair, drill: str, stops: Pair) -> Row:
     return what, (f"{gap_ms / 1000:.1f} s", f"{gap_ms / 1000:.1f} 秒"), NONE, ""
 
 
-def _whole_site(
+def _site_loss_row(
     cluster: ClusterStatus, leader: NodeStatus, counts: ReplicaCounts, events: Sequence[EventRecord]
 ) -> Row:
     site = leader.active_site

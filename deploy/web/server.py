@@ -134,6 +134,7 @@ def application(
     """
 
     async def runbook(request: Request) -> Response:
+        """Serves a runbook as HTML."""
         file = RUNBOOKS / f"{request.path_params['name'].removesuffix('.md')}.md"
         if file.parent != RUNBOOKS or not file.exists():
             return HTMLResponse("no such runbook", status_code=404)
@@ -143,6 +144,7 @@ def application(
 
     @contextlib.asynccontextmanager
     async def lifespan(app: Starlette) -> AsyncIterator[None]:
+        """Runs the background task for as long as the application runs."""
         task = asyncio.ensure_future(work())
         task.add_done_callback(_exit_on_failure)
         try:

@@ -71,7 +71,7 @@ def cluster_target(
         """Run a new, optionally preloaded cluster for the duration of the block."""
         with (
             _folder() as root,
-            opened(kind, topology, root, say=say, **options) as cluster,
+            opened(kind, topology, root, report=say, **options) as cluster,
         ):
             cluster.start()
             if payments and not topology.postgres:
@@ -91,7 +91,7 @@ def etcd_target(
     @contextmanager
     def start() -> Iterator[Ready]:
         """Run only the topology's etcd members for the duration of the block."""
-        with _folder() as root, opened(kind, topology, root, say=say) as cluster:
+        with _folder() as root, opened(kind, topology, root, report=say) as cluster:
             cluster.start()
             yield etcd_peer.keep_only_etcd(cluster)
 

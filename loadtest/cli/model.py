@@ -40,7 +40,7 @@ def model(quick: bool, planted: bool, names: Sequence[str], as_json: bool) -> No
     required states are reachable (with --planted: every broken rule was detected).
     """
     try:
-        spin = spin_binary.find(say=_log)
+        spin = spin_binary.find(report=_log)
         _log(f"spin {spin_binary.version(spin)}")
         results, table = (
             _check_mutants(spin, quick, names)

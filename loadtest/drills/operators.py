@@ -162,7 +162,7 @@ class ScriptedOperator:
             return site == to or self.is_off(site)
 
         promotion = Promotion(
-            self._topology, to, OPERATOR_NAME, confirmed, self._keep, say=lambda line: None
+            self._topology, to, OPERATOR_NAME, confirmed, self._keep, report=lambda line: None
         )
         lost = promotion.run().lost
         leader = site_switch.await_leader_in(self._topology, to, site_switch.WAIT_S, None)

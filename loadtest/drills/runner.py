@@ -369,5 +369,5 @@ def run_drill(
     """
     kind = choose(drill.name, drill.needs, drill.on)
     drill = msgspec.structs.replace(drill, on=kind)
-    with opened(kind, topology, root, needs=drill.needs, say=reporter.log, **options) as cluster:
+    with opened(kind, topology, root, needs=drill.needs, report=reporter.log, **options) as cluster:
         return DrillRunner(drill, cluster, run_options, reporter).run()

@@ -211,7 +211,7 @@ for line in sys.stdin:
 def test_faketime_shifts_the_wall_clock_but_not_the_monotonic_clock(tmp_path: Path) -> None:
     clock = tmp_path / "clock"
     clock.write_bytes(faketime.moved_by(0))
-    command = [*faketime.under(faketime.find(say=print), clock), sys.executable, "-c", TELLS]
+    command = [*faketime.under(faketime.find(report=print), clock), sys.executable, "-c", TELLS]
     with subprocess.Popen(
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as program:

@@ -68,6 +68,7 @@ def main() -> None:
 
 
 def _dispatch(arguments: argparse.Namespace) -> object:
+    """Runs the action that the command line names, and returns its result."""
     if arguments.action == "configure":
         return configure(
             arguments.cluster,
@@ -80,11 +81,11 @@ def _dispatch(arguments: argparse.Namespace) -> object:
     manifest = Manifest.installed(arguments.cluster)
     match arguments.action:
         case "cluster-id":
-            return _id_file().read()
+            return _cluster_id_file().read()
         case "record-id":
-            _id_file().write(arguments.id)
+            _cluster_id_file().write(arguments.id)
         case "forget-id":
-            _forget_id(manifest)
+            _forget_cluster_id(manifest)
         case "has-data":
             return _has_data(manifest, arguments.name)
         case "start" | "join":
@@ -103,23 +104,25 @@ def _dispatch(arguments: argparse.Namespace) -> object:
 
 
 def _identify(cluster: str) -> str:
+    """This host's machine id and name. Fails if it belongs to another cluster."""
     if (CONFIG / MANIFEST).exists():
         Manifest.installed(cluster)
     # Machines that were cloned from one image may share the ID.
     return f"{Path('/etc/machine-id').read_text().strip()} {os.uname().nodename}"
 
 
-def _id_file() -> ClusterIdFile:
+def _cluster_id_file() -> ClusterIdFile:
     return ClusterIdFile(CONFIG / "cluster.id")
 
 
-def _forget_id(manifest: Manifest) -> None:
-    _id_file().delete()
+def _forget_cluster_id(manifest: Manifest) -> None:
+    _cluster_id_file().delete()
     for name in manifest.kinds:
         (DATA / name / _POSTGRES_LEDGER_ID).unlink(missing_ok=True)
 
 
 def _start(manifest: Manifest, names: list[str], *, join: bool) -> None:
+    """Enables and starts the named processes' systemd units."""
     units = list(map(manifest.unit, names))
     fault.repair(manifest, names)
     _JOINING.mkdir(exist_ok=True)
@@ -132,27 +135,30 @@ def _start(manifest: Manifest, names: list[str], *, join: bool) -> None:
     systemctl("start", units)
 
 
-def _data(manifest: Manifest, name: str) -> Path:
+def _data_directory(manifest: Manifest, name: str) -> Path:
     if manifest.kinds.get(name) not in DATA_DIRECTORIES:
         raise AgentError(f"{name!r} is not a node or etcd member of this host")
     return DATA / name / DATA_DIRECTORIES[manifest.kinds[name]]
 
 
 def _has_data(manifest: Manifest, name: str) -> bool:
-    data = _data(manifest, name)
+    """Whether a node or etcd member has data on this host."""
+    data = _data_directory(manifest, name)
     # An etcd member creates its directory even if it then fails to join.
     return (data / "wal" if manifest.kinds[name] == "etcd" else data).exists()
 
 
-def _idle_data(manifest: Manifest, name: str) -> Path:
-    data = _data(manifest, name)
+def _stopped_data_directory(manifest: Manifest, name: str) -> Path:
+    """A process's data directory. Raises `AgentError` unless it is stopped."""
+    data = _data_directory(manifest, name)
     if states(manifest)[name] != "stopped":
         raise AgentError(f"{name} is running: its disk cannot be replaced; stop it first")
     return data
 
 
 def _archive_data(manifest: Manifest, name: str) -> None:
-    data = _idle_data(manifest, name)
+    """Moves a stopped process's data directory aside."""
+    data = _stopped_data_directory(manifest, name)
     if data.exists():
         archives = (data.with_name(f"aside-{number}") for number in itertools.count(1))
         data.rename(next(each for each in archives if not each.exists()))
@@ -160,8 +166,11 @@ def _archive_data(manifest: Manifest, name: str) -> None:
 
 
 def _put_data(manifest: Manifest, name: str) -> None:
-    """The data directory appears last, so an interrupted transfer leaves the node empty."""
-    data = _idle_data(manifest, name)
+    """Installs uploaded data on a stopped, empty node.
+
+    The data directory appears last, so an interrupted transfer leaves the node empty.
+    """
+    data = _stopped_data_directory(manifest, name)
     if data.exists():
         raise AgentError(f"{name} already has data in {data}")
     data.parent.mkdir(mode=0o700, parents=True, exist_ok=True)

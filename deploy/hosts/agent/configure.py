@@ -68,13 +68,13 @@ def configure(
         before = Manifest.installed(cluster)
         if not allow_foreign_ca:
             _refuse_foreign_ca(files)
-        _retire(before, manifest, force=force)
+        _retire_removed_processes(before, manifest, force=force)
     copy = CONFIG / "host.tar"  # left by install.yml; an outdated one may hold retired keys
     if copy.exists() and copy.read_bytes() != archive:
         copy.unlink()
     files = dict(_drop_ins(manifest)) | files
     changed = [path for path, content in files.items() if write_file(path, content)]
-    changed += _remove_stale(manifest, files)
+    changed += _remove_stale_files(manifest, files)
     if any(path.is_relative_to(_UNITS) for path in changed):
         run("systemctl", "daemon-reload")
     return list(map(str, changed))
@@ -103,7 +103,7 @@ def _refuse_foreign_ca(files: Mapping[Path, bytes]) -> None:
         raise AgentError(f"{problem}. To proceed anyway, add --allow-foreign-ca")
 
 
-def _retire(before: Manifest, after: Manifest, *, force: bool) -> None:
+def _retire_removed_processes(before: Manifest, after: Manifest, *, force: bool) -> None:
     gone = [name for name, kind in before.kinds.items() if after.kinds.get(name) != kind]
     for name in () if force else gone:
         if before.kinds[name] != "service" and states(before)[name] != "stopped":
@@ -129,7 +129,7 @@ def _drop_ins(manifest: Manifest) -> Iterator[tuple[Path, bytes]]:
         yield _UNITS / f"{manifest.unit(name)}.d" / _DROP_IN, text.encode()
 
 
-def _remove_stale(manifest: Manifest, files: Mapping[Path, bytes]) -> Iterator[Path]:
+def _remove_stale_files(manifest: Manifest, files: Mapping[Path, bytes]) -> Iterator[Path]:
     for name in manifest.kinds:
         for path in sorted((CONFIG / name).rglob("*")):
             if path.is_file() and path not in files and path != CONFIG / name / _LOCAL_FILE:

@@ -50,9 +50,10 @@ def main() -> None:
 
 
 def _dispatch(arguments: argparse.Namespace) -> object:
+    """Runs the action that the command line names, if this host allows drills."""
     manifest, action = Manifest.installed(arguments.cluster), arguments.action
     if action != "repair":  # withdrawing the permission must not make a fault permanent
-        _require_allowed(manifest.cluster)
+        _require_drills_allowed(manifest.cluster)
     match action:
         case "dropped" if _active([NETWORK]):
             return firewall.counters_hit(run("nft", "--json", f"list table {firewall.TABLE}"))
@@ -69,13 +70,14 @@ def _dispatch(arguments: argparse.Namespace) -> object:
 
 @contextmanager
 def _locked() -> Iterator[None]:
+    """Holds the lock that serialises fault changes on this host."""
     _ACTIVE.mkdir(mode=0o700, exist_ok=True)
     with (_ACTIVE / ".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         yield
 
 
-def _require_allowed(cluster: str) -> None:
+def _require_drills_allowed(cluster: str) -> None:
     if not _ALLOWED.exists() or cluster.encode() not in _ALLOWED.read_bytes().split():
         raise AgentError(
             f"drills are not allowed: {_ALLOWED} does not name {cluster}; "
@@ -85,7 +87,10 @@ def _require_allowed(cluster: str) -> None:
 
 @_locked()
 def _interrupt(manifest: Manifest, action: str, names: Sequence[str], seconds: int) -> list[str]:
-    """Returns the processes that were running. No other is started by the repair."""
+    """Kills, stops or pauses processes, and schedules their repair.
+
+    Returns the processes that were running. No other is started by the repair.
+    """
     units, state = {name: manifest.unit(name) for name in names}, states(manifest)
     units = {name: unit for name, unit in units.items() if state[name] in _ALIVE}
     for name in units:
@@ -101,6 +106,7 @@ def _interrupt(manifest: Manifest, action: str, names: Sequence[str], seconds: i
 
 @_locked()
 def _filter_packets(manifest: Manifest, rules: bytes, seconds: int) -> list[str]:
+    """Installs packet drop rules, and schedules their removal."""
     script = firewall.ruleset(rules, [port for each in manifest.ports.values() for port in each])
     run("nft", "--check", "--file", "-", stdin=script)
     _schedule_repair(manifest, NETWORK, seconds)
@@ -121,7 +127,7 @@ def _schedule_repair(manifest: Manifest, name: str, seconds: int) -> None:
         *("--property=Restart=on-failure", "--property=RestartSec=5"),
         *(BIN / "fault", manifest.cluster, "repair", name),
     )
-    _cancel_timers(_active([name]))
+    _cancel_repair_timers(_active([name]))
     (_ACTIVE / name).write_text(timer)
 
 
@@ -144,7 +150,7 @@ def repair(manifest: Manifest, names: Sequence[str]) -> list[str]:
         for name, timer in active.items():  # or the next attempt would find nothing to repair
             (_ACTIVE / name).write_text(timer)
         raise
-    _cancel_timers(active)
+    _cancel_repair_timers(active)
     return list(active)
 
 
@@ -152,7 +158,7 @@ def repair(manifest: Manifest, names: Sequence[str]) -> list[str]:
 def release(names: Iterable[str]) -> None:
     """Forgets the named faults without repairing them."""
     active = _active(names)
-    _cancel_timers(active)
+    _cancel_repair_timers(active)
     for name in active:
         (_ACTIVE / name).unlink()
 
@@ -162,6 +168,6 @@ def _active(names: Iterable[str]) -> dict[str, str]:
     return {name: (_ACTIVE / name).read_text() for name in names if (_ACTIVE / name).exists()}
 
 
-def _cancel_timers(active: dict[str, str]) -> None:
+def _cancel_repair_timers(active: dict[str, str]) -> None:
     # Unlike a unit's name, a pattern may match nothing, as when the timer has elapsed.
     systemctl("stop", (f"{timer}*.timer" for timer in active.values() if timer))

@@ -43,7 +43,7 @@ def ruleset(request: bytes, allowed_ports: Collection[int]) -> str:
         lines.append(f"add chain {TABLE} {hook} {{ type filter hook {hook} priority -10; }}")
     try:
         for fields in json.loads(request):
-            lines += _render(DropRule(**fields), allowed_ports)
+            lines += _render_drop_rule(DropRule(**fields), allowed_ports)
     except (OverflowError, RecursionError, TypeError, ValueError) as problem:
         raise AgentError(f"invalid network fault: {problem}") from problem
     return DELETE_TABLE + "\n".join(lines) + "\n"
@@ -59,7 +59,7 @@ def counters_hit(listing: str) -> list[int]:
     ]
 
 
-def _render(rule: DropRule, allowed_ports: Collection[int]) -> Iterator[str]:
+def _render_drop_rule(rule: DropRule, allowed_ports: Collection[int]) -> Iterator[str]:
     if rule.hook not in ("input", "output") or rule.field not in ("sport", "dport"):
         raise ValueError("unknown hook or field")
     if not rule.ports or any(port not in allowed_ports for port in rule.ports):

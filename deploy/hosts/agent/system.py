@@ -42,7 +42,10 @@ class Manifest:
 
     @classmethod
     def decode(cls, data: bytes) -> Manifest:
-        """Raises `AgentError` unless `data` is a manifest in a known format."""
+        """Decodes a host's manifest.
+
+        Raises `AgentError` unless `data` is a manifest in a known format.
+        """
         try:
             fields = json.loads(data)
             if fields["format"] != MANIFEST_FORMAT:
@@ -79,7 +82,7 @@ def unit_name(kind: str, name: str) -> str:
 
 
 def run(*command: str | Path, stdin: str = "") -> str:
-    """A program's output. Raises `AgentError` if it fails."""
+    """Runs a program and returns its output. Raises `AgentError` if it fails."""
     done = subprocess.run(
         command, input=stdin, capture_output=True, encoding="utf-8", errors="replace", check=False
     )
@@ -111,7 +114,7 @@ def states(manifest: Manifest) -> dict[str, str]:
     return found
 
 
-def _journal(manifest: Manifest, name: str, cursor: str) -> dict[str, str]:
+def _read_log(manifest: Manifest, name: str, cursor: str) -> dict[str, str]:
     """A process's output after `cursor` (empty: its recent output), and the next cursor."""
     start = f"--after-cursor={cursor}" if cursor else f"--lines={_FIRST_JOURNAL_LINES}"
     match = f"_SYSTEMD_UNIT={manifest.unit(name)}"
@@ -138,7 +141,7 @@ def observe(manifest: Manifest, arguments: argparse.Namespace) -> dict[str, str]
     """Runs one of the read-only actions that both programs have."""
     if arguments.action == "status":
         return states(manifest)
-    return _journal(manifest, arguments.name, arguments.cursor)
+    return _read_log(manifest, arguments.name, arguments.cursor)
 
 
 def print_result(action: Callable[[], object]) -> None:

@@ -115,7 +115,7 @@ def document(
         for each in topology.coordinators
     }
     services = {
-        name: _service(root, name, image, command)
+        name: _service_definition(root, name, image, command)
         | {"networks": {"centre": {"ipv4_address": hosts[name]}}, "restart": "unless-stopped"}
         for name, command in commands.items()
     }
@@ -126,7 +126,7 @@ def document(
     make = [PYTHON, "-m", "coordinator.bootstrap", str(folder.settings(INIT))]
     loop = f'until "$@"; do [ $? -ne {EXIT_LEDGER_LOST} ] || exit {EXIT_LEDGER_LOST}; sleep 1; done'
     with_retries = ["sh", "-c", loop, "sh", *make]
-    services[INIT] = _service(root, INIT, image, with_retries) | {"networks": ["centre"]}
+    services[INIT] = _service_definition(root, INIT, image, with_retries) | {"networks": ["centre"]}
     for each in topology.coordinators:  # before initialisation they would see a failed site
         services[each.name]["depends_on"] = {INIT: {"condition": "service_completed_successfully"}}
     return {
@@ -138,7 +138,9 @@ def document(
     }
 
 
-def _service(root: Path, name: str, image: str, command: Sequence[str]) -> dict[str, Any]:
+def _service_definition(
+    root: Path, name: str, image: str, command: Sequence[str]
+) -> dict[str, Any]:
     seen = mounts(root, name)
     if os.getuid() == 0:
         for path in seen:
@@ -151,7 +153,7 @@ def _service(root: Path, name: str, image: str, command: Sequence[str]) -> dict[
         "environment": {"NO_PROXY": "*", "no_proxy": "*"},
         "hostname": name,
         "user": "{}:{}".format(*USER),
-        "volumes": [_volume(path, mode) for path, mode in seen.items()],
+        "volumes": [_bind_mount_definition(path, mode) for path, mode in seen.items()],
         "read_only": True,
         "cap_drop": ["ALL"],
         "security_opt": ["no-new-privileges:true"],
@@ -163,7 +165,7 @@ def _service(root: Path, name: str, image: str, command: Sequence[str]) -> dict[
     }
 
 
-def _volume(path: Path, mode: str) -> str | dict[str, Any]:
+def _bind_mount_definition(path: Path, mode: str) -> str | dict[str, Any]:
     name = _escape(str(path))
     if ":" in name:  # the short syntax cannot express it
         return {"type": "bind", "source": name, "target": name, "read_only": mode == "ro"}

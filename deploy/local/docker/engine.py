@@ -48,7 +48,7 @@ find: Final = Tool(
 ).find
 
 
-def compose_command(say: Callable[[str], None]) -> tuple[str, ...]:
+def compose_command(report: Callable[[str], None]) -> tuple[str, ...]:
     """`docker compose` if that works, or else the plugin's path. Raises `ToolMissing`."""
     with suppress(ToolMissing):
         version_of("docker", "compose", argument="version")
@@ -57,7 +57,7 @@ def compose_command(say: Callable[[str], None]) -> tuple[str, ...]:
     with suppress(apt.AptFailed):
         if apt.release()[0] == "ubuntu":
             tool = replace(tool, packages=("docker-compose-v2",))
-    return (str(tool.find(say=say)),)
+    return (str(tool.find(report=report)),)
 
 
 def check_local(client: docker.DockerClient) -> None:
@@ -113,7 +113,7 @@ class Engine:
 
 
 @contextmanager
-def running(say: Callable[[str], None]) -> Iterator[Engine]:
+def running(report: Callable[[str], None]) -> Iterator[Engine]:
     """Yields the host's engine, or the private one, started on demand. Raises `ClusterError`."""
     try:
         existing = connect(os.environ)
@@ -126,7 +126,7 @@ def running(say: Callable[[str], None]) -> Iterator[Engine]:
     else:
         yield Engine(existing, os.environ)
         return
-    dockerd = find(say=say)
+    dockerd = find(report=report)
     FOLDER.mkdir(parents=True, exist_ok=True)
     programs = f"{dockerd.parent}:{dockerd.parents[1] / 'bin'}"
     # DOCKER_TLS_VERIFY, DOCKER_CONTEXT and the like describe some other engine.
@@ -137,8 +137,8 @@ def running(say: Callable[[str], None]) -> Iterator[Engine]:
         with _locked():
             client = _try_connect(environment)
             if client is None:
-                say("starting a private Docker engine")
-                client = _start(dockerd, environment)
+                report("starting a private Docker engine")
+                client = _start_private_engine(dockerd, environment)
             fcntl.flock(used, fcntl.LOCK_SH)
         pid = int(_PID.read_text())
         # Commands in the engine's namespace are killed when this process exits.
@@ -147,26 +147,27 @@ def running(say: Callable[[str], None]) -> Iterator[Engine]:
             yield Engine(client, environment, inside)
         finally:
             with _locked():
-                _stop_if_unused(client, used, pid, say)
+                _stop_if_unused(client, used, pid, report)
             client.close()
 
 
 @contextmanager
 def _locked() -> Iterator[None]:
+    """Holds the lock that serialises starts and stops of the private Docker engine."""
     with _LOCK.open("a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         yield
 
 
 def _stop_if_unused(
-    client: docker.DockerClient, used: IO[str], pid: int, say: Callable[[str], None]
+    client: docker.DockerClient, used: IO[str], pid: int, report: Callable[[str], None]
 ) -> None:
     try:
         fcntl.flock(used, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         return
     if client.containers.list(sparse=True):
-        say("leaving the private Docker engine running, because it has running containers")
+        report("leaving the private Docker engine running, because it has running containers")
         return
     os.kill(pid, signal.SIGTERM)
     with suppress(ChildProcessError):  # an earlier command's
@@ -174,7 +175,7 @@ def _stop_if_unused(
     _await(lambda: not Path(f"/proc/{pid}").exists(), "stop")
 
 
-def _start(dockerd: Path, environment: Mapping[str, str]) -> docker.DockerClient:
+def _start_private_engine(dockerd: Path, environment: Mapping[str, str]) -> docker.DockerClient:
     settings = FOLDER / "daemon.json"  # /etc/docker/daemon.json could conflict with the flags
     settings.write_text("{}")
     daemon = [
@@ -199,6 +200,7 @@ def _start(dockerd: Path, environment: Mapping[str, str]) -> docker.DockerClient
 
 
 def _try_connect(environment: Mapping[str, str]) -> docker.DockerClient | None:
+    """A client of the Docker engine; None if the engine does not respond."""
     try:
         return connect(environment)
     except ClusterError:

@@ -43,18 +43,18 @@ _mmdebstrap: Final = Tool(
 ).find
 
 
-def build(client: docker.DockerClient, say: Callable[[str], None]) -> str:
+def build(client: docker.DockerClient, report: Callable[[str], None]) -> str:
     """Builds the image unless it is cached, and returns its tag. Raises `ClusterError`."""
-    binary = etcd.find(say=say)
+    binary = etcd.find(report=report)
     name = f"kessai:{_digest(binary)}"
     try:
         client.images.get(name)
         return name
     except ImageNotFound:
-        say(f"building {name}")
+        report(f"building {name}")
     FOLDER.mkdir(parents=True, exist_ok=True)
     try:
-        base = os.environ.get(BASE_IMAGE) or _debian(client, say)
+        base = os.environ.get(BASE_IMAGE) or _debian(client, report)
         probe = ["python3", "-c", "import sys; print('%d.%d' % sys.version_info[:2])"]
         # The engine's default log driver may be one that cannot be read back.
         output = client.containers.run(base, probe, remove=True, log_config={"type": "json-file"})
@@ -74,7 +74,7 @@ def _packages() -> list[Path]:
     return [Path(import_module(name).__path__[0]) for name in _OURS]
 
 
-def _suite() -> str:
+def _distribution_codename() -> str:
     try:
         return release()[1]
     except AptFailed as problem:
@@ -97,7 +97,9 @@ def _fill(context: Path, python: str, etcd: Path) -> None:
 
 def _digest(etcd: Path) -> str:
     """A hash of the image's inputs."""
-    found = hashlib.sha256(f"{os.environ.get(BASE_IMAGE) or _suite()} {etcd}\n".encode())
+    found = hashlib.sha256(
+        f"{os.environ.get(BASE_IMAGE) or _distribution_codename()} {etcd}\n".encode()
+    )
     files = [Path(__file__).with_name("Dockerfile"), PROJECT / "deploy" / "requirements.lock"]
     for file in files:
         found.update(file.read_bytes())
@@ -107,18 +109,18 @@ def _digest(etcd: Path) -> str:
     return found.hexdigest()[:12]
 
 
-def _debian(client: docker.DockerClient, say: Callable[[str], None]) -> str:
+def _debian(client: docker.DockerClient, report: Callable[[str], None]) -> str:
     """Bootstraps a minimal base image with Python from apt packages."""
-    suite = _suite()
+    suite = _distribution_codename()
     name = f"kessai-debian:{suite}"
     try:
         client.images.get(name)
         return name
     except ImageNotFound:
-        say(f"building a base image from {suite}'s packages")
+        report(f"building a base image from {suite}'s packages")
     with tempfile.TemporaryDirectory(dir=FOLDER) as work:
         archive = Path(work) / "base.tar"
-        make = [str(_mmdebstrap(say=say)), "--variant=minbase", "--include=python3", suite]
+        make = [str(_mmdebstrap(report=report)), "--variant=minbase", "--include=python3", suite]
         done = subprocess.run([*make, str(archive)], capture_output=True, text=True, check=False)
         if done.returncode:
             reason = done.stderr.strip()[-500:]

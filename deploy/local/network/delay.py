@@ -37,11 +37,11 @@ def main(interface: str, delay_ms: str) -> None:
     """Delays packets until EOF on stdin."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C
     into, out = f"w{interface}", f"v{interface}"
-    _ip("link", "add", into, "up", "type", "veth", "peer", "name", out)
+    _run_ip_command("link", "add", into, "up", "type", "veth", "peer", "name", out)
     try:
-        _ip("link", "set", out, "up")
+        _run_ip_command("link", "set", out, "up")
         with _raw(out, _ALL) as source, _raw(interface, 0) as target:
-            _nft(
+            _apply_nft_rules(
                 f"table netdev {into} {{ chain leaving {{\n"
                 f"type filter hook egress device {interface} priority 0\n"
                 f"meta mark != {_MARK} counter fwd to {into}\n}}\n}}"
@@ -49,7 +49,7 @@ def main(interface: str, delay_ms: str) -> None:
             print(READY, flush=True)
             forward_delayed(source, target, float(delay_ms) / 1000, sys.stdin.fileno())
     finally:
-        _ip("link", "delete", into)
+        _run_ip_command("link", "delete", into)
 
 
 def forward_delayed(
@@ -63,7 +63,7 @@ def forward_delayed(
         ready = select.select(files, (), (), left)[0]
         if until in ready:
             files.remove(until)
-            _nft(f"delete table netdev w{target.getsockname()[0]}")
+            _apply_nft_rules(f"delete table netdev w{target.getsockname()[0]}")
         if source in ready:
             packet, sender = source.recvfrom(_MAX_PACKET_BYTES)
             if sender[2] != _OUTGOING:
@@ -84,11 +84,11 @@ def _raw(interface: str, protocol: int) -> socket.socket:
     return made
 
 
-def _ip(*words: str) -> None:
+def _run_ip_command(*words: str) -> None:
     subprocess.run(["ip", *words], check=True)
 
 
-def _nft(rules: str) -> None:
+def _apply_nft_rules(rules: str) -> None:
     subprocess.run([*nft.command(nft.find()), "-f", "-"], input=rules, text=True, check=True)
 
 

@@ -158,6 +158,7 @@ class Layout:
     # Hosts and links ----------------------------------------------------------------------------
 
     def _hosts(self) -> Iterator[Host]:
+        """Yields every host, router and switch with its addresses."""
         yield Host(MANAGEMENT, f"198.18.{len(self.places) + 1}.1")
         for third, (place, names) in enumerate(self.places.items(), 1):
             for number, name in enumerate((self.routers[place], *self.switches.get(place, ()))):
@@ -189,6 +190,7 @@ class Layout:
     # Routes -------------------------------------------------------------------------------------
 
     def _routes(self) -> Iterator[Route]:
+        """Yields the routes of every host, router and switch."""
         for place, names in self.places.items():
             router, own = self.routers[place], self.switches.get(place, ())
             for name in names:
@@ -214,6 +216,7 @@ class Layout:
             yield Route(name, _net(0, number, 18), link, source=source)
 
     def _from_router(self, place: str) -> Iterator[Route]:
+        """Yields the routes of a failure domain's router."""
         router = self.routers[place]
         for number, switch in enumerate(self.switches.get(place, ()), 1):
             link = self.link(switch, router)
@@ -250,8 +253,10 @@ class Layout:
         yield Route(switch, self._net(place, number), None, metric=3)
 
     def _net(self, place: str, path: int) -> str:
+        """The /24 subnet of a failure domain on this network path."""
         return _net(list(self.places).index(place) + 1, path, 24)
 
 
 def _net(third: int, path: int, length: int) -> str:
+    """A subnet of 198.18.0.0/16, given its third octet and network path."""
     return f"198.18.{third + _PATHS_APART * path}.0/{length}"

@@ -156,6 +156,7 @@ class Network:
     # Internals ----------------------------------------------------------------------------------
 
     def _cables(self) -> Iterator[str]:
+        """Yields the `ip` commands that create the namespaces and veth links."""
         yield from (f"netns add {name}" for name in self.layout.hosts if name != MANAGEMENT)
         for link in self.layout.links:
             near, far = (
@@ -165,6 +166,7 @@ class Network:
             yield f"link add {near} type veth peer name {far}"
 
     def _configuration(self, name: str) -> Iterator[str]:
+        """Yields the `ip` commands that set a host's addresses and routes."""
         yield from (f"address add {a}/32 dev lo" for a in self.layout.hosts[name].addresses)
         yield "link set lo up"
         for route in self.layout.routes:
@@ -191,6 +193,7 @@ class Network:
                 )
 
     def _set_delays(self, wanted: NetworkFaultState) -> None:
+        """Starts and stops the packet delay processes to match `wanted`."""
         for end, running in list(self._delays.items()):
             if wanted.slow.get(end) != running.delay_ms:
                 self._delays.pop(end).stop()
@@ -268,16 +271,19 @@ def has_dropped(enter: Sequence[str], installed: Iterable[str], rules: Collectio
 
 
 def _packet_counts(enter: Sequence[str], family: str, table: str) -> list[int]:
+    """The packet counters of the rules in an nftables table."""
     listing = _output([*enter, *nft.command(nft.find()), "list", "table", family, table])
     return [int(count) for count in re.findall(r"counter packets (\d+)", listing)]
 
 
 def _links_up(host: str) -> set[str]:
+    """The names of a host's interfaces that are up."""
     links = json.loads(_output(command_on(host, ("ip", "-json", "link", "show"))))
     return {link["ifname"] for link in links if "UP" in link["flags"]}
 
 
 def _output(command: Sequence[str]) -> str:
+    """Runs a network inspection command and returns its output. Raises `ClusterError`."""
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode:
         raise ClusterError(f"cannot inspect the network: {done.stderr.strip() or done.returncode}")

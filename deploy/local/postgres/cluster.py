@@ -50,7 +50,10 @@ class PostgresCluster(ProcessCluster):
     ABLE: ClassVar = frozenset({Ability.KILL, Ability.PAUSE})
 
     def recorded_id(self) -> str:
-        """Empty also if the nodes await an import, or were unbound from their ledger by hand."""
+        """The id of the ledger that the cluster should have; empty if it may create one.
+
+        Empty also if the nodes await an import, or were unbound from their ledger by hand.
+        """
         folders = [self._folder.data(name) for name in self._nodes]
         awaits_import = any((each / DISK).exists() for each in folders)
         # A node that has run here leaves `alive`, so its directory was not lost.
@@ -60,6 +63,7 @@ class PostgresCluster(ProcessCluster):
         return "" if awaits_import or unbound else super().recorded_id()
 
     def allow_new_ledger(self) -> None:
+        """Forgets the cluster's ledger, so that a start may create an empty one."""
         super().allow_new_ledger()
         for name in self._nodes:
             (self._folder.data(name) / LEDGER_ID_FILE).unlink(missing_ok=True)
@@ -69,14 +73,19 @@ class PostgresCluster(ProcessCluster):
         self.record_id(initialise_database(self))
 
     def _prepare(self, *, in_use: bool) -> None:
+        """Checks that the PostgreSQL driver is installed, and writes the settings."""
         require_psycopg()
         super()._prepare(in_use=in_use)
 
     def _start_storage(self, wait_s: float) -> None:
+        """Initialises the database schema."""
         self._initialise(self.topology)
 
     def _await_serving(self, wait_s: float) -> None:
+        """Waits until every node serves payments. Raises `ProgramFailed`."""
+
         def problems() -> set[str]:
+            """The reasons why nodes do not serve."""
             return {
                 each.reason if each else f"{name} is unreachable"
                 for name, each in self._poll_statuses(1.0).items()
@@ -86,10 +95,11 @@ class PostgresCluster(ProcessCluster):
         reported: set[str] = set()
 
         def serving() -> bool:
+            """Whether every node serves. Reports each new reason for waiting."""
             found = problems()
             if not self.topology.patroni:  # only the user can correct their own database
                 for reason in sorted(found - reported):
-                    self._say(f"waiting up to {wait_s:.0f} s: {reason}")
+                    self._report(f"waiting up to {wait_s:.0f} s: {reason}")
                 reported.update(found)
             return not found
 
@@ -98,7 +108,10 @@ class PostgresCluster(ProcessCluster):
             raise ProgramFailed(f"not every node serves after {wait_s:.0f} s: {reasons}")
 
     def _environment(self) -> dict[str, str]:
-        """With the user's DSN, nodes need the same libpq variables as this command."""
+        """The environment of the cluster's processes.
+
+        With the user's DSN, nodes need the same libpq variables as this command.
+        """
         libpq = {name: value for name, value in os.environ.items() if name.startswith("PG")}
         return child_environment() | ({} if self.topology.patroni else libpq)
 
@@ -123,6 +136,7 @@ class PatroniCluster(PostgresCluster):
         return logs.get(name) or super().log(name)
 
     def statuses(self, timeout_s: float = 1.0) -> dict[str, NodeStatus | None]:
+        """Each node's status, with the role of the database server on its host."""
         found = super().statuses(timeout_s)
         in_use = {each.database_primary for each in found.values() if each}
         primaries = [each for each in self.topology.database_servers if each.postgres in in_use]
@@ -131,16 +145,23 @@ class PatroniCluster(PostgresCluster):
         )
 
     def handover(self, leader: str) -> MoveReply:
+        """Switches the primary to another server of the same site."""
         return self.switch_site(leader, self.topology.site_of(leader))
 
     def switch_site(self, leader: str, site: str) -> MoveReply:
-        """Patroni switches over only to a synchronous standby."""
+        """Asks Patroni to move the primary to `site`.
+
+        Patroni switches over only to a synchronous standby.
+        """
         primary, reason, target = self.servers[leader].address, "", ""
 
         def answered() -> bool:
-            """Patroni records a change of standbys at another time than PostgreSQL applies it."""
+            """Attempts the switchover, and returns whether the result is final.
+
+            Patroni records a change of standbys at another time than PostgreSQL applies it.
+            """
             nonlocal reason, target
-            standbys = self._database().synchronous
+            standbys = self._database_status().synchronous
             if target := next((name for name in standbys if name in self.topology.at(site)), ""):
                 reason = database.switchover(primary, target, self._password())
             return "sync_standby" not in reason
@@ -151,6 +172,7 @@ class PatroniCluster(PostgresCluster):
         return MoveReply(started=not reason, reason=reason, target=target)
 
     def kill(self, names: Iterable[str]) -> None:
+        """Kills the processes, together with the database servers of the nodes."""
         chosen = self._resolve(names)
         self.pause(chosen)  # so that no server sees another one die
         for server in self._servers_of(chosen):
@@ -158,6 +180,7 @@ class PatroniCluster(PostgresCluster):
         super().kill(chosen)
 
     def replace_disk(self, node: str) -> None:
+        """Archives the data of a stopped node's database server."""
         if self._node(node) in self.running() or self.servers[node].postmasters():
             raise ClusterError(f"{node} is running: its disk cannot be replaced; stop it first")
         self.servers[node].archive()
@@ -168,11 +191,12 @@ class PatroniCluster(PostgresCluster):
     # Starting -----------------------------------------------------------------------------------
 
     def _start_storage(self, wait_s: float) -> None:
+        """Starts Patroni and PostgreSQL, and prepares the database."""
         topology = self.topology
         assert topology.patroni is not None
         wait_s += topology.patroni.ttl_s  # after a crash, the old leader key must expire first
         if stopped := [name for name, each in self.servers.items() if not each.patroni.running()]:
-            self._say(f"starting PostgreSQL and Patroni: {', '.join(stopped)}")
+            self._report(f"starting PostgreSQL and Patroni: {', '.join(stopped)}")
         if not any(each.has_data for each in self.servers.values()):
             self._start_servers([topology.site(topology.active_site).nodes[0].name], wait_s)
         self._start_servers(self._nodes, wait_s)
@@ -180,9 +204,10 @@ class PatroniCluster(PostgresCluster):
         super()._start_storage(wait_s)
 
     def _await_serving(self, wait_s: float) -> None:
+        """Waits until the nodes serve and, in a drill, the standbys are synchronous."""
         if any((self._folder.data(name) / DISK).exists() for name in self._nodes):
             # The import needs these servers, so this start must not fail.
-            self._say("the nodes have an embedded ledger: `kessai database import` moves it")
+            self._report("the nodes have an embedded ledger: `kessai database import` moves it")
             return
         super()._await_serving(wait_s)
         # The user may have lowered the count with patronictl, so only a drill waits for it.
@@ -191,11 +216,14 @@ class PatroniCluster(PostgresCluster):
             "the synchronous standbys",
             self._nodes,
             wait_s,
-            lambda: len(self._database().synchronous) >= count,
+            lambda: len(self._database_status().synchronous) >= count,
         )
 
     def _start_servers(self, names: Collection[str], wait_s: float) -> None:
+        """Starts the database servers of these nodes, and waits until they are healthy."""
+
         def healthy() -> bool:
+            """Whether Patroni reports all of these servers as healthy."""
             members = database.poll_members(self.servers[name].address for name in names)
             return all(each and each.healthy for each in members.values())
 
@@ -206,6 +234,7 @@ class PatroniCluster(PostgresCluster):
     def _await_servers(
         self, what: str, names: Iterable[str], wait_s: float, condition: Callable[[], bool]
     ) -> None:
+        """Waits for `condition`. Raises `ProgramFailed` on timeout or if Patroni exits."""
         patronis = [server.patroni for server in self._servers_of(names)]
 
         def describe_exit() -> str:
@@ -227,11 +256,13 @@ class PatroniCluster(PostgresCluster):
         )
 
     def _launch(self, name: str, *, bootstrap: bool = False) -> None:
+        """Starts a process, and a node's database server before it."""
         if name in self.servers:
             self._launch_server(name)
         super()._launch(name, bootstrap=bootstrap)
 
     def _launch_server(self, name: str) -> None:
+        """Configures and starts a node's Patroni, unless it is running."""
         server = self.servers[name]
         if server.patroni.running():
             return
@@ -240,7 +271,7 @@ class PatroniCluster(PostgresCluster):
         )
         server.folder.mkdir(mode=0o700, parents=True, exist_ok=True)  # the file has the password
         self._folder.write(server.configuration, msgspec.json.format(msgspec.json.encode(settings)))
-        command = patroni.command(patroni.find(self._say), "patroni", server.configuration)
+        command = patroni.command(patroni.find(self._report), "patroni", server.configuration)
         wrapped = self.command_on(name, self._postgres.wrap(*command))
         server.patroni.start(wrapped, server.folder, child_environment())
 
@@ -268,9 +299,11 @@ class PatroniCluster(PostgresCluster):
 
     @cached_property
     def _postgres(self) -> programs.PostgresPrograms:
-        return programs.find(self._say)
+        """The PostgreSQL programs, downloaded if necessary."""
+        return programs.find(self._report)
 
     def _addresses(self, running: Collection[str]) -> Iterator[tuple[str, str]]:
+        """The listen addresses of the processes and database servers that are not running."""
         yield from super()._addresses(running)
         for server in self.servers.values():
             if not (server.patroni.running() or server.postmasters()):
@@ -279,6 +312,7 @@ class PatroniCluster(PostgresCluster):
     # Signalling and stopping --------------------------------------------------------------------
 
     def _signal(self, names: Iterable[str], number: signal.Signals) -> None:
+        """Sends a signal to the processes and their database servers."""
         chosen = self._resolve(names)
         super()._signal(chosen, number)
         for server in self._servers_of(chosen):
@@ -300,9 +334,10 @@ class PatroniCluster(PostgresCluster):
         super()._stop(chosen, grace_s)
 
     def _servers_of(self, names: Iterable[str]) -> list[PatroniServer]:
+        """The database servers of those of `names` that are nodes."""
         return [self.servers[name] for name in names if name in self.servers]
 
-    def _database(self) -> DatabaseStatus:
+    def _database_status(self) -> DatabaseStatus:
         return DatabaseStatus.of(self.topology, leader_of(self._poll_statuses(1.0)), {})
 
 

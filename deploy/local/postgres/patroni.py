@@ -34,7 +34,7 @@ _PARAMETERS: Final = {
 }
 
 
-def find(say: Callable[[str], None] = lambda line: None, tools: Path = TOOLS) -> Path:
+def find(report: Callable[[str], None] = lambda line: None, tools: Path = TOOLS) -> Path:
     """The directory of Patroni's pinned packages, installed if needed. Raises `ToolMissing`."""
     version = hashlib.sha256(_LOCK_FILE.read_bytes()).hexdigest()[:12]
     folder = tools / f"patroni-{sys.implementation.cache_tag}-{version}"
@@ -42,12 +42,12 @@ def find(say: Callable[[str], None] = lambda line: None, tools: Path = TOOLS) ->
         return folder
     with install_lock(tools):
         if not folder.exists():
-            say(f"installing Patroni into {folder}")
-            _install(folder)
+            report(f"installing Patroni into {folder}")
+            _install_patroni_packages(folder)
     return folder
 
 
-def _install(folder: Path) -> None:
+def _install_patroni_packages(folder: Path) -> None:
     with tempfile.TemporaryDirectory(prefix=".", dir=folder.parent) as work:
         target = Path(work, "packages")
         pip = [sys.executable, "-m", "pip", "install", "--no-deps", "--require-hashes"]
@@ -119,6 +119,7 @@ def configuration(
 
 
 def _dynamic_configuration(topology: Topology) -> dict[str, Any]:
+    """The cluster-wide settings that Patroni keeps in etcd."""
     assert topology.patroni is not None
     return {
         "ttl": topology.patroni.ttl_s,

@@ -49,6 +49,7 @@ class PostgresPrograms:
 
 
 def _library_wrapper(folder: Path) -> list[str]:
+    """The command prefix that sets LD_LIBRARY_PATH for a downloaded PostgreSQL."""
     root, packaged, _ = str(folder).rpartition("/usr/lib/postgresql/")
     if not (root and packaged):
         return []
@@ -59,6 +60,7 @@ def _library_wrapper(folder: Path) -> list[str]:
 
 @cache
 def _non_root_wrapper() -> list[str]:
+    """The command prefix that avoids running PostgreSQL as root, which it refuses."""
     if os.geteuid() != 0:
         return []
     for wrapper in map(str.split, _NON_ROOT_WRAPPERS):
@@ -75,7 +77,7 @@ def _non_root_wrapper() -> list[str]:
     )
 
 
-def _check(postgres: Path) -> None:
+def _check_postgres_version(postgres: Path) -> None:
     output = version_of(*_library_wrapper(postgres.resolve().parent), postgres)
     version = re.search(r"\(PostgreSQL\) (\d+)", output)
     if version is None or int(version[1]) < MIN_VERSION:
@@ -86,12 +88,12 @@ POSTGRES: Final = Tool(
     packages=("postgresql",),
     dependencies=r"postgresql(-client)?-\d+|lib(?!llvm|z3|.*perl).*",
     inside="usr/lib/postgresql/*/bin/postgres",
-    check=_check,
+    check=_check_postgres_version,
     variable="KESSAI_POSTGRES",
     requirement=f"PostgreSQL {MIN_VERSION} or later",
 )
 
 
-def find(say: Callable[[str], None] = lambda line: None) -> PostgresPrograms:
+def find(report: Callable[[str], None] = lambda line: None) -> PostgresPrograms:
     """An installed PostgreSQL, or else a downloaded one. Raises `ToolMissing`."""
-    return PostgresPrograms(POSTGRES.find(say=say).resolve().parent)
+    return PostgresPrograms(POSTGRES.find(report=report).resolve().parent)

@@ -34,13 +34,13 @@ class PatroniServer:
 
     def signal(self, number: signal.Signals) -> None:
         """Signals Patroni, PostgreSQL and all their children."""
-        postmasters.signal_trees(self._patroni(), number)
+        postmasters.signal_trees(self._patroni_processes(), number)
         postmasters.signal_trees(self.postmasters(), number)
 
     def kill(self) -> None:
         """Crashes Patroni, its helpers such as pg_basebackup, and PostgreSQL."""
         self.patroni.signal(signal.SIGSTOP)
-        for process in self._patroni():
+        for process in self._patroni_processes():
             postmasters.send(postmasters.descendants(process), signal.SIGKILL)
         self.patroni.kill()
         postmasters.kill(self.folder)
@@ -50,7 +50,7 @@ class PatroniServer:
         if self.folder.exists():
             self.folder.rename(Path(tempfile.mkdtemp(prefix="archived-", dir=self.folder.parent)))
 
-    def _patroni(self) -> list[psutil.Process]:
+    def _patroni_processes(self) -> list[psutil.Process]:
         with suppress(psutil.NoSuchProcess):
             if pid := self.patroni.pid():
                 return [psutil.Process(pid)]

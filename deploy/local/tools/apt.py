@@ -35,14 +35,14 @@ def release() -> tuple[str, str]:
     Raises `AptFailed` on anything else.
     """
     try:
-        said = platform.freedesktop_os_release()
+        fields = platform.freedesktop_os_release()
     except OSError as problem:
         raise AptFailed("this is not Debian or Ubuntu") from problem
-    suite = said.get("UBUNTU_CODENAME") or said.get("VERSION_CODENAME", "sid")
-    for name in (said["ID"], *said.get("ID_LIKE", "").split()):
+    suite = fields.get("UBUNTU_CODENAME") or fields.get("VERSION_CODENAME", "sid")
+    for name in (fields["ID"], *fields.get("ID_LIKE", "").split()):
         if name in NEWER:
             return name, suite
-    raise AptFailed(f"this is {said['PRETTY_NAME']}, not Debian or Ubuntu")
+    raise AptFailed(f"this is {fields['PRETTY_NAME']}, not Debian or Ubuntu")
 
 
 def mirrors(suite: str) -> tuple[str, ...]:
@@ -58,7 +58,7 @@ def mirrors(suite: str) -> tuple[str, ...]:
 def fetch(
     packages: Sequence[str],
     root: Path,
-    say: Callable[[str], None],
+    report: Callable[[str], None],
     too_old: Collection[str] = (),
     dependencies: str = "",
 ) -> None:
@@ -85,13 +85,13 @@ def fetch(
             line = f"deb {signed}{mirror} {suite} {_COMPONENTS[distribution]}"
             with tempfile.TemporaryDirectory() as work:
                 private = _IsolatedApt(Path(work), line)
-                say(f"looking for {package} in {suite} at {mirror}")
+                report(f"looking for {package} in {suite} at {mirror}")
                 error = private.update()
                 version = private.candidate(package)
                 if version is None:
                     tried.append(f"{suite}: {error or 'not found'}")
                 else:
-                    say(f"downloading {package} {version} from {suite}")
+                    report(f"downloading {package} {version} from {suite}")
                     needed = private.dependencies(package, dependencies) if dependencies else ()
                     private.unpack([*packages, *needed], root)
                     return
@@ -162,6 +162,7 @@ class _IsolatedApt:
 
 
 def _run(command: list[str], cwd: Path) -> str:
+    """Runs an apt or dpkg command and returns its output. Raises `AptFailed`."""
     environment = {**os.environ, "LC_ALL": "C"}
     try:
         done = subprocess.run(
@@ -177,8 +178,8 @@ def _run(command: list[str], cwd: Path) -> str:
         raise AptFailed(f"{command[0]}: {problem}") from problem
     if done.returncode != 0:
         lines = [line for line in done.stderr.splitlines() if line.startswith("E:")]
-        said = " ".join(lines or done.stderr.splitlines()[-3:]) or f"status {done.returncode}"
-        raise AptFailed(f"{command[0]} {command[-2]} {command[-1]}: {said}")
+        reason = " ".join(lines or done.stderr.splitlines()[-3:]) or f"status {done.returncode}"
+        raise AptFailed(f"{command[0]} {command[-2]} {command[-1]}: {reason}")
     return done.stdout
 
 

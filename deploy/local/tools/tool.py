@@ -62,12 +62,12 @@ class Tool:
     def find(
         self,
         tools: Path = TOOLS,
-        say: Callable[[str], None] = lambda line: None,
+        report: Callable[[str], None] = lambda line: None,
         system: Path = Path("/"),
     ) -> Path:
         """The first usable copy on PATH, under `system` or in `tools`; otherwise downloads one.
 
-        `say` receives progress messages. Raises `ToolMissing`.
+        `report` receives progress messages. Raises `ToolMissing`.
         """
         if override := os.environ.get(self.variable):
             path = Path(shutil.which(override) or override).absolute()
@@ -81,16 +81,16 @@ class Tool:
             try:
                 self.check(found)
             except ToolMissing as problem:
-                say(f"{problem}; using another one")
+                report(f"{problem}; using another one")
             else:
                 return found
-        fetched = self._fetched(tools)
+        fetched = self._find_downloaded_copy(tools)
         if fetched is None:
             with install_lock(tools):
-                fetched = self._fetched(tools) or self._fetch(tools, say)
+                fetched = self._find_downloaded_copy(tools) or self._fetch(tools, report)
         return fetched
 
-    def _fetched(self, tools: Path) -> Path | None:
+    def _find_downloaded_copy(self, tools: Path) -> Path | None:
         for found in sorted(tools.glob(f"[!.]*/{self.inside}"), reverse=True):
             try:
                 self.check(found)
@@ -99,14 +99,14 @@ class Tool:
             return found
         return None
 
-    def _fetch(self, tools: Path, say: Callable[[str], None]) -> Path:
+    def _fetch(self, tools: Path, report: Callable[[str], None]) -> Path:
         """Downloads the tool and moves it into place atomically."""
         name = self.packages[0]
-        say(f"no usable {name} found; fetching it with apt")
+        report(f"no usable {name} found; fetching it with apt")
         with tempfile.TemporaryDirectory(prefix=".", dir=tools) as work:
             root = Path(work) / "root"
             try:
-                apt.fetch(self.packages, root, say, self.too_old, self.dependencies)
+                apt.fetch(self.packages, root, report, self.too_old, self.dependencies)
             except apt.AptFailed as problem:
                 advice = f"install {self.requirement or name}"
                 if self.variable:
@@ -116,10 +116,10 @@ class Tool:
                 self.check(found)
             shutil.rmtree(tools / name, ignore_errors=True)
             root.rename(tools / name)
-        found_now = self._fetched(tools)
+        found_now = self._find_downloaded_copy(tools)
         if found_now is None:
             raise ToolMissing(f"the package {name} has no {self.inside}")
-        say(f"{name} is in {tools / name}")
+        report(f"{name} is in {tools / name}")
         return found_now
 
 

@@ -18,7 +18,7 @@ PYTHON_VERSIONS: Final = ("3.11", "3.12", "3.13")
 _COMPARISONS: Final = {"<": operator.lt, ">=": operator.ge, "==": operator.eq, "!=": operator.ne}
 
 
-def _entries() -> list[tuple[str, str]]:
+def _lock_file_entries() -> list[tuple[str, str]]:
     lock = (PROJECT / "deploy" / "requirements.lock").read_text()
     return [(entry.partition("==")[0], entry) for entry in re.split(r"\n(?=[a-z])", lock)[1:]]
 
@@ -26,7 +26,9 @@ def _entries() -> list[tuple[str, str]]:
 def with_dependencies(names: Iterable[str]) -> set[str]:
     """`names` and all that they require, according to the lock file's "via" comments."""
     found = set(names)
-    users = [(name, set(entry.partition("# via")[2].split())) for name, entry in _entries()]
+    users = [
+        (name, set(entry.partition("# via")[2].split())) for name, entry in _lock_file_entries()
+    ]
     while more := {name for name, via in users if via & found} - found:
         found |= more
     return found
@@ -38,7 +40,7 @@ def requirements(names: Collection[str], python: str) -> str:
     Version markers are evaluated here, because pip would apply them to its own interpreter.
     """
     minor, lines = int(python.partition(".")[2]), []
-    for name, entry in _entries():
+    for name, entry in _lock_file_entries():
         markers = re.findall(r"python_full_version (\S+) '3\.(\d+)", entry)
         if name in names and all(_COMPARISONS[op](minor, int(other)) for op, other in markers):
             lines.append(" ".join([entry.split()[0], *re.findall(r"--hash=\S+", entry)]))

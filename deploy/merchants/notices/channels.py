@@ -64,7 +64,11 @@ class Channels:
     async def send(self, message: Message) -> None:
         """Return once the relay or webhook has accepted the message. Raises `DeliveryError`."""
         timeout_s = self.settings.retry.timeout_s
-        send = self._post if message.contact.channel is Channel.WEBHOOK else self._mail
+        send = (
+            self._post_webhook
+            if message.contact.channel is Channel.WEBHOOK
+            else self._send_mail_or_fax
+        )
         try:
             async with asyncio.timeout(timeout_s):
                 await send(message)
@@ -78,7 +82,7 @@ class Channels:
         except Exception as problem:  # no address or response may stop the other deliveries
             raise DeliveryError(f"{type(problem).__name__}: {problem}") from problem
 
-    async def _mail(self, message: Message) -> None:
+    async def _send_mail_or_fax(self, message: Message) -> None:
         smtp, to = self.settings.smtp, message.contact.address
         if smtp is None:
             raise DeliveryError("the settings have no [smtp]")
@@ -106,6 +110,7 @@ class Channels:
             client.close()
 
     def _compose(self, message: Message, smtp: Smtp, to: str) -> bytes:
+        """Build the MIME message of a notice."""
         mail = EmailMessage(policy.SMTP.clone(refold_source="none"))
         mail.set_raw("From", _mailbox(smtp.sender_name, smtp.sender))
         mail.set_raw("To", to)  # `Address` would drop the quotes of "a..b"@x.example
@@ -116,10 +121,10 @@ class Channels:
         mail.set_content(message.body(self.settings.status_url), cte="base64")
         return mail.as_bytes()
 
-    async def _post(self, message: Message) -> None:
+    async def _post_webhook(self, message: Message) -> None:
         if self.settings.webhooks is None:
             raise DeliveryError("the settings have no [webhooks]")
-        body, timestamp = self._payload(message), str(int(time.time()))
+        body, timestamp = self._webhook_payload(message), str(int(time.time()))
         secret = merchant_secret(self._webhook_key, message.merchant)
         headers = {
             "content-type": "application/json",
@@ -137,7 +142,7 @@ class Channels:
                 gone = response.status_code == httpx.codes.GONE
                 raise DeliveryError(f"HTTP {response.status_code}", permanent=gone)
 
-    def _payload(self, message: Message) -> bytes:
+    def _webhook_payload(self, message: Message) -> bytes:
         event = message.event
         return msgspec.json.encode(
             {
@@ -162,6 +167,7 @@ def _mailbox(name: str, address: str) -> str:
 
 
 def _tls_context(ca_file: str) -> ssl.SSLContext:
+    """A client TLS context that also trusts `ca_file`, if given."""
     context = ssl.create_default_context()
     if ca_file:
         try:

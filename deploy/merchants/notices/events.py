@@ -50,14 +50,14 @@ def advance(cursor: Cursor, later: Iterable[Revision], now_ms: int) -> tuple[Cur
     for revision in later:
         # A revision that was in flight at the last poll is stamped before the cursor.
         at_ms = max(revision.at_ms, cursor.through_ms)
-        events += _edges(cursor, at_ms)
-        events += _changes(cursor.schedule, revision, at_ms)
+        events += _start_and_end_events(cursor, at_ms)
+        events += _schedule_change_events(cursor.schedule, revision, at_ms)
         cursor = Cursor(revision.schedule, at_ms)
-    events += _edges(cursor, now_ms)
+    events += _start_and_end_events(cursor, now_ms)
     return Cursor(cursor.schedule, max(now_ms, cursor.through_ms)), events
 
 
-def _edges(cursor: Cursor, until_ms: int) -> list[Event]:
+def _start_and_end_events(cursor: Cursor, until_ms: int) -> list[Event]:
     found = [
         Event(kind, at_ms, cursor.schedule.revision, window)
         for window in cursor.schedule.windows
@@ -67,7 +67,7 @@ def _edges(cursor: Cursor, until_ms: int) -> list[Event]:
     return sorted(found, key=lambda each: (each.at_ms, each.kind is Kind.STARTED))
 
 
-def _changes(before: Windows, revision: Revision, at_ms: int) -> Iterator[Event]:
+def _schedule_change_events(before: Windows, revision: Revision, at_ms: int) -> Iterator[Event]:
     after, rolled_back = revision.schedule, revision.schedule.rolled_back
     old = {each.id: each for each in before.windows if each.end_ms > at_ms}
     new = {each.id: each for each in after.windows}

@@ -51,6 +51,7 @@ class Feed:
 
 
 def _revisions(control: Control, after: Windows, last: Windows) -> list[Revision]:
+    """Fetch the schedule's revisions after `after`, up to `last`."""
     keys = [revision_key(each) for each in range(after.revision + 1, last.revision + 1)]
     rows = control.read_rows(Table.HISTORY, keys)
     return [decode_revision(rows[key]) for key in keys if key in rows]

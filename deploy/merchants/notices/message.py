@@ -75,7 +75,8 @@ class Message:
     @property
     def subject(self) -> str:
         """The subject line, which holds no text from the registry."""
-        return f"{' / '.join(self._select(SUBJECTS[self.event.kind]))} ({self.event.window.id})"
+        subjects = self._in_recipient_languages(SUBJECTS[self.event.kind])
+        return f"{' / '.join(subjects)} ({self.event.window.id})"
 
     def body(self, status_url: str = "") -> str:
         """The plain text. It repeats the id, because a fax has no headers."""
@@ -88,13 +89,14 @@ class Message:
         if status_url:
             lines.append(Text(f"\nCurrent status: {status_url}", f"\n稼働状況：{status_url}"))
         whole = Text("\n".join(each.en for each in lines), "\n".join(each.ja for each in lines))
-        return "\n\n----\n\n".join(self._select(whole)) + f"\n\nID: {self.id}\n"
+        return "\n\n----\n\n".join(self._in_recipient_languages(whole)) + f"\n\nID: {self.id}\n"
 
-    def _select(self, text: Text) -> tuple[str, ...]:
+    def _in_recipient_languages(self, text: Text) -> tuple[str, ...]:
         return {"ja": (text.ja,), "en": (text.en,)}.get(self.language, (text.ja, text.en))
 
 
 def _details(event: Event) -> Iterator[Text]:
+    """Yield the notice's sentences that depend on the kind of event."""
     window, reserve = event.window, local(event.window.reserve_ms)
     if event.kind is Kind.ROLLED_BACK and window.reserve_ms:
         yield Text(

@@ -119,11 +119,11 @@ class Outbox:
 
     def __init__(self, connection: apsw.Connection) -> None:
         self._connection = connection
-        self.cluster: str = self._run("SELECT cluster FROM meta")[0][0]
+        self.cluster: str = self._execute_sql("SELECT cluster FROM meta")[0][0]
 
     def cursor(self) -> Cursor:
         """How far the window history has been queued."""
-        return msgspec.json.decode(self._run("SELECT cursor FROM meta")[0][0], type=Cursor)
+        return msgspec.json.decode(self._execute_sql("SELECT cursor FROM meta")[0][0], type=Cursor)
 
     def enqueue(
         self,
@@ -135,22 +135,23 @@ class Outbox:
         """Atomically queue a message per event and contact, and store the cursor."""
         insert = "INSERT OR IGNORE INTO events (key, event) VALUES (?, ?) RETURNING number"
         with self._connection:
-            self._run("UPDATE meta SET cursor = ?", msgspec.json.encode(cursor))
+            self._execute_sql("UPDATE meta SET cursor = ?", msgspec.json.encode(cursor))
             for event in events:
-                for (number,) in self._run(insert, event.key, msgspec.json.encode(event)):
+                for (number,) in self._execute_sql(insert, event.key, msgspec.json.encode(event)):
                     self._add_messages(number, event, merchants, now_ms)
             if events:
-                self._run(_RELEASE)
+                self._execute_sql(_RELEASE)
 
     def _add_messages(
         self, number: int, event: Event, merchants: Mapping[str, Merchant], now_ms: int
     ) -> None:
+        """Queue one message about `event` for each contact of `merchants`."""
         for name, merchant in merchants.items():
             for contact in merchant.contacts:
                 key = message_id(self.cluster, event, name, contact)
                 who = (name, merchant.name, merchant.language)
                 where = (contact.channel, contact.address, destination(contact))
-                self._run(_INSERT, key, number, *who, *where, now_ms)
+                self._execute_sql(_INSERT, key, number, *who, *where, now_ms)
 
     def update_contacts(self, merchants: Mapping[str, Merchant], now_ms: int) -> None:
         """Drop removed contacts, and send new ones the latest notice of each unfinished window.
@@ -159,10 +160,16 @@ class Outbox:
         """
         cursor = self.cursor()
         unfinished = {w.id for w in cursor.schedule.windows if w.end_ms > cursor.through_ms}
-        latest = [(n, msgspec.json.decode(text, type=Event)) for n, text in self._run(_LATEST)]
+        latest = [
+            (n, msgspec.json.decode(text, type=Event)) for n, text in self._execute_sql(_LATEST)
+        ]
         known = {(name, each.address) for name, m in merchants.items() for each in m.contacts}
         select = "SELECT id, merchant, address FROM messages WHERE state IN ('pending', 'failed')"
-        gone = [(key,) for key, name, address in self._run(select) if (name, address) not in known]
+        gone = [
+            (key,)
+            for key, name, address in self._execute_sql(select)
+            if (name, address) not in known
+        ]
         update = "UPDATE messages SET state = 'dropped', due_ms = NULL WHERE id = ?"
         dropped = "SELECT merchant FROM messages WHERE event = ? AND state = 'dropped'"
         with self._connection:
@@ -171,10 +178,12 @@ class Outbox:
                 if event.window.id in unfinished:
                     self._add_messages(number, event, merchants, now_ms)
                 elif cursor.through_ms < event.window.end_ms + _RESEND_MS:
-                    names = {name for (name,) in self._run(dropped, number)} & merchants.keys()
+                    names = {
+                        name for (name,) in self._execute_sql(dropped, number)
+                    } & merchants.keys()
                     missed = {name: merchants[name] for name in names}
                     self._add_messages(number, event, missed, now_ms)
-            self._run(_RELEASE)
+            self._execute_sql(_RELEASE)
 
     def next_due(
         self,
@@ -186,7 +195,7 @@ class Outbox:
         busy: Collection[str] = (),
     ) -> Message | None:
         """A first attempt or `retry` that is due, not in flight and not for a busy destination."""
-        rows = self._run(
+        rows = self._execute_sql(
             _NEXT, channel, retry, now_ms, json.dumps([*in_flight]), json.dumps([*busy])
         )
         if not rows:
@@ -207,9 +216,9 @@ class Outbox:
         update = """UPDATE messages SET state = ?, attempts = attempts + 1, attempted_ms = ?,
         error = ?, due_ms = ? WHERE id = ? AND state = 'pending'"""
         with self._connection:
-            self._run(update, state, now_ms, error, due_ms, message.id)
+            self._execute_sql(update, state, now_ms, error, due_ms, message.id)
             release = f"{_RELEASE} AND merchant = ? AND address = ?"
-            self._run(release, message.merchant, message.contact.address)
+            self._execute_sql(release, message.merchant, message.contact.address)
 
     def retry(self, now_ms: int, window: str = "", merchant: str = "") -> int:
         """Make failed and pending messages due now, and count them. Empty filters match all."""
@@ -221,10 +230,10 @@ class Outbox:
         end_backoff = """UPDATE messages SET due_ms = NULL
         WHERE state = 'pending' AND merchant = ? AND address = ?"""
         with self._connection:
-            self._run(_DROP_SUPERSEDED)  # "started" must not arrive after "ended"
-            contacts = self._run(update, now_ms, merchant, window)
+            self._execute_sql(_DROP_SUPERSEDED)  # "started" must not arrive after "ended"
+            contacts = self._execute_sql(update, now_ms, merchant, window)
             self._connection.executemany(end_backoff, set(contacts))
-            self._run(_RELEASE)
+            self._execute_sql(_RELEASE)
         return len(contacts)
 
     def broadcasts(self, window: str = "", *, delivered: bool = False) -> list[Broadcast]:
@@ -232,15 +241,21 @@ class Outbox:
         count = "SELECT state, count(*) FROM messages WHERE event = ? GROUP BY state"
         found = []
         with self._connection:
-            for number, encoded in self._run("SELECT number, event FROM events ORDER BY number"):
+            for number, encoded in self._execute_sql(
+                "SELECT number, event FROM events ORDER BY number"
+            ):
                 event = msgspec.json.decode(encoded, type=Event)
                 if window in ("", event.window.id):
-                    counts = dict.fromkeys(map(str, State), 0) | dict(self._run(count, number))
-                    rows = [Delivery(*row) for row in self._run(_DELIVERIES, number, delivered)]
+                    counts = dict.fromkeys(map(str, State), 0) | dict(
+                        self._execute_sql(count, number)
+                    )
+                    rows = [
+                        Delivery(*row) for row in self._execute_sql(_DELIVERIES, number, delivered)
+                    ]
                     found.append(Broadcast(event.window.id, event.kind, event.at_ms, counts, rows))
         return found
 
-    def _run(self, statement: str, *bindings: str | int | bytes | None) -> list[Any]:
+    def _execute_sql(self, statement: str, *bindings: str | int | bytes | None) -> list[Any]:
         return self._connection.execute(statement, bindings).fetchall()
 
 
@@ -260,7 +275,7 @@ def open_outbox(folder: Path, *, sender_of: str = "") -> Iterator[Outbox]:
             connection = stack.enter_context(closing(apsw.Connection(str(file))))
             connection.set_busy_timeout(60_000)
             if sender_of and not connection.pragma("user_version"):
-                _create(connection, sender_of)
+                _create_outbox_schema(connection, sender_of)
             if (version := connection.pragma("user_version")) != FORMAT:
                 raise ClusterError(f"{file} has format {version}; this release reads {FORMAT}")
             connection.pragma("synchronous", "normal")
@@ -274,7 +289,7 @@ def open_outbox(folder: Path, *, sender_of: str = "") -> Iterator[Outbox]:
         raise ClusterError(f"{file}: {problem}") from problem
 
 
-def _create(connection: apsw.Connection, cluster: str) -> None:
+def _create_outbox_schema(connection: apsw.Connection, cluster: str) -> None:
     connection.pragma("journal_mode", "wal")
     with connection:
         connection.execute(_SCHEMA)

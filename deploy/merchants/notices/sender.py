@@ -37,6 +37,7 @@ async def run(leader: LeaderConnection, outbox: Outbox, channels: Channels, log:
 
 
 async def _follow(leader: LeaderConnection, outbox: Outbox, log: Log) -> None:
+    """Poll the cluster for window events, and queue their notices in the outbox."""
     feed, reported = Feed(), ""
     merchants = feed.merchants
     while True:
@@ -81,25 +82,28 @@ class Dispatcher:
             tasks.create_task(self._dispatch(channel, tasks))
 
     async def _dispatch(self, channel: Channel, tasks: asyncio.TaskGroup) -> None:
+        """Start deliveries on one channel as messages become due."""
         pools: dict[bool, dict[str, str]] = {False: {}, True: {}}
         while True:
             self._finished[channel].clear()
             for retry, pool in pools.items():
-                while message := self._next(channel, retry, pool):
+                while message := self._next_due_message(channel, retry, pool):
                     pool[message.id] = destination(message.contact)
-                    tasks.create_task(self._attempt(message, pool))
+                    tasks.create_task(self._attempt_delivery(message, pool))
             with suppress(TimeoutError):
                 async with asyncio.timeout(_IDLE_S):
                     await self._finished[channel].wait()
 
-    def _next(self, channel: Channel, retry: bool, pool: dict[str, str]) -> Message | None:
+    def _next_due_message(
+        self, channel: Channel, retry: bool, pool: dict[str, str]
+    ) -> Message | None:
         limit = self._channels.connections(channel)
         if len(pool) >= limit:
             return None
         busy = [each for each, count in Counter(pool.values()).items() if count >= limit // 4]
         return self._outbox.next_due(channel, wall_ms(), retry=retry, in_flight=pool, busy=busy)
 
-    async def _attempt(self, message: Message, pool: dict[str, str]) -> None:
+    async def _attempt_delivery(self, message: Message, pool: dict[str, str]) -> None:
         try:
             await self._channels.send(message)
         except DeliveryError as error:
@@ -110,6 +114,7 @@ class Dispatcher:
         self._finished[message.contact.channel].set()
 
     def _record_failure(self, message: Message, error: DeliveryError) -> None:
+        """Record a failed delivery, and schedule a retry or give up."""
         retry, now_ms = self._channels.settings.retry, wall_ms()
         what = f"{message.merchant} {message.contact.channel} {message.id}: {error}"
         if error.permanent or now_ms - message.queued_ms >= retry.give_up_s * 1000:

@@ -19,7 +19,7 @@ _MIN_KEY_CHARS: Final = 32
 _USUAL_TLS: Final[Mapping[int | None, str]] = {25: "starttls", 465: "implicit", 587: "starttls"}
 
 
-def _parse_gateway(text: str) -> str:
+def _parse_fax_gateway(text: str) -> str:
     if "{number}" not in clean(text):
         raise InputError(f'expected an address such as "{{number}}@fax.example", not {quote(text)}')
     return parse_email(text)
@@ -46,7 +46,7 @@ class Smtp(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     port: Annotated[int, msgspec.Meta(ge=1, le=65535)] | None = None
     tls: Literal["starttls", "implicit"] = "starttls"
     username: str = ""
-    fax_gateway: Annotated[str, msgspec.Meta(extra={"parse": _parse_gateway})] = ""
+    fax_gateway: Annotated[str, msgspec.Meta(extra={"parse": _parse_fax_gateway})] = ""
     connections: Connections = 4
 
 

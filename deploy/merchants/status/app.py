@@ -59,12 +59,14 @@ def _build_app(monitor: Monitor, clock_ms: Callable[[], int]) -> Starlette:
     template = environment.get_template("status.html", globals={"wording": wording, "local": local})
 
     async def page(request: Request) -> Response:
+        """Serve the status page as HTML."""
         report = build_report(monitor.snapshot, clock_ms())
         response = server.render(request, template, {"report": report, "tabs": _TABS, "here": "/"})
         response.headers.update(_HEADERS)
         return response
 
     async def document(request: Request) -> Response:
+        """Serve the status report as JSON."""
         report = build_report(monitor.snapshot, clock_ms())
         headers = {**_HEADERS, "Access-Control-Allow-Origin": "*"}
         return JSONResponse(report.as_json(), headers=headers)
@@ -76,9 +78,11 @@ def _build_app(monitor: Monitor, clock_ms: Callable[[], int]) -> Starlette:
 
 @asynccontextmanager
 async def _polling(monitor: Monitor) -> AsyncIterator[None]:
+    """Poll the cluster in a background thread during the block."""
     stopped = threading.Event()
 
     def poll() -> None:
+        """Poll the cluster at a fixed interval until stopped."""
         with closing(monitor):
             while not stopped.is_set():
                 monitor.poll()

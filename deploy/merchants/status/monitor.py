@@ -51,8 +51,8 @@ class Monitor:
         """Read the cluster once. A failure is logged, and the snapshot ages."""
         problem = ""
         try:
-            self.snapshot = self._read()
-            self._save()
+            self.snapshot = self._fetch_snapshot()
+            self._save_snapshot()
         except (CertificateError, ClusterError, OSError) as error:
             problem = str(error)
             if isinstance(error, NoLeaderError) and error.reachable:
@@ -65,19 +65,20 @@ class Monitor:
         """Close the connection to the cluster."""
         self._leader.close()
 
-    def _read(self) -> Snapshot:
+    def _fetch_snapshot(self) -> Snapshot:
         control, status = self._leader.connect()
         schedule = decode_windows(control.windows().windows)
         offered = {site.name: site.services for site in self._topology().sites}
         return Snapshot(at_ms=wall_ms(), schedule=schedule, services=offered.get(status.site, ()))
 
-    def _save(self) -> None:
+    def _save_snapshot(self) -> None:
         self._file.parent.mkdir(parents=True, exist_ok=True)
         draft = self._file.with_suffix(".new")
         draft.write_bytes(msgspec.json.encode(self.snapshot))
         draft.replace(self._file)
 
     def _endpoints(self) -> dict[str, Endpoint]:
+        """The nodes' control endpoints, with the watcher's credentials."""
         topology = self._topology()
         tls = topology.credentials(Role.WATCHER)
         return {node.name: Endpoint(node.peers, tls) for node in topology.nodes}

@@ -79,13 +79,17 @@ class Report:
 
 
 def build_report(snapshot: Snapshot, now_ms: int) -> Report:
-    """Scheduled stops are shown even when the snapshot is stale, but nothing is then available."""
+    """Build the status page's report from a snapshot.
+
+    Scheduled stops are shown even when the snapshot is stale, but nothing is then available.
+    """
     stale = abs(now_ms - snapshot.at_ms) > STALE_MS
     usual = State.AVAILABLE
     if stale:
         usual = State.UNAVAILABLE if now_ms - snapshot.outage_ms <= STALE_MS else State.UNKNOWN
 
     def component(key: str, name: Text, instead: Text, act: Act, *services: Service) -> Component:
+        """The current state of one service on the status page."""
         if found := snapshot.schedule.find(act, services, "", now_ms):
             return Component(key, name, State.MAINTENANCE, found[1], instead)
         state = usual

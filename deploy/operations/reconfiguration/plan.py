@@ -83,8 +83,8 @@ class Difference:
     def summary(self) -> list[str]:
         """One line per changed process."""
         return [
-            *(f"add {name}{_location(self.new, name, 'at')}" for name in self.added),
-            *(f"move {name}{_location(self.new, name, 'to')}" for name in self.moved),
+            *(f"add {name}{_describe_location(self.new, name, 'at')}" for name in self.added),
+            *(f"move {name}{_describe_location(self.new, name, 'to')}" for name in self.moved),
             *(f"remove {name}" for name in self.removed),
         ]
 
@@ -92,7 +92,10 @@ class Difference:
 def make_steps(
     change: Difference, ready: Collection[str], order: Iterable[str], *, restart_all: bool = False
 ) -> Iterator[Step]:
-    """`ready` names the healthy processes, and `order` the old nodes in restart order."""
+    """Plan the steps that turn the old topology into the new one.
+
+    `ready` names the healthy processes, and `order` the old nodes in restart order.
+    """
     old, new, order = change.old, change.new, list(order)
     leaving = sorted([*change.removed, *change.moved], key=lambda name: name in ready)
     new_nodes = [name for name in change.added if name in new.terminal_endpoints]
@@ -122,7 +125,10 @@ def make_steps(
 
 
 def _configure(change: Difference) -> Iterator[Step]:
-    """A joining etcd member must be given exactly the current members, so they join in turn."""
+    """The steps that distribute the new topology and add the new etcd members.
+
+    A joining etcd member must be given exactly the current members, so they join in turn.
+    """
     joining = [member.name for member in change.new.etcd if member.name not in change.kept]
     if not joining:
         yield Step(Action.CONFIGURE, topology=change.new)
@@ -132,6 +138,7 @@ def _configure(change: Difference) -> Iterator[Step]:
 
 
 def _without_members(topology: Topology, names: Collection[str]) -> Topology:
+    """A copy of the topology without the named etcd members."""
     members = tuple(member for member in topology.etcd if member.name not in names)
     hosts = tuple(
         replace(host, programs=tuple(name for name in host.programs if name not in names))
@@ -162,7 +169,7 @@ def _placements(topology: Topology) -> dict[str, object]:
     return {each.name: (each, hosts.get(each.name)) for group in groups for each in group}
 
 
-def _location(topology: Topology, name: str, preposition: str) -> str:
+def _describe_location(topology: Topology, name: str, preposition: str) -> str:
     addresses = topology.terminal_endpoints | {each.name: each.client for each in topology.etcd}
     address = f" {preposition} {addresses[name]}" if name in addresses else ""
     return address + (f" on {topology.host_of(name).name}" if topology.hosts else "")

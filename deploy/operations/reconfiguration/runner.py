@@ -57,6 +57,7 @@ def make_plan(
 
 
 def _refuse(reasons: Iterable[str]) -> None:
+    """Raise `ClusterError` with the first of `reasons`, if there is one."""
     for reason in reasons:
         raise ClusterError(f"refused: {reason}")
 
@@ -71,7 +72,7 @@ class Reconfiguration:
         """Reads the record. Raises `ClusterError` if it is unreadable."""
         self._keys = Keys(topology.cluster)
         self._topology = topology
-        found = self._get(self._keys.reconfiguration)
+        found = self._read_etcd_key(self._keys.reconfiguration)
         self._revision = found.mod_revision if found else 0
         try:
             self.unfinished = msgspec.json.decode(found.value, type=Plan) if found else None
@@ -82,11 +83,11 @@ class Reconfiguration:
 
     def check(self, plan: Plan) -> None:
         """The checks of a new plan that need I/O. Raises `ClusterError` or `CertificateError`."""
-        if found := self._get(self._keys.cutover):
+        if found := self._read_etcd_key(self._keys.cutover):
             cutover = msgspec.json.decode(found.value, type=Cutover)
             if cutover.next and (cutover.taken or cutover.begun):
                 _refuse(["a cutover is in progress: see `kessai cutover status`"])
-        if self._get(self._keys.drill):
+        if self._read_etcd_key(self._keys.drill):
             _refuse(["a drill is running: wait for it, or run `kessai drill stop`"])
         if self.unfinished is None:
             etcd = etcd_client.admin(plan.old)
@@ -98,19 +99,22 @@ class Reconfiguration:
         if plan.new.secured and not has_ca_key(Path(plan.new.tls)):
             require_usable(Path(plan.new.tls), plan.new)
 
-    def run(self, plan: Plan, run_step: Callable[[Step], None], say: Callable[[str], None]) -> None:
+    def run(
+        self, plan: Plan, run_step: Callable[[Step], None], report: Callable[[str], None]
+    ) -> None:
         """Run the remaining steps, then delete the record."""
         for number, step in enumerate(plan.steps[plan.done :], plan.done + 1):
             self._write(Put(self._keys.reconfiguration, msgspec.json.encode(plan)))
-            say(f"[{number}/{len(plan.steps)}] {step}")
+            report(f"[{number}/{len(plan.steps)}] {step}")
             run_step(step)
             plan = replace(plan, done=number)
         self._write(Delete(self._keys.reconfiguration))
 
-    def _get(self, key: str) -> KeyValue | None:
+    def _read_etcd_key(self, key: str) -> KeyValue | None:
         return with_etcd(self._patient, lambda etcd: etcd.transact((), [Get(key)])).found.get(key)
 
     def _write(self, write: Put | Delete) -> None:
+        """Compare-and-swap the progress record. Fails if another command has taken over."""
         guard = Unchanged(write.key, self._revision)
         outcome = with_etcd(self._patient, lambda etcd: etcd.transact([guard], [write]))
         if not outcome.succeeded:
@@ -119,16 +123,23 @@ class Reconfiguration:
 
     @property
     def _patient(self) -> Topology:
-        """The nodes' etcd deadline is tuned for failover; a progress record can wait longer."""
+        """The topology with a longer etcd timeout.
+
+        The nodes' etcd deadline is tuned for failover; a progress record can wait longer.
+        """
         timings = self._topology.timings
         deadline_ms = max(timings.etcd_deadline_ms, 10_000)
         return replace(self._topology, timings=replace(timings, etcd_deadline_ms=deadline_ms))
 
 
 def _with_local_paths(plan: Plan, own: Topology) -> Plan:
-    """Whoever resumes a plan may keep certificates and SSH settings in other places."""
+    """The plan, with this operator's certificate and SSH paths.
+
+    Whoever resumes a plan may keep certificates and SSH settings in other places.
+    """
 
     def local(topology: Topology) -> Topology:
+        """A copy of `topology` with this operator's paths."""
         return replace(
             topology, tls=own.tls, ssh_config=own.ssh_config, external_etcd=own.external_etcd
         )

@@ -119,5 +119,6 @@ def _shortage(step: Step, topology: Topology, active: str, up: Collection[str]) 
 
 
 def _position(topology: Topology, name: str) -> tuple[str, bool, bool]:
+    """A process's site if it is a node, whether it is an etcd member, and whether it exists."""
     site = topology.site_of(name) if name in topology.terminal_endpoints else ""
     return site, any(member.name == name for member in topology.etcd), name in topology.programs

@@ -31,10 +31,13 @@ class StepRunner:
     cluster: Cluster
     timeout_s: float
     allow_downtime: bool = False
-    say: Callable[[str], None] = lambda line: None
+    report: Callable[[str], None] = lambda line: None
 
     def run(self, step: Step) -> None:
-        """Raises `ClusterError`, `CertificateError` or `EtcdRequestError`."""
+        """Run one step of a reconfiguration.
+
+        Raises `ClusterError`, `CertificateError` or `EtcdRequestError`.
+        """
         if step.action in (Action.STOP, Action.LEAVE, Action.RESTART):
             self._await(lambda: self._hazard(step))
             self._stop(step.name, leaving=step.action is not Action.RESTART)
@@ -43,30 +46,35 @@ class StepRunner:
                 assert step.topology is not None
                 self._configure(step.topology)
             case Action.STOP:
-                self._await(lambda: self._still_counted(step.name))
+                self._await(lambda: self._describe_pending_eviction(step.name))
             case Action.LEAVE:
                 self._change_members(step.name, EtcdAdmin.remove_member)
             case Action.JOIN:
-                self._join(step.name)
+                self._join_etcd_member(step.name)
             case Action.START | Action.RESTART:
                 self._start(step.name)
 
     def _hazard(self, step: Step) -> str:
-        """Checked again before each stop, because something may have failed since planning."""
+        """Why the step would stop payments now; empty if it is safe.
+
+        Checked again before each stop, because something may have failed since planning.
+        """
         status = self.cluster.view()
         if status.statuses.get(step.name) and not status.serving:
             return "no node is serving"
         return next(safety.hazards([step], status, allow_downtime=self.allow_downtime), "")
 
     def _stop(self, name: str, *, leaving: bool = False) -> None:
+        """Stop a process. For one that leaves its host, a failure is only a warning."""
         try:
             self.cluster.stop([name])  # even if it is not running, or systemd would restart it
         except ClusterError as problem:
             if not (leaving and self.cluster.topology.hosts):  # its host may be gone or broken
                 raise
-            self.say(f"warning: {name} could not be stopped: {problem}")
+            self.report(f"warning: {name} could not be stopped: {problem}")
 
-    def _still_counted(self, name: str) -> str:
+    def _describe_pending_eviction(self, name: str) -> str:
+        """A message while node `name` is still in the in-sync set; otherwise empty."""
         topology = self.cluster.topology
         if name not in topology.terminal_endpoints or topology.postgres:
             return ""
@@ -76,6 +84,7 @@ class StepRunner:
         return ""
 
     def _configure(self, new: Topology) -> None:
+        """Issue any new certificates, and distribute the new topology."""
         before, folder = set(certificates.holders(self.cluster.topology)), Path(new.tls)
         if new.secured and certificates.has_ca_key(folder):
             changed = set(certificates.holders(new)) - before
@@ -88,8 +97,9 @@ class StepRunner:
             if holder.role in certificates.SERVER_ROLES and holder.name not in new.programs:
                 etcd_auth.remove_user(new, holder)
 
-    def _join(self, name: str) -> None:
+    def _join_etcd_member(self, name: str) -> None:
         def add(etcd: EtcdAdmin, peers: str) -> None:
+            """Add the member to etcd with an empty disk, unless etcd already lists it."""
             if etcd.member(peers) is None:  # so any data belongs to a removed member
                 self._stop(name)
                 self.cluster.replace_disk(name)
@@ -99,11 +109,13 @@ class StepRunner:
         self._start(name)
 
     def _change_members(self, name: str, change: Callable[[EtcdAdmin, str], None]) -> None:
+        """Apply a membership change to etcd, retrying while it is unavailable."""
         topology = self.cluster.topology
         peers = next(each.peers for each in topology.etcd if each.name == name)
         others = [each.client for each in topology.etcd if each.name != name]
 
         def attempt() -> str:
+            """Try the change once. Returns the error message, or an empty string."""
             try:
                 change(EtcdAdmin(others, topology.credentials()), peers)
             except Unavailable as problem:  # also for 5 s after the previous change
@@ -113,12 +125,14 @@ class StepRunner:
         self._await(attempt)
 
     def _start(self, name: str) -> None:
+        """Start a process, and wait until it is ready."""
         cluster = self.cluster
         # A coordinator's last report outlives it, and says nothing about the new process.
         earlier = [report for report in fresh(cluster.view()) if report.source == name]
         cluster.start([name], wait_s=self.timeout_s)
 
         def obstacle() -> str:
+            """A message while the process is not ready; otherwise empty."""
             status = cluster.view()
             stale = any(report in earlier for report in fresh(status))
             return "" if name in safety.ready(status) and not stale else f"{name} is not ready"
@@ -142,7 +156,7 @@ class StepRunner:
             if needed and needed not in self.cluster.running():
                 return f"{needed} exited: see `kessai logs {needed}`"
             if why != reported:
-                self.say(f"waiting: {why}")
+                self.report(f"waiting: {why}")
                 reported = why
             return ""
 

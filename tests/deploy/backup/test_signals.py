@@ -55,7 +55,7 @@ def test_sigterm_cancels_a_slow_step_and_leaves_nothing_behind(harness, monkeypa
     if step == "log":
         monkeypatch.setattr(harness.a2.store, "read_committed", hang)
     else:
-        monkeypatch.setattr("deploy.backup.snapshot_check.SnapshotCheck._read", hang)
+        monkeypatch.setattr("deploy.backup.snapshot_check.SnapshotCheck._read_metadata", hang)
     monkeypatch.setattr("deploy.backup.source._STATUS_TIMEOUT_S", LIMIT_S)
     monkeypatch.setattr(backup, "_STOP_GRACE_S", LIMIT_S / 2)
     service = harness.service()

@@ -166,7 +166,7 @@ def test_keys_beside_a_topology_in_the_source_tree_stay_out_of_the_package(stagi
     archives(staging())
     for name in ("secrets.env", "pgpass", "host.tar", "age-key.txt"):
         (tmp_path / name).touch()
-    assert [path.name for path, _ in package._tree(tmp_path, Path())] == ["t.toml"]
+    assert [path.name for path, _ in package._source_files_below(tmp_path, Path())] == ["t.toml"]
 
 
 @pytest.mark.soak

@@ -69,7 +69,7 @@ def hosts(tmp_path, monkeypatch):
     monkeypatch.setattr(etcd_health, "health", lambda *_: etcd_health.Health())
     for name in ("etcd", "etcd_auth", "cluster_status", "initialise_etcd"):
         monkeypatch.setattr(module, name, Mock())
-    monkeypatch.setattr(Hosts, "_await_reports", Mock())
+    monkeypatch.setattr(Hosts, "_await_coordinators", Mock())
     return Hosts(loaded, tmp_path)
 
 
@@ -112,7 +112,7 @@ def test_start_after_total_data_loss_is_refused_before_any_process_starts(hosts,
 def test_start_succeeds_on_hosts_whose_package_keeps_no_cluster_id(hosts):
     hosts.failing, messages = ["cluster-id", "record-id"], []
     hosts.errors = {host.name: "invalid choice: 'cluster-id'" for host in hosts.topology.hosts}
-    hosts._say = messages.append
+    hosts._report = messages.append
     hosts.start()
     hosts.record_id("c1")
     assert hosts.recorded_id() == "c1"

@@ -105,7 +105,7 @@ def test_damaged_certificate_does_not_hide_the_next_one(damaged):
 def test_inventory_lists_the_cas_of_each_host(tmp_path):
     operator = Operator(tmp_path / "first")
     archives = bundle.host_archives(operator.topology)
-    inventory = bundle._inventory(operator.topology, bundle.Bundle("lab", "1", 1), archives)
+    inventory = bundle._ansible_inventory(operator.topology, bundle.Bundle("lab", "1", 1), archives)
     files = {CA_PATH.with_name(n): (operator.certificates / n).read_bytes() for n in trust.CA_FILES}
     assert inventory["all"]["hosts"]["h2"]["kessai_cas"] == trust.fingerprints(files)
 

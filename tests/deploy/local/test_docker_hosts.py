@@ -89,7 +89,7 @@ def test_an_engine_with_unreachable_containers_is_refused(client, tmp_path, info
 def test_the_installed_compose_plugin_comes_before_the_package(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(apt, "release", lambda: ("ubuntu", "noble"))
-    monkeypatch.setattr(Tool, "find", lambda tool, say: tool.packages[0])
+    monkeypatch.setattr(Tool, "find", lambda tool, report: tool.packages[0])
     assert engine.compose_command(print) == ("docker-compose-v2",)
     (tmp_path / "docker").symlink_to("/bin/true")
     assert engine.compose_command(print) == ("docker", "compose")

@@ -41,7 +41,7 @@ def fetched(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     def fetch(
         packages: Sequence[str],
         root: Path,
-        say: Callable[[str], None],
+        report: Callable[[str], None],
         too_old: Collection[str],
         dependencies: str,
     ) -> None:

@@ -117,7 +117,7 @@ class InMemoryRunner(CutoverRunner):
 
     def __init__(self, records: list[Cutover], by: str, now_ms: int) -> None:
         self.records, self.by, self.now_ms = records, by, now_ms
-        self.say = lambda line: None
+        self.report = lambda line: None
         self.cluster = Mock(topology=find("legacy-2node"))
         self.reconfiguring = False
         self.ordered = [records[-1].window]

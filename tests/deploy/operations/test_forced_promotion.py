@@ -55,7 +55,7 @@ def node(name: str) -> FakeNode:
 
 
 def promote(two: FakeSites, person: ScriptedOperator, keep: Path) -> PromotionResult:
-    return Promotion(two.topology, "b", BY, person, keep, say=two.said.append).run()
+    return Promotion(two.topology, "b", BY, person, keep, report=two.said.append).run()
 
 
 def keys(path: Path | None) -> list[str]:

@@ -44,7 +44,7 @@ def test_a_planned_switch_goes_through_the_leader(etcd: EtcdCluster, dies: bool)
 
     with two_sites(etcd, led(switched)) as two:
         box.append(two)
-        moved = site_switch.switch(two.topology, "b", by=BY, say=two.said.append)
+        moved = site_switch.switch(two.topology, "b", by=BY, report=two.said.append)
         assert (moved.from_site, moved.to_site, moved.leader, moved.epoch) == ("a", "b", "b2", 9)
         assert not moved.direct
         assert two.nodes["a1"].asked == ["b"]
@@ -88,12 +88,12 @@ def test_switchover_is_refused_with_only_one_site(etcd: EtcdCluster) -> None:
 def test_switchover_is_written_directly_to_etcd_without_a_leader(etcd: EtcdCluster) -> None:
     with two_sites(etcd, following, silent=A_SITE) as two:
 
-        def say(line: str) -> None:
+        def report(line: str) -> None:
             two.said.append(line)
             if "is active since" in line:
                 two.leads("b3", 11)
 
-        moved = site_switch.switch(two.topology, "b", by=BY, say=say)
+        moved = site_switch.switch(two.topology, "b", by=BY, report=report)
         assert moved.direct
         assert (moved.from_site, moved.leader, moved.epoch) == ("a", "b3", 11)
         assert two.said[0] == "no leader is reachable: writing the switchover to etcd directly"

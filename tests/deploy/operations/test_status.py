@@ -337,7 +337,7 @@ def run_status(monkeypatch):
     def run(states, *options, windows=()):
         monkeypatch.setattr("deploy.cli.options.started.default_topology", lambda _: TWO)
         monkeypatch.setattr("deploy.cli.status.fetch_status", Mock(side_effect=states))
-        monkeypatch.setattr("deploy.cli.status._open_windows", lambda _: windows)
+        monkeypatch.setattr("deploy.cli.status._fetch_active_windows", lambda _: windows)
         monkeypatch.setattr("deploy.cli.status._POLL_INTERVAL_S", 0)
         return kessai("status", *options)
 

@@ -116,14 +116,16 @@ def test_a_switchover_waits_until_patroni_has_registered_the_standby(monkeypatch
     replies = iter(["Patroni: candidate name does not match with sync_standby", last])
     monkeypatch.setattr("deploy.clusters.database.switchover", lambda *_: next(replies))
     local = MagicMock(topology=TOPOLOGY, wait=lambda done, *_: any(done() for _ in range(5)))
-    local._database.side_effect = [MagicMock(synchronous=each) for each in (["a2"], [], ["a3"])]
+    local._database_status.side_effect = [
+        MagicMock(synchronous=each) for each in (["a2"], [], ["a3"])
+    ]
     reply = PatroniCluster.switch_site(local, "a1", "a")
     assert (reply.started, reply.reason, reply.target) == (not last, last, "a3")
 
 
 def test_up_reports_once_why_it_waits_for_an_external_database(tmp_path):
     said = []
-    local = PostgresCluster(OWN_DATABASE.topology, tmp_path, say=said.append)
+    local = PostgresCluster(OWN_DATABASE.topology, tmp_path, report=said.append)
     local._poll_statuses = MagicMock(side_effect=[UNSAFE.statuses] * 2 + [cluster().statuses])
     local._await_serving(60)
     assert said == ["waiting up to 60 s: unsafe setting fsync = off"]
@@ -136,7 +138,7 @@ def test_an_outage_does_not_make_a_standby_look_asynchronous():
 
 def test_up_leaves_patroni_running_for_the_import_of_an_embedded_ledger(tmp_path):
     said = []
-    cluster = PatroniCluster(find("postgres-3node"), tmp_path, say=said.append)
+    cluster = PatroniCluster(find("postgres-3node"), tmp_path, report=said.append)
     (cluster._folder.data("a2") / "disk").mkdir(parents=True)
     cluster._await_serving(0)
     assert "kessai database import" in said[-1]

@@ -32,7 +32,7 @@ State-vector 148 byte, depth reached 41, errors: 1
 @pytest.fixture(scope="module")
 def spin() -> Path:
     """The Spin binary, which is downloaded if necessary."""
-    return spin_binary.find(say=print)
+    return spin_binary.find(report=print)
 
 
 @pytest.fixture(scope="module")
