@@ -22,6 +22,7 @@ from node.ledger import registry, windows
 from node.ledger.commands import encode_batch
 from node.storage.restore import INDEX_GAP
 from tests.deploy.backup.replicas import DAY_S, Replica
+from tests.deploy.cases import soak_except
 from tests.node.storage.parts import pruned_to
 from tests.waiting import until
 
@@ -311,7 +312,9 @@ def test_an_older_snapshot_replaces_a_damaged_one_only_if_the_log_reaches_it(har
     assert harness.command("restore", "--skip-damaged")[1]["records"] == 1
 
 
-@pytest.mark.parametrize("lost", ["*", "manifest.json", "000000.gz.age"])
+@pytest.mark.parametrize(
+    "lost", soak_except(["*", "manifest.json", "000000.gz.age"], "000000.gz.age")
+)
 def test_a_snapshot_that_disappears_is_replaced(harness, lost):
     with running(harness.service()) as metric:
         first = until(lambda: metric("last_snapshot_timestamp_seconds"))
@@ -370,7 +373,7 @@ def test_a_single_run_replaces_a_corrupt_revocation_list(harness):
     assert harness.command("restore")[1].get("revocations") == 1
 
 
-@pytest.mark.parametrize("read", ["read_segment", "manifest"])
+@pytest.mark.parametrize("read", soak_except(["read_segment", "manifest"], "read_segment"))
 def test_verify_does_not_report_objects_that_expire_while_it_runs(harness, monkeypatch, read):
     for _ in range(2):
         harness.pay()

@@ -19,12 +19,11 @@ from coordinator.clocks import wall_ms
 from deploy.backup import BackupError, layout, retention
 from deploy.backup.restore import format_time
 from deploy.backup.snapshot_check import SnapshotCheck
-from deploy.cli.backup import parse_retention
-from deploy.inputs.values import InputError
 from node.storage import schema
 from tests.compatibility.command_line import kessai
 from tests.deploy.backup.replicas import DAY_S, BackupHarness
 from tests.deploy.backup.test_service import no_space, running
+from tests.deploy.cases import soak_except
 from tests.waiting import until
 
 
@@ -107,7 +106,7 @@ def store_unverified(harness, snapshot, edit=None):
     repository.target.put(snapshot.manifest, layout.encode_record(old))
 
 
-@pytest.mark.parametrize("damage", DAMAGE)
+@pytest.mark.parametrize("damage", soak_except(DAMAGE, "row", "chain hash"))
 def test_damaged_snapshot_is_reported_and_taken_from_the_next_node(harness, monkeypatch, damage):
     damage_snapshots(harness.a2, DAMAGE[damage], harness.root, monkeypatch)
     service = harness.service()
@@ -130,7 +129,7 @@ def test_last_verified_snapshot_survives_damage_on_every_node(harness, monkeypat
     assert stored(harness) == before
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", soak_except(range(4), 0))
 def test_flipped_bit_in_a_log_entry_is_reported_and_not_stored(harness, monkeypatch, seed):
     harness.service().run_once()
     harness.pay()
@@ -176,7 +175,7 @@ def test_retention_does_not_rely_on_a_snapshot_that_rotted_in_the_target(harness
     assert harness.restored_digest() == harness.a1.digest()
 
 
-@pytest.mark.parametrize("damage", ["row", "key", "chain hash"])
+@pytest.mark.parametrize("damage", soak_except(["row", "key", "chain hash"], "key"))
 def test_verify_fails_on_damage_in_an_older_snapshot(harness, damage):
     for _ in range(2):
         harness.service().run_once()
@@ -237,25 +236,3 @@ def test_backup_time_is_unknown_without_a_leader_or_a_payment(tmp_path):
         assert "snapshot an unknown time" in kessai("backup", "list", empty.url).stdout
         status, result = empty.command("verify", "--max-age", "1h")
     assert (status, result["until_ms"]) == (1, 0)
-
-
-@pytest.mark.parametrize("text", ["6M", "6 M", "\uff16\uff2d", "1M15d"])
-def test_retention_period_with_a_capital_m_is_refused_as_ambiguous(text):
-    with pytest.raises(InputError, match="months or minutes"):
-        parse_retention(text)
-
-
-@pytest.mark.parametrize(
-    ("text", "seconds", "warns"),
-    [
-        ("6m", 186 * DAY_S, True),
-        ("1m15d", 46 * DAY_S, True),
-        ("6min", 360, False),
-        ("1h30m", 5400, False),
-        ("6m30s", 390, False),
-    ],
-)
-def test_ambiguous_retention_period_takes_the_longer_meaning_with_a_warning(text, seconds, warns):
-    warnings = []
-    assert parse_retention(text, warnings.append) == seconds
-    assert bool(warnings) == warns

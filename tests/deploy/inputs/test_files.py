@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from deploy.inputs import files, schema, toml_text
 from deploy.inputs.values import InputError
+from tests.deploy.cases import soak_except
 
 
 class Step(msgspec.Struct, forbid_unknown_fields=True):
@@ -101,24 +102,32 @@ def test_oversized_and_binary_files_are_refused_in_one_short_line(load):
             load(content)
 
 
-@seed(1)
-@settings(max_examples=300)
-@given(st.lists(st.sampled_from([*"\"'\\#＃“”‘’　１[.\n", "\n```\n", '""', "''"])).map("".join))
-def test_valid_toml_keeps_its_meaning(text):
-    assert toml_text.parse(f"a = {json.dumps(text, ensure_ascii=False)}") == {"a": text}
-    for mark in ('"', "'", '"""', "'''"):
-        document = f'a = {mark}{text}{mark}\nb = "１"'
-        try:
-            expected = tomllib.loads(document)
-        except tomllib.TOMLDecodeError:
-            continue
-        assert toml_text.parse(document) == expected
+@pytest.mark.parametrize("examples", soak_except([60, 300], 60))
+def test_valid_toml_keeps_its_meaning(examples):
+    @seed(1)
+    @settings(max_examples=examples)
+    @given(st.lists(st.sampled_from([*"\"'\\#＃“”‘’　１[.\n", "\n```\n", '""', "''"])).map("".join))
+    def check(text):
+        assert toml_text.parse(f"a = {json.dumps(text, ensure_ascii=False)}") == {"a": text}
+        for mark in ('"', "'", '"""', "'''"):
+            document = f'a = {mark}{text}{mark}\nb = "１"'
+            try:
+                expected = tomllib.loads(document)
+            except tomllib.TOMLDecodeError:
+                continue
+            assert toml_text.parse(document) == expected
+
+    check()
 
 
-@seed(1)
-@settings(max_examples=300)
-@given(st.integers(0, len(TEXT)), st.integers(0, 9), st.text("\"'“[]{}=.,\\\n\r1a", max_size=4))
-def test_a_damaged_document_gives_a_result_or_an_input_error(at, removed, inserted):
-    with suppress(InputError):
-        table = toml_text.parse(TEXT[:at] + inserted + TEXT[at + removed :])
-        assert isinstance(schema.convert(table, Plan), Plan)
+@pytest.mark.parametrize("examples", soak_except([60, 300], 60))
+def test_a_damaged_document_gives_a_result_or_an_input_error(examples):
+    @seed(1)
+    @settings(max_examples=examples)
+    @given(st.integers(0, len(TEXT)), st.integers(0, 9), st.text("\"'“[]{}=.,\\\n\r1a", max_size=4))
+    def check(at, removed, inserted):
+        with suppress(InputError):
+            table = toml_text.parse(TEXT[:at] + inserted + TEXT[at + removed :])
+            assert isinstance(schema.convert(table, Plan), Plan)
+
+    check()

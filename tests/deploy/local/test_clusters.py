@@ -135,6 +135,7 @@ def test_nodes_start_while_etcd_is_full(cluster):
     assert cluster.running() == ALL
 
 
+@pytest.mark.soak
 def test_an_empty_etcd_member_blocks_no_node_and_joins_once_it_is_added_again(cluster):
     survivor, lost, _ = cluster.topology.etcd
     old_id = post(lost.client, "maintenance/status")["header"]["member_id"]

@@ -22,6 +22,7 @@ from deploy.local.network.network import Network
 from deploy.state import PROJECT
 from deploy.topology import DEFAULT, FOLDER, Topology, check, load
 from deploy.topology.rules import NAMESPACES, split
+from tests.deploy.cases import soak_except
 from tests.deploy.local.netns_inside import NetworkHarness
 from tests.waiting import until
 
@@ -60,21 +61,30 @@ def counted(
     return int(answered), float(median_ms)
 
 
+def assert_full_connectivity(net: NetworkHarness) -> None:
+    hosts = [name for name, host in net.layout.hosts.items() if not host.forwards]
+    third = set(net.layout.places.get("witness", ()))  # has no link to the terminals
+    pairs = [
+        (here, there)
+        for here, there in itertools.permutations(hosts, 2)
+        if "terminals" not in (here, there) or third.isdisjoint((here, there))
+    ]
+    found = net.probe(*((here, "tcp", there, PATIENCE_S) for here, there in pairs))
+    assert [pair for pair, came in zip(pairs, found, strict=True) if came != "ok"] == []
+    for each in third:
+        assert net.probe((each, "tcp", "terminals", PATIENCE_S)) == ["unreachable"]
+
+
+def test_hosts_reach_each_other_in_the_default_topology(built: NetworkHarness) -> None:
+    assert_full_connectivity(built)
+
+
+@pytest.mark.soak
 @pytest.mark.parametrize("path", sorted(FOLDER.glob("*.toml")), ids=lambda path: path.stem)
 def test_hosts_reach_each_other_in_every_built_in_topology(path: Path) -> None:
     """Also where a site has one switch, or there is only one site."""
     with NetworkHarness(path) as net:
-        hosts = [name for name, host in net.layout.hosts.items() if not host.forwards]
-        third = set(net.layout.places.get("witness", ()))  # has no link to the terminals
-        pairs = [
-            (here, there)
-            for here, there in itertools.permutations(hosts, 2)
-            if "terminals" not in (here, there) or third.isdisjoint((here, there))
-        ]
-        found = net.probe(*((here, "tcp", there, PATIENCE_S) for here, there in pairs))
-        assert [pair for pair, came in zip(pairs, found, strict=True) if came != "ok"] == []
-        for each in third:
-            assert net.probe((each, "tcp", "terminals", PATIENCE_S)) == ["unreachable"]
+        assert_full_connectivity(net)
 
 
 def test_site_partition_drops_packets_but_the_management_host_reaches_both_sides(
@@ -119,7 +129,7 @@ def test_partition_between_two_hosts_applies_on_every_switch(net: NetworkHarness
         assert counted(net, "a1", "a3", 20, switch)[0] == 20
 
 
-@pytest.mark.parametrize("number", [1, 2])
+@pytest.mark.parametrize("number", soak_except([1, 2], 1))
 def test_traffic_continues_without_loss_when_one_switch_is_down(
     net: NetworkHarness, number: int
 ) -> None:
@@ -250,12 +260,12 @@ def users_of(namespaces: set[str]) -> list[str]:
     return found
 
 
-@pytest.mark.parametrize("number", [None, signal.SIGKILL])
+@pytest.mark.parametrize("number", soak_except([None, signal.SIGKILL], signal.SIGKILL))
 def test_network_leaves_no_process_or_namespace_after_exit_or_sigkill(
     number: signal.Signals | None,
 ) -> None:
     before = machine()
-    with NetworkHarness() as made:
+    with NetworkHarness(FOLDER / "legacy-2node.toml") as made:
         hosts = [name for name, host in made.layout.hosts.items() if not host.forwards]
         mine = {made.run(host, "readlink", "/proc/self/ns/net").strip() for host in hosts}
         assert len(mine) == len(hosts)
@@ -276,10 +286,10 @@ def test_entering_namespaces_re_executes_once_and_networks_can_be_rebuilt() -> N
         "enter(); enter()\n"
         "from pathlib import Path\n"
         "from deploy.local.network.network import Network\n"
-        "from deploy.topology import DEFAULT, load\n"
+        "from deploy.topology import find\n"
         "def seen(): return [Path('/proc/net', n).read_text() for n in ('route', 'fib_trie')]\n"
         "for _ in range(2):\n"
-        "    with Network(load(DEFAULT)): pass\n"
+        "    with Network(find('legacy-2node')): pass\n"
         "    print('198.18' in ''.join(seen()), len(open('/proc/net/dev').readlines()))\n"
     )
     done = subprocess.run(

@@ -13,6 +13,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from tests.deploy.cases import soak_except
 from tests.deploy.local.test_network import machine, users_of
 from tests.waiting import LIMIT_S, until
 
@@ -78,8 +79,8 @@ def await_inner_test(run: subprocess.Popen[bytes], file: Path) -> tuple[int, str
 @pytest.mark.parametrize(
     ("end", "in_order"),
     [
-        pytest.param(signal_caller(signal.SIGTERM), True, id="terminated"),
-        pytest.param(signal_group(signal.SIGINT), True, id="ctrl-c"),
+        pytest.param(signal_caller(signal.SIGTERM), True, id="terminated", marks=pytest.mark.soak),
+        pytest.param(signal_group(signal.SIGINT), True, id="ctrl-c", marks=pytest.mark.soak),
         pytest.param(
             signal_caller(signal.SIGHUP), False, id="terminal-closed", marks=pytest.mark.soak
         ),
@@ -131,7 +132,9 @@ def test_supervisor_exits_with_the_status_of_its_command() -> None:
     assert subprocess.run([*SUPERVISOR, "/no/such/thing"], check=False).returncode == 127
 
 
-@pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize(
+    "number", soak_except([signal.SIGHUP, signal.SIGINT, signal.SIGTERM], signal.SIGINT)
+)
 def test_supervised_command_does_not_inherit_ignored_signals(number: signal.Signals) -> None:
     ignoring = ["sh", "-c", "trap '' HUP INT TERM; exec \"$@\"", "sh", *SUPERVISOR]
     command = [*ignoring, "sh", "-c", f"kill -{int(number)} $$"]

@@ -68,7 +68,7 @@ def test_audit_reports_diverged_replicas_and_local_inconsistencies(
     [
         ({"applied": 12}, "is at 12, not at 40"),
         ({"freezes": True}, "stopped answering during the audit"),
-        ({"applied": 0, "rate": 5}, "is at "),
+        pytest.param({"applied": 0, "rate": 5}, "is at ", marks=pytest.mark.soak),
         (None, ""),
     ],
 )

@@ -18,12 +18,19 @@ from deploy.inputs.values import parse_datetime
 from deploy.local.folder import Folder
 from deploy.sales import certificates, source, transactions
 from deploy.sales.source import rank_nodes
+from deploy.tls.certificates import create as create_certificates
 from node.ledger.commands import CardWrite, Service, Type
 from node.timestamps import MAX_CLOCK_AHEAD_MS
+from tests.deploy.cases import soak_except
 from tests.deploy.merchants.samples import HOUR_MS, SECOND
 from tests.deploy.sales.harness import DAY, open_harness
 from tests.deploy.small import status, topology
 from tests.node.driver.test_windows import code, put
+
+POSTGRES_IN_SOAK = pytest.mark.parametrize(
+    "harness", soak_except(["embedded", "postgres"], "embedded"), indirect=True
+)
+"""Totals and merchant isolation cover the PostgreSQL reader in the default run."""
 
 
 def sums(page):
@@ -71,6 +78,7 @@ def fail_write(harness, original, **sender):
         assert code(harness.pay(0, Type.ADVICE, **fields)) == "00"
 
 
+@POSTGRES_IN_SOAK
 def test_a_failed_card_write_is_undone_at_the_originals_terminal(harness):
     top_up = harness.pay(600, Type.TOP_UP, service=Service.E_MONEY)
     harness.close()
@@ -81,6 +89,7 @@ def test_a_failed_card_write_is_undone_at_the_originals_terminal(harness):
     assert [row["net"] for row in harness.rows("terminal=T0001")] == ["0", "600", "-600"]
 
 
+@POSTGRES_IN_SOAK
 def test_a_failed_card_write_costs_the_merchant_that_reports_it_nothing(harness):
     top_up = harness.pay(4321, Type.TOP_UP, service=Service.E_MONEY)
     fail_write(harness, top_up, merchant_id="M2", terminal_id="X1")
@@ -99,6 +108,7 @@ def test_points_are_not_added_to_yen(tmp_path):
         assert "30 pt" in page.text
 
 
+@POSTGRES_IN_SOAK
 def test_new_sales_do_not_shift_pages(harness, monkeypatch):
     monkeypatch.setattr(transactions, "PAGE_SIZE", 3)
     sold = [harness.pay(100, terminal_id=f"T{n % 2}").key for n in range(9)]
@@ -124,6 +134,7 @@ def test_a_merchant_sees_only_its_own_data_on_a_terminal_that_changed_hands(harn
     assert (foreign.status_code, foreign.text) == (404, missing.text)
 
 
+@POSTGRES_IN_SOAK
 def test_only_a_valid_merchant_certificate_signs_in(harness):
     key = harness.pay(100).key
     anonymous = ssl.create_default_context(cafile=f"{harness.topology.tls}/cluster-ca.pem")
@@ -220,7 +231,7 @@ SECOND_NIGHT = [
 ]
 
 
-@pytest.mark.parametrize("engine", ["embedded", "postgres"])
+@pytest.mark.parametrize("engine", soak_except(["embedded", "postgres"], "embedded"))
 def test_sales_site_and_payments_stop_and_resume_during_a_service_window(
     request, tmp_path, monkeypatch, engine
 ):
@@ -238,7 +249,7 @@ def test_sales_site_and_payments_stop_and_resume_during_a_service_window(
         assert len(harness.rows(f"day={DAY}")) == 4
 
 
-@pytest.mark.parametrize(("now_ms", "site", "payment"), SECOND_NIGHT)
+@pytest.mark.parametrize(("now_ms", "site", "payment"), soak_except(SECOND_NIGHT, SECOND_NIGHT[1]))
 def test_staged_service_window_stops_the_sales_site_before_payments(
     tmp_path, now_ms, site, payment
 ):
@@ -265,7 +276,8 @@ def test_enrol_refuses_an_id_that_no_merchant_can_have(merchant, monkeypatch):
 
 
 def test_the_browser_bundle_holds_the_merchants_certificate(tmp_path):
-    with open_harness(tmp_path) as harness:
-        bundle = certificates.browser_bundle(certificates.enrol(harness.topology, "M7"), "secret")
+    secured = replace(topology(), tls=str(tmp_path))
+    create_certificates(tmp_path, secured)
+    bundle = certificates.browser_bundle(certificates.enrol(secured, "M7"), "secret")
     _, certificate, _ = pkcs12.load_key_and_certificates(bundle, b"secret")
     assert read_identity(certificate).holder == "merchant/M7"

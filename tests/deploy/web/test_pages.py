@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 from playwright.sync_api import expect
 
 from deploy.cli.console import PORT
@@ -19,7 +20,8 @@ from deploy.local.processes import ProcessCluster
 from deploy.state import PROJECT, STATE
 from deploy.topology import DEFAULT, load
 from deploy.web import observer
-from tests.deploy.small import leading, two_sites
+from tests.deploy.cases import soak_except
+from tests.deploy.small import leading, topology, two_sites
 from tests.deploy.web.pages import (
     LONG_MS,
     ConsoleServer,
@@ -30,16 +32,21 @@ from tests.deploy.web.pages import (
 )
 
 
+@pytest.mark.parametrize("sites", soak_except([1, 2], 1))
 def test_console_survives_leader_loss_and_warns_when_its_updates_stop(
-    tmp_path: Path,
+    tmp_path: Path, sites: int
 ) -> None:
-    with ProcessCluster(two_sites("pages"), tmp_path, owned=True) as cluster:
+    layout = two_sites("pages") if sites == 2 else topology("pages")
+    if sites == 1:
+        layout = replace(layout, etcd=layout.etcd[:1])
+    with ProcessCluster(layout, tmp_path, owned=True) as cluster:
         cluster.start()
         with browser() as started, ConsoleServer(cluster) as served:
             page = started.new_page(reduced_motion="reduce")
             page.goto(served.url)
             expect_text(page, "answer", "Serving")
-            assert_accessible(page)
+            if sites == 2:  # the page is checked again below, in Japanese
+                assert_accessible(page)
             before = leading(cluster).node
             cluster.kill([before])
             expect_text(page, "alarms", f"{before} is unreachable")
