@@ -75,7 +75,7 @@ def random_jobs(minutes: float) -> Iterator[Job]:
     files = [
         str(path.relative_to(PROJECT))
         for path in sorted((PROJECT / "tests").rglob("test_*.py"))
-        if "mark.soak" in path.read_text()
+        if re.search(r"mark\.soak|soak_except", path.read_text())
     ]
     by_file = (long_tests(seed, files[seed % len(files)]) for seed in itertools.count(first))
     for kind in itertools.cycle((by_file, simulations(first), property_tests(first))):

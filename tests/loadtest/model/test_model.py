@@ -118,7 +118,7 @@ def test_model_command_exits_with_1_on_a_violation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     found = parse(SPIN_OUTPUT, 0.0, ("R0 wins epoch 1",))
-    monkeypatch.setattr(spin_binary, "find", lambda say: Path("spin"))
+    monkeypatch.setattr(spin_binary, "find", lambda report: Path("spin"))
     monkeypatch.setattr(spin_binary, "version", lambda spin: "6")
     monkeypatch.setattr("loadtest.cli.model.explore", lambda *asked: found)
     done = CliRunner().invoke(model, ["--instance", "rivals"])
