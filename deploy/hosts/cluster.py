@@ -308,7 +308,7 @@ class SshCluster(LiveCluster):
         """A process's log. Offsets count from the first line that this object fetched."""
         text, cursor = self._logs.get(name, (b"", ""))
         more = self._call(self._host(name), self._status_program, "journal", name, cursor)
-        text += more["text"].encode()
+        text += str(more["text"]).encode()
         self._logs[name] = text, more["cursor"]
         return text[from_byte:]
 
