@@ -96,8 +96,8 @@ def test_charts_have_titles_and_all_text_is_bilingual(
     pages: dict[str, Path],
 ) -> None:
     found = parse_elements(pages["two"])
-    pictures = [each for each in found if each.tag == "svg"]
-    assert len(pictures) == 2
+    pictures = [each for each in found if each.tag == "svg" and each.get("role") == "img"]
+    assert len(pictures) == 4  # a timeline and a latency plot for each run
     assert all(" / " in (each.findtext("title") or "") for each in pictures)
     languages = [each.get("lang") for each in found[1:] if each.get("lang") in ("en", "ja")]
     assert len(languages) > 200
