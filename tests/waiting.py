@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
+import inspect
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
 T = TypeVar("T")
@@ -23,3 +25,18 @@ def until(look: Callable[[], T | None], what: str = "it happens") -> T:
         assert time.monotonic() < deadline, f"timed out waiting until {what}"
         time.sleep(0.01)
     return found
+
+
+async def until_async(
+    look: Callable[[], Awaitable[T | None] | T | None], what: str = "it happens"
+) -> T:
+    """Like `until`, without blocking the event loop. `look` may be a coroutine function."""
+    deadline = time.monotonic() + LIMIT_S
+    while True:
+        found = look()
+        if inspect.isawaitable(found):
+            found = await found
+        if found:
+            return found
+        assert time.monotonic() < deadline, f"timed out waiting until {what}"
+        await asyncio.sleep(0.002)

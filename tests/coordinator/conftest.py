@@ -1,11 +1,11 @@
-"""Sessions of nodes on a real etcd; each test has a cluster's name of its own."""
+"""Fixtures for node sessions on a real etcd. Each test uses its own cluster name."""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
 import secrets
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from typing import TypeVar
 
 import pytest_asyncio
@@ -29,6 +29,7 @@ from coordinator.keyvalue import Put
 from coordinator.records import Keys, NodeRecord
 from coordinator.session import Session
 from tests.etcd_cluster import EtcdCluster
+from tests.waiting import until_async
 
 Wanted = TypeVar("Wanted")
 
@@ -39,27 +40,8 @@ PATIENCE_S = 15.0
 _names = itertools.count(1)
 
 
-async def eventually(look: Callable[[], Awaitable[Wanted | None]]) -> Wanted:
-    """What `look` finds, as soon as it finds something."""
-    async with asyncio.timeout(PATIENCE_S):
-        while True:
-            found = await look()
-            if found is not None:
-                return found
-            await asyncio.sleep(0.01)
-
-
-async def soon(happened: Callable[[], object]) -> None:
-    """Return once it is so."""
-
-    async def look() -> bool | None:
-        return bool(happened()) or None
-
-    await eventually(look)
-
-
 class Replica:
-    """A session and all it has been told."""
+    """A node's session, with the election events that it has received."""
 
     def __init__(
         self, etcd_client: EtcdClient, session: Session, me: ReplicaId, told: list[ElectionEvent]
@@ -70,8 +52,8 @@ class Replica:
         self.events = told
 
     async def wait_for(self, kind: type[Wanted]) -> Wanted:
-        """The first event of `kind`; waits for it."""
-        await soon(lambda: self.all(kind))
+        """Wait for the first event of `kind`, and return it."""
+        await until_async(lambda: self.all(kind))
         return self.all(kind)[0]
 
     async def campaigns(self, attempt: str, suspected: int, revision: int) -> Won | CampaignLost:
@@ -85,7 +67,7 @@ class Replica:
     async def changes(
         self, change: int, epoch: int, revision: int, configuration: Configuration
     ) -> ElectionEvent:
-        """Make a guarded change, and hear what became of it."""
+        """Submit a configuration change, and wait for its outcome."""
         return await self._submit_and_wait(
             ChangeConfiguration(change, epoch, revision, configuration),
             lambda event: isinstance(event, GuardPassed | GuardFailed | GuardUnknown),
@@ -96,11 +78,11 @@ class Replica:
     ) -> ElectionEvent:
         place = len(self.events)
         self.session.submit(request)
-        await soon(lambda: any(map(told, self.events[place:])))
+        await until_async(lambda: any(map(told, self.events[place:])))
         return next(filter(told, self.events[place:]))
 
     async def sees_epoch(self, epoch: int) -> None:
-        await soon(lambda: [seen.epoch for seen in self.all(LeaderSeen)][-1:] == [epoch])
+        await until_async(lambda: [seen.epoch for seen in self.all(LeaderSeen)][-1:] == [epoch])
 
     def all(self, kind: type[Wanted]) -> list[Wanted]:
         return [event for event in self.events if isinstance(event, kind)]

@@ -1,4 +1,4 @@
-"""A TCP relay in front of an etcd member that can swallow answers, or keep requests for later."""
+"""A TCP proxy for an etcd member that can drop responses or delay requests."""
 
 from __future__ import annotations
 

@@ -18,13 +18,13 @@ PLAN = BootstrapPlan({SITE: ["a", "b"]}, SITE, 2, "id-1")
 async def publish(
     world: SessionHarness, node: str, last_index: int = 0, site: str = SITE, log_format: int = 1
 ) -> None:
-    """What a node's session would write."""
+    """Register a node in etcd, as its session would."""
     record = NodeRecord(node, f"disk-{node}", site, "h:1", "h:2", last_index, "ok", log_format)
     await world.etcd_client.put(world.keys.node(node), record.to_json())
 
 
 async def made(world: SessionHarness, plan: BootstrapPlan = PLAN) -> Configuration:
-    """What is made of the plan without waiting for anybody."""
+    """Run the bootstrap without waiting for missing nodes."""
     return await initialise(world.etcd_client, world.cluster, plan, 0)
 
 
@@ -79,7 +79,7 @@ TWO = BootstrapPlan({"east": ["a1", "a2", "a3"], "west": ["b1", "b2", "b3"]}, "e
 async def publish_both(
     world: SessionHarness, *, b1_reads: int = 3, astray: str = "", says: str = ""
 ) -> None:
-    """All nodes of both sites; the node `astray` says that it is in another one."""
+    """Register the nodes of both sites; node `astray` reports the site `says`."""
     for site, nodes in TWO.sites.items():
         for node in nodes:
             log_format = b1_reads if node == "b1" else 3

@@ -47,7 +47,7 @@ def configuration(*members: ReplicaId) -> Configuration:
 
 
 def record(who: ReplicaId, nonce: str = "other.1", epoch: int = 0) -> LeaderRecord:
-    """What `who` puts in the leader key."""
+    """The leader record that `who` writes."""
     return LeaderRecord(who.node, who.disk, "east", f"{who.node}:7101", nonce, epoch)
 
 
@@ -58,7 +58,7 @@ def seen(
     revision_of_configuration: int = 5,
     value: Configuration | None = None,
 ) -> EtcdState:
-    """etcd at `revision`, led by `leader` (whose epoch it carries) or by nobody."""
+    """The etcd state at `revision`, with `leader` or without a leader key."""
     return EtcdState(
         revision=revision,
         epoch=leader.epoch if leader else 0,
@@ -69,7 +69,7 @@ def seen(
 
 
 class ElectionHarness:
-    """An election with a clock, told things one by one."""
+    """An election state machine with a manual clock."""
 
     def __init__(self, lease: int = 77) -> None:
         self.now_ms = 1000
@@ -80,7 +80,7 @@ class ElectionHarness:
             self.step(LeaseGranted(lease))
 
     def step(self, input: Input) -> Output:
-        """Step, now."""
+        """Step the election at the current time."""
         return self.election.step(input, self.now_ms)
 
     def advance_clock(self, ms: int) -> None:
@@ -88,12 +88,12 @@ class ElectionHarness:
 
 
 def put(attempt: str = "t1", suspected: int = 0, revision: int = 5, lease: int = 77) -> PutLeader:
-    """The transaction of this life's attempt."""
+    """The campaign transaction of this node's attempt."""
     return PutLeader(record(ME, f"{LIFE}.{attempt}"), suspected, revision, lease)
 
 
 def mine(epoch: int, attempt: str = "t1") -> LeaderRecord:
-    """The leader key as this life's attempt puts it."""
+    """The leader record that this node's attempt writes."""
     return record(ME, f"{LIFE}.{attempt}", epoch)
 
 
@@ -106,14 +106,14 @@ CAMPAIGN = Campaign("t1", 0, 5)
 
 
 def campaigning() -> ElectionHarness:
-    """A life that has asked for the key."""
+    """An election that has requested the leader key."""
     node = ElectionHarness()
     node.step(CAMPAIGN)
     return node
 
 
 def winner(epoch: int = 10) -> ElectionHarness:
-    """A life that holds the key at `epoch`."""
+    """An election that holds the leader key at `epoch`."""
     node = campaigning()
     node.step(Answered(put(), True, seen(epoch, mine(epoch))))
     out = node.step(Answered(Confirm("life1.t1", epoch), True, seen(epoch, mine(epoch))))
@@ -246,7 +246,7 @@ def test_E3_campaign_is_resent_if_the_read_back_shows_the_old_state() -> None:
 
 
 def timed_out_campaign(*answers: Input) -> ElectionHarness:
-    """A life that heard this of t1, and gave up waiting for its outcome."""
+    """An election whose campaign timed out after these responses."""
     node = campaigning()
     for answer in answers:
         node.step(answer)
@@ -332,7 +332,7 @@ CHANGE = ChangeConfiguration(3, 10, 5, NEW)
 
 
 def change_in_flight(change: ChangeConfiguration = CHANGE) -> ElectionHarness:
-    """A life whose change 3 is under way, in epoch 10."""
+    """An election that has sent configuration change 3 in epoch 10."""
     node = ElectionHarness()
     assert only(node.step(change).requests) == change
     return node

@@ -1,17 +1,23 @@
-"""Elections of three nodes against an etcd that delays, loses and repeats, at random.
+"""Randomised elections among three nodes, with delayed, lost and repeated etcd requests.
 
-The etcd is the simulator's: it carries out the very transactions that a session sends, and never
-answers wrongly. A request may be carried out and its answer lost, not be carried out at all, or be
-declared unknown and be carried out much later.
+The simulator's etcd executes the same transactions that a session sends. A request may lose its
+response, never be executed, or be reported as unknown and executed much later.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    invariant,
+    rule,
+    run_state_machine_as_test,
+)
 
 from coordinator.configuration import Configuration, ReplicaId
 from coordinator.election import Election, Input, LeaseGranted, LeaseLost, Ticked
@@ -48,7 +54,7 @@ KEYS = Keys("c")
 
 @dataclass
 class Node:
-    """One life: its election, what is under way, and how far its watch has got."""
+    """One incarnation of a node: its election, requests in flight and watch position."""
 
     me: ReplicaId
     life: str
@@ -129,7 +135,7 @@ class Elections(RuleBasedStateMachine):
                     )
 
     def execute(self, request: Request) -> Input:
-        """As a session has it carried out."""
+        """Execute a request in etcd, and return the election input that a session would."""
         before = self.etcd.revision
         try:
             outcome = self.etcd.transact(*transaction(KEYS, request))
@@ -144,7 +150,7 @@ class Elections(RuleBasedStateMachine):
         return Answered(request, outcome.succeeded, state_from_outcome(KEYS, outcome))
 
     def deliver_watch_events(self, node: Node, count: int | None = None) -> None:
-        """Its watch brings the next changes, or all."""
+        """Deliver the node's next `count` watch events, or all of them."""
         for change in self.etcd.since(node.watched, KEYS.prefix)[:count]:
             node.watched = change.mod_revision
             news = input_from_change(KEYS, change)
@@ -227,7 +233,7 @@ class Elections(RuleBasedStateMachine):
     def lose_lease(self, who: int) -> None:
         node = self.nodes[who]
         self.leases.discard(node.lease)
-        for key in self.etcd.bound(node.lease):
+        for key in self.etcd.keys_of_lease(node.lease):
             self.etcd.transact((), (Delete(key),))
         self.step_node(node, LeaseLost(node.lease))
         node.lease = 1000 + self.number()
@@ -251,7 +257,7 @@ class Elections(RuleBasedStateMachine):
                     assert self.now_ms - asked_ms < 2 * CAMPAIGN_MS
 
     def teardown(self) -> None:
-        """All faults stop: then every key that names a life is one that life knows it won."""
+        """Stop all faults, and check that the leader key's holder knows that it won."""
         if not self.nodes:
             return
         for request in self.late:
@@ -274,4 +280,11 @@ class Elections(RuleBasedStateMachine):
 
 
 TestElections = Elections.TestCase
-TestElections.settings = settings(max_examples=80, stateful_step_count=60, deadline=None)
+TestElections.settings = settings(max_examples=30, stateful_step_count=60, deadline=None)
+
+
+@pytest.mark.soak
+def test_election_invariants_hold_over_many_random_fault_sequences() -> None:
+    run_state_machine_as_test(
+        Elections, settings=settings(TestElections.settings, max_examples=200)
+    )

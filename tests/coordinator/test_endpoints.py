@@ -12,13 +12,14 @@ import pytest_asyncio
 from coordinator import etcd_endpoints
 from coordinator.etcd_endpoints import MemberSelector
 from coordinator.keyvalue import Unavailable
-from tests.coordinator.conftest import PATIENCE_S, soon
+from tests.coordinator.conftest import PATIENCE_S
+from tests.waiting import until_async
 
 SOON_S = 0.02
 
 
 class Cluster:
-    """Members by name; each answers, refuses, or says nothing at all."""
+    """Fake etcd members, each of which responds, refuses or hangs."""
 
     def __init__(self) -> None:
         self.answering: set[str] = set()
@@ -28,7 +29,7 @@ class Cluster:
         self._changed = asyncio.Event()
 
     async def look(self, member: str) -> None:
-        """What the finder does to learn whether `member` serves."""
+        """The health check of one fake member."""
         self.looks[member] += 1
         if self.defect is not None:
             raise self.defect
@@ -39,7 +40,7 @@ class Cluster:
             await self._changed.wait()
 
     async def wait_for_checks(self, member: str, times: int) -> None:
-        await soon(lambda: self.looks[member] >= times)
+        await until_async(lambda: self.looks[member] >= times)
 
     def answer(self, *members: str) -> None:
         self.answering = set(members)
@@ -52,13 +53,13 @@ class Cluster:
 
 @pytest.fixture
 def cluster() -> Cluster:
-    """Nobody says anything yet."""
+    """Fake etcd members that all hang at first."""
     return Cluster()
 
 
 @pytest_asyncio.fixture
 async def selector(cluster: Cluster) -> AsyncIterator[MemberSelector[str]]:
-    """Of three members, `a` in use."""
+    """A selector over three members, with `a` in use."""
     selector = MemberSelector(("a", "b", "c"), cluster.look, SOON_S)
     async with asyncio.timeout(PATIENCE_S):
         yield selector

@@ -29,10 +29,11 @@ from coordinator.keyvalue import (
 )
 from coordinator.lease import LeaseKeeper
 from coordinator.watch import Watcher
-from tests.coordinator.conftest import PATIENCE_S, SITE, SessionHarness, soon
+from tests.coordinator.conftest import PATIENCE_S, SITE, SessionHarness
 from tests.coordinator.relay import Relay
 from tests.etcd_cluster import EtcdCluster, nospace
 from tests.ports import free_addresses
+from tests.waiting import until_async
 
 DEADLINE_MS = 800
 
@@ -53,10 +54,10 @@ class RecordingWatcher:
             self.changes += news
 
     async def until_seen(self, revision: int) -> None:
-        await soon(lambda: revision in [change.mod_revision for change in self.changes])
+        await until_async(lambda: revision in [change.mod_revision for change in self.changes])
 
     async def until_listed(self, times: int) -> None:
-        await soon(lambda: len(self.listings) >= times)
+        await until_async(lambda: len(self.listings) >= times)
 
 
 # --- Requests ---------------------------------------------------------------------------------
@@ -131,6 +132,7 @@ async def test_committed_write_has_unknown_outcome_if_its_response_is_lost(
         await etcd_client.close()
 
 
+@pytest.mark.soak
 async def test_write_fails_in_bounded_time_if_etcd_has_no_quorum(
     world: SessionHarness, etcd: EtcdCluster
 ) -> None:
@@ -151,7 +153,7 @@ async def test_write_fails_in_bounded_time_if_etcd_has_no_quorum(
 
 @asynccontextmanager
 async def fake_etcd_member(version: str) -> AsyncIterator[str]:
-    """A server that knows one thing: its version. Yields its endpoint."""
+    """Run a server that reports only its etcd version, and yield its endpoint."""
     server = grpc.aio.server()
     port = server.add_insecure_port("127.0.0.1:0")
     # StatusResponse.version is field 2, a string.
@@ -217,6 +219,7 @@ async def with_health_checks(etcd_client: EtcdClient) -> AsyncIterator[EtcdClien
         await etcd_client.close()
 
 
+@pytest.mark.soak
 async def test_client_proactively_leaves_an_etcd_member_that_lost_its_leader(
     etcd: EtcdCluster, tmp_path: Path
 ) -> None:
@@ -230,7 +233,7 @@ async def test_client_proactively_leaves_an_etcd_member_that_lost_its_leader(
             await etcd_client.put("/kessai/turning/x", b"1")
             assert etcd_client.endpoint == lost
             cut_off.kill(1)
-            await soon(lambda: etcd_client.endpoint != lost)
+            await until_async(lambda: etcd_client.endpoint != lost)
             await etcd_client.put("/kessai/turning/x", b"2")
             assert etcd_client.endpoint in etcd.endpoints
 
@@ -260,7 +263,7 @@ async def test_configuration_change_succeeds_after_failover_from_a_paused_etcd_m
     silent = a.etcd_client.endpoint
     a.session.set_health_checks(True)
     etcd.pause(etcd.endpoints.index(silent))
-    await soon(lambda: a.etcd_client.endpoint != silent)
+    await until_async(lambda: a.etcd_client.endpoint != silent)
     smaller = won.configuration.with_set(SITE, [a.me])
     outcome = await a.changes(1, won.epoch, revision, smaller)
     assert isinstance(outcome, GuardPassed)
@@ -270,6 +273,7 @@ async def test_configuration_change_succeeds_after_failover_from_a_paused_etcd_m
 # --- The watch --------------------------------------------------------------------------------
 
 
+@pytest.mark.soak
 async def test_watch_delivers_each_event_once_while_etcd_members_are_killed_and_paused(
     world: SessionHarness, etcd: EtcdCluster
 ) -> None:
@@ -375,7 +379,7 @@ async def test_watcher_lists_the_keys_again_after_compaction(
 
 
 class RecordingLeaseKeeper:
-    """A lease keeper, and what it said."""
+    """A lease keeper, with the grants and expiries that it reported."""
 
     def __init__(self, etcd_client: EtcdClient, ttl_s: int) -> None:
         self.granted: list[int] = []
@@ -384,10 +388,10 @@ class RecordingLeaseKeeper:
         self.task = asyncio.ensure_future(self.keeper.run())
 
     async def until_granted(self, times: int) -> None:
-        await soon(lambda: len(self.granted) >= times)
+        await until_async(lambda: len(self.granted) >= times)
 
 
-@pytest.mark.parametrize("fault", ["kill", "pause"])
+@pytest.mark.parametrize("fault", [pytest.param("kill", marks=pytest.mark.soak), "pause"])
 async def test_lease_survives_the_failure_of_the_etcd_member_that_renewed_it(
     etcd: EtcdCluster, fault: str
 ) -> None:

@@ -19,7 +19,7 @@ from tests.ports import free_addresses
 
 
 def an_event(at_ms: int, why: str = "") -> EventRecord:
-    """Something that happened at that time."""
+    """Build an event record with this time."""
     return EventRecord(at_ms, "n", "a", "kind", 0, 0, why)
 
 
@@ -29,7 +29,7 @@ async def recording(
     clock_ms: Callable[[], int] = wall_ms,
     etcd_client: EtcdClient | None = None,
 ) -> AsyncIterator[EventRecorder]:
-    """What a1 says is written down, to the end."""
+    """Run an event recorder for a1, and flush it at the end."""
     recorder = EventRecorder(etcd_client or world.etcd_client, world.keys, "a1", "a", clock_ms)
     running = asyncio.ensure_future(recorder.run())
     yield recorder

@@ -32,18 +32,17 @@ from tests.coordinator.conftest import (
     SITE,
     Replica,
     SessionHarness,
-    eventually,
     new_session,
-    soon,
 )
 from tests.coordinator.relay import Relay
 from tests.coordinator.test_etcd import fake_etcd_member
 from tests.etcd_cluster import EtcdCluster
 from tests.ports import free_addresses
+from tests.waiting import until_async
 
 
 async def pair_at(world: SessionHarness, key: str) -> KeyValue | None:
-    """What etcd has under `key`."""
+    """Read `key` from etcd."""
     return (await world.etcd_client.transact((), (Get(key),))).found.get(key)
 
 
@@ -57,7 +56,7 @@ async def leader(world: SessionHarness, *, deadline_ms: int = 800) -> tuple[Repl
 
 async def a_lease(world: SessionHarness, replica: Replica) -> KeyValue:
     """The replica's record in etcd, with the lease it holds."""
-    return await eventually(lambda: pair_at(world, world.keys.node(replica.me.node)))
+    return await until_async(lambda: pair_at(world, world.keys.node(replica.me.node)))
 
 
 @contextlib.asynccontextmanager
@@ -125,7 +124,7 @@ async def test_delayed_campaign_transaction_is_reported_as_a_win_after_the_timeo
         assert lost.reason.startswith("campaign timed out")
         assert await pair_at(world, world.keys.leader) is None
         await relay.deliver_kept()
-        await eventually(lambda: pair_at(world, world.keys.leader))
+        await until_async(lambda: pair_at(world, world.keys.leader))
         relay.hang_up()
         won = await a.wait_for(Won)
         assert won.attempt == "t1"
@@ -134,6 +133,7 @@ async def test_delayed_campaign_transaction_is_reported_as_a_win_after_the_timeo
         await a.sees_epoch(0)
 
 
+@pytest.mark.soak
 async def test_a_session_may_start_before_etcd(world: SessionHarness, etcd: EtcdCluster) -> None:
     for index in range(3):
         etcd.kill(index)
@@ -152,7 +152,7 @@ async def test_a_lost_lease_is_replaced_and_the_node_publishes_again(world: Sess
     again = await a.campaigns("t2", 0, won.revision)
     assert isinstance(again, Won)
     assert again.epoch > won.epoch
-    after = await eventually(lambda: pair_at(world, world.keys.node("a")))
+    after = await until_async(lambda: pair_at(world, world.keys.node("a")))
     assert after.lease != before.lease
 
 
@@ -168,7 +168,7 @@ async def test_the_leader_changes_the_configuration_and_others_see_it(
     smaller = won.configuration.with_set(SITE, [a.me])
     passed = await a.changes(1, won.epoch, won.revision, smaller)
     assert isinstance(passed, GuardPassed)
-    await soon(lambda: ConfigurationSeen(smaller, passed.revision) in b.events)
+    await until_async(lambda: ConfigurationSeen(smaller, passed.revision) in b.events)
 
 
 async def test_configuration_change_is_unknown_without_etcd_quorum_and_passes_on_retry(
@@ -201,7 +201,7 @@ async def test_published_node_record_is_visible_to_other_sessions(world: Session
         record = b.session.nodes.get("a")
         return record if record is not None and record.health == "ok" else None
 
-    record = await eventually(healthy)
+    record = await until_async(healthy)
     assert record == NodeRecord("a", "disk-a", SITE, "a:7101", "a:7201", 7, "ok")
 
 

@@ -36,7 +36,7 @@ def folder(tmp_path: Path) -> Path:
 
 
 def replace_authorities(folder: Path) -> None:
-    """Other authorities, and certificates of theirs."""
+    """Create new CAs, and reissue all certificates from them."""
     for path in [*folder.glob("*-ca.*"), *folder.glob("*/certificate.pem")]:
         path.unlink()
     certificates.create(folder, find("one-site-3node"))
@@ -51,7 +51,7 @@ async def _call(port: int, credentials: Credentials) -> bytes:
 
 @asynccontextmanager
 async def answering(node: Credentials) -> AsyncIterator[tuple[int, int]]:
-    """A server of `node` that says who calls: its ports for terminals and for the others."""
+    """Run a gRPC server that returns the caller's identity; yield its two ports."""
 
     async def who(_: bytes, context: grpc.aio.ServicerContext[bytes, bytes]) -> bytes:
         (pem,) = context.auth_context()["x509_pem_cert"]
@@ -208,7 +208,7 @@ THEN = datetime(2026, 12, 23, 10, tzinfo=UTC)
 
 
 def revoked(path: Path, *news: Listing | tuple[Changed, ...]) -> Mapping[str, datetime]:
-    """What a node knows after such news from etcd."""
+    """The revocation list after these etcd events are applied to the file at `path`."""
     told: list[Mapping[str, datetime]] = [{}]
     revocations = Revocations("revoked/", path, told.append)
     for each in news:

@@ -52,7 +52,7 @@ def report(
     active: str = "a",
     failover_ms: int = -1,
 ) -> ReportRecord:
-    """What a place reports; nodes that are not named answer as in a healthy cluster."""
+    """Build a coordinator's report. Nodes not in `reaches` are healthy."""
     seen = WELL | (reaches or {})
     return ReportRecord(
         place=place,
@@ -84,7 +84,7 @@ def decision_for(
     switching: Switching = SWITCHING,
     revision: int = REVISION,
 ) -> Decision:
-    """The decision; a bare report has just changed."""
+    """Apply the policy. A report without an age counts as fresh."""
     heard = [each if isinstance(each, AgedReport) else AgedReport(each, 100.0) for each in others]
     return decide(configuration, revision, mine, heard, switching)
 
@@ -103,7 +103,7 @@ def test_failover_is_decided_when_two_coordinators_agree() -> None:
 
 
 def both(reaches: dict[str, Reach], unserved_ms: int, **more: Any) -> tuple[ReportRecord, ...]:
-    """Site b's place and the witness see the same."""
+    """Identical reports from the coordinators in site b and at the witness."""
     return tuple(
         report(place, reaches, unserved_ms=unserved_ms, **more) for place in ("b", "witness")
     )

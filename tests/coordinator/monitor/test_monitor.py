@@ -21,9 +21,10 @@ from coordinator.records import EventRecord, Keys, ReportRecord
 from coordinator.settings import dump
 from loadtest.simulator.events import EventKind
 from loadtest.simulator.plan import CLUSTER
-from tests.coordinator.conftest import SessionHarness, eventually
+from tests.coordinator.conftest import SessionHarness
 from tests.loadtest.simulator.two_sites import A, B, TwoSiteSimulation
 from tests.ports import free_port
+from tests.waiting import until_async
 
 ROOT = Path(__file__).resolve().parents[3]
 KEYS = Keys(CLUSTER)
@@ -56,7 +57,7 @@ def test_losing_a_site_and_its_coordinator_causes_exactly_one_failover(
 ) -> None:
     simulation.coordinators["a"].crash()
     simulation.crash_nodes(A)
-    simulation.advance(10_000)
+    simulation.advance(5_000)
     assert simulation.configuration.active_site == "b"
     assert simulation.leader() in B
     (event,) = simulation.events("site-switch")
@@ -83,7 +84,7 @@ def test_a_failover_event_names_the_old_leader_and_the_cause(simulation):
 def test_paused_coordinators_propose_a_failover_and_make_it_when_resumed(simulation):
     simulation.etcd.transact("operator", (), (Put(KEYS.pause, b"{}"),))
     simulation.crash_nodes(A)
-    simulation.advance(10_000)
+    simulation.advance(5_000)
     assert simulation.configuration.active_site == "a"
     assert "failover is paused" in simulation.events("switch-proposed")[0].why
     assert {each.mode for each in simulation.records(ReportRecord, KEYS.reports)} == {"paused"}
@@ -122,7 +123,7 @@ def test_coordinators_record_an_etcd_outage_and_can_fail_over_afterwards(
     assert {each.site for each in simulation.events("etcd-back")} == {"a", "b", "w"}
     assert simulation.configuration.active_site == "a"
     simulation.crash_nodes(A)
-    simulation.advance(10_000)
+    simulation.advance(5_000)
     assert simulation.configuration.active_site == "b"
 
 
@@ -165,7 +166,7 @@ async def test_coordinator_process_logs_and_records_its_start_and_stop(
     async def begun() -> list[EventRecord] | None:
         return await events(world.etcd_client, world.cluster) or None
 
-    await eventually(begun)
+    await until_async(begun)
     running.terminate()
     _, stderr = await running.communicate()
     assert running.returncode == 0

@@ -24,18 +24,18 @@ from node.engine import (
     Overloaded,
     StorageDown,
 )
-from tests.coordinator.conftest import eventually, soon
 from tests.coordinator.relay import Relay
 from tests.node.api.fake_engine import FakeEngine
 from tests.node.api.fake_server import served
 from tests.ports import free_port
+from tests.waiting import until_async
 
 DEADLINE_MS = 400
 
 
 @pytest.fixture
 def engine() -> FakeEngine:
-    """It leads, and knows no key."""
+    """A fake engine that is the leader and has no payments."""
     return FakeEngine()
 
 
@@ -46,7 +46,7 @@ async def node(engine: FakeEngine) -> AsyncIterator[str]:
 
 
 def ignore(_: ProbeResult) -> None:
-    """Nobody waits for what comes late."""
+    """Discard a late probe result."""
 
 
 async def probe_once(endpoint: str) -> ProbeResult:
@@ -112,7 +112,7 @@ async def test_probe_tracks_a_node_across_restarts(engine: FakeEngine) -> None:
     assert await probe.check() == UNREACHABLE
     for _ in range(2):
         async with served(engine, address=address):
-            await eventually(lambda: serves(probe))
+            await until_async(lambda: serves(probe))
         assert (await probe.check()).reach is Reach.SILENT
     await probe.close()
 
@@ -122,7 +122,7 @@ async def test_probe_reconnects_after_repeated_timeouts(node: str) -> None:
     async with Relay(node) as relay:
         line = GrpcProbeChannel(relay.endpoint)
         probe = Probe([line], 100, ignore)
-        await eventually(lambda: serves(probe))
+        await until_async(lambda: serves(probe))
         relay.drop_responses()
         former = line._channel
         while line._channel is former:
@@ -130,7 +130,7 @@ async def test_probe_reconnects_after_repeated_timeouts(node: str) -> None:
         relay._dropping = (
             False  # the former connection stays as it was: nobody repeats what was lost
         )
-        await eventually(lambda: serves(probe))
+        await until_async(lambda: serves(probe))
         await probe.close()
 
 
@@ -147,9 +147,9 @@ SHORT_MS = 40
 
 @dataclass
 class FakeChannel:
-    """A way to the node. `answer`: what an inquiry wait_for; None: nothing, until `speak`.
+    """A fake probe channel that returns `answer`, or hangs until `speak` if that is None.
 
-    `there`: does anybody answer when asked whether anybody is there? None: nothing is heard.
+    `there` is whether the port accepts connections; None makes that check time out.
     """
 
     answer: ProbeResult | None = SERVES
@@ -183,7 +183,7 @@ class FakeChannel:
         self.closed = True
 
     def speak(self, answer: ProbeResult) -> None:
-        """Answer what was asked so far."""
+        """Complete the pending inquiries with `answer`."""
         for heard in self._waiting:
             if not heard.done():
                 heard.set_result(answer)
@@ -191,7 +191,7 @@ class FakeChannel:
 
 @dataclass
 class TwoPathProbe:
-    """Two ways to one node, and the probe that looks over both."""
+    """A probe of one node over two fake channels."""
 
     first: FakeChannel = field(default_factory=FakeChannel)
     second: FakeChannel = field(default_factory=FakeChannel)
@@ -199,7 +199,7 @@ class TwoPathProbe:
     probe: Probe | None = None
 
     async def ask(self, deadline_ms: int = LONG_MS) -> ProbeResult:
-        """One probe; the first one makes it."""
+        """Probe the node once, creating the probe on first use."""
         if self.probe is None:
             self.probe = Probe([self.first, self.second], deadline_ms, self.late.append)
         return await self.probe.check()
@@ -243,7 +243,7 @@ async def test_hedged_probe_waits_for_a_response_on_either_path(
 ) -> None:
     ways.first.answer, ways.second.answer = first, None
     asking = asyncio.ensure_future(ways.ask())
-    await soon(lambda: ways.second.asked)
+    await until_async(lambda: ways.second.asked)
     getattr(ways, speaks).speak(SERVES)
     assert await asking == SERVES
 
@@ -277,7 +277,7 @@ async def test_dead_path_is_reconnected_even_while_another_responds(ways: TwoPat
         assert await ways.ask(int(3000 * LATE_S)) == SERVES
         return bool(ways.first.renewed) or None
 
-    await eventually(renewed)
+    await until_async(renewed)
     assert ways.second.renewed == 0
 
 
@@ -285,7 +285,7 @@ async def test_late_probe_response_is_reported_through_the_callback(ways: TwoPat
     ways.first.answer, ways.second.answer = UNREACHABLE, None
     assert await ways.ask(SHORT_MS) == NO_ANSWER
     ways.second.speak(SERVES)
-    await soon(lambda: ways.late)
+    await until_async(lambda: ways.late)
     assert ways.late == [SERVES]
 
 
@@ -302,7 +302,7 @@ async def test_late_probe_response_is_ignored_after_a_newer_response(ways: TwoPa
 async def test_hedging_delay_adapts_to_the_nodes_recent_latency(ways: TwoPathProbe) -> None:
     ways.first.answer = ways.second.answer = None
     asked = asyncio.ensure_future(ways.ask())
-    await soon(lambda: ways.second.asked)  # the first one is late
+    await until_async(lambda: ways.second.asked)  # the first one is late
     ways.first.speak(SERVES)
     assert await asked == SERVES
     assert ways.probe is not None
@@ -317,5 +317,5 @@ async def test_late_follower_response_has_a_capped_effect_on_the_probe_deadline(
     ways.first.answer, ways.second.answer = UNREACHABLE, None
     assert await ways.ask(SHORT_MS) == NO_ANSWER
     ways.second.speak(ELSEWHERE)
-    await soon(lambda: ways.late)
+    await until_async(lambda: ways.late)
     assert ways.probe.recent_latency_s == pytest.approx(SHORT_MS / 2000)

@@ -18,7 +18,7 @@ STALLS = ProbeResult(Reach.STALLS, "NO_QUORUM")
 
 
 def healthy_site() -> SiteHealth:
-    """One that has seen site a served by a1 at 1000 ms."""
+    """A tracker that saw a1 serve site a at 1000 ms."""
     made = SiteHealth(NODES, AGREE_MS, 0.0)
     made.record_configuration(10, "a", 500.0)
     for node, answer in (("a1", SERVES), ("a2", ELSEWHERE), ("b1", ELSEWHERE)):

@@ -20,9 +20,9 @@ from node.rebuild.policy import DiskIdentity
 from node.rebuild.rebuilder import Rebuilder
 from node.settings import Rebuild
 from node.storage import set_aside
-from tests.coordinator.conftest import soon
 from tests.node.rebuild.test_policy import configuration, record, replica
 from tests.ports import free_addresses
+from tests.waiting import until_async
 
 AT_ONCE = Rebuild(automatic=True, delay_s=0)
 
@@ -78,11 +78,13 @@ async def test_concurrently_damaged_nodes_rebuild_one_at_a_time(harness):
     damaged = {node: harness.damage(node) for node in ("b1", "b2", "b3")}
     members = "a2 a3"
     while damaged:
-        await soon(lambda: any(task.done() for _, task in damaged.values()))
+        await until_async(lambda: any(task.done() for _, task in damaged.values()))
         holder = await harness.holder()
         await damaged.pop(holder)[1]
         waits = f"{holder} is being rebuilt"
-        await soon(lambda waits=waits: all(waits in each.state for each, _ in damaged.values()))
+        await until_async(
+            lambda waits=waits: all(waits in each.state for each, _ in damaged.values())
+        )
         assert not any(task.done() for _, task in damaged.values())
         members += f" {holder}"
         await harness.set_members(members)
@@ -104,7 +106,7 @@ async def test_rebuild_lock_is_released_when_the_restarted_holder_is_in_sync(har
         return 0
 
     release = harness.spawn(harness.rebuilder("a1").release_when_caught_up(replica("a1"), applied))
-    await soon(lambda: len(polls) > 1)
+    await until_async(lambda: len(polls) > 1)
     assert await harness.holder() == "a1"
     await harness.set_members("a1 a2 a3")
     await release
@@ -119,7 +121,7 @@ async def test_abandoned_rebuild_lock_is_taken_over_only_if_its_holder_is_down(
     await harness.etcd.put(harness.keys.node("a1"), record("a1").to_json())
     monkeypatch.setattr("node.rebuild.rebuilder.ABANDONED_S", 0)
     waiting, acquired = harness.damage("b1")
-    await soon(lambda: "a1 is being rebuilt" in waiting.state)
+    await until_async(lambda: "a1 is being rebuilt" in waiting.state)
     await harness.etcd.transact((), (Delete(harness.keys.node("a1")),))
     await acquired
     assert await harness.holder() == "b1"
@@ -131,7 +133,7 @@ async def test_repeated_damage_stops_rebuilds_until_an_archive_is_removed(harnes
         await harness.damage("a1")[1]
         set_aside(folder)
     waiting, acquired = harness.damage("a1")
-    await soon(lambda: "aside-1, aside-2" in waiting.state)
+    await until_async(lambda: "aside-1, aside-2" in waiting.state)
     assert await harness.holder() is None
     (folder / "aside-1").rename(harness.root / "examined")
     await acquired
@@ -140,21 +142,21 @@ async def test_repeated_damage_stops_rebuilds_until_an_archive_is_removed(harnes
 async def test_rebuild_waits_for_disk_space(harness, monkeypatch):
     monkeypatch.setattr(files, "free_bytes", lambda folder: 0)
     waiting, _ = harness.damage("a1")
-    await soon(lambda: "0 MiB left" in waiting.state)
+    await until_async(lambda: "0 MiB left" in waiting.state)
     assert await harness.holder() is None
 
 
 async def test_rebuild_waits_if_the_disk_cannot_be_written(harness):
     (harness.root / "a1/disk" / files.DAMAGE_FILE).mkdir(parents=True)
     waiting, _ = harness.damage("a1")
-    await soon(lambda: "cannot be used" in waiting.state)
+    await until_async(lambda: "cannot be used" in waiting.state)
     assert await harness.holder() is None
 
 
 async def test_rebuild_waits_while_etcd_is_unavailable(harness):
     unreachable = EtcdClient(free_addresses(1), 50)
     waiting, acquired = harness.damage("a1", etcd=unreachable)
-    await soon(lambda: "etcd is unavailable" in waiting.state)
+    await until_async(lambda: "etcd is unavailable" in waiting.state)
     acquired.cancel()
     await unreachable.close()
 

@@ -1,7 +1,6 @@
-"""The simulator's etcd, asked for the very transactions that a node's session sends (E2, E4, E5).
+"""An in-memory etcd that runs the same transactions as a node's session (E2, E4, E5).
 
-When a request is carried out, whether its answer arrives, and what is answered instead, is for
-`SimulatedCluster` and the test to say.
+`SimulatedCluster` and the test decide when a request is executed and whether its response arrives.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ KEYS = Keys("cluster")
 
 @dataclass(slots=True)
 class Request:
-    """One request of one life of a node, from its sending to its answer."""
+    """An etcd request from one incarnation of a node, tracked until its response."""
 
     number: int
     node: str
@@ -58,7 +57,7 @@ class PlannedSwitch:
 
 
 class FakeEtcd:
-    """What etcd holds. `watch_events` is what its watchers have not been told yet."""
+    """The etcd keyspace. `watch_events` holds the events not yet given to watchers."""
 
     def __init__(self, configuration: Configuration) -> None:
         self.keyspace = Keyspace(())
@@ -72,7 +71,7 @@ class FakeEtcd:
 
     @property
     def revision(self) -> int:
-        """That of the last change."""
+        """The revision of the last change."""
         return self.keyspace.revision
 
     def leader_seen(self) -> LeaderSeen:
@@ -84,7 +83,7 @@ class FakeEtcd:
         return ConfigurationSeen(self.configuration, self.configuration_revision)
 
     def execute(self, request: Request) -> None:
-        """Carry the transaction out, once and atomically."""
+        """Execute the request's transaction atomically."""
         request.executed = True
         ask = request.ask
         held = self.leader.epoch if self.leader else 0
@@ -104,8 +103,7 @@ class FakeEtcd:
             request.revision = self.revision
 
     def answer(self, request: Request) -> Answer | None:
-        """What the requester hears of a request that was carried out. T3: read after winning, which
-        also shows whether the key is still the winner's."""
+        """The election event for an executed request. A win is rechecked first (T3)."""
         match request.ask:
             case Campaign(attempt, _, _):
                 if request.passed and self.leader and self.leader.epoch == request.revision:
@@ -119,11 +117,11 @@ class FakeEtcd:
                 return None
 
     def delete_leader(self) -> None:
-        """The key goes: resigned, or its lease ran out."""
+        """Delete the leader key, as a resignation or lease expiry does."""
         self._transact((), (Delete(KEYS.leader),))
 
     def put_configuration(self, configuration: Configuration) -> None:
-        """A new configuration, by whomever."""
+        """Store a configuration without any guard."""
         self._transact((), (Put(KEYS.configuration, configuration.to_json()),))
 
     def switch(self, configuration: Configuration, *guards: Unchanged) -> bool:
@@ -146,15 +144,16 @@ class FakeEtcd:
         return self.switch(outside.configuration, Unchanged(KEYS.configuration, outside.revision))
 
     def take_key(self) -> int:
-        """X4: the promoter takes the leader key like a candidate. Returns the epoch to fence at:
-        above every one so far, nobody's who leads, and, while the key is at it, the last one."""
+        """Overwrite the leader key for a forced failover, and return the fencing epoch (X4)."""
         promoter = LeaderRecord("promotion", "by-hand", "", "", "promotion")
         self._transact((), (Put(KEYS.leader, promoter.to_json()),))
         return self.revision
 
     def promote(self, configuration: Configuration, revision: int, held: int | None) -> bool:
-        """X4: compares the configuration's revision, and that the key is still the promoter's, so
-        that nobody has won it since the fence (None: left out, to show what comes of that)."""
+        """Commit a forced failover if the revision and the leader key are unchanged (X4).
+
+        With `held` None, the guard on the leader key is omitted.
+        """
         guards = [Unchanged(KEYS.configuration, revision)]
         if held is not None:
             guards.append(Unchanged(KEYS.leader, held))
@@ -175,7 +174,7 @@ class FakeEtcd:
 
 
 def unknown(ask: ElectionRequest) -> Answer | None:
-    """What the requester hears when nobody knows the outcome."""
+    """The election event for a request whose outcome is unknown."""
     match ask:
         case Campaign(attempt, _, _):
             return CampaignLost(attempt, "outcome unknown")

@@ -1,6 +1,6 @@
-"""One replica alone, spoken to by hand: for rules about what one step must say, or must not.
+"""A harness for one replica, whose peers' messages the test supplies.
 
-The replica is `a1` of `{a1, a2, a3}` in site `a`; the messages of the others are made by the test.
+By default the replica is `a1` of `{a1, a2, a3}` in site `a`.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ TWO_SITES = Configuration("cluster", "a", {"a": frozenset({A1, A2}), "b": frozen
 
 
 def chain(*epochs: int, after: Entry | None = None, mark: str = "") -> tuple[Entry, ...]:
-    """Entries of these epochs, one after another; `mark` makes them differ from others'."""
+    """Build consecutive entries with these epochs. `mark` varies their payloads."""
     index, previous = (after.index, after.hash) if after else (0, GENESIS_HASH)
     entries: list[Entry] = []
     for epoch in epochs:
@@ -47,7 +47,7 @@ def append(
     commit: int = 0,
     round: int = 1,
 ) -> Append:
-    """An Append of `entries` after the entry `after` (None: from the beginning)."""
+    """Build an Append of `entries` that follow `after`, or start the log if it is None."""
     index, of_epoch, hash_ = (
         (after.index, after.epoch, after.hash) if after else (0, 0, GENESIS_HASH)
     )
@@ -55,7 +55,7 @@ def append(
 
 
 class ReplicaHarness:
-    """A replica with its clock. `sent` and `unsynced` gather what its steps put out."""
+    """One replica with a manual clock. `outputs` collects the output of every step."""
 
     def __init__(
         self,
@@ -103,7 +103,7 @@ class ReplicaHarness:
         configuration: Configuration = TWO_SITES,
         timings: Timings | None = None,
     ) -> ReplicaHarness:
-        """One of `{a1, a2}` in the active site a, and `{b1, b2}` in b."""
+        """Build a replica of a cluster with `{a1, a2}` active and `{b1, b2}` as standby."""
         peers = {other.node: other.node[0] for other in (A1, A2, B1, B2) if other != me}
         return cls(
             entries,
@@ -115,13 +115,13 @@ class ReplicaHarness:
         )
 
     def follow(self, epoch: int) -> None:
-        """Hear of a1 as the leader of `epoch`, and obey it."""
+        """Make the replica follow a1 as the leader of `epoch`."""
         self.feed(LeaderSeen(epoch, "a1", "da1", epoch))
         self.receive(A1, append(epoch))
         self.persist()
 
     def feed(self, input: Input, ms: float = 0.0) -> Output:
-        """One step, `ms` later."""
+        """Advance the clock by `ms`, step the replica, and check its invariants."""
         self.now += ms
         output = self.replica.step(input, self.now)
         check(self.replica)
@@ -132,7 +132,7 @@ class ReplicaHarness:
         return self.feed(Received(sender, message), ms)
 
     def acked(self, *peers: ReplicaId, index: int | None = None) -> Output:
-        """These peers have the log up to `index`, or all of it. What the last answer brought."""
+        """Deliver Acks up to `index` (default: the whole log); return the last output."""
         reached = self.state.log.last_index if index is None else index
         output = Output()
         for peer in peers:
@@ -160,12 +160,12 @@ class ReplicaHarness:
         return self.replica.role
 
     def campaign(self) -> Campaign:
-        """See the leader key free, and wait until it campaigns."""
+        """Report the leader key as absent, and tick until the replica campaigns."""
         self.feed(LeaderSeen(0, "", "", self.state.promised + REVISION))
         return self.next_campaign()
 
     def next_campaign(self) -> Campaign:
-        """Wait until it campaigns."""
+        """Tick until the replica campaigns, and return its request."""
         for _ in range(500):
             for ask in self.tick(10).etcd_requests:
                 assert isinstance(ask, Campaign)
@@ -178,15 +178,14 @@ class ReplicaHarness:
         return self.feed(Won(attempt, epoch, self.configuration, REVISION))
 
     def lead(self, epoch: int) -> Leader:
-        """Win, be promised by a2 with an empty log, and lead; nothing is committed yet."""
+        """Win the election and complete the takeover, with nothing committed yet."""
         self.win(epoch)
         self.persist()
         self.receive(A2, Promise(epoch, 0, 0, 0))
         return self.leader
 
     def serve(self, epoch: int, *, acks: bool = True) -> Leader:
-        """Lead, with EpochStart on the disks of a1 and, with `acks`, a2 and whoever counts in b,
-        committed and applied."""
+        """Become a serving leader. With `acks`, a2 and the standby acknowledge EpochStart."""
         leader = self.lead(epoch)
         self.persist()
         if acks:
@@ -198,7 +197,7 @@ class ReplicaHarness:
 
 
 def won(entries: Iterable[Entry] = (), epoch: int = 10, **more: Any) -> ReplicaHarness:
-    """a1 has won `epoch`, and its own promise is on disk: it waits for those of the others."""
+    """A replica that has won `epoch`, persisted its promise, and awaits its peers' promises."""
     solo = ReplicaHarness(entries, **{"promised": 3, **more})
     solo.win(epoch)
     solo.persist()
@@ -206,7 +205,7 @@ def won(entries: Iterable[Entry] = (), epoch: int = 10, **more: Any) -> ReplicaH
 
 
 def serving(*payloads: bytes, **more: Any) -> ReplicaHarness:
-    """a1 serves in epoch 10 (see `ReplicaHarness.serve`), and is given these to settle."""
+    """A serving leader of epoch 10 that has just received these proposals."""
     solo = ReplicaHarness(**more)
     solo.serve(10)
     for ticket, payload in enumerate(payloads, 1):
@@ -215,7 +214,7 @@ def serving(*payloads: bytes, **more: Any) -> ReplicaHarness:
 
 
 def until(reached: Callable[[], bool]) -> Iterator[None]:
-    """For a loop that goes on until `reached`, and fails when it never is."""
+    """Yield loop iterations until `reached` is true; fail after 500."""
     for _ in range(500):
         if reached():
             return

@@ -19,7 +19,7 @@ BESIDE = Configuration("cluster", "a", {"a": frozenset({A1, A2}), "b": frozenset
 
 
 def legacy() -> SimulatedCluster:
-    """a1 leads; a batch has just left for b1."""
+    """A cluster led by a1 that has just sent a batch to its asynchronous standby b1."""
     world = SimulatedCluster(LEGACY, copies_min=1, batches={"b": 1000})
     world.elect("a1")
     wait_for_a_batch(world)
@@ -34,7 +34,7 @@ def wait_for_a_batch(world: SimulatedCluster) -> None:
 
 
 def standby() -> tuple[ReplicaHarness, Callable[[], Output]]:
-    """a1 serves, and b1 has EpochStart; the other lets 50 ms pass in which a2 and b1 answer."""
+    """A serving leader, and a function that advances 50 ms with replies from a2 and b1."""
     solo = ReplicaHarness(
         peers={"a2": "a", "b1": "b"},
         configuration=BESIDE,

@@ -191,7 +191,7 @@ def test_M3_a_heartbeat_is_an_empty_append() -> None:
 
 
 def following(epoch: int = 7, **more: Any) -> ReplicaHarness:
-    """It has heard the Fence of a2, which leads `epoch`, just now."""
+    """A follower that has just been fenced by a2, the leader of `epoch`."""
     solo = ReplicaHarness(**more)
     solo.feed(LeaderSeen(epoch, "a2", "da2", epoch))
     solo.receive(A2, Fence(epoch, REVISION))
@@ -200,7 +200,7 @@ def following(epoch: int = 7, **more: Any) -> ReplicaHarness:
 
 
 def campaigns_within(solo: ReplicaHarness, ms: float) -> list[Campaign]:
-    """Nothing but ticks for so long. Returns what it asked of etcd."""
+    """Tick for `ms` without any message, and return the campaigns started."""
     asked = [a for _ in range(int(ms // 10)) for a in solo.tick(10).etcd_requests]
     return [a for a in asked if isinstance(a, Campaign)]
 

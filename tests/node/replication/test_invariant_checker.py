@@ -19,7 +19,7 @@ from tests.node.replication.world import Disk, SimulatedCluster
 
 
 def checker_with_commits(*epochs: int) -> InvariantChecker:
-    """One that has seen these entries committed."""
+    """A checker that has seen entries of these epochs committed."""
     checker = InvariantChecker()
     for entry in chain(*epochs):
         checker.committed[entry.index], checker.committed_by[entry.index] = entry, entry.epoch
@@ -29,7 +29,7 @@ def checker_with_commits(*epochs: int) -> InvariantChecker:
 def step(
     checker: InvariantChecker, solo: ReplicaHarness, *applied: Entry, name: str = "a1"
 ) -> None:
-    """The replica has done a step, in which it applied these."""
+    """Report a replica step that applied these entries to the checker."""
     checker.check_step(name, 1, solo.replica, (), Output(apply=list(applied)))
 
 

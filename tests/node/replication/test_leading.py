@@ -110,7 +110,7 @@ def test_T8_leader_keeps_serving_after_stale_refusals_and_etcd_events() -> None:
 
 
 def drained(*payloads: bytes) -> ReplicaHarness:
-    """a1 serves, and the others have all there is; then it is given these to settle."""
+    """A serving leader with caught-up peers that has just received these proposals."""
     solo = serving()
     solo.acked(A2, A3)
     for payload in payloads:
@@ -182,7 +182,7 @@ EVICTION_MS = Timings().eviction_ms
 
 
 def tick_for(solo: ReplicaHarness, ms: float, *answering: str) -> list[object]:
-    """Ticks, each heard by these peers; what was asked of etcd."""
+    """Tick for `ms` with Acks from the given peers; return the etcd requests made."""
     asked: list[object] = []
     for _ in range(round(ms / 20)):
         asked += solo.tick(20).etcd_requests

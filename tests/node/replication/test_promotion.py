@@ -145,7 +145,7 @@ def test_X4_discarded_replicas_longer_log_does_not_disrupt_replication_to_its_ne
 
 
 def cut_off(world: SimulatedCluster) -> None:
-    """The link between the sites is lost; a drops b and settles on."""
+    """Partition the sites, and run until site a has evicted site b."""
     for one in RENEWED["a"]:
         for other in RENEWED["b"]:
             world.cut |= {(one, other), (other, one)}
@@ -154,7 +154,7 @@ def cut_off(world: SimulatedCluster) -> None:
 
 
 def degraded() -> SimulatedCluster:
-    """p1 is in both sites, p2 in a alone."""
+    """A partitioned cluster with p1 committed in both sites and p2 in site a only."""
     world = SimulatedCluster(RENEWED)
     world.elect("a1")
     world.propose("a1")
@@ -166,7 +166,7 @@ def degraded() -> SimulatedCluster:
 
 
 def promoted(world: SimulatedCluster) -> Promotion:
-    """Everybody has vowed, and b takes over."""
+    """Fence all replicas, and complete a forced failover to site b."""
     promotion = world.begin_promotion("b")
     world.settle()
     assert world.promote(promotion)

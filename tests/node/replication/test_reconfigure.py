@@ -44,7 +44,7 @@ def changes_requested(output: Output) -> list[ChangeConfiguration]:
 
 
 def leading_without_a3() -> ReplicaHarness:
-    """a1 serves; a2 is there, a3 never was; everybody has been told everything committed."""
+    """A serving leader that has had Acks from a2 but none from a3."""
     solo = serving()
     for _ in range(20):
         solo.tick(50)
@@ -55,8 +55,7 @@ def leading_without_a3() -> ReplicaHarness:
 def until_a_change(
     solo: ReplicaHarness, *peers: ReplicaId, index: int | None = None
 ) -> list[ChangeConfiguration]:
-    """Let time pass, in which these peers answer, until a change begins. Returns what was asked of
-    etcd by then."""
+    """Tick with Acks from `peers` until a membership change starts; return etcd requests."""
     requests: list[ChangeConfiguration] = []
     for _ in until(lambda: solo.leader.change is not None):
         solo.acked(*peers, index=index)
@@ -114,8 +113,7 @@ def test_S1_commit_needs_both_write_quorums_during_a_membership_change(
 
 
 def eviction_waiting_for_a2() -> ReplicaHarness:
-    """a1 and a3 have committed 3 entries, a2 has one of them, and a3 has fallen silent: it cannot
-    be evicted yet, and etcd has not been asked."""
+    """A leader whose eviction of a3 is not sent yet, because a2 lacks committed entries."""
     solo = serving(b"x", b"x")
     solo.persist()
     solo.acked(A3)

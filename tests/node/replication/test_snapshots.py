@@ -187,7 +187,7 @@ def test_M4_late_fsync_of_entries_replaced_by_a_snapshot_does_not_advance_durabl
 
 
 def pruned_leader() -> ReplicaHarness:
-    """a1 serves at 21; its log on disk begins after 18, its memory later; a3 was never heard."""
+    """A leader at index 21 with its log pruned up to 18, and no contact with a3."""
     timings = Timings(log_keep_entries=2, entries_in_memory=4)
     solo = won(base=chain(*[3] * 20)[19], applied=20, timings=timings, pruned=18)
     solo.receive(A2, Promise(10, 3, 20, 20))
@@ -199,13 +199,13 @@ def pruned_leader() -> ReplicaHarness:
 
 
 def request_pruned_entries(solo: ReplicaHarness) -> Output:
-    """a3 says where its log ends; what it needs is read from disk, and is not there."""
+    """Make a3 need entries that the leader's disk no longer has."""
     (load,) = solo.receive(A3, Mismatch(10, solo.leader.round, 5)).load
     return solo.feed(Loaded(load, ()))
 
 
 def offering(index: int = 22) -> ReplicaHarness:
-    """a3, which does not count, is offered a snapshot at `index`."""
+    """A leader that has offered the non-member a3 a snapshot at `index`."""
     solo = pruned_leader()
     solo.leader.configuration = solo.configuration.with_set("a", {A1, A2})
     request_pruned_entries(solo)
@@ -242,7 +242,7 @@ def test_M4_a_snapshot_made_for_another_disk_is_not_offered_to_the_new_one() -> 
 
 
 def commit_and_prune(solo: ReplicaHarness, count: int, *peers: ReplicaId) -> int:
-    """So many entries more, on the disks of a1, a2 and `peers`, applied. What a tick prunes."""
+    """Commit and apply `count` entries; return the index that the next tick prunes to."""
     for ticket in range(count):
         solo.leader.propose(ticket, b"x", solo.now)
     solo.persist()
@@ -378,7 +378,7 @@ def test_admission_waits_until_the_peer_has_reached_the_announced_prune_floor() 
 def fetching_from(
     promise: Promise, own: tuple[Entry, ...], applied: int
 ) -> tuple[ReplicaHarness, Output]:
-    """a1 wins; a2 promises that; what a1 does."""
+    """Win an election and deliver `promise` from a2; return the harness and output."""
     solo = won(own, promised=5, applied=applied)
     return solo, solo.receive(A2, promise)
 

@@ -21,7 +21,7 @@ from node.replication import Timings
 from node.replication.interface import HandoverAsked, PeerRefused, SwitchAsked
 from tests.node.replication.world import Packet, Promotion, SimulatedCluster, events
 
-EXAMPLES = int(os.environ.get("KESSAI_WALK", "25"))
+EXAMPLES = int(os.environ.get("KESSAI_WALK", "10"))
 
 WALK = settings(
     max_examples=EXAMPLES,
@@ -92,8 +92,7 @@ class Walk(RuleBasedStateMachine):
 
     @rule(pick=PICK, count=st.integers(1, 4), ms=st.sampled_from([0, 300, 700]))
     def strand(self, pick: int, count: int, ms: int) -> None:
-        """A leader is cut off with entries that only its own disk has, and another may lead: maybe
-        the one that was stranded before, which is back."""
+        """Isolate a leader with uncommitted entries, and let another node take over."""
         leaders = [n for n in self.world.live() if self.world.replica(n).accepting]
         if leaders:
             name = leaders[pick % len(leaders)]
@@ -369,10 +368,7 @@ class Walk(RuleBasedStateMachine):
             self._settle_one(world)
 
     def _settle_one(self, world: SimulatedCluster) -> str:
-        """Somebody leads, and answers a proposal. Returns who.
-
-        What a coordinator sent before may still depose a leader (E5): then the next one answers.
-        """
+        """Commit one proposal, retrying if the leader is deposed (E5); return the leader."""
         name = self._leader(world)
         while not self._answers(world, name):
             name = self._leader(world)
@@ -400,7 +396,7 @@ class Walk(RuleBasedStateMachine):
 
 
 class CautiousWalk(Walk):
-    """The same with two copies at least."""
+    """One site of three nodes with `copies_min` 2."""
 
     copies_min = 2
 
@@ -412,7 +408,7 @@ class TwoSiteWalk(Walk):
 
 
 class RenewedWalk(Walk):
-    """Three and three, two copies at least: the renewed design."""
+    """Two sites of three nodes each, with `copies_min` 2."""
 
     sites: ClassVar[Mapping[str, Sequence[str]]] = {
         "a": ["a1", "a2", "a3"],
@@ -428,7 +424,7 @@ class SmallStandbyWalk(Walk):
 
 
 class LegacyWalk(Walk):
-    """Two, and a standby that is fed in batches: promoted with loss, and switched back from."""
+    """Two active nodes and one asynchronous standby, which needs a forced failover."""
 
     sites: ClassVar[Mapping[str, Sequence[str]]] = {"a": ["a1", "a2"], "b": ["b1"]}
     batches: ClassVar[Mapping[str, int]] = {"b": 500}

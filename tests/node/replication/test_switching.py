@@ -39,7 +39,7 @@ def switches(output: Output) -> list[ChangeConfiguration]:
 
 
 def in_two_sites(*payloads: bytes) -> ReplicaHarness:
-    """a1 serves two sites of two; everybody has all there is. Then it is given these to settle."""
+    """A two-site leader with caught-up peers that has just received these proposals."""
     solo = ReplicaHarness.of_two_sites()
     solo.serve(10)
     solo.feed(Proposed(1, b"x"))
@@ -51,14 +51,14 @@ def in_two_sites(*payloads: bytes) -> ReplicaHarness:
 
 
 def serving_without_b2() -> ReplicaHarness:
-    """a1 serves; b2 answers, and does not count."""
+    """A serving two-site leader for which b2 is not a member."""
     solo = ReplicaHarness.of_two_sites(configuration=TWO_SITES.with_set("b", {B1}))
     solo.serve(10)
     return solo
 
 
 def commit_one(solo: ReplicaHarness, b2: int) -> None:
-    """An entry, settled by those who count; b2 has what is named; 50 ms."""
+    """Commit one entry, let b2 acknowledge index `b2`, and advance 50 ms."""
     solo.leader.propose(9, b"x", solo.now)
     solo.persist()
     solo.acked(A2, B1)
@@ -67,7 +67,7 @@ def commit_one(solo: ReplicaHarness, b2: int) -> None:
 
 
 def switchover_in_flight() -> tuple[ReplicaHarness, ChangeConfiguration]:
-    """a1 has sent the transaction."""
+    """A leader that has sent its switchover transaction, and that request."""
     solo = in_two_sites()
     (ask,) = switches(solo.feed(SwitchAsked("b")))
     return solo, ask

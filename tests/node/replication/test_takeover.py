@@ -180,7 +180,7 @@ def test_T2_a_leader_in_takeover_repeats_fence() -> None:
 
 
 def fetching(old_epochs: tuple[int, ...] = (3, 3)) -> tuple[ReplicaHarness, Fetch]:
-    """a1 with a log of its own wins; a2 promises a greater log; the Fetch a1 sends."""
+    """An election winner that is fetching the newer log of a2, and its Fetch message."""
     solo = won(chain(*old_epochs))
     (fetch,) = sent(solo.receive(A2, Promise(10, 4, 3, 0)), Fetch, "a2")
     return solo, fetch

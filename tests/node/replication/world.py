@@ -50,8 +50,7 @@ MAX_ROUNDS = 20_000
 
 @dataclass(slots=True)
 class Disk:
-    """What survives a crash. `entries` are kept for the checker also where they are `pruned`; the
-    replica is given none of those."""
+    """A node's durable state. Pruned entries are kept for the invariant checker only."""
 
     disk_id: str
     promised: int = 0
@@ -70,14 +69,14 @@ class Disk:
         self.pruned = max(self.pruned, min(index, self.applied))
 
     def install(self, install: Install, entries: Iterable[Entry]) -> None:
-        """One durable step: ledger and log become the snapshot's."""
+        """Replace the ledger and log with a snapshot, atomically."""
         self.promised = max(self.promised, install.promised)
         self.revision = max(self.revision, install.configuration_revision)
         self.entries = list(entries)
         self.applied = self.pruned = install.offer.index
 
     def perform(self, write: Write) -> None:
-        """One durable step, all of it."""
+        """Apply one storage write atomically."""
         self.promised = max(self.promised, write.promised)
         self.revision = max(self.revision, write.configuration_revision)
         if write.truncate_after is not None:
@@ -104,8 +103,10 @@ class Prune:
 
 @dataclass(frozen=True, slots=True)
 class Promotion:
-    """X4 under way: site `to` is to lead with loss; `fenced_at` is what every replica is asked to
-    promise, `tickets` names the questions, `configuration` at `revision` is what was read before.
+    """A forced failover to site `to` in progress (X4).
+
+    Replicas are fenced at `fenced_at`, and `tickets` identifies those requests.
+    `configuration` was read beforehand, at `revision`.
     """
 
     to: str
@@ -154,8 +155,7 @@ class Node:
 
 
 class SimulatedCluster:
-    """The cluster. `now` is in ms. The sites in `batches` are fed so while they are the standby, as
-    often as it says in ms (X6)."""
+    """A simulated cluster. `batches` gives asynchronous sites' intervals. Times are in ms."""
 
     def __init__(
         self,
@@ -274,7 +274,7 @@ class SimulatedCluster:
         return len(selected)
 
     def apply(self, name: str) -> int:
-        """The ledger takes what it was given, not yet synced. Returns how many entries."""
+        """Report queued entries as applied, without syncing them; return how many."""
         told = 0
         for operation in list(self.nodes[name].unsynced):
             if isinstance(operation, Apply) and not operation.told:
@@ -313,7 +313,7 @@ class SimulatedCluster:
         return len(batch)
 
     def load(self, name: str) -> int:
-        """Read from disk what the core asked for. Returns how many answers were given."""
+        """Complete the node's pending log reads; return how many."""
         node = self.nodes[name]
         loads, node.loads = node.loads, []
         for load in loads:
@@ -323,8 +323,7 @@ class SimulatedCluster:
     # -- snapshots ------------------------------------------------------------------------------
 
     def make_snapshots(self, name: str) -> int:
-        """Copy the ledger for the peers it was asked for. The one made last is given again while
-        the log that follows it is there. Returns how many were told."""
+        """Create the requested snapshots, reusing the last if still valid; return how many."""
         node, disk = self.nodes[name], self.nodes[name].disk
         peers, node.making = node.making, []
         if peers and disk.applied and (node.snapshot is None or node.snapshot.index < disk.pruned):
@@ -338,7 +337,7 @@ class SimulatedCluster:
         return len(peers)
 
     def fetch(self, name: str, *, whole: bool = True) -> bool:
-        """The fetch under way ends: with the file, if it is still offered and the way is free."""
+        """Finish the node's snapshot download, which fails if the source is unreachable."""
         node = self.nodes[name]
         if node.fetch is None:
             return False
@@ -354,13 +353,12 @@ class SimulatedCluster:
     # -- etcd -----------------------------------------------------------------------------------
 
     def execute(self, request: Request) -> None:
-        """etcd carries the request out; the answer is another step."""
+        """Execute a request in etcd, without delivering the response yet."""
         self.etcd.execute(request)
         self._queue_watch_events()
 
     def answer(self, request: Request, *, known: bool = True) -> None:
-        """The requester hears the outcome, or that nobody knows it: then the request may still be
-        carried out, and answered, later."""
+        """Deliver etcd's response, or an unknown outcome that leaves the request pending."""
         if known:
             self.requests.remove(request)
         answer = self.etcd.answer(request) if known else unknown(request.ask)
@@ -369,7 +367,7 @@ class SimulatedCluster:
             self.step(request.node, answer)
 
     def watch(self, name: str, count: int | None = None) -> int:
-        """The node hears the first `count` watch events that wait for it. Returns how many."""
+        """Deliver the node's first `count` pending watch events; return how many."""
         node = self.nodes[name]
         news = node.watch_events[:count]
         del node.watch_events[: len(news)]
@@ -404,8 +402,7 @@ class SimulatedCluster:
         return self._tickets
 
     def begin_promotion(self, to: str, asked: Iterable[str] | None = None) -> Promotion:
-        """X4: take the leader key and fence every live replica (or those `asked`) at its epoch;
-        they answer when that is durable."""
+        """Start a forced failover: take the leader key and fence the live or given nodes (X4)."""
         etcd = self.etcd
         configuration, revision = etcd.configuration, etcd.configuration_revision
         epoch = etcd.take_key()
@@ -415,7 +412,7 @@ class SimulatedCluster:
         return Promotion(to, epoch, configuration, revision, tickets)
 
     def fenced(self, promotion: Promotion) -> dict[ReplicaId, Promise]:
-        """Who has vowed by now, and where their logs ended: of disks that are still there."""
+        """The promises received so far for a forced failover, by replica."""
         return {
             node.id: answer.promise
             for node in self.nodes.values()
@@ -426,10 +423,9 @@ class SimulatedCluster:
         }
 
     def promote(self, promotion: Promotion, *, fenced: bool = True, guarded: bool = True) -> bool:
-        """X4: the one transaction, if the fence is complete. What is lost is listed before.
+        """Commit a forced failover if fencing is complete, and list the lost entries (X4).
 
-        Without `fenced` (a takeover quorum has vowed) or `guarded` (the leader key is still the
-        promoter's): what must not be done, for the tests that show why.
+        Tests turn off `fenced` or `guarded` to show why those conditions are needed.
         """
         old, to = promotion.configuration, promotion.to
         vowed = self.fenced(promotion)
@@ -486,8 +482,7 @@ class SimulatedCluster:
     # -- processes and disks --------------------------------------------------------------------
 
     def crash(self, name: str, *, refuse: bool = False) -> None:
-        """The process dies with all that was not synced. With `refuse` the others see at once that
-        nothing listens there any more."""
+        """Kill a node, losing its unsynced writes. With `refuse`, peers notice at once."""
         node = self.nodes[name]
         node.replica, node.paused = None, False
         node.unsynced.clear()
@@ -500,7 +495,7 @@ class SimulatedCluster:
                 self.step(other, PeerRefused(name))
 
     def restart(self, name: str) -> None:
-        """A new life from what is on disk, told what etcd holds."""
+        """Start a new incarnation from the node's disk, and queue etcd's state for it."""
         node = self.nodes[name]
         disk = node.disk
         node.life += 1
@@ -533,7 +528,7 @@ class SimulatedCluster:
         self.nodes[name].paused = True
 
     def wake(self, name: str) -> None:
-        """The process goes on where it stopped."""
+        """Resume a paused node."""
         self.nodes[name].paused = False
 
     def lose_disk(self, name: str) -> None:
@@ -550,7 +545,7 @@ class SimulatedCluster:
             self.cut |= {(name, other), (other, name)}
 
     def heal(self) -> None:
-        """All links, disks and etcd work again; who was paused goes on."""
+        """Restore all links, disks and etcd, and resume paused nodes."""
         self.cut.clear()
         self.slow_disks.clear()
         self.slow_fetches.clear()
@@ -565,7 +560,7 @@ class SimulatedCluster:
         return [name for name, node in self.nodes.items() if node.live]
 
     def settle(self) -> None:
-        """Do all that is not held back, and what follows from it, until nothing is left to do."""
+        """Deliver all messages, writes and etcd responses that are not blocked, until idle."""
         for _ in range(MAX_ROUNDS):
             if not self._advance():
                 return
@@ -589,7 +584,7 @@ class SimulatedCluster:
         return [name for name in self.live() if self.replica(name).serving]
 
     def elect(self, name: str) -> None:
-        """Have `name` win the free leader key and serve; everything else at rest."""
+        """Make `name` win the election on an idle cluster, and run until it serves."""
         for node in self.nodes:
             if self.nodes[node].live:
                 self.watch(node)

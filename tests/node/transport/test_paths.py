@@ -18,7 +18,7 @@ STEP_MS = 10.0
 
 
 class Peer:
-    """A peer behind three paths: each answers after `takes` milliseconds; None: it is silent."""
+    """A simulated peer whose paths reply after `takes` milliseconds, or never for None."""
 
     def __init__(self, *takes: float | None) -> None:
         self.takes = list(takes)
@@ -31,7 +31,7 @@ class Peer:
             self.paths.mark_connected(number)
 
     def run_for(self, for_ms: float, *, sends: bool = True) -> list[int]:
-        """Let time pass; which paths messages were sent over meanwhile, without repetitions."""
+        """Advance time, and return the sequence of paths used, without repetitions."""
         used: list[int] = []
         end = self.now + for_ms
         while self.now < end:

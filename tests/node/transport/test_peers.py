@@ -44,22 +44,16 @@ from node.transport.listener import Listener
 from node.transport.peers import RETRY_MAX_S, WAITING_BYTES, PeerLink, Peers
 from tests.node.transport.test_frames import messages_of
 from tests.ports import free_port
+from tests.waiting import until_async
 
 A1 = Hello("kessai", "c1", "a1", "disk-a1", "a")
 A2 = Hello("kessai", "c1", "a2", "disk-a2", "a")
 SITES = {"a1": "a", "a2": "a", "a3": "a", "b1": "b"}
 
 
-async def until(met: Callable[[], object]) -> None:
-    """Return once it is so."""
-    async with asyncio.timeout(120):
-        while not met():  # noqa: ASYNC110
-            await asyncio.sleep(0.001)
-
-
 @dataclass
 class RecordingListener:
-    """What one receiving node was told, by whom."""
+    """Records the messages and rejections that a listener reports."""
 
     messages: list[tuple[ReplicaId, Message]] = field(default_factory=list)
     strangers: list[str] = field(default_factory=list)
@@ -68,30 +62,30 @@ class RecordingListener:
         self.messages += [(sender, message) for message in messages]
 
     async def wait_for_messages(self, many: int) -> None:
-        await until(lambda: len(self.messages) >= many)
+        await until_async(lambda: len(self.messages) >= many)
 
     async def wait_for_rejection(self) -> str:
-        """Return what was said of the first one."""
-        await until(lambda: self.strangers)
+        """Wait for the first rejected peer, and return the reason."""
+        await until_async(lambda: self.strangers)
         return self.strangers[0]
 
 
 @dataclass
 class RecordingLink:
-    """A link to a1 that speaks as somebody, and what its owner is told."""
+    """An outgoing link, with the refusals and rejections that it reported."""
 
     link: PeerLink
     refused: list[str]
     rejected: list[tuple[str, str]]
 
     async def wait_until_connected(self) -> None:
-        await until(lambda: self.link.connected)
+        await until_async(lambda: self.link.connected)
 
     async def wait_until_rejected(self) -> None:
-        await until(lambda: self.rejected)
+        await until_async(lambda: self.rejected)
 
     async def send_until_received(self, index: int, inbox: RecordingListener, disk: str) -> None:
-        """Say one thing until it has been heard."""
+        """Resend an Ack until the listener has received it from `disk`."""
         expected = Ack(1, 1, index)
         while not any(sender.disk == disk and each == expected for sender, each in inbox.messages):
             self.link.send(expected)
@@ -101,7 +95,7 @@ class RecordingLink:
 async def unexpected_snapshot_request(
     request: SnapshotRequest, writer: asyncio.StreamWriter
 ) -> None:
-    """Nobody asks for one here."""
+    """Fail the test, because no snapshot should be requested."""
     raise AssertionError(request)
 
 
@@ -114,7 +108,7 @@ async def listening(
     now_s: Callable[[], float] = lambda: 0.0,
     tls: Credentials | None = None,
 ) -> AsyncIterator[str]:
-    """Where node `hello` hears its peers; yields the address."""
+    """Run a listener for the node `hello`, and yield its address."""
     listener = Listener(
         lambda: hello,
         SITES,
@@ -266,7 +260,7 @@ async def raw_connection(
 
 
 async def read_until_closed(reader: asyncio.StreamReader) -> bytes:
-    """What comes until the other side ends the connection."""
+    """Return all bytes received until the other side closes the connection."""
     found = b""
     try:
         while data := await reader.read(65536):
@@ -376,7 +370,7 @@ async def test_another_wire_format_is_refused_and_the_older_release_named(
 
 
 async def fixed_reply_server(answer: bytes) -> asyncio.Server:
-    """A server that says just this to everybody."""
+    """Start a server that sends `answer` on every connection."""
 
     async def say(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(answer)
@@ -427,7 +421,7 @@ async def test_reconnect_backoff_grows_if_the_peer_closes_every_connection(
     server = await asyncio.start_server(welcome, "127.0.0.1", 0)
     monkeypatch.setattr(asyncio, "sleep", pause)
     async with server, linked(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", A2):
-        await until(lambda: calls == 12)
+        await until_async(lambda: calls == 12)
     assert max(pauses) == RETRY_MAX_S
 
 
@@ -471,7 +465,7 @@ async def test_health_reports_are_not_sent_to_an_earlier_release() -> None:
         await a2.wait_until_connected()
         a2.link.send(HealthReport(1, 1, 0, 0))
         a2.link.send(Handover(7))
-        await until(lambda: len(bodies) >= 2)
+        await until_async(lambda: len(bodies) >= 2)
     assert MESSAGES.decode(bodies[1]) == Handover(7)
 
 
@@ -508,7 +502,7 @@ async def test_link_reports_a_stopped_peer_and_reconnects_after_its_restart() ->
         async with linked(address, A2) as a2:
             await a2.send_until_received(1, before, "disk-a2")
             await life.aclose()
-            await until(lambda: len(a2.refused) > 1)
+            await until_async(lambda: len(a2.refused) > 1)
             assert not a2.link.connected
             async with listening(after, at=address):
                 await a2.send_until_received(2, after, "disk-a2")

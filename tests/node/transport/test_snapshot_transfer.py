@@ -25,7 +25,7 @@ SIZE = 5 * CHUNK_BYTES + 1234
 
 @pytest.fixture
 def ready(tmp_path: Path) -> SnapshotFile:
-    """A file of some chunks and a bit, which lies ready."""
+    """A snapshot file of a little over five chunks."""
     path = tmp_path / "snapshot"
     path.write_bytes(random.Random(7).randbytes(SIZE))
     return SnapshotFile(REQUEST.index, 1, REQUEST.hash, path, SIZE)
@@ -33,12 +33,12 @@ def ready(tmp_path: Path) -> SnapshotFile:
 
 @pytest.fixture
 def part(tmp_path: Path) -> Path:
-    """Where a fetched file is put together."""
+    """The path of the partial download."""
     return tmp_path / "part"
 
 
 class GatedSleep:
-    """A sleep that lets so many pass, then holds everybody until it is opened."""
+    """A fake sleep that returns at once `passes` times, then blocks until opened."""
 
     def __init__(self, passes: int = 1_000_000) -> None:
         self._passes = passes
@@ -56,7 +56,7 @@ class GatedSleep:
 
 
 def kept(path: Path) -> bytes:
-    """What a file holds."""
+    """Read a file's bytes."""
     return path.read_bytes()
 
 
@@ -86,7 +86,7 @@ async def serving(
 
 
 async def fetched(address: str, part: Path, request: SnapshotRequest = REQUEST) -> list[int]:
-    """Fetches it. Returns how many bytes were here after each chunk."""
+    """Download the snapshot, and return the total bytes received after each chunk."""
     here: list[int] = []
     received: list[int] = []
     await fetch(
