@@ -189,7 +189,7 @@ def test_simulated_terminal_overtakes_a_hung_leader_only_with_hedging(policy, he
     cluster.run(200)
     cluster.nodes["a2"].engine.raise_at_once = None
     cluster.run(5_000)
-    (record,) = cluster.of(ResultRecord)
+    (record,) = cluster.records_of(ResultRecord)
     assert (record.result, record.endpoint) == (Result.OK, "a2")
     assert (record.hedges > 0, record.heard_ms < policy.attempt_timeout_ms) == (hedged, hedged)
     assert cluster.terminal.idle
