@@ -241,9 +241,15 @@ class Watches:
 
     def follow(self, watch: Watch) -> None:
         """Register `watch` and send the changes that it has missed."""
-        if self._available:
-            self._watches[watch] = None
-            self._send_changes(watch)
+        if not self._available:
+            return
+        # The real client starts a watch one revision early, so that revision must still exist.
+        if max(watch.sent, 1) < (compacted := self._keyspace.compacted):
+            error = Compacted(f"compacted up to {compacted}")
+            watch.deliver(WatchResponse(watch.sent, self._keyspace.revision, error=error))
+            return
+        self._watches[watch] = None
+        self._send_changes(watch)
 
     def progress(self, watch: Watch, have: int) -> None:
         """Resend the changes after revision `have`, or an empty response if there are none."""
