@@ -183,8 +183,14 @@ def test_hanging_step_times_out_and_the_sigalrm_handler_is_restored(
     harness: StepHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before = signal.getsignal(signal.SIGALRM)
-    monkeypatch.setattr(harness, "hold", lambda for_s: time.sleep(600))
-    summary = harness.run(Kill("leader"), Hold(1), within_s=0.05)
+
+    def hang(for_s: float) -> None:
+        remaining_s, _ = signal.setitimer(signal.ITIMER_REAL, 0.01)  # let the limit expire now
+        assert 0 < remaining_s <= 300
+        time.sleep(600)
+
+    monkeypatch.setattr(harness, "hold", hang)
+    summary = harness.run(Kill("leader"), Hold(1), within_s=300)
     assert "the drill timed out" in summary.unplayed
     assert harness.cluster.actions == ["kill a1", "start a1"]
     with pytest.raises(DrillTimeout), time_limit(0.01):
