@@ -210,8 +210,9 @@ def test_lease_ttl_is_reset_after_an_etcd_outage(harness: EtcdHarness, host: Cli
 
 
 def test_watcher_receives_all_changes_in_order_despite_loss_and_reordering(
-    harness: EtcdHarness, host: ClientHost
+    harness: EtcdHarness, host: ClientHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(harness.etcd.keyspace, "compact", lambda: None)  # it may force a relist
     harness.network.profile = LinkProfile(late=0.3, late_ms=120.0, loss=0.1)
     listings: list[Listing] = []
     received: list[Changed] = []
