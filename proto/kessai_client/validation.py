@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from uuid import UUID
+
 import msgspec
 from msgspec.structs import asdict, astuple, replace
 
@@ -10,14 +14,19 @@ from kessai_client.request import Call, Request, Type
 from kessai_wire import validation
 from kessai_wire.values import Dcc, ServiceTotal
 
+# JSON turns these into strings, which would hide their type from the check and from its message.
+_ENCODED_AS_TEXT = (bytes, bytearray, memoryview, date, datetime, time, timedelta, Decimal, UUID)
+
 
 def validate(request: Request) -> None:
     """Raise `InvalidRequestError`, naming each invalid field. The STAN may still be 0."""
     try:  # a float amount, for example, would make the journal unreadable
-        stored = msgspec.json.decode(msgspec.json.encode(request), type=Request)
+        fields = msgspec.to_builtins(request, builtin_types=_ENCODED_AS_TEXT)
+        stored = msgspec.convert(fields, Request)
+        msgspec.json.encode(request)  # fails for text that is not valid Unicode
     except (msgspec.ValidationError, TypeError, UnicodeError) as error:
         raise InvalidRequestError(str(error)) from None
-    if stored != request:  # JSON turns a UUID into a string, and a dict into a `Dcc`
+    if stored != request:  # the conversion turns a dict into a `Dcc`, for example
         for name, value in asdict(request).items():
             if value != getattr(stored, name):
                 raise InvalidRequestError(f"{name}: wrong type ({type(value).__name__})")
@@ -34,10 +43,10 @@ def field_problems(request: Request) -> list[validation.FieldProblem]:
         return validation.check_interim(merchant, terminal, service)
     # An EARN must not refer to itself, so the placeholder STAN avoids that of its original.
     collides = request.type == Type.EARN and replace(request, stan=1).key == request.original_key
-    date, stan = request.business_date, request.stan or (2 if collides else 1)
+    day, stan = request.business_date, request.stan or (2 if collides else 1)
     if request.call is Call.CLOSE:
         expected = [ServiceTotal(*astuple(total)) for total in request.expected]
-        return validation.check_close(merchant, terminal, date, stan, service, expected)
+        return validation.check_close(merchant, terminal, day, stan, service, expected)
     return validation.check_settle(
         merchant,
         terminal,
@@ -46,7 +55,7 @@ def field_problems(request: Request) -> list[validation.FieldProblem]:
         request.type,
         request.amount_minor,
         request.currency,
-        date,
+        day,
         stan,
         request.card_token,
         request.card_last4,

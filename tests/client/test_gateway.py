@@ -11,7 +11,9 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from decimal import Decimal
 from pathlib import Path
+from uuid import UUID
 
 import pytest
 from msgspec.structs import replace
@@ -261,6 +263,20 @@ async def test_invalid_request_is_not_sent(connect, fake):
 def test_builder_rejects_an_invalid_stan(stan):
     with pytest.raises(kessai.InvalidRequestError, match="stan"):
         build(stan=stan)
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        ({"stan": Decimal(1)}, "(?i)decimal.*stan"),
+        ({"memo": UUID(int=17)}, "(?i)uuid.*memo"),
+        ({"token": b"tok-0001"}, "bytes.*card_token"),
+        ({"dcc": kessai.Dcc(335, "USD", Decimal("0.0067"))}, "(?i)decimal.*rate"),
+    ],
+)
+def test_builder_names_the_field_and_type_of_a_mistyped_value(fields, message):
+    with pytest.raises(kessai.InvalidRequestError, match=message):
+        build(**fields)
 
 
 def test_builder_rejects_other_invalid_arguments():
