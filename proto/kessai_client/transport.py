@@ -28,9 +28,14 @@ from kessai_client.request import Call, Request
 from kessai_client.retry import AttemptFailed, GiveUp, Send
 from kessai_client.stages import TIMING_REQUESTED, parse_stages
 from kessai_client.wire import AttemptResult
+from kessai_wire import settlement_pb2 as pb
 
 _CLOSED: Final = AttemptResult(GiveUp(), code="CANCELLED", detail="the client was closed")
 _DISCARDED: Final = AttemptResult(AttemptFailed(), code="CANCELLED", detail="channel replaced")
+
+# In some older releases, a blocking channel does I/O only while one of its calls is waiting.
+_RECONNECTS_UNAIDED = tuple(map(int, grpc.__version__.split(".")[:2])) >= (1, 85)
+_RECONNECT_WAIT_S: Final = 60.0
 
 
 def monotonic_ms() -> float:
@@ -135,6 +140,7 @@ class ChannelPool(BasePool):
         """With `timing`, results have the stages that the node reports."""
         super().__init__(tls, server_name=server_name)
         self._metadata = TIMING_REQUESTED if timing else ()
+        self._reconnecting: dict[str, Any] = {}
 
     def __enter__(self) -> Self:
         return self
@@ -150,12 +156,32 @@ class ChannelPool(BasePool):
             self._switch_name(send.address, used_server_name)
         return result
 
+    def _drive_reconnect(self, address: str, result: AttemptResult) -> None:
+        """After a failure to connect, keep one ListNodes call waiting until the channel is ready.
+
+        Attempts on a failed channel end at once. With an older grpcio nothing would then complete
+        its handshakes, and a restarted node would stay unreachable.
+        """
+        if _RECONNECTS_UNAIDED or not result.is_connect_failure:
+            return
+        with self._lock:
+            waiting, stubs = self._reconnecting.get(address), self._stubs.get(address)
+            if stubs and (waiting is None or waiting.done()):
+                self._reconnecting[address] = stubs[Call.LIST_NODES].future(
+                    pb.ListNodesRequest(), timeout=_RECONNECT_WAIT_S, wait_for_ready=True
+                )
+
+    def _discard(self, address: str) -> Any:
+        if (waiting := self._reconnecting.pop(address, None)) is not None:
+            waiting.cancel()
+        return super()._discard(address)
+
     def _send(self, call: RecordedCall, send: Send, within_ms: float) -> AttemptResult:
         hedged, until_ms = _begin_attempt(call, send), monotonic_ms() + within_ms
         try:
             if hedged.due_ms < math.inf:
                 return self._send_hedged(call, hedged, until_ms)
-            return self._receive(partial(self._start, call.request, send, until_ms))
+            return self._receive(send.address, partial(self._start, call.request, send, until_ms))
         except ValueError:
             if self.closed:
                 return _CLOSED
@@ -178,7 +204,7 @@ class ChannelPool(BasePool):
                 except queue.Empty:
                     send = hedged.next_hedge(call.now_ms())
                     continue
-                attempt = self._receive(partial(self._await_future, rpc))
+                attempt = self._receive(in_flight[rpc].address, partial(self._await_future, rpc))
                 result = hedged.on_result(in_flight.pop(rpc), attempt, call.now_ms())
                 if result is not None:
                     return result
@@ -189,14 +215,16 @@ class ChannelPool(BasePool):
     def _await_future(self, rpc: Any) -> Any:
         return (rpc.result(), rpc) if self._metadata else rpc.result()
 
-    def _receive(self, wait: Callable[[], Any]) -> AttemptResult:
+    def _receive(self, address: str, wait: Callable[[], Any]) -> AttemptResult:
         """Decode what `wait` returns: a response or, with timing, a response and its call."""
         try:
             if not self._metadata:
                 return wire.decode(wait())
             response, rpc = wait()
         except grpc.RpcError as error:
-            return wire.decode_error(error)
+            result = wire.decode_error(error)
+            self._drive_reconnect(address, result)
+            return result
         return replace(wire.decode(response), stages=parse_stages(rpc.trailing_metadata()))
 
     def close(self) -> None:

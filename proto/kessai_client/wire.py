@@ -123,6 +123,11 @@ class AttemptResult:
         return self.code == "NOT_FOUND" or self.reason in _STATE_DEPENDENT
 
     @property
+    def is_connect_failure(self) -> bool:
+        """Whether the attempt failed at once, because its channel has no connection."""
+        return self.code == "UNAVAILABLE" and _NOT_CONNECTED in self.detail
+
+    @property
     def is_name_mismatch(self) -> bool:
         """Whether the server's certificate does not have the name that the channel expects."""
         return self.code == "UNAVAILABLE" and any(text in self.detail for text in _NAME_MISMATCH)

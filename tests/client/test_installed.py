@@ -44,6 +44,20 @@ rpc.add_SettlementServicer_to_server(rpc.SettlementServicer(), grpc.server(None)
 print(len(reply.nodes))
 """
 
+RECONNECT = """
+import sys
+from kessai_client import Gateway, RetryPolicy, UnavailableError
+
+with Gateway(sys.argv[1], tls=sys.argv[2], proxy=True, retry=RetryPolicy(deadline_ms=3000)) as one:
+    for _ in range(40):
+        try:
+            one.totals(merchant="M1", terminal="T1")
+            sys.exit()
+        except UnavailableError:
+            print("unavailable", flush=True)
+sys.exit("never reconnected")
+"""
+
 
 def programs(page):
     return re.findall(r"```python\n(.*?)```", (PROJECT / page).read_text(), re.DOTALL)
@@ -140,6 +154,21 @@ def test_readme_program_pays_once_through_leader_kill_and_site_loss(
     assert sorted(ledger) == sorted(printed)
 
 
+@pytest.mark.parametrize("libraries", ["oldest", "pinned"])
+def test_blocking_client_reconnects_to_a_restarted_node(libraries, request, cluster):
+    python = request.getfixturevalue(libraries).python
+    node, address = list(cluster.topology.terminal_endpoints.items())[-1]
+    cluster.kill([node])
+    arguments = [python, "-I", "-c", RECONNECT, address, directory(cluster.topology).tls]
+    with subprocess.Popen(arguments, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stdout.readline() == "unavailable\n"
+            cluster.start(wait_s=120)
+            assert process.wait() == 0
+        finally:
+            process.kill()
+
+
 def test_manual_examples_run_from_a_standby_address(oldest, newest, cluster, tmp_path):
     nodes = directory(cluster.topology)
     with ChannelPool(nodes.tls) as channels:
@@ -154,10 +183,16 @@ def test_manual_examples_run_from_a_standby_address(oldest, newest, cluster, tmp
         )
         assert output.startswith("51\n")
         assert "captured_minor=5980, voided_minor=980, refunded_minor=1200" in output
+        (stateless,) = programs("docs/gateways.md")
+        paid = subprocess.check_output(
+            command(environment, stateless, nodes.endpoints[-1]), cwd=tmp_path, text=True
+        )
+        assert re.fullmatch(r"WEB-1\.20261123\.\d{6}\.0200 [0-9A-F]{12}\n", paid)
         assert environment.run("-c", RAW_STUBS, nodes.endpoints[0], nodes.tls).stdout == "6\n"
 
 
 def test_mypy_sees_the_types_of_the_installed_client(newest, tmp_path):
-    for number, program in enumerate(programs("README.md") + programs("docs/client.md")):
+    pages = ("README.md", "docs/client.md", "docs/gateways.md")
+    for number, program in enumerate(each for page in pages for each in programs(page)):
         (tmp_path / f"example{number}.py").write_text(program)
     assert newest.type_errors("kessai_client", tmp_path) == [f"wrong.py:{n}" for n in (3, 4, 5)]
