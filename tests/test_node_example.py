@@ -19,6 +19,7 @@ from kessai_wire import settlement_pb2 as pb
 from kessai_wire.settlement_pb2_grpc import SettlementStub
 from tests import stock_tools
 from tests.deploy.small import leading, on_free_ports
+from tests.ports import free_addresses
 from tests.test_stock_clients import code_block
 from tests.waiting import LIMIT_S
 
@@ -138,6 +139,26 @@ def test_refusal_is_final_only_if_never_sent_before(example, cluster, options, a
     with pay_js(example, cluster, *options) as process:
         send_sales(process, "REFUSED", [1], amount_minor=amount)
         assert exit_status(process) == status
+
+
+@pytest.mark.parametrize(
+    ("options", "cause"),
+    [
+        (["--tls", "missing"], "missing/cluster-ca.pem"),
+        (["--tsl"], "--tsl"),
+        (["--timeout-ms", "3000"], "ECONNREFUSED"),
+    ],
+)
+def test_error_names_its_cause_without_a_stack_trace(example, cluster, options, cause):
+    healthy_leader(cluster)
+    tls = cluster.topology.certificate(Role.GATEWAY)
+    command = ["node", "pay.js", "--tls", tls, *options, *free_addresses(1)]
+    done = subprocess.run(
+        command, cwd=example, input=json.dumps(SALE), capture_output=True, text=True
+    )
+    assert done.returncode in (2, 3)
+    assert cause in done.stderr
+    assert "    at " not in done.stderr
 
 
 def test_unknown_outcome_settles_once_when_resumed(example, cluster):

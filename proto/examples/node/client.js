@@ -8,6 +8,7 @@ import grpc from "@grpc/grpc-js";
 import { loadSync } from "@grpc/proto-loader";
 
 const ATTEMPT_TIMEOUT_MS = 2000; // the longest wait for a hung node
+const MIN_ATTEMPT_MS = 100; // no round starts with less time left
 const CHANNEL_OPTIONS = {
   "grpc.ssl_target_name_override": "kessai.internal", // every node's certificate has this name
   "grpc.enable_http_proxy": 0,
@@ -67,6 +68,11 @@ export class Client {
     const giveUpAt = performance.now() + timeoutMs;
     const remainingMs = () => Math.max(0, giveUpAt - performance.now());
     let mayHaveSettled = resume;
+    let cause; // the address and error of the last failure
+    const giveUp = () => {
+      const Failure = mayHaveSettled ? OutcomeUnknownError : NotSettledError;
+      return new Failure(`${cause.address}: ${cause.error.message}`, { cause: cause.error });
+    };
 
     // A round tries each node at most once, so that a stale hint cannot hide the real leader.
     for (let backoffMs = 50; ; backoffMs = Math.min(2 * backoffMs, 1000)) {
@@ -83,14 +89,15 @@ export class Client {
           failure = classify(error);
           // An error describes one attempt. An earlier attempt may still take effect.
           mayHaveSettled ||= failure.outcomeUnknown;
-          if (!failure.retryable || remainingMs() <= failure.retryAfterMs) {
-            const Failure = mayHaveSettled ? OutcomeUnknownError : NotSettledError;
-            throw new Failure(`${address}: ${error.message}`, { cause: error });
-          }
+          cause = { address, error };
+          if (!failure.retryable || remainingMs() <= failure.retryAfterMs) throw giveUp();
           if (error.code === grpc.status.RESOURCE_EXHAUSTED) break; // overload: back off instead of moving on
         }
       }
-      await sleep(Math.min(failure.retryAfterMs + backoffMs * Math.random(), remainingMs()));
+      // An attempt at the deadline could only time out, which would hide the cause.
+      const delayMs = failure.retryAfterMs + backoffMs * Math.random();
+      if (remainingMs() < delayMs + MIN_ATTEMPT_MS) throw giveUp();
+      await sleep(delayMs);
     }
   }
 

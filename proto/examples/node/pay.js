@@ -5,18 +5,31 @@ import { parseArgs } from "node:util";
 
 import { Client, NotSettledError, OutcomeUnknownError } from "./client.js";
 
-const { values, positionals: addresses } = parseArgs({
-  allowPositionals: true,
-  options: { tls: { type: "string" }, resume: { type: "boolean" }, "timeout-ms": { type: "string" } },
-});
+const USAGE = "usage: node pay.js --tls DIRECTORY [--resume] [--timeout-ms N] HOST:PORT... < REQUESTS";
+
+function exitOnError(action) {
+  try {
+    return action();
+  } catch (error) {
+    console.error(`${error.message}\n${USAGE}`);
+    process.exit(2);
+  }
+}
+
+const { values, positionals: addresses } = exitOnError(() =>
+  parseArgs({
+    allowPositionals: true,
+    options: { tls: { type: "string" }, resume: { type: "boolean" }, "timeout-ms": { type: "string" } },
+  }),
+);
 const options = { resume: values.resume, timeoutMs: Number(values["timeout-ms"] ?? 30_000) };
 const hasAddresses = addresses.length > 0 && addresses.every((each) => /.:\d+$/.test(each));
 if (!values.tls || !hasAddresses || !(options.timeoutMs > 0)) {
-  console.error("usage: node pay.js --tls DIRECTORY [--resume] [--timeout-ms N] HOST:PORT... < REQUESTS");
+  console.error(USAGE);
   process.exit(2);
 }
 
-const client = new Client(addresses, values.tls);
+const client = exitOnError(() => new Client(addresses, values.tls));
 try {
   for await (const line of createInterface({ input: process.stdin })) {
     if (!line.trim()) continue;
