@@ -14,6 +14,7 @@ from node.api.rpc.calls import STREAM_BUFFER, UnaryCall
 from node.api.server import build_server, listen
 from node.api.shedding import AdmissionQueue
 from node.settings import Limits
+from tests.waiting import until_async
 
 SERVICE = "kessai.settlement.v1.Settlement"
 SETTLE, INQUIRE, STREAM = (f"/{SERVICE}/{name}" for name in ("Settle", "Inquire", "SettleStream"))
@@ -66,11 +67,6 @@ async def serving(admission, unary=echo, stream=echo_stream):
             yield server, channel
     finally:
         await asyncio.wait_for(server.stop(0), 60)
-
-
-async def until(condition):
-    while not condition():  # noqa: ASYNC110 - there is no event for these conditions
-        await asyncio.sleep(0.005)
 
 
 @unary_methods
@@ -157,7 +153,7 @@ async def test_a_stalled_reader_blocks_neither_other_calls_nor_the_shutdown():
 
     async with serving(AdmissionQueue(Limits()), stream=flood) as (server, channel):
         call = channel.stream_stream(STREAM)()
-        await until(lambda: len(written) >= STREAM_BUFFER)
+        await until_async(lambda: len(written) >= STREAM_BUFFER)
         assert await channel.unary_unary(SETTLE)(b"x") == b"x"
         await server.stop(0)
         with pytest.raises(grpc.aio.AioRpcError):
@@ -197,7 +193,7 @@ async def test_a_call_that_was_cancelled_in_the_queue_is_not_served():
     handler.released.set()
     async with serving(queue, handler.serve) as (server, channel):
         call = channel.unary_unary(SETTLE)(b"x")
-        await until(lambda: queue)
+        await until_async(lambda: queue)
         call.cancel()
         await channel.unary_unary("/no/Method")(b"").code()  # arrives after the cancellation
         queue.is_backlogged = lambda: False
@@ -221,7 +217,7 @@ async def test_no_call_task_or_thread_outlives_the_server():
         ]
         await calls[len(calls) // 2].code()
         await server.stop(0)
-        await until(lambda: not pump.is_alive() and asyncio.all_tasks() <= tasks)
+        await until_async(lambda: not pump.is_alive() and asyncio.all_tasks() <= tasks)
     assert live_calls() <= calls_before
 
 
@@ -231,7 +227,7 @@ async def test_busy_streams_do_not_starve_unary_calls(monkeypatch):
     queue, written = AdmissionQueue(Limits()), []
 
     async def flood(requests, context):
-        await until(lambda: queue)
+        await until_async(lambda: queue)
         queue.is_backlogged = lambda: len(written) < 2 * STREAM_BUFFER
         for number in range(5000):  # these fit in the transport's write buffer
             await context.write(b"")

@@ -10,6 +10,7 @@ from coordinator.records import PROBE_KEY
 from node.engine import Overloaded
 from node.ledger.apply import Interim
 from tests.node.driver.alone import leading
+from tests.waiting import until_async
 
 
 @pytest.mark.parametrize(("method", "arguments"), [("inquire", ("key",)), ("interim", ("T1", 1))])
@@ -26,8 +27,7 @@ async def test_health_probe_overtakes_a_backlog_of_reads(tmp_path, monkeypatch, 
             backlog = (getattr(engine, method)(*arguments) for _ in range(500))
             reads = asyncio.gather(*backlog, engine.inquire(PROBE_KEY))
             try:
-                while (PROBE_KEY,) not in submitted:  # noqa: ASYNC110
-                    await asyncio.sleep(0.005)
+                await until_async(lambda: (PROBE_KEY,) in submitted)
             finally:
                 disk_ready.set()
         await reads

@@ -14,7 +14,7 @@ from node.postgres.ledger import PostgresLedger
 from node.postgres.writer import Writer
 from node.settings import Limits, Peer, Postgres, Settings
 from tests.postgres_server import PostgresServer
-from tests.waiting import LIMIT_S
+from tests.waiting import until_async
 
 CLUSTER = "tokyo"
 DEFAULTS: dict[str, Any] = {"copies_min": 1, "timeout_ms": 120_000}
@@ -35,13 +35,6 @@ def require_standby(server: PostgresServer, name: str) -> None:
     server.execute("CHECKPOINT")  # the checkpointer is what publishes the setting to sessions
 
 
-async def eventually(condition: Callable[[], object]) -> object:
-    async with asyncio.timeout(LIMIT_S):
-        while not (found := condition()):  # noqa: ASYNC110 (the state is in another process)
-            await asyncio.sleep(0.02)
-    return found
-
-
 @asynccontextmanager
 async def serving(
     dsn: str,
@@ -56,7 +49,7 @@ async def serving(
     engine = PostgresLedger(settings, Postgres(dsn, **DEFAULTS | options), record)
     task = asyncio.create_task(engine.committer.run())
     try:
-        await eventually(lambda: engine.status().serving or (task.done() and task.result()))
+        await until_async(lambda: engine.status().serving or (task.done() and task.result()))
         yield engine
     finally:
         task.cancel()

@@ -21,8 +21,9 @@ from node.postgres.errors import CommitInDoubt, DatabaseError
 from node.postgres.position import Position
 from node.settings import Postgres
 from tests.node.ledger.harness import LedgerHarness, approved
-from tests.node.postgres.nodes import CLUSTER, eventually, require_standby, serving, writer
+from tests.node.postgres.nodes import CLUSTER, require_standby, serving, writer
 from tests.postgres_server import PostgresServer
+from tests.waiting import until_async
 
 SALE = LedgerHarness().command(Service.CREDIT, Type.SALE)
 WAITING = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
@@ -89,7 +90,7 @@ async def test_commit_is_in_doubt_if_a_config_reload_ends_its_wait_for_the_stand
 ):
     with closing(writer(database, copies_min=2)) as node:
         commit = asyncio.create_task(node.commit(Work([SALE])))
-        await eventually(lambda: postgres.execute(f"SELECT pid {WAITING}"))
+        await until_async(lambda: postgres.execute(f"SELECT pid {WAITING}"))
         postgres.configure(synchronous_standby_names="")
         with pytest.raises(CommitInDoubt, match="synchronous_standby_names = ''"):
             await commit
@@ -99,13 +100,13 @@ async def test_commit_is_in_doubt_if_a_config_reload_ends_its_wait_for_the_stand
 async def test_abandoning_a_commit_neither_cancels_it_nor_piles_up_sessions(postgres, database):
     with closing(writer(database)) as node:
         commit = asyncio.create_task(node.commit(Work([SALE])))
-        await eventually(lambda: postgres.execute(f"SELECT pid {WAITING}"))
+        await until_async(lambda: postgres.execute(f"SELECT pid {WAITING}"))
         commit.cancel()
         await asyncio.wait([commit])
     with pytest.raises(DatabaseError) as caught:
         await writer(database, timeout_ms=200).commit(Work([SALE]))
     assert not isinstance(caught.value, CommitInDoubt)
-    await eventually(lambda: not postgres.execute("SELECT 1 FROM pg_locks WHERE NOT granted"))
+    await until_async(lambda: not postgres.execute("SELECT 1 FROM pg_locks WHERE NOT granted"))
     assert postgres.execute(f"SELECT count(*) {WAITING}") == [(1,)]
     assert snapshot.audit(database).records == 0
 
@@ -120,7 +121,7 @@ async def test_final_dump_fails_if_no_standby_confirms_the_ledgers_retirement(
         dump = asyncio.create_task(
             asyncio.to_thread(move.dump_ledger, database, CLUSTER, file, retire=True)
         )
-        await eventually(lambda dump=dump: dump.done() or postgres.execute(cancel))
+        await until_async(lambda dump=dump: dump.done() or postgres.execute(cancel))
         with pytest.raises(CommitInDoubt):
             await dump
     assert not file.exists()
@@ -206,14 +207,14 @@ async def test_commit_waits_for_a_standby_that_lacks_only_the_commit_record(
     with stalled(primary, "checkpointer"), commit_gate(primary) as gate, closing(node):
         primary.configure(synchronous_standby_names=standby.name)
         commit = asyncio.create_task(node.commit(Work()))
-        await eventually(lambda: primary.execute(gated))
+        await until_async(lambda: primary.execute(gated))
         ((lsn,),) = primary.execute("SELECT pg_logical_emit_message(true, 'other', '')::text")
         flushed = f"SELECT 1 FROM pg_stat_replication WHERE flush_lsn >= '{lsn}'"
-        await eventually(lambda: primary.execute(flushed))
+        await until_async(lambda: primary.execute(flushed))
         with stalled(standby, "walreceiver"):
             gate.execute("SELECT pg_advisory_unlock_all()")
-            first = await eventually(lambda: commit.done() or primary.execute(checks))
-            await eventually(lambda: commit.done() or primary.execute(checks) != first)
+            first = await until_async(lambda: commit.done() or primary.execute(checks))
+            await until_async(lambda: commit.done() or primary.execute(checks) != first)
             assert not commit.done()
         await commit
 
@@ -223,7 +224,7 @@ async def test_other_sessions_wal_is_not_awaited_once_commits_are_known_to_wait(
     reloaded = "SELECT now() > pg_conf_load_time() + '2 s'"
     with closing(writer(primary.dsn(), copies_min=2)) as node:
         await node.commit(Work())
-        await eventually(lambda: primary.execute(reloaded) == [(True,)])
+        await until_async(lambda: primary.execute(reloaded) == [(True,)])
         ((early,),) = primary.execute("SELECT (pg_current_wal_flush_lsn() - 1)::text")
         primary.execute("CHECKPOINT")
         ((late,),) = primary.execute("SELECT pg_current_wal_flush_lsn()::text")
@@ -266,17 +267,17 @@ async def test_node_stops_serving_until_unsafe_replication_settings_are_fixed(
         for names in ("", "*", f"ANY 1 ({standby.name}, s3)"):
             primary.configure(synchronous_standby_names=names)
             setting = f"synchronous_standby_names = '{names}'"
-            await eventually(lambda setting=setting: setting in node.status().reason)
+            await until_async(lambda setting=setting: setting in node.status().reason)
             assert not node.status().serving
             with pytest.raises(StorageDown):
                 await node.submit(SALE)
             require_standby(primary, standby.name)
-            await eventually(lambda: node.status().serving)
+            await until_async(lambda: node.status().serving)
         approved(await node.submit(SALE))
         assert node.status().database_standbys == [standby.name]
     expected = list(snapshot.export(primary.dsn(), "copy"))
     assert SALE.key in "".join(expected)
-    await eventually(lambda: list(snapshot.export(standby.dsn(), "copy")) == expected)
+    await until_async(lambda: list(snapshot.export(standby.dsn(), "copy")) == expected)
     assert snapshot.audit(standby.dsn()) == snapshot.audit(primary.dsn())
 
 
@@ -293,7 +294,7 @@ async def test_deposed_primary_acknowledges_nothing_even_if_its_commit_is_cancel
         standby.promote()
         require_standby(standby, "")
         payment = one.submit(lost)
-        await eventually(lambda: primary.execute(f"SELECT pg_cancel_backend(pid) {WAITING}"))
+        await until_async(lambda: primary.execute(f"SELECT pg_cancel_backend(pid) {WAITING}"))
         with pytest.raises(OutcomeUnknown) as caught:
             await payment
         assert of_engine(caught.value).outcome_unknown
@@ -302,7 +303,7 @@ async def test_deposed_primary_acknowledges_nothing_even_if_its_commit_is_cancel
         with closing(writer(primary.dsn(), "a3")) as third:  # a retry only reads, yet it must wait
             retry = asyncio.create_task(third.commit(Work([lost])))
             cancel = f"SELECT pg_cancel_backend(pid) {WAITING} AND query LIKE '%''a3''%'"
-            await eventually(lambda: retry.done() or primary.execute(cancel))
+            await until_async(lambda: retry.done() or primary.execute(cancel))
             with pytest.raises(CommitInDoubt):
                 await retry
         other._writer._session._timeout_ms = 300

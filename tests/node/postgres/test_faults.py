@@ -16,7 +16,8 @@ from node.postgres.errors import DatabaseError
 from node.postgres.numbering import SKIP_MAX
 from node.settings import Postgres
 from tests.node.ledger.harness import LedgerHarness, approved
-from tests.node.postgres.nodes import CLUSTER, eventually, serving, sql, writer
+from tests.node.postgres.nodes import CLUSTER, serving, sql, writer
+from tests.waiting import until_async
 
 
 def sale(terminal):
@@ -50,7 +51,7 @@ async def test_restarted_node_remembers_its_highest_index_after_a_pg_dump_restor
         sql(database, f"SELECT setval('kessai.batch_index', {2 * SKIP_MAX})")
         lost = await pay(node, "B")
         for _ in range(2):  # the mark is saved in the background, one write at a time
-            await eventually(node._high_water._saving.done)
+            await until_async(node._high_water._saving.done)
             await node.commit(Work())
     postgres.restore_schema(backup)
     with closing(writer(database, folder=tmp_path)) as node:

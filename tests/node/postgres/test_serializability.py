@@ -19,7 +19,8 @@ from node.postgres.position import Position
 from node.postgres.writer import Writer
 from tests.node.ledger.days import day
 from tests.node.ledger.harness import START_MS, LedgerHarness, approved
-from tests.node.postgres.nodes import eventually, serving, sql, writer
+from tests.node.postgres.nodes import serving, sql, writer
+from tests.waiting import until_async
 
 BLOCKED = "SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted"
 NO_CREDIT = windows.Window("w", 0, 2**42, (windows.Stop(0, (windows.Act.PAY,), (Service.CREDIT,)),))
@@ -121,7 +122,7 @@ async def test_conflicting_batches_are_serializable_only_with_locking(
         first = asyncio.create_task(one.commit(works[1]))
         await paused.wait()
         second = asyncio.create_task(other.commit(works[2]))
-        await eventually(lambda: second.done() or sql(database, BLOCKED))
+        await until_async(lambda: second.done() or sql(database, BLOCKED))
         resume.set()
         history = zip(works, (prepared, await first, await second), strict=True)
     assert equals_serial_replay(database, history) == locking
@@ -133,7 +134,7 @@ async def overlapping(dsn, one, first, other, second):
     early = one.submit(first)
     await paused.wait()
     late = other.submit(second)
-    await eventually(lambda: late.done() or sql(dsn, BLOCKED))
+    await until_async(lambda: late.done() or sql(dsn, BLOCKED))
     resume.set()
     return await early, await late
 

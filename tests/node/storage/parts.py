@@ -148,10 +148,7 @@ def flush(store: Store) -> None:
 
 def pruned_to(store: Store, index: int) -> None:
     """Waits until the log begins after `index`."""
-    deadline = time.monotonic() + WAIT_S
-    while store.prune_index != index:
-        assert time.monotonic() < deadline, f"pruned to {store.prune_index}, not to {index}"
-        time.sleep(0.002)
+    until(lambda: store.prune_index == index, f"the log is pruned to {index}")
 
 
 def await_pass(scanner: Scanner, count: int = 1) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import threading
-import time
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -33,6 +32,7 @@ from tests.node.storage.parts import (
     settle,
     settled_and_flushed,
 )
+from tests.waiting import until
 
 
 def offer_of(made: SnapshotFile) -> Offer:
@@ -159,8 +159,7 @@ def test_closing_the_store_aborts_snapshot_creation(
     assert copying.wait(20)
     closing = threading.Thread(target=store.close)
     closing.start()
-    while not store._closed:
-        time.sleep(0.001)
+    until(lambda: store._closed)
     go_on.set()
     closing.join(20)
     assert not closing.is_alive()
