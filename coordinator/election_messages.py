@@ -6,7 +6,7 @@ import msgspec
 
 from coordinator.configuration import Configuration
 
-# --- Asked by the replica ---------------------------------------------------------------------
+# --- Requests from the replica ----------------------------------------------------------------
 
 
 class Campaign(msgspec.Struct, frozen=True):
@@ -45,7 +45,7 @@ class ChangeConfiguration(msgspec.Struct, frozen=True):
 ElectionRequest = Campaign | Resign | ChangeConfiguration
 
 
-# --- Told to the replica ----------------------------------------------------------------------
+# --- Events for the replica -------------------------------------------------------------------
 
 
 class Won(msgspec.Struct, frozen=True):

@@ -26,7 +26,7 @@ from coordinator.keyvalue import (
 )
 from coordinator.records import Keys, LeaderRecord
 
-# --- Asked ------------------------------------------------------------------------------------
+# --- Requests ---------------------------------------------------------------------------------
 
 
 class PutLeader(msgspec.Struct, frozen=True):
@@ -92,7 +92,7 @@ def transaction(keys: Keys, request: Request) -> Transaction:
             return (), look, ()
 
 
-# --- Learnt -----------------------------------------------------------------------------------
+# --- Results ----------------------------------------------------------------------------------
 
 
 class EtcdState(msgspec.Struct, frozen=True):

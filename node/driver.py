@@ -98,7 +98,7 @@ class Driver:
         self.on_step: Callable[[], None] = lambda: None
         self.before_apply: Callable[[], None] = lambda: None
         self.on_clock: Callable[[str, int], None] = lambda node, wall_ms: None
-        """Told what another node's wall clock shows now."""
+        """Called with another node's current wall clock time."""
         self.on_health: Callable[[str, HealthReport], None] = lambda node, report: None
         self._store = store
         self._send = send

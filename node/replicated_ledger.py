@@ -255,12 +255,12 @@ class ReplicatedLedger:
         return WindowsReply(windows=encode_windows(windows), now_ms=now_ms, refused=refused)
 
     async def handover(self, target: str) -> MoveReply:
-        return self._start_transfer(core.HandoverAsked(target))
+        return self._start_transfer(core.HandoverRequested(target))
 
     async def switch_site(self, site: str) -> MoveReply:
-        return self._start_transfer(core.SwitchAsked(site))
+        return self._start_transfer(core.SwitchRequested(site))
 
-    def _start_transfer(self, request: core.HandoverAsked | core.SwitchAsked) -> MoveReply:
+    def _start_transfer(self, request: core.HandoverRequested | core.SwitchRequested) -> MoveReply:
         """Start a leadership transfer; reply with its target or the reason for rejecting it."""
         leader = self._replica.role
         if not isinstance(leader, Leader):
@@ -285,7 +285,7 @@ class ReplicatedLedger:
         due = newest > state.log_format or copies_min > leader.configuration.copies_min
         if not refused and due:
             self._no_change_in_flight.clear()
-            self.driver.feed(core.UpgradeAsked(newest, copies_min))
+            self.driver.feed(core.UpgradeRequested(newest, copies_min))
             refused = leader.move_refused
             if not refused:
                 await self._no_change_in_flight.wait()
@@ -304,7 +304,7 @@ class ReplicatedLedger:
         if not await self._is_forced_failover_epoch(epoch):
             return fence_reply(self._replica, promised=False)
         reply: FenceReply = await self._request_from_replica(
-            lambda number: core.FenceAsked(number, epoch)
+            lambda number: core.FenceRequested(number, epoch)
         )
         return reply
 

@@ -26,7 +26,7 @@ from node.ledger.references import failover_offset
 from node.ledger.windows import within_hours
 from node.replicated_ledger import ReplicatedLedger
 from node.replication import Identity, Log, Replica, Timings
-from node.replication.interface import Event, HandoverAsked
+from node.replication.interface import Event, HandoverRequested
 from node.replication.leader import Leader
 from node.replication.messages import PeerMessage, Promise
 from node.settings import Limits, Settings
@@ -186,7 +186,7 @@ async def hand_over(driver: Driver) -> None:
     for _ in range(_HANDOVER_ATTEMPTS):
         if not isinstance(driver.replica.role, Leader):
             break
-        driver.feed(HandoverAsked(""))
+        driver.feed(HandoverRequested(""))
         for _ in range(_POLLS_PER_ATTEMPT):
             role = driver.replica.role
             if not isinstance(role, Leader) or (role.move is None and role.change is None):

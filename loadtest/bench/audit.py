@@ -43,7 +43,7 @@ def measure(
     changes: int,
     rounds: int,
     full: bool,
-    say: Callable[[str], None],
+    log: Callable[[str], None],
 ) -> list[AuditTimes]:
     """Builds a ledger of each size below `folder`, then interleaves their rounds.
 
@@ -52,19 +52,19 @@ def measure(
     with ExitStack() as stack:
         results = {}
         for number, size in enumerate(sizes):
-            say(f"building a ledger of {size:,} records")
+            log(f"building a ledger of {size:,} records")
             replica = stack.enter_context(closing(_Replica(folder / str(number), size)))
-            say("running its first routine audit, which reads every row")
+            log("running its first routine audit, which reads every row")
             first_s = replica.time_audit()
             disk_bytes = sum(file.stat().st_size for file in replica.disk.iterdir())
             results[replica] = AuditTimes(size, disk_bytes, first_s)
         for number, order in interleave(list(results), rounds):
-            say(f"round {number} of {rounds}")
+            log(f"round {number} of {rounds}")
             for replica in order:
                 replica.settle(changes)
                 results[replica].routine_s.append(replica.time_audit())
         if full:
-            say("running full audits")
+            log("running full audits")
             for replica, times in results.items():
                 times.full_s = replica.time_audit(full=True)
         return list(results.values())

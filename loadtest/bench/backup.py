@@ -63,10 +63,10 @@ class BackupResult(msgspec.Struct):
 class BackupBenchmark:
     """Measurements on one running cluster, with files in `folder`. Methods raise `ClusterError`."""
 
-    def __init__(self, ready: Ready, folder: Path, say: Callable[[str], None]) -> None:
+    def __init__(self, ready: Ready, folder: Path, log: Callable[[str], None]) -> None:
         cluster = ready().cluster
         assert isinstance(cluster, ProcessCluster), "see `cluster_target`"
-        self._cluster, self._ready, self._folder, self._log = cluster, ready, folder, say
+        self._cluster, self._ready, self._folder, self._log = cluster, ready, folder, log
         self._key, self._topology = folder / "key.txt", folder / "topology.toml"
         self._repeated: list[str] = []
         self._recipient = keys.generate(self._key)

@@ -30,12 +30,12 @@ FRESH_MS: Final = 2000
 _READY_TIMEOUT_S: Final = 60.0
 
 
-def enter_namespace(topologies: Sequence[Topology], say: Callable[[str], None]) -> None:
+def enter_namespace(topologies: Sequence[Topology], log: Callable[[str], None]) -> None:
     """Continues in a private network namespace, where clusters can have a delay between sites.
 
     This re-executes the command, so call it first. Raises `ClusterError`.
     """
-    enter(Kind.NETNS, (), say, topologies)
+    enter(Kind.NETNS, (), log, topologies)
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)  # for the echo
 
 
@@ -55,7 +55,7 @@ def echo_target() -> Target:
 def cluster_target(
     name: str,
     topology: Topology,
-    say: Callable[[str], None],
+    log: Callable[[str], None],
     payments: int = 0,
     kind: Kind = Kind.PROCESSES,
 ) -> Target:
@@ -64,14 +64,14 @@ def cluster_target(
     if payments and topology.postgres:
         from loadtest.bench.database_ledger import fill_cluster  # psycopg is optional
 
-        options["initialise"] = partial(fill_cluster, payments=payments, say=say)
+        options["initialise"] = partial(fill_cluster, payments=payments, report=log)
 
     @contextmanager
     def start() -> Iterator[Ready]:
         """Run a new, optionally preloaded cluster for the duration of the block."""
         with (
             _folder() as root,
-            opened(kind, topology, root, report=say, **options) as cluster,
+            opened(kind, topology, root, report=log, **options) as cluster,
         ):
             cluster.start()
             if payments and not topology.postgres:
@@ -84,14 +84,14 @@ def cluster_target(
 
 
 def etcd_target(
-    name: str, topology: Topology, say: Callable[[str], None], kind: Kind = Kind.PROCESSES
+    name: str, topology: Topology, log: Callable[[str], None], kind: Kind = Kind.PROCESSES
 ) -> Target:
     """The topology's etcd members alone, with the certificates and settings of a cluster."""
 
     @contextmanager
     def start() -> Iterator[Ready]:
         """Run only the topology's etcd members for the duration of the block."""
-        with _folder() as root, opened(kind, topology, root, report=say) as cluster:
+        with _folder() as root, opened(kind, topology, root, report=log) as cluster:
             cluster.start()
             yield etcd_peer.keep_only_etcd(cluster)
 

@@ -37,18 +37,18 @@ FROM pg_index LEFT JOIN pg_constraint ON conindid = indexrelid WHERE indrelid = 
 """
 
 
-def fill_cluster(topology: Topology, payments: int, say: Callable[[str], None]) -> None:
+def fill_cluster(topology: Topology, payments: int, report: Callable[[str], None]) -> None:
     """Fills a new Patroni cluster, and waits until every server has finished writing."""
     try:
-        fill(f"{topology.database_dsn} {_PATIENT}", topology.cluster, payments, say)
-        say("waiting for the standbys and checkpoints")
+        fill(f"{topology.database_dsn} {_PATIENT}", topology.cluster, payments, report)
+        report("waiting for the standbys and checkpoints")
         for server in topology.database_servers:
             _checkpoint(f"{topology.local_dsn(server, user=SUPERUSER)} {_PATIENT}")
     except DatabaseError as problem:
         raise BenchError(f"cannot write {payments:,} payments: {problem}") from problem
 
 
-def fill(dsn: str, cluster: str, payments: int, say: Callable[[str], None]) -> None:
+def fill(dsn: str, cluster: str, payments: int, report: Callable[[str], None]) -> None:
     """Writes the ledger of `log(payments)` to an empty database."""
     with exclusive_transaction(dsn, LOAD_IDLE_S) as connection:
         migrate(connection, cluster)  # COPY FREEZE refuses a table that existed before
@@ -59,7 +59,7 @@ def fill(dsn: str, cluster: str, payments: int, say: Callable[[str], None]) -> N
             for entry in log(payments):
                 written += len(apply_payload(rows, entry.index, entry.payload))
                 if written % _REPORT_EVERY == 0:
-                    say(f"preloaded {written:,} of {payments:,} payments")
+                    report(f"preloaded {written:,} of {payments:,} payments")
         with connection.cursor().copy("COPY ledger (tab, key, value) FROM STDIN") as copy:
             for table in Table:
                 for key, value in rows.scan(table):

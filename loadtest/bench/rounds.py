@@ -181,7 +181,7 @@ class Benchmark:
         cases: Sequence[Case],
         overload: OverloadPlan | None,
         schedule: Schedule,
-        say: Callable[[str], None],
+        log: Callable[[str], None],
         terminals: int = 1,
     ) -> None:
         """Each loaded node has its own `terminals`, which stay the same from the warm-up on."""
@@ -189,7 +189,7 @@ class Benchmark:
         self._targets = targets
         self._overload = overload
         self._schedule = schedule
-        self._log = say
+        self._log = log
         self._stacks = {target.name: ExitStack() for target in targets}
         self._running: dict[str, Ready] = {}
         self._results = Results([], terminals=terminals)

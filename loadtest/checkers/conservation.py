@@ -41,7 +41,7 @@ def check(evidence: Evidence) -> CheckResult:
     problems: list[str] = []
     distinct: set[str] = set()
     looked_at = 0
-    for ledger in evidence.counting():
+    for ledger in evidence.in_sync_ledgers():
         looked_at += len(ledger.records)
         by_key = {record.key: record for record in ledger.records}
         found = [

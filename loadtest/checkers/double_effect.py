@@ -43,7 +43,7 @@ def check(evidence: Evidence) -> CheckResult:
     problems: list[str] = []
     distinct: set[str] = set()
     looked_at = 0
-    for ledger in evidence.counting():
+    for ledger in evidence.in_sync_ledgers():
         looked_at += len(ledger.records)
         found = [*_find_duplicates(ledger), *_compare_with_log(ledger)]
         for record in ledger.records:
@@ -54,7 +54,7 @@ def check(evidence: Evidence) -> CheckResult:
         problems += [f"{ledger.name}: {words}" for words in found]
         distinct.update(found)
     if not evidence.before_format_3:
-        reissued = reissued_references(evidence.history, evidence.counting())
+        reissued = reissued_references(evidence.history, evidence.in_sync_ledgers())
         problems += reissued
         distinct.update(reissued)
     return CheckResult(looked_at, tuple(problems), len(distinct), _pruned_entries_note(evidence))
@@ -101,7 +101,7 @@ def _only_refused(history: History) -> set[str]:
 
 def _pruned_entries_note(evidence: Evidence) -> tuple[str, ...]:
     """A note on the log entries that every replica has pruned."""
-    ledgers = evidence.counting()
+    ledgers = evidence.in_sync_ledgers()
     gone = min(ledger.meta.prune_index for ledger in ledgers)
     records = sum(0 < record.index <= gone for record in ledgers[0].records)
     if not records:

@@ -53,7 +53,7 @@ def check(evidence: Evidence) -> CheckResult:
         elif line.reply.key != line.key:
             problems[f"{line.key}: received the response for {line.reply.key}"] = line.key
     ended_ms = max((line.heard_ms for line in evidence.history.heard), default=0.0)
-    for ledger in evidence.counting():
+    for ledger in evidence.in_sync_ledgers():
         records = {record.key: record for record in ledger.records}
         for line in told:
             if line.reply is None or line.ask not in asked:

@@ -46,7 +46,7 @@ def check(evidence: Evidence) -> CheckResult:
         answers.setdefault(line.reply.key, []).append(line.reply)
         if line.result in SETTLED and not line.reply.replayed:
             as_new[line.key] = as_new.get(line.key, 0) + 1
-    records = {record.key: record for record in evidence.counting()[0].records}
+    records = {record.key: record for record in evidence.in_sync_ledgers()[0].records}
     problems: list[str] = []
     affected = 0
     for key, replies in answers.items():

@@ -217,7 +217,7 @@ def bench(
         if etcd:
             targets += _etcd_targets(_with_plain(loaded) if plain else loaded, kind)
         if stage_timing:
-            target_of = partial(clusters.cluster_target, say=_log, kind=kind)
+            target_of = partial(clusters.cluster_target, log=_log, kind=kind)
             for name, topology in clusters.named(loaded).items():
                 targets += timing_targets(name, topology, target_of)
         else:

@@ -43,7 +43,7 @@ def bench_audit(
 
     Of the payments between audits, 5% refund random earlier sales. No cluster is needed.
     """
-    runs, say = STATE / "runs", partial(click.echo, err=True)
+    runs, log = STATE / "runs", partial(click.echo, err=True)
     needed = sum(size + changes * rounds for size in sizes) * _BYTES_PER_RECORD
     try:
         runs.mkdir(parents=True, exist_ok=True)
@@ -53,7 +53,7 @@ def bench_audit(
             interrupt_on_signals(),
             tempfile.TemporaryDirectory(prefix="audit-", dir=runs) as folder,
         ):
-            found = measure(Path(folder), sizes, changes=changes, rounds=rounds, full=full, say=say)
+            found = measure(Path(folder), sizes, changes=changes, rounds=rounds, full=full, log=log)
     except (AuditFailed, StoreFailed, StoreRefused, OSError) as problem:
         raise click.ClickException(str(problem)) from problem
     if as_json:

@@ -59,17 +59,17 @@ def bench_backup(
     extras.require("backup")
     if topology.postgres or topology.hosts:
         raise click.UsageError("--topology must be a local one with the embedded engine")
-    say, results = partial(click.echo, err=True), list[BackupResult]()
+    log, results = partial(click.echo, err=True), list[BackupResult]()
     needed = max(sizes) * _BYTES_PER_RECORD * (len(topology.nodes) + 2)
     for size in sizes:
         if results:  # a failure at this size must not lose the last one's results
-            say("\n".join(_describe(results[-1])))
+            log("\n".join(_describe(results[-1])))
         with scratch_folder(None) as folder:
             if shutil.disk_usage(folder).free < needed:
                 raise click.ClickException(f"this needs {needed / 1e9:,.1f} GB in {folder.parent}")
-            say(f"building a ledger of {size:,} records")
-            with cluster_target("backup", topology, say, size).start() as ready:
-                benchmark = BackupBenchmark(ready, folder, say)
+            log(f"building a ledger of {size:,} records")
+            with cluster_target("backup", topology, log, size).start() as ready:
+                benchmark = BackupBenchmark(ready, folder, log)
                 results.append(
                     benchmark.run(size, 0 if results else rounds, seconds, verify=verify)
                 )

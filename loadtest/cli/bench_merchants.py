@@ -39,11 +39,11 @@ def bench_merchants(
     Throughput during and after each import is compared with interleaved measurements without a
     registry, on a temporary cluster. Exit status 1 if any payment fails.
     """
-    say, found = partial(click.echo, err=True), []
-    with cli_errors(), cluster_target("cluster", topology, say).start() as ready:
+    log, found = partial(click.echo, err=True), []
+    with cli_errors(), cluster_target("cluster", topology, log).start() as ready:
         for each in ImportBenchmark(ready(), terminals, in_flight, seconds).run(rounds):
             found.append(each)
-            say(f"round {len(found)}/{rounds}: imported in {each.importing.seconds:.0f} s")
+            log(f"round {len(found)}/{rounds}: imported in {each.importing.seconds:.0f} s")
     phases = {
         "none": [found[0].before, *(each.after for each in found)],
         "importing": [each.importing for each in found],

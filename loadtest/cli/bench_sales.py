@@ -55,25 +55,25 @@ def bench_sales(
     extras.require("merchants")
     from loadtest.bench.sales import open_benchmark
 
-    say, sites, cold, ratios = partial(click.echo, err=True), {}, {}, []
+    log, sites, cold, ratios = partial(click.echo, err=True), {}, {}, []
     with cli_errors(), ExitStack() as first, ExitStack() as others:
         for size in dict.fromkeys(sizes):
-            say(f"building a ledger of {size:,} records")
+            log(f"building a ledger of {size:,} records")
             stack = first if size == sizes[0] else others
-            ready = stack.enter_context(cluster_target("sales", topology, say, size).start())
+            ready = stack.enter_context(cluster_target("sales", topology, log, size).start())
             sites[size] = stack.enter_context(open_benchmark(ready, sales))
             cold[size] = sites[size].view_ms()
         warm = [{size: site.view_ms() for size, site in sites.items()} for _ in range(_VIEWS)]
         times = {size: [each[size] for each in warm] for size in sites}
         for size, each in times.items():
-            say(f"{size:,} records: {format_spread(each, '.1f')} ms, first {cold[size]:.0f} ms")
+            log(f"{size:,} records: {format_spread(each, '.1f')} ms, first {cold[size]:.0f} ms")
         others.close()
         throughput = partial(sites[sizes[0]].throughput, seconds)
         throughput(0)  # warm-up
         for number, order in interleave((views, 0.0), rounds):
             rates = {rate: throughput(rate) for rate in order}
             ratios.append(rates[views] / rates[0])
-            say(f"round {number}: {rates[0]:,.0f} payments/s, {rates[views]:,.0f} with views")
+            log(f"round {number}: {rates[0]:,.0f} payments/s, {rates[views]:,.0f} with views")
     print_result(
         as_json,
         {"first_view_ms": cold, "view_ms": times, "throughput_ratios": ratios},

@@ -112,7 +112,7 @@ def compare(
     Exit status 0: the new system passed (failures of the old one do not count); 1: it failed a
     drill; 2: inconclusive or incomplete; 3: could not start; 130: interrupted.
     """
-    say = progress_printer(as_json)
+    log = progress_printer(as_json)
     plan = _plan(quick, names, before, after, seed, repeat, rate)
     lacking = [f"{' on '.join(where)}: {absent}" for where, absent in plan.lacking().items()]
     if not plan.runs():
@@ -126,22 +126,22 @@ def compare(
     enter(
         Kind.NETNS,
         frozenset().union(*(each.needs for each in plan.drills)),
-        say,
+        log,
         map(find_topology, (before, after)),
     )
     _take_lock()
     for reason in lacking:
-        say(f"not run, {reason}")
-    real = ClusterDrillRunner(plan, STATE / "runs" / "compare", STATE / "evidence", say)
+        log(f"not run, {reason}")
+    real = ClusterDrillRunner(plan, STATE / "runs" / "compare", STATE / "evidence", log)
     try:
         fitted = real.rate()
     except DrillNotRun as problem:
         raise click.ClickException(str(problem)) from problem
     if fitted < plan.rate:
-        say(f"Load reduced from {plan.rate:.0f} to {fitted:.0f} requests/s for both systems.")
+        log(f"Load reduced from {plan.rate:.0f} to {fitted:.0f} requests/s for both systems.")
     plan = replace(plan, rate=fitted)
     comparison_run = ComparisonRun(plan)
-    comparison_run.run(replace(real, plan=plan), say)
+    comparison_run.run(replace(real, plan=plan), log)
     comparison = comparison_run.comparison()
     if comparison.lines:
         now = datetime.datetime.now(JST)
@@ -151,7 +151,7 @@ def compare(
         page.write(comparison, out)
         if write and not comparison_run.unplayed:  # an interruption is in there, too
             _publish(comparison, now.date())
-        say(f"Open the report: {out} (data: {out.with_suffix('.json')})")
+        log(f"Open the report: {out} (data: {out.with_suffix('.json')})")
     if comparison_run.interrupted:
         raise KeyboardInterrupt
     if as_json:

@@ -82,7 +82,7 @@ def run_batch(
 
     `junit` is rewritten before each drill, so it is complete even if the batch is killed.
     """
-    say = progress_printer(as_json)
+    log = progress_printer(as_json)
     results = [{"drill": name, **_not_run("interrupted")} for name in drills.values()]
 
     def save() -> None:
@@ -92,7 +92,7 @@ def run_batch(
 
     for index, (argument, name) in enumerate(drills.items()):
         save()
-        say(f"\ndrill {index + 1} of {len(drills)}: {name}")
+        log(f"\ndrill {index + 1} of {len(drills)}: {name}")
         results[index] = {"drill": name, **_run_child([*options, "--", argument])}
         if fail_fast and results[index]["ruling"] != "pass":
             for result in results[index + 1 :]:

@@ -91,7 +91,7 @@ class HostDrills:
             "repair-after": self._limits.repair_after_s,
         }
 
-    def built_in(self, say: Callable[[str], None]) -> list[str]:
+    def built_in(self, log: Callable[[str], None]) -> list[str]:
         """The built-in drills that can run on this cluster."""
         names = []
         for each in catalogue():
@@ -99,7 +99,7 @@ class HostDrills:
                 preflight.require_supported(find(each.name, self._source), self._topology)
                 names.append(each.name)
             except (DrillError, NotAble) as problem:
-                say(f"left out: {problem}")
+                log(f"left out: {problem}")
         return names
 
     def approve(
@@ -111,7 +111,7 @@ class HostDrills:
         as_json: bool,
     ) -> None:
         """Check everything, print the plan and get the confirmation. A dry run exits here."""
-        name, say = self._topology.cluster, progress_printer(as_json)
+        name, log = self._topology.cluster, progress_printer(as_json)
         for drill in drills:
             preflight.require_supported(drill, self._topology)
         if self._options.confirm is not None:
@@ -122,14 +122,14 @@ class HostDrills:
             preflight.require_ready(drills[0], cluster)
             plans = {each.name: list(preflight.preview(each, cluster)) for each in drills}
         for drill in drills:
-            say(f"{drill.name} on {name}, {_describe_load(drill, rate, traffic)}:")
-            say("\n".join(f"  {step}" for step in plans[drill.name]))
-        say(
+            log(f"{drill.name} on {name}, {_describe_load(drill, rate, traffic)}:")
+            log("\n".join(f"  {step}" for step in plans[drill.name]))
+        log(
             f"The drill aborts after {self._limits.abort_after_s:g} s without service. Hosts undo "
             f"a fault after {self._limits.repair_after_s:g} s. Test payments stay in the ledger."
         )
         if self._options.dry_run:
-            say("dry run: nothing changed")
+            log("dry run: nothing changed")
             if as_json:
                 print_json(
                     {"changed": False, "cluster": name, "steps": plans, **asdict(self._limits)}

@@ -144,7 +144,7 @@ def load(
         options += [f"--run-time={math.ceil(sending.duration)}"] if sending.duration else []
         with _errors_as_exit_2(None):
             _exec_web_ui(_reachable_nodes(topology), sending.schedule(), options, web_port)
-    say = progress_printer(as_json)
+    log = progress_printer(as_json)
     with _errors_as_exit_2(junit), tempfile.TemporaryDirectory(prefix="kessai-load-") as scratch:
         script = Path(scratch, "replay.sqlite")
         traffic = sending.read(script)
@@ -160,8 +160,8 @@ def load(
         workers = distribution.resolve(traffic.profile.terminals)
         plan = _plan(_reachable_nodes(topology), traffic, sending.seed, script, workers)
         plan = msgspec.structs.replace(plan, no_hedge=no_hedge)
-        _announce(traffic.profile, plan, say)
-        reporter = ProgressReporter(say, lambda second: say(progress_line(second)))
+        _announce(traffic.profile, plan, log)
+        reporter = ProgressReporter(log, lambda second: log(progress_line(second)))
         result = run_load_test(
             plan, criteria, lambda: cluster_of(started.current(topology)), reporter, options
         )
@@ -222,9 +222,9 @@ def _plan(
     )
 
 
-def _announce(profile: Profile, plan: LoadPlan, say: Callable[[str], None]) -> None:
+def _announce(profile: Profile, plan: LoadPlan, log: Callable[[str], None]) -> None:
     """Print the planned load, and how to start any remote workers."""
-    say(
+    log(
         f"\n{profile.name}: {profile.about}\nabout {profile.requests:,.0f} requests in "
         f"{profile.duration_s:,.0f} s, {'on average' if plan.script else 'up to'} "
         f"{profile.rate:,.0f}/s, from {profile.terminals:,} terminals, seed {plan.seed}"
@@ -234,7 +234,7 @@ def _announce(profile: Profile, plan: LoadPlan, say: Callable[[str], None]) -> N
         if IS_CHECKOUT:
             command, where = [each.removeprefix(f"{PROJECT}/") for each in command], "a checkout"
         tls = ", with KESSAI_TLS set to a gateway certificate" if plan.nodes.tls else ""
-        say(
+        log(
             f"waiting up to {WORKER_WAIT_S} s for {plan.workers.remote} remote worker(s). Start "
             f"each with this release, in {where}{tls}:\n  {shlex.join(command)}"
         )
@@ -244,11 +244,11 @@ def _report(
     result: LoadResult, traffic: Traffic, history: Path, junit: Path | None, *, as_json: bool
 ) -> None:
     """Print a load test's result, and write its JSON and JUnit output."""
-    say, figures = progress_printer(as_json), result.figures
+    log, figures = progress_printer(as_json), result.figures
     if result.steps:
-        say("\noffered/s  served/s   p99 ms  errors")
+        log("\noffered/s  served/s   p99 ms  errors")
     for step in result.steps:
-        say(
+        log(
             f"{step.rate:9,.0f} {step.served_per_s:9,.0f} {step.p99_ms:8,.0f} "
             f"{step.error_percent:6.1f}%{'' if step.sustained else '  not sustained'}"
         )
@@ -256,14 +256,14 @@ def _report(
     if result.latency_breakdown:
         summary += f"\n\n{latency_text.as_text(result.latency_breakdown)}\n"
     summary += f"\nhistory: {history}\nevidence: {history.parent}"
-    say(f"\n{summary}")
+    log(f"\n{summary}")
     for each in result.checks:
-        say(f"{_MARKS[each.ruling]:4}{each.text}")
+        log(f"{_MARKS[each.ruling]:4}{each.text}")
     if result.interrupted:
-        say("interrupted: the results cover the run so far")
+        log("interrupted: the results cover the run so far")
         _write_not_run(junit, "interrupted")
     else:
-        say(result.ruling.name)
+        log(result.ruling.name)
         if junit:
             elapsed_s = (figures.stopped_ms - figures.began_ms) / 1000
             junit.write_text(load_junit_xml(result.checks, summary, elapsed_s), encoding="utf-8")

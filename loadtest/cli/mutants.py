@@ -92,19 +92,19 @@ def _run_simulations(
 
 def _run_drills(chosen: Sequence[Mutant], seed: int, *, write: bool, as_json: bool) -> int:
     """Run the mutants' drills, and return 0 if every result is as expected."""
-    say = progress_printer(as_json)
+    log = progress_printer(as_json)
     options = trials.TrialSettings(
         STATE / "runs" / "mutants",
         STATE / "mutants",
         seed,
-        ProgressReporter(say),
+        ProgressReporter(log),
     )
     held = list(trials.trials(chosen))
     rows = []
     for number, trial in enumerate(held, start=1):
-        say(f"\n{trial.name} in {trial.drill}  ({number} of {len(held)})")
+        log(f"\n{trial.name} in {trial.drill}  ({number} of {len(held)})")
         rows.append(trials.run_trial(trial, options))
-        say(f"{rows[-1].ruling}: {rows[-1].words or 'nothing was found'}")
+        log(f"{rows[-1].ruling}: {rows[-1].words or 'nothing was found'}")
     if as_json:
         print_json(
             [

@@ -129,13 +129,13 @@ def chosen(drills: Sequence[Drill], names: Sequence[str], *, quick: bool) -> tup
 class ClusterDrillRunner:
     """Runs a comparison's drills on real clusters below `root`, each in its own network.
 
-    Progress goes to `say`, and each run's evidence below `evidence`.
+    Progress goes to `log`, and each run's evidence below `evidence`.
     """
 
     plan: ComparisonPlan
     root: Path
     evidence: Path
-    say: Callable[[str], None]
+    log: Callable[[str], None]
 
     def __call__(self, drill: Drill, seed: int) -> DrillReport:
         """Run one drill and build its report."""
@@ -148,7 +148,7 @@ class ClusterDrillRunner:
             return self.plan.rate
         rates = []
         for system in (self.plan.before, self.plan.after):
-            self.say(f"Calibrating the load on a temporary {system} cluster (about 30 s)")
+            self.log(f"Calibrating the load on a temporary {system} cluster (about 30 s)")
             course = attempt(self._calibrate, system)
             if isinstance(course, DrillNotRun):
                 raise course
@@ -156,7 +156,7 @@ class ClusterDrillRunner:
                 raise DrillNotRun(f"{system}: {course.unplayed}")
             rates.append(course.fit.played)
             if course.fit.played < self.plan.rate:
-                self.say(f"{system} limits the load: capacity {course.fit.served:.0f} requests/s")
+                self.log(f"{system} limits the load: capacity {course.fit.served:.0f} requests/s")
         return min(self.plan.rate, float(round(min(rates))))
 
     def _calibrate(self, system: str) -> RunSummary:
@@ -170,7 +170,7 @@ class ClusterDrillRunner:
             seed, self.evidence, self.plan.command([drill.name], seed, 1), fitted, self.plan.exact
         )
         topology = drill.changed(find_topology(drill.topology))
-        return run_drill(drill, topology, self.root, wanted, ProgressReporter(self.say)).folder
+        return run_drill(drill, topology, self.root, wanted, ProgressReporter(self.log)).folder
 
 
 @dataclass(slots=True)
@@ -182,15 +182,15 @@ class ComparisonRun:
     unplayed: list[tuple[str, str]] = field(default_factory=list)
     interrupted: bool = False
 
-    def run(self, runner: Callable[[Drill, int], DrillReport], say: Callable[[str], None]) -> None:
+    def run(self, runner: Callable[[Drill, int], DrillReport], log: Callable[[str], None]) -> None:
         """Run all drills. Ctrl-C stops early and keeps the results so far."""
         runs = self.plan.runs()
         names = [f"{drill.name} on {drill.topology}" for drill, _ in runs]
-        say(f"Runs: {len(names)}, about a minute each")
+        log(f"Runs: {len(names)}, about a minute each")
 
         def run_one(index: int) -> DrillReport:
             drill, seed = runs[index]
-            say(f"{index + 1} of {len(names)}: {names[index]}, seed {seed}")
+            log(f"{index + 1} of {len(names)}: {names[index]}, seed {seed}")
             return runner(drill, seed)
 
         finished = 0
@@ -199,11 +199,11 @@ class ComparisonRun:
                 finished += 1
                 if isinstance(result, DrillNotRun):
                     self.unplayed.append((names[index], str(result)))
-                    say(f"not run: {result}")
+                    log(f"not run: {result}")
                 else:
                     self.reports.append(result)
                     gap = compare.seconds(result.outcome.gap_ms)
-                    say(f"{result.ruling}: downtime {gap}, evidence {result.folder}")
+                    log(f"{result.ruling}: downtime {gap}, evidence {result.folder}")
         except KeyboardInterrupt:
             self.interrupted = True
             self.unplayed += [(each, "interrupted") for each in names[finished:]]

@@ -248,7 +248,7 @@ class EventLog:
     ) -> None:
         self._clock = clock or now_ms
         self._file = file
-        self._say = say
+        self._log = say
         self.events: list[AnyEvent] = []
 
     def add(self, event: AnyEvent) -> None:
@@ -258,7 +258,7 @@ class EventLog:
         if self._file is not None:
             with open(open_for_append(self._file), "ab") as file:
                 append_line(file.fileno(), msgspec.json.encode(stamped))
-        self._say(f"-- {sentence(stamped)}")
+        self._log(f"-- {sentence(stamped)}")
 
     def note(self, what: str, detail: str = "") -> None:
         """Record an informational message."""

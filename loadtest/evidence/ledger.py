@@ -202,12 +202,14 @@ class Evidence:
     given_up: frozenset[str] = frozenset()
     before_format_3: bool = False
 
-    def counting(self) -> tuple[Ledger, ...]:
+    def in_sync_ledgers(self) -> tuple[Ledger, ...]:
         """The ledgers of in-sync replicas. Raises `InsufficientEvidence` when there is none."""
         found = tuple(ledger for ledger in self.ledgers if ledger.in_sync)
         if not found:
             raise InsufficientEvidence("no ledger of an in-sync replica was exported")
         return found
+
+    counting = in_sync_ledgers  # the released name
 
 
 class InsufficientEvidence(ValueError):

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from loadtest.mutants.mutant import mutant
 from node.replication import follower, takeover
-from node.replication.interface import FenceAsked, Fenced
+from node.replication.interface import Fenced, FenceRequested
 from node.replication.log import Entry
 from node.replication.messages import Ack, Append, Mismatch, Offer, Promise
 from node.replication.state import State
@@ -65,7 +65,7 @@ def truncation_below_commit(state: State, leader: str, append: Append) -> None:
 
 
 @mutant("X4", "on_fence_asked", takeover)
-def fence_in_words(state: State, asked: FenceAsked) -> None:
+def fence_in_words(state: State, asked: FenceRequested) -> None:
     """A replica confirms a fence without recording the promise."""
     log = state.log
     promise = Promise(asked.epoch, log.last.epoch, log.last_index, state.commit, state.pruned)

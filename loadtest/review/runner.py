@@ -49,7 +49,7 @@ def run_missing(
     store: ReviewStore,
     execute: Callable[[Job], DrillEvidence],
     machine: str,
-    say: Callable[[str], None],
+    log: Callable[[str], None],
     sample_busy_share: Callable[[], float] = lambda: 0.0,
 ) -> None:
     """Runs and saves every missing job. What could not be measured is retried once, at the end.
@@ -67,7 +67,7 @@ def run_missing(
             minutes = math.ceil(pace * _estimate_duration_s(queue) / 60)
             done.append(job := queue.popleft())
             position = f"[{len(done)}/{len(done) + len(queue)}]"
-            say(f"{position} {job.name}, run {job.seed}; about {minutes} min left")
+            log(f"{position} {job.name}, run {job.seed}; about {minutes} min left")
             yield job
 
     busy_after = sample_busy_share() if queue else 0.0
@@ -87,11 +87,11 @@ def run_missing(
         store.runs.append(run)
         store.save()
         for name, observation in run.observations.items():
-            say(f"  {name:29} {describe(observation).en}")
+            log(f"  {name:29} {describe(observation).en}")
         if run.failed_checks:
-            say(f"  failed: {run.failed_checks}")
+            log(f"  failed: {run.failed_checks}")
         if run.problem:
-            say(f"  incomplete: {run.problem}")
+            log(f"  incomplete: {run.problem}")
         if len(done) <= planned:
             queue += _retry_jobs(job, run)
 

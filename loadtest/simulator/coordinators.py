@@ -18,8 +18,14 @@ from kessai_client.wire import METHODS
 from kessai_wire import settlement_pb2
 from loadtest.client.request import Call
 from loadtest.simulator.events import EventKind
-from loadtest.simulator.grpc import NO_LISTENER, Attempt, Status, raise_if_failed, settlement
-from loadtest.simulator.grpc import Answer as Told
+from loadtest.simulator.grpc import (
+    NO_LISTENER,
+    Answer,
+    Attempt,
+    Status,
+    raise_if_failed,
+    settlement,
+)
 from loadtest.simulator.loop import VirtualLoop
 from loadtest.simulator.node import ClusterContext, NodeIncarnation, RestartableHost
 from loadtest.simulator.plan import CLUSTER, ETCD
@@ -86,7 +92,7 @@ class SimProbeChannel:
         response: asyncio.Future[ProbeResult] = loop.create_future()
         self._waiting[response] = None
 
-        def on_response(result: Told) -> None:
+        def on_response(result: Answer) -> None:
             if not response.done():
                 response.set_result(_to_probe_result(result))
 
@@ -120,7 +126,7 @@ class SimProbeChannel:
         await self.reconnect()
 
 
-def _to_probe_result(result: Told) -> ProbeResult:
+def _to_probe_result(result: Answer) -> ProbeResult:
     if isinstance(result, Status):
         return classify_failure(result.code, result.details)
     return ProbeResult(Reach.SERVES)

@@ -15,8 +15,8 @@ from typing import Final
 from coordinator.election_messages import Campaign, GuardUnknown
 from node.replication import Replica
 from node.replication.interface import (
-    FenceAsked,
     Fenced,
+    FenceRequested,
     Input,
     Inquired,
     Install,
@@ -257,7 +257,7 @@ def _input_points(step: Step, found: list[ProtocolPoint]) -> None:
             found.append(ProtocolPoint.READING)
         case GuardUnknown() if step.after.change is ProtocolPoint.SENT:
             found.append(ProtocolPoint.UNKNOWN)
-        case FenceAsked() if step.after.promised > step.before.promised:
+        case FenceRequested() if step.after.promised > step.before.promised:
             found.append(ProtocolPoint.FENCING)
 
 

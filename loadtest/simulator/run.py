@@ -99,7 +99,7 @@ def run_plan(plan: Plan, listeners: Sequence[Listener] = ()) -> RunResult:
         # The evidence leaves out the responses that a forced failover discarded.
         is_all_lost = excused and not any(ledger.in_sync for ledger in evidence.ledgers)
         if reissued := reissued_references(
-            world.history, () if is_all_lost else evidence.counting()
+            world.history, () if is_all_lost else evidence.in_sync_ledgers()
         ):
             raise Violation("reference numbers", reissued[0])
     except Violation as violation:

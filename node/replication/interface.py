@@ -81,7 +81,7 @@ class ReadReady(msgspec.Struct, frozen=True):
 
 
 class Fenced(msgspec.Struct, frozen=True):
-    """Replica output: the durable promise or the refusal in reply to `FenceAsked` (X4)."""
+    """Replica output: the durable promise or the refusal in reply to `FenceRequested` (X4)."""
 
     ticket: int
     promise: Promise | Refuse
@@ -188,7 +188,7 @@ class PeerRefused(msgspec.Struct, frozen=True):
     node: str
 
 
-class HandoverAsked(msgspec.Struct, frozen=True):
+class HandoverRequested(msgspec.Struct, frozen=True):
     """Replica input: a request to transfer leadership within the site (H1)."""
 
     target: str
@@ -206,20 +206,20 @@ class HealthAssessed(msgspec.Struct, frozen=True):
     reason: str = ""
 
 
-class SwitchAsked(msgspec.Struct, frozen=True):
+class SwitchRequested(msgspec.Struct, frozen=True):
     """Replica input: a request for a planned switchover to the other site (H2)."""
 
     site: str
 
 
-class UpgradeAsked(msgspec.Struct, frozen=True):
+class UpgradeRequested(msgspec.Struct, frozen=True):
     """Replica input: a request to raise the cluster's log format and `copies_min` (E6)."""
 
     log_format: int
     copies_min: int
 
 
-class FenceAsked(msgspec.Struct, frozen=True):
+class FenceRequested(msgspec.Struct, frozen=True):
     """Replica input: a forced failover fences this replica at a leaderless epoch (X4)."""
 
     ticket: int
@@ -261,11 +261,11 @@ Input = (
     | Loaded
     | StorageFailed
     | PeerRefused
-    | HandoverAsked
+    | HandoverRequested
     | HealthAssessed
-    | SwitchAsked
-    | UpgradeAsked
-    | FenceAsked
+    | SwitchRequested
+    | UpgradeRequested
+    | FenceRequested
     | SnapshotMade
     | SnapshotFetched
     | SnapshotMissed

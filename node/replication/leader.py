@@ -21,7 +21,7 @@ from node.replication.interface import (
     ReadReady,
     ReadRefused,
     SnapshotMade,
-    UpgradeAsked,
+    UpgradeRequested,
 )
 from node.replication.log import EPOCH_START
 from node.replication.messages import Ack, Mismatch, Offer
@@ -226,7 +226,7 @@ class Leader(msgspec.Struct):
         )
         self.move.advance(now)
 
-    def upgrade(self, request: UpgradeAsked, now: float) -> None:
+    def upgrade(self, request: UpgradeRequested, now: float) -> None:
         """Start changing the log format and `copies_min` (E6), or set `move_refused`."""
         target = msgspec.structs.replace(
             self.configuration, log_format=request.log_format, copies_min=request.copies_min

@@ -22,9 +22,9 @@ from node.replication import follower, takeover
 from node.replication.follower import Follower
 from node.replication.interface import (
     Applied,
-    FenceAsked,
     Fenced,
-    HandoverAsked,
+    FenceRequested,
+    HandoverRequested,
     HealthAssessed,
     Input,
     Inquired,
@@ -40,9 +40,9 @@ from node.replication.interface import (
     SnapshotMade,
     SnapshotMissed,
     StorageFailed,
-    SwitchAsked,
+    SwitchRequested,
     Tick,
-    UpgradeAsked,
+    UpgradeRequested,
 )
 from node.replication.leader import Leader
 from node.replication.log import Log
@@ -85,7 +85,7 @@ class Halted:
                 self.state.out.responses.append(NotProposed(ticket, ""))
             case Inquired(read):
                 self.state.out.responses.append(ReadRefused(read, ""))
-            case FenceAsked(ticket, epoch):
+            case FenceRequested(ticket, epoch):
                 refuse = Refuse(epoch, self.state.promised, self.state.revision)
                 self.state.out.responses.append(Fenced(ticket, refuse))
             case Won(_, epoch, _, _):
@@ -249,7 +249,7 @@ class Replica:
                     role.on_loaded(input, now)
             case PeerRefused(node) if isinstance(role, Follower):
                 role.on_peer_refused(node)
-            case HandoverAsked(target) if isinstance(role, Leader):
+            case HandoverRequested(target) if isinstance(role, Leader):
                 role.transfer(now, wanted=target)
             case HealthAssessed() if isinstance(role, Leader):
                 role.on_health(input, now)
@@ -258,11 +258,11 @@ class Replica:
                     role.delay_campaign(now)  # H3: if the leader fails, a healthy peer goes first
             case StorageFailed(reason):
                 self.halt(f"storage failed: {reason}")
-            case SwitchAsked(site) if isinstance(role, Leader):
+            case SwitchRequested(site) if isinstance(role, Leader):
                 role.transfer(now, site=site)
-            case UpgradeAsked() if isinstance(role, Leader):
+            case UpgradeRequested() if isinstance(role, Leader):
                 role.upgrade(input, now)
-            case FenceAsked():
+            case FenceRequested():
                 if isinstance(role, Leader | Takeover) and input.epoch > state.promised:
                     self._step_down_for_fence(role.epoch, now)
                 takeover.on_fence_asked(state, input)

@@ -16,7 +16,7 @@ from coordinator.configuration import (
     is_takeover_quorum,
     is_write_quorum,
 )
-from node.replication.interface import FenceAsked, Fenced, Load, Loaded
+from node.replication.interface import Fenced, FenceRequested, Load, Loaded
 from node.replication.log import Entry, is_chain
 from node.replication.messages import Entries, Fence, Fetch, Promise, Refuse
 from node.replication.state import ProtocolViolation, State
@@ -44,7 +44,7 @@ def send_promise(state: State, leader: str) -> None:
     state.send_when_durable(leader, make_promise(state))
 
 
-def on_fence_asked(state: State, request: FenceAsked) -> None:
+def on_fence_asked(state: State, request: FenceRequested) -> None:
     """Durably promise a forced failover's epoch (X4).
 
     That epoch has no leader. The replica rejects its old leader and accepts only a later epoch.

@@ -56,7 +56,7 @@ class Progress:
         self.done += count
         self._report(min(99, 100 * self.done // max(1, self.total)))
 
-    def counting(self, items: Iterable[T]) -> Iterator[T]:
+    def track(self, items: Iterable[T]) -> Iterator[T]:
         """Yields the items and counts them."""
         for item in items:
             self.done += 1
@@ -76,7 +76,7 @@ class _CountedRows:
     def scan(self, table: Table) -> Iterator[tuple[str, bytes]]:
         """Scan a table, counting its rows as progress."""
         before = self._progress.done
-        yield from self._progress.counting(self._rows.scan(table))
+        yield from self._progress.track(self._rows.scan(table))
         self.sizes[table] = self._progress.done - before
 
 
@@ -110,7 +110,7 @@ def audit_ledger(frozen: FrozenLedger, progress: Progress | None = None) -> Audi
         else partial(ledger_audit.rederive, rows)
     )
     problems = ledger_audit.verify(rows)
-    problems += compare_with_log(base, progress.counting(frozen.entries()), compare)
+    problems += compare_with_log(base, progress.track(frozen.entries()), compare)
     return AuditReport(
         index=frozen.last.index,
         chain_hash=frozen.last.hash,

@@ -99,7 +99,7 @@ class _RoutineAudit:
         )
         problems = [
             *audit.check(),
-            *compare_with_log(base, self._progress.counting(entries), compare),
+            *compare_with_log(base, self._progress.track(entries), compare),
             *self._check_tallies(),
         ]
         if not problems:

@@ -12,7 +12,7 @@ from coordinator.election_messages import ChangeConfiguration, ElectionRequest, 
 from deploy import topology
 from node.ledger.commands import newest_format
 from node.replication import Replica
-from node.replication.interface import UpgradeAsked
+from node.replication.interface import UpgradeRequested
 from node.replication.log import BEGINNING
 from node.status import mode
 from node.storage import Recovered
@@ -63,7 +63,7 @@ async def test_stopping_leader_hands_over_after_the_membership_change_in_progres
         tmp_path, on_event=lambda event: told.append(event.detail), peers=("a2", "a3")
     ) as engine:
         monkeypatch.setattr(engine.driver.session, "submit", asked.append)
-        engine.driver.feed(UpgradeAsked(newest_format(), 2))
+        engine.driver.feed(UpgradeRequested(newest_format(), 2))
         stopping = asyncio.create_task(hand_over(engine.driver))
         await asyncio.sleep(0)
         assert "refused: a membership change is in progress" in told[-1]

@@ -104,8 +104,8 @@ def test_verify_passes_beside_other_traffic_with_the_leader_killed(tmp_path):
         evidence = bundle.read(Path(result["evidence"]))
         approved = [each for each in evidence.history.heard if each.result is Result.OK]
         assert approved[0].heard_ms < killed_ms[0] < max(each.intended_ms for each in approved)
-        assert len(evidence.counting()) == 2
-        for ledger in evidence.counting():
+        assert len(evidence.in_sync_ledgers()) == 2
+        for ledger in evidence.in_sync_ledgers():
             keys = {each.key for each in ledger.records}
             assert keys >= {each.key for each in approved}
             assert not any("OTHER" in key for key in keys)
@@ -117,7 +117,7 @@ def test_a_replay_settles_exactly_the_totals_of_its_file_in_every_ledger(tmp_pat
     assert code == 0
     rows = list(csv.DictReader((EXAMPLES / "sales.csv").read_text().splitlines()))
     expected = Counter((e["service"], e["type"], int(e["amount"])) for e in rows)
-    ledgers = bundle.read(Path(result["evidence"])).counting()
+    ledgers = bundle.read(Path(result["evidence"])).in_sync_ledgers()
     assert [ledger_totals(each) for each in ledgers] == 3 * [[46_410, 10_100, 0]]
     for ledger in ledgers:
         own = [each for each in ledger.records if each.terminal.startswith("T")]

@@ -16,8 +16,8 @@ from loadtest.simulator.events import (
     points_reached,
 )
 from node.replication.interface import (
-    FenceAsked,
     Fenced,
+    FenceRequested,
     Input,
     Inquired,
     Install,
@@ -91,7 +91,7 @@ def with_move(move: ProtocolPoint) -> ReplicaSummary:
         (step(FOLLOWER, persist=[Install(1, 4, 1, OFFER)]), ProtocolPoint.SNAPSHOT_INSTALLING),
         (step(prune=3), ProtocolPoint.PRUNING),
         (
-            step(FOLLOWER, replace(FOLLOWER, promised=9), FenceAsked(1, 9)),
+            step(FOLLOWER, replace(FOLLOWER, promised=9), FenceRequested(1, 9)),
             ProtocolPoint.FENCING,
         ),
         (step(FOLLOWER, responses=[Fenced(1, PROMISE)]), ProtocolPoint.FENCED),

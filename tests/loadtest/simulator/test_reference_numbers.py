@@ -49,7 +49,9 @@ class Cluster(TwoSiteSimulation):
         self.advance_until(lambda: self.configuration.active_site == site)
 
     def reissued(self):
-        return reissued_references(self.history, final_checks.collect_evidence(self).counting())
+        return reissued_references(
+            self.history, final_checks.collect_evidence(self).in_sync_ledgers()
+        )
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from itertools import pairwise
 from coordinator.configuration import Configuration
 from coordinator.election_messages import Campaign, ChangeConfiguration
 from node.replication import Timings
-from node.replication.interface import Applied, Output, Proposed, SwitchAsked
+from node.replication.interface import Applied, Output, Proposed, SwitchRequested
 from node.replication.messages import Ack, Append, Fence, Mismatch, Suspect
 from tests.node.replication.solo import A1, A2, B1, ReplicaHarness, sent, until
 from tests.node.replication.world import SimulatedCluster, events, payloads
@@ -129,7 +129,7 @@ def test_X6_async_standby_never_campaigns_when_the_active_site_is_down() -> None
 
 def test_X6_switchover_to_async_standby_is_refused_with_a_reason() -> None:
     world = legacy()
-    world.step("a1", SwitchAsked("b"))
+    world.step("a1", SwitchRequested("b"))
     assert events(world.nodes["a1"], "switch") == [
         "refused: site b is replicated asynchronously, every 1 s: "
         "it needs a forced failover, which loses data"
@@ -153,7 +153,7 @@ def test_X6_standby_returns_to_async_replication_after_failback() -> None:
         world.restart(name)
     world.run_until(lambda: len(world.etcd.configuration.in_sync["a"]) == 2, 5_000)
     assert [p for p in payloads(world.checker.committed.values()) if p] == [b"p1"]
-    world.step("b1", SwitchAsked("a"))
+    world.step("b1", SwitchRequested("a"))
     world.run_until(lambda: bool(world.serving()) and world.serving()[0][0] == "a", 500)
     world.run_until(lambda: not world.etcd.configuration.in_sync["b"], 500)
     (name,) = world.serving()

@@ -10,7 +10,7 @@ from coordinator.election_messages import LeaderSeen, Resign
 from node.replication import Timings
 from node.replication.interface import (
     Applied,
-    HandoverAsked,
+    HandoverRequested,
     Input,
     Inquired,
     NotProposed,
@@ -120,7 +120,7 @@ def drained(*payloads: bytes) -> ReplicaHarness:
 
 def test_H1_handover_blocks_proposals_until_all_entries_are_committed_and_on_the_target() -> None:
     solo = drained(b"x")
-    assert not sent(solo.feed(HandoverAsked("a2")), Handover)
+    assert not sent(solo.feed(HandoverRequested("a2")), Handover)
     assert not solo.replica.accepting
     assert solo.feed(Proposed(2, b"y")).responses == [NotProposed(2, "a1")]
     solo.persist()
@@ -128,7 +128,7 @@ def test_H1_handover_blocks_proposals_until_all_entries_are_committed_and_on_the
     assert solo.state.commit == 2
     assert sent(solo.acked(A2), Handover, "a2") == [Handover(10)]
     solo = drained(b"x")
-    solo.feed(HandoverAsked("a2"))
+    solo.feed(HandoverRequested("a2"))
     assert not sent(solo.acked(A2), Handover)
     assert sent(solo.persist(), Handover, "a2")
 
@@ -136,7 +136,7 @@ def test_H1_handover_blocks_proposals_until_all_entries_are_committed_and_on_the
 @pytest.mark.parametrize("payloads", [(), (b"x",)], ids=["called", "draining"])
 def test_H1_leader_resumes_proposals_when_a_handover_times_out(payloads: tuple[bytes, ...]) -> None:
     solo = drained(*payloads)
-    assert bool(sent(solo.feed(HandoverAsked("a2")), Handover)) is not bool(payloads)
+    assert bool(sent(solo.feed(HandoverRequested("a2")), Handover)) is not bool(payloads)
     solo.tick(190)
     assert not solo.replica.accepting
     solo.tick(20)
@@ -147,7 +147,7 @@ def test_H1_handover_to_an_unknown_node_or_the_other_site_is_refused() -> None:
     solo = ReplicaHarness.of_two_sites()
     solo.serve(10)
     for target in ("a9", "b1"):
-        assert "no in-sync peer" in solo.feed(HandoverAsked(target)).events[-1].detail
+        assert "no in-sync peer" in solo.feed(HandoverRequested(target)).events[-1].detail
         assert solo.replica.accepting
 
 

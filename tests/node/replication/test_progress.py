@@ -12,7 +12,7 @@ from coordinator.configuration import ReplicaId
 from node.replication import Timings
 from node.replication.interface import (
     Applied,
-    HandoverAsked,
+    HandoverRequested,
     Load,
     Loaded,
     Output,
@@ -122,7 +122,7 @@ def test_D5_new_leader_detects_a_rollback_that_preceded_its_election(keep: int) 
         world.run(10)
     world.run(100)
     world.crash("a3")
-    world.step("a1", HandoverAsked("a2"))
+    world.step("a1", HandoverRequested("a2"))
     world.run_until(lambda: world.serving() == ["a2"], 1_000)
     world.nodes["a3"].disk = image
     world.restart("a3")

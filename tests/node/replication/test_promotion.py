@@ -9,7 +9,7 @@ from coordinator.configuration import Configuration, ReplicaId
 from coordinator.election_messages import ConfigurationSeen, LeaderSeen, Resign
 from loadtest.simulator.invariants import Violation
 from node.replication import Timings
-from node.replication.interface import FenceAsked, Fenced, NotProposed, Output, Proposed
+from node.replication.interface import Fenced, FenceRequested, NotProposed, Output, Proposed
 from node.replication.membership import admitting
 from node.replication.messages import Ack, Append, Fence, Mismatch, Promise, Refuse
 from tests.node.replication.solo import (
@@ -41,7 +41,7 @@ def fenced(output: Output) -> list[Fenced]:
 
 def test_X4_fence_request_is_answered_only_after_the_promise_is_durable() -> None:
     solo = ReplicaHarness(chain(5), promised=5)
-    out = solo.feed(FenceAsked(1, 9))
+    out = solo.feed(FenceRequested(1, 9))
     assert not out.responses
     assert [write.promised for write in out.persist] == [9]
     assert fenced(solo.persist()) == [Fenced(1, Promise(9, 5, 1, 0, 0))]
@@ -51,13 +51,15 @@ def test_X4_fence_at_or_below_the_promised_epoch_is_refused() -> None:
     """The leader keeps serving."""
     solo = serving()
     for epoch in (8, 10):
-        assert fenced(solo.feed(FenceAsked(1, epoch))) == [Fenced(1, Refuse(epoch, 10, REVISION))]
+        assert fenced(solo.feed(FenceRequested(1, epoch))) == [
+            Fenced(1, Refuse(epoch, 10, REVISION))
+        ]
     assert solo.replica.serving
 
 
 def test_X4_fenced_replica_refuses_messages_from_lower_epochs() -> None:
     solo = ReplicaHarness(promised=5)
-    solo.feed(FenceAsked(1, 9))
+    solo.feed(FenceRequested(1, 9))
     out = solo.receive(A2, append(5, chain(5)))
     assert sent(out) == [Refuse(5, 9, 5)]
     assert not out.persist
@@ -66,7 +68,7 @@ def test_X4_fenced_replica_refuses_messages_from_lower_epochs() -> None:
 
 def test_X4_fenced_leader_steps_down_and_commits_nothing() -> None:
     solo = serving(b"x")
-    assert solo.feed(FenceAsked(1, 12)).abandon
+    assert solo.feed(FenceRequested(1, 12)).abandon
     assert solo.replica.role.role == "follower"
     solo.persist()
     solo.receive(A2, Ack(10, 99, 2))

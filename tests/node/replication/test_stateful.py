@@ -18,7 +18,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 from coordinator.configuration import majority, switch_refusal
 from loadtest.simulator.world import why_unavailable
 from node.replication import Timings
-from node.replication.interface import HandoverAsked, PeerRefused, SwitchAsked
+from node.replication.interface import HandoverRequested, PeerRefused, SwitchRequested
 from tests.node.replication.world import Packet, Promotion, SimulatedCluster, events
 
 EXAMPLES = int(os.environ.get("KESSAI_WALK", "10"))
@@ -233,7 +233,7 @@ class Walk(RuleBasedStateMachine):
     def hand_over(self, pick: int) -> None:
         serving = self.world.serving()
         if serving:
-            self.world.step(serving[pick % len(serving)], HandoverAsked(""))
+            self.world.step(serving[pick % len(serving)], HandoverRequested(""))
 
     # -- sites ----------------------------------------------------------------------------------
 
@@ -261,7 +261,7 @@ class Walk(RuleBasedStateMachine):
         if serving:
             name = serving[pick % len(serving)]
             site = next((n[0] for n in self.names if n[0] != name[0]), "nowhere")
-            self.world.step(name, SwitchAsked(site))
+            self.world.step(name, SwitchRequested(site))
 
     @rule()
     def coordinator_plans(self) -> None:

@@ -15,7 +15,7 @@ from coordinator.election_messages import (
     GuardUnknown,
     LeaderSeen,
 )
-from node.replication.interface import NotProposed, Output, Proposed, Received, SwitchAsked
+from node.replication.interface import NotProposed, Output, Proposed, Received, SwitchRequested
 from node.replication.messages import Handover
 from tests.node.replication.solo import (
     A1,
@@ -69,7 +69,7 @@ def commit_one(solo: ReplicaHarness, b2: int) -> None:
 def switchover_in_flight() -> tuple[ReplicaHarness, ChangeConfiguration]:
     """A leader that has sent its switchover transaction, and that request."""
     solo = in_two_sites()
-    (ask,) = switches(solo.feed(SwitchAsked("b")))
+    (ask,) = switches(solo.feed(SwitchRequested("b")))
     return solo, ask
 
 
@@ -78,7 +78,7 @@ def switchover_in_flight() -> tuple[ReplicaHarness, ChangeConfiguration]:
 
 def test_H2_switchover_waits_until_all_entries_are_committed_and_on_the_target() -> None:
     solo = in_two_sites(b"y")
-    assert not switches(solo.feed(SwitchAsked("b")))
+    assert not switches(solo.feed(SwitchRequested("b")))
     solo.persist()
     assert not switches(solo.acked(B1))  # not committed in b
     assert not switches(solo.acked(B2))  # not committed in a
@@ -92,7 +92,7 @@ def test_H2_switchover_waits_for_the_targets_own_ack() -> None:
     world.elect("a1")
     world.slow_disks = {"b1"}
     world.propose("a1")
-    world.step("a1", SwitchAsked("b"))
+    world.step("a1", SwitchRequested("b"))
     move = world.leading("a1").move
     assert move is not None
     target = move.target.node
@@ -108,7 +108,7 @@ def test_H2_switchover_waits_for_the_targets_own_ack() -> None:
 
 def test_H2_switchover_notifies_the_target_and_sends_a_guarded_transaction() -> None:
     """The transaction compares the epoch and revision, and changes only the active site."""
-    out = in_two_sites().feed(SwitchAsked("b"))
+    out = in_two_sites().feed(SwitchRequested("b"))
     assert sent(out, Handover, "b1") == [Handover(10)]
     (ask,) = switches(out)
     assert (ask.epoch, ask.revision) == (10, REVISION)
@@ -127,7 +127,7 @@ def test_H2_proposals_pause_during_a_switchover_and_resume_if_etcd_rejects_it() 
 
 def test_H2_switchover_is_aborted_if_draining_times_out() -> None:
     solo = in_two_sites(b"y")
-    solo.feed(SwitchAsked("b"))
+    solo.feed(SwitchRequested("b"))
     solo.tick(solo.state.timings.handover_ms - 10)
     assert not solo.replica.accepting
     solo.tick(20)
@@ -164,7 +164,7 @@ def test_H2_switchover_is_refused_if_the_standby_site_is_not_in_sync() -> None:
     """Site b has one member, whose majority is below copies_min."""
     world = SimulatedCluster({"a": ["a1", "a2", "a3"], "b": ["b1"]})
     world.elect("a1")
-    world.step("a1", SwitchAsked("b"))
+    world.step("a1", SwitchRequested("b"))
     assert world.replica("a1").accepting
     assert "site b is not in sync" in events(world.nodes["a1"], "switch")[-1]
 
@@ -176,15 +176,15 @@ def test_H2_switchover_is_refused_during_startup_a_transfer_or_a_membership_chan
     world.crash("a3")
     world.run(2_500)
     assert world.leading("a1").change is not None
-    world.step("a1", SwitchAsked("b"))
+    world.step("a1", SwitchRequested("b"))
     assert "membership change is in progress" in events(world.nodes["a1"], "switch")[-1]
     solo, _ = switchover_in_flight()
-    out = solo.feed(SwitchAsked("b"))
+    out = solo.feed(SwitchRequested("b"))
     assert not switches(out)
     assert "already in progress" in out.events[-1].detail
     early = ReplicaHarness.of_two_sites()
     early.lead(10)
-    assert "still starting" in early.feed(SwitchAsked("b")).events[-1].detail
+    assert "still starting" in early.feed(SwitchRequested("b")).events[-1].detail
 
 
 def test_H2_membership_change_does_not_start_during_a_switchover() -> None:
@@ -194,7 +194,7 @@ def test_H2_membership_change_does_not_start_during_a_switchover() -> None:
     world.crash("a3")
     world.run(1_400)
     world.etcd_down = True
-    world.step("a1", SwitchAsked("b"))
+    world.step("a1", SwitchRequested("b"))
     world.run(700)
     assert world.leading("a1").move is not None
     assert world.leading("a1").change is None
@@ -235,13 +235,13 @@ def test_H2_switchover_and_failback_commit_every_proposal() -> None:
     world = SimulatedCluster(RENEWED)
     world.elect("a1")
     world.propose("a1")
-    world.step("a1", SwitchAsked("b"))
+    world.step("a1", SwitchRequested("b"))
     world.run_until(lambda: world.serving() != ["a1"] and len(world.serving()) == 1, 300)
     (there,) = world.serving()
     assert there[0] == "b"
     world.propose(there)
     world.settle()
-    world.step(there, SwitchAsked("a"))
+    world.step(there, SwitchRequested("a"))
     world.run_until(lambda: world.serving() != [there] and len(world.serving()) == 1, 300)
     assert world.serving()[0][0] == "a"
     assert [p for p in payloads(world.checker.committed.values()) if p] == [b"p1", b"p2"]
@@ -262,7 +262,7 @@ def test_X2_unreachable_standby_site_is_evicted_at_once_and_readmitted_node_by_n
     assert world.checker.last_committed == 2
     assert world.etcd.configuration.in_sync["b"] == frozenset()
     assert any("degraded" in told for told in events(world.nodes["a1"], "alarm"))
-    world.step("a1", SwitchAsked("b"))
+    world.step("a1", SwitchRequested("b"))
     assert "not in sync" in events(world.nodes["a1"], "switch")[-1]
     assert world.plan_switch("b") is None
     world.cut.clear()

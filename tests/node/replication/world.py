@@ -21,8 +21,8 @@ from node.replication.interface import (
     Answer,
     Applied,
     Event,
-    FenceAsked,
     Fenced,
+    FenceRequested,
     Input,
     Inquired,
     Install,
@@ -398,7 +398,7 @@ class SimulatedCluster:
 
     def fence(self, name: str, epoch: int) -> int:
         self._tickets += 1
-        self.step(name, FenceAsked(self._tickets, epoch))
+        self.step(name, FenceRequested(self._tickets, epoch))
         return self._tickets
 
     def begin_promotion(self, to: str, asked: Iterable[str] | None = None) -> Promotion:

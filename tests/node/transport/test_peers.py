@@ -372,12 +372,12 @@ async def test_another_wire_format_is_refused_and_the_older_release_named(
 async def fixed_reply_server(answer: bytes) -> asyncio.Server:
     """Start a server that sends `answer` on every connection."""
 
-    async def say(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(answer)
         await read_until_closed(reader)
         writer.close()
 
-    return await asyncio.start_server(say, "127.0.0.1", 0)
+    return await asyncio.start_server(handle, "127.0.0.1", 0)
 
 
 @pytest.mark.parametrize(
@@ -473,13 +473,13 @@ async def test_send_buffer_is_bounded_if_the_peer_stops_reading() -> None:
     """Further messages are dropped instead of blocking the sender."""
     large = Append(1, 1, 1, 1, b"", (Entry(2, 1, bytes(1_000_000), b""),), 1)
 
-    async def say(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.transport.pause_reading()  # type: ignore[attr-defined]
         writer.write(PREFACE + ANSWER.encode(Welcome("a1", "disk-a1")))
         writers.callback(writer.close)  # newer Pythons close a writer that nothing refers to
 
     async with (
-        await asyncio.start_server(say, "127.0.0.1", 0) as server,
+        await asyncio.start_server(handle, "127.0.0.1", 0) as server,
         AsyncExitStack() as writers,
     ):
         address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
