@@ -12,6 +12,8 @@ from deploy.cli.options import cluster_of
 from deploy.topology import find
 from loadtest import evidence
 from loadtest.compat.modules import REPLACED
+from loadtest.load import mix_file
+from loadtest.load.replay import rows
 from tests.compatibility.releases import FIRST, unpack
 
 
@@ -43,3 +45,13 @@ def test_importing_a_removed_module_names_its_replacement(old, new):
     assert importlib.util.find_spec(new)
     with pytest.raises(ImportError, match=f"use {new}"):
         importlib.import_module(old)
+
+
+def test_load_helpers_keep_their_released_modules():
+    assert mix_file.CSV_SUFFIXES == (".csv", ".tsv", ".txt")
+    assert rows.describe_ignored(["memo"]).startswith("ignored columns: ")
+
+
+def test_counting_returns_the_in_sync_ledgers(tmp_path):
+    found = evidence.read(unpack(FIRST, "evidence", tmp_path))
+    assert found.counting() == tuple(ledger for ledger in found.ledgers if ledger.in_sync)

@@ -18,6 +18,7 @@ from deploy.inputs.values import InputError
 from loadtest.client.request import TYPE_NAMES, Type
 from loadtest.client.services import Service
 from loadtest.load.replay.totals import SubtotalFinder
+from loadtest.load.summary import describe_ignored as describe_ignored  # the released location
 from loadtest.load.times import TIME_COLUMNS, TimeReader
 from node.ledger.services import PAIRS
 from node.ledger.validation import holds_card_number
