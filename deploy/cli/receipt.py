@@ -42,8 +42,9 @@ def _bilingual(english: str, japanese: str) -> str:
     return ("\n" if english.endswith(".") else " ").join(dict.fromkeys((english, japanese)))
 
 
-def receipt(request: Request, result: ResultRecord, tr: Translate = _bilingual) -> tuple[str, ...]:
+def receipt(request: Request, heard: ResultRecord, tr: Translate = _bilingual) -> tuple[str, ...]:
     """Format a receipt, or a fault slip if the result is UNKNOWN."""
+    result = heard  # the keyword is released, in loadtest.client.receipt
     if result.result is Result.UNKNOWN:
         return fault_slip(request, tr)
     english, japanese = _HEADLINES[result.result]
