@@ -39,7 +39,7 @@ from tests.deploy.merchants.samples import (
     SECOND,
     FaultyReceiver,
 )
-from tests.node.postgres.nodes import eventually
+from tests.waiting import until_async
 
 KINDS = [Kind.STARTED, Kind.ENDED]
 EVENTS = [Event(Kind.STARTED, FIRST.start_ms, 1, FIRST), Event(Kind.ENDED, FIRST.end_ms, 1, FIRST)]
@@ -83,7 +83,7 @@ async def test_hanging_recipients_do_not_block_ordered_delivery_to_the_others(tm
         outbox.enqueue(Cursor(SCHEDULE, wall_ms()), EVENTS, dead | alive, wall_ms())
         final = {"delivered": 8, "failed": 1, "pending": 7, "dropped": 0}
         async with dispatching(outbox, channels):
-            await eventually(lambda: all(each.counts == final for each in outbox.broadcasts()))
+            await until_async(lambda: all(each.counts == final for each in outbox.broadcasts()))
     assert not list(missing_notices(receiver.received, alive, FIRST.id, KINDS))
     for address in flaky:
         first, duplicate, end = (each for each in receiver.received if each.address == address)
@@ -121,9 +121,9 @@ async def test_a_webhook_host_whose_name_server_hangs_delays_no_other(
         outbox.enqueue(Cursor(), EVENTS, chain, wall_ms())
         try:
             async with dispatching(outbox, Channels(settings)):
-                await eventually(lambda: len(lookups) == len(chain))
+                await until_async(lambda: len(lookups) == len(chain))
                 # Polling the cluster and every other lookup need a thread too.
-                await eventually(asyncio.create_task(asyncio.to_thread(int)).done)
+                await until_async(asyncio.create_task(asyncio.to_thread(int)).done)
         finally:
             released.set()
 
@@ -134,14 +134,14 @@ async def test_undeliverable_message_is_abandoned_and_can_be_retried(tmp_path, r
     with open_outbox(tmp_path, sender_of="c") as outbox:
         outbox.enqueue(Cursor(SCHEDULE, 2**50), EVENTS, {"M": merchant("a@shop.example")}, now_ms=0)
         async with dispatching(outbox, channels):
-            await eventually(lambda: outbox.broadcasts()[-1].counts["failed"])
+            await until_async(lambda: outbox.broadcasts()[-1].counts["failed"])
             channels.settings = working
             assert notices(tmp_path, "retry", "--merchant", "X").stdout == "queued again: 0\n"
             mistyped = notices(tmp_path, "retry", "--window", "typo")
             assert mistyped.exit_code == 1
             assert "no notices for window 'typo'" in mistyped.stderr
             assert notices(tmp_path, "retry", "--window", FIRST.id).stdout == "queued again: 2\n"
-            await eventually(lambda: outbox.broadcasts()[-1].counts["delivered"])
+            await until_async(lambda: outbox.broadcasts()[-1].counts["delivered"])
     assert notices(tmp_path, "list", "--check").exit_code == 0
 
 
@@ -223,7 +223,7 @@ async def test_a_mail_does_not_wait_for_a_scan_of_the_webhooks(tmp_path, monkeyp
         outbox.enqueue(Cursor(), EVENTS, {"M": merchant("a@x")}, 0)
         outbox.next_due = scans = Mock(wraps=outbox.next_due)
         async with dispatching(outbox, Channels(Settings())):
-            await eventually(lambda: outbox.broadcasts()[-1].counts["failed"])
+            await until_async(lambda: outbox.broadcasts()[-1].counts["failed"])
     assert [each.args[0] for each in scans.call_args_list].count(Channel.WEBHOOK) == 2
 
 

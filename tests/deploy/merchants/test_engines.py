@@ -28,8 +28,7 @@ from node.ledger.registry import decode_part
 from node.ledger.windows import Windows
 from tests.deploy.merchants.samples import EXAMPLE_REGISTRY, FIRST, HOUR_MS, SECOND
 from tests.node.ledger.harness import LedgerHarness
-from tests.node.postgres.nodes import eventually
-from tests.waiting import LIMIT_S, until
+from tests.waiting import LIMIT_S, until, until_async
 
 
 @pytest.fixture(autouse=True)
@@ -120,7 +119,7 @@ async def test_a_merchant_registered_after_the_announcement_receives_it(
     async def register(old, new, base):
         await asyncio.to_thread(registry.upload, harness.leader, registry.split(old, new, base))
         expected = (new.merchants, planned.id, ["announced"])
-        await eventually(lambda: not any(missing_notices(receiver.received, *expected)))
+        await until_async(lambda: not any(missing_notices(receiver.received, *expected)))
 
     first = Registry({"KIOSK": EXAMPLE_REGISTRY.merchants["KIOSK"]})
     leader = LeaderConnection(lambda: harness.topology.control_endpoints)
