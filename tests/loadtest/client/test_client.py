@@ -29,7 +29,10 @@ from node.ledger.validation import FieldProblem
 from tests.deploy import small
 from tests.loadtest.fake_api import FakeSettlementApi
 
-POLICY = RetryPolicy(attempt_timeout_ms=300, deadline_ms=900, backoff_base_ms=5, backoff_cap_ms=40)
+# No hedging, because on a busy machine a hedge would change the number of attempts.
+POLICY = RetryPolicy(
+    attempt_timeout_ms=300, deadline_ms=900, backoff_base_ms=5, backoff_cap_ms=40
+).with_hedging(False)
 
 
 def sale(stan: int = 1, amount: int = 1200, token: str = "tok") -> Request:
