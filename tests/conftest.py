@@ -5,6 +5,7 @@ Hypothesis deadlines are disabled, because the machine may be busy.
 
 from __future__ import annotations
 
+import gc
 import os
 from collections.abc import Generator, Iterator
 
@@ -18,9 +19,19 @@ from tests.etcd_cluster import EtcdCluster
 from tests.postgres_server import PostgresServer
 
 os.environ["KESSAI_LANG"] = "en"  # whatever the developer's locale
+# The test workers already fill the cores, and OpenBLAS threads spin while they wait for each other.
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+
+# With thousands of collected tests on the heap, the default thresholds make collections dominate.
+gc.set_threshold(50_000, 20, 20)
 
 settings.register_profile("patient", deadline=None)
 settings.load_profile("patient")
+
+
+def pytest_collection_finish() -> None:
+    """Exclude the imported modules and collected tests from later garbage collections."""
+    gc.freeze()
 
 
 @pytest.hookimpl(wrapper=True)
