@@ -140,6 +140,7 @@ def project(
         made.run("kessai.py", "down", "--topology", "small.toml")
 
 
+@pytest.mark.soak
 def test_documented_plain_locust_command_runs_against_a_cluster(project: Project) -> None:
     names = {row["name"] for row in project.locust("loadtest/load/locustfile.py")}
     assert len({name.split()[0] for name in names}) > 2, "every service takes part"

@@ -48,6 +48,7 @@ def prepare(folder):
     Folder(folder.parent / "root").prepare(replace(ONE_SITE, tls=str(folder)), in_use=False)
 
 
+@pytest.mark.soak
 def test_cluster_settles_with_external_rsa_intermediates_and_writes_no_certificate(
     company, tmp_path
 ):

@@ -296,6 +296,7 @@ def child(monkeypatch):
     return passing
 
 
+@pytest.mark.soak
 def test_run_all_skips_drills_that_the_topology_or_traffic_cannot_support(child):
     done = kessai("run", "--all", "--topology", "one-site-3node", TABLE)
     assert done.exit_code == 0

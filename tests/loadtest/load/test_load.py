@@ -309,6 +309,7 @@ def test_interrupted_load_command_drains_requests_and_exits_130(cli_harness: Cli
     assert history.marks[-1].name == "drained"
 
 
+@pytest.mark.soak
 def test_web_ui_stops_serving_when_the_load_command_is_terminated(cli_harness: CliHarness) -> None:
     port = free_port()
     command = load_command(cli_harness, "--web", "--web-port", str(port))

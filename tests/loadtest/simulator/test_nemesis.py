@@ -49,6 +49,7 @@ EXPECTED_EVENTS = {
 """The events that each fault causes on its target, in order. Others may come between."""
 
 
+@pytest.mark.soak
 def test_each_node_fault_starts_on_schedule_and_emits_its_events() -> None:
     magnitude = {
         FaultKind.CLOCK_DRIFT: 0.1,

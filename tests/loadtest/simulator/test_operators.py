@@ -96,6 +96,7 @@ def test_forced_promotion_discards_the_old_site_and_lists_lost_payments(
     assert "site b is already active" in simulation.event_details(EventKind.REFUSED)[1]
 
 
+@pytest.mark.soak
 def test_X4_fence_is_refused_for_an_epoch_that_no_promotion_reserved(
     simulation: OperatedSimulation,
 ) -> None:
@@ -114,6 +115,7 @@ def test_X4_fence_is_refused_for_an_epoch_that_no_promotion_reserved(
     assert asked[0].result() == ProbeResult(Reach.SERVES)
 
 
+@pytest.mark.soak
 def test_X4_fence_is_refused_while_etcd_is_unavailable(simulation: OperatedSimulation) -> None:
     simulation.etcd.begin_outage()
     answers = simulation.fence(2**63)

@@ -84,6 +84,7 @@ def test_N2_numbers_are_unique_if_the_promoted_site_crashes_before_it_serves(clu
     assert cluster.reissued() == []
 
 
+@pytest.mark.soak
 def test_N2_checker_finds_repeated_numbers_without_the_offset(cluster, monkeypatch):
     monkeypatch.setattr("node.wiring.failover_offset", lambda *_: 0)
     cluster.degrade()

@@ -99,6 +99,7 @@ def run_scenario(opening: Scenario, inject: Fault) -> RunResult:
     return outcome
 
 
+@pytest.mark.soak
 def test_W2_invariants_hold_when_a_site_switch_overtakes_an_election_winner() -> None:
     jump = Fault(
         Trigger(ProtocolPoint.OVERTAKEN), FaultKind.CLOCK_JUMP, Target.CUED, 400, magnitude=2_000

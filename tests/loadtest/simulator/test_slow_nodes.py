@@ -165,6 +165,7 @@ def test_H3_single_disk_stall_causes_no_handover():
         assert (run.leader_changes, run.slow_causes()) == (0, {})
 
 
+@soak
 def test_H3_handover_waits_for_the_end_of_a_backup():
     with running() as run:
         with run.world.nodes[run.first].running.store.bulk_read():
@@ -174,6 +175,7 @@ def test_H3_handover_waits_for_the_end_of_a_backup():
         run.assert_masked_within(5)
 
 
+@soak
 def test_H3_slow_node_ms_0_turns_detection_off():
     with running(slow_node_ms=0) as run:
         run.slow_disk(run.first, 100)
@@ -205,6 +207,7 @@ def test_H3_fault_that_follows_the_leader_causes_ever_fewer_handovers():
         assert 3 <= run.leader_changes <= 9
 
 
+@soak
 def test_H3_failed_handovers_back_off():
     with running(rate=5) as run:
         run.world.etcd.begin_outage()
@@ -236,6 +239,7 @@ def test_S7_evicted_slow_node_is_readmitted_when_the_quorum_needs_it(fsync_ms):
         assert run.leader.in_sync_nodes == {run.first, slow}
 
 
+@soak
 def test_S7_slow_follower_outside_the_quorum_stays_a_member():
     with running() as run:
         run.slow_disk(run.followers[0], 100)
@@ -260,6 +264,7 @@ def test_S7_site_failover_succeeds_with_slow_standby_disks(topology, slow):
         assert run.world.etcd.configuration.active_site == "b"
 
 
+@soak
 def test_S7_slow_standby_node_is_readmitted_at_once_for_site_failover():
     with running(TWO_PER_SITE, 5) as run:
         run.slow_disk("b1", 30)
@@ -283,6 +288,7 @@ def test_S7_last_follower_is_a_member_while_site_failover_is_impossible():
         assert run.leader.in_sync_nodes == {run.first, slow, "b1"}
 
 
+@soak
 def test_S7_slow_follower_in_every_quorum_is_evicted_until_it_recovers():
     with running(TWO_PER_SITE, 10) as run:
         slow = run.followers[0]
