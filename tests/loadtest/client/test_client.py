@@ -73,7 +73,7 @@ def settle(
     return call.last, lines
 
 
-def test_history_records_the_intent_before_the_approval(fake_api: FakeSettlementApi) -> None:
+def test_history_records_a_request_before_its_approval(fake_api: FakeSettlementApi) -> None:
     heard, lines = settle(fake_api, sale())
     assert heard.result is Result.OK
     assert [type(line) for line in lines] == [Intent, ResultRecord]
@@ -101,7 +101,7 @@ def test_request_is_retried_with_the_same_key_after_a_lost_response(
     assert len(lines) == 2
 
 
-def test_C4_unreachable_leader_responds_through_a_relaying_node(
+def test_C4_terminal_pays_through_a_relaying_node_if_it_cannot_reach_the_leader(
     fake_api: FakeSettlementApi,
 ) -> None:
     fake_api.silent, fake_api.relays = {0}, True
@@ -224,7 +224,7 @@ def test_history_file_round_trips_and_tolerates_a_torn_last_line(tmp_path: Path)
 # --- what terminals know of the nodes' addresses --------------------------------------------------
 
 
-def test_directory_lists_alternate_paths_by_main_address_with_the_same_port() -> None:
+def test_node_directory_maps_each_main_address_to_alternates_on_the_same_port() -> None:
     assert directory(small.two_sites()).paths == {}
     topology = Layout(small.two_sites()).topology
     nodes = directory(topology)

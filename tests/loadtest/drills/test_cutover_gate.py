@@ -16,7 +16,7 @@ from tests.loadtest.drills import lossy_node
 
 @pytest.mark.soak
 @pytest.mark.parametrize("lost", [0, 1])
-def test_rehearsal_of_a_day_with_e_money_fails_only_if_a_payment_is_lost(
+def test_cutover_rehearsal_with_an_e_money_replay_fails_only_if_a_payment_is_lost(
     lost, tmp_path, monkeypatch
 ):
     def node_command(settings):

@@ -56,7 +56,7 @@ def holding(lab, fault, *options):
 
 
 @pytest.mark.parametrize("name", ["leader-crash", "site-loss"])
-def test_a_drill_passes_twice_beside_other_load(lab, name):
+def test_drill_on_hosts_passes_twice_while_other_clients_send_payments(lab, name):
     drill = tomlkit.parse(path_of(name).read_text())
     if not TIMED:
         del drill["thresholds"]["longest_gap_ms"], drill["thresholds"]["failed"]
@@ -84,7 +84,7 @@ def test_the_hosts_repair_a_partition_after_the_drill_is_killed(lab):
     assert f"pid {process.pid}" in lab.json("drill", "stop")["stopped"]
 
 
-def test_a_second_drill_is_refused_and_the_first_can_be_stopped(lab):
+def test_running_drill_blocks_a_second_drill_and_can_be_stopped(lab):
     with holding(lab, '{ do = "pause", target = "leader" }') as process:
         second = lab.kessai(*CONFIRMED, "site-loss", check=False)
         assert second.returncode == 3

@@ -44,7 +44,7 @@ def test_unsupported_fault_target_is_rejected_when_the_drill_is_loaded(fault, tm
         drill.load(file)
 
 
-def test_every_shipped_fault_declares_its_targets_and_can_be_observed():
+def test_every_built_in_fault_declares_its_target_kinds_and_a_way_to_confirm_it():
     for kind in FAULTS.values():
         assert "target_kinds" in vars(kind), kind
         assert {"took_effect", "impairments"} & set(vars(kind)), kind
@@ -117,7 +117,7 @@ def test_handover_or_switchover_cannot_pass_unless_the_leader_moves():
     assert run(planned.Switch("active-site")).ruling is Ruling.INCONCLUSIVE
 
 
-def test_a_disk_fault_is_confirmed_only_by_affected_io(tmp_path, capfdbinary):
+def test_disk_fault_is_confirmed_only_after_an_io_operation_hits_it(tmp_path, capfdbinary):
     file = tmp_path / "a1.disk"
     file.write_text('{"full": true}')
     disk = DiskFaults(file)

@@ -45,7 +45,7 @@ def summary_of(checkout, command):
     [(SLOW_DISKS, "disk", "a slow disk"), (SLOW_LINK, "replication", "a slow link")],
     ids=["disk", "link"],
 )
-def test_drill_summary_names_the_injected_cause(checkout, drill, cause, words):
+def test_drill_summary_names_the_injected_fault_as_the_latency_cause(checkout, drill, cause, words):
     (checkout.root / "slow.toml").write_text(drill + LOAD)
     text, result = summary_of(checkout, "drill run slow.toml --rate 60 --lang en")
     breakdown = result["runs"][0]["latency_breakdown"]
@@ -54,7 +54,7 @@ def test_drill_summary_names_the_injected_cause(checkout, drill, cause, words):
     assert breakdown["slowest"][0]["key"] in text
 
 
-def test_load_summary_names_too_few_terminals(checkout):
+def test_load_summary_names_too_few_terminals_as_the_latency_cause(checkout):
     checkout.shell("./kessai up -t one-site-3node")
     text, result = summary_of(checkout, "load --rate 600 --terminals 1 --duration 3")
     breakdown = result["latency_breakdown"]
@@ -63,7 +63,7 @@ def test_load_summary_names_too_few_terminals(checkout):
     assert breakdown["slowest"][0]["node"] in {"a1", "a2", "a3"}
 
 
-def test_load_summary_has_the_stages_of_postgres(checkout):
+def test_load_summary_reports_commit_and_apply_latency_on_postgres(checkout):
     checkout.shell("./kessai up -t postgres-3node")
     try:
         _, result = summary_of(checkout, "load --rate 20 --terminals 20 --duration 3")
@@ -75,7 +75,7 @@ def test_load_summary_has_the_stages_of_postgres(checkout):
     assert overall["fsync_ms"] is None
 
 
-def test_load_summary_says_not_reported_with_stage_timing_off(checkout):
+def test_load_summary_marks_latency_stages_as_not_reported_if_timing_is_off(checkout):
     text = (checkout.root / "deploy/topologies/one-site-3node.toml").read_text()
     (checkout.root / "untimed.toml").write_text(f"{text}\n[limits]\nstage_timing = false\n")
     checkout.shell("./kessai up -t untimed.toml")

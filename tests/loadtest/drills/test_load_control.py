@@ -65,7 +65,7 @@ def test_rate_is_fitted_to_the_machines_capacity_with_headroom(
     assert max(cluster.due) <= max(3.0, greatest) * 300
 
 
-def test_already_fitted_rate_is_used_without_a_ramp() -> None:
+def test_rate_already_fitted_to_the_machine_is_used_without_a_ramp() -> None:
     cluster = LimitedCluster(310, fitted=True)
     cluster.control.fit()
     assert set(cluster.due) == {300}
@@ -91,21 +91,21 @@ def test_the_load_is_never_reduced_below_the_minimum_rate():
     assert cluster.due[-1] == pytest.approx(20)
 
 
-def test_the_demo_runs_on_a_very_slow_machine():
+def test_demo_drill_lowers_its_rate_to_fit_a_very_slow_machine():
     cluster = LimitedCluster(25, min_rate=drill.find("demo").load.min_rate)
     cluster.control.fit()
     assert cluster.due[-1] == pytest.approx(20 / 3)
 
 
 @pytest.mark.parametrize("rate", [1, 9, 10, 20])
-def test_low_rate_is_not_reduced(rate):
+def test_load_fitting_leaves_an_already_low_request_rate_unchanged(rate):
     cluster = LimitedCluster(24, rate)
     cluster.control.fit()
     assert set(cluster.due) == {rate}
 
 
 @pytest.mark.parametrize("fitted", [False, True])
-def test_an_explicit_rate_is_reached_or_the_drill_stops(fitted):
+def test_drill_fails_unless_an_explicitly_requested_rate_is_reached(fitted):
     cluster = LimitedCluster(310, exact=True, fitted=fitted)
     cluster.control.fit()
     assert cluster.due[-1] == 300

@@ -86,7 +86,7 @@ def test_recovery_path_depends_on_the_topology_and_the_faults(
     assert recovery_path(topology, done) is way
 
 
-def test_operator_does_nothing_while_payments_settle() -> None:
+def test_scripted_operator_takes_no_action_while_payments_settle() -> None:
     assert run_operator(*settled(10, 20, 30)) == ([], [])
 
 

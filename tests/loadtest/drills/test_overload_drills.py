@@ -53,7 +53,7 @@ def test_overload_drill_verdict_follows_from_the_recorded_overload_result(drill,
 
 
 @pytest.mark.parametrize("name", ["goodput_percent", "recovery_ms", "leader_changes"])
-def test_an_overload_threshold_fails_without_an_overload(name):
+def test_overload_threshold_fails_if_the_drill_ran_no_overload_step(name):
     assert (
         compute_verdict(Thresholds(**{name: 0}), figures(), summarise_events([]), PASSED).ruling
         is Ruling.FAIL

@@ -21,13 +21,13 @@ from tests.loadtest.drills.test_verdict import PASSED, figures
         (None, None, Ruling.FAIL),
     ],
 )
-def test_p50_ratio_needs_both_medians_within_the_limit(steady_ms, fault_ms, ruling):
+def test_p50_ratio_threshold_needs_both_medians_and_a_ratio_in_range(steady_ms, fault_ms, ruling):
     course = RunSummary(steady_p50_ms=steady_ms, fault_p50_ms=fault_ms)
     assert compute_verdict(Thresholds(p50_ratio=2), figures(), course, PASSED).ruling is ruling
 
 
 @pytest.mark.soak
-def test_slow_disk_drill_misses_p50_ratio_if_the_leader_stays(tmp_path):
+def test_slow_disk_drill_fails_its_p50_threshold_if_the_slow_leader_is_not_replaced(tmp_path):
     drill = replace(find("leader-slow-disk"), overrides=Overrides(timings={"slow_node_ms": 0}))
     verdict, _ = play_drill(drill, seed=1, keep=tmp_path)
     assert verdict.course.fault_p50_ms > 10 * verdict.course.steady_p50_ms

@@ -25,13 +25,13 @@ from node.postgres import snapshot
 from tests.node.postgres.nodes import sql
 
 
-def test_a_comparison_skips_the_faults_that_postgres_clusters_lack():
+def test_topology_comparison_skips_drills_that_a_postgres_cluster_cannot_run():
     drills = tuple(map(find, ("leader-crash", "switch-down", "leader-disk-error", "clock-wrong")))
     plan = ComparisonPlan(drills, "postgres-two-sites", "renewed-3node")
     assert set(plan.lacking()) == {(each.name, plan.before) for each in drills[2:]}
 
 
-def test_running_all_drills_skips_those_of_the_other_engine(built_in_drills, monkeypatch):
+def test_running_all_drills_skips_those_for_another_storage_engine(built_in_drills, monkeypatch):
     monkeypatch.setattr("loadtest.cli.drill_batch.catalogue", lambda: built_in_drills)
     names = {"leader-disk-error", "postgres-patroni-crash"}
     assert names & set(runnable_drills("renewed-3node")) == {"leader-disk-error"}
@@ -43,7 +43,7 @@ def exported(source, *audits):
     return Evidence(None, (Ledger(meta, (), (), (), (), ()),), audits)
 
 
-def test_users_database_is_checked_by_its_audit_and_the_finding_notes_this():
+def test_divergence_checker_uses_an_external_databases_audit_and_notes_unchecked_standbys():
     audit = Audit("a1", 5, "", "", "{}", records=3, problem="")
     result = divergence.check(exported("database", audit))
     assert not result.problems
@@ -55,7 +55,7 @@ def test_users_database_is_checked_by_its_audit_and_the_finding_notes_this():
             divergence.check(evidence)
 
 
-def test_a_preloaded_database_holds_what_the_ledger_rules_produce(database):
+def test_preloaded_database_matches_a_ledger_built_by_applying_the_same_log(database):
     indexes = "SELECT indexdef FROM pg_indexes WHERE schemaname = 'kessai' ORDER BY 1"
     before = sql(database, indexes)
     sql(database, "DROP SCHEMA kessai CASCADE")
@@ -71,7 +71,7 @@ def test_a_preloaded_database_holds_what_the_ledger_rules_produce(database):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("name", sorted(path.stem for path in FOLDER.glob("postgres-*.toml")))
-def test_all_checkers_pass_through_a_database_fault(name, tmp_path):
+def test_all_checkers_pass_after_a_drill_with_a_database_fault(name, tmp_path):
     drill = msgspec.structs.replace(find(name), load=Load(rate=20))
     options, root = RunOptions(1, tmp_path, "test", fitted=True), tmp_path / "cluster"
     result = run_drill(drill, find_topology(drill.topology), root, options, ProgressReporter(print))
@@ -88,7 +88,7 @@ def bench_rounds(options):
 
 
 @pytest.mark.soak
-def test_a_preloaded_database_is_benchmarked_beside_an_empty_one():
+def test_benchmark_reports_the_primarys_cpu_time_for_a_preloaded_database():
     rounds = bench_rounds("-t postgres-3node --settled 200000 --in-flight 64")
     assert rounds["3 nodes on PostgreSQL, 200,000 payments"][0]["cpu_us"]["primary"] > 0
 

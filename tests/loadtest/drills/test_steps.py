@@ -199,7 +199,7 @@ def test_hanging_step_times_out_and_the_sigalrm_handler_is_restored(
     assert signal.getsignal(signal.SIGALRM) == before
 
 
-def test_required_services_step_fails_if_any_service_is_refused(harness: StepHarness) -> None:
+def test_required_services_step_fails_if_any_test_payment_is_refused(harness: StepHarness) -> None:
     harness.probe_result = ServicesProbed(ALL[1:], ("CREDIT sale: refused (why)",))
     assert not harness.run(Services(required=False)).broken
     summary = harness.run(Services(), Hold(1))

@@ -68,7 +68,7 @@ def test_latency_is_measured_from_the_scheduled_start_and_idle_time_is_not_downt
     assert (found.longest_gap_ms, found.longest_gap_at_ms) == (10, 1_400)
 
 
-def test_response_after_the_deadline_counts_as_failed_but_resolved() -> None:
+def test_response_after_the_deadline_counts_as_a_failure_with_a_known_outcome() -> None:
     found = measure(
         history_of(
             result_at(0, 1_500, Result.UNKNOWN),
@@ -104,7 +104,7 @@ def test_unanswered_and_unsent_requests_count_as_unserved() -> None:
     ]
 
 
-def test_longest_wait_is_limited_to_the_steady_state_or_the_fault_interval() -> None:
+def test_longest_wait_counts_only_requests_in_the_steady_state_or_fault_interval() -> None:
     slow = result_at(0, 1_400), result_at(9, 1_990)
     quick = [result_at(number, 1_010 + number * 100) for number in range(1, 9)]
     history = history_of(*slow, *quick, requests=10)
@@ -262,7 +262,7 @@ def test_drill_fails_if_capacity_is_below_the_planned_peak(rate: float, ruling: 
         (Thresholds(longest_wait_ms=9e9), "longest wait while disturbed"),
     ],
 )
-def test_thresholds_fail_on_no_data_and_on_errors_only(result, thresholds, row):
+def test_drill_thresholds_fail_if_there_are_no_results_or_only_errors(result, thresholds, row):
     results = [result_at(number, 1_010 + number * 100, result) for number in range(10) if result]
     verdict = ruling(thresholds, measured=measure(history_of(*results)))
     assert verdict.ruling is Ruling.FAIL

@@ -147,7 +147,7 @@ def test_verify_detects_a_failure_edited_into_a_pass(folder: Path) -> None:
         (Admitted("a3/d", 70), Ruling.FAIL),  # counted before it had caught up
     ],
 )
-def test_verify_takes_account_of_events_that_the_sealed_verdict_omits(
+def test_verify_recomputes_the_verdict_from_events_added_after_sealing(
     folder: Path, event: AnyEvent, now: Ruling
 ) -> None:
     add_events(folder, msgspec.structs.replace(event, at_ms=9_000.0))

@@ -90,7 +90,7 @@ def test_run_without_approvals_fails_and_is_refused_as_a_baseline(run, tmp_path,
         read_baseline(tmp_path, WORKLOAD)
 
 
-def test_a_regression_against_the_baseline_fails(run, tmp_path):
+def test_load_test_fails_if_latency_or_rate_is_worse_than_the_baseline(run, tmp_path):
     run()
     before = read_baseline(tmp_path, WORKLOAD)
     assert run(latency=lambda _: 59, baseline=before).ruling is Ruling.PASS
@@ -110,7 +110,7 @@ def test_baseline_is_refused_if_its_run_failed(run, tmp_path):
         read_baseline(tmp_path, WORKLOAD)
 
 
-def test_baseline_error_names_speed_if_a_replay_has_another_length(run, tmp_path):
+def test_baseline_error_suggests_the_speed_option_if_replay_durations_differ(run, tmp_path):
     before = replace(WORKLOAD, profile="replay", rate=3060 / 35.75, duration_s=35.75)
     (tmp_path / "before.json").write_bytes(msgspec.json.encode(replace(run(), workload=before)))
     slower = replace(before, rate=3060 / 71.4, duration_s=71.39999999999999)
@@ -129,7 +129,7 @@ def test_replay_fails_unless_approved_totals_match_its_file_exactly(run):
     assert run(totals={"CREDIT SALE": (270, 27_001)}).ruling is Ruling.FAIL
 
 
-def test_verify_without_ledgers_is_inconclusive(run, tmp_path):
+def test_load_verify_is_inconclusive_if_no_ledgers_were_exported(run, tmp_path):
     EventLog(tmp_path / "events.ndjson").add(Stopped("no ledgers"))
     assert run(verify=True).ruling is Ruling.INCONCLUSIVE
 

@@ -90,7 +90,7 @@ def verified_load(folder, *options, fault=None):
     return code, result
 
 
-def test_verify_passes_beside_other_traffic_with_the_leader_killed(tmp_path):
+def test_load_verify_passes_despite_a_leader_kill_and_other_clients_traffic(tmp_path):
     with started(tmp_path) as cluster, other_traffic(cluster.topology, tmp_path):
         killed_ms = []
 
@@ -125,7 +125,7 @@ def test_a_replay_settles_exactly_the_totals_of_its_file_in_every_ledger(tmp_pat
         assert Counter((s.lower().replace("_", "-"), t.lower(), n) for s, t, n in names) == expected
 
 
-def test_verify_finds_a_single_lost_payment_beside_other_traffic(tmp_path):
+def test_load_verify_finds_one_lost_payment_among_other_clients_traffic(tmp_path):
     def command(settings):
         return [sys.executable, "-c", NODE_THAT_LOSES_ONE_SALE, str(settings)]
 
@@ -137,14 +137,14 @@ def test_verify_finds_a_single_lost_payment_beside_other_traffic(tmp_path):
     assert (lost["verdict"], lost["affected"]) == ("fail", 1)
 
 
-def test_verify_fails_on_a_node_that_loses_payments(tmp_path):
+def test_load_verify_fails_if_a_node_loses_approved_payments(tmp_path):
     with started(tmp_path, command=mutant_command(catalogue.find("key-without-effect"))):
         code, result = verified_load(tmp_path, *LIGHT, "--duration", "3")
     assert code == 1
     assert {f["checker"]: f["verdict"] for f in result["findings"]}["lost_approval"] == "fail"
 
 
-def test_workers_send_what_one_process_sends_even_on_another_clock(cli_harness):
+def test_distributed_load_sends_the_same_amounts_as_one_process_despite_clock_skew(cli_harness):
     options, port = (*LIGHT, "--duration", "4", "--mix", str(EXAMPLES / "mix.toml")), free_port()
     assert cli_harness.run("load", *options).exit_code == 0
     shifted = ["unshare", "--map-root-user", "--time", "--monotonic=9999", "--fork"]
@@ -169,7 +169,7 @@ def test_workers_send_what_one_process_sends_even_on_another_clock(cli_harness):
 
 
 @pytest.mark.parametrize(("victim", "code"), [("worker", 2), ("command", -9), ("nobody", 130)])
-def test_a_distributed_run_that_ends_early_leaves_no_process(cli_harness, victim, code):
+def test_distributed_load_test_that_ends_early_leaves_no_process(cli_harness, victim, code):
     with running(
         load_command(cli_harness, *LIGHT, "--duration=600", "--processes=2"), cli_harness.home
     ) as process:

@@ -58,12 +58,12 @@ def ruling(results, *, profile="", heard=lambda due_ms: due_ms + 10, unsent=0, *
 
 
 @pytest.mark.parametrize("results", [[], REFUSED, [Result.UNKNOWN], [Result.DECLINED]])
-def test_a_run_without_an_approval_fails_whatever_the_thresholds(results):
+def test_load_test_without_an_approval_fails_whatever_the_thresholds(results):
     assert ruling(results, max_refused=9, max_unknown=9) is Ruling.FAIL
     assert ruling(results, profile="steady", max_p99_ms=500) is Ruling.FAIL
 
 
-def test_refusals_are_limited_to_one_percent_by_default():
+def test_load_test_allows_at_most_one_percent_refusals_by_default():
     assert ruling(99 * OK + REFUSED) is Ruling.PASS
     results = 98 * OK + 2 * REFUSED
     assert ruling(results) is ruling(results, max_refused=1) is Ruling.FAIL
@@ -77,13 +77,13 @@ def test_the_error_rate_counts_every_kind_of_failure():
     assert ruling(results, unsent=1, max_error_percent=3, max_unknown=0) is Ruling.FAIL
 
 
-def test_the_summary_accounts_for_every_refusal():
+def test_refusal_counts_in_the_load_summary_add_up_to_all_refusals():
     figures = measure(gathered([Mark("load began", 0), Mark("arrivals stopped", 100)]))
     figures.refused_why.update(a=1, b=2, c=4, d=8, e=16)
     assert re.findall(r"\n  (\d+) refused", _summary(figures)) == ["16", "8", "4", "3"]
 
 
-def test_a_requested_rate_that_is_not_reached_is_inconclusive():
+def test_load_test_is_inconclusive_if_the_requested_rate_is_not_reached():
     slow = {"results": 100 * OK, "heard": lambda due_ms: 2 * due_ms}
     assert ruling(100 * OK, profile="steady") is ruling(**slow) is Ruling.PASS
     assert ruling(**slow, profile="steady") is Ruling.INCONCLUSIVE
@@ -113,7 +113,9 @@ def queued(rates, capacity):
 @pytest.mark.parametrize(
     ("peak_s", "capacity", "reached"), [(6, 10, False), (60, 16, False), (60, 20, True)]
 )
-def test_peak_of_a_traffic_file_must_be_served_at_its_rate(name, peak_s, capacity, reached):
+def test_traffic_files_rate_counts_as_reached_only_if_its_peak_is_served(
+    name, peak_s, capacity, reached
+):
     rates = 10 * [1] + peak_s * [20] + 90 * [1]
     shape = tuple(each / 20 for each in rates) if name == "table" else (1.0,)
     history, profile = (
@@ -130,7 +132,7 @@ def test_rate_table_row_too_short_for_a_request_is_not_a_missed_peak():
 
 
 @pytest.mark.parametrize("result", [Result.OK, Result.REFUSED])
-def test_a_timeout_is_one_error_however_it_is_resolved(result):
+def test_timed_out_request_counts_as_one_error_whatever_its_final_outcome(result):
     *lines, last = queued([10], 100)
     resolved = describe_resolution(result, None)
     lines.append(structs.replace(last, result=Result.UNKNOWN))
@@ -163,7 +165,7 @@ def test_load_test_applies_a_threshold_to_declined_payments():
         ("--workers 2 --terminals 1", "more workers than terminals"),
     ],
 )
-def test_an_option_that_cannot_take_effect_is_refused(cli_harness, arguments, message):
+def test_load_command_refuses_an_option_that_would_have_no_effect(cli_harness, arguments, message):
     done = cli_harness.run("load", *arguments.split())
     assert done.exit_code == 2
     assert message in done.output
@@ -255,7 +257,9 @@ def refuse(fake_api, after=0):
 
 @pytest.mark.parametrize("workers", [0, WORKERS])
 @pytest.mark.parametrize("approvals", [0, pytest.param(5, marks=pytest.mark.soak)])
-def test_a_latency_threshold_does_not_hide_failures(fake_api, tmp_path, workers, approvals):
+def test_locust_run_with_refusals_fails_even_under_a_generous_p99_threshold(
+    fake_api, tmp_path, workers, approvals
+):
     refuse(fake_api, after=approvals)
     with locust(fake_api, tmp_path, workers, "--max-p99-ms", "1m") as process:
         until(lambda: len(fake_api.received) > 12)
@@ -278,7 +282,7 @@ def test_locust_fails_over_to_discovered_nodes_when_given_one_host(fake_api, tmp
 
 @pytest.mark.soak
 @pytest.mark.parametrize("option", ["--users=0", "--max-p99-ms=0.001"])
-def test_locust_fails_without_requests_or_above_the_threshold(fake_api, tmp_path, option):
+def test_locust_exits_1_if_it_sends_no_request_or_exceeds_a_threshold(fake_api, tmp_path, option):
     with locust(fake_api, tmp_path, 0, "-t", "1", option) as process:
         assert process.wait(LIMIT_S) == 1
     assert verdicts(tmp_path)[0].startswith("NO")
@@ -349,7 +353,7 @@ def test_load_fails_when_every_payment_is_refused(cli_harness):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("outage", [False, True])
-def test_the_outputs_of_an_interrupted_load_agree(cli_harness, outage):
+def test_interrupted_load_reports_the_same_request_count_in_every_output(cli_harness, outage):
     with running(
         load_command(cli_harness, *FEW, *FILES, "--duration", "10m", "--json"), cli_harness.home
     ) as process:
@@ -369,7 +373,7 @@ def test_the_outputs_of_an_interrupted_load_agree(cli_harness, outage):
 
 
 @pytest.mark.soak
-def test_the_web_ui_writes_the_requested_files(cli_harness):
+def test_load_with_the_web_ui_writes_the_requested_report_files(cli_harness):
     port = free_port()
     command = load_command(cli_harness, "--web", f"--web-port={port}", "--duration=90", *FILES)
     with running(command, cli_harness.home) as process:

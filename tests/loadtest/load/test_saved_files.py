@@ -171,7 +171,7 @@ def test_invalid_replay_file_is_refused_with_the_cause(write, text, message):
         ("time,amount / 9,5 / 10,5", "line 2: the times are read as seconds"),
     ],
 )
-def test_replay_gets_a_warning_for_a_likely_mistake(write, text, warning):
+def test_valid_replay_file_with_a_likely_mistake_gets_a_warning(write, text, warning):
     [found] = replay(write(text)).warnings
     assert found.startswith(warning)
 
@@ -230,7 +230,7 @@ def test_mix_refuses_a_dot_as_thousands_separator_only_in_integer_fields(write):
         read_mix(write(f"{text}3.000", "mix.toml"))
 
 
-def test_generated_export_has_the_same_summary_however_it_is_saved(tmp_path):
+def test_random_sales_export_has_the_same_summary_in_every_file_format(tmp_path):
     draw = random.Random(1)
     stamps = [
         "%Y-%m-%dT%H:%M:%S",
@@ -320,7 +320,7 @@ def test_validate_names_the_cause_of_an_invalid_file(write, text, name, message)
 
 
 @pytest.mark.parametrize("command", [["validate"], ["drill", "check"]])
-def test_drill_that_must_time_out_gets_a_warning(write, command):
+def test_drill_gets_a_warning_if_its_steps_outlast_its_timeout(write, command):
     text = "title = 't' / method = [{ do = 'hold', for_s = '6m' }]"
     assert "raise longest_s" in kessai(*command, write(text, "d.toml")).stderr
     assert not kessai(*command, write(f"longest_s = 400 / {text}", "d.toml")).stderr

@@ -155,7 +155,7 @@ def test_invalid_replay_row_is_reported_before_any_load_starts(cli_harness, writ
 @pytest.mark.parametrize(
     "heading", ["クレジットカード番号", "ｶｰﾄﾞNo.", "Credit Card", "PAN", "備考2"]
 )
-def test_a_card_number_is_refused_under_any_likely_heading(write, heading):
+def test_replay_file_with_a_card_number_is_refused_under_any_likely_heading(write, heading):
     header = f"time,amount,会員番号,メモ,company,{heading}\n"
     assert compile_replay(write(f"{header}0,5,,,4111111111111111,****1111"), None).rows == 1
     with pytest.raises(InputError, match=r"line 2: .*holds a card number"):
@@ -177,7 +177,7 @@ def test_a_time_of_day_that_excel_made_a_number_is_not_read_as_seconds(write, he
         read(write(f"seconds,amount,rate\n{rows}"))
 
 
-def test_a_date_column_may_accompany_full_timestamps(write):
+def test_replay_prefers_full_timestamps_to_a_separate_date_column(write):
     text = "取引日,取引日時,金額\n2017/5/29,2017/5/29 23:59,5\n2017/5/29,2017/5/30 0:01,5"
     assert compile_replay(write(text), None).duration_s == 120
 
@@ -261,7 +261,7 @@ def test_scaled_rate_table_gets_enough_terminals_for_its_new_peak(write, peak, r
         "validate",
     ],
 )
-def test_every_reader_of_transactions_names_the_columns_that_it_ignores(
+def test_every_command_that_reads_a_transaction_file_lists_its_ignored_columns(
     cli_harness, write, command
 ):
     path = write("time,amount,支払方法\n0,5,電子マネー")
@@ -270,7 +270,7 @@ def test_every_reader_of_transactions_names_the_columns_that_it_ignores(
 
 
 @pytest.mark.soak
-def test_a_million_rows_take_at_most_1_2_times_the_memory_of_100_000(tmp_path):
+def test_replay_of_a_million_rows_uses_at_most_20_percent_more_memory_than_100_000(tmp_path):
     def peak_kib(rows):
         path = tmp_path / f"{rows}.csv"
         with path.open("w", encoding="cp932") as file:
