@@ -94,7 +94,7 @@ class History:
         return final
 
     def unresolved(self) -> tuple[Intent, ...]:
-        """Return the intents to retry: their outcome is unknown and no reversal has begun."""
+        """Return the requests to retry: their outcome is unknown and no reversal has begun."""
         final = self.final()
         reversed_keys = {intent.request.original_key for intent in self._reversals()}
         return tuple(
@@ -105,7 +105,7 @@ class History:
         )
 
     def customers(self) -> tuple[Intent, ...]:
-        """Return the intents without automatic reversals."""
+        """Return the requests that customers intended, excluding automatic reversals."""
         return tuple(intent for intent in self.intents if not intent.instead_of)
 
     def _reversals(self) -> Iterator[Intent]:

@@ -38,7 +38,7 @@ class Service(enum.IntEnum):
     facts: Facts
 
     def __new__(cls, facts: Any) -> Service:  # Facts; but `Service(1)` is well typed, too
-        """A member is its number, and has `facts`."""
+        """Create an enum member whose value is the service's number, and attach its `facts`."""
         member = int.__new__(cls, facts.number)
         member._value_ = facts.number
         member.facts = facts

@@ -146,7 +146,7 @@ class ShortForm(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     whole: bool = True
 
     def around(self, method: Sequence[Step | Fault]) -> tuple[Step | Fault, ...]:
-        """Return the full list of steps: `method` wrapped in the standard ones."""
+        """Return the steps in `method`, wrapped in the standard warm-up and recovery steps."""
         return (
             Steady(self.steady_s),
             *method,
@@ -185,7 +185,7 @@ class Drill(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def needs(self) -> frozenset[Ability]:
-        """Capabilities required of the cluster."""
+        """Return the capabilities that the drill's steps require of the cluster."""
         return frozenset().union(*(step.needs for step in self.steps))
 
     @property
@@ -286,13 +286,13 @@ def _read_step(raw: object) -> Step | Fault:
 
 
 def _locate_topology(topology: str, folder: Path) -> str:
-    """Falls back to the drill file's `folder` for a topology that is not found otherwise."""
+    """Return the topology's name or path, trying the drill file's `folder` last."""
     found = os.path.exists(TOPOLOGIES / f"{topology}.toml") or os.path.exists(topology)
     return str(folder / topology) if not found and os.path.isfile(folder / topology) else topology
 
 
 def _convert_overrides(overrides: Overrides) -> Overrides:
-    """Checks the overrides' names and ranges, and gives each value the type of its setting."""
+    """Validate a drill's setting overrides, and convert each value to its setting's type."""
     limits = schema.convert(overrides.limits, NodeLimits, "overrides.limits")
     timings = schema.convert(overrides.timings, Timings, "overrides.timings")
     rebuild = schema.convert(overrides.rebuild, Rebuild, "overrides.rebuild")
@@ -389,7 +389,7 @@ def _needs_embedded_engine(step: Step | Fault, topology: Topology) -> str:
 
 
 def _unsupported_reason(step: Step | Fault, topology: Topology) -> str:
-    """Why the step cannot run on this topology, whichever site is active; else empty."""
+    """Return why a step cannot run on this topology with any site active, or ""."""
     sites = [site.name for site in topology.sites]
     match step:
         case Rate(times=times) if times <= 0:
@@ -416,7 +416,7 @@ def find(name: str, topology: str = "") -> Drill:
 
 
 def path_of(name: str) -> Path:
-    """The file of a drill. Raises `DrillError` listing the available names."""
+    """Return the path of a drill's file. Raises `DrillError` listing the available names."""
     path = FOLDER / f"{name}.toml"
     if os.path.exists(path):
         return path

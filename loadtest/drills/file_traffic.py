@@ -44,7 +44,10 @@ class FileTraffic:
         )
 
     def adapt(self, drill: Drill) -> Drill:
-        """Return the drill at its minimum rate, with time for the file. Raises `DrillError`."""
+        """Return the drill at its minimum rate, with its timeout extended for the traffic file.
+
+        Raises `DrillError` if one of its steps controls the load.
+        """
         for step in drill.steps:
             if isinstance(step, MeasureCapacity | Rate | RollOver):
                 kind = describe_step(step).split()[0]
@@ -91,7 +94,10 @@ class FileTrafficSender:
         load.added = str(traffic)
 
     def start(self) -> None:
-        """Start sending, once, and return when the first fault is due."""
+        """Start sending the traffic file, and block until the first fault is due.
+
+        Further calls have no effect.
+        """
         if self._generator:
             return
         self._log.note(f"sending {self._file.profile.about}")

@@ -58,7 +58,7 @@ class Load(Protocol):
     """The controls of a load generator, whether Locust or simulated."""
 
     def check(self) -> None:
-        """Raise `GeneratorFailed` if it has ended."""
+        """Raise `GeneratorFailed` if the load generator has exited."""
 
     def change_rate(self, times: float) -> None:
         """Set the rate to `times` the initial rate."""
@@ -115,7 +115,7 @@ class LoadControl:
             self._recent.append(progress)
 
     def mark_added_load_lagging(self) -> None:
-        """The second generator is behind its schedule, so the next seconds are not steady."""
+        """Record that the traffic file's generator lags, which delays the steady state."""
         self._lagged_ms = self._cluster.now_ms()
 
     # Orders -------------------------------------------------------------------------------------
@@ -184,6 +184,7 @@ class LoadControl:
         )
 
     def _describe_last_second(self) -> str:
+        """Wait for the next progress report, and describe its served and refused counts."""
         last = self._next_second()
         return f"{last.rate:.0f} served and {last.refused} refused in the last second"
 
@@ -225,7 +226,7 @@ class LoadControl:
     # Waiting ------------------------------------------------------------------------------------
 
     def hold(self, for_s: float) -> None:
-        """Sleep. Raises `GeneratorFailed` if the generator exits meanwhile."""
+        """Sleep for `for_s`. Raises `GeneratorFailed` if the generator exits meanwhile."""
         until_ms = self._cluster.now_ms() + for_s * 1000
         while (left_ms := until_ms - self._cluster.now_ms()) > 0:
             self.generator.check()

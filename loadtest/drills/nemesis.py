@@ -86,7 +86,7 @@ class Nemesis:
         self._confirm(tuple(self._unconfirmed))
 
     def _confirm(self, due: Sequence[tuple[Fault, str]]) -> None:
-        """Wait briefly for the effect of these faults, then record those that had none."""
+        """Wait briefly for the faults in `due` to take effect, and log any that do not."""
 
         def confirmed() -> bool:
             """Probe once, and return whether all of the awaited faults have taken effect."""

@@ -36,7 +36,7 @@ _EARLIER_ALARM_TEXTS: Final = {
 
 
 def alarm_contains(alarm: str, text: str) -> bool:
-    """Whether `text` is in the alarm, as this release or an earlier one words it."""
+    """Whether an alarm's message contains `text`, in its current or an earlier wording."""
     earlier = alarm
     for current, old in _EARLIER_ALARM_TEXTS.items():
         earlier = earlier.replace(current, old)
@@ -44,8 +44,9 @@ def alarm_contains(alarm: str, text: str) -> bool:
 
 
 def migrate(drill: dict[str, Any]) -> dict[str, Any]:
-    """Returns the drill in the current layout. Invalid values are left for the reader to report.
+    """Convert a parsed drill file from the first release's layout to the current one.
 
+    Invalid values are left for the reader to report.
     The first release required a top-level `limits` table and later ones have none, so that key
     identifies the layout.
     """

@@ -34,7 +34,10 @@ class Event(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def is_first_release(folder: Path) -> bool:
-    """Whether the folder has the old layout. False if it is unreadable: the caller reports that."""
+    """Whether an evidence folder has the first release's layout.
+
+    False if it is unreadable: the caller reports that.
+    """
     try:
         return "limits" in msgspec.json.decode((folder / "drill.json").read_bytes(), type=dict)
     except (OSError, msgspec.MsgspecError):
@@ -42,7 +45,10 @@ def is_first_release(folder: Path) -> bool:
 
 
 def read_events(path: Path) -> tuple[AnyEvent, ...]:
-    """Like `events.read`. Raises `OSError` and `msgspec.MsgspecError`."""
+    """Read an event log of the first release, and convert it to the current event types.
+
+    Raises `OSError` and `msgspec.MsgspecError`.
+    """
     complete_lines = path.read_bytes().rpartition(b"\n")[0]
     converter = _EventConverter()
     return tuple(
@@ -119,13 +125,13 @@ def merge_summary(sealed: RunSummary, from_events: RunSummary) -> RunSummary:
 
 
 def rename_rows(verdict: DrillVerdict) -> DrillVerdict:
-    """Gives the rows their current labels."""
+    """Return the verdict with the first release's row labels replaced by the current ones."""
     rows = (replace(row, what=_RENAMED_ROWS.get(row.what, row.what)) for row in verdict.rows)
     return replace(verdict, rows=tuple(rows))
 
 
 def add_facts(entry: Entry) -> Entry:
-    """Extracts the facts that reports need from the sentence of a node's log entry."""
+    """Add structured fields, such as the epoch, to an old log entry by parsing its message."""
     facts: dict[str, int | str] = {}
     if entry.event == "serving" and (found := re.match(r"epoch (\d+) ", entry.detail)):
         facts["epoch"] = int(found[1])

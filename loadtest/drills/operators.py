@@ -53,7 +53,7 @@ class RecoveryPath(enum.StrEnum):
 
 
 def recovery_path(topology: Topology, done: Sequence[Fault]) -> RecoveryPath:
-    """Choose how this topology recovers from these faults."""
+    """Choose how a cluster with the given topology recovers from the injected faults."""
     if topology.postgres:
         return RecoveryPath.DATABASE
     if len(topology.sites) < 2:
@@ -229,12 +229,12 @@ class CutoverRehearsal:
         cluster.become(old_system_within(self._new, old))
 
     def plan(self, window: Window) -> None:
-        """Plan the next attempt for `window`. Raises `ClusterError`."""
+        """Plan the next cutover attempt in a service window. Raises `ClusterError`."""
         self._cutover_runner(_ONE).plan(self._new, window, way_back_ms=1, trial_ms=0)
         self._planned = True
 
     def go(self, to: str) -> None:
-        """Run all steps up to `to`, or roll back. Raises `ClusterError`."""
+        """Run the cutover up to the step `to`, or roll it back. Raises `ClusterError`."""
         if not self._planned:
             self.plan(_window())
         if to == BACK:
@@ -262,7 +262,10 @@ class CutoverRehearsal:
 
 
 def _window() -> Window:
-    """A service window active now, also on its fallback date, that exempts the load's terminals."""
+    """Build a service window that starts now and stops all terminals except the load's.
+
+    It is active on its fallback date too.
+    """
     now_ms = time.time_ns() // 1_000_000 - 60_000
     stops = (Stop(now_ms, TERMINAL_ACTS),)
     return Window(

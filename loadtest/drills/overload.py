@@ -35,10 +35,12 @@ class Overload(Step, frozen=True, tag="overload"):
     needs = frozenset({Ability.KILL, Ability.PAUSE})
 
     def __post_init__(self) -> None:
+        """Raise `ValueError` unless the overload lasts beyond 0 and the leader's kill time."""
         if not self.for_s > (self.kill_leader_after_s or 0):
             raise ValueError("for_s must be above 0, and above kill_leader_after_s")
 
     def __call__(self, context: StepContext) -> None:
+        """Overload the cluster, optionally kill the leader meanwhile, and log the result."""
         fault = None
         if self.kill_leader_after_s is not None:
             # Found beforehand, because an overloaded node may not report its status in time.

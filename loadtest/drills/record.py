@@ -86,7 +86,7 @@ def read(folder: Path) -> DrillEvidence:
 
 
 def read_verdict(folder: Path) -> DrillVerdict:
-    """The sealed verdict. Raises `EvidenceError`."""
+    """Read the sealed verdict from a drill's evidence. Raises `EvidenceError`."""
     sealed = bundle.read_json(folder / VERDICT, DrillVerdict)
     return old_layout.rename_rows(sealed) if old_layout.is_first_release(folder) else sealed
 
@@ -101,7 +101,7 @@ def read_topology(folder: Path) -> Topology:
 
 
 def read_drill(folder: Path) -> Drill:
-    """The drill definition. Raises `EvidenceError`."""
+    """Read the drill definition from its evidence folder. Raises `EvidenceError`."""
     path = folder / DRILL
     try:
         return drills.from_plain(bundle.read_json(path, dict[str, Any]))
@@ -110,7 +110,7 @@ def read_drill(folder: Path) -> Drill:
 
 
 def read_events(folder: Path) -> tuple[AnyEvent, ...]:
-    """The runner's events, in order. Raises `EvidenceError`."""
+    """Read the drill runner's events from the evidence, in order. Raises `EvidenceError`."""
     path = folder / EVENTS
     try:
         if old_layout.is_first_release(folder):
@@ -135,7 +135,10 @@ def _read_process_logs(folder: Path, offset_ms: float) -> tuple[Entry, ...]:
 
 
 def logged_processes(topology: Topology) -> list[str]:
-    """The nodes, database servers and coordinators, whose logs are evidence."""
+    """Return the names of the processes whose logs are kept as evidence.
+
+    These are the nodes, database servers and coordinators.
+    """
     names = [each.name for each in topology.nodes]
     names += [f"{each.name}.db" for each in topology.database_servers]
     return [*names, *(each.name for each in topology.coordinators)]
@@ -196,7 +199,7 @@ def evaluate_evidence(
 
 
 def begin(folder: Path, drill: Drill, topology: Topology) -> None:
-    """Write the drill definition and topology."""
+    """Write the drill definition and topology to the evidence folder."""
     for name, content in ((DRILL, drill), (TOPOLOGY, topology)):
         write_json(folder / name, content)
 
@@ -211,12 +214,12 @@ class RunLock:
         self.at(0)
 
     def at(self, step: int) -> None:
-        """Record the number of the step that is running."""
+        """Write the number of the running drill step to the lock file."""
         self._file.seek(0)
         self._file.write(msgspec.json.encode(RunStatus(os.getpid(), step)) + b"\n")
 
     def remove(self) -> None:
-        """Delete the file and release the lock."""
+        """Delete the lock file and release the lock."""
         self._path.unlink(missing_ok=True)
         self._file.close()
 
@@ -244,7 +247,7 @@ def seal(
     started_at: str,
     seed: int,
 ) -> None:
-    """Write verdict, drill and topology, then the manifest over everything."""
+    """Write a drill's verdict, definition and topology, then the manifest of all its evidence."""
     begin(folder, drill, topology)
     write_json(folder / VERDICT, evaluated)
     bundle.seal(folder, Manifest(drill.name, command, started_at, seed, versions()))

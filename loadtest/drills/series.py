@@ -21,7 +21,10 @@ class DrillNotRun(Exception):
 
 
 def attempt(run: Callable[[_Job], _Result], job: _Job) -> _Result | DrillNotRun:
-    """Run one job. Any error is returned, because the other jobs have clusters of their own."""
+    """Run one drill job, and return its result or its error as `DrillNotRun`.
+
+    Errors are not raised, because the other jobs have clusters of their own.
+    """
     try:
         return run(job)
     except DrillNotRun as problem:
@@ -33,7 +36,7 @@ def attempt(run: Callable[[_Job], _Result], job: _Job) -> _Result | DrillNotRun:
 def run_series(
     jobs: Iterable[_Job], run: Callable[[_Job], _Result]
 ) -> Iterator[tuple[_Job, _Result | DrillNotRun]]:
-    """Yield each job with its result.
+    """Run drill jobs one after another, and yield each job with its result.
 
     The next job is taken only when the caller continues, so the caller can save a result, queue a
     retry or stop.

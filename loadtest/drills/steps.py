@@ -74,6 +74,7 @@ class Step(msgspec.Struct, frozen=True, tag_field="do", forbid_unknown_fields=Tr
     """Capabilities required of the cluster."""
 
     def __call__(self, context: StepContext) -> None:
+        """Run this drill step. Every subclass implements it."""
         raise NotImplementedError
 
 
@@ -88,6 +89,7 @@ class Steady(Step, frozen=True, tag="steady"):
     required: bool = True
 
     def __call__(self, context: StepContext) -> None:
+        """Wait for the load to reach a steady state, then keep it for `for_s`."""
         _if_required(self.required, context, lambda: context.load.await_steady(self.within_s))
         context.load.hold(self.for_s)
 
@@ -98,6 +100,7 @@ class Hold(Step, frozen=True, tag="hold"):
     for_s: float
 
     def __call__(self, context: StepContext) -> None:
+        """Wait for `for_s` while the load keeps running."""
         context.load.hold(self.for_s)
 
 
@@ -108,6 +111,7 @@ class Heal(Step, frozen=True, tag="heal"):
     target: str = ""
 
     def __call__(self, context: StepContext) -> None:
+        """Heal all faults, only the latest one, or those on `target`."""
         context.nemesis.heal(self.target, everything=not self.latest)
 
 
@@ -121,6 +125,7 @@ class Operators(Step, frozen=True, tag="operators"):
     within_s: float = 6.0
 
     def __call__(self, context: StepContext) -> None:
+        """Let the scripted operator take any recovery action that the faults require."""
         context.operators.act(self.within_s, context.nemesis.done)
 
 
@@ -164,6 +169,8 @@ class Await(Step, frozen=True, tag="await"):
     standby_in_sync: int | None = None
 
     def __call__(self, context: StepContext) -> None:
+        """Wait until the leader reports the expected site, in-sync set sizes and mode."""
+
         def unmet_condition(leader: NodeStatus) -> str:
             """Describe the first expected value that the leader does not report, or return ""."""
             if self.active not in ("", leader.active_site):
@@ -192,6 +199,7 @@ class Services(Step, frozen=True, tag="services"):
     required: bool = True
 
     def __call__(self, context: StepContext) -> None:
+        """Send a test payment per service, and fail on a refusal if `required` is set."""
         survey = context.survey(self.within_s)
         context.log.add(survey)
         if survey.refused and self.required:
@@ -204,6 +212,7 @@ class Rate(Step, frozen=True, tag="rate"):
     times: float
 
     def __call__(self, context: StepContext) -> None:
+        """Set the load to `times` its fitted rate, and log the new rate."""
         context.log.add(RateChanged(context.load.change_rate(self.times)))
 
 
@@ -211,6 +220,7 @@ class RollOver(Step, frozen=True, tag="roll-over"):
     """End the business date: each terminal sends its end-of-day close (日計)."""
 
     def __call__(self, context: StepContext) -> None:
+        """End the terminals' business date, and log the next one."""
         context.log.add(DateEnded(context.load.roll_over()))
 
 
@@ -245,6 +255,7 @@ class Cutover(Step, frozen=True, tag="cutover"):
     needs = frozenset({Ability.BECOME, Ability.NEW_DISK})
 
     def __call__(self, context: StepContext) -> None:
+        """Run the cutover up to `to`, and check that it succeeds or is refused as expected."""
         if context.rehearsal is None:
             raise DrillFailed("a cutover step requires `begins_as`")
         number = len(context.nemesis.done)
@@ -272,6 +283,7 @@ class StarveCpu(Step, frozen=True, tag="busy"):
     needs = frozenset({Ability.PAUSE})
 
     def __call__(self, context: StepContext) -> None:
+        """Pause and resume all processes at random intervals for `for_s`."""
         number, target = len(context.nemesis.done), "all processes"
         context.log.add(Injected(number, "busy", (target,)))
         until_ms = context.cluster.now_ms() + self.for_s * 1000
@@ -298,6 +310,7 @@ class ExpectOutage(Step, frozen=True, tag="stalled"):
     within_s: float = 10.0
 
     def __call__(self, context: StepContext) -> None:
+        """Wait until payments have stopped and a node reports the reason."""
         until_ms = context.cluster.now_ms() + self.within_s * 1000
         while context.cluster.now_ms() < until_ms:
             context.load.hold(POLL_INTERVAL_S)
@@ -316,6 +329,7 @@ class Alarm(Step, frozen=True, tag="alarm"):
     within_s: float = 10.0
 
     def __call__(self, context: StepContext) -> None:
+        """Wait for an alarm that contains the expected text, and fail if none is raised."""
         raised: list[str] = []
 
         def matching_alarms() -> list[str]:
@@ -360,6 +374,7 @@ class ExpectNoCommits(Step, frozen=True, tag="frozen"):
     within_s: float = 5.0
 
     def __call__(self, context: StepContext) -> None:
+        """Check that no node of the site advances its commit index for `for_s`."""
         nodes = [node.name for node in context.cluster.topology.site(self.place).nodes]
         at_start = context.observer.committed(nodes, self.within_s)
         context.cluster.sleep(self.for_s)
@@ -388,6 +403,7 @@ class AwaitPruned(Step, frozen=True, tag="pruned"):
     within_s: float = 120.0
 
     def __call__(self, context: StepContext) -> None:
+        """Wait until the leader has pruned its log past the absent node's last index."""
         last = context.nemesis.absent_index
 
         def unmet_condition(leader: NodeStatus) -> str:
@@ -408,6 +424,7 @@ class SnapshotTaken(Step, frozen=True, tag="snapshot-taken"):
     within_s: float = 30.0
 
     def __call__(self, context: StepContext) -> None:
+        """Wait until the restarted node logs that it has installed a snapshot."""
         node, from_byte = context.nemesis.returned
         cluster = context.cluster
         index = cluster.wait(

@@ -78,7 +78,7 @@ def sell_and_reverse(
 
 
 def min_services_available(folder: Path) -> int | None:
-    """The minimum number of available services over all rounds; None if there were none.
+    """Return the fewest services approved in any round of probes; None without rounds.
 
     Raises `OSError`, `HistoryError`.
     """

@@ -90,7 +90,7 @@ class RoleSnapshot:
 
 
 def find(roles: Iterable[str], snapshot: RoleSnapshot) -> tuple[str, ...]:
-    """Resolve roles to distinct names. Raises `NoTarget`."""
+    """Resolve fault target roles, such as `leader`, to distinct names. Raises `NoTarget`."""
     found: dict[str, None] = {}
     for role in roles:
         for name in _resolve_role(role, snapshot):
@@ -100,7 +100,7 @@ def find(roles: Iterable[str], snapshot: RoleSnapshot) -> tuple[str, ...]:
 
 
 def missing(roles: Iterable[str], topology: Topology, active: str) -> str:
-    """Why these targets do not exist in a healthy cluster with this active site; else empty."""
+    """Return why a role has no target in a healthy cluster with this active site, or ""."""
     try:
         find(roles, _healthy_snapshot(topology, active))
     except NoTarget as problem:
@@ -204,7 +204,7 @@ def _literal_names(topology: Topology) -> tuple[str, ...]:
 
 
 def _switches(site: str, number: int, topology: Topology) -> tuple[str, ...]:
-    """The switch of that number, or all of them (0)."""
+    """Return the name of a site's network switch `number`, or of all its switches for 0."""
     count = next((each.switches for each in topology.sites if each.name == site), 0)
     if not count or number > count:
         raise NoTarget(f"site {site} has no switch {number or 1}: it has {count}")
@@ -223,7 +223,7 @@ def _standby_site(snapshot: RoleSnapshot) -> str:
 
 
 def _pick_one(role: str, names: Iterable[str], snapshot: RoleSnapshot) -> tuple[str, ...]:
-    """The first name that is not down, preferring one not targeted before."""
+    """Pick the first target in `names` that is not down, preferring one not yet targeted."""
     there = list(names)
     up = [name for name in there if name not in snapshot.down]
     if not up:
@@ -232,7 +232,7 @@ def _pick_one(role: str, names: Iterable[str], snapshot: RoleSnapshot) -> tuple[
 
 
 def _require_known(name: str, what: str) -> str:
-    """Return `name`, or raise `NoTarget` if it is empty."""
+    """Return a role's resolved `name`, or raise `NoTarget` if it is empty."""
     if not name:
         raise NoTarget(f"cannot determine {what}")
     return name

@@ -220,7 +220,7 @@ def _rows(
     """Build a verdict's rows. Format 1 is not `strict`: it ignored refusals and missing data."""
 
     def require_data(row: Row, has_data: bool) -> Row:
-        """Return the row, or a "no data" row that fails its threshold."""
+        """Return `row`, or without data a "no data" verdict row that fails any threshold."""
         if has_data or not strict:
             return row
         return replace(row, value="no data", good=None if row.good is None else False)
@@ -414,7 +414,7 @@ def _overload_rows(thresholds: Thresholds, overloads: Sequence[OverloadResult]) 
 
 
 def _capacity_rows(summary: RunSummary) -> Iterator[Row]:
-    """Rows for the fitted load and the measured capacities."""
+    """Yield the verdict rows for the fitted load and the measured capacities."""
     if summary.fit:
         yield Row("load", "負荷", sentence(summary.fit).removeprefix("load: "))
     for each in summary.carried:
@@ -429,7 +429,7 @@ def _capacity_rows(summary: RunSummary) -> Iterator[Row]:
 
 
 def _service_rows(thresholds: Thresholds, summary: RunSummary) -> list[Row]:
-    """Rows for service availability and operator commands."""
+    """Return the verdict rows for service availability and operator commands."""
     rows = []
     if summary.services is not None or thresholds.services is not None:
         known = "not asked" if summary.services is None else f"{summary.services} of {len(OFFERED)}"
@@ -455,7 +455,7 @@ def _duration_row(what: str, what_ja: str, value_ms: float, limit_ms: float | No
 def _check_limit(
     value: float | None, limit: float | None, unit: str = ""
 ) -> tuple[str, bool | None]:
-    """The formatted threshold, and whether it is met."""
+    """Return an upper limit as text, and whether `value` is within it; None without a limit."""
     if limit is None:
         return "", None
     return f"<= {limit:,.0f}{unit}" if limit else "0", is_at_most(value, limit)

@@ -22,7 +22,10 @@ from loadtest.runs.seal import Difference, VerificationResult, check_seal, descr
 
 
 def verify(folder: Path) -> VerificationResult:
-    """Verify a directory. Raises `EvidenceError` if it has no readable evidence."""
+    """Check a drill's evidence against its manifest, and recompute its verdict.
+
+    Raises `EvidenceError` if the folder has no readable evidence.
+    """
     manifest = bundle.read_manifest(folder)
     found = check_seal(folder)
     try:
@@ -48,7 +51,7 @@ def verify(folder: Path) -> VerificationResult:
 
 
 def _without_commentary(verdict: DrillVerdict) -> DrillVerdict:
-    """Reduce a format 1 verdict to what does not depend on that release's wording.
+    """Strip the release-specific wording from a format 1 verdict, for comparison.
 
     Rows without a threshold, questions and notes are dropped. Of each problem, the words with a
     digit remain: its keys, nodes, indexes and amounts.

@@ -47,8 +47,9 @@ class Baseline:
 
 
 def read_baseline(path: Path, workload: Workload) -> Baseline:
-    """Read a run's directory or `--json` output. Raises `InputError` unless it is comparable.
+    """Read a baseline run's directory or `--json` output.
 
+    Raises `InputError` unless it is comparable.
     It must have passed: the figures of a failed run would make a bad result the standard.
     """
     text = files.read_text(path / VERDICT if path.is_dir() else path, _MAX_BYTES)
@@ -71,7 +72,7 @@ def read_baseline(path: Path, workload: Workload) -> Baseline:
 
 
 def _describe_changes(before: Workload, current: Workload) -> list[str]:
-    """Describe each difference by the option that causes it."""
+    """Describe how the workload differs from the baseline's, naming the options involved."""
     changes = []
     if before.profile != current.profile:
         changes.append(f"profile was {before.profile}, is {current.profile}")
@@ -96,7 +97,10 @@ def _describe_changes(before: Workload, current: Workload) -> list[str]:
 def compare(
     baseline: Baseline, figures: Figures, sustained_rate: float | None, percent: float | None
 ) -> Iterator[Check]:
-    """Check that no metric is more than `percent` worse. Ramps compare their sustained rate."""
+    """Check that no metric is more than `percent` worse than in the baseline run.
+
+    Ramps compare their sustained rate.
+    """
     share = (DEFAULT_REGRESSION_PERCENT if percent is None else percent) / 100
     then = baseline.figures
     if baseline.sustained_rate is not None:

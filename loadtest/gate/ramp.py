@@ -39,7 +39,7 @@ class RampStep:
 
 
 def rising_from(start: float, profile: Profile) -> Profile:
-    """The profile with equal steps from `start` to its rate."""
+    """Return a load profile that rises in equal steps from the rate `start` to its peak."""
     count = min(_MAX_STEPS, max(2, int(profile.duration_s / _STEP_S)))
     first = start / profile.rate
     return replace(
@@ -63,7 +63,7 @@ class SaturationDetector:
         self._bad_seconds = 0
 
     def is_saturated(self, second: Progress) -> bool:
-        """Whether the limits have now been missed for several seconds in a row."""
+        """Record a second of load, and return whether several in a row missed the limits."""
         percent = 100 * second.refused / max(1, second.rate + second.refused)
         stalled = second.waiting > 0 and not second.rate
         bad = stalled or not _within_limits(second.p99_ms, percent, self._limits)
@@ -74,7 +74,10 @@ class SaturationDetector:
 def measure_steps(
     history: History, figures: Figures, profile: Profile, limits: LoadThresholds
 ) -> Iterator[RampStep]:
-    """Each step that began. One that was cut short is not sustained."""
+    """Yield the measurements of each ramp step that began.
+
+    A step that was cut short is not sustained.
+    """
     final = {
         call_id: e for call_id, e in history.final().items() if e.result in (*SETTLED, Result.READ)
     }
@@ -110,7 +113,10 @@ def measure_steps(
 
 
 def _falls_behind(latencies_ms: list[float], step_s: float) -> bool:
-    """Whether latency grows through a step: a short one can end before it reaches its limit."""
+    """Whether latency grows during a ramp step.
+
+    A short step can end before latency reaches its limit.
+    """
     half = len(latencies_ms) // 2
     growth_ms = quantile(latencies_ms[half:], 0.5) - quantile(latencies_ms[: half + 1], 0.5)
     return growth_ms > _MAX_LATENCY_GROWTH_MS_PER_S * step_s / 2

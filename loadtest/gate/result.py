@@ -173,7 +173,7 @@ def _check_totals(approved: Totals, expected: Totals) -> Iterator[Check]:
 
 
 def seal(folder: Path, criteria: Criteria, result: LoadResult, manifest: Manifest) -> None:
-    """Write the criteria and the result, then the manifest over everything."""
+    """Write a load test's criteria and result, then the manifest of all its evidence."""
     for name, content in ((CRITERIA, criteria), (VERDICT, result)):
         write_json(folder / name, content)
     bundle.seal(folder, manifest)
@@ -185,7 +185,7 @@ def is_load_test(folder: Path) -> bool:
 
 
 def recheck(folder: Path) -> VerificationResult:
-    """Check the hashes and recompute the result. Raises `EvidenceError`."""
+    """Check a load test's evidence hashes and recompute its result. Raises `EvidenceError`."""
     found = check_seal(folder)
     try:
         sealed = bundle.read_json(folder / VERDICT, LoadResult)

@@ -165,7 +165,10 @@ class Generator:
         self._send_command(RollOver())
 
     def ask(self, requests: Sequence[Request], history: Path, within_s: float) -> None:
-        """Send extra requests, and wait a little over `within_s` for `history` to be written."""
+        """Make the generator send extra requests, and wait for their results in `history`.
+
+        Waits at most a little over `within_s`.
+        """
         self._send_command(SendBatch(tuple(requests), str(history.resolve()), within_s))
         until_s = time.monotonic() + within_s + _SPARE_S
         while time.monotonic() < until_s:

@@ -53,7 +53,7 @@ class LocustVerdict:
         self._approved, self._logged = 0, False
 
     def _report(self, data: dict[str, Any], **_: Any) -> None:
-        """Move this worker's counts into its report to the master."""
+        """Move this worker's payment counts into its report to the master."""
         data[_REPORT_KEY] = (self._approved, list(self._latencies_ms.items()))
         self._reset()
 

@@ -72,7 +72,7 @@ class Terminal(User):
         gevent.sleep(self.wait_time())
 
     def wait_time(self) -> float:
-        """Seconds until the next customer; 0 while some are waiting."""
+        """Return the seconds until the next customer arrives; 0 if one is already waiting."""
         pace_s = float(self.environment.parsed_options.pace)
         self._came_ms += random.expovariate(1.0 / pace_s) * 1000.0
         return max(0.0, self._came_ms - monotonic_ms()) / 1000.0
@@ -111,7 +111,7 @@ class Shop(Terminal):
 
     @task
     def serve(self) -> None:
-        """Send the next request of the mix."""
+        """Send this simulated terminal's next request from the default traffic mix."""
         self.send(self.till.next().request)
 
 

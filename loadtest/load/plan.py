@@ -16,7 +16,10 @@ from loadtest.load.mix import Mix
 
 
 def new_tag() -> str:
-    """A random `LoadPlan.tag`. It has no digits, which could make a token read as a card number."""
+    """Return a random tag that identifies one load run.
+
+    It has no digits, which could make a token read as a card number.
+    """
     return "".join(secrets.choice(string.ascii_uppercase) for _ in range(8))
 
 
@@ -96,7 +99,7 @@ class Progress(msgspec.Struct, frozen=True):
 
     @classmethod
     def combine(cls, workers: Sequence[Progress]) -> Progress:
-        """The sum of several workers, with the latency of the slowest."""
+        """Sum the progress reports of several workers, keeping the highest latencies."""
         values = {name: [getattr(each, name) for each in workers] for name in cls.__struct_fields__}
         highest = {name: max(values.pop(name)) for name in ("at_s", "p50_ms", "p99_ms")}
         return cls(**highest, **{name: sum(each) for name, each in values.items()})

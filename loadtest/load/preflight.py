@@ -19,8 +19,9 @@ _ADVICE: Final = (
 
 
 def certificate_problem(folder: str, endpoints: Iterable[str]) -> str:
-    """Why the certificate in `folder` (empty: none) cannot be used; empty if nothing was found.
+    """Return why the client certificate in `folder` is unusable, or "" if no problem is found.
 
+    An empty `folder` means that there is no certificate.
     The first reachable endpoint decides. An unreachable cluster is left to the test itself.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

@@ -88,7 +88,7 @@ def load_rate_table(path: Path, peak_rate: float | None = None) -> RateTable:
 
 
 def _read_steps(table: CsvTable, reader: TimeReader) -> tuple[list[float], list[float], float]:
-    """The start and rate of each step, and the end of the last."""
+    """Read a rate table's start times and rates, and the time at which its last step ends."""
     times: list[float] = []
     rates: list[float] = []
     end_s, rows = None, 0

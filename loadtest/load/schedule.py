@@ -47,7 +47,7 @@ class ScheduleClock:
         self._stretches = [_Segment(0.0, 0.0, 1.0)]
 
     def change(self, at_ms: float, times: float) -> None:
-        """Set the multiplier from `at_ms` on.
+        """Set the rate multiplier to `times` from `at_ms` on.
 
         Raises `ValueError` if it is not positive, or precedes the latest change.
         """
@@ -104,7 +104,7 @@ class Profile:
 
     @property
     def tempo(self) -> tuple[tuple[float, float], ...]:
-        """Pairs of start time in seconds and fraction of the peak rate."""
+        """Return each interval's start time in seconds and its fraction of the peak rate."""
         return tuple((start, share or _PAUSED) for start, _, share in self.intervals)
 
 

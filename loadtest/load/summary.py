@@ -40,7 +40,10 @@ class TrafficSummary(TableSummary):
 
 
 def report_warnings(path: Path, summary: TableSummary, warn: Callable[[str], None]) -> None:
-    """Report the doubts, and the ignored columns: one may hold the service or the date."""
+    """Report a traffic file's warnings and ignored columns through `warn`.
+
+    An ignored column may hold the service or the date.
+    """
     if summary.ignored_columns:
         warn(f"{path}: {describe_ignored(summary.ignored_columns)}")
     for warning in summary.warnings:
@@ -48,7 +51,7 @@ def report_warnings(path: Path, summary: TableSummary, warn: Callable[[str], Non
 
 
 def describe_ignored(headings: list[str]) -> str:
-    """Names the columns that have no effect."""
+    """Format a message that lists a traffic file's ignored columns."""
     return f"ignored columns: {', '.join(map(quote, headings))}"
 
 

@@ -44,10 +44,10 @@ class HistoryWriter(Protocol):
     """Where a process's history goes: a file, or the Locust master."""
 
     def write(self, line: Line) -> None:
-        """Append one line."""
+        """Append one line to the request history."""
 
     def close(self) -> None:
-        """Complete the history."""
+        """Finish writing the request history."""
 
 
 class RequestFailed(Exception):
@@ -152,7 +152,7 @@ class TerminalPool:
     # --- lifecycle -------------------------------------------------------------------------------
 
     def begin(self) -> None:
-        """Start the schedules. Further calls have no effect."""
+        """Start the terminals' arrival schedules. Further calls have no effect."""
         if self._begin.ready():
             return
         # Rounded like the requests' times, so that none appears to precede the start.
@@ -169,7 +169,10 @@ class TerminalPool:
         self._stall_monitor = gevent.spawn(self._record_stalls)
 
     def obey(self, order: Order) -> None:
-        """Apply a command and record it in the history."""
+        """Apply a generator command, such as a rate change or a stop.
+
+        Rate changes and roll-overs are recorded in the history.
+        """
         match order:
             case Stop():
                 self.stop()
@@ -313,7 +316,7 @@ class TerminalPool:
         return self._calls
 
     def _on_result(self, call: RecordedCall) -> None:
-        """Handle a call's recorded response or timeout."""
+        """Count a call's response or timeout in the progress statistics, and report it."""
         assert call.last is not None
         if call.request.type != Type.REVERSAL or call.last.result is Result.REFUSED:
             self._second.append(call.last)
@@ -342,7 +345,7 @@ class TerminalPool:
     # --- progress --------------------------------------------------------------------------------
 
     def progress(self) -> Progress:
-        """The statistics since the last call."""
+        """Return the throughput and latency statistics since the previous call."""
         second, self._second = self._second, []
         results = [line for line in second if line.result is not Result.REFUSED]
         in_flight = self._in_flight()

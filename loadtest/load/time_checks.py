@@ -38,7 +38,10 @@ class BareNumbers:
             self._sample.add(number)
 
     def check(self, table: CsvTable, *, intervals: bool) -> None:
-        """Raises `InputError` if they may be times of day. `intervals`: it is a rate table."""
+        """Raise `InputError` if the time column's plain numbers may be times of day.
+
+        `intervals` is true for a rate table.
+        """
         if self._first is None:
             return
         if reading := self._other_reading(intervals, table.heading("time")):
@@ -86,7 +89,7 @@ class MidnightCheck:
         self._jumps: dict[bool, int] = {}  # the first line with one, likewise
 
     def add(self, line: int, at_s: float, day: date | None) -> None:
-        """Observe a row whose time cell has no date."""
+        """Record the time step from the previous row, for a row whose time has no date."""
         if self._previous and self._previous[1] == day and (step_s := at_s - self._previous[0]):
             if abs(step_s) > _HALF_DAY_S:
                 self._jumps.setdefault(step_s > 0, line)
@@ -115,7 +118,7 @@ class IgnoredDates:
         self._first: dict[int, str] | None = None  # the first row's text in each such column
 
     def add(self, row: Row) -> None:
-        """Observe a row whose time has no date."""
+        """Warn if an ignored column that may hold the date changes its value in this row."""
         headings = self._table.headings
         if self._first is None:
             self._first = {

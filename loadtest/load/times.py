@@ -107,7 +107,10 @@ class TimeReader:
         self._late_row: Row | None = None
 
     def read(self, row: Row) -> float:
-        """Return a row's time in seconds. Raises `InputError`, also if its form differs."""
+        """Return a row's time in seconds.
+
+        Raises `InputError` if it is invalid, or not in the first row's form.
+        """
         texts = row["date"], row["time"]
         if self._last is None or self._last[0] != texts:
             found = row.parse("time", lambda _: self._parse(row))
@@ -125,7 +128,7 @@ class TimeReader:
         return self._last[1].at_s
 
     def peek(self, row: Row) -> float | None:
-        """The time of a row that may not be data; None if it has none like the rows before."""
+        """Return a row's time without recording it; None if invalid or in another format."""
         try:
             found = self._parse(row, observe=False)
         except InputError:
@@ -133,7 +136,7 @@ class TimeReader:
         return found.at_s if self._kind in (None, found.kind) else None
 
     def finish(self) -> None:
-        """Check the column as a whole. Raises `InputError`, or adds warnings to the table."""
+        """Check the time column as a whole. Raises `InputError`, or adds table warnings."""
         self._bare.check(self._table, intervals=self._intervals)
         self._midnight.check(self._table)
         if self._late_row and self._last_s - self._first_s > _DAY_S:
@@ -143,7 +146,7 @@ class TimeReader:
             )
 
     def format(self, at_s: float) -> str:
-        """A time that `read` returned, in the file's form."""
+        """Format a time in seconds as the kind of time that the file uses."""
         if self._kind == "an elapsed time":
             return f"{at_s:,.10g} s"
         moment = datetime.fromtimestamp(at_s, JST)
@@ -152,7 +155,10 @@ class TimeReader:
         return f"{moment.hour + 24 * max(0, (moment.date() - _ANY_DAY).days):02}:{moment:%M:%S}"
 
     def _has_dates(self) -> bool:
-        """Whether to use the date column. One with a less certain heading must be needed."""
+        """Whether to take the rows' dates from the date column.
+
+        A column with a less certain heading is used only if the times need it.
+        """
         if not self._table.is_fallback("date"):
             return True
         row = next(self._table.scan(), None)
@@ -227,7 +233,7 @@ class TimeReader:
         return _Time("an elapsed time", seconds, 0 if _FRACTION.search(text + self._unit) else 1)
 
     def _expand_compact(self, text: str) -> str:
-        """`100005` as `10:00:05`, if the whole column shows that it is HHMMSS or HHMM."""
+        """Expand a time such as `100005` to `10:00:05` if the column is HHMMSS or HHMM."""
         if not self._compact_width:
             return text
         return ":".join(re.findall("..", text.zfill(self._compact_width)))
@@ -245,7 +251,10 @@ class TimeReader:
 
     @cached_property
     def _has_offsets(self) -> bool:
-        """Whether different times end alike, as `9:00-05:00` and `9:30-05:00`: no ranges do."""
+        """Whether times such as `9:00-05:00` end in a UTC offset instead of being ranges.
+
+        They do if different times end alike, which ranges never do.
+        """
         starts: set[str] = set()
         ends: set[str] = set()
         for row in self._table.scan():
@@ -269,7 +278,7 @@ class TimeReader:
 
     @cached_property
     def _column_order(self) -> values.DateOrder | None:
-        """The order of the first date that can have only one, such as `12/18/2026`."""
+        """Infer the day and month order from the first unambiguous date, like `12/18/2026`."""
         texts = (row[column] for row in self._table.scan() for column in ("time", "date"))
         return next(filter(None, map(values.date_order, texts)), None)
 

@@ -59,7 +59,7 @@ class RequestBuilder:
         )
 
     def follow(self, original: Request, kind: Type, amount: int, *, card_write: int = 0) -> Request:
-        """A transaction that refers to an earlier one, such as a refund."""
+        """Build a transaction that refers to an earlier one, such as a refund."""
         return Request(
             self.merchant,
             self.terminal,
@@ -209,7 +209,7 @@ class TrafficGenerator(RequestBuilder):
         self._date = following(self._date)
 
     def pay(self, service: Service, kind: Type = Type.SALE) -> Request:
-        """A payment of this service, or a follow-up of type `kind`.
+        """Build a payment for a service, or a follow-up such as a refund, as `kind` selects.
 
         If there is nothing to refund, capture or spend yet, it returns the prerequisite instead.
         """
@@ -237,7 +237,7 @@ class TrafficGenerator(RequestBuilder):
         return self.close(wrong if self._random.random() < 0.33 else ())
 
     def _charge(self, service: Service, kind: Type) -> Request:
-        """A payment with a new card or coupon."""
+        """Build a payment with a new card or coupon."""
         amount = self._amount(service, kind)
         declined = kind is not Type.REDEEM and self._random.random() < self._declined_share
         token = _token(self._random, declined=declined)
@@ -266,7 +266,7 @@ class TrafficGenerator(RequestBuilder):
         ]
 
     def _follow_up(self, service: Service, kind: Type) -> Request:
-        """A follow-up to an earlier payment that has a remaining amount."""
+        """Build a follow-up, such as a refund, to an earlier payment with an amount left."""
         earlier = [
             each
             for each in self._payments
@@ -289,7 +289,7 @@ class TrafficGenerator(RequestBuilder):
     # --- after a fault slip ----------------------------------------------------------------------
 
     def after_slip(self, request: Request) -> Request | None:
-        """The reversal to send after a timeout, or None to keep retrying.
+        """Return the reversal to send after a timeout, or None to keep retrying.
 
         Half of the customers pay by another method (別手段で支払済), which requires the reversal.
         """
@@ -324,7 +324,7 @@ class TrafficGenerator(RequestBuilder):
         return self._random.choice(service.facts.top_ups)
 
     def _refill(self, service: Service, token: str, needed: int) -> Request | None:
-        """The top-up of a customer who lacks the `needed` amount; a few try to pay anyway."""
+        """Build a top-up for a customer who lacks `needed`; None for the few who pay anyway."""
         return self._top_up(service, token) if self._random.random() < 0.97 else None
 
     def _spend(self, service: Service, kind: Type) -> Request:
@@ -364,7 +364,7 @@ class TrafficGenerator(RequestBuilder):
 
 
 def top_up_type(service: Service) -> Type:
-    """The transaction that adds stored value."""
+    """Return the transaction type that adds stored value for a service."""
     return Type.EARN if Type.EARN in service.facts.traffic else Type.TOP_UP
 
 
@@ -375,7 +375,7 @@ def _token(draw: Random, *, declined: bool = False) -> str:
 
 
 def dcc_offer(draw: Random, amount_minor: int) -> Dcc:
-    """The cardholder's side of a DCC sale for an amount in JPY."""
+    """Convert a JPY amount to a random card currency, for dynamic currency conversion."""
     currency, rate, minor_per_yen = draw.choice(_RATES)
     return Dcc(max(1, round(amount_minor * minor_per_yen)), currency, rate)
 

@@ -52,7 +52,10 @@ class Check:
 
 
 def error_percent(figures: Figures) -> float:
-    """The requests that were refused, timed out (whatever happened later) or were never sent."""
+    """Return the percentage of requests that were refused, timed out or never sent.
+
+    A timeout counts however it was resolved later.
+    """
     refusal = describe_resolution(Result.REFUSED, None)
     both = sum(count for how, count in figures.unknown_resolved.items() if how.endswith(refusal))
     errors = figures.refused + figures.failed - both + figures.unsent
@@ -65,7 +68,7 @@ def declined_percent(figures: Figures) -> float:
 
 
 def served_share(history: History, figures: Figures, profile: Profile) -> float:
-    """Of the requests due at the profile's highest rate, the share served at that rate.
+    """Return the share of the requests due at the profile's peak that were served in time.
 
     A backlog that is worked off after the peak, or after the run, does not count. A file has no
     single peak, so its share is the lowest of several periods.
@@ -91,13 +94,16 @@ def served_share(history: History, figures: Figures, profile: Profile) -> float:
 
 
 def _busiest(times_ms: Sequence[float], span_ms: float) -> tuple[float, float]:
-    """The start and end of the first period of this length with the most of the sorted times."""
+    """Return the start and end of the first `span_ms` period with the most sorted `times_ms`."""
     last = max(range(len(times_ms)), key=lambda n: n - bisect_left(times_ms, times_ms[n] - span_ms))
     return times_ms[last] - span_ms, times_ms[last]
 
 
 def check(figures: Figures, limits: LoadThresholds, served: float | None = None) -> list[Check]:
-    """All checks. `served` is the `served_share`, if the user asked for a specific rate."""
+    """Check a load test's approvals, thresholds and achieved rate.
+
+    `served` is the `served_share`, if the user asked for a specific rate.
+    """
     approved = figures.payments_approved
     rate_missed = served is not None and not is_at_least(served, MIN_RATE_SHARE)
     # Without an outage, a backlog only shows that the rate is too high for generator or cluster.
@@ -119,7 +125,10 @@ def check_thresholds(
     *,
     defaults: bool = True,
 ) -> Iterator[Check]:
-    """Check the given thresholds. An error-rate threshold replaces the `defaults`."""
+    """Yield a check of a load test's metrics for each threshold that is set.
+
+    An error-rate threshold replaces the `defaults`.
+    """
     for name, value, limit in (
         ("p50", figures.p50_ms, limits.max_p50_ms),
         ("p95", figures.p95_ms, limits.max_p95_ms),
@@ -160,6 +169,6 @@ def check_thresholds(
 def at_most(
     name: str, value: float, limit: float, unit: str = "", missed: Ruling = Ruling.FAIL
 ) -> Check:
-    """Check an inclusive upper limit."""
+    """Return a check that passes if `value` is at most `limit`."""
     text = f"{name}: {round(value, 2):,.10g}{unit}, limit {limit:,.10g}{unit}"
     return Check(Ruling.PASS if is_at_most(value, limit) else missed, text)

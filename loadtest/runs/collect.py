@@ -88,7 +88,10 @@ def attach(cluster: Cluster) -> int:
 def gather(
     folder: Path, cluster: Cluster, log: EventLog, seed: int, start_index: int | None = None
 ) -> None:
-    """Complete the evidence after the load. `start_index` is the result of `attach`, if used."""
+    """Resolve unknown outcomes and export the ledgers into the evidence after the load.
+
+    `start_index` is the result of `attach`, if used.
+    """
     if retried := resolve(folder, cluster.topology, seed):
         log.note("retried after the load", f"{retried} requests with an unknown outcome")
     try:
@@ -172,7 +175,10 @@ def _export_replicas(
 
 
 def audit_all(endpoints: Mapping[str, Endpoint], log: EventLog) -> ClusterAudit:
-    """Audit these replicas. The drill cannot pass if one of them gives no audit."""
+    """Audit the replicas at `endpoints`, and log each one that gives no audit.
+
+    The drill cannot pass if there is such a replica.
+    """
     for _ in range(_AUDIT_ATTEMPTS):
         audited = audit_cluster(endpoints)
         if not audited.silent:

@@ -25,8 +25,9 @@ _REPLAY_TIMEOUT_S: Final = 60.0
 def export_database(
     folder: Path, cluster: Cluster, node: NodeStatus, select: LineFilter
 ) -> tuple[str, ...]:
-    """Writes the `ledger-NAME.ndjson` files, and returns the names. Raises `DrillFailed`.
+    """Export the PostgreSQL ledgers to `ledger-NAME.ndjson` files, and return the names.
 
+    Raises `DrillFailed`.
     A local Patroni cluster is exported from its primary and each synchronous standby. Kessai does
     not know the standbys of a user's database, so that is exported once, through `node`.
     """

@@ -90,7 +90,7 @@ def differing(
     recomputed: Mapping[str, object],
     describe: Callable[[object], str] = describe_value,
 ) -> Iterator[Difference]:
-    """Yield the named values that are not the same when recomputed."""
+    """Yield a `Difference` for each sealed value that differs from the recomputed one."""
     for name in {**sealed, **recomputed}:
         was, now = sealed.get(name), recomputed.get(name)
         if not _is_close(was, now):

@@ -55,7 +55,7 @@ class ClusterObserver:
                 self._log.add(Admitted(replica, lags.get(replica, 0)))
 
     def leader(self) -> NodeStatus | None:
-        """The status of the node that leads and serves; the highest epoch, if several say so."""
+        """Return the serving leader's status; the one with the highest epoch if several."""
         statuses = self.statuses()
         leader = leader_of(statuses)
         if leader is None or leader.role != WRITER:

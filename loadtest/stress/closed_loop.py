@@ -50,7 +50,7 @@ def preloaded_terminal(number: int) -> str:
 
 
 def requests(terminals: int = 1) -> Requests:
-    """Card sales from new terminals in turn, so that none is answered as a replay.
+    """Yield card sales endlessly from new terminals in turn, so that none is a duplicate.
 
     Their ids sort between the preloaded ones, which spreads the keys over a large ledger's index.
     """
@@ -122,7 +122,10 @@ async def run_streams(
     streams: int,
     source: Requests | None = None,
 ) -> Sample:
-    """Like `run_unary`, with the requests in flight divided among at most `streams` streams."""
+    """Measure closed-loop sales, dividing those in flight among at most `streams` streams.
+
+    Raises as `run_unary` does.
+    """
     source, sample = source or requests(), Sample()
     end = perf_counter() + seconds
 

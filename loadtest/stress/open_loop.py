@@ -36,7 +36,10 @@ class Arrival:
 
     @property
     def latency_s(self) -> float:
-        """Measured from the scheduled start, so a late generator cannot hide a delay."""
+        """Return the seconds from the scheduled start to the approval.
+
+        A late generator therefore cannot hide a delay.
+        """
         return self.approved_s - self.scheduled_s
 
 

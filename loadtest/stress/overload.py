@@ -91,7 +91,10 @@ class LeaderMonitor:
 def run_overload(
     cluster: Cluster, plan: OverloadPlan, fault: tuple[float, Callable[[], object]] | None = None
 ) -> OverloadResult:
-    """Runs the experiment. `fault` is a delay from the start of the overload, and what to call."""
+    """Overload the cluster as planned, and measure its goodput and recovery time.
+
+    `fault` is a delay from the start of the overload, and the function to call then.
+    """
     leader = leader_of(cluster.statuses(_STATUS_TIMEOUT_S))
     if leader is None:
         raise BenchError("the cluster has no leader to overload")
@@ -186,7 +189,7 @@ async def _measure_recovery(
 
 
 def recovery_time(windows: Sequence[Sequence[Arrival]]) -> float | None:
-    """Seconds until the first unbroken run of normal windows starts; None if there is none."""
+    """Return the seconds until latency is normal for several windows in a row, or None."""
     normal = [
         sum(each.latency_s <= _NORMAL_LATENCY_S for each in window) >= _NORMAL_SHARE * len(window)
         for window in windows

@@ -63,7 +63,10 @@ class OldModuleFinder(MetaPathFinder, Loader):
 
 
 def evidence_attribute(name: str) -> object:
-    """The `__getattr__` of `loadtest.evidence`, which used to be a single module."""
+    """Look up a name that `loadtest.evidence` exported when it was a single module.
+
+    This is the package's `__getattr__`.
+    """
     # `from loadtest.evidence import bundle` also arrives here, and must not import the adapter.
     functions = ("altered", "digest", "read", "read_ledger", "seal", "to_ledger")
     if name[:1].isupper() or name in functions:

@@ -26,7 +26,7 @@ PANEL: Final = {name: (_CURRENT[name].question[0], _CURRENT[name].check) for nam
 
 
 def ask(name: str, question: str, checker: Checker, evidence: Evidence) -> Finding:
-    """Runs one checker."""
+    """Run one checker on the evidence, and return its finding."""
     return checkers.ask(checkers.Checker(name, (question, question), ("", ""), checker), evidence)
 
 

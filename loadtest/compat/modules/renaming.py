@@ -42,6 +42,7 @@ def old_class(current: Any, /, **new_names: str) -> Any:
 
     class Meta(type):
         def __instancecheck__(cls, instance: object) -> bool:
+            """Accept instances of the current class as instances of its old alias."""
             return type.__instancecheck__(current if cls is released else cls, instance)
 
     def forward_overrides(cls: type) -> None:

@@ -42,12 +42,18 @@ class DrillLock:
         self._lease = 0
 
     def require_free(self) -> None:
-        """Raises `ClusterError` during another drill, naming its owner, or a reconfiguration."""
+        """Raise `ClusterError` if another drill or a reconfiguration is in progress.
+
+        The error names the other drill's owner.
+        """
         reads = list(map(Get, self._blockers))
         self._refuse_if(with_etcd(self._topology, lambda etcd: etcd.transact((), reads)).found)
 
     def acquire(self, owner: str, ttl_s: float) -> None:
-        """Raises as `require_free`. Call `release` even after an error, which may be ambiguous."""
+        """Take the drill lock in etcd for `ttl_s` seconds.
+
+        Raises as `require_free`. Call `release` even after an error, which may be ambiguous.
+        """
         expires = datetime.datetime.now(JST) + datetime.timedelta(seconds=ttl_s)
         value = f"{owner}, locked until about {expires:%Y-%m-%d %H:%M:%S} JST".encode()
 
@@ -74,7 +80,7 @@ class DrillLock:
         return held is None or held.lease != self._lease
 
     def release(self) -> None:
-        """Revoke our lease, which cannot affect another owner."""
+        """Release the drill lock by revoking our etcd lease, never another owner's."""
         if self._lease:
             with suppress(LeaseGone):
                 with_etcd(self._topology, lambda etcd: etcd.revoke(self._lease))

@@ -23,7 +23,7 @@ _ALARMS_CLEAR_WITHIN_S: Final = 20.0  # those of the previous drill
 
 
 def require_supported(drill: Drill, topology: Topology) -> None:
-    """Raises `NotAble` for a drill that would do what the hosts cannot undo by themselves."""
+    """Raise `NotAble` if the drill needs more than faults that the hosts undo themselves."""
     needs = sorted(map(str, drill.needs - _SELF_REPAIRING))
     if drill.begins_as or drill.changed(topology) != topology:
         needs.append("other cluster settings")
@@ -34,7 +34,7 @@ def require_supported(drill: Drill, topology: Topology) -> None:
 
 
 def require_ready(drill: Drill, cluster: Cluster) -> None:
-    """Raises `ClusterError` if there is an alarm, or the drill assumes another active site."""
+    """Raise `ClusterError` if the cluster has an alarm or the wrong site is active."""
     active: list[str] = []
 
     def healthy() -> bool:
@@ -56,7 +56,7 @@ def require_ready(drill: Drill, cluster: Cluster) -> None:
 
 
 def preview(drill: Drill, cluster: Cluster) -> Iterator[str]:
-    """Describe each step, with the hosts that a fault would hit now."""
+    """Describe each drill step, with the hosts that its fault would hit now."""
     topology, leader = cluster.topology, leader_of(cluster.statuses())
     roles = targets.RoleSnapshot(
         topology,

@@ -52,7 +52,10 @@ class AttachedDrillRunner(DrillRunner):
         self._unrepaired = False
 
     def run(self) -> DrillResult:
-        """Raises `ClusterError` before any fault if the cluster is not ready for a drill."""
+        """Run the drill on the running cluster while holding the drill lock.
+
+        Raises `ClusterError` before any fault if the cluster is not ready for a drill.
+        """
         self._hosts.require_drills_allowed()
         ttl_s = self._drill.longest_s + self._hosts.repair_after_s + _LEASE_MARGIN_S
         try:
@@ -83,7 +86,7 @@ class AttachedDrillRunner(DrillRunner):
         super()._begin_step(current)
 
     def _record_progress(self, progress: Progress) -> None:
-        """Pass one second of load statistics to the abort guard as well."""
+        """Record one second of load statistics, and pass them to the abort guard."""
         self._guard.observe(progress)
         super()._record_progress(progress)
 

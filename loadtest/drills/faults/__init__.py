@@ -37,7 +37,7 @@ class Fault(msgspec.Struct, frozen=True, tag_field="do", forbid_unknown_fields=T
 
     @property
     def targets(self) -> tuple[str, ...]:
-        """All targets, which are hit simultaneously."""
+        """Return all the targets that this fault hits simultaneously."""
         return (self.target,)
 
     def missing(self, topology: Topology) -> str:
@@ -45,7 +45,7 @@ class Fault(msgspec.Struct, frozen=True, tag_field="do", forbid_unknown_fields=T
         return ""
 
     def unsupported(self, topology: Topology) -> str:
-        """Why one of its targets is of the wrong kind; empty if all are supported."""
+        """Return an error message if the fault does not support a target's kind, or ""."""
         for part in self.targets:
             if kind_of(part, topology) not in (None, *self.target_kinds):
                 expected = " or ".join(self.target_kinds)
@@ -67,7 +67,7 @@ class Fault(msgspec.Struct, frozen=True, tag_field="do", forbid_unknown_fields=T
         return False if seen == {False} else None
 
     def with_seed(self, seed: int) -> Self:
-        """The fault to inject in a run with this seed. Override it to make random choices."""
+        """Return the fault to inject in a run with this seed; override for random choices."""
         return self
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> str | None:

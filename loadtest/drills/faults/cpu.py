@@ -28,6 +28,7 @@ class LimitCpu(Fault, frozen=True, tag="limit-cpu"):
     words = ("CPU of {} limited", "{} CPU 制限")
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
+        """Limit each target process to `cores` of CPU by pausing it periodically."""
         for name in names:
             pid = cluster.pid(name)
             if pid is None:
@@ -36,8 +37,10 @@ class LimitCpu(Fault, frozen=True, tag="limit-cpu"):
             limiters.enter_context(cpu_limit([pid], self.cores))
 
     def heal(self, cluster: Cluster, names: Sequence[str]) -> None:
+        """Remove the CPU limit from each target process."""
         for name in names:
             _LIMITERS.pop((cluster, name), ExitStack()).close()
 
     def took_effect(self, cluster: Cluster, name: str) -> bool | None:
+        """Whether the target process is paused now, as the CPU limiter does to it."""
         return cluster.is_paused(name)

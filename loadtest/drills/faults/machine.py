@@ -20,6 +20,7 @@ class SlowDisk(Fault, frozen=True, tag="slow-disk"):
     words = ("disk of {} slow", "{} ディスク遅延")
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
+        """Delay every disk sync of the target nodes by `delay_ms`."""
         for name in names:
             cluster.set_disk(name, DiskFault(slow_sync_ms=self.delay_ms))
 
@@ -27,6 +28,7 @@ class SlowDisk(Fault, frozen=True, tag="slow-disk"):
         _clear_disk_faults(cluster, names)
 
     def took_effect(self, cluster: Cluster, name: str) -> bool | None:
+        """Whether the node has reported a disk operation that the fault delayed."""
         return cluster.disk_fault_hit(name)
 
 
@@ -38,6 +40,7 @@ class FullDisk(Fault, frozen=True, tag="full-disk"):
     words = ("disk of {} full", "{} ディスク満杯")
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
+        """Make the target nodes' disk writes fail for lack of space."""
         for name in names:
             cluster.set_disk(name, DiskFault(full=True))
 
@@ -45,6 +48,7 @@ class FullDisk(Fault, frozen=True, tag="full-disk"):
         _clear_disk_faults(cluster, names)
 
     def took_effect(self, cluster: Cluster, name: str) -> bool | None:
+        """Whether the node has reported a write that failed because of the full disk."""
         return cluster.disk_fault_hit(name)
 
 
@@ -56,6 +60,7 @@ class FailingDisk(Fault, frozen=True, tag="failing-disk"):
     words = ("disk of {} fails", "{} ディスク障害")
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
+        """Make the target nodes' disks return I/O errors."""
         for name in names:
             cluster.set_disk(name, DiskFault(io_error=True))
 
@@ -67,6 +72,7 @@ class FailingDisk(Fault, frozen=True, tag="failing-disk"):
         _clear_disk_faults(cluster, names)
 
     def took_effect(self, cluster: Cluster, name: str) -> bool | None:
+        """Whether the node has reported a disk operation that hit the injected I/O error."""
         return cluster.disk_fault_hit(name)
 
 
@@ -80,14 +86,17 @@ class WrongClock(Fault, frozen=True, tag="wrong-clock"):
     words = ("clock of {} wrong", "{} 時刻ずれ")
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
+        """Shift each target's clock by `offset_s`."""
         for name in names:
             cluster.set_clock(name, self.offset_s)
 
     def heal(self, cluster: Cluster, names: Sequence[str]) -> None:
+        """Reset each target's clock offset to zero."""
         for name in names:
             cluster.set_clock(name, 0)
 
     def took_effect(self, cluster: Cluster, name: str) -> bool | None:
+        """Whether the target's clock is shifted by the requested, non-zero offset."""
         return self.offset_s != 0 and cluster.clock_is_offset(name, self.offset_s)
 
 

@@ -31,6 +31,7 @@ class Cut(Fault, frozen=True, tag="cut"):
     words = ("{} cut", "{} 切断")
 
     def impairments(self, topology: Topology, names: Sequence[str]) -> Iterable[Impairment]:
+        """Yield the cuts that block each target link in the direction `way`."""
         for here, there in _ends(topology, names):
             yield from _cut(here, there, self.way)
 
@@ -43,6 +44,7 @@ class Isolate(Fault, frozen=True, tag="isolate"):
     words = ("{} cut off", "{} ネットワーク孤立")
 
     def impairments(self, topology: Topology, names: Sequence[str]) -> Iterable[Impairment]:
+        """Yield the cuts that separate each target from the terminals and all other sites."""
         places = [TERMINALS, *(SITE + place for place in topology.places())]
         for here in names:
             for there in places:
@@ -64,6 +66,7 @@ class CutOff(Fault, frozen=True, tag="cut-off"):
     words = ("{} cut off from others", "{} 一部との通信断")
 
     def impairments(self, topology: Topology, names: Sequence[str]) -> Iterable[Impairment]:
+        """Yield the cuts between each target and its peers, etcd or the terminals."""
         others = {
             "peers": [node.name for node in topology.nodes],
             "etcd": [member.name for member in topology.etcd],
@@ -87,6 +90,7 @@ class SwitchDown(Fault, frozen=True, tag="switch-down"):
     words = ("{} down", "{} 停止")
 
     def impairments(self, topology: Topology, names: Sequence[str]) -> Iterable[Impairment]:
+        """Return an impairment that takes down each target network switch."""
         return map(interface.SwitchDown, names)
 
 
@@ -100,10 +104,12 @@ class PortDown(Fault, frozen=True, tag="port-down"):
     words = ("port of {} down", "{} のポート断")
 
     def missing(self, topology: Topology) -> str:
+        """Return an error message if no site has the requested network switch, or ""."""
         most = max(site.switches for site in topology.sites)
         return f"no site has a switch {self.switch}" if self.switch > most else ""
 
     def impairments(self, topology: Topology, names: Sequence[str]) -> Iterable[Impairment]:
+        """Yield an impairment that disconnects each target from one network switch."""
         for name in names:
             switch = f"{SWITCH}{topology.site_of(name)}/{self.switch}"
             yield interface.SwitchDown(switch, name)
@@ -119,6 +125,7 @@ class Lossy(Fault, frozen=True, tag="lossy"):
     words = ("{} loses packets", "{} パケット損失")
 
     def impairments(self, topology: Topology, names: Sequence[str]) -> Iterable[Impairment]:
+        """Yield packet loss in both directions of each target link."""
         for here, there in _ends(topology, names):
             yield interface.Loss(here, there, self.share)
             yield interface.Loss(there, here, self.share)
@@ -134,6 +141,7 @@ class LossyNode(Fault, frozen=True, tag="lossy-node"):
     words = ("{} loses packets", "{} パケット損失")
 
     def impairments(self, topology: Topology, names: Sequence[str]) -> Iterable[Impairment]:
+        """Yield packet loss in both directions between each target and every other node."""
         for here in names:
             for there in topology.nodes:
                 if there.name != here:
@@ -154,6 +162,7 @@ class LossySwitch(Fault, frozen=True, tag="lossy-switch"):
     words = ("{} loses packets", "{} パケット損失")
 
     def impairments(self, topology: Topology, names: Sequence[str]) -> Iterable[Impairment]:
+        """Return packet loss for each target network switch."""
         return (interface.SwitchLoss(name, self.share) for name in names)
 
 
@@ -167,13 +176,14 @@ class Slow(Fault, frozen=True, tag="slow"):
     words = ("{} slow", "{} 遅延")
 
     def impairments(self, topology: Topology, names: Sequence[str]) -> Iterable[Impairment]:
+        """Yield a delay of `delay_ms` in both directions of each target link."""
         for here, there in _ends(topology, names):
             yield interface.Delay(here, there, self.delay_ms)
             yield interface.Delay(there, here, self.delay_ms)
 
 
 def _ends(topology: Topology, links: Iterable[str]) -> Iterator[tuple[str, str]]:
-    """Return the two ends of each link; the first is always a site."""
+    """Return the two ends of each network link; the first is always a site."""
     for link in links:
         if link == BETWEEN_SITES:
             own = topology.active_site

@@ -21,6 +21,7 @@ class KillPatroni(Fault, frozen=True, tag="kill-patroni"):
     words = ("Patroni of {} killed", "{} の Patroni 強制停止")
 
     def missing(self, topology: Topology) -> str:
+        """Return an error message if the topology has no PostgreSQL settings, or ""."""
         return "" if topology.postgres else "the cluster has no Patroni"
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
@@ -28,9 +29,11 @@ class KillPatroni(Fault, frozen=True, tag="kill-patroni"):
             _server(cluster, name).patroni.kill()
 
     def heal(self, cluster: Cluster, names: Sequence[str]) -> None:
+        """Restart the killed Patroni processes."""
         cluster.start(names)
 
     def took_effect(self, cluster: Cluster, name: str) -> bool | None:
+        """Whether Patroni has exited while its PostgreSQL server is still running."""
         server = _server(cluster, name)
         return not server.patroni.running() and bool(server.postmasters())
 

@@ -27,6 +27,7 @@ class HandOver(Fault, frozen=True, tag="handover"):
     lasts = False
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
+        """Ask the target node to hand over leadership, and wait for another node to lead."""
         for name in names:
             response = cluster.handover(name)
             if not response.started:
@@ -36,6 +37,7 @@ class HandOver(Fault, frozen=True, tag="handover"):
                 raise StepCheckFailed(f"no node took over from {name} within {_HANDOVER_S:.0f} s")
 
     def took_effect(self, cluster: Cluster, name: str) -> bool | None:
+        """Whether a node other than the target is now the leader."""
         leader = leader_of(cluster.statuses())
         return leader is not None and leader.node != name
 
@@ -48,8 +50,10 @@ class Switch(Fault, frozen=True, tag="switch"):
     lasts = False
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
-        """Retry as an operator would: a switchover can time out or collide with another
-        operation."""
+        """Switch over to the target site, and wait until it is active.
+
+        Retries as an operator would: a switchover can time out or collide with another operation.
+        """
         (to,) = (name.removeprefix(SITE) for name in names)
         reason = "no leader"
         switched = partial(self.took_effect, cluster, SITE + to)
@@ -64,5 +68,6 @@ class Switch(Fault, frozen=True, tag="switch"):
         raise StepCheckFailed(f"{to} did not become active in {_ATTEMPTS} attempts: {reason}")
 
     def took_effect(self, cluster: Cluster, name: str) -> bool | None:
+        """Whether the target site is active and has the leader."""
         leader = leader_of(cluster.statuses())
         return leader is not None and leader.active_site == name.removeprefix(SITE) == leader.site

@@ -24,15 +24,18 @@ class Kill(Fault, frozen=True, tag="kill"):
 
     @property
     def targets(self) -> tuple[str, ...]:
+        """Return the main target and the `also` targets, which are killed together."""
         return (self.target, *self.also)
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
         cluster.kill(names)
 
     def heal(self, cluster: Cluster, names: Sequence[str]) -> None:
+        """Restart the killed processes."""
         cluster.start(names)
 
     def took_effect(self, cluster: Cluster, name: str) -> bool | None:
+        """Whether none of the target's processes is running."""
         return not _running(cluster, name)
 
 
@@ -47,9 +50,11 @@ class Pause(Fault, frozen=True, tag="pause"):
         cluster.pause(names)
 
     def heal(self, cluster: Cluster, names: Sequence[str]) -> None:
+        """Resume the paused processes."""
         cluster.resume(names)
 
     def took_effect(self, cluster: Cluster, name: str) -> bool | None:
+        """Whether all of the target's running processes are paused; None if unknown."""
         paused = {cluster.is_paused(each) for each in _running(cluster, name)}
         return None if paused == {None} else paused == {True}
 
@@ -61,14 +66,17 @@ class Stop(Fault, frozen=True, tag="stop"):
     words = ("{} stopped", "{} 停止")
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
+        """Stop the target processes. Raises `ClusterError` if none of them is running."""
         if not any(_running(cluster, name) for name in names):
             raise ClusterError(f"not running: {', '.join(names)}")
         cluster.stop(names)
 
     def heal(self, cluster: Cluster, names: Sequence[str]) -> None:
+        """Restart the stopped processes."""
         cluster.start(names)
 
     def took_effect(self, cluster: Cluster, name: str) -> bool | None:
+        """Whether none of the target's processes is running."""
         return not _running(cluster, name)
 
 
@@ -80,14 +88,17 @@ class LoseDisk(Fault, frozen=True, tag="lose-disk"):
     words = ("{} loses its disk", "{} ディスク喪失")
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
+        """Kill the targets and replace their disks with empty ones."""
         cluster.kill(names)
         for name in names:
             cluster.replace_disk(name)
 
     def heal(self, cluster: Cluster, names: Sequence[str]) -> None:
+        """Restart the targets on their empty disks."""
         cluster.start(names)
 
     def took_effect(self, cluster: Cluster, name: str) -> bool | None:
+        """Whether the target has stopped and its disk is empty."""
         return not _running(cluster, name) and cluster.has_empty_disk(name)
 
 

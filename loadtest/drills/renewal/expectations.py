@@ -22,7 +22,10 @@ EXEMPT_TERMINALS: Final = (*DRILL_TERMINALS, VERIFY_TERMINALS)
 
 
 def sample(registry: Registry) -> dict[str, Merchant]:
-    """One merchant for each combination of contracts, channels and language, contacts first."""
+    """Pick one merchant for each combination of contracts, notice channels and language.
+
+    Merchants with contacts come first.
+    """
     kinds: dict[object, str] = {}
     for name, each in sorted(registry.merchants.items(), key=lambda item: not item[1].contacts):
         channels = frozenset(contact.channel for contact in each.contacts)
@@ -31,8 +34,9 @@ def sample(registry: Registry) -> dict[str, Merchant]:
 
 
 def compress(window: Window, start_ms: int, phase_ms: int) -> Window:
-    """Move a window to `start_ms`, with `phase_ms` between its stops and an hour to end it in.
+    """Return a shortened copy of a service window that begins at `start_ms`.
 
+    Its stops are `phase_ms` apart, and it ends an hour after the last one.
     The drill's own load is exempt, and no other terminal is.
     """
     edges = sorted({window.start_ms, *(stop.start_ms for stop in window.stops)})
@@ -48,7 +52,7 @@ def compress(window: Window, start_ms: int, phase_ms: int) -> Window:
 
 
 def is_stopped(stops: Sequence[Stop], act: Act, services: Collection[int]) -> bool:
-    """Whether one of the active `stops` blocks `act` for any of these services or contracts."""
+    """Whether an active service stop blocks the action `act` for any of `services`."""
     return any(
         act in stop.acts and (not stop.services or any(each in services for each in stop.services))
         for stop in stops
@@ -58,7 +62,10 @@ def is_stopped(stops: Sequence[Stop], act: Act, services: Collection[int]) -> bo
 def missing_notices(
     received: Sequence[Received], merchants: Mapping[str, Merchant], window: str, kinds: list[Kind]
 ) -> Iterator[str]:
-    """The contacts that did not receive exactly `kinds`, in order, apart from duplicates."""
+    """Describe each contact that did not receive exactly the notices `kinds`, in order.
+
+    Duplicates are ignored.
+    """
     if not any(each.contacts for each in merchants.values()):
         yield "no merchant has a contact"
     unique = {each.id: each for each in received if each.subject.endswith(f"({window})")}.values()

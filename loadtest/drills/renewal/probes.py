@@ -56,7 +56,7 @@ class TerminalProbe:
                 self.approved.setdefault(request.merchant, request.key)
 
     def _requests(self, name: str, stops: Sequence[Stop]) -> Iterator[tuple[Request, str]]:
-        """Each request, with the text of its expected refusal or "" for an approval."""
+        """Yield a merchant's probe requests, each with its expected refusal text or ""."""
         contracts = self.merchants[name].contracts
         usable = {Contract.E_MONEY if each is Contract.TRANSIT_IC else each for each in contracts}
         ordinary = (each for each in self.terminals[name] if not each.startswith(EXEMPT_TERMINALS))
@@ -82,7 +82,7 @@ def check_status_page(page: httpx.Client, stops: Sequence[Stop]) -> Iterator[str
 
 
 def check_sales_site(site: httpx.Client, key: str, stops: Sequence[Stop]) -> Iterator[str]:
-    """The site must show the payment `key`, unless it is stopped."""
+    """Yield a problem unless the sales site shows the payment `key`, or 503 while stopped."""
     expected = 503 if is_stopped(stops, Act.WEB, ()) else 200
     if (status := site.get(f"/transactions/{key}").status_code) != expected:
         yield f"the sales site returned {status} instead of {expected}"

@@ -65,7 +65,7 @@ class LocalReceiver:
 
     @contextmanager
     def listening(self) -> Iterator[None]:
-        """Listen on two free ports."""
+        """Serve SMTP and webhooks on two free ports for the duration of the block."""
         app = Starlette(routes=[Route("/", self.handle_webhook, methods=["POST"])])
         config = uvicorn.Config(
             app, ssl_certfile=self._certificate, log_config=None, timeout_graceful_shutdown=1
@@ -79,7 +79,7 @@ class LocalReceiver:
                 yield
 
     def channels(self) -> Channels:
-        """Channels that deliver here, whatever a contact's address is."""
+        """Return notice channels that deliver to this receiver, whatever the address."""
         gateway = "{number}" + _FAX_DOMAIN
         smtp = Smtp(_HOST, "rehearsal@kessai.invalid", port=self.smtp_port, fax_gateway=gateway)
         retry = Retry(first_delay_s=0.2, max_delay_s=2)
@@ -90,7 +90,7 @@ class LocalReceiver:
         )
 
     async def handle_DATA(self, server: SMTP, session: object, envelope: Envelope) -> str:
-        """aiosmtpd's hook for a complete mail."""
+        """Record a received mail once per recipient. aiosmtpd calls this hook."""
         mail = email.message_from_bytes(envelope.original_content or b"", policy=email.policy.SMTP)
         key = mail["Message-ID"].strip().removeprefix("<").partition("@")[0]
         for to in envelope.rcpt_tos:

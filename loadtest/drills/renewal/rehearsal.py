@@ -67,7 +67,10 @@ class RenewalRehearsal:
         self._await("before the first window", partial(self._check_pages, ()))
 
     def run_night(self, planned: Window, phase_ms: int, *, cut_over: bool) -> None:
-        """Announce, start, extend and end a window; with `cut_over`, end it by rolling back."""
+        """Announce, start, extend and end a service window.
+
+        With `cut_over`, end it by rolling back.
+        """
         window = self._announce(planned, phase_ms, cut_over)
         edges = sorted(set(window.edges_ms()))
         phases = zip(sorted(set(planned.edges_ms())), edges, edges[1:], strict=False)

@@ -100,7 +100,10 @@ class Worker:
         self._runner.send_message(messages.DONE)
 
     def _sample_clock(self) -> tuple[float, float]:
-        """Return a round-trip time, and the master's clock offset to within half of it."""
+        """Measure the round-trip time to the master, and the offset of the master's clock.
+
+        The offset is accurate to half the round-trip time.
+        """
         sent_ms = monotonic_ms()
         master_ms = self._request(messages.CLOCK)
         round_trip_ms = monotonic_ms() - sent_ms

@@ -110,7 +110,10 @@ class _Original(NamedTuple):
 def compile_replay(
     path: Path, script: Path | None, speed: float = 1.0, terminals: int | None = None
 ) -> Replay:
-    """Write `script` for at most `terminals`; with None, only check. Raises `InputError`."""
+    """Compile a transaction file into a replay script for at most `terminals` terminals.
+
+    If `script` is None, only check the file. Raises `InputError`.
+    """
     file = ReplayFile(path)
     usual = MAX_TERMINALS if "terminal" in file.table.found else _DEFAULT_TERMINALS
     try:
@@ -177,7 +180,7 @@ class _Scheduler:
         add_to(self._totals, service, kind, amount)
 
     def finish(self, file: ReplayFile) -> Replay:
-        """Set each top-up to what its account spends."""
+        """Finish the replay script, setting each top-up to the amount that its account spends."""
         for step, amount in self._spent.items():
             update = "UPDATE steps SET amount = ? WHERE terminal = ? AND stan = ?"
             self._execute(update, (amount, step.terminal, step.stan))
@@ -223,7 +226,7 @@ class _Scheduler:
         return int(number)
 
     def _original(self, each: Transaction, at_ms: float) -> _Original:
-        """The payment that `each` refers to; one that is not in the file is set up."""
+        """Return the payment that a follow-up refers to, scheduling one if the file lacks it."""
         if each.original:
             key = (each.original,)
             if found := self._execute("SELECT * FROM originals WHERE id = ?", key).get:
@@ -266,7 +269,7 @@ class _Scheduler:
 
 
 def _follow(original: _Original, each: Transaction) -> _Original:
-    """Return a payment's state and remaining amount after a follow-up transaction."""
+    """Return a payment's state and remaining amount after a follow-up, such as a refund."""
     if original.service != each.service:
         raise InputError(f"service: the original is {Service(original.service).name}")
     if original.state not in _MAY_FOLLOW[each.type]:

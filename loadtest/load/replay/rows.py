@@ -144,7 +144,7 @@ class ReplayFile:
                 )
 
     def _count_errors(self, first: Row, rest: Iterator[Row]) -> str:
-        """How many rows have errors, with a count of each unknown service and type."""
+        """Describe how many rows have errors, and count each unknown service and type."""
         unknown: Counter[str] = Counter()
         count, is_complete = 0, False
         with suppress(InputError):  # the rest may not be readable
@@ -179,7 +179,10 @@ def _unknown_values(row: Row) -> Iterator[str]:
 
 @lru_cache(maxsize=256)
 def parse_type(text: str, service: Service, *, negative: bool = False) -> Type:
-    """Parse one of a service's transaction types. Empty means a purchase, or its `negative`."""
+    """Parse a transaction type that the service supports.
+
+    An empty text means a purchase, or with `negative` a refund or cancellation.
+    """
     text = unicodedata.normalize("NFKC", text)
     allowed = [each for each in Type if (service, each) in PAIRS]
     if not text:

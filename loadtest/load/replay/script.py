@@ -41,7 +41,7 @@ class Script:
         self._database = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READONLY)
 
     def steps(self, terminal: int, first: int = 1) -> Iterator[Step]:
-        """A terminal's steps in order, from the STAN `first`."""
+        """Yield a terminal's replay steps in order, from the sequence number (STAN) `first`."""
         query = "SELECT * FROM steps WHERE terminal = ? AND stan = ?"
         for stan in itertools.count(first):
             if not (found := self._database.execute(query, (terminal, stan)).get):
@@ -64,7 +64,10 @@ class ReplayedTraffic(TrafficGenerator):
         return Action(self._build(next(self._steps)))
 
     def after_slip(self, request: Request) -> Request | None:
-        """Keep retrying after a timeout: the file says that the payment was made."""
+        """Return None, so that a timed-out payment is retried instead of reversed.
+
+        The replay file says that the payment was made.
+        """
         return None
 
     def take_back(self, request: Request) -> Request | None:
