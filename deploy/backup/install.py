@@ -54,13 +54,16 @@ class Destination(Protocol):
         """Refuses a destination that is in use, before anything is downloaded."""
 
     def retained_state(self, on_damage: OnDamage, *, start_etcd: bool) -> RetainedState:
-        """Reads what must survive the restore. Without `start_etcd`, it only reads files."""
+        """Reads the revocations and etcd settings that must survive the restore.
+
+        Without `start_etcd`, it only reads files.
+        """
 
     def replaced_disks(self) -> list[Path] | None:
         """The databases that `install` would archive; None if they cannot be read from here."""
 
     def install(self, image: Path, state: RetainedState) -> None:
-        """Gives every node a copy of a forked `LedgerImage`."""
+        """Copies the restored ledger file `image`, a forked `LedgerImage`, to every node."""
 
 
 class Directories:
@@ -152,6 +155,7 @@ class LocalNodes:
         _start(self._cluster, state, self._report)
 
     def _archive_paths(self) -> Iterator[Path]:
+        """Yields candidate folders for archiving the old data: `data-aside-1`, `-2` and so on."""
         return (self._data.with_name(f"data-aside-{number}") for number in itertools.count(1))
 
 
@@ -237,6 +241,7 @@ def _start(
 def _restore_etcd_settings(
     topology: Topology, state: RetainedState, report: Callable[[str], None]
 ) -> None:
+    """Reapplies the failover pause and etcd authentication that were set before the restore."""
     if pause := state.pause:
         key = Keys(topology.cluster).pause
         with_etcd(topology, lambda client: client.transact((), [Put(key, pause)]))
@@ -247,6 +252,7 @@ def _restore_etcd_settings(
 
 
 def _require_stopped(cluster: ProcessCluster | SshCluster) -> None:
+    """Raises `BackupError` if the cluster is running, or an external etcd still has its keys."""
     topology, name = cluster.topology, cluster.topology.cluster
     if cluster.running():
         raise BackupError(f"{name} is running: {_ADVICE}")
@@ -257,7 +263,7 @@ def _require_stopped(cluster: ProcessCluster | SshCluster) -> None:
 
 
 def publish_revocations(topology: Topology, revoked: RevocationList) -> None:
-    """Merges the list into etcd's, from which nodes that join later get it."""
+    """Merges the revocation list into etcd, from which nodes that join later get it."""
     prefix = Keys(topology.cluster).revoked
 
     async def merge(etcd_store: KeyValueStore) -> None:
@@ -273,6 +279,7 @@ def publish_revocations(topology: Topology, revoked: RevocationList) -> None:
 
 
 def _write_node_directory(image: Path, revoked: RevocationList, folder: Path) -> None:
+    """Writes the revocation list and the restored ledger into a node's data directory."""
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     # First, so that the node refuses revoked terminals before etcd has the list.
     save_revocations(folder / REVOKED_FILE, revoked)

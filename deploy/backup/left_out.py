@@ -38,7 +38,10 @@ class LeftOut:
         self._possible: dict[str, str] = {}
 
     def write(self, disks: Sequence[Path], path: Path) -> LossReport:
-        """Writes the list to `path`, unless it is empty. `disks` are stopped nodes' databases."""
+        """Writes the payments that the restore omits to `path`, unless there are none.
+
+        `disks` are stopped nodes' databases.
+        """
         image, index = self._restored.image, self._restored.index
         try:
             with self._noting_gaps("the list was not written"), open_ledger(image) as kept:

@@ -36,7 +36,7 @@ class Repository:
             self.target.put(layout.LABEL, msgspec.json.encode(Label(layout.FORMAT, cluster)))
 
     def label(self) -> Label:
-        """Checks that the target is a backup in a format that this release reads."""
+        """Reads the backup's format marker, and rejects a format that this release cannot read."""
         with self._reading(layout.LABEL) as content:
             label = msgspec.json.decode(content, type=Label)
         if label.format != layout.FORMAT:
@@ -47,7 +47,7 @@ class Repository:
         return label
 
     def missing(self, name: str) -> ObjectDamaged:
-        """The error for an object that should exist."""
+        """Builds the error that reports a backup object as missing."""
         return ObjectDamaged(f"{self.url}/{name} is missing")
 
     def timelines(self) -> list[Timeline]:
@@ -77,7 +77,7 @@ class Repository:
         self.target.put(segment.path, keys.encrypt(msgspec.msgpack.encode(entries)))
 
     def read_segment(self, segment: Segment, keys: Decryptor) -> list[Entry]:
-        """The entries as given to `put_segment`, with their hash chain verified."""
+        """Downloads and decrypts a log segment's entries, and verifies their hash chain."""
         with self._reading(segment.path) as content:
             entries = decode_entries(keys.decrypt(content))
             if (entries[0].index + 1, entries[-1].index) != (segment.first, segment.last):
@@ -85,7 +85,10 @@ class Repository:
             return entries
 
     def snapshots(self, timeline: Timeline, *, incomplete: bool = False) -> list[Snapshot]:
-        """The finished snapshots, or else those that are being uploaded or deleted."""
+        """Lists a timeline's finished snapshots or, with `incomplete`, its unfinished ones.
+
+        An unfinished snapshot is being uploaded or deleted.
+        """
         found = []
         for name in self.target.children(f"{timeline.path}/snapshots"):
             snapshot = Snapshot.parse(timeline, name)
@@ -113,19 +116,19 @@ class Repository:
         return snapshot.at_ms
 
     def is_verified(self, snapshot: Snapshot) -> bool:
-        """Whether the service verified the content, and all parts still exist."""
+        """Whether a snapshot was verified when it was uploaded, and all its parts still exist."""
         with suppress(ObjectDamaged):
             return self.manifest(snapshot).verified and self.has_all_parts(snapshot)
         return False
 
     def check_parts(self, snapshot: Snapshot) -> None:
-        """Reads every part and compares its SHA-256 with the manifest's. Needs no key."""
+        """Compares the SHA-256 of each snapshot part with the manifest's. Needs no key."""
         for number, digest in enumerate(self.manifest(snapshot).parts):
             with self._reading(snapshot.part(number)) as content:
                 _check_digest(content, digest)
 
     def has_all_parts(self, snapshot: Snapshot) -> bool:
-        """Whether the manifest is intact and its parts exist. They are not read."""
+        """Whether a snapshot's manifest is intact and its parts exist. They are not read."""
         stored = {f"{snapshot.path}/{name}" for name in self.target.children(snapshot.path)}
         with suppress(ObjectDamaged):
             return stored.issuperset(map(snapshot.part, range(len(self.manifest(snapshot).parts))))
@@ -138,7 +141,7 @@ class Repository:
         keys: Encryptor,
         verify: Callable[[], tuple[int, bool]] = lambda: (0, False),
     ) -> Manifest:
-        """Uploads one part at a time. After a failure, it tries to delete them again.
+        """Encrypts and uploads a snapshot part by part, and tries to delete it on failure.
 
         `verify` runs after the last part. It returns the manifest's `complete_ms` and `verified`,
         or raises to reject the snapshot.
@@ -183,7 +186,7 @@ class Repository:
     def put_revocations(
         self, timeline: Timeline, content: bytes, keys: Encryptor, *, overwrite: bool = False
     ) -> str:
-        """Stores the list if this version is new or `overwrite` is set, and returns its name."""
+        """Uploads a revocation list if it is new or `overwrite` is set, and returns its name."""
         name = f"{timeline.path}/revocations/{hashlib.sha256(content).hexdigest()[:16]}.gz.age"
         if overwrite or self.target.get(name) is None:
             self.target.put(name, keys.encrypt(content))
@@ -194,7 +197,7 @@ class Repository:
             return msgspec.json.decode(keys.decrypt(content), type=dict[str, datetime])
 
     def restores(self) -> dict[str, int]:
-        """The first index of each cluster that was restored from here, by cluster id."""
+        """Returns the first log index of each cluster restored from this backup, by cluster id."""
         names = self.target.children(layout.RESTORES)
         found = (re.fullmatch(r"(\d{12})-(\w+)", name, re.ASCII) for name in names)
         return {each[2]: int(each[1]) for each in found if each}
@@ -226,12 +229,13 @@ class Repository:
 
 
 def _check_digest(content: bytes, digest: str) -> None:
+    """Raises `ValueError` unless the SHA-256 of `content` equals the manifest's `digest`."""
     if hashlib.sha256(content).hexdigest() != digest:
         raise ValueError("its SHA-256 differs from the manifest's")
 
 
 def decode_entries(content: bytes) -> list[Entry]:
-    """Decodes at least one entry, and verifies the hash chain. Raises `ValueError`."""
+    """Decodes one or more log entries, and verifies their hash chain. Raises `ValueError`."""
     base, *rest = msgspec.msgpack.decode(content, type=list[Entry])
     try:
         return [base, *verify_chain(rest, base)]

@@ -26,7 +26,10 @@ from node.storage.restore import LedgerImage
 
 
 def format_time(at_ms: int) -> str:
-    """A time in the form that `--until` accepts. 0 means that no leader or payment gave one."""
+    """Formats a timestamp as `--until` accepts it, or 0 as "an unknown time".
+
+    The time is 0 if no leader or payment gave one.
+    """
     if not at_ms:
         return "an unknown time"
     return local(at_ms, f"%Y-%m-%d %H:%M:%S.{at_ms % 1000:03d} JST")
@@ -120,7 +123,10 @@ class BackupReader:
         return replace(restored, timeline=snapshots[0].timeline)
 
     def choose(self, number: int | None, until_ms: int | None) -> list[Snapshot]:
-        """The snapshots up to `until_ms` in the newest timeline that has any, newest first."""
+        """Returns the snapshots to restore from, newest first.
+
+        They are those up to `until_ms` in the newest timeline that has any.
+        """
         timelines = self.repository.timelines()
         for timeline in reversed(timelines):
             if number not in (None, timeline.number):
@@ -138,7 +144,10 @@ class BackupReader:
         )
 
     def check_no_later_log(self, chosen: Timeline) -> None:
-        """Reports later timelines with payments. Without a snapshot, those cannot be restored."""
+        """Reports as damage each timeline after `chosen` that has log segments.
+
+        Without a snapshot, their payments cannot be restored.
+        """
         for timeline in self.repository.timelines():
             if timeline > chosen and self.repository.segments(timeline):
                 url = f"{self.repository.url}/{timeline.path}"
@@ -159,7 +168,10 @@ class BackupReader:
     def rebuild(
         self, snapshots: list[Snapshot], until_ms: int | None, folder: Path
     ) -> Iterator[LedgerImage]:
-        """The ledger as of `until_ms`, in `folder`, from the first intact of `snapshots`."""
+        """Rebuilds the ledger as of `until_ms` from the first intact snapshot and the log.
+
+        The ledger is written in `folder`.
+        """
         timeline = snapshots[0].timeline
         head = self.head(timeline)
         if head is not None and until_ms is not None:
@@ -178,7 +190,10 @@ class BackupReader:
             yield image
 
     def revocations_since(self, first: Timeline) -> dict[str, datetime]:
-        """The union of all lists from `first` on: going back must not readmit a stolen terminal."""
+        """Merges the revocation lists of timeline `first` and all later timelines.
+
+        Restoring to an earlier time must not readmit a stolen terminal.
+        """
         merged: dict[str, datetime] = {}
         timelines = [each for each in self.repository.timelines() if each >= first]
         for timeline in timelines:
@@ -200,6 +215,7 @@ class BackupReader:
         return merged
 
     def _describe_key_mismatch(self, timeline: Timeline) -> str:
+        """Returns an error message if no private key matches the timeline's recipients, or ""."""
         with suppress(ObjectDamaged):
             recipients = self.repository.head(timeline).recipients
             if set(recipients).isdisjoint(self._keys.recipients):
@@ -211,7 +227,10 @@ class BackupReader:
         return ""
 
     def _high_water(self) -> tuple[int, int]:
-        """The highest serial of any timeline or recorded restore, and the newest time of any."""
+        """Returns the backup's highest reference number serial and its newest timestamp.
+
+        The serial covers every timeline and every recorded restore.
+        """
         repository = self.repository
         serials, times = [0, *repository.restores().values()], [0]
         for timeline in repository.timelines():
@@ -226,7 +245,7 @@ class BackupReader:
 
     @contextmanager
     def reporting(self) -> Iterator[None]:
-        """Passes damage to `on_damage`, and then skips the rest of the block."""
+        """Catches a damaged-object error in the `with` block, and passes it to `on_damage`."""
         try:
             yield
         except ObjectDamaged as problem:
@@ -270,7 +289,10 @@ class BackupReader:
         return image
 
     def _entries(self, timeline: Timeline, last: Entry, end: int) -> Iterator[Entry]:
-        """The entries after `last`, up to the first gap. There is one if they stop before `end`."""
+        """Yields the timeline's log entries after `last`, up to the first gap.
+
+        Reports a gap as damage, also if the entries stop before index `end`.
+        """
         damage = None
         for segment in self.repository.segments(timeline):
             if segment.first > last.index + 1:

@@ -20,8 +20,9 @@ def prune(
     keep_ms: int,
     is_intact: Callable[[Snapshot], bool] | None = None,
 ) -> list[Snapshot]:
-    """Keeps the newest verified, intact snapshot older than `keep_ms`, and all that follows it.
+    """Deletes the snapshots and log segments that the retention period no longer needs.
 
+    Keeps the newest verified, intact snapshot older than `keep_ms`, and all that follows it.
     `is_intact` defaults to `read_back`. Returns the snapshots that it deleted. Snapshots go before
     their log, so an interruption leaves no gap. Raises `BackupError`.
     """
@@ -58,7 +59,7 @@ def prune(
 def read_back(
     repository: Repository, on_damage: Callable[[ObjectDamaged], None], snapshot: Snapshot
 ) -> bool:
-    """Whether the target still holds the bytes that were uploaded. Raises `BackupError`."""
+    """Whether a stored snapshot's parts still match their checksums. Raises `BackupError`."""
     try:
         repository.check_parts(snapshot)
     except ObjectDamaged as problem:

@@ -188,6 +188,7 @@ class BackupService:
         self._backoff_s = self._prune_at = 0.0
 
     def _upload_snapshot(self, source: ClusterSource, timeline: Timeline, head: Head) -> None:
+        """Uploads a snapshot from the first node that sends an intact one."""
         problems = []
         for node in source.nodes:
             try:
@@ -206,6 +207,7 @@ class BackupService:
     def _upload_snapshot_from(
         self, node: str, source: ClusterSource, timeline: Timeline, head: Head
     ) -> None:
+        """Streams a new snapshot from `node` to the backup target, and verifies it."""
         header, parts = source.read_snapshot(node, head.index)
         logged = source.find_entry(head, header.index)
         taken_ms = max(min(header.status.wall_ms, wall_ms()), head.at_ms)
@@ -259,12 +261,13 @@ class BackupService:
         return self._intact[snapshot]
 
     def _report_damage(self, problem: BackupError) -> None:
+        """Logs damaged data, and counts it in the error metric."""
         self.metrics.errors.inc()
         self._log("damaged", str(problem))
 
     @contextmanager
     def _reporting(self) -> Iterator[None]:
-        """Logs and counts a failure, unless stopping caused it."""
+        """Logs and counts a failure in the `with` block, unless shutdown caused it."""
         try:
             yield
         except BackupError as problem:

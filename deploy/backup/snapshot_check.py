@@ -60,7 +60,7 @@ class SnapshotCheck:
             yield part
 
     def verify(self, index: int, logged: Entry | None, stop: threading.Event) -> Meta | None:
-        """Checks pages, row checksums, tallies and keys, and that the ledger is at `index`.
+        """Checks the snapshot's pages, row checksums, tallies and keys, and its log `index`.
 
         `logged` is that entry of the verified log, if available. Returns None if there is a
         `problem`. Raises `ValueError` for a damaged snapshot, and `BackupError` after `stop`.

@@ -59,7 +59,10 @@ class LogBatch(NamedTuple):
 
 
 def lineage_of(status: pb.NodeStatus) -> tuple[str, int]:
-    """The cluster id and the number of discarded replicas: see `Timeline`."""
+    """Returns the cluster id and discarded replica count, which identify a node's history.
+
+    See `Timeline`.
+    """
     return status.cluster_id, len(status.given_up)
 
 
@@ -105,7 +108,10 @@ class ClusterSource:
         self.leader = max(leaders, key=lambda status: status.epoch, default=None)
 
     def read_log(self, after: Head | None) -> LogBatch:
-        """Reads from the first node that can. Without `after`, only the last committed entry."""
+        """Reads a batch of committed log entries from the first node that can supply it.
+
+        Without `after`, it reads only the last committed entry.
+        """
         request = pb.BackupRequest()
         if after is not None:
             request.after_index, request.after_hash = after.index, after.hash
@@ -144,7 +150,10 @@ class ClusterSource:
         return NodeDamaged(f"{node} at {self._endpoints[node]} sent a damaged {what}: {problem}")
 
     def read_snapshot(self, node: str, min_index: int) -> tuple[pb.BackupChunk, Iterator[bytes]]:
-        """A new snapshot's header, and its content in parts. Both raise `NodeError`."""
+        """Requests a snapshot from a node, and returns its header and an iterator of parts.
+
+        Both the call and the iterator raise `NodeError`.
+        """
         with self._translating_errors(node):
             chunks = self._stubs[node].Backup(pb.BackupRequest(snapshot=True))
             header = next(chunks)
@@ -158,6 +167,7 @@ class ClusterSource:
             channel.close()
 
     def _verify_log(self, node: str, chunk: pb.BackupChunk, after: Head | None) -> LogBatch:
+        """Decodes a node's log chunk, and checks that its hash chain continues from `after`."""
         try:
             entries = decode_entries(chunk.data)
             if after and (entries[0].index, entries[0].hash) != (after.index, after.hash):

@@ -90,7 +90,10 @@ class Verifier:
         return result
 
     def _check_snapshot(self, snapshot: Snapshot, folder: Path | None) -> None:
-        """Checks the parts. With a `folder`, also the rows, and that the log continues them."""
+        """Checks that every part of a snapshot is intact.
+
+        With a `folder`, it also checks the rows, and that the log continues them.
+        """
         self._result.snapshots += 1
         with self._reader.reporting():
             manifest = self._repository.manifest(snapshot)
@@ -137,5 +140,6 @@ class Verifier:
             self._add_problem(self._repository.missing(gap.path))
 
     def _add_problem(self, problem: ObjectDamaged) -> None:
+        """Adds a damaged object's message to the verification result, unless already listed."""
         if str(problem) not in self._result.problems:
             self._result.problems.append(str(problem))

@@ -99,7 +99,10 @@ def _program_files(topology: Topology, name: str) -> Files:
 
 
 def _relocate(topology: Topology, name: str) -> Generator[tuple[str, bytes], None, Topology]:
-    """Yields the credentials of an external etcd, and returns the topology as `name` sees it."""
+    """Yields an external etcd's credential files, and returns the topology with host paths.
+
+    The paths are those that process `name` uses on its host.
+    """
     if external := topology.external_etcd:
         for key, path in external.files().items():
             yield f"etcd/{key}", Path(path).read_bytes()

@@ -62,7 +62,7 @@ def read_bundle(folder: Path, cluster: str) -> Bundle:
 
 
 def host_archives(topology: Topology) -> dict[str, bytes]:
-    """The archive of each host, after issuing certificates to new servers.
+    """Builds each host's configuration archive, after issuing certificates to new servers.
 
     Raises `ClusterError` or `CertificateError`.
     """

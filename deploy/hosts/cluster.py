@@ -90,7 +90,7 @@ class SshCluster(LiveCluster):
             self._ssh.close()
 
     def connect(self) -> None:
-        """Raises `ClusterError` unless every host could receive its files. Changes nothing."""
+        """Raises `ClusterError` if a host is unreachable or its archive invalid. Read-only."""
         for host in self.topology.hosts:  # a program's certificate may be issued later
             host_archive(self.topology, msgspec.structs.replace(host, programs=()))
         self._identify_machines(self.topology.hosts)
@@ -145,7 +145,7 @@ class SshCluster(LiveCluster):
                     self._where_possible("stop", [name])
 
     def become(self, topology: Topology) -> None:
-        """Sends every host its settings and keys. New hosts must have the package already.
+        """Applies a new topology to the hosts. New hosts must have the package already.
 
         A host that is leaving the cluster may be unreachable or broken.
         """
@@ -197,7 +197,7 @@ class SshCluster(LiveCluster):
             raise ClusterError(crash)
 
     def _initialise(self) -> None:
-        """Enables etcd authentication first, so that an interrupted start cannot leave it off."""
+        """Initialises etcd, with authentication first so an interruption cannot leave it off."""
         if cluster_status.read(self.topology).configuration is None:
             etcd_auth.enable(self.topology)
         if not self.topology.postgres:
@@ -207,7 +207,7 @@ class SshCluster(LiveCluster):
         return self._poll_statuses(2.0, [node])[node] is not None
 
     def _start_etcd(self, names: Sequence[str], nodes: Sequence[str], wait_s: float) -> str:
-        """Waits for a quorum, and returns its alarm if it has one."""
+        """Starts the etcd members, waits for a quorum, and returns etcd's alarm, if any."""
         if not self.topology.etcd:
             cluster_status.read(self.topology)  # fails now if it is unreachable or rejects us
             return ""
@@ -248,7 +248,7 @@ class SshCluster(LiveCluster):
         condition: Callable[[], object],
         involved: Sequence[str] = (),
     ) -> None:
-        """Fails early if a `needed` process crashes. An `involved` one may explain a timeout."""
+        """Waits for `condition` or a `needed` crash. A timeout names any `involved` crash."""
         timed_out = (
             f"timed out after {wait_s:.0f} s waiting for {what}: see `kessai logs NAME`, "
             f"and check host names, clocks and the ports in {doc_path('install.md')}"
@@ -272,7 +272,7 @@ class SshCluster(LiveCluster):
 
     @contextmanager
     def _reachable(self) -> Iterator[Callable[[str], list[str]]]:
-        """Yields the processes on responding hosts, by kind. Raises for the others afterwards."""
+        """Yields a lookup of reachable processes by kind, then raises for any failed host."""
         names = self._states(self.topology.hosts)
         self._failures = list(self._unobserved.values())
 
@@ -288,7 +288,7 @@ class SshCluster(LiveCluster):
             raise failure("The command succeeded on the other hosts.")
 
     def _where_possible(self, action: str, names: Sequence[str]) -> None:
-        """For use within `_reachable`: one broken host must not hold up the others."""
+        """Runs an admin action on the processes' hosts, and saves errors for `_reachable`."""
         try:
             self._for_names("admin", [action], names)
         except ClusterError as problem:
@@ -320,7 +320,7 @@ class SshCluster(LiveCluster):
         return self._ssh.command(host, words + ["--follow"] * follow, root=True)
 
     def clock_offsets_ms(self) -> dict[str, int]:
-        """By program, its host's wall clock minus ours, to within one SSH round trip."""
+        """Returns each program's host clock minus ours, to within one SSH round trip."""
         offsets = on_each(self.topology.hosts, partial(clock_offset_ms, self._ssh))
         return {name: offset for host, offset in offsets.items() for name in host.programs}
 
@@ -362,7 +362,7 @@ class SshCluster(LiveCluster):
         Folder(self.root).record_id(self.topology, "")
 
     def _on_responding_hosts(self, *words: str) -> list[str]:
-        """Skips a host that is down, or whose package predates the action."""
+        """Runs an admin action on all hosts, skipping those that are down or too old for it."""
 
         def call(host: Host) -> str:
             try:

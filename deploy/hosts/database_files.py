@@ -16,7 +16,10 @@ _FILE_OPTIONS: Final = ("passfile", "sslrootcert", "sslcert", "sslkey", "sslcrl"
 
 
 def relocate_dsn(topology: Topology, folder: Path) -> Generator[tuple[str, bytes], None, Topology]:
-    """Yields the files, relative to `folder`, and returns a topology that uses them."""
+    """Yields the files that the PostgreSQL DSN names, and returns a topology that uses copies.
+
+    The yielded paths of the copies are relative to `folder`.
+    """
     if topology.postgres is None:
         return topology
     with using_database():

@@ -23,7 +23,7 @@ _LOOPBACK: Final = ("127.0.0.0/8", "::1")
 def drop_rules(
     topology: Topology, addresses: Mapping[Host, Sequence[str]], fault: Cut | Loss, counter: int
 ) -> Iterator[tuple[Host, DropRule]]:
-    """The rules of one fault, given each host's IP addresses. Raises `ClusterError`."""
+    """Yields each host's packet drop rules for one network fault. Raises `ClusterError`."""
     rule = partial(DropRule, counter, share=fault.share if isinstance(fault, Loss) else 1.0)
     if TERMINALS in (fault.src, fault.dst):
         # A terminal is any client of the payment port outside the cluster.

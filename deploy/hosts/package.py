@@ -79,7 +79,7 @@ class Package(NamedTuple):
 def build(
     target: Path, python: str, report: Callable[[str], None], servers_from: Path | None = None
 ) -> Package:
-    """Writes the package to `target`, unless that file is current. Raises `ClusterError`.
+    """Builds the Debian package at `target`, unless it is up to date. Raises `ClusterError`.
 
     `servers_from` is a checkout of another release, whose node and coordinator the units then run.
     """
@@ -120,7 +120,10 @@ def library_names() -> set[str]:
 
 
 def libraries(python: str, report: Callable[[str], None]) -> Path:
-    """A cached directory with the libraries. Raises `ClusterError`."""
+    """Returns a cached directory of Kessai's pinned dependencies, downloading them if needed.
+
+    Raises `ClusterError`.
+    """
     pinned = wheels.requirements(library_names(), python)
     folder = _CACHE / hashlib.sha256(f"{python} {OWN_PYTHON} {pinned}".encode()).hexdigest()[:12]
     _CACHE.mkdir(parents=True, exist_ok=True)
@@ -162,6 +165,7 @@ def _source_files_below(source: Path, target: Path) -> Iterator[tuple[Path, Path
 
 
 def _stage_package_tree(root: Path, files: dict[Path, Path], python: str) -> None:
+    """Writes the Debian package's files and launchers below `root`, and compiles the Python."""
     release = metadata.version("kessai")
     contents = {str(path): source.read_bytes() for path, source in files.items()}
     contents |= {path: _LAUNCHER.format(module=name).encode() for path, name in _PROGRAMS.items()}
@@ -204,6 +208,7 @@ def _version_of(package: Path) -> str:
 
 
 def _log_format_of(checkout: Path) -> int:
+    """Returns the newest log format number that the release in `checkout` supports."""
     if not (checkout / "proto/kessai_wire/control_pb2.py").exists():
         raise ClusterError(
             f"{checkout} is not an installed checkout of release a6be0eb or later: "

@@ -121,6 +121,7 @@ def by_machine(machine_ids: dict[Host, str]) -> dict[str, Host]:
 
 
 def _error_for_failed_command(host: Host, status: int, stderr: str) -> ClusterError:
+    """Builds the exception for a failed SSH command from its exit status and stderr."""
     reason = stderr.splitlines()[-1].rstrip(".") if stderr else f"exit status {status}"
     reason += next((f": {advice}" for text, advice in _ADVICE.items() if text in stderr), "")
     if status == _SSH_FAILED:

@@ -21,8 +21,9 @@ def check_log_format(status: ClusterStatus, bundle: Bundle) -> None:
 
 
 def host_order(status: ClusterStatus) -> list[str]:
-    """Hosts without a node, then the standby site, the followers and the leader.
+    """Returns the host names in the order of a rolling upgrade.
 
+    Hosts without a node, then the standby site, the followers and the leader.
     Raises `ClusterError` unless the cluster can spare each host in turn.
     """
     topology = status.topology

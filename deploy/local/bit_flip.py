@@ -30,7 +30,10 @@ class BitFlip:
         return f"flipped bit {self.bit} of byte {self.offset} in {DATABASE}"
 
     def state(self) -> Corruption:
-        """What has become of the bit. Raises `ClusterError`."""
+        """Reports whether the flipped bit is still present, overwritten or archived.
+
+        Raises `ClusterError`.
+        """
         try:
             with (self.folder / DISK / DATABASE).open("rb") as file:
                 if os.fstat(file.fileno()).st_ino != self.inode:

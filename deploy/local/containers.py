@@ -166,6 +166,7 @@ class DockerCluster(ProcessCluster):
         return None if pid is None else ["nsenter", f"--net=/proc/{pid}/ns/net", "--"]
 
     def _drop_rules_of(self, host: str, impairments: Collection[Impairment]) -> Iterator[str]:
+        """Yields the nftables rules that `host` needs to drop packets for these impairments."""
         for each in impairments:
             if isinstance(each, Cut | Loss) and host in self._receiving_hosts(each):
                 sources = ", ".join(self.addresses[name] for name in self._hosts(each.src))
@@ -173,6 +174,7 @@ class DockerCluster(ProcessCluster):
                 yield f"ip saddr {{ {sources} }} {share}drop"
 
     def _receiving_hosts(self, wrong: Impairment) -> tuple[str, ...]:
+        """Returns the destination hosts of a partition or packet loss; none for other faults."""
         return self._hosts(wrong.dst) if isinstance(wrong, Cut | Loss) else ()
 
     def _hosts(self, name: str) -> tuple[str, ...]:

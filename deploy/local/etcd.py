@@ -68,9 +68,9 @@ def admin_tool(name: str) -> Tool:
 def command(
     etcd: Path, topology: Topology, member: EtcdMember, data: Path, *, join: bool = False
 ) -> list[str]:
-    """The command line of `member` with its data in `data`. With `join`, an empty member joins the
-    running cluster instead of bootstrapping a new one.
+    """Builds the command line of an etcd member whose data directory is `data`.
 
+    With `join`, an empty member joins the running cluster instead of bootstrapping a new one.
     The minimum lease etcd grants is one and a half election timeouts, so these are kept well below
     the leader's lease. fsync stays on: a promise granted by etcd must outlive a crash.
     """

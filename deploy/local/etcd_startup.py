@@ -69,6 +69,7 @@ class EtcdStartup:
         problems: dict[str, str] = {}
 
         def enough_are_healthy() -> bool:
+            """Whether `count` etcd members are healthy or only report an alarm."""
             nonlocal problems
             checks = {
                 each.name: etcd_health.health(each.client, tls) for each in self._topology.etcd

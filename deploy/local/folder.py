@@ -47,7 +47,10 @@ class Folder:
         return self.root / "data" / name
 
     def id_file(self, topology: Topology) -> ClusterIdFile:
-        """The record of the cluster id. A cluster on hosts may have the name of a local one."""
+        """Returns the file that records the cluster id.
+
+        A cluster on hosts has its own file, because it may have the name of a local one.
+        """
         name = "hosts-cluster-id" if topology.hosts else "cluster-id"
         return ClusterIdFile(self.identity / name)
 
@@ -71,7 +74,7 @@ class Folder:
         return self.root / "harm" / f"{node}.clock"
 
     def topology(self) -> Topology:
-        """The topology written here. Raises `ClusterError` if there is none that can be read."""
+        """Reads the topology stored in this folder. Raises `ClusterError` if none is readable."""
         path = self.root / "topology.json"
         try:
             return decode(path.read_bytes())
@@ -83,7 +86,7 @@ class Folder:
             raise ClusterError(f"{path} cannot be read: {problem}") from problem
 
     def has_topology(self, topology: Topology) -> bool:
-        """Whether `topology` is the one written here. Raises `ClusterError` if there is none."""
+        """Whether `topology` is the one stored in this folder. Raises `ClusterError` if none is."""
         stored = self.topology()
         return inherit_defaults(topology, stored) == stored
 
@@ -148,8 +151,10 @@ class Folder:
             )
 
     def check_certificates(self, topology: Topology) -> None:
-        """Raise `CertificateError` if the topology names a certificate directory of the user's on
-        which it cannot start. No file in such a directory is ever replaced."""
+        """Raise `CertificateError` if a user-supplied certificate directory is unusable.
+
+        No file in such a directory is ever replaced.
+        """
         self.check_owner(topology)
         if topology.secured and not self._issues_certificates(topology):
             require_usable(Path(topology.tls), topology)
@@ -188,7 +193,7 @@ class Folder:
         (self.root / "topology.json").unlink(missing_ok=True)
 
     def lock(self, why: str) -> IO[str]:
-        """The cluster's lock, held until the file is closed or this process is gone.
+        """Takes the cluster's lock, which is held until the returned file or the process closes.
 
         Raises `ClusterError` naming who holds it.
         """

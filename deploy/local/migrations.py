@@ -97,8 +97,9 @@ class EtcdPeerMigration:
         self._programs = {each.name: Program(each.name, folder.root) for each in topology.etcd}
 
     def run(self, report: Callable[[str], None]) -> None:
-        """Migrates if necessary, and leaves etcd stopped. Call it under the cluster's lock.
+        """Migrates etcd's peer URLs between HTTP and HTTPS if needed, and leaves etcd stopped.
 
+        Call it under the cluster's lock.
         A migration that fails is rolled back; one that is killed, by the next call. Raises
         `ClusterError`.
         """

@@ -50,7 +50,10 @@ PATRONI_KINDS: Final[dict[Kind, type[ProcessCluster]]] = {
 
 
 def choose(who: str, needs: Collection[Ability], kind: Kind | None = None) -> Kind:
-    """`kind`, or else the first backend that supports `needs`. Raises `NotAble`."""
+    """Returns the first cluster backend that supports `needs`, trying only `kind` if given.
+
+    Raises `NotAble`.
+    """
     if kind is Kind.SSH:
         raise NotAble(f"{who}: only `kessai drill run --on ssh` selects installed hosts")
     for each in KINDS if kind is None else (kind,):

@@ -157,7 +157,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
             startup.await_all()
 
     def stop(self, names: Sequence[str] = (), *, grace_s: float = 10.0) -> None:
-        """SIGTERM, and SIGKILL for what is left after `grace_s`."""
+        """Stops the named processes, or all, with SIGTERM and after `grace_s` with SIGKILL."""
         self._folder.check_owner(self.topology)
         if names:
             self._stop(self._resolve(names), grace_s)
@@ -193,6 +193,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
         self._prepare(in_use=False)
 
     def _set_topology(self, topology: Topology) -> None:
+        """Stores the topology, and creates a process handle for each new process in it."""
         self.topology = topology
         self._nodes = [node.name for node in topology.nodes]
         self._etcd = [member.name for member in topology.etcd]
@@ -250,7 +251,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
         return self._program(name).log
 
     def read_log(self, name: str, from_byte: int = 0) -> bytes:
-        """Returns the whole log if it was truncated or rotated below `from_byte`."""
+        """Reads a process's log from `from_byte`, or all of it if it has become shorter."""
         try:
             written = self.log(name).read_bytes()
         except FileNotFoundError:
@@ -260,7 +261,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
     # Fault injection ----------------------------------------------------------------------------
 
     def kill(self, names: Iterable[str]) -> None:
-        """SIGKILL to all of them before waiting for any."""
+        """Sends SIGKILL to all the named processes, then waits for them to exit."""
         self._signal(names, signal.SIGKILL)
         for name in self._resolve(names):
             self._programs[name].kill()
@@ -316,6 +317,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
         return not (self._folder.data(node) / DISK).exists()
 
     def disk_fault_hit(self, node: str) -> bool:
+        """Whether the node's log shows that the injected disk fault has affected its I/O."""
         return observe.disk_fault_hit(self._folder.disk_fault(node), self.read_log(node))
 
     def corruption(self, node: str) -> Corruption | None:

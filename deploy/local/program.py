@@ -137,7 +137,7 @@ class Program:
         return True
 
     def kill(self) -> bool:
-        """SIGKILL, and wait until it is gone; False if it was not running."""
+        """Kills the process with SIGKILL and waits for its exit; False if it was not running."""
         was = self.signal(signal.SIGKILL)
         if was and not self.wait(10.0):
             raise ProgramFailed(f"{self.name} outlived SIGKILL: its disk may be hanging")

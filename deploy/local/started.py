@@ -49,7 +49,10 @@ def is_down(root: Path, topology: Topology) -> bool:
 
 
 def current(topology: Topology, clusters: Path = CLUSTERS) -> Topology:
-    """`topology`, or what a cutover or reconfiguration of the local cluster has made of it."""
+    """Returns the stored topology if a cutover or reconfiguration changed the local cluster.
+
+    Otherwise it returns `topology`.
+    """
     root = clusters / topology.cluster
     changed = not topology.hosts and (root / CUT_OVER).exists()
     return Folder(root).topology() if changed else topology

@@ -54,7 +54,7 @@ class Change(msgspec.Struct, frozen=True):
 
 
 def download(read: ReadRows, *, terminals: bool = True) -> tuple[Head, Registry]:
-    """Read one consistent revision, starting over if an update commits meanwhile."""
+    """Read one consistent revision of the merchant registry, restarting if it is updated."""
     while True:
         head = registry.read_head(read)
         merchants = registry.read_merchants(read, head)
@@ -64,7 +64,10 @@ def download(read: ReadRows, *, terminals: bool = True) -> tuple[Head, Registry]
 
 
 def compare(old: Registry, new: Registry) -> list[Change]:
-    """What applying `new` changes. Removals come first, as a short preview must show them."""
+    """List the merchants and terminals that differ between two registries.
+
+    Removals come first, as a short preview must show them.
+    """
     changes = [
         *_compare("merchant", old.merchants, new.merchants, _describe_merchant),
         *_compare("terminal", old.terminals, new.terminals, lambda owner: {"merchant": owner}),
@@ -96,6 +99,7 @@ def _changed_keys(old: Mapping[str, T], new: Mapping[str, T]) -> list[str]:
 
 
 def _describe_merchant(merchant: Merchant) -> dict[str, str]:
+    """Return a merchant's name, contracts, contacts and language as text for a preview."""
     return {
         "name": merchant.name,
         "contracts": " ".join(each.name for each in merchant.contracts),
@@ -105,7 +109,10 @@ def _describe_merchant(merchant: Merchant) -> dict[str, str]:
 
 
 def split(old: Registry, new: Registry, base: int, message_bytes: int = _PART_BYTES) -> list[bytes]:
-    """The encoded parts that turn `old`, at revision `base`, into `new`. Raises `ClusterError`."""
+    """Encode the update from registry `old` to `new` as parts that each fit in one message.
+
+    `base` is the revision of `old`. Raises `ClusterError`.
+    """
     shards: dict[int, dict[str, Any]] = {
         **_changed_shards(old.merchants, new.merchants, registry.merchant_shard),
         **_changed_shards(old.terminals, new.terminals, registry.terminal_shard),
@@ -149,7 +156,10 @@ def upload(
     parts: Sequence[bytes],
     progress: Callable[[int], None] = lambda sent: None,
 ) -> None:
-    """Send the parts in order, across failovers. The last one commits. Raises `ClusterError`."""
+    """Send a registry update's parts to the leader in order, across failovers.
+
+    The last one commits. Raises `ClusterError`.
+    """
     for sent, part in enumerate(parts, 1):
         last, started = sent == len(parts), time.monotonic()
         try:

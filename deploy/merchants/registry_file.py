@@ -93,14 +93,17 @@ class _Draft:
 
 
 def read(path: Path, warn: Callable[[str], None] = lambda warning: None) -> Registry:
-    """Read and check a file: a table, unless its name ends in .toml. Raises `InputError`."""
+    """Read and validate a merchant file: CSV, a workbook or .toml. Raises `InputError`."""
     return read_with_summary(path, warn)[0]
 
 
 def read_with_summary(
     path: Path, warn: Callable[[str], None]
 ) -> tuple[Registry, TableSummary | None]:
-    """Like `read`, but also return the rows that were read and skipped, unless it is TOML."""
+    """Read a merchant file, and return its registry and a summary of rows read and skipped.
+
+    The summary is None for a TOML file.
+    """
     drafts: dict[str, _Draft] = {}
     found = Registry()
     doubts: dict[str, list[str]] = {}
@@ -188,7 +191,10 @@ def _merge(draft: _Draft, where: str, cells: Mapping[str, str]) -> None:
 
 
 def _is_same(first: object, second: object) -> bool:
-    """Equality that ignores the width of characters and spaces, which an error could not show."""
+    """Whether two values are equal, ignoring character width and differences in spacing.
+
+    An error message could not show such differences.
+    """
     return first == second or (
         unicodedata.normalize("NFKC", str(first)).split()
         == unicodedata.normalize("NFKC", str(second)).split()
@@ -225,6 +231,7 @@ def _table_rows(table: CsvTable, warn: Callable[[str], None]) -> _Rows:
 
 
 def _has_total_label(table: CsvTable, row: Row) -> bool:
+    """Whether a row is a spreadsheet's totals row: labelled so, with a count as contracts."""
     if row["merchant"]:
         is_labelled = table.found["merchant"] in row.labels
     else:

@@ -79,7 +79,7 @@ def _bilingual_service_names(services: Collection[Service]) -> Text:
 
 
 def public_fields(window: Window) -> dict[str, object]:
-    """A window for JSON that merchants read. Exempt terminal prefixes are not disclosed."""
+    """Return a service window's public JSON fields, without its exempt terminal prefixes."""
     return {
         "id": window.id,
         "start_ms": window.start_ms,

@@ -174,6 +174,7 @@ class SalesSite:
             raise _Stopped(stopped[1])
 
     def _requested_date(self, request: Request) -> date:
+        """Return the date in the request's `day` parameter, or else today in Japan."""
         if text := request.query_params.get("day"):
             return parse_date(text)
         return datetime.fromtimestamp(self._now_ms() / 1000, JST).date()
@@ -211,6 +212,7 @@ class SalesSite:
 
 
 def _filter_from_query(request: Request) -> Filter:
+    """Build a transaction filter from the request's query parameters."""
     terminal, service, state, text = (
         clean(request.query_params.get(key, "")).removeprefix("'")  # as copied from the CSV
         for key in ("terminal", "service", "state", "find")
@@ -224,8 +226,11 @@ def _filter_from_query(request: Request) -> Filter:
 
 
 def _spooled_csv(transactions: Iterator[Transaction]) -> Iterator[str]:
-    """Write the whole file before sending any of it: a failover then cannot truncate a download,
-    and a slow client does not hold a view of the ledger open."""
+    """Write the transactions to a temporary CSV file, and return an iterator of its blocks.
+
+    The whole file is written before any of it is sent: a failover then cannot truncate a download,
+    and a slow client does not hold a view of the ledger open.
+    """
     with ExitStack() as opened:
         file = opened.enter_context(tempfile.TemporaryFile("w+", encoding="utf-8", newline=""))
         formats.write_csv(file, transactions)

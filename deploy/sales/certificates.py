@@ -19,7 +19,10 @@ from deploy.topology import Topology
 
 
 def site_credentials(topology: Topology) -> Credentials:
-    """The `sales` certificate, which is issued first if the cluster predates that role."""
+    """Return the sales site's TLS credentials, first issuing its certificate if missing.
+
+    It is missing if the cluster predates the `sales` role.
+    """
     folder, holder = _certificate_folder(topology), certificates.SALES_SITE
     if not holder.file(folder).exists() and certificates.has_ca_key(folder):
         certificates.issue(folder, topology.cluster, holder.role, holder.name, holder.other_hosts)
@@ -34,7 +37,7 @@ def enrol(topology: Topology, merchant: str) -> Path:
 
 
 def client_context(topology: Topology, merchant: str) -> ssl.SSLContext:
-    """Enrol a merchant, for a program that signs in as it."""
+    """Issue a merchant's certificate, and return a TLS client context that signs in with it."""
     return Credentials(enrol(topology, merchant)).to_connect()
 
 
@@ -52,6 +55,7 @@ def browser_bundle(directory: Path, password: str) -> bytes:
 
 
 def _certificate_folder(topology: Topology) -> Path:
+    """Return the cluster's certificate directory. Raises `CertificateError` if TLS is off."""
     if not topology.secured:
         raise CertificateError("merchants sign in with certificates, but the topology has TLS off")
     return Path(topology.tls)

@@ -97,7 +97,10 @@ class SalesSource:
     """A thread-safe reader that moves to another node when one fails."""
 
     def __init__(self, topology: Callable[[], Topology], tls: Credentials) -> None:
-        """`topology` returns the current one, which a cutover changes."""
+        """Create a reader of the nodes' sales data, without connecting yet.
+
+        `topology` returns the current topology, which a cutover changes.
+        """
         self._topology = topology
         self._tls = tls
         self._lock = threading.RLock()
@@ -115,8 +118,9 @@ class SalesSource:
                 self._idle.popitem()[1].close()
 
     def read(self, merchant: str, day: date, consume: Callable[[Day], T]) -> T:
-        """The result of `consume`, which is called again if a node fails in mid-stream.
+        """Stream a merchant's sales of one day from a node to `consume`, and return its result.
 
+        If a node fails in mid-stream, `consume` is called again with the next node.
         Raises `ClusterError` if no node can be read.
         """
         problem, tried = ClusterError("no node is reachable"), set[str]()
@@ -133,7 +137,10 @@ class SalesSource:
     def _stream(
         self, endpoint: Endpoint, merchant: str, day: date
     ) -> Iterator[Iterator[SalesChunk]]:
-        """A call on a connection that is kept for the next one, unless it raises."""
+        """Open a stream of a merchant's sales of one day from the node at `endpoint`.
+
+        The connection is kept for the next call, unless this one raises.
+        """
         with self._lock:
             version = self._version
             control = self._idle.pop(endpoint, None) or Control(endpoint, _OPTIONS)

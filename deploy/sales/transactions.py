@@ -50,7 +50,7 @@ def to_transactions(
     """
 
     def booked(record: Record, key: str) -> Transaction:
-        """A record as a transaction of the terminal in `key`, with its net amount."""
+        """Convert a record to a transaction of the terminal in `key`, with its net amount."""
         terminal = terminal_of(key)
         if not record.close_number:
             return Transaction(record, terminal)
@@ -59,7 +59,7 @@ def to_transactions(
         return Transaction(record, terminal, net_minor, closed)
 
     def unpaired(record: Record, amount_minor: int) -> Transaction:
-        """A record as a transaction of this amount that counts towards no total."""
+        """Convert a record to a transaction of `amount_minor` that counts towards no total."""
         record = msgspec.structs.replace(record, amount_minor=amount_minor, close_number=0)
         return booked(record, record.receipt.key)
 
@@ -116,7 +116,7 @@ class Filter:
         return None
 
     def matches(self, transaction: Transaction) -> bool:
-        """Whether the transaction is listed. Closes never are."""
+        """Whether a transaction passes the filter. A terminal's daily close never does."""
         record, receipt = transaction.record, transaction.record.receipt
         return (
             record.type != _CLOSE

@@ -381,6 +381,7 @@ def _event(event: Any) -> tuple[str, str, Pair, str]:
 
 
 def _upcoming_window_rows(snapshot: ConsoleSnapshot) -> Iterator[tuple[str, Pair]]:
+    """Yield the start time and bilingual label of each service window that has not ended."""
     for window in snapshot.windows:
         if window.end_ms > snapshot.cluster.at_ms:
             words = f"service window {window.id} until {local(window.end_ms)[11:]}"

@@ -42,7 +42,7 @@ class Outage:
 
     @property
     def seconds(self) -> float:
-        """The duration."""
+        """The outage's duration in seconds."""
         return (self.to_ms - self.from_ms) / 1000
 
 
@@ -57,7 +57,10 @@ class OutageFinder:
         self._slow_requests: list[tuple[float, float, float, float]] = []
 
     def record_leader(self, asked_ms: int, answered_ms: int, leader: object) -> None:
-        """Record a poll. `leader` identifies the leader and its epoch, and is None without one."""
+        """Record which leader a status poll saw, and an interruption if the leader changed.
+
+        `leader` identifies the leader and its epoch, and is None without one.
+        """
         if leader is not None:
             if self._first_leader_ms == math.inf:
                 self._first_leader_ms = answered_ms
@@ -101,6 +104,7 @@ class OutageFinder:
         return max(filter(None, found), key=lambda each: each.seconds, default=None)
 
     def _during_slow_requests(self, commits: Commits) -> Iterator[Outage]:
+        """Yield the outages revealed by slow requests, from the commit pauses around them."""
         for from_ms, to_ms, least_ms, most_ms in self._slow_requests:
             pause = _longest_pause(commits, from_ms - most_ms, to_ms)
             # A pause that is longer than the request can have waited includes idle time.
@@ -124,7 +128,10 @@ def _during_interruption(commits: Commits, from_ms: float, to_ms: float) -> Outa
 
 
 def _longest_pause(commits: Commits, from_ms: float, to_ms: float) -> Outage:
-    """The downtime in an interval throughout which a payment was waiting."""
+    """Return the longest gap between commits in an interval in which a payment was waiting.
+
+    The payment must have been waiting throughout the interval.
+    """
     waits = [Wait(at_ms, True, at_ms) for at_ms, _ in _between(commits, from_ms, to_ms)]
     duration_ms, start_ms = longest_stall([*waits, Wait(to_ms, True, from_ms)], from_ms, to_ms)
     return Outage(start_ms, start_ms + duration_ms)
@@ -142,7 +149,7 @@ def _is_steady(commits: Commits, from_ms: float, to_ms: float) -> bool:
 
 
 def _between(commits: Commits, from_ms: float, to_ms: float) -> Commits:
-    """The entries in a closed interval."""
+    """Return the commits with timestamps from `from_ms` to `to_ms`, inclusive."""
     first = bisect_left(commits, from_ms, key=lambda each: each[0])
     return commits[first : bisect_right(commits, to_ms, key=lambda each: each[0])]
 
@@ -152,5 +159,6 @@ def _count_requests_between(commits: Commits, from_ms: float, to_ms: float) -> i
 
 
 def _last_commit_before(commits: Commits, at_ms: float) -> float:
+    """Return the time of the last commit before `at_ms`, or minus infinity if there is none."""
     position = bisect_left(commits, at_ms, key=lambda each: each[0])
     return commits[position - 1][0] if position else -math.inf

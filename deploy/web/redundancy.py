@@ -101,7 +101,10 @@ def next_failures(cluster: ClusterStatus, events: Sequence[EventRecord] = ()) ->
 
 
 def _row(cluster: ClusterStatus, what: Pair, drill: str, stops: Pair) -> Row:
-    """A row with the downtime measured by `drill`, or with `stops` if `drill` is empty."""
+    """Build the console's row for one possible failure, with the downtime `drill` measured.
+
+    If `drill` is empty, the row shows `stops` instead.
+    """
     if not drill:
         return what, stops, NONE, "bad"
     gap_ms = measured_downtime_ms(drill, cluster.topology)
@@ -113,6 +116,7 @@ def _row(cluster: ClusterStatus, what: Pair, drill: str, stops: Pair) -> Row:
 def _site_loss_row(
     cluster: ClusterStatus, leader: NodeStatus, counts: ReplicaCounts, events: Sequence[EventRecord]
 ) -> Row:
+    """Build the console's row with the downtime and data loss if the active site failed."""
     site = leader.active_site
     what = (f"all of site {site}", f"サイト {site} 全体")
     if counts.can_switch:

@@ -116,6 +116,7 @@ def _cluster_id_file() -> ClusterIdFile:
 
 
 def _forget_cluster_id(manifest: Manifest) -> None:
+    """Deletes this host's cluster id file and its nodes' PostgreSQL ledger id files."""
     _cluster_id_file().delete()
     for name in manifest.kinds:
         (DATA / name / _POSTGRES_LEDGER_ID).unlink(missing_ok=True)
@@ -136,6 +137,7 @@ def _start(manifest: Manifest, names: list[str], *, join: bool) -> None:
 
 
 def _data_directory(manifest: Manifest, name: str) -> Path:
+    """Returns the data directory of a node or etcd member. Raises `AgentError` for other names."""
     if manifest.kinds.get(name) not in DATA_DIRECTORIES:
         raise AgentError(f"{name!r} is not a node or etcd member of this host")
     return DATA / name / DATA_DIRECTORIES[manifest.kinds[name]]

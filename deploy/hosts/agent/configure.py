@@ -35,7 +35,10 @@ AmbientCapabilities=CAP_NET_BIND_SERVICE
 
 
 def read_archive(archive: bytes) -> tuple[Manifest, dict[Path, bytes]]:
-    """The manifest, and the files by their path on the host. Raises `AgentError`."""
+    """Parses a host's configuration archive into its manifest and its files by path.
+
+    Raises `AgentError`.
+    """
     files = {}
     try:
         with tarfile.open(fileobj=io.BytesIO(archive), mode="r:") as tar:
@@ -55,8 +58,9 @@ def read_archive(archive: bytes) -> tuple[Manifest, dict[Path, bytes]]:
 def configure(
     cluster: str, archive: bytes, *, force: bool = False, allow_foreign_ca: bool = False
 ) -> list[str]:
-    """Installs the files, and returns the paths that changed. Starts nothing.
+    """Installs a configuration archive on this host, and returns the paths that changed.
 
+    It starts no process.
     A process that the host no longer runs is stopped and loses its keys, but keeps its data.
     Stopping anything but a service needs `force`: a playbook would do it on all hosts at once.
     An archive that keeps none of the installed CAs needs `allow_foreign_ca`.
@@ -98,12 +102,14 @@ def write_file(path: Path, content: bytes) -> bool:
 
 
 def _refuse_foreign_ca(files: Mapping[Path, bytes]) -> None:
+    """Raises `AgentError` if a new CA file shares no CA with the installed one."""
     offered = trust.fingerprints({path.relative_to(CONFIG): each for path, each in files.items()})
     if problem := trust.conflict(trust.installed(CONFIG), offered):
         raise AgentError(f"{problem}. To proceed anyway, add --allow-foreign-ca")
 
 
 def _retire_removed_processes(before: Manifest, after: Manifest, *, force: bool) -> None:
+    """Stops the processes that the new manifest drops, and deletes their configuration."""
     gone = [name for name, kind in before.kinds.items() if after.kinds.get(name) != kind]
     for name in () if force else gone:
         if before.kinds[name] != "service" and states(before)[name] != "stopped":
@@ -118,7 +124,10 @@ def _retire_removed_processes(before: Manifest, after: Manifest, *, force: bool)
 
 
 def _drop_ins(manifest: Manifest) -> Iterator[tuple[Path, bytes]]:
-    """Orders etcd before its clients, so that a leader can still hand over at shutdown."""
+    """Yields the path and content of each process's systemd drop-in file.
+
+    They order etcd before its clients, so that a leader can still hand over at shutdown.
+    """
     etcd = " ".join(manifest.unit(name) for name, kind in manifest.kinds.items() if kind == "etcd")
     for name, kind in manifest.kinds.items():
         text = "# Generated from the Kessai bundle. Put your own settings in another file.\n"
@@ -130,6 +139,7 @@ def _drop_ins(manifest: Manifest) -> Iterator[tuple[Path, bytes]]:
 
 
 def _remove_stale_files(manifest: Manifest, files: Mapping[Path, bytes]) -> Iterator[Path]:
+    """Deletes and yields the processes' configuration files that the new archive lacks."""
     for name in manifest.kinds:
         for path in sorted((CONFIG / name).rglob("*")):
             if path.is_file() and path not in files and path != CONFIG / name / _LOCAL_FILE:

@@ -115,7 +115,10 @@ def _filter_packets(manifest: Manifest, rules: bytes, seconds: int) -> list[str]
 
 
 def _schedule_repair(manifest: Manifest, name: str, seconds: int) -> None:
-    """Sets a new timer before cancelling an earlier one, so that a fault always has one."""
+    """Schedules the automatic repair of injected faults with a systemd timer.
+
+    It sets the new timer before cancelling an earlier one, so that a fault always has one.
+    """
     if not 1 <= seconds <= MAX_FAULT_S:
         raise AgentError(f"a fault must last from 1 to {MAX_FAULT_S} s, not {seconds}")
     timer = f"kessai-repair-{name}-{time.monotonic_ns()}"
@@ -164,7 +167,7 @@ def release(names: Iterable[str]) -> None:
 
 
 def _active(names: Iterable[str]) -> dict[str, str]:
-    """The timer of each named fault that is active."""
+    """Maps each of the named faults that is active to the name of its repair timer."""
     return {name: (_ACTIVE / name).read_text() for name in names if (_ACTIVE / name).exists()}
 
 

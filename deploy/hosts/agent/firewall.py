@@ -60,6 +60,7 @@ def counters_hit(listing: str) -> list[int]:
 
 
 def _render_drop_rule(rule: DropRule, allowed_ports: Collection[int]) -> Iterator[str]:
+    """Validates a drop rule, and yields its nft command for each IP version."""
     if rule.hook not in ("input", "output") or rule.field not in ("sport", "dport"):
         raise ValueError("unknown hook or field")
     if not rule.ports or any(port not in allowed_ports for port in rule.ports):

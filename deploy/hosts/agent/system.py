@@ -126,7 +126,10 @@ def _read_log(manifest: Manifest, name: str, cursor: str) -> dict[str, str]:
 def command_line(
     description: str | None,
 ) -> tuple[argparse.ArgumentParser, Callable[..., argparse.ArgumentParser]]:
-    """A parser with the actions of `observe`, and the function that adds another action."""
+    """Builds an agent's argument parser, with the `status` and `journal` actions.
+
+    Also returns the function that adds another action.
+    """
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument("cluster")
     add_action = parser.add_subparsers(dest="action", required=True).add_parser
@@ -138,7 +141,7 @@ def command_line(
 
 
 def observe(manifest: Manifest, arguments: argparse.Namespace) -> dict[str, str]:
-    """Runs one of the read-only actions that both programs have."""
+    """Returns the process states for the `status` action, or a process's log for `journal`."""
     if arguments.action == "status":
         return states(manifest)
     return _read_log(manifest, arguments.name, arguments.cursor)

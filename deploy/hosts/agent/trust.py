@@ -25,8 +25,9 @@ _VERSION_TAG: Final = 0xA0
 
 
 def fingerprints(files: Mapping[Path, bytes]) -> dict[str, list[str]]:
-    """The CAs that processes trust according to `files`, with paths relative to /etc/kessai.
+    """Returns the SHA-256 fingerprints of the CA public keys in `files`, by CA file name.
 
+    The paths in `files` are relative to /etc/kessai.
     Keys are compared, not certificates, because a CA's certificate may be issued again.
     """
     found: dict[str, set[str]] = {}
@@ -44,7 +45,10 @@ def installed(config: Path) -> dict[str, list[str]]:
 
 
 def conflict(current: Fingerprints, offered: Fingerprints) -> str:
-    """Why `offered` must not replace `current`; empty if each file keeps at least one CA."""
+    """Returns an error message if an `offered` CA file shares no CA with the `current` one.
+
+    The message is empty if each file keeps at least one CA.
+    """
     foreign = [
         name
         for name in CA_FILES
@@ -82,7 +86,7 @@ def _children(sequence: bytes) -> list[bytes]:
 
 
 def _extent(der: bytes, position: int) -> tuple[int, int]:
-    """Where the content of the element at `position` starts and ends."""
+    """Returns the start and end offsets of the content of the DER element at `position`."""
     start, length = position + 2, der[position + 1]
     if length & 0x80:
         start += length & 0x7F

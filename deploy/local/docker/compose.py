@@ -141,6 +141,7 @@ def document(
 def _service_definition(
     root: Path, name: str, image: str, command: Sequence[str]
 ) -> dict[str, Any]:
+    """Builds one process's Compose service and, as root, gives its user the mounted files."""
     seen = mounts(root, name)
     if os.getuid() == 0:
         for path in seen:

@@ -61,8 +61,10 @@ def compose_command(report: Callable[[str], None]) -> tuple[str, ...]:
 
 
 def check_local(client: docker.DockerClient) -> None:
-    """Raises `ClusterError` unless the engine's containers share this host's files, process ids and
-    routes."""
+    """Raises `ClusterError` for a remote, rootless or VM-based Docker engine.
+
+    Containers must share this host's files, process ids and routes.
+    """
     info = client.info()
     if client.api.base_url != "http+docker://localhost":  # the SDK's name for a Unix socket
         kind = "a remote engine"
@@ -99,7 +101,7 @@ class Engine:
     inside: Sequence[str] = ()
 
     def run(self, command: Sequence[str]) -> int:
-        """Run `command` there and return its exit status."""
+        """Run `command` with access to this Docker engine, and return its exit status."""
         # A new session, so that it receives each signal once, forwarded from here.
         try:
             process = subprocess.Popen(
@@ -162,6 +164,7 @@ def _locked() -> Iterator[None]:
 def _stop_if_unused(
     client: docker.DockerClient, used: IO[str], pid: int, report: Callable[[str], None]
 ) -> None:
+    """Stops the private Docker engine, unless another command or a container still uses it."""
     try:
         fcntl.flock(used, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -176,6 +179,7 @@ def _stop_if_unused(
 
 
 def _start_private_engine(dockerd: Path, environment: Mapping[str, str]) -> docker.DockerClient:
+    """Starts Kessai's own dockerd in a new network namespace, and returns a client for it."""
     settings = FOLDER / "daemon.json"  # /etc/docker/daemon.json could conflict with the flags
     settings.write_text("{}")
     daemon = [
@@ -210,7 +214,7 @@ def _try_connect(environment: Mapping[str, str]) -> docker.DockerClient | None:
 def _await(
     condition: Callable[[], bool], what: str, has_exited: Callable[[], bool] = lambda: False
 ) -> None:
-    """Waits for the engine to `what` (start or stop). Raises `ClusterError`."""
+    """Waits until the Docker engine has started or stopped. Raises `ClusterError`."""
     message = f"the Docker engine did not {what}: see {FOLDER / 'engine.log'}"
     wait_for_process(
         condition,

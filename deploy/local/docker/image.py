@@ -82,7 +82,7 @@ def _distribution_codename() -> str:
 
 
 def _fill(context: Path, python: str, etcd: Path) -> None:
-    """Populates the build context."""
+    """Populates the Docker image's build context."""
     library = context / "usr" / "lib" / "kessai"
     wheels.install(wheels.requirements(PACKAGES, python), python, library)
     for package in _packages():

@@ -52,11 +52,11 @@ class Link:
         return f"l{self.number}"
 
     def far(self, host: str) -> str:
-        """The host at the other end."""
+        """Returns the host at the opposite end of the link from `host`."""
         return self.ends[1] if self.ends[0] == host else self.ends[0]
 
     def interface(self, host: str) -> int:
-        """The interface index at this end.
+        """Returns the index of the link's network interface on `host`.
 
         The ends must differ, or the kernel may take up to a second to report carrier loss.
         """
@@ -140,12 +140,12 @@ class Layout:
         raise ClusterError(f"no {name!r} here; expected one of {', '.join(known)}")
 
     def members(self, name: str) -> tuple[str, ...]:
-        """The hosts that "site:a" means, or the one host of that name. Raises `ClusterError`."""
+        """Resolves a selector such as "site:a", or a host name, to hosts. Raises `ClusterError`."""
         place = self.place(name)
         return self.places[place] if name == SITE + place else (name,)
 
     def switch(self, name: str) -> str:
-        """The host that "switch:a/1" means. Raises `ClusterError`."""
+        """Resolves a selector such as "switch:a/1" to a switch's name. Raises `ClusterError`."""
         known = {
             f"{SWITCH}{site}/{number}": switch
             for site, own in self.switches.items()
@@ -205,7 +205,7 @@ class Layout:
                 yield from self._from_switch(place, number, switch)
 
     def _from_host(self, name: str, own: tuple[str, ...], router: str) -> Iterator[Route]:
-        """Routes that prefer the first switch.
+        """Yields a host's routes, which prefer the first switch.
 
         Per-switch addresses have no fallback, so a connection to each reveals which switch works.
         """

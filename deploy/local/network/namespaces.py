@@ -71,6 +71,7 @@ def _unshare_command() -> list[str]:
 
 
 def _namespace_id() -> str:
+    """Returns the id of this process's network namespace; empty if it is not on Linux."""
     try:
         return os.readlink("/proc/self/ns/net")
     except OSError:

@@ -264,8 +264,11 @@ def _run(scripts: Sequence[Script]) -> None:
 
 
 def has_dropped(enter: Sequence[str], installed: Iterable[str], rules: Collection[str]) -> bool:
-    """Whether any of `rules` has dropped a packet. `installed` is the host's whole `ruleset`, and
-    `enter` the command prefix that enters its network namespace."""
+    """Whether any of the nftables `rules` has dropped a packet on a host.
+
+    `installed` is the host's whole `ruleset`, and `enter` the command prefix that enters its
+    network namespace.
+    """
     counts = _packet_counts(enter, "ip", "kessai")
     return any(count for rule, count in zip(installed, counts, strict=False) if rule in rules)
 
@@ -300,8 +303,9 @@ def site_delays(topology: Topology) -> list[Delay]:
 
 
 def translated(layout: Layout, impairments: Iterable[Impairment]) -> NetworkFaultState:
-    """Combines impairments into kernel state: losses apply in sequence, and delays add up.
+    """Converts network impairments into packet drop rules, downed links and delays.
 
+    Losses apply in sequence, and delays add up.
     Raises `ClusterError` for an unknown name.
     """
     drops: dict[str, list[str]] = defaultdict(list)

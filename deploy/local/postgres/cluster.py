@@ -131,7 +131,7 @@ class PatroniCluster(PostgresCluster):
         return {s.name: PatroniServer(s, self._folder) for s in self.topology.database_servers}
 
     def log(self, name: str) -> Path:
-        """`NODE.db` names the log of Patroni and PostgreSQL."""
+        """Returns a process's log path; the name `NODE.db` selects Patroni's and PostgreSQL's."""
         logs = {each.patroni.name: each.patroni.log for each in self.servers.values()}
         return logs.get(name) or super().log(name)
 
@@ -319,7 +319,10 @@ class PatroniCluster(PostgresCluster):
             server.signal(number)
 
     def _stop(self, names: Iterable[str], grace_s: float) -> None:
-        """Stops the nodes first, so that they can finish their transactions."""
+        """Stops the named processes and the database servers of the nodes among them.
+
+        Nodes stop first, so that they can finish their transactions.
+        """
         chosen = list(names)
         servers = self._servers_of(chosen)
         super()._stop([name for name in chosen if name in self.servers], grace_s)
@@ -338,6 +341,7 @@ class PatroniCluster(PostgresCluster):
         return [self.servers[name] for name in names if name in self.servers]
 
     def _database_status(self) -> DatabaseStatus:
+        """Polls the nodes, and builds the database status from the leader's response."""
         return DatabaseStatus.of(self.topology, leader_of(self._poll_statuses(1.0)), {})
 
 

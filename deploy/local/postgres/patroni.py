@@ -65,7 +65,10 @@ def _install_patroni_packages(folder: Path) -> None:
 
 
 def command(packages: Path, script: str, *arguments: str | Path) -> list[str]:
-    """Runs `patroni` or `patronictl` with only `packages` and the standard library."""
+    """Builds the command that runs `patroni` or `patronictl` isolated from site packages.
+
+    It can import only `packages` and the standard library.
+    """
     python = ["env", f"PYTHONPATH={packages}", sys.executable, "-S"]
     return [*python, str(packages / "bin" / script), *map(str, arguments)]
 
@@ -135,7 +138,10 @@ def _dynamic_configuration(topology: Topology) -> dict[str, Any]:
 
 
 def _tls_options(topology: Topology, node: str) -> tuple[dict[str, str], ...]:
-    """Options for the etcd client, the server and its clients, with the node's certificate."""
+    """Returns Patroni's TLS options for etcd, for PostgreSQL and for PostgreSQL's clients.
+
+    The first two use the node's certificate.
+    """
     if not topology.secured:
         return {}, {}, {}
     own, ca = (str(Path(topology.certificate(node), file)) for file in (CERTIFICATE, CLUSTER_CA))

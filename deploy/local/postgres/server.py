@@ -51,6 +51,7 @@ class PatroniServer:
             self.folder.rename(Path(tempfile.mkdtemp(prefix="archived-", dir=self.folder.parent)))
 
     def _patroni_processes(self) -> list[psutil.Process]:
+        """Returns a list with the Patroni process, or an empty list if it is not running."""
         with suppress(psutil.NoSuchProcess):
             if pid := self.patroni.pid():
                 return [psutil.Process(pid)]

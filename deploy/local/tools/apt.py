@@ -154,7 +154,7 @@ class _IsolatedApt:
         ]
 
     def unpack(self, packages: Sequence[str], root: Path) -> None:
-        """Download them, which apt checks against the signed list, and unpack them."""
+        """Download Debian packages, which apt verifies, and unpack them into `root`."""
         _run(["apt-get", *self._options, "-qq", "download", *packages], cwd=self._folder)
         root.mkdir(parents=True, exist_ok=True)
         for package in self._folder.glob("*.deb"):

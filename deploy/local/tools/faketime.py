@@ -66,7 +66,10 @@ def under(library: Path, clock: Path) -> Sequence[str]:
 
 
 def moved_by(offset_s: int) -> bytes:
-    """The content of a clock file for this offset (negative: behind)."""
+    """Returns the content of a libfaketime file that shifts the clock by `offset_s`.
+
+    A negative offset sets the clock behind.
+    """
     return f"{offset_s:+d}\n".encode()
 
 

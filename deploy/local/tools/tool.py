@@ -125,7 +125,10 @@ class Tool:
 
 @contextmanager
 def install_lock(tools: Path) -> Iterator[None]:
-    """One installation at a time; the second waits and then finds what the first one installed."""
+    """Holds a file lock so that only one process at a time installs into `tools`.
+
+    A second process waits, and then finds what the first one installed.
+    """
     tools.mkdir(parents=True, exist_ok=True)
     with (tools / ".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)

@@ -19,6 +19,7 @@ _COMPARISONS: Final = {"<": operator.lt, ">=": operator.ge, "==": operator.eq, "
 
 
 def _lock_file_entries() -> list[tuple[str, str]]:
+    """Returns the package name and full text of each entry in requirements.lock."""
     lock = (PROJECT / "deploy" / "requirements.lock").read_text()
     return [(entry.partition("==")[0], entry) for entry in re.split(r"\n(?=[a-z])", lock)[1:]]
 

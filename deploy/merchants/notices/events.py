@@ -45,7 +45,10 @@ class Cursor(msgspec.Struct, frozen=True):
 
 
 def advance(cursor: Cursor, later: Iterable[Revision], now_ms: int) -> tuple[Cursor, list[Event]]:
-    """Move the cursor over the `later` revisions to `now_ms`, and list the events on the way."""
+    """Return the service window events between `cursor` and `now_ms`, and the new cursor.
+
+    `later` are the schedule's revisions after the cursor.
+    """
     events: list[Event] = []
     for revision in later:
         # A revision that was in flight at the last poll is stamped before the cursor.
@@ -58,6 +61,7 @@ def advance(cursor: Cursor, later: Iterable[Revision], now_ms: int) -> tuple[Cur
 
 
 def _start_and_end_events(cursor: Cursor, until_ms: int) -> list[Event]:
+    """List the service window starts and ends after the cursor, up to `until_ms`, in order."""
     found = [
         Event(kind, at_ms, cursor.schedule.revision, window)
         for window in cursor.schedule.windows
@@ -68,6 +72,7 @@ def _start_and_end_events(cursor: Cursor, until_ms: int) -> list[Event]:
 
 
 def _schedule_change_events(before: Windows, revision: Revision, at_ms: int) -> Iterator[Event]:
+    """Yield an event for each service window that a schedule revision changes or rolls back."""
     after, rolled_back = revision.schedule, revision.schedule.rolled_back
     old = {each.id: each for each in before.windows if each.end_ms > at_ms}
     new = {each.id: each for each in after.windows}

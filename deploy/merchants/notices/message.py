@@ -92,6 +92,7 @@ class Message:
         return "\n\n----\n\n".join(self._in_recipient_languages(whole)) + f"\n\nID: {self.id}\n"
 
     def _in_recipient_languages(self, text: Text) -> tuple[str, ...]:
+        """Return the Japanese or English text, or both if the recipient has no language set."""
         return {"ja": (text.ja,), "en": (text.en,)}.get(self.language, (text.ja, text.en))
 
 

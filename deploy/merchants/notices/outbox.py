@@ -109,7 +109,7 @@ class Broadcast(msgspec.Struct, frozen=True):
 
 
 def destination(contact: Contact) -> str:
-    """What fails as a unit: a webhook's server, or one mail address or fax number."""
+    """Return a contact's failure domain: a webhook's server, or else its own address."""
     is_url = contact.channel is Channel.WEBHOOK
     return urlsplit(contact.address).netloc if is_url else contact.address
 
@@ -122,7 +122,7 @@ class Outbox:
         self.cluster: str = self._execute_sql("SELECT cluster FROM meta")[0][0]
 
     def cursor(self) -> Cursor:
-        """How far the window history has been queued."""
+        """Return the position in the service window history up to which notices are queued."""
         return msgspec.json.decode(self._execute_sql("SELECT cursor FROM meta")[0][0], type=Cursor)
 
     def enqueue(
@@ -194,7 +194,10 @@ class Outbox:
         in_flight: Collection[str] = (),
         busy: Collection[str] = (),
     ) -> Message | None:
-        """A first attempt or `retry` that is due, not in flight and not for a busy destination."""
+        """Return the next due message that is not in flight or for a busy destination, if any.
+
+        `retry` selects retries instead of first attempts.
+        """
         rows = self._execute_sql(
             _NEXT, channel, retry, now_ms, json.dumps([*in_flight]), json.dumps([*busy])
         )
@@ -237,7 +240,10 @@ class Outbox:
         return len(contacts)
 
     def broadcasts(self, window: str = "", *, delivered: bool = False) -> list[Broadcast]:
-        """The events, oldest first, with the messages not delivered, or with `delivered` all."""
+        """List each service window event with its delivery counts and undelivered messages.
+
+        The oldest event comes first. With `delivered`, all its messages are listed.
+        """
         count = "SELECT state, count(*) FROM messages WHERE event = ? GROUP BY state"
         found = []
         with self._connection:

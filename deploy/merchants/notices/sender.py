@@ -27,7 +27,10 @@ Log = Callable[[str], None]
 
 
 async def run(leader: LeaderConnection, outbox: Outbox, channels: Channels, log: Log) -> None:
-    """Run until cancelled or the outbox fails. Deliveries continue while the cluster is down."""
+    """Queue and deliver service window notices until cancelled or the outbox fails.
+
+    Deliveries continue while the cluster is down.
+    """
     try:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(_follow(leader, outbox, log))
@@ -73,7 +76,7 @@ class Dispatcher:
         self._finished = {channel: asyncio.Event() for channel in Channel}
 
     def start(self, tasks: asyncio.TaskGroup) -> None:
-        """Run in `tasks` until they are cancelled. Replaces the loop's default executor."""
+        """Start a delivery task per channel in `tasks`, and replace the loop's default executor."""
         # A DNS lookup holds a thread of the default executor, even after its attempt has timed out.
         attempts = 2 * sum(map(self._channels.connections, Channel))
         asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(2 * attempts))
@@ -97,6 +100,7 @@ class Dispatcher:
     def _next_due_message(
         self, channel: Channel, retry: bool, pool: dict[str, str]
     ) -> Message | None:
+        """Return the next due message that the channel's connection limits allow, if any."""
         limit = self._channels.connections(channel)
         if len(pool) >= limit:
             return None
@@ -104,6 +108,7 @@ class Dispatcher:
         return self._outbox.next_due(channel, wall_ms(), retry=retry, in_flight=pool, busy=busy)
 
     async def _attempt_delivery(self, message: Message, pool: dict[str, str]) -> None:
+        """Send one message, record the outcome in the outbox, and free its connection slot."""
         try:
             await self._channels.send(message)
         except DeliveryError as error:

@@ -20,6 +20,7 @@ _USUAL_TLS: Final[Mapping[int | None, str]] = {25: "starttls", 465: "implicit", 
 
 
 def _parse_fax_gateway(text: str) -> str:
+    """Parse a fax gateway's mail address, which must contain the `{number}` placeholder."""
     if "{number}" not in clean(text):
         raise InputError(f'expected an address such as "{{number}}@fax.example", not {quote(text)}')
     return parse_email(text)

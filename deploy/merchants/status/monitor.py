@@ -48,7 +48,7 @@ class Monitor:
             self.snapshot = msgspec.json.decode(self._file.read_bytes(), type=Snapshot)
 
     def poll(self) -> None:
-        """Read the cluster once. A failure is logged, and the snapshot ages."""
+        """Refresh the status snapshot from the cluster; on failure, log and keep the old one."""
         problem = ""
         try:
             self.snapshot = self._fetch_snapshot()
@@ -66,6 +66,7 @@ class Monitor:
         self._leader.close()
 
     def _fetch_snapshot(self) -> Snapshot:
+        """Fetch the service window schedule and the active site's services from the leader."""
         control, status = self._leader.connect()
         schedule = decode_windows(control.windows().windows)
         offered = {site.name: site.services for site in self._topology().sites}
