@@ -10,7 +10,7 @@ from loadtest.bench import backup
 from loadtest.stress.closed_loop import BenchError
 
 
-def test_failed_measurement_is_reported_and_retried_a_limited_number_of_times(
+def test_backup_benchmark_reports_a_failed_measurement_and_limits_its_retries(
     tmp_path, monkeypatch
 ):
     failure, said = BenchError("not the leader"), []

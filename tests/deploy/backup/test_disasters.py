@@ -181,7 +181,7 @@ def test_the_runbook_restores_the_history_after_a_forced_failover(checkout, book
     checkout.shell(f"{RESTORE} --revocations-only")
 
 
-def test_the_benchmark_measures_every_command_and_mode(checkout):
+def test_backup_benchmark_measures_backup_verify_restore_and_throughput(checkout):
     checkout.shell(
         "./kessai bench backup --records 1000 --rounds 1 --seconds 1 --verify --json > out"
     )

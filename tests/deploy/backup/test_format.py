@@ -52,7 +52,7 @@ def test_backup_in_format_1_is_listed_verified_and_restored(backup):
 
 @pytest.mark.parametrize("damage", ["missing", "flipped", "truncated"])
 @pytest.mark.parametrize("name", OBJECTS, ids=lambda name: name.rpartition("/")[2])
-def test_a_damaged_object_is_named_and_stops_a_restore(backup, name, damage):
+def test_verify_and_restore_fail_naming_the_damaged_backup_object(backup, name, damage):
     content = bytearray((backup / name).read_bytes())
     (backup / name).unlink()
     if damage == "flipped":
@@ -82,7 +82,7 @@ def test_renamed_log_segment_is_detected_as_damage(backup):
     assert f"{SEGMENTS[1]} is corrupt" in verify(backup).output
 
 
-def test_skip_damaged_restores_up_to_the_gap(backup):
+def test_restore_with_skip_damaged_stops_at_the_missing_log_segment(backup):
     (backup / SEGMENTS[1]).unlink()
     result = restore(backup, "--skip-damaged", "--json")
     assert json.loads(result.stdout)["records"] == 2
@@ -108,7 +108,7 @@ def test_a_backup_dated_far_in_the_future_is_not_fresh(backup, monkeypatch, ahea
     assert (result.exit_code, "in the future" in result.output) == (exit_code, bool(exit_code))
 
 
-def test_a_wrong_key_is_named_and_keygen_overwrites_nothing(backup, tmp_path):
+def test_wrong_backup_key_is_reported_and_keygen_never_overwrites_a_key_file(backup, tmp_path):
     key = tmp_path / "other.txt"
     recipient = kessai("backup", "keygen", key).stdout.strip()
     assert key.stat().st_mode & 0o077 == 0
@@ -128,12 +128,12 @@ def test_a_private_key_is_never_echoed(backup, tmp_path):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_key_file_from_windows_is_read(encoding, tmp_path):
+def test_backup_key_file_saved_on_windows_is_accepted(encoding, tmp_path):
     (tmp_path / "key").write_text(KEY.read_text(), encoding, newline="\r\n")
     assert keys.Decryptor([tmp_path / "key"]).recipients == keys.Decryptor([KEY]).recipients
 
 
-def test_a_snapshot_file_is_restored(backup, tmp_path):
+def test_restore_accepts_an_unencrypted_snapshot_file(backup, tmp_path):
     (part,) = backup.rglob("000000.gz.age")
     (tmp_path / "dump").write_bytes(keys.Decryptor([KEY]).decrypt(part.read_bytes()))
     assert "Restored 1 records" in restore(tmp_path / "dump").output
@@ -156,7 +156,7 @@ def test_s3_target_without_access_keys_needs_an_explicit_opt_in(keys_set, monkey
     "setting",
     ["AWS_ENDPOINT_URL=http://127.0.0.1:99999", "AWS_REGION=a b", "AWS_SESSION_TOKEN=a\r"],
 )
-def test_a_malformed_s3_setting_is_named(setting, monkeypatch):
+def test_malformed_s3_environment_variable_is_rejected_by_name(setting, monkeypatch):
     monkeypatch.setattr("obstore.store.S3Store", None)
     for each in ("AWS_ACCESS_KEY_ID=a", "AWS_SECRET_ACCESS_KEY=b", setting):
         name, value = each.split("=")

@@ -64,7 +64,7 @@ def test_a_restore_to_a_point_in_time_keeps_later_revocations(harness):
     assert b"terminal/M1" not in stored
 
 
-def test_a_backlog_and_a_snapshot_are_uploaded_in_pieces(harness, monkeypatch):
+def test_log_backlog_and_snapshot_are_uploaded_in_bounded_parts(harness, monkeypatch):
     monkeypatch.setattr("node.api.backup.LOG_BYTES", 1)
     monkeypatch.setattr("node.api.backup._CHUNK_BYTES", 1000)
     monkeypatch.setattr("deploy.backup.source.PART_BYTES", 4000)
@@ -128,7 +128,7 @@ def test_diverged_log_is_never_appended_to_the_backup(harness):
     assert "another hash" in harness.events[-1]
 
 
-def test_overlapping_uploads_of_two_services_restore_once(harness):
+def test_overlapping_log_segments_of_two_backup_services_restore_the_exact_ledger(harness):
     timeline, start = harness.ship()
     harness.pay()
     slower = harness.ship()[1]
@@ -141,7 +141,7 @@ def test_overlapping_uploads_of_two_services_restore_once(harness):
     assert harness.restored_digest() == harness.a1.digest()
 
 
-def test_only_a_restored_cluster_may_continue_the_backup(harness):
+def test_backup_target_refuses_another_cluster_unless_it_was_restored_from_there(harness):
     with pytest.raises(BackupError, match="holds backups of test, not other"):
         harness.service(cluster="other").run_once()
     harness.a1.facts["cluster_id"] = harness.a2.facts["cluster_id"] = "wiped"
@@ -158,7 +158,7 @@ def test_only_a_restored_cluster_may_continue_the_backup(harness):
     assert harness.restored_digest() == restored.digest()
 
 
-def test_new_encryption_recipients_start_a_timeline_and_displace_the_old_service(harness):
+def test_new_encryption_key_starts_a_timeline_and_uploads_with_the_old_key_fail(harness):
     old = LogShipper("test", harness.repository, harness.encryptor, harness.log)
     harness.ship(old)
     old_key, harness.key = harness.key, harness.root / "new.txt"
@@ -193,7 +193,7 @@ def test_full_backup_target_is_reported_and_no_data_is_lost(harness, monkeypatch
     assert harness.restored_digest() == harness.a1.digest()
 
 
-def test_an_unmounted_target_is_not_created_again(harness):
+def test_backup_fails_instead_of_recreating_a_target_directory_that_vanished(harness):
     service = harness.service()
     service.run_once()
     harness.folder.rename(harness.root / "away")
@@ -301,7 +301,7 @@ def test_payments_in_a_timeline_without_a_snapshot_are_not_dropped_silently(harn
     assert harness.command("restore", "--skip-damaged")[1]["records"] == 1
 
 
-def test_an_older_snapshot_replaces_a_damaged_one_only_if_the_log_reaches_it(harness):
+def test_restore_fails_if_the_newest_snapshot_is_damaged_and_the_log_is_missing(harness):
     timeline, head = harness.ship()
     harness.pay()
     harness.service().run_once()
@@ -347,7 +347,7 @@ def test_full_backup_target_does_not_accumulate_empty_timelines(harness, monkeyp
     assert harness.ship()[0].number == 2
 
 
-def test_a_single_run_applies_retention_to_a_full_target(harness, monkeypatch):
+def test_one_off_backup_deletes_expired_snapshots_even_if_the_target_is_full(harness, monkeypatch):
     harness.service().run_once()
     with monkeypatch.context() as full:
         full.setattr(os, "fsync", no_space)
@@ -365,7 +365,7 @@ def test_failed_retention_is_retried_often_enough_to_alert(harness, monkeypatch)
         until(lambda: metric("errors_total") > 3)
 
 
-def test_a_single_run_replaces_a_corrupt_revocation_list(harness):
+def test_one_off_backup_replaces_a_corrupt_revocation_list(harness):
     harness.revoke("terminal/M1/T1")
     (harness.folder / harness.ship()[1].revocations).write_bytes(b"rotten")
     assert harness.command("verify")[0] == 1

@@ -32,7 +32,7 @@ with interrupt_on_signals():
 """
 
 
-def test_sigterm_ends_the_service_while_the_target_hangs(tmp_path):
+def test_sigterm_ends_the_backup_service_while_its_target_hangs(tmp_path):
     options = ["-t", "one-site-3node", "--to", tmp_path, "-r", keys.generate(tmp_path / "key")]
     command = [sys.executable, "-c", STUCK_TARGET, *options, "--json"]
     ended = subprocess.run(
@@ -43,7 +43,7 @@ def test_sigterm_ends_the_service_while_the_target_hangs(tmp_path):
 
 @pytest.mark.parametrize("mode", ["run", "run_once"])
 @pytest.mark.parametrize("step", ["log", "verification"])
-def test_sigterm_cancels_a_slow_step_and_leaves_nothing_behind(harness, monkeypatch, mode, step):
+def test_sigterm_cancels_a_hung_backup_step_and_cleans_up(harness, monkeypatch, mode, step):
     released = threading.Event()
 
     def hang(*arguments):

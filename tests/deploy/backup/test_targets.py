@@ -147,7 +147,9 @@ def test_s3_private_ca_is_trusted_only_through_the_bundle(s3, tmp_path, monkeypa
     ("fault", "cause"),
     [({"days_left": -1}, "has expired"), ({"address": "127.0.0.2"}, "host name")],
 )
-def test_s3_error_names_the_certificates_fault(s3, tmp_path, monkeypatch, fault, cause):
+def test_s3_error_says_why_the_tls_certificate_was_rejected(
+    s3, tmp_path, monkeypatch, fault, cause
+):
     monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / "ca.pem"))
     with s3(tls=private_tls(tmp_path, **fault)), pytest.raises(BackupError, match=cause):
         open_target("s3://bucket").put("a", b"")

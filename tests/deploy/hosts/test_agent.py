@@ -120,7 +120,7 @@ def test_cluster_id_survives_reconfiguration_until_it_is_forgotten(
 @pytest.mark.parametrize(
     "kinds", [{"..": "service"}, {"/etc": "node"}, {"": "node"}, {"a1": "../node"}, {"a1": 1}, []]
 )
-def test_manifest_is_refused_if_a_name_could_leave_its_directory(kinds):
+def test_host_manifest_is_refused_if_a_name_allows_path_traversal(kinds):
     fields = {"format": 1, "cluster": "c", "host": "h", "kinds": kinds, "ports": {}}
     with pytest.raises(AgentError, match="damaged"):
         Manifest.decode(json.dumps(fields).encode())

@@ -102,7 +102,7 @@ def test_unset_topology_keys_are_omitted_so_that_earlier_releases_can_read_it():
     assert not re.search(rb"listen|hosts|ssh_config|queue_delay_ms", written)
 
 
-def test_a_temporary_cluster_never_uses_the_real_addresses(staging):
+def test_local_copy_of_a_topology_contains_no_address_of_the_real_hosts(staging):
     local = without_hosts(staging())
     topology.check(local, STAGING)
     assert not re.search(rb"(tokyo|osaka|nagoya)-\d", dump(local))
@@ -136,19 +136,19 @@ def test_service_unit_passes_its_arguments_literally(staging, tmp_path):
         ('certificates = ["watcher/other"]', "has no certificate"),
     ],
 )
-def test_a_service_with_unusable_files_is_refused(staging, keys, expected):
+def test_host_archive_is_refused_if_a_service_lists_unusable_files(staging, keys, expected):
     with pytest.raises(ClusterError, match=expected):
         archives(staging(more=SERVICE + keys))
 
 
-def test_a_truncated_archive_is_refused(staging):
+def test_truncated_host_configuration_archive_is_refused(staging):
     archive = archives(staging())["tokyo-1"].rstrip(b"\0")
     for length in range(0, len(archive), 128):
         with pytest.raises(AgentError):
             read_archive(archive[:length])
 
 
-def test_a_bundle_never_overwrites_another_directory(staging, tmp_path):
+def test_bundle_is_not_written_into_an_existing_non_bundle_directory(staging, tmp_path):
     archives(staging())
     with pytest.raises(ClusterError, match="is not a bundle"):
         write_bundle(staging(), tmp_path, package.OWN_PYTHON, print)
@@ -192,7 +192,7 @@ def test_the_package_pins_each_runtime_library_once(python):
     assert sorted(pinned) == sorted(names)
 
 
-def test_an_upgrade_needs_a_healthy_cluster_and_a_readable_log(staging):
+def test_upgrade_is_refused_for_an_unhealthy_cluster_or_a_newer_log_format(staging):
     bundle = read_bundle(HERE / "bundle-format-1", "staging")
     nodes = {name: node_status(fakes.status(name, leads=name == "a1")) for name in fakes.NAMES}
     disks = tuple(each.replica for each in nodes.values())

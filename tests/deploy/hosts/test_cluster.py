@@ -87,7 +87,7 @@ def test_a_service_that_exits_soon_after_its_start_is_reported(hosts, names):
         hosts.start(names)
 
 
-def test_members_that_lost_their_data_do_not_form_a_new_etcd(hosts):
+def test_start_is_refused_when_a_majority_of_etcd_members_lost_their_data(hosts):
     hosts.empty = ("e2", "e3")
     with pytest.raises(ClusterError, match=r"e2, e3.*etcd-restored"):
         hosts.start()
@@ -153,7 +153,7 @@ def test_cutover_restarts_host_services_when_the_new_site_joins(hosts):
     assert [each for each in hosts.calls if "extra" in each] == ["stop extra", "start extra"]
 
 
-def test_a_broken_witness_does_not_leave_a_cutover_without_coordinators(hosts):
+def test_cutover_starts_the_other_coordinators_when_the_witness_host_is_broken(hosts):
     hosts.errors["nagoya-1"] = "Read-only file system"
     with pytest.raises(ClusterError, match="nagoya-1"):
         CutoverRunner(hosts, "me", sell=list)._follow(Mock(topology=hosts.topology, new_site="b"))

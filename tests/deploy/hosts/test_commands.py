@@ -65,14 +65,14 @@ def test_logs_command_reads_logs_from_remote_hosts(lab):
     assert "expected one of" in error_of(lab.kessai("logs", "a9", check=False))
 
 
-def test_a_service_runs_with_its_environment_and_certificate(lab):
+def test_host_service_starts_with_its_configured_environment_variables(lab):
     lab.await_success("h3", "journalctl -u kessai-service@trail | grep -q serving")
     environment = lab.on("h3", f"cat /proc/{MAIN_PID.format('service@trail')}/environ").stdout
     assert "GREETING=two words" in environment.split("\0")
 
 
 @pytest.mark.parametrize("unit", ["node@a3", "etcd@e3", "service@trail"])
-def test_a_unit_sees_only_its_own_keys_and_data(lab, unit):
+def test_systemd_unit_sees_only_its_own_keys_and_data(lab, unit):
     root = f"/proc/{MAIN_PID.format(unit)}/root"
     visible = lab.on("h3", f"ls -A {root}/etc/kessai; ls -A {root}/var/lib/kessai").stdout
     assert visible.split() == [unit.partition("@")[2]] * 2
@@ -121,7 +121,7 @@ def test_data_can_be_installed_only_on_a_stopped_and_empty_node(lab):
     control(lab, script, "topology.toml")
 
 
-def test_an_etcd_member_gets_its_data_back_or_is_replaced(lab):
+def test_etcd_member_rejoins_with_restored_data_or_as_a_new_empty_member(lab):
     lab.kessai("stop", "e2")
     copy = f"tar -czf /run/e2.tgz -C /var/lib/kessai/e2 member && {ADMIN} new-disk e2"
     lab.on("h2", f"{copy} && {ADMIN} put-data e2 </run/e2.tgz")
@@ -160,7 +160,7 @@ def test_a_node_that_cannot_start_is_reported_with_its_log(lab):
     assert re.search(r"a1 exited on h1.*settings.json: cannot be read", error, re.DOTALL)
 
 
-def test_a_wrong_key_user_or_cluster_is_named(lab):
+def test_up_reports_a_wrong_ssh_key_host_key_user_or_cluster_name(lab):
     text, config = lab.topology_file.read_text(), (lab.private / "ssh_config").read_text()
     (lab.folder / "wrong-key").write_text(config.replace("user_key", "host_key"))
     (lab.folder / "unknown-host").write_text(config.replace("known_hosts", "no_hosts"))
@@ -185,7 +185,7 @@ def test_up_names_an_unreachable_host_and_starts_the_rest(lab):
     )
 
 
-def test_the_drill_group_can_inject_and_confirm_every_fault(lab):
+def test_user_with_only_drill_permissions_can_inject_and_observe_every_fault(lab):
     script = """
         def connects(host, port):
             with socket.socket() as probe:
@@ -218,7 +218,7 @@ def test_the_drill_group_can_inject_and_confirm_every_fault(lab):
     assert [lab.on(host, LEFTOVERS).stdout for host in lab.addresses] == ["", "", ""]
 
 
-def test_hosts_repair_faults_without_the_operator(lab):
+def test_hosts_undo_injected_faults_automatically_after_a_timeout(lab):
     script = """
         cluster.repair_after_s = 5
         cluster.set_network([Cut("site:a", "a3")])
@@ -231,7 +231,7 @@ def test_hosts_repair_faults_without_the_operator(lab):
     lab.await_healthy()
 
 
-def test_the_fault_program_checks_the_opt_in_and_its_arguments(lab):
+def test_fault_agent_rejects_bad_arguments_and_hosts_that_forbid_drills(lab):
     for arguments, expected in (("kill 5 other", "not configured"), ("kill 0 a1", "must last")):
         assert expected in error_of(lab.on("h1", f"{FAULT} {arguments}", check=False))
     lab.on("h1", f"{FAULT} pause 3600 a1")

@@ -50,7 +50,7 @@ def system(programs, copies_min, standby=""):
     return text
 
 
-def test_a_topology_with_hosts_and_its_own_names_is_rehearsed_locally(tmp_path):
+def test_cutover_rehearsal_runs_locally_for_remote_hosts_with_custom_site_names(tmp_path):
     text = STAGING.read_text().replace('"a', '"east').replace('"b', '"west')
     (tmp_path / "new.toml").write_text(text + EXPORTER)
     with closing(Checkout(tmp_path)) as checkout:

@@ -33,7 +33,7 @@ def relax_timings(topology_file):
 
 
 @pytest.mark.soak
-def test_six_commands_lead_from_empty_hosts_to_a_passed_site_loss_drill(checkout):
+def test_install_guide_reaches_a_passing_site_loss_drill_in_six_commands(checkout):
     copy, *install, drill = commands(GUIDE)
     assert len([copy, *install, drill]) <= 6
     with Lab(checkout) as lab:
@@ -47,7 +47,7 @@ def test_six_commands_lead_from_empty_hosts_to_a_passed_site_loss_drill(checkout
 
 
 @pytest.mark.soak
-def test_a_manual_installation_equals_the_playbooks_and_survives_a_reboot(checkout):
+def test_manual_installation_matches_the_ansible_one_and_survives_a_reboot(checkout):
     copy, certificates, bundle, playbook, up, _ = commands(GUIDE)
     with Lab(checkout) as lab:
         shell(lab, copy)

@@ -63,7 +63,7 @@ def external_etcd(lab):
             server.kill()
 
 
-def test_the_documented_services_run_in_their_sandbox(tmp_path):
+def test_documented_host_services_run_under_systemd_without_restarting(tmp_path):
     kessai = from_wheel(tmp_path / "wheel")
     text = re.sub(r'\[\[etcd\]\]\n(.+\n)+|, "e1"', "", one_site(["h1"]))
     settings = (EXAMPLE / "notices.toml").read_text()

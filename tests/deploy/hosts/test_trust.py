@@ -67,7 +67,7 @@ def test_foreign_ca_is_refused_without_changing_a_file(first, config, tmp_path, 
     assert str(config / CA_PATH) in second.install(allow_foreign_ca=True)
 
 
-def test_foreign_merchant_ca_alone_is_refused(first):
+def test_install_is_refused_when_only_the_merchant_ca_differs_from_the_installed_one(first):
     for path in first.certificates.glob("shops-ca.*"):
         path.unlink()
     shutil.rmtree(first.certificates / "gateway")
@@ -87,7 +87,7 @@ def test_ca_replacement_runbook_is_accepted_at_each_step(first, config, tmp_path
     assert (config / CA_PATH).read_bytes() == (new / "cluster-ca.pem").read_bytes()
 
 
-def test_fingerprint_is_that_of_the_public_key():
+def test_ca_fingerprint_is_the_sha256_of_its_public_key():
     ca = authority.generate_ca("test")
     key = ca.key.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     expected = {"cluster-ca.pem": [hashlib.sha256(key).hexdigest()]}
@@ -102,7 +102,7 @@ def test_damaged_certificate_does_not_hide_the_next_one(damaged):
     assert set(trust.fingerprints({CA_PATH: ca})["cluster-ca.pem"]) <= set(found["cluster-ca.pem"])
 
 
-def test_inventory_lists_the_cas_of_each_host(tmp_path):
+def test_ansible_inventory_lists_the_ca_fingerprints_of_each_host(tmp_path):
     operator = Operator(tmp_path / "first")
     archives = bundle.host_archives(operator.topology)
     inventory = bundle._ansible_inventory(operator.topology, bundle.Bundle("lab", "1", 1), archives)
@@ -110,7 +110,7 @@ def test_inventory_lists_the_cas_of_each_host(tmp_path):
     assert inventory["all"]["hosts"]["h2"]["kessai_cas"] == trust.fingerprints(files)
 
 
-def test_commands_advise_copying_the_certificates_of_an_installed_cluster(tmp_path):
+def test_missing_certificate_directory_prompts_advice_to_copy_the_existing_one(tmp_path):
     file = tmp_path / "t.toml"
     file.write_text(one_site())
     assert "installed already, copy" in kessai("bundle", "-t", file, "--out", tmp_path / "b").stderr

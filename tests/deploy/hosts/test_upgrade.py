@@ -56,7 +56,7 @@ def test_earlier_release_is_upgraded_rolled_back_and_upgraded_again_under_load(t
         lab.kessai("audit", "--full")
 
 
-def test_only_force_replaces_the_package_of_an_unhealthy_cluster(tmp_path):
+def test_upgrade_playbook_refuses_an_unhealthy_cluster_unless_forced(tmp_path):
     with Lab(tmp_path, ["h1"]) as lab:
         lab.install(one_site(["h1"]), start=False)
         lab.on("h1", "dpkg --remove kessai")

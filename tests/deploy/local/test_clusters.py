@@ -73,7 +73,7 @@ def test_every_process_starts_on_its_host_and_responds(cluster: ProcessCluster) 
         assert f"KESSAI_HOST={name}".encode() in environment
 
 
-def test_second_handle_finds_a_locked_cluster_but_cannot_start_or_stop_it(
+def test_locked_cluster_can_be_read_but_not_started_or_stopped_by_another_caller(
     cluster: ProcessCluster,
 ) -> None:
     later = ProcessCluster(Folder(cluster.root).topology(), cluster.root)
@@ -169,7 +169,9 @@ def test_unknown_process_name_is_rejected_with_the_valid_names(cluster: ProcessC
             act(["site:c"])
 
 
-def test_disk_clock_and_network_faults_need_the_matching_ability(tmp_path: Path) -> None:
+def test_cluster_rejects_disk_clock_and_network_faults_it_was_not_set_up_for(
+    tmp_path: Path,
+) -> None:
     with pytest.raises(ClusterError, match="not both"):
         ProcessCluster(small.topology(), tmp_path, needs={Ability.DISK_FAULTS, Ability.CLOCK})
     plain = ProcessCluster(small.topology(), tmp_path)
@@ -228,7 +230,7 @@ time.sleep(600)
 """
 
 
-def test_an_owned_cluster_ends_with_its_killed_owner(tmp_path: Path) -> None:
+def test_temporary_cluster_exits_when_the_process_that_started_it_is_killed(tmp_path: Path) -> None:
     command = [sys.executable, "-c", OWNER, str(tmp_path)]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as owner:
         assert owner.stdout is not None
@@ -337,7 +339,7 @@ def test_process_that_ignores_sigterm_can_be_killed(program: Program) -> None:
     assert not program.running()
 
 
-def test_signals_work_on_a_python_without_pidfd(program, monkeypatch):
+def test_process_can_be_killed_on_a_python_without_pidfd(program, monkeypatch):
     monkeypatch.delattr(os, "pidfd_open", raising=False)
     monkeypatch.delattr(signal, "pidfd_send_signal", raising=False)
     start(program, SLEEPER)
@@ -345,7 +347,7 @@ def test_signals_work_on_a_python_without_pidfd(program, monkeypatch):
     assert not program.running()
 
 
-def test_a_refused_signal_is_not_taken_for_an_exit(program, monkeypatch):
+def test_kill_raises_an_error_when_permission_to_signal_is_denied(program, monkeypatch):
     def refuse(pid, number):
         raise PermissionError
 
@@ -421,7 +423,7 @@ def test_interrupt_during_start_leaves_no_untracked_process(tmp_path: Path) -> N
         assert program.kill()
 
 
-def test_a_cluster_whose_ledger_was_imported_does_not_start(tmp_path):
+def test_cluster_refuses_to_start_after_its_ledger_was_moved_to_postgres(tmp_path):
     topology = small.topology()
     (Folder(tmp_path).data(topology.nodes[0].name) / "imported-0a1b2c3d").mkdir(parents=True)
     cluster = ProcessCluster(topology, tmp_path, owned=True)
@@ -430,7 +432,7 @@ def test_a_cluster_whose_ledger_was_imported_does_not_start(tmp_path):
     assert not cluster.running()
 
 
-def test_an_address_of_another_machine_is_refused_unless_the_server_binds_another():
+def test_non_local_server_address_is_refused_unless_a_local_listen_address_is_set():
     topology = find("one-site-3node")
     check_local(topology)
     moved = replace(topology.etcd[0], client="198.18.0.9:7401")

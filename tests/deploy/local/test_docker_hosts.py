@@ -31,7 +31,9 @@ def client(monkeypatch):
     return mock
 
 
-def test_an_installed_wheel_builds_its_first_image(client, tmp_path, monkeypatch):
+def test_docker_image_builds_from_an_installed_wheel_with_the_protobuf_stubs(
+    client, tmp_path, monkeypatch
+):
     (tmp_path / "deploy").mkdir()
     shutil.copy(PROJECT / "deploy" / "requirements.lock", tmp_path / "deploy")
     monkeypatch.setattr(image, "PROJECT", tmp_path)
@@ -77,7 +79,7 @@ def test_network_faults_are_refused_without_root(client, monkeypatch):
         ({}, "remote"),
     ],
 )
-def test_an_engine_with_unreachable_containers_is_refused(client, tmp_path, info, reason):
+def test_remote_rootless_or_vm_docker_engine_is_refused(client, tmp_path, info, reason):
     client.info.return_value |= info
     if reason == "remote":
         client.api.base_url = "http+docker://ssh"
@@ -86,7 +88,7 @@ def test_an_engine_with_unreachable_containers_is_refused(client, tmp_path, info
     client.networks.create.assert_not_called()
 
 
-def test_the_installed_compose_plugin_comes_before_the_package(tmp_path, monkeypatch):
+def test_installed_docker_compose_plugin_is_preferred_to_downloading_one(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(apt, "release", lambda: ("ubuntu", "noble"))
     monkeypatch.setattr(Tool, "find", lambda tool, report: tool.packages[0])

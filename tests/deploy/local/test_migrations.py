@@ -95,7 +95,7 @@ def test_a_failed_or_killed_etcd_migration_is_rolled_back(tmp_path):
     assert set(os.listdir(tmp_path / "data")) == names
 
 
-def test_a_legacy_folder_is_moved_only_when_stopped_and_never_over_a_ledger(tmp_path):
+def test_old_cluster_folder_is_moved_only_if_stopped_and_the_new_one_has_no_data(tmp_path):
     legacy, root, said = tmp_path / "tokyo", tmp_path / "clusters/tokyo", []
     (legacy / "data/a1").mkdir(parents=True)
     program = Program("a1", legacy)
@@ -162,7 +162,7 @@ def test_cluster_stored_by_a_release_starts_and_replays_every_response(
 
 
 @pytest.mark.soak
-def test_etcd_follows_tls_being_turned_on_and_off_again(tmp_path, monkeypatch):
+def test_etcd_peer_urls_are_migrated_when_tls_is_turned_on_and_off_again(tmp_path, monkeypatch):
     command = migrations.etcd.command
     monkeypatch.setattr(
         migrations.etcd, "command", lambda *a, **k: [*command(*a, **k), "--snapshot-count=1"]

@@ -101,7 +101,7 @@ async def test_hanging_recipients_do_not_block_ordered_delivery_to_the_others(tm
     assert list(missing_notices([], {}, FIRST.id, KINDS))
 
 
-async def test_a_webhook_host_whose_name_server_hangs_delays_no_other(
+async def test_hung_dns_lookup_for_one_webhook_host_does_not_delay_other_notices(
     tmp_path, receiver, monkeypatch
 ):
     released, resolve, lookups = threading.Event(), socket.getaddrinfo, []
@@ -183,7 +183,7 @@ def test_a_new_or_restored_contact_gets_the_latest_notice_of_each_coming_window(
 
 @pytest.mark.parametrize("kind", [Kind.ENDED, Kind.ROLLED_BACK, Kind.CANCELLED])
 @pytest.mark.parametrize(("days", "resent"), [(6, True), (8, False)])
-def test_a_corrected_contact_gets_the_last_notice_that_its_predecessor_missed(
+def test_corrected_address_gets_the_last_notice_that_failed_at_the_old_address(
     tmp_path, kind, days, resent
 ):
     last = Event(kind, FIRST.end_ms, 2, FIRST)
@@ -207,7 +207,7 @@ def test_window_start_notice_is_not_retried_after_the_end_notice_was_delivered(t
         assert not any(each.counts["failed"] for each in outbox.broadcasts())
 
 
-def test_a_retry_of_one_window_does_not_wait_for_the_backoff_of_another(tmp_path):
+def test_retrying_one_windows_notice_skips_the_backoff_of_another_windows_notice(tmp_path):
     events = [EVENTS[0], Event(Kind.ANNOUNCED, FIRST.end_ms, 1, SECOND)]
     with open_outbox(tmp_path, sender_of="c") as outbox:
         outbox.enqueue(Cursor(), events, {"M": merchant("a@x")}, 0)
@@ -217,7 +217,7 @@ def test_a_retry_of_one_window_does_not_wait_for_the_backoff_of_another(tmp_path
         assert list(attempt(outbox, State.DELIVERED)) == [("a@x", each) for each in events]
 
 
-async def test_a_mail_does_not_wait_for_a_scan_of_the_webhooks(tmp_path, monkeypatch):
+async def test_sending_mail_does_not_rescan_the_webhook_queue(tmp_path, monkeypatch):
     monkeypatch.setattr("deploy.merchants.notices.sender._IDLE_S", None)
     with open_outbox(tmp_path, sender_of="c") as outbox:
         outbox.enqueue(Cursor(), EVENTS, {"M": merchant("a@x")}, 0)
@@ -259,7 +259,7 @@ def test_a_missing_idle_busy_foreign_or_damaged_outbox_is_reported(tmp_path):
     assert "not a database" in notices(tmp_path, "list").output
 
 
-async def test_old_mobile_address_stays_quoted_in_envelope_and_header(receiver):
+async def test_mail_address_with_consecutive_dots_stays_quoted_in_envelope_and_header(receiver):
     address, channels = '"a..b."@carrier.example', receiver.channels()
     channels.settings = replace(channels.settings, retry=Retry(timeout_s=300))
     message = Message("id", EVENTS[0], "M", "", "", Contact(Channel.EMAIL, address))
@@ -270,7 +270,7 @@ async def test_old_mobile_address_stays_quoted_in_envelope_and_header(receiver):
     )
 
 
-async def test_nothing_is_sent_to_an_untrusted_server_or_accepted_with_a_wrong_key(receiver):
+async def test_notice_delivery_fails_with_an_untrusted_server_or_a_wrong_webhook_key(receiver):
     settings = receiver.channels().settings
     settings = replace(settings, retry=Retry(timeout_s=300))
     hook = Message("id", EVENTS[0], "M", "", "", Contact(Channel.WEBHOOK, receiver.url))
@@ -285,7 +285,7 @@ async def test_nothing_is_sent_to_an_untrusted_server_or_accepted_with_a_wrong_k
 
 @pytest.mark.filterwarnings("ignore:Session.login_data")
 @pytest.mark.parametrize("tls", ["implicit", "starttls"])
-async def test_the_password_is_only_sent_over_tls(receiver, tls):
+async def test_smtp_password_is_only_sent_over_tls(receiver, tls):
     logins = []
 
     def log_in(server, session, envelope, mechanism, data):

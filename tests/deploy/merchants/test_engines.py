@@ -110,7 +110,7 @@ async def test_notice_sender_finds_every_event_after_downtime(harness, tmp_path)
 
 
 @pytest.mark.soak
-async def test_a_merchant_registered_after_the_announcement_receives_it(
+async def test_merchant_registered_after_a_window_was_announced_gets_the_announcement(
     harness, receiver, tmp_path
 ):
     planned = compress(SECOND, wall_ms() + 24 * HOUR_MS, HOUR_MS)
@@ -131,7 +131,7 @@ async def test_a_merchant_registered_after_the_announcement_receives_it(
             sending.cancel()
 
 
-def test_a_merchant_too_large_for_one_message_is_named():
+def test_registry_update_names_a_merchant_that_exceeds_the_message_size_limit():
     with pytest.raises(ClusterError, match=r"storing [A-Z]+ needs `limits\.message_bytes`"):
         registry.split(Registry(), EXAMPLE_REGISTRY, 0, message_bytes=300)
 
@@ -143,7 +143,7 @@ def test_mass_terminal_removal_is_split_into_bounded_parts():
 
 
 @pytest.mark.parametrize("terminals", [["TEST-1"], ["TEST-1", "TILL-1"]])
-def test_the_rehearsal_expects_no_refusal_at_an_exempt_terminal(terminals, tmp_path):
+def test_rehearsal_probes_a_service_window_with_a_non_exempt_terminal(terminals, tmp_path):
     probe = TerminalProbe(
         None, EXAMPLE_REGISTRY.merchants, {"HOTEL": terminals}, 20170612, tmp_path
     )

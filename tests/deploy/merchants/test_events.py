@@ -44,13 +44,13 @@ def test_notice_events_do_not_depend_on_when_the_sender_ran(at_ms, schedule, kin
         assert first + advance(cursor, history[len(seen) :], MUCH_LATER)[1] == at_once
 
 
-def test_an_extension_that_commits_after_the_end_was_sent_restarts_the_window():
+def test_window_extended_after_its_end_notice_gets_new_start_and_end_notices():
     cursor, _ = advance(Cursor(), [ANNOUNCED], END)
     _, events = advance(cursor, [Revision(END - 1, Windows(2, (LONGER,)))], MUCH_LATER)
     assert [each.kind for each in events] == ["started", "ended"]
 
 
-def test_a_window_in_the_past_is_not_announced():
+def test_service_window_in_the_past_is_not_announced():
     assert advance(Cursor(), [replace(ANNOUNCED, at_ms=END)], MUCH_LATER)[1] == []
 
 

@@ -168,7 +168,7 @@ def test_cutover_rehearsal_covers_both_maintenance_windows():
         assert words in done.stdout
 
 
-def test_the_benchmark_reports_every_phase():
+def test_merchant_benchmark_reports_approved_payments_in_every_phase():
     options = "-t one-site-3node --terminals 2000 --rounds 1 --seconds 1 --in-flight 2 --json"
     output = subprocess.check_output([*KESSAI, "bench-merchants", *options.split()], cwd=PROJECT)
     phases = json.loads(output)["phases"]

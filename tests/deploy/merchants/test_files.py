@@ -65,7 +65,7 @@ def test_merchant_file_error_is_reported_with_its_location(tmp_path, rows, error
         registry_file.read(tmp_path / "m.csv")
 
 
-def test_spellings_of_a_name_that_look_the_same_do_not_conflict(tmp_path):
+def test_merchant_names_differing_only_in_width_or_spacing_do_not_conflict(tmp_path):
     # U+FA10 is a variant of 塚 that Unicode normalisation would replace.
     name = "大\ufa10スーパー\u3000本店"
     others = [name.replace("\u3000", each) for each in (" ", "\xa0", "  ")] + ["大塚ｽｰﾊﾟｰ 本店"]
@@ -114,7 +114,9 @@ def test_one_edit_of_an_export_replaces_a_contact_of_a_merchant_with_several_ter
 
 @SEEDED
 @given(st.text("=+-@'\",;＝ A1店<", max_size=8).map(str.strip))
-def test_an_export_reads_back_and_holds_no_formula(tmp_path_factory, name):
+def test_registry_csv_export_round_trips_and_contains_no_spreadsheet_formula(
+    tmp_path_factory, name
+):
     hooks = [Contact(Channel.WEBHOOK, f"https://{each}.example/?a=1,2") for each in "ab"]
     merchant = Merchant(name, (Contract.DCC,), (Contact(Channel.FAX, "+81300000001"), *hooks))
     wanted = Registry({"-A1": merchant}, {"-B2": "-A1"})
@@ -194,7 +196,7 @@ def read_rows(tmp_path, rows, header=HEADER):
         ("A,T1,credit,,+81 50 0000 001", "10 digits"),
     ],
 )
-def test_ambiguous_or_impossible_value_is_refused(tmp_path, rows, error):
+def test_merchant_file_cell_with_two_readings_or_an_invalid_value_is_refused(tmp_path, rows, error):
     with pytest.raises(InputError, match=error):
         read_rows(tmp_path, rows)
 
@@ -210,7 +212,7 @@ def test_ambiguous_or_impossible_value_is_refused(tmp_path, rows, error):
         ("TOTAL,1,\nTOTAL,2,credit\n合計,2,\nTotal,2,1", ["1", "2"], ""),
     ],
 )
-def test_ambiguous_terminal_list_is_read_with_a_warning(tmp_path, rows, terminals, warning):
+def test_terminal_id_list_that_may_be_misread_gets_a_warning(tmp_path, rows, terminals, warning):
     registry, warnings = read_rows(tmp_path, rows)
     assert list(registry.terminals) == terminals
     assert [warning in each for each in warnings] == [True] * bool(warning)
@@ -220,7 +222,7 @@ def test_ambiguous_terminal_list_is_read_with_a_warning(tmp_path, rows, terminal
     ("name", "warning"),
     [("\ufffd店", "U+FFFD"), ("ﾒｲ".encode("cp932").decode(), "in CP932"), ("é", "")],
 )
-def test_name_that_an_encoding_may_have_changed_gets_a_warning(tmp_path, name, warning):
+def test_merchant_name_possibly_garbled_by_an_encoding_gets_a_warning(tmp_path, name, warning):
     _, warnings = read_rows(tmp_path, f"A,{name},credit", "merchant,name,contracts\n")
     assert [warning in each for each in warnings] == [True] * bool(warning)
 
@@ -241,7 +243,7 @@ def test_every_list_field_accepts_the_same_separators(tmp_path, separator):
 
 
 @pytest.mark.parametrize("text", ["a..b.@Carrier.example", '"a..b."@carrier.example'])
-def test_old_mobile_address_is_quoted_and_survives_an_export(tmp_path, text):
+def test_mail_address_with_consecutive_dots_is_quoted_and_survives_an_export(tmp_path, text):
     registry, _ = read_rows(tmp_path, 'A,T1,credit,"{}"'.format(text.replace('"', '""')))
     assert registry.merchants["A"].contacts[0].address == '"a..b."@carrier.example'
     with (path := tmp_path / "export.csv").open("w", newline="") as file:
@@ -259,7 +261,7 @@ def test_workbook_with_merged_merchant_cells_registers_each_terminal(tmp_path):
     assert registry_file.read(tmp_path / "m.xlsx").terminals == {"T1": "0012", "T2": "0012"}
 
 
-def test_validate_detects_a_merchant_file_over_one_mebibyte(tmp_path):
+def test_validate_accepts_a_merchant_file_over_one_mebibyte(tmp_path):
     (tmp_path / "m.toml").write_text("#" * 2**20 + '\n[[merchant]]\nid = "A"\ncontracts = "dcc"')
     [result] = json.loads(kessai("validate", tmp_path / "m.toml", "--json").stdout)
     assert result["summary"] == {"merchants": 1, "terminals": 0, "contacts": 0}
@@ -274,7 +276,7 @@ def test_validate_detects_a_merchant_file_over_one_mebibyte(tmp_path):
         ("[smtp]", "[smtp]\nport = 2525", ""),
     ],
 )
-def test_settings_that_cannot_work_get_a_warning(tmp_path, old, new, warning):
+def test_notice_settings_that_cannot_work_load_with_a_warning(tmp_path, old, new, warning):
     (tmp_path / "n.toml").write_text((EXAMPLE / "notices.toml").read_text().replace(old, new))
     load(tmp_path / "n.toml", (warnings := []).append)
     assert [warning in each for each in warnings] == [True] * bool(warning)

@@ -58,7 +58,7 @@ def test_services_show_as_unavailable_in_an_outage_or_if_the_site_lacks_them():
     assert having("available", limited, NIGHT_MS) == {"CREDIT", "CLOSE", "INTERIM", "WEB"}
 
 
-def test_the_page_is_served_with_its_age_while_the_cluster_is_down(monitor):
+def test_status_page_shows_the_age_of_its_data_while_the_cluster_is_down(monitor):
     with (
         serving(monitor, clock_ms=lambda: NIGHT_MS + 600_000) as url,
         httpx.Client(base_url=url, trust_env=False, timeout=LIMIT_S) as client,

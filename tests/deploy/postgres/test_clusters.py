@@ -100,7 +100,7 @@ def test_a_standby_is_recloned_and_the_cluster_survives_restarts(checkout):
     assert " 1 records" in checkout.shell("./kessai up -t postgres-3node; ./kessai audit")
 
 
-def test_a_cluster_that_gains_patroni_serves_only_after_the_import(checkout):
+def test_cluster_switched_to_postgres_serves_only_after_its_ledger_is_imported(checkout):
     text = (FOLDER / "one-site-3node.toml").read_text().replace("127.0.0.1", checkout.host)
     (checkout.root / "old.toml").write_text(text)
     (checkout.root / "new.toml").write_text(f"{text}\n[postgres]\n")
@@ -126,7 +126,7 @@ def test_a_load_test_is_verified_on_the_users_database(checkout, tmp_path):
     assert not checkout.shell(f"grep -rl {server.password} .kessai", status=1).splitlines()[1:]
 
 
-def test_no_server_outlives_a_killed_owner(tmp_path):
+def test_postgres_servers_exit_when_the_process_that_started_them_is_killed(tmp_path):
     script = """
 import os, sys, pathlib
 from deploy.local.open import Kind, opened

@@ -21,7 +21,7 @@ def emptied(tmp_path, postgres, empty_database):
     return cluster
 
 
-def test_emptied_database_is_refused_also_without_the_nodes_directories(emptied, postgres):
+def test_start_refuses_an_emptied_database_even_after_node_data_is_lost(emptied, postgres):
     lost_id = emptied.record.read()
     assert lost_id in emptied.run("init", status=1)
     emptied.lose("a1", "e1")
@@ -31,7 +31,7 @@ def test_emptied_database_is_refused_also_without_the_nodes_directories(emptied,
 
 @pytest.mark.soak
 @pytest.mark.parametrize("how", ["option", "deleted binding"])
-def test_ledger_can_be_abandoned_deliberately(emptied, how):
+def test_new_ledger_option_or_deleted_id_file_lets_up_create_a_new_ledger(emptied, how):
     lost_id = emptied.record.read()
     if how == "option":
         emptied.run("up", "--new-ledger")

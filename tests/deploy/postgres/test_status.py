@@ -66,7 +66,7 @@ OWN_DATABASE = replace(
         (replace(OWN_DATABASE, etcd_problem="timeout"), ["revocation-unavailable"], "amber"),
     ],
 )
-def test_each_condition_raises_its_alarm_and_colours_the_console(status, codes, level):
+def test_database_status_determines_the_alarms_and_the_console_severity(status, codes, level):
     assert [each.kind for each in alarms(status)] == codes
     assert page(ConsoleSnapshot(status), TrafficHistory())["answer"]["level"] == level
 
@@ -88,7 +88,7 @@ def test_status_describes_the_database_instead_of_a_leader():
     assert "fsync" in alarms(UNSAFE)[0].sentence
 
 
-def test_the_console_adds_up_the_batches_of_all_nodes():
+def test_console_request_rate_sums_all_nodes_without_double_counting():
     history = TrafficHistory()
     for _ in range(2):
         history.add_entries([(9, 1500, 2)], "a1")

@@ -65,7 +65,7 @@ def test_invalid_postgres_table_is_refused(tmp_path, old, new, message):
 
 @settings(derandomize=True, max_examples=50)
 @given(st.text("'\\ =\n/a決", min_size=1))
-def test_any_path_survives_in_a_generated_dsn(path):
+def test_any_file_path_round_trips_through_a_generated_dsn(path):
     options = {"passfile": path, "user": "kessai"}
     assert conninfo_to_dict(format_dsn(options)) == options
 
@@ -117,7 +117,7 @@ def test_embedded_only_command_on_postgres_names_the_database_tool_to_use(tmp_pa
     assert tool in result.output
 
 
-def test_init_creates_the_schema_or_names_what_is_wrong(tmp_path, postgres, empty_database):
+def test_init_creates_the_schema_or_reports_a_missing_database(tmp_path, postgres, empty_database):
     result = kessai("init", "-t", str(edited(tmp_path, f'dsn = "{empty_database} dbname=typo"')))
     assert result.exit_code == 1
     assert 'database "typo" does not exist' in result.output
@@ -132,7 +132,7 @@ def test_init_needs_a_running_cluster_only_for_a_local_database(tmp_path, empty_
         assert output in kessai("init", "-t", str(file)).output
 
 
-def test_an_import_into_patroni_at_the_old_addresses_is_refused(tmp_path):
+def test_database_import_is_refused_if_old_and_new_topologies_share_an_address(tmp_path):
     new = str(edited(tmp_path, ""))
     (tmp_path / "a1").mkdir()
     old = ("--from", "renewed-3node", "--data", str(tmp_path))

@@ -79,7 +79,7 @@ def fail_write(harness, original, **sender):
 
 
 @POSTGRES_IN_SOAK
-def test_a_failed_card_write_is_undone_at_the_originals_terminal(harness):
+def test_top_up_not_written_to_the_card_is_reversed_at_its_original_terminal(harness):
     top_up = harness.pay(600, Type.TOP_UP, service=Service.E_MONEY)
     harness.close()
     fail_write(harness, top_up, terminal_id="A1")
@@ -90,7 +90,7 @@ def test_a_failed_card_write_is_undone_at_the_originals_terminal(harness):
 
 
 @POSTGRES_IN_SOAK
-def test_a_failed_card_write_costs_the_merchant_that_reports_it_nothing(harness):
+def test_reporting_another_merchants_failed_top_up_leaves_own_sales_total_at_zero(harness):
     top_up = harness.pay(4321, Type.TOP_UP, service=Service.E_MONEY)
     fail_write(harness, top_up, merchant_id="M2", terminal_id="X1")
     assert net(harness.close().totals) == 0
@@ -109,7 +109,7 @@ def test_points_are_not_added_to_yen(tmp_path):
 
 
 @POSTGRES_IN_SOAK
-def test_new_sales_do_not_shift_pages(harness, monkeypatch):
+def test_new_sales_do_not_shift_the_pages_of_the_transaction_list(harness, monkeypatch):
     monkeypatch.setattr(transactions, "PAGE_SIZE", 3)
     sold = [harness.pay(100, terminal_id=f"T{n % 2}").key for n in range(9)]
     seen, links = [], [""]
@@ -148,7 +148,7 @@ def test_only_a_valid_merchant_certificate_signs_in(harness):
     assert harness.get("/", "M2").status_code == 200
 
 
-def test_user_text_is_escaped_and_errors_are_explained(tmp_path):
+def test_sales_site_escapes_user_text_and_returns_400_or_503_on_errors(tmp_path):
     with open_harness(tmp_path) as harness:
         sale = harness.pay(100, terminal_id="-A1", brand="-B2")
         (row,) = harness.rows()
@@ -190,14 +190,14 @@ def test_a_merchant_is_warned_before_its_certificate_expires(tmp_path):
                 assert ("certificate expires" in harness.get(path).text) == warned
 
 
-def test_a_stop_that_a_shortened_window_will_not_reach_is_not_announced(tmp_path):
+def test_sales_site_omits_a_stop_scheduled_after_its_service_window_ends(tmp_path):
     with open_harness(tmp_path, now_ms=at("00:00") - 1) as harness:
         assert harness.run(put(harness.engine, replace(SECOND, end_ms=at("01:00")))) == ""
         page = harness.get("/").text
         assert ("2017-06-12 00:00" in page, "2017-06-12 01:30" in page) == (True, False)
 
 
-def test_connections_are_reused_until_the_sites_certificate_is_renewed(tmp_path, monkeypatch):
+def test_sales_site_reuses_node_connections_until_its_certificate_is_renewed(tmp_path, monkeypatch):
     monkeypatch.setattr(source, "_STATUS_MAX_AGE_S", 0)
     with open_harness(tmp_path) as harness:
         monkeypatch.setattr(source, "Control", connect := Mock(wraps=source.Control))
@@ -210,7 +210,9 @@ def test_connections_are_reused_until_the_sites_certificate_is_renewed(tmp_path,
         assert harness.get("/").status_code == 200
 
 
-def test_a_local_cluster_of_the_same_name_does_not_replace_the_given_one(tmp_path, monkeypatch):
+def test_sales_site_ignores_the_topology_of_another_cluster_with_the_same_name(
+    tmp_path, monkeypatch
+):
     before, after = (replace(topology(), tls=str(tmp_path)) for _ in range(2))
     monkeypatch.setattr(Folder, "topology", lambda folder: after)
     other = replace(before, tls=str(tmp_path / "other"))

@@ -64,5 +64,5 @@ def test_stall_of_a_serving_leader_is_found_from_its_latency_histogram(stall_ms)
     assert observe(commits, slow={12_000: stall_ms / 1000}) == stall_ms / 1000
 
 
-def test_slow_request_after_idle_time_counts_only_its_own_wait():
+def test_downtime_excludes_the_idle_time_before_a_slow_request():
     assert observe([*traffic((0, 3000)), 22_900], slow={24_000: 1.05}) <= 2.0

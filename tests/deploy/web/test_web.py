@@ -97,7 +97,7 @@ def event(kind, site, index, why=""):
         ((1080, 1080), (event("set-change", "a", 900, "completed: evict a2/da2"),), "recent"),
     ],
 )
-def test_entries_at_risk_are_counted_from_the_last_one_in_the_standby(lags, events, note):
+def test_console_counts_entries_the_standby_site_lacks_as_possible_data_loss(lags, events, note):
     snapshot = snapshot_without("b1", "b2", "b3")
     peers = tuple(PeerStatus(f"b{n}", "", False, lag, 9, "b") for n, lag in enumerate(lags, 1))
     leader = replace(snapshot.cluster.leader, peers=peers, last_index=1080)
