@@ -39,6 +39,7 @@ class Environment:
         self.pip("install", "--quiet", "--no-compile", *arguments)
 
     def distributions(self):
+        """Return the version of each installed distribution, by name."""
         return {each.name: each.version for each in metadata.distributions(path=[str(self.site)])}
 
     def run(self, *arguments, cwd=None):

@@ -110,7 +110,7 @@ def post(endpoint, path, **body):
 
 @contextmanager
 def nospace(endpoint):
-    """Raise the alarm that etcd raises at its quota."""
+    """Activate etcd's NOSPACE alarm for the duration of the block, as a full quota would."""
     member = post(endpoint, "maintenance/status")["header"]["member_id"]
     post(endpoint, "maintenance/alarm", action="ACTIVATE", alarm="NOSPACE", memberID=member)
     try:

@@ -71,7 +71,7 @@ def module(path: Path) -> str:
 
 
 def within(name: str, packages: tuple[str, ...]) -> bool:
-    """Is the module one of `packages`, or in one of them?"""
+    """Whether the module `name` is one of `packages` or is inside one of them."""
     return any(name == each or name.startswith(f"{each}.") for each in packages)
 
 
@@ -87,7 +87,7 @@ def imports(path: Path) -> Iterator[tuple[int, str]]:
 
 
 def pure_modules() -> tuple[str, ...]:
-    """The modules that pyproject.toml's contract calls pure."""
+    """Return the modules that the "Pure modules" import contract in pyproject.toml lists."""
     settings: dict[str, Any] = tomllib.loads((ROOT / "pyproject.toml").read_text())
     (contract,) = (
         each

@@ -42,7 +42,10 @@ def minimal_pair(subject, extension, *more, ca=None):
 
 
 def issue_as_a6be0eb(folder, holders, usages=BOTH_USAGES):
-    """The layout and certificate profile of release a6be0eb, for the cluster `one-site`."""
+    """Issue certificates for the cluster `one-site` in the layout and profile of a6be0eb.
+
+    That commit is an earlier release.
+    """
     cas = {}
     for name in BUNDLES:
         ca = minimal_pair(f"CN=one-site {Path(name).stem}", x509.BasicConstraints(True, 0))
@@ -81,5 +84,5 @@ def handshake(client, server, *, strict=False):
 
 
 def snapshot(folder):
-    """Differs after any write below `folder`."""
+    """Return the change time of every path in `folder`, so that a test can detect any write."""
     return {path: path.stat().st_ctime_ns for path in (folder, *folder.rglob("*"))}

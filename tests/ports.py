@@ -30,7 +30,7 @@ def free_port() -> int:
 
 
 def free_addresses(count: int) -> list[str]:
-    """Like `free_ports`, as `127.0.0.1:PORT` strings."""
+    """Return `count` unused loopback addresses as `127.0.0.1:PORT` strings."""
     return [f"127.0.0.1:{port}" for port in free_ports(count)]
 
 
@@ -50,6 +50,7 @@ def _ports() -> Iterator[int]:
 
 
 def _end() -> int:
+    """Return the upper limit for test ports: normally the start of the ephemeral port range."""
     outgoing = int(_OUTGOING.read_text().split()[0])
     # Where the kernel may take almost any port, there is nothing better to be had.
     return outgoing if outgoing >= 2 * _FIRST else _USUAL_END

@@ -116,6 +116,7 @@ class PostgresServer:
         )
 
     def promote(self) -> None:
+        """Promote this standby to a primary."""
         assert self.execute("SELECT pg_promote()") == [(True,)]
 
     def start(self) -> None:
@@ -144,6 +145,7 @@ class PostgresServer:
             file.writelines(f"{name} = '{value}'\n" for name, value in self._parameters.items())
 
     def _run(self, program: str, *arguments: str | Path) -> None:
+        """Run a PostgreSQL program, and assert that it succeeds."""
         done = subprocess.run(
             self._programs.command(program, *arguments),
             cwd=self._folder,
@@ -161,6 +163,7 @@ class PostgresServer:
             return False
 
     def _wait(self, condition: Callable[[], bool]) -> None:
+        """Poll until `condition` holds. Fail if the server exits or the timeout passes."""
         deadline = time.monotonic() + _TIMEOUT_S
         while not condition():
             assert self.program.running(), self.program.log_tail()

@@ -25,6 +25,7 @@ def haproxy():
 
 
 def _with_libraries(program):
+    """Return a command that runs an unpacked program with its own shared libraries."""
     libraries = ":".join(map(str, program.parents[1].glob("lib/*-linux-gnu")))
     return ["env", f"LD_LIBRARY_PATH={libraries}", str(program)]
 

@@ -34,6 +34,7 @@ WITHOUT_JSON = {
 
 
 def visible(group=main, prefix=""):
+    """Yield the full name and command object of every command that is not hidden."""
     for name, command in group.commands.items():
         if not command.hidden:
             yield prefix + name, command

@@ -33,6 +33,7 @@ CODE_BLOCK = re.compile(r"^```\w*\n(.*?)^```", re.MULTILINE | re.DOTALL)
 
 
 def quoted(text: str) -> list[str]:
+    """Return the contents of the code spans in Markdown text."""
     return re.findall(r"`([^`\n]+)`", text)
 
 

@@ -57,12 +57,15 @@ def printed(page: str, heading: str, kind: str) -> str:
 
 
 def versions(heading: str, kind: str) -> list[str]:
-    """One page for each distinct version of an example, so that identical ones run once."""
+    """Return one guide page per distinct version of an example, so identical ones run once."""
     return list({printed(page, heading, kind): page for page in PAGES}.values())
 
 
 def with_current_paths(diff: str) -> str:
-    """Point a released patch at the files that now hold its lines, as docs/upgrading.md says."""
+    """Rewrite the file paths in a released patch to the files that now hold its lines.
+
+    docs/upgrading.md describes these moves.
+    """
     header = "--- a/{0}\n+++ b/{0}\n".format
     services = header("node/ledger/services.py")
     diff = diff.replace(header("node/ledger/commands.py"), header("proto/kessai_wire/values.py"))
@@ -132,6 +135,7 @@ class Project:
 def project(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Project]:
+    """Yield a project for trying the extension examples, with its cluster running."""
     made = Project(tmp_path_factory.mktemp("extended"), request.param)
     try:
         made.run("kessai.py", "up", "--topology", "small.toml")
@@ -162,6 +166,7 @@ def test_documented_new_service_accepts_payments(project: Project) -> None:
 
 
 def add_checkers(project: Project) -> None:
+    """Write each guide page's example checker into the project."""
     for page in PAGES:
         checker = project.root / "loadtest" / "checkers" / f"reference_numbers_{page}.py"
         checker.write_text(printed(page, "A checker", "python"))

@@ -40,6 +40,7 @@ for package in ("coordinator", "deploy", "kessai_client", "kessai_wire", "loadte
 
 
 def project_table(directory):
+    """Return the `[project]` table of a directory's pyproject.toml."""
     return tomllib.loads((directory / "pyproject.toml").read_text())["project"]
 
 
@@ -92,6 +93,7 @@ def test_conflict_warning_appears_only_if_both_distributions_are_installed(tmp_p
 
 @pytest.fixture(scope="module")
 def source(tmp_path_factory):
+    """Return a temporary copy of the project's source tree."""
     return copy_project(tmp_path_factory.mktemp("full") / "source")
 
 
@@ -107,13 +109,14 @@ def client_wheel(source):
 
 @pytest.fixture
 def borrowing(tmp_path):
-    """An environment that sees our dependencies, but not the checkout."""
+    """Return a virtual environment that sees the installed dependencies but not the checkout."""
     environment = Environment(tmp_path / "venv")
     (environment.site / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
     return environment
 
 
 def contents(wheel):
+    """Return a wheel's files by name, without its metadata."""
     with zipfile.ZipFile(wheel) as archive:
         return {name: archive.read(name) for name in archive.namelist() if ".dist-info" not in name}
 

@@ -48,7 +48,10 @@ def product_sources():
 
 
 def checkout_only_strings(tree):
-    """Yield such string literals. A docstring counts only if it is a command's help."""
+    """Yield the string literals that name a path or command that only a checkout has.
+
+    A docstring counts only if it is a command's help.
+    """
     docstrings = {node.value for node in ast.walk(tree) if isinstance(node, ast.Expr)}
     for node in ast.walk(tree):
         decorators = map(ast.unparse, getattr(node, "decorator_list", ()))

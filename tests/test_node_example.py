@@ -52,12 +52,14 @@ def cluster(tmp_path_factory):
 
 
 def healthy_leader(cluster):
+    """Start the cluster, and return its leader once all six nodes are in sync."""
     cluster.start(wait_s=LIMIT_S)
     return leading(cluster, lambda leader: len(leader.in_sync) == len(leader.standby_in_sync) == 3)
 
 
 @contextmanager
 def pay_js(example, cluster, *options):
+    """Run the Node.js example `pay.js` against the cluster, and yield its process."""
     topology = cluster.topology
     command = ["node", "pay.js", "--tls", topology.certificate(Role.GATEWAY), *options]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
@@ -71,7 +73,7 @@ def pay_js(example, cluster, *options):
 
 
 def send_sales(process, terminal, stans, **fields):
-    """Each sale's amount is its STAN, unless `fields` sets one."""
+    """Write one sale per STAN to the example's input; the amount defaults to the STAN."""
     for stan in stans:
         sale = SALE | {"terminal_id": terminal, "stan": stan, "amount_minor": stan} | fields
         print(json.dumps(sale), file=process.stdin, flush=True)
@@ -82,12 +84,13 @@ def read_replies(process, count):
 
 
 def exit_status(process):
+    """Close the process's input, wait for it to exit and return its status."""
     process.stdin.close()
     return process.wait(LIMIT_S)
 
 
 def assert_ledger_has_exactly(cluster, terminal, replies):
-    """The replies are those of the sales 1 to N, and the ledger has each once and no other."""
+    """Assert that `replies` approve sales 1 to N, and the ledger has only those, once each."""
     stans = range(1, len(replies) + 1)
     keys = [f"{terminal}.{SALE['business_date']}.{stan:06}.0200" for stan in stans]
     assert [reply["idempotency_key"] for reply in replies] == keys
@@ -182,7 +185,7 @@ def test_500_sales_settle_once_through_a_hang_a_leader_kill_and_a_site_loss(exam
     replies = []
 
     def pay_through(fault, count):
-        """The fault hits while sales are in flight. The last ten are certain to follow it."""
+        """Send `count` sales, injecting `fault` with some in flight and ten still to send."""
         before = healthy_leader(cluster)
         stans = range(len(replies) + 1, len(replies) + count + 1)
         send_sales(process, "FAULTS", stans[:-10])

@@ -10,6 +10,7 @@ from tests.soak import CI_PATHS, PROJECT, Job, fixed_jobs, run_jobs
 
 
 def job(code):
+    """Return a soak job that runs the Python source `code`."""
     return Job("tests", (sys.executable, "-S", "-c", code))
 
 

@@ -33,6 +33,7 @@ SALES = 300
 
 
 def code_block(heading):
+    """Return the first code block under a heading of the stock clients page."""
     return re.search(rf"^## {heading}\n.*?^```\w+\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)[1]
 
 
@@ -74,6 +75,7 @@ def cluster(shared_cluster, tmp_path, monkeypatch):
 
 @pytest.fixture
 def haproxy(cluster):
+    """Run HAProxy with the documented configuration, and yield its address."""
     (address,) = free_addresses(1)
     Path("haproxy.cfg").write_text(example("HAProxy", cluster).replace("127.0.0.1:7100", address))
     command = [*stock_tools.haproxy(), "-f", "haproxy.cfg"]
@@ -86,7 +88,10 @@ def haproxy(cluster):
 
 
 def assert_all_settle_once(cluster, fault, terminal, *target):
-    """16 threads share the page's channel and never retry. The fault hits after sale 100."""
+    """Assert that sales on the documented gRPC channel each settle once despite `fault`.
+
+    16 threads share the channel and never retry. The fault hits after sale 100.
+    """
     program = runpy.run_path("example.py")
     with program["connect"](*target) as channel, ThreadPoolExecutor(16) as pool:
         before = small.leading(cluster)

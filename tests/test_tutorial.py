@@ -22,8 +22,9 @@ def checkout(tmp_path):
 
 
 def run_block(checkout, block):
-    """Return the block's output. It must exit with 0, or as its comment `exits with N` says.
+    """Run a shell block of the tutorial and return its output.
 
+    It must exit with 0, or as its comment `exits with N` says.
     A drill or load test is repeated if a busy machine made it inconclusive.
     """
     script = f'bash -eo pipefail -c {shlex.quote(block)}\necho "exit code $?"'
@@ -38,6 +39,7 @@ def run_block(checkout, block):
 
 
 def run_steps(checkout, *numbers):
+    """Run the command blocks of the numbered tutorial steps, and return their outputs."""
     return [run_block(checkout, block) for n in numbers for block in command_blocks(STEPS[n])]
 
 

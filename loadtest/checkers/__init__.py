@@ -100,7 +100,7 @@ def run_checkers(evidence: Evidence) -> tuple[Finding, ...]:
 
 
 def combine_verdicts(findings: Iterable[Finding]) -> Verdict:
-    """FAIL if any failed, else UNKNOWN if any is unknown or there is none, else PASS."""
+    """Return FAIL if a finding failed, else UNKNOWN if one is unknown or none exist, else PASS."""
     verdicts = [finding.verdict for finding in findings]
     if Verdict.FAIL in verdicts:
         return Verdict.FAIL

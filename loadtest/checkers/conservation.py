@@ -80,7 +80,7 @@ def _totals_delta(record: Record, by_key: dict[str, Record]) -> _Line | None:
 
 
 def _booking_terminal(record: Record) -> str:
-    """The terminal whose totals include the record; for an advice, that of its original."""
+    """Return the terminal whose totals include a record; for an advice, that of its original."""
     key = record.original_key if record.type == Type.ADVICE else record.key
     return key.partition(".")[0]
 
@@ -151,7 +151,7 @@ def _check_refunds(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
 
 
 def _check_cross_merchant(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
-    """A merchant may act on another's payment only while its outcome is unknown (処理未了)."""
+    """Check that no merchant acts on another's payment unless its outcome is unknown (処理未了)."""
     unknown: set[str] = set()
     for record in sorted(ledger.records, key=lambda record: record.rrn):
         original = by_key.get(record.original_key)
@@ -166,7 +166,7 @@ def _check_cross_merchant(ledger: Ledger, by_key: dict[str, Record]) -> Iterator
 
 
 def _check_close_merchants(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
-    """A close holds only the transactions of the merchant that requested it."""
+    """Check that closed totals hold only transactions of the merchant that closed them."""
     closes = {
         (row.terminal, row.service, row.close_number): by_key.get(row.close_key)
         for row in ledger.closings
@@ -179,7 +179,10 @@ def _check_close_merchants(ledger: Ledger, by_key: dict[str, Record]) -> Iterato
 
 
 def _check_points_per_receipt(ledger: Ledger) -> Iterator[str]:
-    """Points are awarded once per receipt. An EARN that names no receipt is its own."""
+    """Check that loyalty points are awarded at most once per receipt.
+
+    An EARN transaction that names no receipt counts as its own receipt.
+    """
     awarded: dict[tuple[str, str], str] = {}
     for record in ledger.records:
         if record.type == Type.EARN and record.state in CHARGES:
@@ -190,7 +193,7 @@ def _check_points_per_receipt(ledger: Ledger) -> Iterator[str]:
 
 
 def _check_dcc_amounts(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
-    """DCC amounts in the card's currency never exceed the accepted offer."""
+    """Check that follow-ups to a currency-converted (DCC) payment stay within its offer."""
     sums: dict[tuple[str, int], int] = defaultdict(int)
     for record in ledger.records:
         original = by_key.get(record.original_key)
@@ -209,7 +212,7 @@ def _check_dcc_amounts(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[st
 
 
 def _check_balances(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
-    """Each balance equals the sum of its movements, and was never negative."""
+    """Check that each balance equals the sum of its movements and was never negative."""
     running: dict[tuple[int, str], int] = defaultdict(int)
     settled = sorted(
         (record for record in ledger.records if record.service in _STORED and record.type),
@@ -253,7 +256,7 @@ def _balance_change(record: Record, by_key: dict[str, Record]) -> int:
 
 
 def _check_coupons(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
-    """A coupon is used at most once at a time, and its row names who used it."""
+    """Check that no coupon is redeemed while in use, and that its row names the redemption."""
     users: dict[str, str] = {}
     settled = sorted(
         (record for record in ledger.records if record.service == Service.COUPON and record.type),

@@ -72,7 +72,7 @@ def check(evidence: Evidence) -> CheckResult:
 
 
 def _check_primary(audits: Sequence[Audit]) -> CheckResult:
-    """Kessai reaches only the primary of a user's database, so only its audit can be checked."""
+    """Check the audit of an external database's primary; Kessai cannot reach its standbys."""
     if not any(each.records or each.problem for each in audits):
         raise InsufficientEvidence("no records of the database were audited")
     problems = _compare_audits(audits)

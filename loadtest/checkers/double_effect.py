@@ -61,7 +61,7 @@ def check(evidence: Evidence) -> CheckResult:
 
 
 def reissued_references(history: History, ledgers: Iterable[Ledger]) -> list[str]:
-    """Describe each reference number in a response that another key also has.
+    """Describe each reference number in a response that was issued to more than one key.
 
     The other key may be in a response or in a ledger. A request that its reversal overtook is
     exempt: it is declined under the number of that reversal.
@@ -82,7 +82,7 @@ def reissued_references(history: History, ledgers: Iterable[Ledger]) -> list[str
 
 
 def _only_refused(history: History) -> set[str]:
-    """Keys whose every request was refused, unless a reversal of the key is still in flight."""
+    """Return the keys whose every request was refused and that have no reversal in flight."""
     final = history.final()
     refused, others = set(), set()
     for intent in history.intents:
@@ -100,7 +100,7 @@ def _only_refused(history: History) -> set[str]:
 
 
 def _pruned_entries_note(evidence: Evidence) -> tuple[str, ...]:
-    """A note on the log entries that every replica has pruned."""
+    """Return a note that counts the records whose log entries every replica has pruned."""
     ledgers = evidence.in_sync_ledgers()
     gone = min(ledger.meta.prune_index for ledger in ledgers)
     records = sum(0 < record.index <= gone for record in ledgers[0].records)

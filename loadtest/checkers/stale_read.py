@@ -50,7 +50,7 @@ def check(evidence: Evidence) -> CheckResult:
 
 
 def _key_not_found(line: ResultRecord, request: Request) -> str:
-    """The key that this response reports as not found; else empty."""
+    """Return the idempotency key that a response reports as not found, or "" if there is none."""
     if request.call is Call.INQUIRE:
         return request.target if line.result is Result.READ and line.reply is None else ""
     if line.result is Result.REFUSED and line.code == _NOT_FOUND:

@@ -39,6 +39,7 @@ class Mutant:
         """Return a decorator that adds another patch, of `name` on `owners`, to this mutant."""
 
         def add_patch(into: object) -> object:
+            """Add the decorated object to the mutant as the replacement for `name`."""
             self.changes.extend(Patch(owner, name, into) for owner in owners)
             return into
 
@@ -60,6 +61,7 @@ def mutant(
     """
 
     def make_mutant(into: object) -> Mutant:
+        """Build a `Mutant` that takes its name and description from the decorated function."""
         called = getattr(into, "__name__", "").replace("_", "-")
         wrong = " ".join((inspect.getdoc(into) or "").split()).rstrip(".")
         wrong = wrong[:1].lower() + wrong[1:]

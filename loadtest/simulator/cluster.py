@@ -82,9 +82,11 @@ class SimulatedCluster(Cluster):
     # Time ---------------------------------------------------------------------------------------
 
     def now_ms(self) -> float:
+        """Return the virtual time in milliseconds."""
         return self.world.timeline.now
 
     def sleep(self, seconds: float) -> None:
+        """Run the simulation for `seconds` of virtual time."""
         self.world.run(self.world.timeline.now + seconds * 1000)
 
     def _wait_for(self, what: str, condition: Callable[[], object], within_s: float) -> None:
@@ -124,6 +126,7 @@ class SimulatedCluster(Cluster):
         self._kill_processes(self._resolve_names(names))
 
     def kill(self, names: Iterable[str]) -> None:
+        """Crash the named processes. Raises `ClusterError` if none is running."""
         self._kill_processes(self._resolve_running(names))
 
     def _kill_processes(self, names: Collection[str]) -> None:
@@ -135,6 +138,7 @@ class SimulatedCluster(Cluster):
         self._update_etcd()
 
     def pause(self, names: Iterable[str]) -> None:
+        """Suspend the named processes, like SIGSTOP."""
         for name in sorted(self._resolve_running(names)):
             if name in self._programs:
                 self._programs[name].pause()
@@ -143,6 +147,7 @@ class SimulatedCluster(Cluster):
         self._update_etcd()
 
     def resume(self, names: Iterable[str]) -> None:
+        """Resume the named processes after `pause`."""
         for name in sorted(self._resolve_running(names)):
             if name in self._programs:
                 self._programs[name].wake()
@@ -177,6 +182,7 @@ class SimulatedCluster(Cluster):
     # Inspection, bypassing the simulated network --------------------------------------------------
 
     def statuses(self, timeout_s: float = 1.0) -> dict[str, NodeStatus | None]:
+        """Return each node's status by name; None for a node that is down or paused."""
         return {name: self._node_status(name) for name in self.world.nodes}
 
     def _node_status(self, node: str) -> NodeStatus | None:
@@ -212,9 +218,11 @@ class SimulatedCluster(Cluster):
         return b"".join(msgspec.json.encode(entry) + b"\n" for entry in entries)[from_byte:]
 
     def handover(self, leader: str) -> MoveReply:
+        """Ask node `leader` to hand over its leadership, and return its reply."""
         return self._request_move(leader, lambda process: process.engine.handover(""))
 
     def switch_site(self, leader: str, site: str) -> MoveReply:
+        """Ask node `leader` to make `site` the active site, and return its reply."""
         return self._request_move(leader, lambda process: process.engine.switch_site(site))
 
     def _request_move(
@@ -231,6 +239,7 @@ class SimulatedCluster(Cluster):
         tasks: list[asyncio.Task[T]] = []
 
         async def run() -> T:
+            """Await `work` inside a coroutine, so that it can run as a task."""
             return await work()
 
         loop.enter(lambda: tasks.append(loop.create_task(run())))
@@ -240,6 +249,7 @@ class SimulatedCluster(Cluster):
     # Machines -----------------------------------------------------------------------------------
 
     def replace_disk(self, node: str) -> None:
+        """Give a stopped node an empty disk. Raises `ClusterError` if the node is running."""
         if self.world.nodes[node].up:
             raise ClusterError(f"{node} is running: its disk cannot be replaced; stop it first")
         self.world.nodes[node].lose_disk()
@@ -257,6 +267,7 @@ class SimulatedCluster(Cluster):
             disk.slow(fault.slow_sync_ms)
 
     def set_clock(self, node: str, offset_s: int) -> None:
+        """Offset a node's wall clock from the true time by `offset_s` seconds."""
         self.world.nodes[node].clock_error_ms = offset_s * 1000.0
 
     def is_paused(self, name: str) -> bool:
@@ -274,6 +285,7 @@ class SimulatedCluster(Cluster):
         return (disk.is_full or disk.slow_ms > 0) and disk.commits > self._commits_before[node]
 
     def clock_is_offset(self, node: str, offset_s: int) -> bool:
+        """Whether a node's wall clock differs from the true time by `offset_s` seconds."""
         return round((self.world.nodes[node].wall_ms() - self.world.wall_ms()) / 1000) == offset_s
 
     # The network --------------------------------------------------------------------------------
@@ -315,7 +327,7 @@ class SimulatedCluster(Cluster):
         return (name,) if name == TERMINALS else self._resolve_names([name])
 
     def _is_unplugged(self, host: str) -> bool:
-        """Is every switch of its site down, or the cable to it?"""
+        """Whether every switch of the host's site is down or disconnected from the host."""
         for site in self.topology.sites:
             if host in self.topology.at(site.name):
                 switches = [f"{SWITCH}{site.name}/{n}" for n in range(1, site.switches + 1)]
@@ -327,7 +339,7 @@ class SimulatedCluster(Cluster):
         return False
 
     def _links(self, pairs: Iterable[tuple[str, str]]) -> set[tuple[str, str]]:
-        """The simulated links between these hosts of the topology."""
+        """Return the simulated network links for the given pairs of topology hosts."""
         world = self.world
         names = {name: [program.name] for name, program in self._programs.items()}
         names[TERMINALS] = [each.name for each in (*world.terminals, *world.probes)]
@@ -343,7 +355,7 @@ class SimulatedCluster(Cluster):
         return not {(one, other), (other, one)} & self._cut
 
     def _healthy_members(self) -> list[str]:
-        """The etcd members that have a majority."""
+        """Return the running etcd members that can reach a majority of the etcd cluster."""
         running = [name for name in self._etcd if name in self._etcd_up - self._etcd_paused]
         return [
             name
@@ -376,6 +388,7 @@ class SimulatedCluster(Cluster):
             network.cut_links(new, "the network")
 
     def _elect_etcd_leader(self) -> None:
+        """Elect the first healthy etcd member and end the outage, if etcd has no leader."""
         healthy_members = self._healthy_members()
         if healthy_members and not self._etcd_leader:
             self._etcd_leader = healthy_members[0]

@@ -39,6 +39,7 @@ class SimContext:
     etcd: SimEtcd = field(init=False)
 
     def __post_init__(self) -> None:
+        """Create the simulated network and attach the simulated etcd server to it."""
         setup = self.setup
         self.network = Network(self.timeline, self.rngs, self.emit, setup.profile)
         self.etcd = SimEtcd(self.timeline, self.rngs, self.emit, setup.etcd)
@@ -69,7 +70,7 @@ class SimContext:
         return SimEtcdClient(self.etcd, self.network, host, loop, deadline_ms)
 
     def settings(self, node: str) -> Settings:
-        """A node's settings; a host's name is its address."""
+        """Build the settings of a simulated node, using host names as addresses."""
         setup = self.setup
         return Settings(
             cluster=CLUSTER,

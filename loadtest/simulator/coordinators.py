@@ -73,6 +73,7 @@ class SimCoordinator(RestartableHost):
         self._sim.emit(EventKind.SAID, self.name, f"{kind}: {detail}")
 
     def _next_event_stamp(self) -> EventStamp:
+        """Return the wall-clock time and a new sequence number for a recorded event."""
         self._stamps += 1
         return EventStamp(self.wall_ms(), f"{self._stamps:08d}")
 
@@ -93,6 +94,7 @@ class SimProbeChannel:
         self._waiting[response] = None
 
         def on_response(result: Answer) -> None:
+            """Complete the pending probe with the node's response, unless it has already ended."""
             if not response.done():
                 response.set_result(_to_probe_result(result))
 
@@ -118,6 +120,7 @@ class SimProbeChannel:
         return self._sim.nodes[self._node].loop is not None
 
     async def reconnect(self) -> None:
+        """End every pending probe as unreachable, as dropping the connection would."""
         for response in list(self._waiting):
             if not response.done():
                 response.set_result(UNREACHABLE)
@@ -127,6 +130,7 @@ class SimProbeChannel:
 
 
 def _to_probe_result(result: Answer) -> ProbeResult:
+    """Convert an inquiry's response or gRPC error status to a coordinator's probe result."""
     if isinstance(result, Status):
         return classify_failure(result.code, result.details)
     return ProbeResult(Reach.SERVES)

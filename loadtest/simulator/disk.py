@@ -49,7 +49,7 @@ class PagedRows(MemoryStorage):
         return super().get(table, keys)
 
     def verify(self) -> None:
-        """Raises `StoreDamaged` if a page is damaged."""
+        """Raise `StoreDamaged` if a page of ledger rows is damaged."""
         if self.damaged_page is not None:
             raise StoreDamaged("the checksum of a page does not match")
 
@@ -129,6 +129,7 @@ class SimDisk:
         return len(self.entries)
 
     def entry_at(self, index: int) -> Entry:
+        """Return the log entry at `index`, or the placeholder `BEGINNING` for index 0."""
         return self.entries[index - 1] if index else BEGINNING
 
     def log_after(self, index: int) -> Iterator[Entry]:
@@ -266,6 +267,7 @@ class SimDisk:
         self._record_corruption(f"page {page} of table {table}")
 
     def _record_corruption(self, where: str) -> None:
+        """Mark the disk as corrupted, and emit an event that says where."""
         self.was_corrupted = True
         self._emit(EventKind.DISK_CORRUPTED, self.name, where)
 
@@ -316,6 +318,7 @@ class SimDisk:
         self._before = None
 
     def _check_writable(self) -> None:
+        """Raise `OSError` if the disk is full or a sync failure was injected."""
         if self.is_full:
             raise OSError(errno.ENOSPC, "no space left on device", self.name)
         if self._failing:

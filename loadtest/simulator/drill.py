@@ -91,6 +91,7 @@ class SimLoadGenerator:
         keys = {request.key for request in requests}
 
         def responses() -> list[ResultRecord]:
+            """Return the responses received so far for the survey's probe payments."""
             return [each for each in self._world.history.heard if each.key in keys]
 
         self._cluster.wait(lambda: len(responses()) == len(keys), within_s, 0.1)

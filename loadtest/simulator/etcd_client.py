@@ -35,6 +35,7 @@ class SimLeaseKeepAlive:
         self._lease = lease
 
     async def renew(self, within_s: float) -> float:
+        """Renew the lease and return its TTL in seconds. Raises `Unavailable` on timeout."""
         renew = partial(self._client.etcd.leases.renew, self._lease)
         try:
             return await self._client.request("renewal", renew, within_s)
@@ -79,9 +80,11 @@ class SimWatchStream:
         return None
 
     async def request_progress(self, within_s: float) -> None:
+        """Ask etcd to resend the changes after the last revision received."""
         self._request_progress()
 
     def report_unresponsive(self) -> None:
+        """Drop the client's connection to etcd, so that the next request reconnects."""
         self._client.drop_connection()
 
     def close(self) -> None:
@@ -97,7 +100,7 @@ class SimWatchStream:
         self._client.send_back("watched changes", lambda: self._on_response(response))
 
     def _on_response(self, response: WatchResponse) -> None:
-        """Handle a response. If the process has since restarted, cancel the watch."""
+        """Handle a watch response from etcd, or cancel the watch if the process has restarted."""
         if self._closed or not self._client.loop.alive:
             self._cancel_on_server()
             return
@@ -157,7 +160,7 @@ class SimEtcdClient:
         """Do nothing: there is no other endpoint to fail over to."""
 
     async def run_health_checks(self) -> None:
-        """See `set_health_checks`."""
+        """Wait forever: the single simulated endpoint needs no health checks."""
         await self.loop.create_future()
 
     async def check_versions(self) -> None:
@@ -169,6 +172,7 @@ class SimEtcdClient:
         then: Sequence[Operation],
         otherwise: Sequence[Operation] = (),
     ) -> Outcome:
+        """Run an etcd transaction: `then` if all `guards` hold, else `otherwise`."""
         changed = [each.key for each in (*then, *otherwise) if not isinstance(each, Get)]
         return await self._call(
             f"write of {self._describe_keys(changed)}" if changed else "read",
@@ -177,26 +181,32 @@ class SimEtcdClient:
         )
 
     async def put(self, key: str, value: bytes, lease: int = 0) -> int:
+        """Write a key and return the new etcd revision."""
         return (await self.transact((), (Put(key, value, lease),))).revision
 
     async def list(self, prefix: str) -> Listing:
+        """Return the key-value pairs under `prefix`, with the current revision."""
         return await self._call("listing", lambda: self.etcd.keyspace.list(prefix))
 
     async def grant(self, ttl_s: int) -> tuple[int, int]:
+        """Create a lease, and return its ID and its TTL in seconds."""
         grant = partial(self.etcd.leases.grant, self.host, ttl_s)
         return await self._call("grant of a lease", grant, write=True), ttl_s
 
     async def revoke(self, lease: int) -> None:
+        """End a lease and delete its keys."""
         revoke = partial(self.etcd.revoke, self.host, lease)
         await self._call("revocation of a lease", revoke, write=True)
 
     async def watch(self, prefix: str, start: int) -> SimWatchStream:
+        """Open a stream of the changes to the keys under `prefix`."""
         await self._connect()
         watching = SimWatchStream(self, prefix, start, lambda: self._open.pop(watching, None))
         self._open[watching] = None
         return watching
 
     async def renewals(self, lease: int) -> SimLeaseKeepAlive:
+        """Return a keep-alive stream that renews `lease`."""
         await self._connect()
         return SimLeaseKeepAlive(self, lease)
 
@@ -226,6 +236,7 @@ class SimEtcdClient:
         self._connected = False
 
     async def _connect(self) -> None:
+        """Connect to etcd unless already connected. Raises `Unavailable` on timeout."""
         if self._connected:
             return
         try:
@@ -253,10 +264,12 @@ class SimEtcdClient:
         response: asyncio.Future[T | EtcdRequestError] = self.loop.create_future()
 
         def on_response(result: T | EtcdRequestError) -> None:
+            """Complete the pending request with etcd's result, unless it has already ended."""
             if not response.done():
                 response.set_result(result)
 
         def reply(result: T | EtcdRequestError) -> None:
+            """Send a request's result from etcd back to the client over the simulated network."""
             self.send_back(f"answer to a {what}", partial(on_response, result))
 
         self._network.send(

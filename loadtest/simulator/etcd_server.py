@@ -148,6 +148,7 @@ class SimEtcd:
         soon = rng.uniform(profile.min_ms, profile.max_ms)
 
         def perform() -> Callable[[], None]:
+            """Execute the request, and return a callback that sends its result or error."""
             try:
                 result: T | EtcdRequestError = work()
             except EtcdRequestError as problem:
@@ -182,6 +183,7 @@ class SimEtcd:
     # -- request execution -------------------------------------------------------------------------
 
     def _schedule_request(self, ms: float, request: _Request, *, late: bool) -> None:
+        """Apply a client's request after `ms` milliseconds."""
         self._timeline.after(ms, lambda: self._apply_request(request, late=late))
 
     def _apply_request(self, request: _Request, *, late: bool) -> None:
@@ -219,6 +221,7 @@ class SimEtcd:
             self._emit(EventKind.PROMOTED if lossy else EventKind.SITE_SWITCHED, who, what)
 
     def _on_lease_expired(self, number: int, lease: Lease) -> None:
+        """Delete an expired lease's keys and emit a `LEASE_EXPIRED` event."""
         self._delete_lease_keys(lease.owner, number)
         self._emit(EventKind.LEASE_EXPIRED, lease.owner, f"lease {number}")
 
@@ -229,6 +232,7 @@ class SimEtcd:
 
     def _schedule_compaction(self) -> None:
         def compact() -> None:
+            """Compact the key history and schedule the next compaction."""
             self.keyspace.compact()
             self._schedule_compaction()
 

@@ -42,11 +42,11 @@ class Keyspace:
 
     @property
     def last(self) -> tuple[Changed, ...]:
-        """What the last revision changed."""
+        """Return the key changes of the latest revision."""
         return self._history[-1][1] if self._history else ()
 
     def list(self, prefix: str) -> Listing:
-        """Everything under `prefix`, in the order of the keys."""
+        """Return the key-value pairs under `prefix`, sorted by key."""
         keys = sorted(key for key in self._pairs if key.startswith(prefix))
         return Listing(self.revision, tuple(self._pairs[key] for key in keys))
 
@@ -90,7 +90,7 @@ class Keyspace:
         return Outcome(holds, self.revision, found)
 
     def since(self, revision: int, prefix: str) -> tuple[Changed, ...]:
-        """Every change under `prefix` after `revision`, in order. Raises `Compacted`."""
+        """Return the changes under `prefix` after `revision`, in order. Raises `Compacted`."""
         if revision + 1 < self.compacted:
             raise Compacted(f"compacted up to {self.compacted}")
         tail: list[tuple[Changed, ...]] = []
@@ -141,6 +141,7 @@ class Lessor:
         self._last = 0
 
     def __contains__(self, number: object) -> bool:
+        """Whether the lease with this ID exists."""
         return number in self._leases
 
     def grant(self, owner: str, ttl_s: int) -> int:
@@ -159,7 +160,7 @@ class Lessor:
         return lease.ttl_ms / 1000
 
     def revoke(self, number: int) -> None:
-        """Remove a lease without calling `ended`. Raises `LeaseGone`."""
+        """Remove a lease without calling the expiry callback. Raises `LeaseGone`."""
         if number not in self._leases:
             raise LeaseGone("etcdserver: requested lease not found")
         self._cancel_expiry(self._leases.pop(number))
@@ -182,6 +183,7 @@ class Lessor:
             self._schedule_expiry(number, lease)
 
     def _schedule_expiry(self, number: int, lease: Lease) -> None:
+        """Restart a lease's expiry timer, for its TTL plus a random delay."""
         self._cancel_expiry(lease)
         lasts = lease.ttl_ms + self._rng.uniform(0, self._slack_ms())
         lease.end = self._timeline.after(lasts, lambda: self._expire_lease(number))

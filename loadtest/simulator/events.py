@@ -170,7 +170,7 @@ EventSink = Callable[[EventKind, str, str], None]
 
 
 def summarise(replica: Replica) -> ReplicaSummary:
-    """Summarise the replica's current state."""
+    """Summarise a replica's role, epoch, phase and any set change or handover in progress."""
     role, state = replica.role, replica.state
     epoch, phase, change, move = 0, None, None, None
     if isinstance(role, Takeover):
@@ -225,7 +225,7 @@ def host_of(observed: Observation) -> str:
 def _transition_points(
     before: ReplicaSummary, after: ReplicaSummary, found: list[ProtocolPoint]
 ) -> None:
-    """Add the points implied by the replica's state change."""
+    """Append to `found` the protocol points that a replica's state change reaches."""
     if after.phase != before.phase or after.epoch != before.epoch:
         if after.phase:
             found.append(after.phase)
@@ -247,7 +247,7 @@ def _transition_points(
 
 
 def _input_points(step: Step, found: list[ProtocolPoint]) -> None:
-    """Add the points implied by the step's input."""
+    """Append to `found` the protocol points that a replica step's input reaches."""
     match step.input:
         case Proposed() if step.output.persist:
             found.append(ProtocolPoint.PLACED)
@@ -266,7 +266,7 @@ def _has_read_response(output: Output) -> bool:
 
 
 def _output_points(step: Step, found: list[ProtocolPoint]) -> None:
-    """Add the points implied by the step's output."""
+    """Append to `found` the protocol points that a replica step's output reaches."""
     output = step.output
     for send in output.send:
         message = send.message

@@ -112,9 +112,10 @@ def why_not_converged(world: World) -> str:
 
 
 def settlements(entries: Iterable[Entry]) -> frozenset[Settlement]:
-    """Return the key, index and timestamp of every payment that these log entries may hold."""
+    """Return the key, index and timestamp of every payment that `entries` may hold."""
 
     def found() -> Iterator[Settlement]:
+        """Yield each command's key and original key, with its log index and timestamp."""
         for entry in entries:
             if entry.payload:
                 batch = decode_batch(entry.payload)
@@ -140,7 +141,7 @@ def _settlement_of(line: ResultRecord) -> Settlement | None:
 
 
 def _audit(node: str, frozen: FrozenLedger) -> Audit:
-    """The replica's own audit, as `node.storage` makes it."""
+    """Audit a replica's ledger as `node.storage` does, and return the result as evidence."""
     report = audit.audit_ledger(frozen)
     return Audit(
         node=node,

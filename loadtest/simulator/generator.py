@@ -241,7 +241,10 @@ def _scenario_faults(
 
 
 def _random_trigger(rng: random.Random, point: ProtocolPoint, from_ms: float) -> Trigger:
-    """Trigger at `point` or shortly after, when an fsync or message may have completed."""
+    """Return a fault trigger at protocol point `point`, or a short random time after it.
+
+    The delay lets an fsync or a message complete first.
+    """
     after = rng.choice((0.0, 0.0, 0.0, *(rng.uniform(0, most) for most in (3, 30, 300))))
     often = point in (
         ProtocolPoint.PLACED,

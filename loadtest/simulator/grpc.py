@@ -78,6 +78,7 @@ def settlement(path: str, data: bytes) -> Callable[[SettlementProcess, _Context]
     """Return the server-side work for a serialised request to the settlement service."""
 
     async def work(process: SettlementProcess, context: _Context) -> bytes:
+        """Decode the request, run the node's real gRPC handler and return the encoded reply."""
         method = cast("Any", process.service.service(_CallDetails(path)))
         reply = await method.unary_unary(method.request_deserializer(data), context)
         return cast("bytes", method.response_serializer(reply))
@@ -143,6 +144,7 @@ class SimRpcServer(Generic[P]):
         self._send_response(attempt, response)
 
     def _on_call_done(self, number: int, task: asyncio.Task[None]) -> None:
+        """Remove a finished call from the open calls, and re-raise its handler's exception."""
         self._open.pop(number, None)
         task.result()  # an unexpected exception fails the run
 

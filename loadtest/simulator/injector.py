@@ -110,6 +110,7 @@ class FaultInjector:
         injections = list(self._injections(fault, names))
 
         def advance_injections() -> None:
+            """Advance each part of the fault: the first call applies it, the second reverts it."""
             for injection in injections:
                 next(injection, None)
 
@@ -179,6 +180,7 @@ class FaultInjector:
                 host.start()
 
     def _restart_after_exit(self, node: SimNode, incarnation: int) -> None:
+        """Poll until the node's process `incarnation` has exited, then start the node."""
         if node.up and node.incarnation == incarnation:
             again = partial(self._restart_after_exit, node, incarnation)
             self._world.timeline.after(_POLL_MS, again)
@@ -192,6 +194,7 @@ class FaultInjector:
         over = False
 
         def pause_hosts() -> None:
+            """Pause the hosts for a random time, and schedule their resumption and next pause."""
             if over or self.over:
                 return
             for host in hosts:
@@ -221,6 +224,7 @@ class FaultInjector:
         )
 
     def _power_off_terminal(self, terminal: SimTerminal) -> Injection:
+        """Switch a terminal off, and switch it on again when the fault ends."""
         terminal.switch_off()
         yield
         terminal.switch_on()
@@ -275,6 +279,7 @@ class FaultInjector:
                 node.clock_rate = 1.0
 
     def _corrupt_disk(self, fault: Fault, node: SimNode) -> None:
+        """Corrupt a node's log or ledger, and schedule the scan that finds the damage."""
         rng = self._world.rngs.of("corruption")
         if fault.what is FaultKind.CORRUPT_LOG:
             node.disk.corrupt_log(round(fault.magnitude), rng)

@@ -203,7 +203,10 @@ class InvariantChecker:
     def check_change_request(
         self, leader: str, cover: int, chain: bytes, change: ChangeConfiguration, disks: Disks
     ) -> None:
-        """Check that entry `cover`, with hash `chain`, is on a write quorum of new sets (S2)."""
+        """Check that a requested set change has entry `cover` on a new write quorum (S2).
+
+        `chain` is that entry's hash.
+        """
         holders = _holders(cover, chain, disks)
         if cover and not is_write_quorum(change.configuration, holders):
             raise Violation(
@@ -253,7 +256,10 @@ class InvariantChecker:
                 raise Violation("M4", f"{replica} would drop {entry.index}, which is committed")
 
     def check_promotion(self, kept: Set[bytes], listed: Iterable[Entry], revision: int) -> None:
-        """Check that a promotion with loss `listed` every committed entry not `kept` (X4)."""
+        """Check that a forced promotion's loss report has every committed entry it lost (X4).
+
+        `kept` holds the hashes of the surviving entries, and `listed` the reported entries.
+        """
         gone = {entry.hash: entry for entry in listed}
         lost = [index for index, entry in self.committed.items() if entry.hash not in kept]
         for index in lost:

@@ -177,7 +177,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
             self._timeline.after(0.0, partial(self.enter, run))
 
     def enter(self, run: Callable[[], object]) -> None:
-        """Run something as this process, now; later if it is paused, never if it is dead."""
+        """Call `run` in this process: now, on resume if it is paused, or never if it is dead."""
         if not self.alive:
             return
         if self.paused:
@@ -318,6 +318,7 @@ class _VirtualExecutor(Executor):
         future: Future[T] = Future()
 
         def work() -> None:
+            """Call `fn` and store its result or exception in the future, unless cancelled."""
             if not future.set_running_or_notify_cancel():
                 return
             try:

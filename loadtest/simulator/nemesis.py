@@ -97,6 +97,7 @@ class FaultScheduler:
 
     def _schedule_fault(self, at_ms: float, fault: Fault, triggering: str = "") -> None:
         def inject() -> None:
+            """Inject the scheduled fault, unless the fault phase has ended."""
             if not self._over:
                 self._inject(fault, triggering)
 
@@ -114,6 +115,7 @@ class FaultScheduler:
         heal = self._injector.inject(fault, names)
 
         def revert() -> None:
+            """Heal the injected fault, unless the fault phase has ended."""
             if not self._over:
                 heal()
 

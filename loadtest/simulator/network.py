@@ -24,7 +24,7 @@ class Host(Protocol):
 
     @property
     def loop(self) -> VirtualLoop | None:
-        """The event loop of its process, or None while it is down."""
+        """The event loop of the host's process, or None while the process is down."""
         ...
 
 
@@ -123,6 +123,7 @@ class Network:
         sender_loop = self.hosts[source].loop
 
         def arrive() -> None:
+            """Deliver the message unless its link is cut; refuse it if the target is down."""
             if (source, target) in self.cut:
                 return  # the link was cut while the message was in flight
             loop = self.hosts[target].loop
@@ -132,6 +133,7 @@ class Network:
                 self.timeline.after(self.profile.min_ms, report_refusal)
 
         def report_refusal() -> None:
+            """Notify the sender of a refused connection, if the target is still down."""
             sender = self.hosts[source].loop
             if sender is not sender_loop or sender is None or refused is None:
                 return  # the sender has exited, and its connection with it
@@ -149,19 +151,19 @@ class Network:
     # -- link faults -------------------------------------------------------------------------------
 
     def between(self, some: Iterable[str], others: Iterable[str]) -> set[tuple[str, str]]:
-        """Every link from `some` to `others`, in that direction."""
+        """Return every directed link from a host in `some` to a host in `others`."""
         others = list(others)
         return {(one, other) for one in some for other in others if one != other}
 
     def cut_links(self, links: Iterable[tuple[str, str]], why: str) -> None:
-        """Block these links."""
+        """Block the given network links."""
         self.cut.update(links)
         self.emit(EventKind.CUT, why, "")
 
     def restore_links(
         self, links: Iterable[tuple[str, str]] | None = None, why: str = "all"
     ) -> None:
-        """Unblock these links (default: all) and deliver their buffered messages."""
+        """Unblock the given links (default: all) and deliver their buffered messages."""
         restored = sorted(self.cut if links is None else self.cut.intersection(links))
         self.cut.difference_update(restored)
         for link in restored:
@@ -170,7 +172,7 @@ class Network:
         self.emit(EventKind.MENDED, why, "")
 
     def degrade(self, links: Iterable[tuple[str, str]], **profile: float) -> None:
-        """Override fields of these links' profiles until `recover`."""
+        """Override fields of the given links' profiles until `recover` is called."""
         for link in links:
             self.special[link] = replace(self.special.get(link, self.profile), **profile)
 

@@ -59,6 +59,7 @@ class ObservedReplica(Replica):
         self._seen = summarise(self)  # nothing changes between steps
 
     def step(self, input: Input, now: float) -> Output:
+        """Step the replica, and report its input, output and state change to the observer."""
         before = self._seen
         output = super().step(input, now)
         after = self._seen = summarise(self)
@@ -117,7 +118,7 @@ class RestartableHost:
             self._sim.emit(EventKind.CRASH, self.name, why)
 
     def wall_ms(self) -> int:
-        """Its wall clock, in Unix milliseconds."""
+        """Return the host's wall-clock time in Unix milliseconds."""
         return self._sim.wall_ms(self.clock_error_ms)
 
 
@@ -207,6 +208,7 @@ class NodeIncarnation:
         node, me = self._sim.nodes[target], self.me
 
         def receive() -> None:
+            """Pass the message to the peer's driver, if the peer is running."""
             if node.running is not None:
                 node.running.driver.receive(me, (message,))
 
@@ -321,7 +323,7 @@ class NodeIncarnation:
             listener(step)
 
     async def shut_down(self) -> None:
-        """A planned stop: hand over first, as node/process.py does (H1)."""
+        """Hand over leadership, then stop the node, as node/process.py does (H1)."""
         await hand_over(self.driver)
         self.engine.health.stop()
         self.driver.stop()
@@ -410,11 +412,13 @@ class SimNode(RestartableHost):
             return
 
         async def shut_down() -> None:
+            """Shut the node down gracefully, then schedule its process's exit."""
             await process.shut_down()
             # Kill from outside the loop, so that this task can finish.
             self._sim.timeline.after(0.0, on_stopped)
 
         def on_stopped() -> None:
+            """End the stopped process, and restart the node if that was requested."""
             if self.running is process:
                 self.crash("stopped")
                 if self.restart_after_stop:
@@ -433,6 +437,7 @@ class SimNode(RestartableHost):
         timeline, number = self._sim.timeline, self.incarnation
 
         def restart_if_space() -> None:
+            """Restart the node if its disk has space, or else check again later."""
             if self.disk.is_full:
                 timeline.after(_SPACE_POLL_MS, restart_if_space)
             else:
@@ -465,6 +470,7 @@ async def call(
     response: asyncio.Future[T | Status] = asyncio.get_running_loop().create_future()
 
     def on_response(answer: T | Status) -> None:
+        """Complete the pending RPC with its result or error status."""
         if not response.done():
             response.set_result(answer)
 

@@ -103,7 +103,10 @@ def _check_configuration(sim: SimContext) -> None:
 
 
 def _holds_the_key(sim: SimContext, leader: Leader) -> bool:
-    """Whether quorum checks apply: `leader` holds the key and no disk has ignored fsync."""
+    """Whether `leader` holds etcd's leader key and no disk has ignored fsync.
+
+    The quorum checks apply only then.
+    """
     held = sim.etcd.epoch
     return held == leader.epoch and not _any_disk_ignored_fsync(sim)
 

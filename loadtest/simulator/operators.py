@@ -77,11 +77,12 @@ class SimOperator(ExternalHost):
     # -- commands ----------------------------------------------------------------------------------
 
     def initialise(self) -> None:
-        """Make the first configuration, as soon as every node has published itself (E1)."""
+        """Write the cluster's first configuration once every node has registered in etcd (E1)."""
         setup = self._sim.setup
         plan = BootstrapPlan(setup.sites, next(iter(setup.sites)), setup.copies_min, _CLUSTER_ID)
 
         async def work() -> None:
+            """Retry the cluster's initialisation until it succeeds."""
             while True:  # retrying with the same cluster ID is idempotent
                 with suppress(InitialiseError, EtcdRequestError):
                     await initialise(self._etcd, CLUSTER, plan, _NODES_MS)
@@ -99,7 +100,7 @@ class SimOperator(ExternalHost):
         self._start_command(f"switch to site {to}", partial(self._switch, to))
 
     def stop_services(self, for_ms: int) -> None:
-        """Order a service window that begins now."""
+        """Ask the leader to suspend services for `for_ms`, in a window that starts now."""
         self._start_command(
             f"a service window of {for_ms} ms", partial(self._stop_services, for_ms)
         )
@@ -112,6 +113,7 @@ class SimOperator(ExternalHost):
         """Queue an operator command on this host's event loop."""
 
         def begin() -> None:
+            """Emit an event for the operator command and start the command as a task."""
             self._sim.emit(EventKind.ASKED, self.name, what)
             task = self.loop.create_task(self._run_command(what, work))
             self._work[task] = None
@@ -163,6 +165,7 @@ class SimOperator(ExternalHost):
             raise SwitchRefused("there is no leader")
 
         async def add_window(process: NodeIncarnation) -> WindowsReply:
+            """Add a service window that starts now to the leader's list of windows."""
             reply = await process.engine.read_windows()
             now = decode_windows(reply.windows)
             stops = (Stop(reply.now_ms, TERMINAL_ACTS, STOPPED),)
@@ -192,6 +195,7 @@ class SimOperator(ExternalHost):
         sim = self._sim
 
         def try_promote(*, off: bool) -> Awaitable[PromotionResult]:
+            """Attempt a forced promotion; `off` states that the old site is powered off."""
             return promote(
                 self._etcd,
                 partial(self._fence, to, off),
@@ -212,7 +216,7 @@ class SimOperator(ExternalHost):
         await self._check_loss_report(promoted)
 
     async def _fence(self, to: str, off: bool, epoch: int) -> dict[str, FenceReply]:
-        """Fence all nodes and record each log as of its promise.
+        """Fence all nodes at `epoch`, and record each node's log at the time of its promise.
 
         Later entries cannot be in the loss report. If the old site is `off`, its logs are read
         directly.
@@ -223,6 +227,7 @@ class SimOperator(ExternalHost):
             logs = {ReplicaId(n.name, n.disk.disk_id): tuple(n.disk.entries) for n in old}
 
         async def fence_node(process: NodeIncarnation) -> FenceReply:
+            """Fence one node, and record its log if it promised the epoch."""
             response = await process.engine.fence(epoch)
             if response.promised:
                 disk = self._sim.nodes[process.me.node].disk
@@ -290,6 +295,7 @@ class SimOperator(ExternalHost):
         nodes = list(self._sim.setup.nodes)
 
         async def try_call(node: str) -> T | None:
+            """Call one node and return its response, or None if the call fails."""
             with suppress(CallFailed):
                 return await self._call_node(node, what, work, within_s)
             return None
@@ -307,12 +313,13 @@ class SimOperator(ExternalHost):
         return await call(self._sim, self.name, node, what, work, within_s)
 
     def _next_event_stamp(self) -> EventStamp:
+        """Return the wall-clock time and a new sequence number for a recorded event."""
         self._stamps += 1
         return EventStamp(self._sim.wall_ms(), f"{self._stamps:08d}")
 
 
 def keys_of(entries: Iterable[Entry]) -> frozenset[str]:
-    """The keys of every command in these entries."""
+    """Return the idempotency key of every command in the given log entries."""
     return frozenset(
         command.key
         for entry in entries

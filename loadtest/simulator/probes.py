@@ -50,6 +50,7 @@ class Probe(ExternalHost, ABC):
         self.loop.call_later(self._rng.uniform(*self._every_s), self._send_request)
 
     def _send_request(self) -> None:
+        """Send the probe's next request, if there is one, and schedule the following one."""
         self._schedule_request()
         request = self._next_request()
         if request is not None:
@@ -80,6 +81,7 @@ class StaleReadProbe(Probe):
         super().__init__("hq", "headquarters", (0.02, 0.2), sim, lines)
 
     def _next_request(self) -> Awaitable[object] | None:
+        """Return an inquiry about a recently approved payment, or None if there is none."""
         approved_results = [
             line
             for line in self._lines[-_NEWEST:]
@@ -92,9 +94,13 @@ class StaleReadProbe(Probe):
         )
 
     async def _inquire(self, key: str, node: str) -> None:
-        """Check one key, unless a promotion with loss may have discarded it."""
+        """Report a violation if `node` cannot find the acknowledged payment `key`.
+
+        After a promotion with loss, which may have discarded the payment, nothing is reported.
+        """
 
         def work(process: NodeIncarnation) -> Awaitable[InquiryResult]:
+            """Look up the payment's key in the node's engine."""
             return process.engine.inquire(key)
 
         current = await call(self._sim, self.name, node, "inquiry", work, 0.5)
@@ -118,6 +124,7 @@ class FollowUpProbe(Probe):
         self._builder = RequestBuilder("SHOP-SECOND", "TSECOND", BUSINESS_DATE, self._rng)
 
     def _next_request(self) -> Awaitable[object]:
+        """Return a call that submits a sale with its void, or an advice for an e-money sale."""
         node = self._random_node()
         others = [
             line.request
@@ -144,6 +151,7 @@ class FollowUpProbe(Probe):
         """Submit requests together, in order, and return their responses."""
 
         async def work(process: NodeIncarnation) -> list[Receipt | Refusal]:
+            """Submit all the requests to the node's engine at once, and await their responses."""
             return await asyncio.gather(
                 *[process.engine.submit(_to_ledger_command(each)) for each in requests]
             )

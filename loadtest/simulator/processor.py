@@ -18,7 +18,7 @@ class SimProcessor:
         return 0.0
 
     async def probe(self) -> float:
-        """The share of a short time in which the process was not paused."""
+        """Measure the fraction of a short interval in which the process was not paused."""
         clock = asyncio.get_running_loop().time
         started_s = clock()
         for _ in range(_SLICES):

@@ -178,7 +178,7 @@ def _inject_partial_outage(world: World) -> bool:
 
 
 def _expendable_groups(world: World) -> Iterator[tuple[str, ...]]:
-    """Groups of nodes without which the others can settle."""
+    """Yield each node, and the standby site, if the cluster can serve payments without it."""
     configuration = world.etcd.configuration
     if configuration is None:
         return

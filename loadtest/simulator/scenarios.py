@@ -21,13 +21,16 @@ def duration_near(rng: random.Random, ms: float) -> float:
 
 
 def normal_traffic(rng: random.Random, timings: Timings, from_ms: float) -> list[Fault]:
-    """Normal load, sometimes with a slow leader disk so that followers sync first (D4)."""
+    """Return a fault that may slow the leader's disk, so that followers sync first (D4)."""
     magnitude = rng.choice((0.0, 0.0, 60.0, 700.0))
     return [Fault(At(from_ms), FaultKind.DISK_SLOW, Target.LEADER, 3_000.0, magnitude=magnitude)]
 
 
 def leader_gone(rng: random.Random, timings: Timings, from_ms: float) -> list[Fault]:
-    """The leader fails or appears to. If partitioned, its new entries may be truncated (M2)."""
+    """Return a fault that makes the leader fail or appear to fail.
+
+    If the leader is partitioned, its new entries may be truncated (M2).
+    """
     what = rng.choice(
         (
             *(FaultKind.CRASH, FaultKind.CRASH, FaultKind.PAUSE, FaultKind.PAUSE),
@@ -40,7 +43,7 @@ def leader_gone(rng: random.Random, timings: Timings, from_ms: float) -> list[Fa
 
 
 def lagging_successor(rng: random.Random, timings: Timings, from_ms: float) -> list[Fault]:
-    """The leader crashes, and only a follower with a stale log can reach etcd (T5)."""
+    """Return faults that crash the leader while only a lagging follower can reach etcd (T5)."""
     deaf = round(timings.eviction_ms * 0.7)
     heir = rng.randint(0, 1)
     crashed = At(from_ms + round(deaf * 0.8))
@@ -52,7 +55,10 @@ def lagging_successor(rng: random.Random, timings: Timings, from_ms: float) -> l
 
 
 def site_to_drop(rng: random.Random, timings: Timings, from_ms: float) -> list[Fault]:
-    """The leader and standby site crash, so the successor must evict that site to serve (S5)."""
+    """Return faults that crash the leader and the standby site.
+
+    The successor must evict that site before it can serve (S5).
+    """
     ms = round(timings.eviction_ms * rng.uniform(2, 3))
     return [
         Fault(At(from_ms), FaultKind.CRASH, Target.STANDBY_SITE, ms),
@@ -61,7 +67,7 @@ def site_to_drop(rng: random.Random, timings: Timings, from_ms: float) -> list[F
 
 
 def member_gone(rng: random.Random, timings: Timings, from_ms: float) -> list[Fault]:
-    """An in-sync replica is evicted and returns, possibly needing a snapshot (M4)."""
+    """Return a fault that gets a replica evicted; it may need a snapshot to rejoin (M4)."""
     what = rng.choice(
         (FaultKind.CRASH, FaultKind.PAUSE, FaultKind.CUT_OFF, FaultKind.DUMB, FaultKind.LOSE_DISK)
     )
@@ -71,7 +77,7 @@ def member_gone(rng: random.Random, timings: Timings, from_ms: float) -> list[Fa
 
 
 def empty_rejoin(rng: random.Random, timings: Timings, from_ms: float) -> list[Fault]:
-    """A node returns at once with an empty disk (M4).
+    """Return faults that make a node restart at once with an empty disk (M4).
 
     If the snapshot is slow, its old replica is evicted in the meantime.
     """
@@ -90,7 +96,7 @@ def empty_rejoin(rng: random.Random, timings: Timings, from_ms: float) -> list[F
 
 
 def slow_admission(rng: random.Random, timings: Timings, from_ms: float) -> list[Fault]:
-    """An evicted standby rejoins over slow links, so its admission has to wait (S2).
+    """Return faults that make an evicted standby rejoin over slow links and wait (S2).
 
     An eviction never waits, because the remaining replicas already store every commit.
     """
@@ -110,7 +116,7 @@ def slow_admission(rng: random.Random, timings: Timings, from_ms: float) -> list
 
 
 def unconfirmed_change(rng: random.Random, timings: Timings, from_ms: float) -> list[Fault]:
-    """The leader does not receive etcd's response to a set change (S4)."""
+    """Return faults that make the leader miss etcd's response to a set change (S4)."""
     ms = duration_near(rng, timings.etcd_deadline_ms * 2)
     trigger = Trigger(ProtocolPoint.SENT, 1, rng.choice((0.0, 2.0, 6.0)), from_ms)
     unheard = Fault(trigger, FaultKind.DEAF_TO_ETCD, Target.CUED, ms)
@@ -118,7 +124,7 @@ def unconfirmed_change(rng: random.Random, timings: Timings, from_ms: float) -> 
 
 
 def handover(rng: random.Random, timings: Timings, from_ms: float) -> list[Fault]:
-    """A planned handover (H1); a slow disk may make it drain for long."""
+    """Return faults that request a handover (H1), which a slow follower disk may prolong."""
     magnitude = rng.choice((0.0, 40.0, 90.0, 250.0))
     return [
         Fault(At(from_ms), FaultKind.DISK_SLOW, Target.FOLLOWER, 900.0, magnitude=magnitude),
@@ -127,7 +133,7 @@ def handover(rng: random.Random, timings: Timings, from_ms: float) -> list[Fault
 
 
 def handover_amid_eviction(rng: random.Random, timings: Timings, from_ms: float) -> list[Fault]:
-    """A handover to a node that cannot reach etcd, just as another node is due for eviction."""
+    """Return faults that hand over to a node cut off from etcd, just as an eviction is due."""
     eviction = timings.eviction_ms
     asked = At(from_ms + eviction - round(rng.uniform(90, 150)))
     return [
@@ -139,7 +145,7 @@ def handover_amid_eviction(rng: random.Random, timings: Timings, from_ms: float)
 
 
 def switch(rng: random.Random, timings: Timings, from_ms: float) -> list[Fault]:
-    """A site switchover (H2); latency to the standby may prolong draining."""
+    """Return faults that request a site switchover (H2), which standby latency may prolong."""
     magnitude = rng.choice((0.0, 40.0, 80.0, 150.0))
     return [
         Fault(At(from_ms), FaultKind.LAGGING, Target.STANDBY_SITE, 900.0, magnitude=magnitude),
@@ -148,14 +154,14 @@ def switch(rng: random.Random, timings: Timings, from_ms: float) -> list[Fault]:
 
 
 def site_gone(rng: random.Random, timings: Timings, from_ms: float) -> list[Fault]:
-    """The active site crashes or is isolated, so the coordinators fail over (E5)."""
+    """Return a fault that crashes or isolates the active site, causing a site failover (E5)."""
     what = rng.choice((FaultKind.CRASH, FaultKind.ISOLATE))
     ms = round(timings.eviction_ms + rng.uniform(600, 1_600))
     return [Fault(At(from_ms), what, Target.ACTIVE_SITE, ms)]
 
 
 def overtaken(rng: random.Random, timings: Timings, from_ms: float) -> list[Fault]:
-    """A partitioned election winner misses a site switchover.
+    """Return faults that make a partitioned election winner miss a site switchover.
 
     When it reconnects, its peers know the new configuration but not the new leader (W2).
     """
@@ -174,7 +180,7 @@ def overtaken(rng: random.Random, timings: Timings, from_ms: float) -> list[Faul
 
 
 def promotion(rng: random.Random, timings: Timings, from_ms: float) -> list[Fault]:
-    """The sites are partitioned, the standby is evicted, and an operator promotes it (X2, X4).
+    """Return faults that partition the sites, then promote the evicted standby (X2, X4).
 
     The active site may or may not have failed by then.
     """
@@ -191,7 +197,7 @@ def promotion(rng: random.Random, timings: Timings, from_ms: float) -> list[Faul
 
 
 def etcd_gone(rng: random.Random, timings: Timings, from_ms: float) -> list[Fault]:
-    """An etcd outage (W1), shorter or longer than a lease."""
+    """Return an etcd outage (W1) that may be shorter or longer than a lease."""
     ms = duration_near(rng, rng.choice((timings.etcd_deadline_ms, timings.lease_ms)))
     return [Fault(At(from_ms), FaultKind.ETCD_AWAY, Target.ETCD, ms)]
 

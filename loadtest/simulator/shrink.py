@@ -19,6 +19,7 @@ def minimise(plan: Plan, invariant: str, budget: int) -> Plan:
     """Return a smaller plan that violates the same invariant, using at most `budget` runs."""
 
     def fails(smaller: Plan) -> bool:
+        """Whether the smaller plan violates the same invariant as the original plan."""
         try:
             found = run_plan(smaller).violation
         except Exception:  # a simulator error does not reproduce the violation
@@ -36,6 +37,7 @@ def shrink(plan: Plan, fails: Callable[[Plan], bool], budget: int) -> Plan:
     tried = [plan]
 
     def still_fails(smaller: Plan) -> bool:
+        """Whether a smaller plan fails; False if it was tried before or the budget is spent."""
         if smaller in tried or len(tried) > budget:
             return False
         tried.append(smaller)

@@ -136,6 +136,7 @@ class SimStore(Storage):
             self._wake_writer()
 
     def _wake_writer(self) -> None:
+        """Schedule the simulated writer thread's next turn after a short random delay."""
         self._next = self._loop.call_later(self._rng.random() * _WAKE_S, self._writer_tick)
 
     def _writer_tick(self) -> None:
@@ -164,6 +165,7 @@ class SimStore(Storage):
         return seconds
 
     def _dequeue_requests(self) -> list[Request]:
+        """Take the queued requests for the writer: usually all, sometimes only the oldest."""
         count = len(self._queue)
         if count > 1 and self._rng.random() < _EARLY:
             count = self._rng.randrange(1, count)

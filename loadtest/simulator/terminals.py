@@ -132,14 +132,16 @@ class SimTerminal(ExternalHost):
         self._start_next_request()
 
     def _new_selector(self) -> EndpointSelector:
+        """Create the selector that chooses the node to which this terminal sends a request."""
         sites = self._sim.setup.nodes
         return EndpointSelector.create(tuple(sites), self._number, sites)
 
     def _schedule_arrival(self) -> None:
-        """Schedule the next arrival."""
+        """Schedule the next customer's arrival at the terminal."""
         intended_ms = self._began_ms + next(self._schedule)
 
         def arrive() -> None:
+            """Queue a customer's request if there is room, and schedule the next arrival."""
             if self._stopped:
                 return
             if len(self._queue) >= self._sim.setup.queue:
@@ -172,7 +174,10 @@ class SimTerminal(ExternalHost):
         self._perform_action(call, call.begin())
 
     def _decide(self, call: RecordedCall) -> None:
-        """Apply the customer's decision after a fault slip, even if a response has arrived."""
+        """Keep or reverse a payment of unknown outcome, as the customer decides.
+
+        The decision follows a fault slip, and applies even if a response has arrived since.
+        """
         if self._foreground_call != call.call_id:
             return  # it was switched off since
         self._foreground_call, self._awaiting_customer = "", False
@@ -181,7 +186,7 @@ class SimTerminal(ExternalHost):
         self._start_next_request()
 
     def _reverse(self, call: RecordedCall, request: Request | None) -> None:
-        """Replace `call` with its reversal, if `request` is one."""
+        """Replace `call` with a call that sends the reversal `request`, unless that is None."""
         if request is not None:
             self._open.pop(call.call_id, None)
             reversal = call.reversal(request)
@@ -200,6 +205,7 @@ class SimTerminal(ExternalHost):
         self._start_next_request()
 
     def _on_retry_timer(self, call: RecordedCall) -> None:
+        """Take an unfinished call's next action when its retry timer fires."""
         if not call.done:
             self._perform_action(call, call.on_timer())
 
@@ -213,12 +219,14 @@ class SimTerminal(ExternalHost):
                 timeline.at(due_ms, lambda: send_hedge(due_ms))
 
         def send_hedge(due_ms: float) -> None:
+            """Send the hedged request that is due, unless the attempt has already ended."""
             if not (decided or call.done) and due_ms == hedged.due_ms:
                 if hedge := hedged.next_hedge(timeline.now):
                     self._start_rpc(call, hedge, on_result)
                 schedule_hedge()
 
         def on_result(sent: Send, result: AttemptResult) -> None:
+            """End the attempt if this RPC's result decides it, or else schedule the next hedge."""
             nonlocal decided
             if decided:
                 return
@@ -239,6 +247,7 @@ class SimTerminal(ExternalHost):
         waiting = True
 
         def receive(response: Answer) -> None:
+            """Cancel the RPC's timeout and pass on its decoded response, if still awaited."""
             nonlocal waiting
             if waiting and not call.done:
                 waiting = False

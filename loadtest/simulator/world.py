@@ -160,6 +160,7 @@ class World(ClusterContext):
         needs_new_disk = "discarded" in observed.detail or DAMAGED in observed.detail
 
         def restart() -> None:
+            """Restart the halted node, on a new disk if needed, unless its process has exited."""
             if node.incarnation != incarnation or not node.up:
                 return
             if needs_new_disk:

@@ -26,6 +26,7 @@ from tests.deploy.operations.test_status import TWO
 
 @pytest.fixture(autouse=True)
 def clusters(tmp_path, monkeypatch):
+    """Use a temporary clusters folder, and treat no cluster as shut down."""
     monkeypatch.setattr("deploy.cli.options.CLUSTERS", tmp_path / "clusters")
     monkeypatch.setattr("deploy.local.started.is_down", lambda *arguments: False)
 

@@ -19,6 +19,7 @@ from tests.loadtest.drills.test_steps import StepHarness
 
 
 def old_drill(*steps, **keys):
+    """Parse a drill in the old file format with the given steps and top-level keys."""
     return from_plain({"title": "t", "limits": {}, "steps": list(steps), **keys})
 
 
@@ -93,6 +94,7 @@ def test_await_step_times_out_if_the_in_sync_set_has_a_different_size(size, tmp_
 
 def test_an_alarm_step_also_matches_the_wording_of_earlier_releases():
     def is_raised(text, status):
+        """Whether an alarm step that expects `text` passes for the cluster status."""
         harness = StepHarness()
         harness.cluster.view = lambda: status
         return not harness.run(Alarm(text)).broken

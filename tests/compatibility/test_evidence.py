@@ -17,6 +17,7 @@ ARCHIVES = [(path.parent.name, path.stem) for path in sorted(FOLDER.glob("*/evid
 
 
 def without_additions(actual, expected):
+    """Return `actual` without the dictionary keys that `expected` lacks, at any depth."""
     if isinstance(expected, dict):
         return {key: without_additions(actual[key], value) for key, value in expected.items()}
     if isinstance(expected, list):

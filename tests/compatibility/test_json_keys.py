@@ -22,6 +22,7 @@ DATA_AS_KEYS = ("files", "pairs", "refused_why", "rules", "totals", "unknown_res
 
 
 def key_paths(value, path):
+    """Yield the dotted path of every key in a JSON value."""
     if isinstance(value, list):
         for item in value:
             yield from key_paths(item, path)
@@ -34,6 +35,7 @@ def key_paths(value, path):
 
 
 def current_output(folder):
+    """Return the current JSON output of the commands under test, by command name."""
     evidence = record.read(unpack("a6be0eb", "evidence", folder / "evidence"))
     kessai("report", evidence.folder, "--out", folder / "report.html")
     run = DrillResult(evidence.verdict, evidence.folder)

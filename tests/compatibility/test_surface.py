@@ -17,6 +17,7 @@ from tests.compatibility.releases import FIRST, RELEASES, lines
 
 @pytest.fixture(scope="module")
 def current():
+    """Return the lines that describe the current public interface."""
     command = [sys.executable, "-m", "tests.compatibility.surface", "--reexports"]
     return set(subprocess.check_output(command, cwd=PROJECT, text=True).splitlines())
 
@@ -38,6 +39,7 @@ def accepts_old_calls(old, new):
 
 
 def required(signature):
+    """Return the names of a signature's required parameters."""
     return {
         name
         for name, each in signature.parameters.items()
@@ -46,6 +48,7 @@ def required(signature):
 
 
 def breaks(released, current):
+    """Return the released interface lines that the current interface no longer supports."""
     callables = {line.partition("(")[0]: line for line in current if re.match(r"python .*\(", line)}
     return {
         line

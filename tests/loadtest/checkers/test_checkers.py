@@ -36,6 +36,7 @@ SALE, VOID, REFUND, REDEEM = 3, 4, 5, 10
 
 @pytest.fixture(scope="module")
 def generated(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Generate correct evidence, and return its folder."""
     return generate_evidence(seed=9, terminals=4, actions=200).write(
         tmp_path_factory.mktemp("town")
     )
@@ -43,6 +44,7 @@ def generated(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def folder(generated: Path, tmp_path: Path) -> Path:
+    """Return a copy of the generated evidence that the test may alter."""
     return Path(shutil.copytree(generated, tmp_path / "evidence"))
 
 
@@ -58,10 +60,11 @@ def alter_all_ledgers(folder: Path, change: Change) -> Evidence:
 
 
 def change_first(wanted: Callable[[Json], bool], change: Change) -> Change:
-    """Change the first matching line, which must exist in each file."""
+    """Return an edit that changes the first matching line, which each ledger export must have."""
     seen: set[int] = set()
 
     def apply(line: Json) -> Json | None:
+        """Apply `change` to a line if it is the first match in its ledger export."""
         if line["kind"] == "meta":
             seen.clear()
         if not seen and wanted(line):
@@ -79,10 +82,12 @@ def delete_line(line: Json) -> None:
 
 
 def to(**values: object) -> Change:
+    """Return an edit that sets the given columns of an evidence line."""
     return lambda line: line | values
 
 
 def plus(column: str, by: int = 1) -> Change:
+    """Return an edit that adds `by` to one column of an evidence line."""
     return lambda line: line | {column: line[column] + by}
 
 
@@ -91,6 +96,7 @@ def copy_first_value(wanted: Callable[[Json], bool], column: str) -> Change:
     had: list[object] = []
 
     def apply(line: Json) -> Json:
+        """Set a matching line's column to the value that the first match had."""
         if not wanted(line):
             return line
         had.append(line[column])
@@ -100,12 +106,14 @@ def copy_first_value(wanted: Callable[[Json], bool], column: str) -> Change:
 
 
 def of_kind(kind: str, **more: object) -> Callable[[Json], bool]:
+    """Return a predicate for evidence lines of this kind with the given column values."""
     return lambda line: (
         line["kind"] == kind and all(line[name] == value for name, value in more.items())
     )
 
 
 def records(type_: int, **more: object) -> Callable[[Json], bool]:
+    """Return a predicate for approved ledger records of this transaction type."""
     return of_kind("record", **({"type": type_, "outcome": 1} | more))
 
 
@@ -223,6 +231,7 @@ def test_transaction_that_no_terminal_sent_is_a_double_effect(folder: Path) -> N
     asked: list[str] = []
 
     def forget(line: Json) -> Json | None:
+        """Drop every history line of the first request that has a key."""
         if line["kind"] == "intent" and line["key"] and not asked:
             asked.append(line["key"])
         return None if line.get("key") in asked else line
@@ -245,6 +254,7 @@ def test_key_logged_with_two_fingerprints_is_a_double_effect(folder: Path) -> No
     held: list[Json] = []
 
     def twice(line: Json) -> Json:
+        """Repeat the log's first command in a later entry, with another fingerprint."""
         if line["kind"] == "meta":
             held.clear()
         if line["kind"] == "entry" and line["commands"]:
@@ -276,6 +286,7 @@ def test_retry_with_a_different_response_is_a_wrong_replay(folder: Path, change:
     changed: list[str] = []
 
     def lie(line: Json) -> Json:
+        """Alter the first replayed response in the history."""
         if not changed and line["kind"] == "heard" and line.get("reply", {}).get("replayed"):
             changed.append(line["key"])
             return line | {"reply": line["reply"] | change}
@@ -308,6 +319,7 @@ def test_inquiry_that_misses_an_earlier_acknowledged_payment_is_a_stale_read(
     ask_, told = find_inquiry(folder)
 
     def forget(line: Json) -> Json:
+        """Remove the found payment from the inquiry's response."""
         if line["kind"] == "heard" and line["ask"] == ask_:
             del line["reply"]
             return line if before else line | {"sent_ms": 0.0}
@@ -329,6 +341,7 @@ def test_not_found_error_for_an_acknowledged_original_is_a_stale_read(folder: Pa
     changed: list[str] = []
 
     def refuse(line: Json) -> Json:
+        """Turn the response to the first follow-up into a NOT_FOUND refusal."""
         if line["kind"] == "heard" and line["ask"] in follows and not changed:
             changed.append(follows[line["ask"]])
             del line["reply"]
@@ -375,6 +388,7 @@ def test_dcc_follow_up_outside_the_accepted_offer_fails_conservation(
     folder = generate_evidence(seed=8, terminals=4, actions=200).write(tmp_path)
 
     def acts(line: Json) -> bool:
+        """Whether a ledger line is a follow-up to a DCC payment."""
         return of_kind("record", service=7)(line) and bool(line["original_key"])
 
     assert failed_checkers(alter_all_ledgers(folder, change_first(acts, to(**change)))) == {
@@ -434,9 +448,10 @@ def test_mismatched_or_failed_audit_is_a_divergence(folder: Path, change: tuple[
 
 
 def prune(folder: Path, node: str, upto: int) -> None:
-    """Drop the entries up to an index, as a replica does."""
+    """Remove the log entries up to `upto` from a node's ledger export, as pruning does."""
 
     def dropped(line: Json) -> Json | None:
+        """Drop a pruned entry's line, or set the prune index in the metadata line."""
         if line["kind"] == "meta":
             return line | {"prune_index": upto}
         return None if line["kind"] == "entry" and line["index"] <= upto else line
@@ -496,6 +511,7 @@ def make_lagging(folder: Path, node: str, index: int) -> None:
     )
 
     def cut(line: Json) -> Json | None:
+        """Drop ledger rows and entries after `index`, and rewind the metadata line to match."""
         if line["kind"] == "meta":
             return line | {"index": index, "chain_hash": last["hash"]}
         later = line["kind"] == "entry" and line["index"] > index
@@ -521,6 +537,7 @@ def test_lagging_replica_with_a_conflicting_entry_is_a_divergence(folder: Path) 
 
 def test_discarded_replica_is_excluded_from_the_divergence_check(folder: Path) -> None:
     def fork(line: Json) -> Json:
+        """Replace a log entry's hash with zeros."""
         return line | {"hash": "00" * 32} if line["kind"] == "entry" else line
 
     alter(folder, "ledger-a3.ndjson", fork)
@@ -586,6 +603,7 @@ def test_truncated_or_malformed_ledger_export_is_rejected(folder: Path) -> None:
 
 
 def conservation_after(folder, *requests):
+    """Write evidence that includes `requests`, and return the conservation checker's finding."""
     generated = generate_evidence(actions=1)
     for turn, request in enumerate(requests, 1):
         submit(generated, request, turn, again=False)
@@ -595,6 +613,7 @@ def conservation_after(folder, *requests):
 
 
 def payment(stan, service, kind, **fields):
+    """Build a request for 1,000 minor units with the given STAN, service and type."""
     fields |= {"service": service, "type": kind, "amount_minor": 1000, "card_token": "tok-a"}
     return Request("M42", "T7", 20261123, stan, **fields)
 

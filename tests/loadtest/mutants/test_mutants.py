@@ -140,6 +140,7 @@ def test_drill_detects_real_nodes_that_acknowledge_before_quorum(tmp_path: Path)
 
 
 def run(*arguments: str) -> Result:
+    """Invoke the `mutants` command with `arguments`, and return its result."""
     return CliRunner().invoke(mutants.mutants, arguments)
 
 
@@ -167,7 +168,7 @@ def test_mutants_command_exits_with_1_if_a_control_drill_fails(
 
 
 def documented(document: Path, begin: str) -> list[list[str]]:
-    """The rows of the table after this marker."""
+    """Return the Markdown table rows that follow the marker `begin` in a file."""
     _, _, rest = document.read_text().partition(begin)
     return [row.split(" | ") for row in rest.splitlines() if row.startswith("| `")]
 

@@ -14,6 +14,7 @@ SITES = {"a": ("a1", "a2", "a3"), "b": ("b1", "b2", "b3")}
 
 
 def catch_up_from_damaged_leader(what):
+    """Return a plan that corrupts the leader's disk just before a standby node catches up."""
     setup = Setup(SITES, 2, FAST_TIMINGS, Limits(entries_in_memory=4), rate=30.0, safety_ms=4500)
     faults = (
         Fault(At(2000), FaultKind.CRASH, Target.STANDBY, 1500),

@@ -77,6 +77,7 @@ class EtcdHarness:
         return self.etcd.transact("", (), (Put(key, value),)).revision
 
     def values(self, key: str = "k") -> list[bytes]:
+        """Return the values stored under the prefix `key`."""
         return [pair.value for pair in self.etcd.keyspace.list(key).pairs]
 
     def host(self, name: str = "a1") -> ClientHost:
@@ -108,6 +109,7 @@ class EtcdHarness:
         return task.result()
 
     def run(self, ms: float) -> None:
+        """Advance virtual time by `ms`."""
         self.timeline.run(self.timeline.now + ms)
 
 
@@ -218,6 +220,7 @@ def test_watcher_receives_all_changes_in_order_despite_loss_and_reordering(
     received: list[Changed] = []
 
     def deliver(news: Listing | tuple[Changed, ...]) -> None:
+        """Record a listing or a batch of changes from the watcher."""
         if isinstance(news, Listing):
             listings.append(news)
         else:
@@ -269,6 +272,7 @@ class EtcdPair:
         return responses[0]
 
     async def grant(self) -> None:
+        """Grant a lease on both the real and the simulated etcd, and record the two IDs."""
         real, _ = await self._real.grant(600)
         simulated, _ = self.harness.run_to_completion(self._host, self._host.etcd_client.grant(600))
         self.leases.append((real, simulated))
@@ -278,6 +282,7 @@ def normalise_leases(answer: Any, leases: list[int]) -> Any:
     """Replace a response's lease IDs with their positions in `leases`."""
 
     def pair(each: KeyValue) -> KeyValue:
+        """Replace a key-value pair's lease ID with its position in `leases`."""
         return msgspec.structs.replace(each, lease=leases.index(each.lease))
 
     match answer:
@@ -320,11 +325,12 @@ def random_transaction(draw: random.Random, revision: int, leases: int) -> EtcdR
 
 
 async def revoke(number: int, etcd_client: KeyValueStore, leases: Sequence[int]) -> None:
+    """Revoke the lease at position `number` in `leases`."""
     await etcd_client.revoke(leases[number])
 
 
 async def history(start: int, etcd_client: KeyValueStore, _: Sequence[int]) -> tuple[Changed, ...]:
-    """All changes from a revision on."""
+    """Return the test keys' changes that a watch from revision `start` delivers."""
     watching = await etcd_client.watch("/likeness/", start)
     changes: tuple[Changed, ...] = ()
     while (more := await watching.read(0.5)) is not None:

@@ -43,14 +43,17 @@ def step(
     given: Input | None = None,
     **out: object,
 ) -> Step:
+    """Build a replica step from its state before and after, its input and its output fields."""
     return Step(10.0, "a1", 1, given or Tick(), before, after or before, Output(**out))  # type: ignore[arg-type]
 
 
 def with_change(change: ProtocolPoint) -> ReplicaSummary:
+    """Return the summary of a serving leader whose set change is at the given point."""
     return replace(SERVING, change=change)
 
 
 def with_move(move: ProtocolPoint) -> ReplicaSummary:
+    """Return the summary of a serving leader whose handover or switchover is at `move`."""
     return replace(SERVING, move=move)
 
 

@@ -21,6 +21,7 @@ def cluster():
 
 
 def longest_gap_ms(cluster, for_s):
+    """Run the cluster for `for_s`, and return the longest time without a response."""
     began_ms = cluster.now_ms()
     cluster.sleep(for_s)
     responses = sorted(each.heard_ms for each in cluster.world.history.heard)

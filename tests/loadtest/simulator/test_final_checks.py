@@ -34,6 +34,7 @@ def world() -> Iterator[World]:
 
 
 def verdicts(world: World) -> dict[str, Verdict]:
+    """Run every checker on the simulation, and return the verdicts by checker name."""
     return {
         finding.checker: finding.verdict
         for finding in run_checkers(final_checks.collect_evidence(world))

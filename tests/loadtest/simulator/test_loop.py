@@ -19,9 +19,11 @@ class Harness:
         self.seen: list[tuple[float, str]] = []
 
     def record(self, what: str) -> None:
+        """Record the label `what` with the current virtual time."""
         self.seen.append((round(self.timeline.now, 3), what))
 
     def at(self, ms: float, what: str) -> None:
+        """Schedule the label `what` to be recorded at virtual time `ms`."""
         self.timeline.at(ms, lambda: self.record(what))
 
 

@@ -18,6 +18,7 @@ from tests.loadtest.simulator.two_sites import TwoSiteSimulation
 def event_kinds(
     simulation: TwoSiteSimulation, who: str, from_ms: float = 2_000.0, to_ms: float = 1e9
 ) -> list[EventKind]:
+    """Return the kinds of the events in a time range on hosts whose names start with `who`."""
     return [
         t.kind for t in simulation.emitted if t.who.startswith(who) and from_ms <= t.at_ms < to_ms
     ]
@@ -25,6 +26,7 @@ def event_kinds(
 
 @pytest.fixture(scope="module")
 def fault_free() -> Iterator[TwoSiteSimulation]:
+    """Yield a two-site simulation without faults."""
     simulation = TwoSiteSimulation()
     yield simulation
     simulation.close()
@@ -151,7 +153,7 @@ def test_fault_targets_resolve_to_host_names(
 
 
 def configuration(**sets: str) -> Configuration:
-    """Every node on its first disk, but for the sites whose members are named."""
+    """Build a configuration with all nodes in sync, except where `sets` lists a site's members."""
     sets = {"a": "a1 a2 a3", "b": "b1 b2 b3", **sets}
     in_sync = {
         site: frozenset(ReplicaId(name, "disk1") for name in members.split())
@@ -200,6 +202,7 @@ def test_disk_loss_is_skipped_if_the_cluster_could_not_recover() -> None:
 
 def test_each_network_fault_cuts_the_expected_links(fault_free: TwoSiteSimulation) -> None:
     def cut(what: FaultKind, *names: str) -> set[tuple[str, str]]:
+        """Return the links that a fault of this kind cuts on the named hosts (default: a1)."""
         return FaultInjector(fault_free).links(what, names or ("a1",))
 
     others = [name for name in fault_free.nodes if name != "a1"]

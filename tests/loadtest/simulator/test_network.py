@@ -39,6 +39,7 @@ class TwoHosts:
         self.events.append(kind)
 
     def send(self, *what: str, back: bool = False, stream: bool = False) -> None:
+        """Send each message from one host to the other, and record its arrival or refusal."""
         source, target = ("other", "one") if back else ("one", "other")
         for each in what:
             self.network.send(
@@ -51,6 +52,7 @@ class TwoHosts:
             )
 
     def after(self, ms: float) -> list[str]:
+        """Advance virtual time by `ms`, and return the messages received so far."""
         self.timeline.run(self.timeline.now + ms)
         return self.received
 

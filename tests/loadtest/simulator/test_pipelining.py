@@ -47,6 +47,7 @@ def test_N3_padding_entries_are_replicated_in_one_append(simulation, monkeypatch
     sizes, send = [], Progress._send
 
     def record(peer, round_, previous, entries, *rest):
+        """Send an Append, counting its padding entries if it goes from a new leader to b1."""
         if peer.node == "b1" and peer.state.me.node != "a1":
             sizes.append(sum(not entry.payload for entry in entries))
         send(peer, round_, previous, entries, *rest)
@@ -59,6 +60,8 @@ def test_N3_padding_entries_are_replicated_in_one_append(simulation, monkeypatch
 
 def test_new_leader_that_cannot_read_its_ledger_halts_without_serving(simulation):
     def damage(store):
+        """Make the store raise `StoreDamaged` when its service windows are read."""
+
         def fail():
             with store.guard():
                 raise StoreDamaged("a bad page")

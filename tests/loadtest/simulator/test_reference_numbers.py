@@ -26,10 +26,11 @@ class Cluster(TwoSiteSimulation):
         self.network.cut_links(self.network.between(A, B) | self.network.between(B, A), "sites")
 
     def serve(self):
-        """Wait until terminals have five new numbers from the current configuration."""
+        """Wait until terminals have five new reference numbers from the current configuration."""
         offset, start = failover_offset(len(self.configuration.given_up)), len(self.lines)
 
         def numbers():
+            """Return the new reference numbers that carry the current failover offset."""
             replies = (getattr(line, "reply", None) for line in self.lines[start:])
             return {
                 each.rrn
@@ -40,15 +41,18 @@ class Cluster(TwoSiteSimulation):
         self.advance_until(lambda: len(numbers()) >= 5)
 
     def degrade(self):
+        """Partition the sites, and wait until the active site serves payments alone."""
         self.cut_sites()
         self.advance_until(lambda: self.configuration.members == self.configuration.active_set)
         self.serve()
 
     def promote(self, site):
+        """Force a failover to `site`, and wait until it is the active site."""
         self.operator.promote(site)
         self.advance_until(lambda: self.configuration.active_site == site)
 
     def reissued(self):
+        """Describe each reference number that was issued to more than one key."""
         return reissued_references(
             self.history, final_checks.collect_evidence(self).in_sync_ledgers()
         )

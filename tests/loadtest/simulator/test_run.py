@@ -70,6 +70,7 @@ def test_minimised_plan_violates_the_same_invariant(monkeypatch: pytest.MonkeyPa
 
 
 def sim(*arguments: str) -> Result:
+    """Invoke the `sim` command with `arguments`, and return its result."""
     return CliRunner().invoke(simulate.sim, arguments)
 
 
@@ -112,6 +113,7 @@ OTHER = Fault(At(5_250), FaultKind.ETCD_AWAY, Target.ETCD, 400)
 
 
 def _plan(*faults: Fault) -> Plan:
+    """Return a generated plan with `faults` inserted among its own faults."""
     original = generate_plan(10)
     assert len(original.faults) > 4
     return replace(original, faults=(*original.faults[:3], *faults, *original.faults[3:]))

@@ -80,7 +80,10 @@ def test_failed_checker_is_reported_as_the_runs_violation(monkeypatch: pytest.Mo
 
 
 def run_scenario(opening: Scenario, inject: Fault) -> RunResult:
-    """Run `opening`, which reaches the trigger of `inject`, and assert that no invariant fails."""
+    """Simulate scenario `opening` with the fault `inject`, and assert that no invariant fails.
+
+    The scenario must reach the fault's trigger.
+    """
     setup = Setup(
         SITES,
         2,

@@ -44,10 +44,12 @@ class Scenario:
         return len(self.events("serving")) - self._terms_before
 
     def events(self, kind: str) -> list[str]:
+        """Return the details of all nodes' log events of this kind."""
         logs = (node.log for node in self.world.nodes.values())
         return [event.detail for log in logs for _, event in log if event.kind == kind]
 
     def slow_causes(self) -> dict[str, str]:
+        """Return the cause that each slow node reports, by node name."""
         statuses = self.cluster.statuses().items()
         return {name: each.slow_cause for name, each in statuses if each and each.slow_cause}
 
@@ -62,10 +64,12 @@ class Scenario:
         self.cluster.set_disk(node, DiskFault(slow_sync_ms=delay_ms) if delay_ms else None)
 
     def inject(self, kind: FaultKind, names, magnitude: float):
+        """Inject a fault on the named hosts, and return a function that reverts it."""
         fault = Fault(At(0), kind, Target.LEADER, magnitude=magnitude)
         return FaultInjector(self.world).inject(fault, tuple(names))
 
     def assert_masked_within(self, seconds: float) -> None:
+        """Assert that after `seconds` the median latency is at most twice the steady value."""
         self.cluster.sleep(seconds)
         assert self.p50_ms(3) <= 2 * self.steady_ms
 
@@ -74,6 +78,7 @@ class Scenario:
 def running(
     name: str = ONE_SITE, rate: float = 20, *, seed: int = 1, delay_ms: float = 0, **timings: int
 ) -> Iterator[Scenario]:
+    """Start a simulated cluster under load, and yield a `Scenario` for it."""
     topology = find(TWO_SITES if name == TWO_PER_SITE else name)
     if name == TWO_PER_SITE:
         sites = tuple(replace(site, nodes=site.nodes[:2]) for site in topology.sites)

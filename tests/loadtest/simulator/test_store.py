@@ -48,7 +48,7 @@ class StoreHarness:
         self.kinds.append(kind)
 
     def restart(self) -> Recovered:
-        """A new process on the disk as it is."""
+        """Open a new store on the existing disk, and return the state that it recovered."""
         self.loop = VirtualLoop("a1", self.timeline, self.draw)
         self.store = SimStore(self.disk, self.loop, self.draw, SLOWLY, entries_in_memory=4096)
         self.store.start(self)
@@ -59,9 +59,11 @@ class StoreHarness:
         self.disk.crash()
 
     def run(self, ms: float = 1_000.0) -> None:
+        """Advance virtual time by `ms`."""
         self.timeline.run(self.timeline.now + ms)
 
     def settle(self, entries: Iterable[Entry], *, first_number: int = 1) -> None:
+        """Write and apply each log entry, advancing virtual time after each."""
         for number, entry in enumerate(entries, first_number):
             self.store.write(Write(number, entry.epoch, 1, None, (entry,)))
             self.store.apply([entry])
@@ -74,12 +76,15 @@ class StoreHarness:
         return asked.result(0)
 
     def persisted(self, number: int) -> None:
+        """Record the store's notification that write `number` is durable."""
         self.notifications.append(f"persisted {number}")
 
     def applied(self, index: int, receipts: list[tuple[int, tuple[Receipt, ...]]]) -> None:
+        """Record the receipts of the entries that the store has applied."""
         self.receipts += receipts
 
     def failed(self, reason: str) -> None:
+        """Record the store's notification that it has failed."""
         self.notifications.append(f"failed: {reason}")
 
 

@@ -90,9 +90,11 @@ class TerminalHarness:
         self.terminal = SimTerminal(0, sim, self.lines.append)
 
     def run(self, ms: float) -> None:
+        """Advance virtual time by `ms`."""
         self.timeline.run(self.timeline.now + ms)
 
     def cut_off(self) -> None:
+        """Cut the links from the terminal to every node."""
         self.network.cut_links({("t0000", name) for name in NODES}, "cut off")
 
     def records_of(self, kind: type[ResultRecord] | type[Intent]) -> list[Any]:
@@ -206,7 +208,7 @@ def test_terminal_retries_abandoned_request_with_the_same_key_after_power_loss()
 
 @pytest.fixture
 def world() -> Iterator[World]:
-    """A cluster that serves, and hardly any customers."""
+    """Yield a serving three-node cluster with one terminal and almost no traffic."""
     world = World(5, Setup({"a": ("a1", "a2", "a3")}, 2, terminals=1, rate=0.001))
     world.begin()
     world.run(3_000)
