@@ -112,7 +112,7 @@ def test_modules_stay_within_the_line_limit() -> None:
     assert not long, "\n".join(long)
 
 
-def test_modules_have_specific_names() -> None:
+def test_no_module_has_a_generic_name() -> None:
     vague = [
         str(path.relative_to(ROOT))
         for path in sources()
@@ -166,7 +166,7 @@ def test_pure_modules_take_time_and_randomness_as_arguments() -> None:
     assert not found, "\n".join(found)
 
 
-def test_no_address_of_a_private_network() -> None:
+def test_project_files_contain_no_private_network_address() -> None:
     found = [
         f"{location(path, number)}: {match.group(0)}"
         for folder in (*PACKAGES, "tests", "docs", ".ci")
@@ -190,6 +190,6 @@ def test_no_test_is_skipped() -> None:
 
 
 @pytest.mark.parametrize("network", ["10.1", "192.168", "172.31"])
-def test_a_private_address_is_detected(network: str) -> None:
+def test_private_address_pattern_matches_only_private_networks(network: str) -> None:
     assert PRIVATE_ADDRESS.search(f"at {network}.2.3:7101")
     assert not PRIVATE_ADDRESS.search("127.0.0.1 198.18.0.1 172.32.0.1 0.10.1.2")

@@ -47,7 +47,7 @@ GROUPS = {name for name, command in COMMANDS.items() if isinstance(command, clic
 
 
 @pytest.mark.parametrize("name", sorted((COMMANDS.keys() - GROUPS - WITHOUT_JSON) | {"bench"}))
-def test_every_command_takes_json_and_reports_errors_in_it(name):
+def test_every_command_prints_usage_errors_as_json_with_the_json_option(name):
     result = kessai(*name.split(), "--json", "--bogus")
     error = json.loads(result.stdout)["error"]
     assert "--bogus" in error["message"]
@@ -55,7 +55,9 @@ def test_every_command_takes_json_and_reports_errors_in_it(name):
 
 
 @pytest.mark.parametrize("command", ["status", "load", "window list", "verify /nonexistent"])
-def test_a_command_that_cannot_start_prints_json(command, tmp_path, monkeypatch):
+def test_command_that_cannot_start_prints_a_json_error_and_exits_with_2(
+    command, tmp_path, monkeypatch
+):
     monkeypatch.setattr("deploy.cli.options.CLUSTERS", tmp_path)
     result = kessai(*command.split(), "--json")
     assert json.loads(result.stdout)["error"]["exit_code"] == result.exit_code == 2
@@ -98,7 +100,7 @@ def test_help_imports_no_subcommand():
         ({"KESSAI_LANG": "ja", "LC_ALL": "C"}, "--help", True),
     ],
 )
-def test_the_language_comes_from_the_option_or_the_locale(
+def test_cli_output_language_follows_the_option_or_the_locale(
     variables, command, japanese, monkeypatch
 ):
     for name in ("KESSAI_LANG", "LC_ALL", "LC_MESSAGES", "LANG"):
@@ -134,7 +136,7 @@ def test_validate_rejects_an_invalid_file_and_checks_the_rest(text, tmp_path):
 
 
 @pytest.mark.parametrize(("job_control", "asks"), [("-m", True), ("+m", False)])
-def test_a_script_at_a_terminal_is_never_prompted(job_control, asks):
+def test_cli_is_not_interactive_when_a_shell_script_runs_it_on_a_tty(job_control, asks):
     code = "from deploy.cli.actions import is_interactive; exit(10 + is_interactive())"
     script = f"set {job_control}; {shlex.join([sys.executable, '-c', code])}; exit $?"
     primary, secondary = os.openpty()

@@ -168,7 +168,7 @@ def test_documented_commands_are_accepted_by_the_parser(page: Path) -> None:
         ("load --profile sometimes", "sometimes"),
     ],
 )
-def test_invalid_command_in_a_page_is_detected(command: str, why: str) -> None:
+def test_docs_check_detects_an_invalid_kessai_command(command: str, why: str) -> None:
     assert commands(f"Run `kessai {command}`\n```sh\n$ kessai {command}\n```\n") == [command] * 2
     assert re.search(why, usage_error(command))
 

@@ -51,7 +51,7 @@ def test_kessai_and_kessai_client_export_every_public_name():
     assert not hasattr(kessai_client, "Missing")
 
 
-def test_ledger_reexports_the_same_objects_as_the_shared_package():
+def test_ledger_reexports_the_same_objects_as_kessai_wire():
     for name in ("CardWrite", "Dcc", "Service", "ServiceTotal", "State", "Type"):
         assert getattr(commands, name) is getattr(values, name)
     assert (kessai.Service, kessai.State) == (commands.Service, commands.State)
@@ -71,7 +71,7 @@ def test_service_stubs_accept_the_declared_oldest_grpcio():
     assert pin in lower_bounds(PROJECT / "proto")
 
 
-def test_client_and_command_ignore_an_applications_packages(tmp_path):
+def test_client_and_cli_work_beside_application_packages_with_clashing_names(tmp_path):
     add_application(tmp_path)
     program = "from kessai import Client; import node; print(node.OWNER)"
     output = subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, text=True)
@@ -151,7 +151,7 @@ def assert_demo_passes(environment, directory):
 
 
 @pytest.mark.soak
-def test_demo_passes_from_a_wheel_at_the_lower_bounds(source, wheel, tmp_path):
+def test_demo_passes_from_a_wheel_with_the_oldest_allowed_dependencies(source, wheel, tmp_path):
     environment = Environment(tmp_path / "venv")
     environment.install(wheel, *lower_bounds(source))
     imported = environment.run("-c", IMPORT_EVERY_MODULE)
@@ -178,7 +178,9 @@ def test_mypy_sees_the_types_of_the_kessai_module(borrowing, wheel, tmp_path):
 
 
 @pytest.mark.soak
-def test_installing_both_distributions_is_reported_and_repairable(borrowing, wheel, client_wheel):
+def test_installing_kessai_with_kessai_client_warns_and_reinstalling_repairs_it(
+    borrowing, wheel, client_wheel
+):
     pay = ("-c", "from kessai import Client")
     borrowing.install("--no-deps", "--ignore-installed", wheel, client_wheel)
     both = borrowing.run(*pay)

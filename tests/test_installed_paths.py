@@ -89,7 +89,7 @@ def test_messages_have_no_checkout_only_path_or_command():
         ("def up():\n    'See docs/cli.md.'", 0),
     ],
 )
-def test_checkout_only_string_is_detected(code, count):
+def test_source_scan_finds_strings_that_are_valid_only_in_a_checkout(code, count):
     assert len(list(checkout_only_strings(ast.parse(code)))) == count
 
 
@@ -105,7 +105,7 @@ def test_install_advice_names_the_libraries_of_a_documented_extra(extra):
     assert f"| `{extra}` |" in (ROOT / "docs/environment.md").read_text()
 
 
-def test_install_advice_names_the_extra_without_package_metadata(monkeypatch):
+def test_install_advice_names_the_pip_extra_when_package_metadata_is_missing(monkeypatch):
     monkeypatch.setattr(metadata, "requires", lambda name: metadata.distribution("no such name"))
     assert "`postgres` extra" in install_advice("postgres")
 

@@ -124,7 +124,7 @@ def connect(cluster):
     return grpc.secure_channel(target, credentials, list(options.items()))
 
 
-def test_documented_command_settles_the_sample_file(example, cluster):
+def test_documented_nodejs_command_settles_the_sample_payments(example, cluster):
     healthy_leader(cluster)
     command = code_block("Node.js").splitlines()[-1]
     addresses = " ".join(cluster.topology.terminal_endpoints.values())
@@ -137,7 +137,9 @@ def test_documented_command_settles_the_sample_file(example, cluster):
 @pytest.mark.parametrize(
     ("options", "amount", "status"), [((), -1, 2), ((), 1.5, 2), (("--resume",), -1, 3)]
 )
-def test_refusal_is_final_only_if_never_sent_before(example, cluster, options, amount, status):
+def test_nodejs_example_treats_a_refusal_as_final_only_for_a_new_request(
+    example, cluster, options, amount, status
+):
     healthy_leader(cluster)
     with pay_js(example, cluster, *options) as process:
         send_sales(process, "REFUSED", [1], amount_minor=amount)
@@ -152,7 +154,9 @@ def test_refusal_is_final_only_if_never_sent_before(example, cluster, options, a
         (["--timeout-ms", "3000"], "ECONNREFUSED"),
     ],
 )
-def test_error_names_its_cause_without_a_stack_trace(example, cluster, options, cause):
+def test_nodejs_example_prints_an_errors_cause_without_a_stack_trace(
+    example, cluster, options, cause
+):
     healthy_leader(cluster)
     tls = cluster.topology.certificate(Role.GATEWAY)
     command = ["node", "pay.js", "--tls", tls, *options, *free_addresses(1)]
@@ -164,7 +168,7 @@ def test_error_names_its_cause_without_a_stack_trace(example, cluster, options, 
     assert "    at " not in done.stderr
 
 
-def test_unknown_outcome_settles_once_when_resumed(example, cluster):
+def test_nodejs_example_settles_a_timed_out_sale_once_when_resumed(example, cluster):
     healthy_leader(cluster)
     nodes = [node.name for node in cluster.topology.nodes]
     cluster.pause(nodes)

@@ -22,7 +22,7 @@ def parameter_types(command, path="kessai"):
         yield from parameter_types(child, f"{path} {name}")
 
 
-def test_no_option_bypasses_the_shared_parsers():
+def test_every_cli_option_uses_a_shared_parser_instead_of_a_built_in_type():
     types = dict(parameter_types(main))
     assert "kessai cutover rehearse --rate" in types
     assert [name for name, kind in types.items() if kind in BUILT_IN] == []

@@ -17,18 +17,18 @@ def job(code):
 PASSING, FAILING = job("print('3 passed')"), job("print('the cause'); raise SystemExit(1)")
 
 
-def test_summary_adds_up_the_passed_tests(capsys):
+def test_soak_summary_adds_up_the_passed_tests_of_all_jobs(capsys):
     assert run_jobs([PASSING, PASSING], stop_at_failure=True) == 0
     assert "6 passed, 0 failed" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("jobs", [[], [job("print('2 skipped')")], [FAILING], [FAILING, PASSING]])
-def test_run_fails_on_a_failure_or_without_any_passed_test(jobs):
+def test_soak_run_exits_with_1_if_a_job_fails_or_no_test_passes(jobs):
     assert run_jobs(jobs, stop_at_failure=False) == 1
 
 
 @pytest.mark.parametrize(("stop", "failures"), [(True, 1), (False, 2)])
-def test_each_failure_is_printed_with_its_command(stop, failures, capsys):
+def test_soak_run_prints_each_failure_with_the_command_to_reproduce_it(stop, failures, capsys):
     run_jobs([FAILING, FAILING], stop_at_failure=stop)
     assert capsys.readouterr().out.count("the cause\n\nFAILED; reproduce with: ") == failures
 

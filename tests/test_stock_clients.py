@@ -117,7 +117,7 @@ def assert_all_settle_once(cluster, fault, terminal, *target):
     assert (total.count, total.captured_minor) == (SALES, SALES * 1200)
 
 
-def test_the_python_example_pays(cluster):
+def test_documented_python_example_settles_a_payment(cluster):
     assert output_of(sys.executable, "example.py") == "PY1.20261123.000001.0200 OUTCOME_APPROVED\n"
 
 
@@ -135,19 +135,19 @@ def test_the_grpcurl_example_pays_and_finds_the_payment(cluster, monkeypatch):
     "fault",
     ["kill", *(pytest.param(each, marks=pytest.mark.soak) for each in ("pause", "handover"))],
 )
-def test_a_stock_channel_settles_everything_across_a_leader_change(cluster, fault):
+def test_plain_grpc_channel_settles_every_sale_across_a_leader_change(cluster, fault):
     assert_all_settle_once(cluster, fault, f"D-{fault}")
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("fault", ["kill", "pause", "handover"])
-def test_a_channel_behind_haproxy_settles_everything_across_a_leader_change(
+def test_grpc_channel_behind_haproxy_settles_every_sale_across_a_leader_change(
     cluster, haproxy, fault
 ):
     assert_all_settle_once(cluster, fault, f"H-{fault}", haproxy)
 
 
-async def test_the_service_config_retries_a_nodes_rejections():
+async def test_documented_grpc_service_config_retries_not_leader_and_overloaded_errors():
     """gRPC retries only if the server sent no headers before the status."""
     errors = [NotLeader(""), Overloaded()]
 
@@ -163,13 +163,13 @@ async def test_the_service_config_retries_a_nodes_rejections():
     assert not errors
 
 
-def test_the_page_lists_every_rpc_and_error_reason():
+def test_grpc_client_guide_lists_every_rpc_and_error_reason():
     control_only = {"ETCD_AWAY", "AUDIT_UNAVAILABLE", "UNSUPPORTED"}
     names = {*REASONS, *pb.DESCRIPTOR.services_by_name["Settlement"].methods_by_name}
     assert {name for name in names - control_only if f"`{name}`" not in PAGE} == set()
 
 
-def test_the_page_has_the_message_class_of_every_type():
+def test_grpc_client_guide_lists_the_message_class_of_every_transaction_type():
     rows = re.findall(r"^\| (\d{4}) \| (.+) \|$", PAGE, re.MULTILINE)
     documented = {name: number for number, names in rows for name in names.split(", ")}
     assert documented == {kind.name: number for kind, number in MESSAGE_CLASS.items()}

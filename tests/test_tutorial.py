@@ -43,14 +43,14 @@ def run_steps(checkout, *numbers):
     return [run_block(checkout, block) for n in numbers for block in command_blocks(STEPS[n])]
 
 
-def test_every_command_block_belongs_to_a_tested_step():
+def test_every_tutorial_command_block_belongs_to_a_tested_step():
     tested = (*CLUSTER_STEPS, BUILT_IN_DRILL_STEP, OWN_DRILL_STEP)
     blocks = [block for number in tested for block in command_blocks(STEPS[number])]
     assert blocks == command_blocks(TUTORIAL)
 
 
 @pytest.mark.soak
-def test_cluster_steps_give_the_documented_results(checkout):
+def test_tutorial_cluster_commands_print_the_documented_output(checkout):
     started, paid, retried, stopped, restarted, load, down = run_steps(checkout, *CLUSTER_STEPS)
     assert "leads epoch" in started
     assert re.search(r"reference \d+", paid)[0] in retried
@@ -74,7 +74,7 @@ def test_built_in_drill_passes_and_leaves_verifiable_evidence(checkout):
 
 
 @pytest.mark.soak
-def test_own_drill_passes_and_its_stricter_copy_fails(checkout):
+def test_tutorial_custom_drill_passes_and_fails_with_a_stricter_downtime_limit(checkout):
     passed, failed = run_steps(checkout, OWN_DRILL_STEP)
     assert re.search(r"^PASS", passed, re.MULTILINE)
     assert re.search(r"^FAIL", failed, re.MULTILINE)

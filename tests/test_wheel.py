@@ -19,7 +19,7 @@ PROJECT = Path(__file__).resolve().parents[1]
 LEFT_OUT = (".git", ".venv", ".kessai", ".*_cache", "__pycache__", "tests", "*.png")
 
 
-def test_the_wheel_takes_no_name_of_others_and_works_elsewhere(tmp_path: Path) -> None:
+def test_wheel_has_no_clashing_package_name_and_works_outside_the_checkout(tmp_path: Path) -> None:
     copy, site, home = tmp_path / "copy", tmp_path / "site", tmp_path / "home"
     shutil.copytree(PROJECT, copy, ignore=shutil.ignore_patterns(*LEFT_OUT))
     build = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(tmp_path)]
@@ -65,7 +65,7 @@ def test_the_wheel_takes_no_name_of_others_and_works_elsewhere(tmp_path: Path) -
 # --- deploy/requirements.lock ---------------------------------------------------------------------
 
 
-def test_everything_the_project_names_is_locked() -> None:
+def test_every_declared_dependency_is_pinned_in_the_lock_file() -> None:
     project = tomllib.loads((PROJECT / "pyproject.toml").read_text())
     lock = (PROJECT / "deploy" / "requirements.lock").read_text()
     locked = dict(re.findall(r"^([a-z0-9-]+)==(\S+)", lock, re.MULTILINE))
@@ -84,7 +84,7 @@ def test_everything_the_project_names_is_locked() -> None:
 # --- what it writes is in the checkout, or in the folder of the user ------------------------------
 
 
-def test_installed_code_writes_into_the_users_folder_and_a_checkout_keeps_its_own(
+def test_state_folder_is_per_user_when_installed_and_local_in_a_checkout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("HOME", "/home/someone")

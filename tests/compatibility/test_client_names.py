@@ -15,7 +15,7 @@ from loadtest.client.request import Request, Type
 from tests.loadtest.fake_api import FakeSettlementApi
 
 
-def test_a_payment_is_sent_with_the_old_arguments():
+def test_client_sends_a_payment_through_its_deprecated_names_and_arguments():
     with FakeSettlementApi(leader=1) as fake_api, Lines() as lines:
         compass = Directory(fake_api.endpoints).compass()
         asking = Asking(
@@ -32,7 +32,7 @@ def test_a_payment_is_sent_with_the_old_arguments():
     assert compass.led == fake_api.endpoints[1]
 
 
-def test_old_value_classes_compare_match_copy_and_pickle():
+def test_deprecated_client_classes_support_equality_isinstance_replace_and_pickle():
     given = weigh(grpc.StatusCode.DEADLINE_EXCEEDED, "", b"").given
     assert given == NoAnswer(silent=True) != NoAnswer()
     assert isinstance(given, NoAnswer)
@@ -40,7 +40,7 @@ def test_old_value_classes_compare_match_copy_and_pickle():
     assert pickle.loads(pickle.dumps(manner)) == Manner(2, doubt_ms=1)
 
 
-def test_an_override_of_an_old_method_is_still_called():
+def test_renamed_client_method_calls_a_subclass_override_of_its_old_name():
     class Pinned(Compass):
         def after(self, endpoint, now_ms):
             return super().after(endpoint, now_ms).upper()
@@ -48,7 +48,7 @@ def test_an_override_of_an_old_method_is_still_called():
     assert Pinned.fresh(("a", "b")).next_endpoint("a", 0) == "B"
 
 
-def test_an_old_method_can_be_overridden_by_a_mixin():
+def test_renamed_client_method_calls_a_mixin_override_of_its_old_name():
     class Pin:
         def after(self, endpoint, now_ms):
             return "pinned"
@@ -59,7 +59,7 @@ def test_an_old_method_can_be_overridden_by_a_mixin():
     assert Pinned.fresh(("a", "b")).next_endpoint("a", 0) == "pinned"
 
 
-def test_an_override_of_send_sees_every_attempt():
+def test_client_calls_a_subclass_override_of_send_for_every_attempt():
     attempts = []
 
     class Traced(Lines):

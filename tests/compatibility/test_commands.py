@@ -66,7 +66,7 @@ def test_confirming_data_loss_from_a_script_requires_the_right_site_name(etcd):
 @pytest.mark.parametrize(
     ("more", "off"), [((), False), (("--confirm-off", "b"), False), (("--confirm-off", "a"), True)]
 )
-def test_confirm_does_not_imply_that_the_old_site_is_off(more, off, monkeypatch):
+def test_confirm_option_does_not_declare_the_old_site_powered_off(more, off, monkeypatch):
     answers = []
 
     def ask_whether_off(promotion):

@@ -55,11 +55,11 @@ def test_old_drill_steps_and_default_rate_keep_their_meaning(written, step):
     assert (drill.steps, drill.load.rate) == ((step,), 300)
 
 
-def test_heal_in_a_current_file_undoes_all_faults():
+def test_heal_step_in_the_current_drill_format_heals_all_faults():
     assert from_plain({"title": "t", "steps": [{"do": "heal"}]}).steps == (Heal(),)
 
 
-def test_an_override_that_relied_on_the_old_default_timings_stays_valid():
+def test_old_drill_that_overrides_one_timing_keeps_the_old_default_eviction_time():
     drill = old_drill("heal", overrides={"timings": {"suspicion_ms": 800}})
     assert drill.changed(find_topology(drill.topology)).timings.eviction_ms == 1500
 
@@ -78,7 +78,7 @@ SLOWER = (
 @pytest.mark.parametrize(
     "name", ["two-crashes-two-copies", *(pytest.param(n, marks=pytest.mark.soak) for n in SLOWER)]
 )
-def test_an_old_drill_passes_on_the_simulator(name, tmp_path):
+def test_drill_in_the_old_file_format_passes_on_the_simulator(name, tmp_path):
     drill = load(unpack(FIRST, "drills", tmp_path) / f"{name}.toml")
     verdict, log = play_drill(drill, seed=1, keep=tmp_path)
     assert verdict.ruling is Ruling.PASS, "\n".join(map(sentence, log.events))

@@ -50,7 +50,7 @@ def test_verify_and_report_give_the_same_results_as_each_release(release, name, 
         ("ledger-a2.ndjson", '"amount_minor":', '"amount_minor":1'),
     ],
 )
-def test_old_evidence_that_was_edited_and_resealed_is_not_confirmed(file, old, new, tmp_path):
+def test_verify_rejects_old_evidence_that_was_edited_and_resealed(file, old, new, tmp_path):
     path = unpack(FIRST, "evidence", tmp_path) / file
     path.write_bytes(path.read_bytes().replace(old.encode(), new.encode()))
     bundle.seal(tmp_path, bundle.read_manifest(tmp_path))
@@ -59,7 +59,7 @@ def test_old_evidence_that_was_edited_and_resealed_is_not_confirmed(file, old, n
     assert not verified.holds
 
 
-def test_an_old_finding_is_compared_by_its_facts_and_not_its_wording(tmp_path):
+def test_verify_reports_a_changed_fact_in_an_old_releases_checker_finding(tmp_path):
     path = unpack(FIRST, "evidence-site-loss", tmp_path) / "verdict.json"
     sealed = path.read_bytes()
     assert b" is not there" in sealed  # now "is missing"; the archive verifies above
@@ -73,7 +73,7 @@ def test_slow_requests_are_counted_as_in_the_first_release(tmp_path):
     assert measure(evidence.history).slow == evidence.verdict.figures.slow > 0
 
 
-def test_old_events_are_typed_and_overlapping_faults_are_paired(tmp_path):
+def test_old_event_log_parses_to_typed_events_with_each_heal_linked_to_its_fault(tmp_path):
     cases = [
         ("wrongclock a1", "leader", Injected(0, "wrong-clock", ("a1",), "leader")),
         ("handover a1", "leader", Injected(1, "handover", ("a1",), "leader", lasts=False)),

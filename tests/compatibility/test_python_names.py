@@ -47,11 +47,11 @@ def test_importing_a_removed_module_names_its_replacement(old, new):
         importlib.import_module(old)
 
 
-def test_load_helpers_keep_their_released_modules():
+def test_csv_load_helpers_are_still_available_from_their_released_modules():
     assert mix_file.CSV_SUFFIXES == (".csv", ".tsv", ".txt")
     assert rows.describe_ignored(["memo"]).startswith("ignored columns: ")
 
 
-def test_counting_returns_the_in_sync_ledgers(tmp_path):
+def test_deprecated_evidence_counting_method_returns_the_in_sync_ledgers(tmp_path):
     found = evidence.read(unpack(FIRST, "evidence", tmp_path))
     assert found.counting() == tuple(ledger for ledger in found.ledgers if ledger.in_sync)

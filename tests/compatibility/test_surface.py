@@ -80,7 +80,7 @@ def test_public_interface_of_each_release_is_still_supported(release, current):
         ("f(a, b=, *, c)", False),
     ],
 )
-def test_an_incompatible_signature_is_detected(now, compatible):
+def test_compatibility_check_detects_an_incompatible_function_signature(now, compatible):
     assert (not breaks({"python f(a, b=)"}, {f"python {now}"})) is compatible
 
 

@@ -213,7 +213,7 @@ def test_a_key_with_two_records_is_a_double_effect(folder: Path) -> None:
     assert "2 records" in " ".join(found.problems)
 
 
-def test_reference_number_of_a_lost_payment_must_not_be_issued_again(folder: Path) -> None:
+def test_reissued_reference_number_of_a_lost_payment_is_a_double_effect(folder: Path) -> None:
     evidence = bundle.read(folder)
     assert findings_by_checker(evidence)["double_effect"].verdict is Verdict.PASS
     heard = evidence.history.heard
@@ -331,7 +331,7 @@ def test_inquiry_that_misses_an_earlier_acknowledged_payment_is_a_stale_read(
     assert all(told["key"] in words for words in found.problems)
 
 
-def test_not_found_error_for_an_acknowledged_original_is_a_stale_read(folder: Path) -> None:
+def test_not_found_error_for_an_acknowledged_payment_is_a_stale_read(folder: Path) -> None:
     lines = [json.loads(line) for line in (folder / "history-0.ndjson").read_text().splitlines()]
     follows = {
         line["ask"]: line["request"]["original_key"]
@@ -547,7 +547,7 @@ def test_discarded_replica_is_excluded_from_the_divergence_check(folder: Path) -
     assert findings["divergence"].notes == ("a3: discarded by a forced failover, not compared",)
 
 
-def test_missing_in_sync_replica_turns_passes_into_unknown(folder: Path) -> None:
+def test_checkers_return_unknown_if_an_in_sync_ledger_is_missing(folder: Path) -> None:
     (folder / "ledger-a3.ndjson").unlink()
     mark_out_of_sync(folder, "a3", counted=[f"{node}/disk-{node}" for node in NODES])
     findings = findings_by_checker(bundle.read(folder))

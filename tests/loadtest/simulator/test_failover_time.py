@@ -30,7 +30,7 @@ def longest_gap_ms(cluster, for_s):
 
 
 @pytest.mark.parametrize(("fault", "within_ms"), [("kill", 700), ("pause", 1_100)])
-def test_S5_site_failover_overlaps_detection_and_eviction(cluster, fault, within_ms):
+def test_S5_payments_resume_on_the_standby_site_within_the_time_limit(cluster, fault, within_ms):
     getattr(cluster, fault)(SITE_A)
     assert 400 < longest_gap_ms(cluster, 1.5) < within_ms
     assert cluster.world.etcd.configuration.active_site == "b"
@@ -55,7 +55,7 @@ def test_hung_leader_delays_payments_for_less_than_the_attempt_timeout(cluster):
 
 
 @pytest.mark.parametrize(("load", "hedged"), [({}, True), ({"hedge": False}, False)])
-def test_drill_terminals_hedge_unless_the_file_turns_it_off(tmp_path, load, hedged):
+def test_terminals_hedge_requests_unless_the_drill_file_disables_hedging(tmp_path, load, hedged):
     steps = [{"do": "steady", "for_s": 1}, {"do": "pause", "target": "leader"}]
     steps += [{"do": "hold", "for_s": 1}, "heal"]
     drill = from_plain(

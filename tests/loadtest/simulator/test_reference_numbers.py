@@ -65,7 +65,7 @@ def cluster():
 
 
 @pytest.mark.soak
-def test_N2_numbers_are_unique_after_forced_failovers_there_and_back(cluster):
+def test_N2_reference_numbers_are_unique_after_forced_failover_and_failback(cluster):
     for site in "ba":
         cluster.degrade()
         cluster.promote(site)
@@ -76,7 +76,7 @@ def test_N2_numbers_are_unique_after_forced_failovers_there_and_back(cluster):
     assert cluster.reissued() == []
 
 
-def test_N2_numbers_are_unique_if_the_promoted_site_crashes_before_it_serves(cluster):
+def test_N2_reference_numbers_are_unique_if_promoted_site_crashes_before_serving(cluster):
     cluster.degrade()
     cluster.promote("b")
     cluster.advance_until(cluster.leader)
@@ -89,7 +89,7 @@ def test_N2_numbers_are_unique_if_the_promoted_site_crashes_before_it_serves(clu
 
 
 @pytest.mark.soak
-def test_N2_checker_finds_repeated_numbers_without_the_offset(cluster, monkeypatch):
+def test_N2_reference_numbers_repeat_if_the_failover_offset_is_disabled(cluster, monkeypatch):
     monkeypatch.setattr("node.wiring.failover_offset", lambda *_: 0)
     cluster.degrade()
     for _ in range(cluster.setup.limits.batches_under_way):  # more than the padding (N3) hides
@@ -100,7 +100,7 @@ def test_N2_checker_finds_repeated_numbers_without_the_offset(cluster, monkeypat
 
 
 @pytest.mark.parametrize("padding", [True, False])
-def test_N3_uncommitted_entries_on_the_standby_share_no_number_with_lost_payments(
+def test_N3_uncommitted_standby_entries_reuse_no_reference_number_of_lost_payments(
     cluster, monkeypatch, padding
 ):
     """Only site b gets a1's last batches. Site a reuses their indexes, and is then discarded."""

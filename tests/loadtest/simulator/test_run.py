@@ -90,7 +90,7 @@ def test_sim_command_prints_totals_and_how_to_reproduce_a_violation(
     assert "1 of 12 runs violated" in bad.output
 
 
-def test_sim_command_reports_a_single_seeds_violation_and_exit_status(
+def test_sim_command_exits_with_1_and_prints_the_violation_of_a_single_seed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def fake_run_plan(plan: Plan, listeners: Sequence[Listener] = ()) -> RunResult:

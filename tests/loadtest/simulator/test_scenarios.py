@@ -103,7 +103,7 @@ def run_scenario(opening: Scenario, inject: Fault) -> RunResult:
 
 
 @pytest.mark.soak
-def test_W2_invariants_hold_when_a_site_switch_overtakes_an_election_winner() -> None:
+def test_W2_invariants_hold_when_an_election_winner_misses_a_site_switchover() -> None:
     jump = Fault(
         Trigger(ProtocolPoint.OVERTAKEN), FaultKind.CLOCK_JUMP, Target.CUED, 400, magnitude=2_000
     )
@@ -215,7 +215,7 @@ def test_killed_leader_is_replaced_promptly_under_cpu_starvation(seed: int) -> N
 # --- regressions, as explicit plans because a seed's plan changes with the generator
 
 
-def test_dead_incarnation_does_not_keep_leading_after_a_restart() -> None:
+def test_exited_leader_process_does_not_keep_leading_after_its_node_restarts() -> None:
     """A refused connection must not be delivered to the driver of a process that has exited."""
     setup = Setup(
         {"a": ("a1", "a2")},

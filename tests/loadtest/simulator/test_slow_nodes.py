@@ -106,7 +106,7 @@ def running(
         pytest.param(TWO_PER_SITE, 20, 2000, 0, marks=soak),
     ],
 )
-def test_H3_leader_with_slow_disk_is_masked_within_3_s(topology, rate, fsync_ms, delay_ms):
+def test_H3_leader_with_slow_disk_is_replaced_within_3_s(topology, rate, fsync_ms, delay_ms):
     with running(topology, rate, delay_ms=delay_ms) as run:
         run.slow_disk(run.first, fsync_ms)
         run.assert_masked_within(3)
@@ -115,7 +115,7 @@ def test_H3_leader_with_slow_disk_is_masked_within_3_s(topology, rate, fsync_ms,
         assert ("slow-node", run.first) in [(a.kind, a.about) for a in alarms(run.cluster.view())]
 
 
-def test_H3_leader_with_starved_cpu_is_masked():
+def test_H3_cpu_starved_leader_is_replaced_and_latency_recovers():
     with running() as run:
         run.inject(FaultKind.BUSY, [run.first], 150)
         run.assert_masked_within(6)
@@ -125,7 +125,7 @@ def test_H3_leader_with_starved_cpu_is_masked():
 
 @pytest.mark.parametrize("topology", [ONE_SITE, pytest.param(TWO_PER_SITE, marks=soak)])
 @pytest.mark.parametrize(("kind", "magnitude"), [(FaultKind.LOSSY, 0.15), (FaultKind.LAGGING, 40)])
-def test_H3_leader_with_bad_link_is_masked(topology, kind, magnitude):
+def test_H3_leader_with_bad_link_is_replaced_and_latency_recovers(topology, kind, magnitude):
     with running(topology) as run:
         run.inject(kind, [run.first], magnitude)
         run.assert_masked_within(8)
@@ -181,7 +181,7 @@ def test_H3_handover_waits_for_the_end_of_a_backup():
 
 
 @soak
-def test_H3_slow_node_ms_0_turns_detection_off():
+def test_H3_slow_node_detection_is_off_when_slow_node_ms_is_0():
     with running(slow_node_ms=0) as run:
         run.slow_disk(run.first, 100)
         run.cluster.sleep(5)
@@ -201,7 +201,7 @@ def test_H3_leadership_does_not_return_to_a_slow_node(how):
 
 
 @soak
-def test_H3_fault_that_follows_the_leader_causes_ever_fewer_handovers():
+def test_H3_handovers_back_off_when_every_new_leader_becomes_slow():
     with running(rate=5) as run:
         for _ in range(120):
             if leader := run.leader:
@@ -222,7 +222,7 @@ def test_H3_failed_handovers_back_off():
         assert run.leader.node == run.first
 
 
-def test_S7_slow_follower_stays_if_copies_min_needs_it():
+def test_S7_slow_follower_stays_in_sync_if_needed_for_the_minimum_copies():
     with running(rate=10) as run:
         slow, dead = run.followers
         run.cluster.kill([dead])
@@ -282,7 +282,7 @@ def test_S7_slow_standby_node_is_readmitted_at_once_for_site_failover():
         assert "b1" in run.leader.in_sync_nodes
 
 
-def test_S7_last_follower_is_a_member_while_site_failover_is_impossible():
+def test_S7_only_follower_is_readmitted_though_slow_if_site_failover_is_impossible():
     with running(TWO_PER_SITE, 5) as run:
         slow = run.followers[0]
         run.slow_disk(slow, 50)
