@@ -19,7 +19,7 @@ class Wait(NamedTuple):
 
 
 def longest_stall(waits: Iterable[Wait], from_ms: float, to_ms: float) -> tuple[float, float]:
-    """Return the duration and start of the longest downtime between two moments.
+    """Return the duration and start of the longest payment downtime from `from_ms` to `to_ms`.
 
     Downtime starts when a payment is waiting, and ends when any payment completes. A refusal does
     not end it. Idle time after a completed payment is not downtime.

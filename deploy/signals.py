@@ -17,7 +17,7 @@ def interrupt_on_signals() -> Iterator[None]:
     """
 
     def interrupt(number: int, frame: FrameType | None) -> None:
-        """Handle a signal as SIGINT."""
+        """Handle SIGTERM by raising SIGINT in this process."""
         signal.raise_signal(signal.SIGINT)  # asyncio installs its own SIGINT handler
 
     handlers = {signal.SIGINT: signal.default_int_handler, signal.SIGTERM: interrupt}

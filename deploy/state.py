@@ -19,7 +19,10 @@ IS_CHECKOUT: Final = (PROJECT / "pyproject.toml").exists()
 
 
 def state_folder(code: Path, environment: Mapping[str, str]) -> Path:
-    """The state directory. Never in site-packages, which may be read-only or replaced."""
+    """Return the directory for Kessai's local state: `.kessai` in a checkout, else the XDG one.
+
+    It is never in site-packages, which may be read-only or replaced.
+    """
     if (code / "pyproject.toml").exists():
         return code / ".kessai"
     given = environment.get("XDG_STATE_HOME", "")

@@ -49,8 +49,10 @@ def operator() -> str:
 
 
 def record_action(topology: Topology, kind: str, detail: str) -> None:
-    """Adds an event under the operator's name. An etcd outage must not block a repair, so a
-    failure is only a warning."""
+    """Records an operator's action in the cluster's event log.
+
+    An etcd outage must not block a repair, so a failure is only a warning.
+    """
     try:
         record_event(topology, operator(), "", kind, detail[:WHY_MAX])
     except (CertificateError, EtcdRequestError) as problem:

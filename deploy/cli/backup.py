@@ -180,7 +180,9 @@ def run(
 def _call_until_signal(
     work: Callable[[], T], service: BackupService, on_abandon: Callable[[], int] = lambda: 1
 ) -> T:
-    """Runs `work` in a thread: a `KeyboardInterrupt` inside gRPC can leave a channel stuck.
+    """Runs `work` in a thread until it returns or a signal interrupts the wait.
+
+    The thread is needed because a `KeyboardInterrupt` inside gRPC can leave a channel stuck.
 
     After a signal, the service is cancelled and the interrupt is raised. If the service is still
     busy after `_STOP_GRACE_S` or a second signal, the process exits with `on_abandon`'s result.
@@ -203,6 +205,7 @@ def _call_until_signal(
 
 
 def _print_event(kind: str, detail: str) -> None:
+    """Prints an event of the backup service to standard error."""
     click.echo(f"{kind}: {detail}", err=True)
 
 
@@ -236,6 +239,7 @@ def list_backups(target: str, instance_credentials: bool, as_json: bool) -> None
 
 
 def _describe_timeline(timeline: TimelineSummary) -> Iterator[str]:
+    """Yields the text lines for a backup timeline: its time span and its snapshots."""
     span = timeline.problem or "no complete snapshot"
     if timeline.from_ms is not None and timeline.until_ms is not None:
         span = f"{format_time(timeline.from_ms)} to {format_time(timeline.until_ms)}"

@@ -52,13 +52,13 @@ RECIPIENT: Final = params.Parsed("public key", _parse_recipient_option)
 
 
 def open_repository(target: str, instance_credentials: bool) -> Repository:
-    """The backup at a path or URL. Raises `BackupError`."""
+    """Opens the backup repository at a path or URL. Raises `BackupError`."""
     extras.require("backup")
     return Repository(open_target(target, instance_credentials=instance_credentials))
 
 
 def read_identities(files: Sequence[Path]) -> Decryptor:
-    """The keys of `--identity`. Raises `click.UsageError`."""
+    """Loads the backup decryption keys from the `--identity` files. Raises `click.UsageError`."""
     if not files:
         raise click.UsageError("--identity is required: the key file from `kessai backup keygen`")
     try:
@@ -69,7 +69,7 @@ def read_identities(files: Sequence[Path]) -> Decryptor:
 
 @contextmanager
 def scratch_folder(parent: Path | None) -> Iterator[Path]:
-    """A private temporary directory. Failures within the block become one-line errors."""
+    """Provides a private temporary directory. Failures in the block become one-line errors."""
     parent = parent or STATE / "runs"
     try:
         parent.mkdir(parents=True, exist_ok=True)

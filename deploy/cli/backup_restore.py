@@ -160,7 +160,7 @@ def _check(destination: install.Destination, dry_run: bool) -> str:
 
 
 def _list_path(folder: Path, dry_run: bool) -> Path:
-    """The path for the list of omitted payments.
+    """Returns the path of the file that lists the payments that a restore omits.
 
     A new file name, so that an earlier list is never overwritten.
     """
@@ -199,7 +199,10 @@ def _destination(
 
 
 def _replaced_serial(topology: Topology) -> int:
-    """The highest serial on the local disks that `--replace` archives; 0 for installed hosts."""
+    """Returns the highest reference number serial on the local disks that `--replace` archives.
+
+    Returns 0 for installed hosts.
+    """
     cluster = cluster_of(topology)
     if isinstance(cluster, SshCluster):
         return 0
@@ -214,6 +217,7 @@ def _restore_revocations(
     dry_run: bool,
     as_json: bool,
 ) -> None:
+    """Publishes the retained and backed-up certificate revocations to etcd, unless in a dry run."""
     if reader is not None:
         state.add_revocations(reader.revocations_since(reader.choose(timeline, None)[0].timeline))
     if not dry_run:
@@ -223,10 +227,12 @@ def _restore_revocations(
 
 
 def _abort_on_damage(damage: ObjectDamaged) -> None:
+    """Aborts a restore with `BackupError` because a backup object is damaged."""
     raise BackupError(f"{damage}; nothing was restored. --skip-damaged accepts the loss")
 
 
 def _warn_of_damage(damage: ObjectDamaged) -> None:
+    """Warns that the restore continues without a damaged backup object."""
     click.echo(f"Warning: {damage}; restoring without it", err=True)
 
 

@@ -211,7 +211,7 @@ def check(topology: Topology, folder: Path | None, as_json: bool) -> None:
 
 
 def _certificate_folder(topology: Topology, folder: Path | None) -> Path:
-    """The certificate directory: `--folder`, or else the topology's."""
+    """Returns the certificate directory from `--folder`, or else from the topology."""
     if folder is None and not topology.secured:
         raise click.UsageError(
             f'{topology.cluster} has tls = "off" and uses no certificates: set `tls` to a '
@@ -242,8 +242,10 @@ def _report(results: list[tuple[Holder, bool, str]], as_json: bool) -> None:
 
 
 def _sync_revocations(topology: Topology, folder: Path, *new_keys: str) -> RevocationList:
-    """Add `new_keys` to the revocation list in etcd. If Kessai is the CA of `folder`, merge the
-    list into the copy there and return the result."""
+    """Add `new_keys` to the certificate revocation list in etcd.
+
+    If Kessai is the CA of `folder`, merge the list into the copy there and return the result.
+    """
     prefix, now = Keys(topology.cluster).revoked, datetime.now(UTC).isoformat().encode()
 
     async def update(etcd: KeyValueStore) -> Listing:

@@ -99,6 +99,7 @@ def init(topology: Topology, auth: bool | None, new_ledger: bool, as_json: bool)
 
 
 def _init_schema(cluster: RecordedCluster) -> tuple[dict[str, object], str]:
+    """Creates or migrates the PostgreSQL schema, and returns the result as JSON and as text."""
     cluster_id = initialise_database(cluster)
     if cluster.topology.hosts:  # locally, `init` also tries out a DSN, and `up` makes the record
         cluster.record_id(cluster_id)
@@ -107,6 +108,7 @@ def _init_schema(cluster: RecordedCluster) -> tuple[dict[str, object], str]:
 
 
 def _init_etcd(cluster: RecordedCluster) -> tuple[dict[str, object], str]:
+    """Creates the cluster configuration in etcd if missing. Returns the result as JSON and text."""
     configuration, is_new = initialise_etcd(cluster)
     state = "was created" if is_new else "already exists and is unchanged"
     members = sorted(map(str, configuration.members))
@@ -195,6 +197,7 @@ def _start_local_cluster(cluster: ProcessCluster | SshCluster, new_ledger: bool)
 
 
 def _up_on_hosts(topology: Topology, new_ledger: bool, as_json: bool) -> None:
+    """Runs `kessai up` for a topology whose processes run on remote hosts."""
     if topology.postgres:
         extras.require("postgres")
     cluster = cluster_of(topology, as_json)
@@ -264,7 +267,10 @@ def down(topology: Topology | None, yes: bool, as_json: bool) -> None:
 
 
 def _as_started(topology: Topology) -> Topology:
-    """The topology that the local cluster runs. An edited file may lack some of its processes."""
+    """Returns the topology that the local cluster was started with, or else `topology`.
+
+    An edited file may lack some of the cluster's processes.
+    """
     folder = Folder(options.CLUSTERS / topology.cluster)
     with cli_errors():
         folder.check_owner(topology)

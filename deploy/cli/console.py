@@ -70,7 +70,7 @@ def console_command(make_drill_tab: Callable[[], Tab]) -> click.Command:
 
 
 def current_topology(topology: Topology) -> Topology:
-    """Rereads the topology, which a cutover changes."""
+    """Rereads the local cluster's stored topology, because a cutover may have changed it."""
     root = CLUSTERS / topology.cluster
     with suppress(ClusterError):
         stored = with_certificates(Folder(root).topology(), root)

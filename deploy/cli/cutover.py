@@ -141,6 +141,7 @@ def cutover_group(pay: TestPayments) -> click.Group:
 
 
 def _step_json(step: StepRecord) -> dict[str, object]:
+    """Converts a completed cutover step to its JSON object."""
     return {
         "step": step.step,
         "by": step.by,
@@ -192,7 +193,7 @@ def _check_hosts(now: Topology, new: Topology) -> None:
 
 
 def _current(topology: Topology) -> Topology:
-    """The topology that the cluster runs at this stage of the cutover.
+    """Returns the topology that the cluster runs at the current stage of the cutover.
 
     After the copy step, hosts run the new system even if the operator names the old file.
     """

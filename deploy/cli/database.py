@@ -167,6 +167,7 @@ def _stop(cluster: Cluster, *, keep_etcd: bool) -> Configuration:
 
 
 def _read_configuration(topology: Topology) -> Configuration | None:
+    """Reads the cluster configuration from etcd; None if it is missing or etcd is unavailable."""
     try:
         return with_etcd(topology, lambda etcd: existing(etcd, topology.cluster))
     except EtcdRequestError:

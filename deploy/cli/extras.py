@@ -18,6 +18,6 @@ MODULES: Final = {
 
 
 def require(extra: str) -> None:
-    """Raises `CannotRunError`, with the install command, unless the extra is installed."""
+    """Raises `CannotRunError` with the install command if an optional dependency is missing."""
     if missing := [name for name in MODULES[extra] if find_spec(name) is None]:
         raise CannotRunError(f"this command needs {' and '.join(missing)}: {install_advice(extra)}")

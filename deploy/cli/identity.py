@@ -24,7 +24,7 @@ new_ledger_option: Final = click.option(
 
 
 def cluster_with_record(topology: Topology, as_json: bool) -> ProcessCluster | SshCluster:
-    """Like `cluster_of`, but a Compose cluster has its own folder."""
+    """Returns the topology's cluster, using a separate folder for a Docker Compose cluster."""
     if _is_compose(topology):
         return ProcessCluster(topology, _cluster_directory(topology))
     return options.cluster_of(topology, as_json)

@@ -28,5 +28,5 @@ def print_result(as_json: bool, document: object, *lines: str) -> None:
 
 
 def progress_printer(as_json: bool) -> Callable[[str], None]:
-    """A function that prints a line without disturbing JSON output."""
+    """Returns a function that prints a progress line without disturbing JSON output."""
     return partial(click.echo, err=as_json)

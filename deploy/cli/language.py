@@ -21,11 +21,12 @@ def is_japanese() -> bool:
 
 
 def tr(english: str, japanese: str) -> str:
-    """The text in the chosen language."""
+    """Returns the Japanese text if it exists and Japanese is selected, else the English text."""
     return japanese if japanese and is_japanese() else english
 
 
 def _language_code(locale: str) -> str:
+    """Extracts the language code from a locale name, such as `ja` from `ja_JP.UTF-8`."""
     return locale.strip().lower().replace("-", "_").partition("_")[0].partition(".")[0]
 
 

@@ -114,6 +114,7 @@ def _download_registry(leader: LeaderConnection) -> tuple[Head, Registry]:
 
 
 def _print_change_preview(changes: Sequence[Change], limit: int) -> None:
+    """Prints up to `limit` merchant registry changes and a summary to standard error."""
     lines = [f"{each.action} {each.kind} {each.id}: {each.detail}" for each in changes[:limit]]
     if len(changes) > limit:
         lines.append(f"... and {len(changes) - limit:,} more; --dry-run lists all")
@@ -121,10 +122,12 @@ def _print_change_preview(changes: Sequence[Change], limit: int) -> None:
 
 
 def _count_of(number: int, noun: str) -> str:
+    """Formats a count with its noun, such as `1 merchant` or `2 merchants`."""
     return f"{number:,} {noun}{'s' * (number != 1)}"
 
 
 def _summarise_changes(changes: Sequence[Change]) -> str:
+    """Summarises merchant registry changes as a count for each action and kind."""
     counts = Counter((each.action, each.kind) for each in changes)
     parts = [f"{action} {_count_of(n, kind)}" for (action, kind), n in counts.items()]
     return ", ".join(parts) or "no changes"

@@ -175,6 +175,7 @@ def _log(line: str) -> None:
 
 
 def _format_broadcast(broadcast: Broadcast) -> Iterator[str]:
+    """Yields text lines with the delivery state of a merchant notice and of its messages."""
     reached = f"{broadcast.counts[State.DELIVERED]:,} of {sum(broadcast.counts.values()):,} reached"
     yield f"{local(broadcast.at_ms, _TIME)}  {broadcast.window} {broadcast.kind}: {reached}"
     for each in broadcast.messages:

@@ -61,7 +61,7 @@ def _option(
     *,
     must_run: Callable[[Topology], bool] = lambda _: False,
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """A `--topology` option. It rejects a cluster that is down and `must_run`."""
+    """Builds a `--topology` option that rejects a stopped cluster if `must_run` is true for it."""
 
     def callback(
         ctx: click.Context, param: click.Parameter, given: Topology | None
@@ -150,7 +150,7 @@ def cli_errors() -> Iterator[None]:
 
 
 def cluster_of(topology: Topology, as_json: bool = False) -> ProcessCluster | SshCluster:
-    """The cluster that `kessai up` starts for this topology."""
+    """Returns the cluster object that `kessai up` starts for a topology."""
     if topology.hosts:
         return SshCluster(topology, CLUSTERS / topology.cluster, report=progress_printer(as_json))
     backend: type[ProcessCluster] = ProcessCluster

@@ -86,6 +86,7 @@ def _parse_or_usage_error(
     param: click.Parameter | None,
     ctx: click.Context | None,
 ) -> _T:
+    """Parses a command-line value, and turns a `ValueError` into `click.BadParameter`."""
     try:
         return parse(value) if isinstance(value, str) else cast(_T, value)
     except ValueError as problem:

@@ -94,14 +94,17 @@ def restart(
 
 
 def _when_safe(topology: Topology, names: Sequence[str]) -> Iterator[str]:
-    """Yields each name once the cluster is healthy. Reorders each time, as the leader may move."""
+    """Yields the next process to restart each time that the cluster is healthy.
+
+    The order is recomputed each time, as the leader may move.
+    """
     while names := restart_order(await_recovery(topology, _REJOIN_TIMEOUT_S), names):
         yield names[0]
         names = names[1:]
 
 
 def started_cluster(topology: Topology, names: Sequence[str], as_json: bool) -> Cluster:
-    """The cluster that `up` started. Checks every name before anything is stopped."""
+    """Returns the cluster that `kessai up` started. Raises if a process name is unknown."""
     cluster = cluster_of(topology, as_json)
     if not topology.hosts and not Folder(cluster.root).has_topology(cluster.topology):
         raise ClusterError(
@@ -116,8 +119,11 @@ def started_cluster(topology: Topology, names: Sequence[str], as_json: bool) -> 
 
 
 def _is_member(cluster: Cluster, name: str, since_ms: int = 0) -> bool:
-    """Whether `name` is a healthy etcd member, an in-sync node that follows the leader, or a
-    coordinator that has reported after `since_ms`."""
+    """Whether the process `name` is a working member of the cluster.
+
+    That means a healthy etcd member, an in-sync node that follows the leader, or a coordinator that
+    has reported after `since_ms`.
+    """
     if any(each.name == name for each in cluster.topology.coordinators):
         return any(each.source == name and each.at_ms > since_ms for each in fresh(cluster.view()))
     for member in cluster.topology.etcd:

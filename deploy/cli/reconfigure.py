@@ -86,7 +86,7 @@ def reconfigure(
 def _plan(
     record: Reconfiguration, old: Topology, new: Topology, *, instead: bool, allow_downtime: bool
 ) -> Plan:
-    """The unfinished plan if it leads to `new`; otherwise a new one that has passed all checks."""
+    """Returns the unfinished reconfiguration plan if it leads to `new`, else a new checked one."""
     if unfinished := record.unfinished:
         if not instead and (unfinished.by, unfinished.new) != (operator(), new):
             changes = "; ".join(Difference(unfinished.old, unfinished.new).summary())
@@ -106,7 +106,7 @@ def _plan(
 
 
 def _check_destination(old: Topology, new: Topology) -> None:
-    """Finds an unreachable host or an unusable local address before anything is stopped."""
+    """Checks the new topology's hosts or local addresses before any process is stopped."""
     cluster = cluster_of(new)
     if isinstance(cluster, SshCluster):
         cluster.connect()
@@ -122,5 +122,6 @@ def _check_destination(old: Topology, new: Topology) -> None:
 
 
 def _labels_by_address(topology: Topology) -> dict[str, str]:
+    """Maps each node and etcd member address in the topology to its label for error messages."""
     groups = (topology.nodes, topology.etcd)
     return {at: label for group in groups for each in group for label, at in each.addresses()}

@@ -75,6 +75,7 @@ def await_recovery(topology: Topology, timeout_s: float) -> ClusterStatus:
 
 
 def _fetch_active_windows(cluster: ClusterStatus) -> list[Window]:
+    """Fetches the open service windows from the leader; empty if there is no reachable leader."""
     if cluster.leader is None:
         return []
     try:

@@ -56,18 +56,22 @@ _JAPANESE: Final = {
 
 
 def _translate_term(english: str) -> str:
+    """Translates a term of the status output into Japanese, if Japanese is selected."""
     return tr(english, _JAPANESE.get(english, english))
 
 
 def health(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> str:
-    """`down` without a leader, `degraded` with an alarm or an open window, else `healthy`."""
+    """Classifies the cluster as `down`, `degraded` or `healthy`.
+
+    It is `down` without a leader, and `degraded` with an alarm or an open service window.
+    """
     if cluster.leader is None:
         return "down"
     return "degraded" if alarms(cluster) or open_windows else "healthy"
 
 
 def headline(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> str:
-    """The leader, the replication mode, a failover pause and open service windows."""
+    """Formats the status headline: leader, replication mode, failover pause and open windows."""
     parts = [_translate_term("no leader")]
     if database := cluster.database:
         parts = _database_headline(cluster, database)
@@ -106,7 +110,7 @@ def _database_headline(cluster: ClusterStatus, database: DatabaseStatus) -> list
 
 
 def tables(cluster: ClusterStatus) -> Iterator[Table]:
-    """The tables that apply to this cluster."""
+    """Builds the `kessai status` tables that apply to the cluster."""
     if database := cluster.database:
         yield _database_nodes(cluster, database)
         return
@@ -152,7 +156,7 @@ def sites(cluster: ClusterStatus) -> Table:
 
 
 def _member(cluster: ClusterStatus, replica: str) -> str:
-    """A member's node name, marked if that node has had its disk replaced."""
+    """Returns a replica's node name, marked "(old disk)" if the node now has another disk."""
     name, _, disk_id = replica.partition("/")
     node = cluster.statuses.get(name)
     replaced = node and disk_id and node.disk_id not in ("", disk_id)
@@ -160,6 +164,7 @@ def _member(cluster: ClusterStatus, replica: str) -> str:
 
 
 def _replication_state_cell(cluster: ClusterStatus, site: SiteStatus) -> str | Text:
+    """Formats a site's replication state, such as "serving" or "in sync", for the status table."""
     if site.role == "active":
         return (
             _translate_term("serving")
@@ -228,7 +233,7 @@ def _role_cell(status: NodeStatus, leader: NodeStatus | None) -> str | Text:
 
 
 def coordinators(cluster: ClusterStatus) -> Table:
-    """One row per coordinator: what it last reported."""
+    """Builds the status table of the coordinators, with each one's last report."""
     result = _empty_table("coordinator", "location", "reported", "mode", "etcd")
     result.add_column(_translate_term("assessment"))
     for each in cluster.topology.coordinators:
@@ -254,8 +259,11 @@ def _describe_site_availability(active_site: str, unserved_ms: int) -> str:
 
 
 def reasons(cluster: ClusterStatus) -> Iterator[str]:
-    """The operation in progress, the last membership change, and why a node is neither leader nor
-    follower."""
+    """Yields the explanatory lines that `kessai status` prints below its tables.
+
+    They give the operation in progress, the last membership change, and why a node is neither
+    leader nor follower.
+    """
     if cluster.database:  # the alarms give each node's reason
         return
     leader = cluster.leader
@@ -271,7 +279,7 @@ def reasons(cluster: ClusterStatus) -> Iterator[str]:
 
 
 def document(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> bytes:
-    """The output of `kessai status --json`."""
+    """Builds the JSON document that `kessai status --json` prints."""
     leader = cluster.leader
     result: dict[str, object] = {
         "cluster": cluster.topology.cluster,
@@ -314,6 +322,7 @@ def document(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> byt
 
 
 def _empty_table(*columns: str) -> Table:
+    """Creates a borderless status table with translated column headings and no rows."""
     result = Table(box=None, pad_edge=False, header_style="bold")
     for column in columns:
         result.add_column(_translate_term(column), no_wrap=True)

@@ -98,7 +98,7 @@ def _submit(
         changes = list(_describe_window_changes(before, after, reply.now_ms))
 
         def confirmed_change(current: Windows, now_ms: int) -> tuple[Window, ...]:
-            """Applies the change, unless the windows have changed since the preview."""
+            """Returns the edited service windows. Raises if they have changed since the preview."""
             if current != before:
                 raise ClusterError("another operator changed the windows; run the command again")
             return change(current, now_ms)
@@ -143,6 +143,7 @@ def _print_windows(windows: Windows, now_ms: int, as_json: bool, **extra: object
 
 
 def _window_state(each: Window, now_ms: int) -> str:
+    """Returns "scheduled", "active" or "ended" for a service window at `now_ms`."""
     return "active" if each.is_open(now_ms) else "scheduled" if now_ms < each.start_ms else "ended"
 
 
@@ -154,7 +155,7 @@ def line(each: Window, now_ms: int) -> str:
 
 
 def _describe_stop(stop: Stop, within: Window) -> str:
-    """Describes which operations and services a stop blocks, and from when."""
+    """Describes which operations and services a service window's stop blocks, and from when."""
     text = " ".join(stop.acts)
     if set(stop.acts) != {Act.WEB}:
         text += f" of {' '.join(service.name for service in stop.services) or 'all services'}"

@@ -73,12 +73,12 @@ def ignore_late_completion(loop: asyncio.AbstractEventLoop, context: dict[str, A
 
 
 def read(topology: Topology, role: Role = Role.OPERATOR) -> EtcdRecords:
-    """Reads the cluster's records. Raises `EtcdRequestError` if etcd is unavailable."""
+    """Reads the cluster's records from etcd. Raises `EtcdRequestError` if etcd is unavailable."""
     return with_etcd(topology, lambda etcd: read_records(etcd, topology.cluster), role)
 
 
 async def read_records(etcd: KeyValueStore, cluster: str) -> EtcdRecords:
-    """Like `read`, over an existing connection. Raises `EtcdRequestError`."""
+    """Reads the cluster's records over an existing etcd connection. Raises `EtcdRequestError`."""
     keys = Keys(cluster)
     outcome = await etcd.transact((), (Get(keys.configuration), Get(keys.leader), Get(keys.pause)))
     pause = outcome.found.get(keys.pause)
@@ -139,7 +139,7 @@ class ClusterStatus:
     patroni: Members = field(default_factory=dict)
 
     def with_etcd_health(self, checks: Mapping[str, etcd_health.Health]) -> ClusterStatus:
-        """A copy with the results of these health checks, by member name."""
+        """Returns a copy of the status with the health check result of each etcd member."""
         return replace(
             self,
             etcd={name: check.ok for name, check in checks.items()},
@@ -201,7 +201,7 @@ class ClusterStatus:
         return self.topology.site(site).batch_every_ms if is_standby else 0
 
     def sites(self) -> tuple[SiteStatus, ...]:
-        """Each site of the topology, in its order."""
+        """Returns the status of each site, in the topology's order."""
         active, leader = self.active_site, self.leader
         configuration = self.records.configuration if self.records else None
         found = []

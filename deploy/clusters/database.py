@@ -98,14 +98,14 @@ class DatabaseStatus:
 
 
 def poll_members(servers: Iterable[DatabaseServer], timeout_s: float = 1.0) -> Members:
-    """Queries the servers' Patroni concurrently."""
+    """Queries Patroni on every database server concurrently."""
     with ThreadPoolExecutor() as pool:
         calls = {each.name: pool.submit(member_status, each, timeout_s) for each in servers}
     return {name: call.result() for name, call in calls.items()}
 
 
 def member_status(server: DatabaseServer, timeout_s: float = 1.0) -> PatroniMember | None:
-    """One server's state; None if its Patroni does not respond."""
+    """Fetches a database server's state from its Patroni; None if Patroni does not respond."""
     try:
         with closing(http.client.HTTPConnection(server.api, timeout=timeout_s)) as connection:
             connection.request("GET", "/patroni")

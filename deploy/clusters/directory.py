@@ -9,7 +9,10 @@ from kessai_client.endpoints import Directory
 
 
 def directory(topology: Topology) -> Directory:
-    """List every node in topology order, with a gateway certificate for all terminals."""
+    """Build a client's directory of all node addresses, with the certificate for all terminals.
+
+    The nodes are in topology order, and the certificate is the default gateway's.
+    """
     return Directory(
         endpoints=tuple(node.terminals for node in topology.nodes),
         sites={node.terminals: site.name for site in topology.sites for node in site.nodes},

@@ -9,7 +9,9 @@ from deploy.topology import Topology
 
 
 def connect(topology: Topology, role: Role = Role.OPERATOR) -> EtcdClient:
-    """A client on the running event loop; the caller closes it. Raises `CertificateError`.
+    """Creates an etcd client on the running event loop. The caller closes it.
+
+    Raises `CertificateError`.
 
     It uses the certificate of `role`, unless the etcd is external and has its own credentials.
     """
@@ -22,5 +24,5 @@ def connect(topology: Topology, role: Role = Role.OPERATOR) -> EtcdClient:
 
 
 def admin(topology: Topology) -> EtcdAdmin:
-    """An administrative client for the topology's own members, never for an external etcd."""
+    """Creates an admin client for the topology's own etcd members, never for an external etcd."""
     return EtcdAdmin([member.client for member in topology.etcd], topology.credentials())

@@ -26,7 +26,7 @@ class Health:
 
     @property
     def ok(self) -> bool:
-        """The member has a leader, no alarm, and answers a linearizable read."""
+        """Whether the etcd member has a leader and no alarm, and answers a linearizable read."""
         return not self.problem
 
     @property
@@ -36,7 +36,7 @@ class Health:
 
 
 def health(client: str, tls: Credentials | None = None, timeout_s: float = 1.0) -> Health:
-    """Check the member at `client` (`host:port`)."""
+    """Run the health check of the etcd member at the address `client` (`host:port`)."""
     reply = request(client, tls, timeout_s, "GET", "/health")
     return Health("" if reply.get("health") == "true" else reply.get("reason") or "unhealthy")
 
@@ -60,8 +60,10 @@ def describe_alarm(alarm: str) -> str:
 def leader(
     members: Iterable[EtcdMember], tls: Credentials | None = None, timeout_s: float = 1.0
 ) -> str:
-    """The name of the member that says it leads, in the highest term if several do; empty if none
-    does. Each may take `timeout_s` to answer."""
+    """Return the name of the etcd member that reports being the leader; empty if none does.
+
+    If several do, the one with the highest term wins. Each may take `timeout_s` to answer.
+    """
     found = []
     for member in members:
         with suppress(EtcdRequestError):
@@ -73,7 +75,10 @@ def leader(
 def request(
     client: str, tls: Credentials | None, timeout_s: float, method: str, path: str, body: str = ""
 ) -> dict[str, Any]:
-    """A member's JSON response. If the request fails, only `reason` is set."""
+    """Send an HTTP request to an etcd member, and return its JSON response.
+
+    If the request fails, only `reason` is set.
+    """
     connection = (
         http.client.HTTPSConnection(client, timeout=timeout_s, context=tls.to_connect())
         if tls

@@ -275,7 +275,7 @@ class Cluster(ABC):
         return None
 
     def corruption(self, node: str) -> Corruption | None:
-        """The state of the bit that `corrupt_disk` flipped last on this node."""
+        """Returns the state of the bit that `corrupt_disk` last flipped in a node's database."""
         return None
 
     def clock_is_offset(self, node: str, offset_s: int) -> bool | None:
@@ -283,7 +283,7 @@ class Cluster(ABC):
         return None
 
     def impairment_hit(self, impairment: Impairment) -> bool | None:
-        """Whether a current impairment has dropped or delayed a packet, or holds its links down."""
+        """Whether an injected network fault has dropped or delayed packets, or holds links down."""
         return None
 
     def _lacks(self, ability: Ability) -> NoReturn:

@@ -13,7 +13,7 @@ from kessai_wire.control_pb2 import MoveReply
 
 
 def process_names(topology: Topology) -> tuple[str, ...]:
-    """The topology's programs, and the services on its hosts."""
+    """Returns the names of the topology's etcd members, nodes, coordinators and host services."""
     return (*topology.programs, *(each.name for host in topology.hosts for each in host.services))
 
 

@@ -34,7 +34,7 @@ class PeerStatus:
 
     @property
     def replica(self) -> str:
-        """`node/disk`, as the in-sync set names it."""
+        """The peer's replica id, in the form `node/disk` that the in-sync set uses."""
         return f"{self.node}/{self.disk_id}"
 
 
@@ -100,7 +100,7 @@ class NodeStatus:
 
     @property
     def replica(self) -> str:
-        """`node/disk`, as the in-sync set names it."""
+        """The node's replica id, in the form `node/disk` that the in-sync set uses."""
         return f"{self.node}/{self.disk_id}"
 
     @property
@@ -143,17 +143,21 @@ def is_in_sync(statuses: Mapping[str, NodeStatus | None], name: str) -> bool:
 
 
 def node_status(reply: control_pb2.NodeStatus) -> NodeStatus:
-    """Converts the protobuf message."""
+    """Converts a node's protobuf status reply to a `NodeStatus`."""
     return NodeStatus(**_field_values(NodeStatus, reply))
 
 
 def _field_values(kind: type[Any], reply: Any) -> dict[str, Any]:
-    """The message's values for the fields of dataclass `kind`; bytes as hex, lists as tuples."""
+    """Extracts the fields of the dataclass `kind` from a protobuf message.
+
+    Bytes become hex strings, and lists become tuples.
+    """
     names = (each.name for each in fields(kind) if each.name != "clock_skew_ms")
     return {name: _from_protobuf_value(getattr(reply, name)) for name in names}
 
 
 def _from_protobuf_value(value: Any) -> Any:
+    """Converts a protobuf field value to a scalar, a hex string, a dataclass or a tuple."""
     match value:
         case str() | int() | float():
             return value
@@ -248,28 +252,28 @@ class Control:
         return reply
 
     def course(self, after_index: int) -> control_pb2.CourseReply:
-        """Recent entries above `after_index`, and the node's latency histogram."""
+        """Fetch the node's recent log entries above `after_index`, and its latency histogram."""
         request = control_pb2.CourseRequest(after_index=after_index)
         with _rpc_errors(self.endpoint):
             reply: control_pb2.CourseReply = self._stub.Course(request, timeout=1.0)
         return reply
 
     def windows(self) -> control_pb2.WindowsReply:
-        """The service windows in force."""
+        """Fetch the scheduled service windows and the node's current time."""
         reply: control_pb2.WindowsReply
         with _rpc_errors(self.endpoint):
             reply = self._stub.Windows(control_pb2.WindowsRequest(), timeout=5.0)
         return reply
 
     def order_windows(self, windows: bytes) -> control_pb2.WindowsReply:
-        """Ask the leader to commit these service windows."""
+        """Ask the leader to commit a new schedule of service windows."""
         request = control_pb2.OrderWindowsRequest(windows=windows)
         with _rpc_errors(self.endpoint):
             reply: control_pb2.WindowsReply = self._stub.OrderWindows(request, timeout=10.0)
         return reply
 
     def read_rows(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
-        """The rows of table REGISTRY or HISTORY that exist among `keys`."""
+        """Read the rows that exist for `keys` from the node's REGISTRY or HISTORY table."""
         call = {Table.REGISTRY: self._stub.Registry, Table.HISTORY: self._stub.WindowHistory}[table]
         wanted, rows = list(keys), dict[str, bytes]()
         with _rpc_errors(self.endpoint):
@@ -285,7 +289,7 @@ class Control:
             return str(self._stub.UpdateRegistry(request, timeout=10.0).refused)
 
     def sales(self, merchant: str, business_date: int) -> Generator[control_pb2.SalesChunk]:
-        """Streams a merchant's business day. Closing the generator cancels the call."""
+        """Streams a merchant's sales for a business day. Closing the generator cancels the call."""
         request = control_pb2.SalesRequest(merchant=merchant, business_date=business_date)
         with _rpc_errors(self.endpoint):
             call = self._stub.Sales(request, timeout=60.0)
@@ -317,14 +321,14 @@ class Control:
             return NodeAudit(**_field_values(NodeAudit, call.result()))
 
     def export(self, at_index: int = 0, timeout_s: float = 60.0) -> Iterator[str]:
-        """The ledger as lines of JSON, at `at_index` (0: now)."""
+        """Stream the ledger as JSON lines, as of log index `at_index` (0: now)."""
         request = control_pb2.ExportRequest(at_index=at_index)
         with _rpc_errors(self.endpoint):
             for chunk in self._stub.Export(request, timeout=timeout_s):
                 yield from chunk.lines
 
     def since(self, after_index: int, timeout_s: float = 60.0) -> Iterator[str]:
-        """The transactions committed above `after_index`, as JSON lines."""
+        """Stream the transactions committed above log index `after_index`, as JSON lines."""
         request = control_pb2.SinceRequest(after_index=after_index)
         with _rpc_errors(self.endpoint):
             for chunk in self._stub.Since(request, timeout=timeout_s):
@@ -348,8 +352,11 @@ class StatusPoll:
         return {name: self._result(name, call, sent_ms) for name, call in calls.items()}
 
     def wall_ms(self, name: str) -> int | None:
-        """A node's wall clock, read over the connection that `ask` opened: a node whose clock is
-        wrong may reject new TLS connections. None if it does not respond."""
+        """Reads a node's wall clock in milliseconds; None if the node does not respond.
+
+        It uses the connection that `ask` opened, because a node whose clock is wrong may reject new
+        TLS connections.
+        """
         if name not in self._open:
             self._open[name] = Control(self._endpoints[name])
         try:

@@ -103,7 +103,7 @@ class CsvTable:
 
     @property
     def ignored(self) -> list[str]:
-        """The headings that name no column."""
+        """The file's headings that are not used for any known column."""
         used = set(self.found.values())
         return [each for at, each in enumerate(self.headings) if each and at not in used]
 
@@ -124,30 +124,33 @@ class CsvTable:
                 yield self._row(record, labels)
 
     def scan(self) -> Iterator[Row]:
-        """The rows, unchecked, to learn about a column. It does not disturb an iteration."""
+        """Yield the data rows without validating them or disturbing an iteration in progress."""
         with _reading(self.path):
             yield from self._unchecked_rows()
 
     def skip(self, row: Row, reason: str) -> None:
-        """Record that the caller found a row not to be data."""
+        """Count a row as skipped instead of read, because the caller found that it is not data."""
         self._rows -= 1
         self._skipped[reason].add(row.line)
 
     def count_skipped(self, reason: str) -> int:
-        """The rows that the current iteration has skipped for this reason."""
+        """Return how many rows the current iteration has skipped for the given reason."""
         return self._skipped[reason].count if reason in self._skipped else 0
 
     def warn(self, line: int, warning: str) -> None:
-        """Record a doubt. Equal ones are reported together, so their number must be bounded."""
+        """Record a warning about a line of the file.
+
+        Equal warnings are reported together, so the number of different ones must be bounded.
+        """
         self._warnings[warning].add(line)
 
     def ignore(self, column: str) -> None:
-        """Treat a column that was found as one of the ignored ones."""
+        """Stop reading a column, and list its heading among the ignored headings."""
         del self.found[column], self.units[column]
         self._columns = [each for each in self._columns if each.name != column]
 
     def is_fallback(self, column: str) -> bool:
-        """Whether the column was found under one of its less certain headings."""
+        """Whether a column was matched by a fallback heading instead of a preferred one."""
         return column in self.found and self._header.matches[column][0].rank > 0
 
     def heading(self, column: str) -> str:
@@ -155,7 +158,7 @@ class CsvTable:
         return fold(self.headings[self.found[column]]) if column in self.found else ""
 
     def summary(self) -> TableSummary:
-        """What the latest iteration read and skipped."""
+        """Summarise the rows that the latest iteration over the table read and skipped."""
         return TableSummary(
             format=self._source.description,
             columns={name: self.headings[at] for name, at in self.found.items()},
@@ -166,6 +169,7 @@ class CsvTable:
         )
 
     def _column_positions(self) -> dict[str, int]:
+        """Maps each matched column to its position. Raises if two headings name the same column."""
         for name, (best, *others) in self._header.matches.items():
             if others and others[0].rank == best.rank <= 1:
                 first, second = self.headings[best.position], self.headings[others[0].position]
@@ -214,6 +218,7 @@ class CsvTable:
         return Row(self.path, record.line, named, cells, labels)
 
     def _reason_to_skip(self, record: Record, labels: list[int]) -> str:
+        """Returns why a record is not a data row, such as "comment"; empty if it is one."""
         cells = record.cells
         filled = [each for each in cells if each and not isinstance(each, MergedCell)]
         if not filled:
@@ -227,7 +232,7 @@ class CsvTable:
         return TOTAL if labels and self._cannot_be_data(cells, labels) else ""
 
     def _cannot_be_data(self, cells: list[str], labels: list[int]) -> bool:
-        """Whether a label is where a value must be, or the row lacks a value that data has."""
+        """Whether a row has a label like "Total" in a value column, or lacks an expected value."""
         for column in self._columns:
             at = self.found[column.name]
             if at in labels and not column.free_text:
@@ -261,6 +266,7 @@ class CsvTable:
             self._check_split_numbers(record)
 
     def _check_worksheet_cells(self, record: Record) -> None:
+        """Rejects a worksheet row's error cells and merged numbers, and warns of unheaded cells."""
         if any(record.cells[self._most :]):
             self.warn(record.line, "a cell without a heading is ignored")
         named = self._row(record, ()).cells
@@ -272,7 +278,7 @@ class CsvTable:
                 raise InputError(f"{where}: a merged number may count once or twice; unmerge it")
 
     def _check_split_numbers(self, record: Record) -> None:
-        """Refuse an unquoted `12,800`, unless the other rows show that it is two cells."""
+        """Refuse an unquoted number like `12,800`, unless other rows show that it is two cells."""
         line, cells, _ = record
         is_wide = len(cells) > len(self.headings)
         problem = f"expected {self._most} cells, not {len(cells)}; " if is_wide else ""
@@ -300,7 +306,7 @@ class CsvTable:
             raise InputError(f"line {line}: {problem}put quotes around a value that contains ','")
 
     def _shape(self, at: int | None) -> _Shape:
-        """What the column at position `at` usually holds, to detect split numbers."""
+        """Profiles the values in column `at`, to detect numbers split at a thousands comma."""
         if at not in self._shapes:
             usual, whole, widths = set(), set(), set()
             ids = [self.found[each.name] for each in self._columns if each.free_text]
@@ -338,6 +344,7 @@ def is_table(path: Path) -> bool:
 
 
 def _find_header(path: Path, finder: HeaderFinder) -> Header:
+    """Finds the header row of a CSV file or an Excel workbook. Raises `InputError`."""
     file, sheet = _split_sheet(path)
     signature = _signature(file)
     if signature == OLE_SIGNATURE:
@@ -366,7 +373,7 @@ def _find_header(path: Path, finder: HeaderFinder) -> Header:
 
 
 def _split_sheet(path: Path) -> tuple[Path, str]:
-    """The file and the sheet in `sales.xlsx#December`."""
+    """Splits a path such as `sales.xlsx#December` into the file path and the sheet name."""
     found = _SHEET.fullmatch(path.name)
     return (path.with_name(found[1]), found[2]) if found and not path.exists() else (path, "")
 

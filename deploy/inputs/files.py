@@ -89,6 +89,7 @@ def detect_encoding(file: BinaryIO) -> str:
 
 
 def _candidate_encodings(data: bytes) -> tuple[str, ...]:
+    """Returns the text encodings to try, based on a byte order mark or zero bytes in `data`."""
     for marks, encoding in _BOMS:
         if data.startswith(marks):
             return (encoding,)

@@ -90,7 +90,7 @@ class HeaderFinder:
         return list(first.values())
 
     def _match(self, headings: list[str]) -> dict[str, list[Match]]:
-        """For each known column, the headings that may name it, best first."""
+        """Maps each known column to the headings in a row that may name it, best match first."""
         matches: dict[str, list[Match]] = {}
         for position, heading in enumerate(headings):
             if 0 < len(heading) <= _MAX_HEADING_CHARS:
@@ -99,7 +99,7 @@ class HeaderFinder:
         return {name: sorted(each, key=lambda m: m.rank) for name, each in matches.items()}
 
     def _readings(self, heading: str) -> Iterator[tuple[Column, int, str]]:
-        """Yields each column that a heading may name, with its rank and unit."""
+        """Yields each known column that a heading may name, with the match's rank and unit."""
         if heading in self._spellings:
             yield *self._spellings[heading], ""
         elif (parts := _WITH_UNIT.fullmatch(heading)) and parts[1] in self._spellings:
@@ -131,11 +131,11 @@ class HeaderFinder:
 
 
 def list_headings(headings: Sequence[str]) -> str:
-    """The first headings, quoted for a message."""
+    """Formats a table's first few headings as a quoted list for a message."""
     named = [each for each in headings if each]
     return ", ".join(map(quote, named[:_SHOWN_HEADINGS])) + ", ..." * (len(named) > _SHOWN_HEADINGS)
 
 
 def fold(heading: str) -> str:
-    """A heading without differences of case, width, spacing and decoration."""
+    """Normalises a heading by removing differences of case, width, spacing and decoration."""
     return _DECORATION.sub("", unicodedata.normalize("NFKC", heading).casefold())

@@ -43,7 +43,7 @@ class Source(Protocol):
     description: str
 
     def head(self) -> Iterator[Record]:
-        """The records that may be the header."""
+        """Yields the table's first records, among which the header row is searched for."""
 
     def records(self, start: int) -> Iterator[Record]:
         """The records from line `start` on. Raises `InputError` or `OSError`."""
@@ -58,7 +58,10 @@ class CsvSource:
         self.description = f"{encoding.upper().removesuffix('-SIG')} with {_SEPARATORS[separator]}"
 
     def head(self) -> Iterator[Record]:
-        """Each of the first lines, parsed afresh, because a title need not be valid CSV."""
+        """Yields the file's first lines as records, which are candidates for the header row.
+
+        Each is parsed afresh, because a title need not be valid CSV.
+        """
         for skip in range(len(self._head)):
             cells: list[str] = []
             with suppress(csv.Error):
@@ -83,7 +86,7 @@ class CsvSource:
         return csv.reader(lines, delimiter=self.separator, skipinitialspace=True, strict=True)
 
     def _record(self, line: int, cells: list[str], *, spans_lines: bool = False) -> Record:
-        """Builds a record, with a warning if a quoted cell seems to swallow a row."""
+        """Builds a CSV record, with a warning if a quoted cell seems to contain another row."""
         if len(cells) > MAX_COLUMNS:
             raise InputError(f"line {line}: has more than {MAX_COLUMNS:,} columns")
         warning = ""
@@ -102,7 +105,10 @@ class CsvSource:
 
 
 def csv_sources(path: Path) -> list[Source]:
-    """The file under each possible separator. Raises `InputError` or `OSError`."""
+    """Returns a CSV source for the file for each possible separator.
+
+    Raises `InputError` or `OSError`.
+    """
     with path.open("rb") as data:
         encoding = detect_encoding(data)
     with path.open(encoding=encoding) as file:

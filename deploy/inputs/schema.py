@@ -53,7 +53,7 @@ _EXPECTED: Final[Mapping[type, str]] = {
 
 
 def convert(raw: object, kind: type[_T], key: str = "") -> _T:
-    """Convert `raw`, which the file has at `key`, to `kind`. Raises `InputError` naming the key."""
+    """Convert a raw TOML value to the type `kind`. Raises `InputError` that names its `key`."""
     try:
         return msgspec.convert(_coerce(raw, _type_info(kind), key), kind)
     except msgspec.ValidationError as problem:
@@ -85,6 +85,7 @@ def _coerce(raw: object, shape: inspect.Type, key: str) -> object:
 def _coerce_struct(
     table: dict[str, object], shape: inspect.StructType, key: str
 ) -> dict[str, object]:
+    """Converts a TOML table's values to a struct's field types, and checks the table's keys."""
     fields = {field.encode_name: field for field in shape.fields}
     result = dict(table)
     for name, raw in table.items():
@@ -102,6 +103,7 @@ def _coerce_struct(
 
 
 def _coerce_union(raw: object, shape: inspect.UnionType, key: str) -> object:
+    """Converts a raw TOML value to the matching member of a union type."""
     options = [each for each in shape.types if not isinstance(each, inspect.NoneType)]
     if raw is None or (isinstance(raw, str) and inspect.StrType() in options):
         return raw
@@ -123,6 +125,7 @@ def _coerce_union(raw: object, shape: inspect.UnionType, key: str) -> object:
 
 
 def _coerce_scalar(raw: object, declared: inspect.Type, key: str) -> object:
+    """Converts a raw TOML value to a declared scalar type, such as a number or a date."""
     shape = declared
     if isinstance(shape, inspect.Metadata):
         if isinstance(raw, str) and shape.extra and "parse" in shape.extra:
@@ -155,6 +158,7 @@ def _coerce_scalar(raw: object, declared: inspect.Type, key: str) -> object:
 
 
 def _coerce_number(raw: str | float, shape: inspect.IntType | inspect.FloatType, key: str) -> float:
+    """Converts a TOML number, or text such as `1,000` or `30s`, to an integer or a float."""
     whole = isinstance(shape, inspect.IntType)
     if isinstance(raw, DottedThousands):
         if whole:
@@ -179,6 +183,7 @@ def _coerce_number(raw: str | float, shape: inspect.IntType | inspect.FloatType,
 
 
 def _duration_unit_of_key(key: str) -> values.Unit | None:
+    """Returns the time unit that a key's `_ms` or `_s` suffix implies; None if not a duration."""
     name = re.sub(r"\[\d+\]$", "", key)
     if name.endswith(_RATES):
         return None

@@ -18,7 +18,7 @@ class Lines:
     first: list[int] = field(default_factory=list)
 
     def add(self, line: int) -> None:
-        """Count one more line."""
+        """Count a line of the file, and keep its number if it is among the first few."""
         self.count += 1
         if len(self.first) < _EXAMPLES:
             self.first.append(line)
@@ -55,5 +55,5 @@ class TableSummary:
 
 
 def count_of(number: int, noun: str) -> str:
-    """`1 row` or `1,000 rows`."""
+    """Format a count with its noun, such as `1 row` or `1,000 rows`."""
     return f"{number:,} {noun}{'s' * (number != 1)}"

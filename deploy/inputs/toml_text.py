@@ -82,7 +82,7 @@ def _normalise(text: str) -> str:
 
 
 def _syntax(text: str) -> str:
-    """Remove strings and comments, but keep their line breaks."""
+    """Remove strings and comments from TOML text, but keep their line breaks."""
     return _TOKEN.sub(lambda token: token["syntax"] or "\n" * token[0].count("\n"), text)
 
 

@@ -32,16 +32,20 @@ def find_labels(cells: Sequence[str]) -> list[int]:
 
 
 def is_certain(label: str) -> bool:
-    """Whether the label is no plausible name, as `Total` and `山田会計` are."""
+    """Whether a cell's label certainly marks a total row, and cannot be a name.
+
+    `Total` and `山田会計` are plausible names, so they are not certain.
+    """
     return bool(_CERTAIN.fullmatch(_normalise_label(label)))
 
 
 def is_sum(label: str) -> bool:
-    """Whether the label is a usual one for a sum, although it may also be a name."""
+    """Whether a label commonly marks a total row, even if it could also be a name."""
     return is_certain(label) or bool(re.fullmatch(r"(.* )?totals?|sum", _normalise_label(label)))
 
 
 def _normalise_label(cell: str) -> str:
+    """Normalises a cell's case, width and decoration for matching against total-row labels."""
     if len(cell) > _MAX_CHARS:
         return ""
     return _DECORATION.sub("", _COUNT.sub("", unicodedata.normalize("NFKC", cell).casefold()))

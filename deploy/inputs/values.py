@@ -92,7 +92,10 @@ class Clock(NamedTuple):
     resolution_s: int
 
     def on(self, day: date) -> datetime:
-        """The moment in `JST`. An hour from 24 on belongs to the next day."""
+        """Return this time of day on `day` as a `JST` datetime.
+
+        An hour from 24 on belongs to the next day.
+        """
         return (datetime.combine(day, time(), self.zone) + self.since_midnight).astimezone(JST)
 
 
@@ -255,7 +258,10 @@ def parse_clock(text: str, *, dated: bool = False, offset: bool = False) -> Cloc
 
 
 def split_time_range(text: str) -> tuple[str, str] | None:
-    """The ends of `9:00-10:00` or `9時～10時`. None for other text, such as `9:00:00-10:00`."""
+    """Split a time range such as `9:00-10:00` or `9時～10時` into its start and end.
+
+    Returns None for other text, such as `9:00:00-10:00`.
+    """
     found = _match(_TIME_RANGE, text)
     if found is None:
         return None
@@ -264,7 +270,7 @@ def split_time_range(text: str) -> tuple[str, str] | None:
 
 
 def split_date(text: str, order: DateOrder | None = None) -> tuple[date | None, str]:
-    """The date at the start of `text`, if any, and the normalised rest.
+    """Split `text` into its leading date, if any, and the normalised remainder.
 
     Raises `InputError` for a date that is impossible or has two readings.
     """
@@ -293,14 +299,17 @@ def serial_date_hint(text: str) -> str:
 
 
 def date_order(text: str) -> DateOrder | None:
-    """The order of day and month, if the date at the start of `text` can have only one."""
+    """Return whether day or month comes first in the date that starts `text`; None if unclear."""
     found = _match(_DATE_AND_REST, text)
     readings = _date_readings(found) if found else {}
     return next(iter(readings)) if len(readings) == 1 else None
 
 
 def _date_readings(found: re.Match[str]) -> dict[DateOrder, date]:
-    """The valid date in each order. Where the form fixes the order, both have the same one."""
+    """Returns the valid dates that a matched text can mean, read day first and month first.
+
+    Where the form fixes the order, both readings give the same date.
+    """
     if compact := found["compact"]:
         year, month, day = int(compact[:4]), compact[4:6], compact[6:]
     elif found["last"]:
@@ -346,7 +355,7 @@ def _decimal(digits: str) -> Decimal:
 
 
 def _match(pattern: str, text: str) -> re.Match[str] | None:
-    """Matches the whole of the normalised, lower-case text; None if it is too long."""
+    """Matches a pattern against the whole normalised, lower-case text; None for overlong text."""
     text = clean(text).lower()
     return re.fullmatch(pattern, text, re.ASCII) if len(text) <= _LONGEST else None
 
@@ -363,5 +372,5 @@ def _invalid_number(expected: str, text: str) -> InputError:
 
 
 def _invalid(expected: str, text: str) -> InputError:
-    """The error "expected X, not Y"."""
+    """Builds an `InputError` with a message of the form "expected X, not Y"."""
     return InputError(f"expected {expected}, not {quote(text)}")

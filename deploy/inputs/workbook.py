@@ -68,7 +68,7 @@ class Sheet:
         self._layout: _Layout | None = None
 
     def head(self) -> Iterator[Record]:
-        """The first rows."""
+        """Return the worksheet's first rows, among which the header row is searched for."""
         return iter(self._head)
 
     def records(self, start: int) -> Iterator[Record]:
@@ -148,7 +148,7 @@ class _Layout:
         parser.ParseFile(xml)
 
     def apply(self, records: Iterator[Record]) -> Iterator[Record]:
-        """Complete the records of the whole sheet."""
+        """Apply the worksheet's merged cells, hidden rows and unsaved formulas to its records."""
         filling: dict[int, tuple[int, str]] = {}
         for line, cells, _ in records:
             filling = {at: each for at, each in filling.items() if each[0] >= line}
@@ -184,7 +184,7 @@ class _Layout:
                     self._merged[first].append((column - 1, last))
 
     def _text(self, _: str) -> None:
-        """Handles XML text, which shows that a formula has a saved result."""
+        """Notes that a formula has a saved result when the XML parser finds text in its value."""
         self._awaits_result &= not self._in_value
 
     def _end(self, tag: str) -> None:
@@ -196,6 +196,7 @@ class _Layout:
             self._awaits_result = False
 
     def _refuse_doctype(self, *_: object) -> None:
+        """Raises `InputError` because the worksheet's XML declares a document type."""
         raise InputError("is not an .xlsx workbook: a sheet declares a document type")
 
 
@@ -209,7 +210,7 @@ def _records(worksheet: Any) -> Iterator[Record]:
 
 
 def _text(cell: Any) -> str:
-    """A cell's whole value, in a spelling that the parsers of `values` read without doubt."""
+    """Converts a worksheet cell's whole value to text that the value parsers read unambiguously."""
     value = cell.value
     if value is None:
         return ""

@@ -24,7 +24,9 @@ _COPIED: Final = ("rules.yml", "alertmanager.example.yml", "dashboard.json")
 def write(
     topology: Topology, folder: Path, exporters: Sequence[str] = (), backups: Sequence[str] = ()
 ) -> list[Path]:
-    """Write the files to `folder` and return their paths. Raises `ClusterError`.
+    """Write the monitoring configuration files to `folder`, and return their paths.
+
+    Raises `ClusterError`.
 
     `exporters` and `backups` are scrape targets; the default is those in `[[hosts.services]]`.
     """
@@ -63,7 +65,7 @@ def write(
 
 
 def _services(topology: Topology, command: str, option: str) -> Iterator[str]:
-    """The addresses that the hosts' `command` services get with `option`."""
+    """Yield the address that each host service running `command` is given with `option`."""
     for host in topology.hosts:
         for service in (each for each in host.services if each.command[0] == command):
             words = [part for word in service.command for part in word.split("=", 1)]

@@ -137,7 +137,7 @@ class Alarm:
 
 
 def faults(cluster: ClusterStatus) -> list[Alarm]:
-    """The alarms, without those that a cluster can have while every process is up and in sync."""
+    """The active alarms, except advisory ones that can occur with every process up and in sync."""
     return [alarm for alarm in alarms(cluster) if alarm.kind not in _ADVISORY]
 
 
@@ -194,6 +194,7 @@ def fresh(cluster: ClusterStatus) -> list[ReportRecord]:
 
 
 def _availability_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
+    """Yields an alarm if the cluster cannot accept payments."""
     statuses = cluster.statuses
     if cluster.leader is None:
         reasons = sorted({each.reason for each in statuses.values() if each and each.reason})
@@ -221,6 +222,7 @@ def _overload_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _limited_services_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
+    """Yields an alarm if the active site offers only some of the payment services."""
     if cluster.leader is not None:
         offered = cluster.topology.site(cluster.leader.site).services
         refused = [each.name for each in Service if offered and each.name not in offered]
@@ -234,6 +236,7 @@ def _limited_services_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _reference_number_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
+    """Yields an alarm if most of the payment reference numbers have been used."""
     if cluster.leader and cluster.leader.index_used >= INDEX_ALARM:
         yield Alarm(
             "reference-numbers-low",
@@ -307,7 +310,7 @@ def _failover_proposal_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _nodes(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """One alarm for each node that is down or out of sync, then those that lag."""
+    """Yields an alarm for each node that is down or out of sync, then for each node that lags."""
     leader, given_up = cluster.leader, cluster.given_up()
     silent_s = {peer.node: peer.silent_ms / 1000 for peer in leader.peers} if leader else {}
     for name, each in cluster.statuses.items():
@@ -356,7 +359,7 @@ def _catch_up(status: NodeStatus, leader: NodeStatus) -> str:
 
 
 def _redundancy(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Warns if one more failure would stop payments or disable site failover."""
+    """Yields an alarm if one more failure would stop payments or disable site failover."""
     leader = cluster.leader
     if leader is None:
         return
@@ -412,6 +415,7 @@ def _etcd_member_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _coordinator_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
+    """Yields alarms for coordinators that have not reported recently."""
     if cluster.records is None or cluster.etcd_alarms:  # they report through etcd
         return
     for coordinator in cluster.topology.coordinators:
@@ -435,6 +439,7 @@ def _clock_skew_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _page_checksum_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
+    """Yields an alarm for each node whose database has no page checksums."""
     for name, status in cluster.statuses.items():
         if status and status.page_checksums_off:
             text = f"{name} has no page checksums: free space for a copy of its data and restart it"

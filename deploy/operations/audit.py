@@ -150,7 +150,7 @@ def _gather(
     index: int,
     show_progress: ShowProgress,
 ) -> tuple[dict[str, NodeAudit], dict[str, str]] | None:
-    """Waits for the nodes' audit replies. Returns them, and why other nodes gave none.
+    """Waits for the nodes' audit replies, and returns them with the reason for each missing one.
 
     None if another index must be chosen, because a node had passed this one or none reached it.
     """

@@ -120,7 +120,7 @@ class Cutover(msgspec.Struct, frozen=True):
 
 
 def old_system_within(new: Topology, old: Topology) -> Topology:
-    """A rehearsal topology with the old system's shape and the new one's sites and nodes.
+    """Shrink the `new` topology to the size and settings of `old`, for a cutover rehearsal.
 
     Sites correspond by role, and nodes by name or else by position. Raises `ClusterError`.
     """

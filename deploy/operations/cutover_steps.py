@@ -63,7 +63,7 @@ class CutoverRunner:
         *,
         trial_ms: int = TRIAL_MS,
     ) -> Cutover:
-        """Validate and store the plan without starting anything. Raises `ClusterError`.
+        """Validate and store the cutover plan without starting it. Raises `ClusterError`.
 
         Planning the same topology again keeps the steps completed before `ANNOUNCE`.
         """
@@ -155,7 +155,10 @@ class CutoverRunner:
         return taken
 
     def _wrong_site(self, cutover: Cutover) -> str:
-        """Why the sites' state blocks the next step, as after a failover; empty if it does not."""
+        """Return why the active or standby site's state blocks the next cutover step, or "".
+
+        This happens after a failover, for example.
+        """
         step, leader = cutover.next, self._leader()
         if step is Step.SWITCH and cutover.begun:
             return ""  # the interrupted switchover may have completed
@@ -314,7 +317,7 @@ class CutoverRunner:
     # Internals ----------------------------------------------------------------------------------
 
     def _planned(self) -> tuple[Cutover, int]:
-        """The cutover and its etcd revision, with any later change to its window applied."""
+        """Read the stored cutover and its etcd revision, with its window as now scheduled."""
         cutover, revision = self._read()
         if cutover is None:
             raise ClusterError("no cutover is planned: `kessai cutover plan`")
@@ -326,7 +329,7 @@ class CutoverRunner:
         return cutover, revision
 
     def _is_due(self, cutover: Cutover) -> bool:
-        """Whether the window is scheduled and has not ended."""
+        """Whether the cutover's service window is scheduled and has not ended."""
         try:
             now_ms, windows = self._clock()
         except ClusterError:  # no leader
@@ -339,7 +342,7 @@ class CutoverRunner:
         return bool(cluster_status.with_etcd(topology, lambda etcd: etcd.transact((), [get])).found)
 
     def _check_owner(self, cutover: Cutover, instead: bool) -> None:
-        """Refuse to act while another operator's step is running, unless `instead`."""
+        """Refuse to act while another operator's cutover step runs, unless `instead` is set."""
         if cutover.begun not in ("", self.by) and not instead:
             what = "rolling back" if cutover.returning else f"running the step {cutover.next}"
             raise ClusterError(
@@ -389,6 +392,7 @@ class CutoverRunner:
         change: Callable[[Windows, int], tuple[Window, ...]],
         rolled_back: Window | None = None,
     ) -> None:
+        """Ask the leader to apply `change` to the service windows, and to announce any rollback."""
         with self._connect_to_leader() as control:
             notifies = rolled_back is not None and _has_registry(control)
             service_windows.order(control, change, rolled_back if notifies else None)
@@ -448,7 +452,7 @@ def _nodes(replicas: Iterable[str]) -> list[str]:
 
 
 def _scheduled(windows: Windows, window: Window) -> list[Window]:
-    """The scheduled version of `window`, as a list that is empty if there is none."""
+    """Return a list of the scheduled window that has the id of `window`; empty if none has."""
     return [each for each in windows.windows if each.id == window.id]
 
 
@@ -459,8 +463,10 @@ def _caught_up(leader: NodeStatus, site: str) -> bool:
 
 
 def _with_window(now: Windows, window: Window) -> tuple[Window, ...]:
+    """Return the service windows with `window` added, replacing any that has the same id."""
     return (*_without_window(now, window), window)
 
 
 def _without_window(now: Windows, window: Window) -> tuple[Window, ...]:
+    """Return the service windows except the one that has the id of `window`."""
     return tuple(each for each in now.windows if each.id != window.id)

@@ -13,7 +13,10 @@ from node.postgres.errors import DatabaseError
 
 
 def initialise_schema(topology: Topology) -> str:
-    """Returns the cluster id. Safe to repeat, also under load. Raises `ClusterError`."""
+    """Creates or migrates the PostgreSQL schema, and returns the cluster id.
+
+    Safe to repeat, also under load. Raises `ClusterError`.
+    """
     with using_database():
         from node.postgres import schema
 
@@ -38,7 +41,10 @@ def require_psycopg() -> None:
 
 @contextmanager
 def using_database() -> Iterator[None]:
-    """A block that may import `node.postgres`. Its failures become `ClusterError`."""
+    """Checks that psycopg is installed, and turns database errors in the block into `ClusterError`.
+
+    The block may import `node.postgres`.
+    """
     require_psycopg()
     try:
         yield

@@ -12,7 +12,10 @@ _FIRST_FIXED: Final = ((3, 5, 33), (3, 6, 14), (3, 7, 1))
 
 
 def access_control_warning(version: str) -> str | None:
-    """A warning if `version`, such as "3.5.16", is affected or unrecognisable; otherwise None."""
+    """Return a warning if an etcd version lacks the access control security fixes; otherwise None.
+
+    `version` is a string such as "3.5.16". An unrecognisable one also gets a warning.
+    """
     match = re.match(r"(\d+)\.(\d+)\.(\d+)", version)
     number = tuple(map(int, match.groups())) if match else ()
     fixed = next((each for each in _FIRST_FIXED if number[:2] <= each[:2]), None)

@@ -38,7 +38,7 @@ _ROLES: Final = {
 
 
 def applies(topology: Topology) -> bool:
-    """Whether the topology has its own etcd, and certificates to authenticate with.
+    """Whether etcd authentication can be used: the topology has its own etcd and certificates.
 
     A local Patroni uses etcd's HTTP gateway, which does not authenticate by certificate.
     """
@@ -51,7 +51,7 @@ def is_enabled(topology: Topology) -> bool:
 
 
 def enable(topology: Topology) -> None:
-    """Create the missing roles and users, then turn authentication on. Safe under load."""
+    """Create the missing etcd roles and users, then turn on authentication. Safe under load."""
     if not applies(topology):
         return
     etcd, wanted = admin(topology), users(topology, _revoked(topology))
@@ -63,7 +63,7 @@ def enable(topology: Topology) -> None:
 
 
 def add_users(topology: Topology) -> None:
-    """Create users for new certificates, if authentication is on."""
+    """Create etcd users for new certificates, if etcd authentication is on."""
     if is_enabled(topology):
         enable(topology)
 
@@ -84,7 +84,10 @@ def remove_user(topology: Topology, holder: Holder) -> bool:
 
 
 def remove_revoked_users(topology: Topology) -> None:
-    """Delete the users that were created before etcd had their certificates' revocations."""
+    """Delete the etcd users whose certificates are revoked.
+
+    Such users were created before etcd had the revocations.
+    """
     if not is_enabled(topology):
         return
     folder, revoked = Path(topology.tls), _revoked(topology)

@@ -71,7 +71,7 @@ class LossReport:
 
 
 def write(after_index: int, lines: Iterable[str], path: Path) -> LossReport:
-    """Write the records durably to `path`, for reconciliation, and total them.
+    """Write the lost ledger records durably to `path` for reconciliation, and return their totals.
 
     Raises `OSError` or any error from `lines`, in which case `path` is not created.
     """
@@ -158,7 +158,7 @@ async def promote(
     """
 
     async def promote_at(epoch: int) -> PromotionResult:
-        """Fence and promote while holding the leader key.
+        """Fence the old active site and promote the standby site, while holding the leader key.
 
         The key blocks elections, so nothing can commit after the fence and escape the loss report.
         """
@@ -237,7 +237,10 @@ class Promotion:
     """Part of the report's file name, so that earlier reports are not overwritten."""
 
     def run(self) -> PromotionResult:
-        """Preview, confirm, fence, promote, report. Raises `SwitchRefused`, `EtcdRequestError`."""
+        """Run a forced site promotion: preview the loss, confirm, fence, promote and report.
+
+        Raises `SwitchRefused` or `EtcdRequestError`.
+        """
         check_site(self.topology, self.to)
         configuration = check_loss(cluster_status.read(self.topology).configuration, self.to)
         old = configuration.active_site

@@ -49,7 +49,9 @@ class Survivors:
 def choose_survivors(
     replies: Mapping[str, FenceReply], given_up: frozenset[ReplicaId]
 ) -> Survivors | None:
-    """Select the survivors from one site's fence replies; None if there are none.
+    """Select the replicas of the promoted site that may form its in-sync set; None if none may.
+
+    `replies` are that site's fence replies.
 
     A survivor must hold every entry that any replica knows to be committed, or its election could
     truncate committed entries. So it either has the highest commit index, or its log ends in the
@@ -156,7 +158,7 @@ def split_by_site(
 def plan_promotion(
     configuration: Configuration, to: str, fencing: FenceReplies, disks: Set[ReplicaId]
 ) -> tuple[Survivors, Configuration]:
-    """Return the survivors of site `to` and the new configuration.
+    """Return the replicas that stay in sync when site `to` is promoted, and the new configuration.
 
     `disks` are the old site's known replicas. Raises `SwitchRefused` if there is no survivor.
     """

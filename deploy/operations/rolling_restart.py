@@ -33,7 +33,7 @@ def restart_order(status: ClusterStatus, names: Iterable[str]) -> list[str]:
 def by_restart_order(
     status: ClusterStatus, names: Iterable[str], leader: NodeStatus | None
 ) -> list[str]:
-    """The order of `restart_order`, without its checks."""
+    """Sorts process names into rolling restart order, without checking the cluster's health."""
     active = leader.site if leader else ""
 
     def rank(name: str) -> tuple[bool, bool, bool]:

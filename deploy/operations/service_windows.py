@@ -83,6 +83,7 @@ def read(path: Path, revision: int, in_force: Collection[Window] = ()) -> Window
 
 
 def _check_window_table(table: FileWindow) -> None:
+    """Raise `InputError` if a service window's table in the TOML file is invalid or ambiguous."""
     if not table.stop or not all(stop.what for stop in table.stop):
         raise InputError('stop: expected something to stop, such as [{ what = ["PAY"] }]')
     if any(stop.services == () and set(stop.what) != {Act.WEB} for stop in table.stop):
@@ -94,6 +95,7 @@ def _check_window_table(table: FileWindow) -> None:
 
 
 def _window_from_table(table: FileWindow) -> Window:
+    """Convert a table of the service window file to a `Window`. Raises `InputError`."""
     start_ms, end_ms = _epoch_ms(table.start), _epoch_ms(table.end)
     if end_ms <= start_ms:
         raise InputError(f"end: expected a time after {local(start_ms)}, not {local(end_ms)}")
@@ -112,12 +114,13 @@ def _window_from_table(table: FileWindow) -> Window:
 
 
 def _next(after: datetime, clock: time) -> datetime:
-    """The first moment, at or after `after`, with this time of day."""
+    """Return the first moment at or after `after` whose time of day in Japan is `clock`."""
     found = datetime.combine(after.date(), clock, JST)
     return found if found >= after else found + timedelta(days=1)
 
 
 def _epoch_ms(moment: datetime) -> int:
+    """Convert a datetime to Unix time in milliseconds."""
     return round(moment.timestamp() * 1000)
 
 
@@ -126,7 +129,9 @@ def order(
     change: Callable[[Windows, int], tuple[Window, ...]],
     rolled_back: Window | None = None,
 ) -> control_pb2.WindowsReply:
-    """Replace the windows with `change(current windows, the leader's time in ms)`.
+    """Ask the leader to replace the service windows with those that `change` returns.
+
+    `change` gets the current windows and the leader's time in ms.
 
     `rolled_back` records a cutover's rollback. Raises `ClusterError` if the change is rejected.
     """

@@ -101,7 +101,7 @@ def check_site(topology: Topology, to: str) -> None:
 def await_leader_in(
     topology: Topology, site: str, wait_s: float, before: NodeStatus | None
 ) -> NodeStatus:
-    """Wait until a leader serves in `site`, active by then.
+    """Wait until `site` is the active site and has a serving leader.
 
     Raises `SwitchRefused` if the leader of `before` goes on instead, or nobody serves in time.
     """

@@ -79,8 +79,11 @@ def load_ca(bundle: Path) -> KeyPair:
 
 
 def upgrade_ca(ca: KeyPair, name: str) -> KeyPair:
-    """Add the extensions that earlier releases left out of the CA `name`; return any other CA as it
-    is. The key and subject stay, so either version verifies what the other issued."""
+    """Add the X.509 extensions that earlier releases left out of the self-signed CA `name`.
+
+    Any other CA is returned as it is. The key and subject stay, so either version verifies what the
+    other issued.
+    """
     old = ca.certificate
     if _key_identifier(old) is not None or not old.subject == old.issuer == _subject(name):
         return ca
@@ -90,7 +93,7 @@ def upgrade_ca(ca: KeyPair, name: str) -> KeyPair:
 def sign(
     ca: KeyPair, cluster: str, role: Role, name: str, *, hosts: Iterable[str], days: float
 ) -> KeyPair:
-    """A new key and a certificate for it, valid for TLS clients and servers."""
+    """Generate a key and a CA-signed certificate for it, valid for TLS clients and servers."""
     now = datetime.now(UTC)
     key = ec.generate_private_key(ec.SECP256R1())
     subject = _subject(f"{role} {name}", x509.NameAttribute(ISSUED_AT, now.isoformat()))
@@ -121,6 +124,7 @@ def host_san(host: str) -> x509.GeneralName:
 
 
 def _self_sign(subject: x509.Name, key: PrivateKey, start: datetime, end: datetime) -> KeyPair:
+    """Create a self-signed CA certificate for `key`, valid from `start` to `end`."""
     builder = _certificate_builder(subject, key, start, end, ca=True).issuer_name(subject)
     return KeyPair(builder.sign(key, hashes.SHA256()), key)
 

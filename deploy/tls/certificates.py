@@ -56,7 +56,7 @@ class Holder(NamedTuple):
 
     @property
     def required(self) -> bool:
-        """Whether the cluster cannot start without this certificate."""
+        """Whether the cluster needs this holder's certificate in order to start."""
         return self.role in SERVER_ROLES or (self.role, self.name) == (Role.OPERATOR, ALL)
 
     def file(self, folder: Path) -> Path:
@@ -68,7 +68,7 @@ SALES_SITE: Final = Holder(Role.SALES, ALL, other_hosts=("localhost", "127.0.0.1
 
 
 def holders(topology: Topology) -> Iterator[Holder]:
-    """Every process of the topology, and the default clients."""
+    """Yield a certificate holder for every process of the topology and for each default client."""
     for node in topology.nodes:
         required = (_host(node.terminals), _host(node.peers), *node.paths)
         yield Holder(Role.NODE, node.name, required, (_host(node.replication), _host(node.metrics)))
@@ -85,7 +85,7 @@ def holders(topology: Topology) -> Iterator[Holder]:
 
 
 def inventory(folder: Path, topology: Topology) -> list[Holder]:
-    """The required holders, and every client that has a certificate in `folder`."""
+    """List the required certificate holders, and every client with a certificate in `folder`."""
     found = [each for each in holders(topology) if each.required or each.file(folder).exists()]
     for role in sorted(set(Role) - SERVER_ROLES):
         default = Holder(role, ALL)
@@ -100,7 +100,7 @@ def inventory(folder: Path, topology: Topology) -> list[Holder]:
 
 
 def folder_of(folder: Path, role: Role, name: str = ALL) -> Path:
-    """A holder's own directory."""
+    """Return the directory that contains one holder's certificate files."""
     if role in SERVER_ROLES:
         return folder / name
     nested = folder / role / name
@@ -110,6 +110,7 @@ def folder_of(folder: Path, role: Role, name: str = ALL) -> Path:
 
 
 def _belongs_to_server(directory: Path) -> bool:
+    """Whether `directory` holds the certificate of a server that has the directory's name."""
     try:
         identity = read_identity(read_certificates(directory / CERTIFICATE)[0])
     except CertificateError:
@@ -150,7 +151,7 @@ def create(folder: Path, topology: Topology) -> None:
 
 
 def new_servers(folder: Path, topology: Topology) -> list[Holder]:
-    """The processes that have no directory in `folder`, if it holds the key to issue them one."""
+    """List the servers that have no certificate directory in `folder`, if their CA key is there."""
     return [
         each
         for each in holders(topology)
@@ -192,8 +193,10 @@ def issue(folder: Path, cluster: str, role: Role, name: str, hosts: Iterable[str
 def renew(
     folder: Path, topology: Topology, revoked: RevocationList
 ) -> Iterator[tuple[Holder, bool | CertificateError]]:
-    """Replace every certificate in `folder` that is not revoked. Yields each holder with True
-    (renewed), False (revoked) or the error that prevented its renewal."""
+    """Replace every certificate in `folder` that is not revoked.
+
+    Yields each holder with True (renewed), False (revoked) or the error that prevented its renewal.
+    """
     cas: dict[str, KeyPair] = {}
     for holder in inventory(folder, topology):
         try:

@@ -14,7 +14,10 @@ from deploy.topology.values import Address
 
 
 def normalise(given: ExternalEtcd, base: Path) -> ExternalEtcd:
-    """Make paths absolute from `base`, and endpoints `host:port`. Raises `InputError`."""
+    """Validate external etcd settings, making paths absolute and endpoints `host:port`.
+
+    Relative paths start at `base`. Raises `InputError`.
+    """
     if not given.endpoints:
         raise InputError("endpoints: expected at least one")
     for key, needed in (

@@ -52,5 +52,5 @@ class Host(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def processes(self) -> tuple[str, ...]:
-        """The names of its programs and services."""
+        """The names of the programs and services that run on this host."""
         return (*self.programs, *(service.name for service in self.services))

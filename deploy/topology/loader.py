@@ -60,6 +60,8 @@ def load(path: Path) -> Topology:
 
 
 def _resolve_host_files(topology: Topology, base: Path) -> Topology:
+    """Make the paths of the host services' files and of the SSH configuration absolute."""
+
     def resolve(name: str) -> str:
         """Make a non-empty path absolute, relative to the topology file."""
         return name and str(files.resolve(name, base))
@@ -85,7 +87,7 @@ def _drop_obsolete_key(raw: Mapping[str, object]) -> bool:
 
 
 def fit_defaults(timings: Timings, given: Container[str]) -> Timings:
-    """Raise the default of an omitted timeout if it is too short for the `given` keys."""
+    """Increase the default suspicion and eviction timeouts if too short for the `given` timings."""
     suspicion_ms, eviction_ms = timings.suspicion_ms, timings.eviction_ms
     if "suspicion_ms" not in given and suspicion_ms < 3 * timings.heartbeat_ms:
         suspicion_ms = _SLOW_TIMINGS.suspicion_ms
@@ -95,7 +97,7 @@ def fit_defaults(timings: Timings, given: Container[str]) -> Timings:
 
 
 def inherit_defaults(topology: Topology, stored: Topology) -> Topology:
-    """Return `topology` with the earlier release's defaults that `stored` has.
+    """Keep an earlier release's default for `batches_under_way` if the stored topology has it.
 
     An unedited file then equals what that release stored. A running cluster must keep the value,
     because all of its nodes need the same `batches_under_way` (N3).

@@ -66,7 +66,7 @@ class Node(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                 msgspec.structs.force_setattr(self, "replication", default)
 
     def addresses(self) -> tuple[tuple[str, str], ...]:
-        """(label, address) pairs, for validation messages."""
+        """Return the node's addresses as (label, address) pairs, for validation messages."""
         return (
             (f"terminals of {self.name}", self.terminals),
             (f"peers of {self.name}", self.peers),
@@ -113,7 +113,7 @@ class EtcdMember(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     listen: IpAddress = ""
 
     def addresses(self) -> tuple[tuple[str, str], ...]:
-        """(label, address) pairs, for validation messages."""
+        """Return the member's addresses as (label, address) pairs, for validation messages."""
         return (f"clients of {self.name}", self.client), (f"peers of {self.name}", self.peers)
 
 
@@ -390,7 +390,7 @@ def readdressed(topology: Topology, hosts: Mapping[str, Sequence[str]]) -> Topol
     """Move each host to the IP addresses in `hosts` (main address first), keeping the ports."""
 
     def moved(shape: msgspec.Struct, name: str, *fields: str) -> dict[str, object]:
-        """A server's address fields on its new host."""
+        """Return a server's address fields, rewritten for its host's new IP addresses."""
         main, *paths = hosts[name]
         new = {each: join_address(main, split_address(getattr(shape, each))[1]) for each in fields}
         return {**new, "paths": tuple(paths), "listen": ""}

@@ -86,11 +86,11 @@ class DatabaseServer:
         return cls(node, *(join_address(host, port + each) for each in above))
 
     def addresses(self) -> tuple[tuple[str, str], ...]:
-        """(label, address) pairs, for validation messages."""
+        """Return the server's addresses as (label, address) pairs, for validation messages."""
         return (f"PostgreSQL of {self.name}", self.postgres), (f"Patroni of {self.name}", self.api)
 
 
 def format_dsn(options: Mapping[str, object]) -> str:
-    """A libpq connection string. Topologies must be readable without psycopg."""
+    """Format a libpq connection string without psycopg, which reading a topology must not need."""
     escaped = {key: re.sub(r"(['\\])", r"\\\1", str(value)) for key, value in options.items()}
     return " ".join(f"{key}='{value}'" for key, value in escaped.items())

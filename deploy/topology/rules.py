@@ -35,7 +35,10 @@ existing topologies may use its name, so its default client moves to `ROLE/all` 
 
 
 def broken(topology: Topology) -> Iterator[str]:
-    """Yield a message per violated rule. Take only the first: later rules assume earlier ones."""
+    """Yield an error message for each validation rule that the topology violates.
+
+    Take only the first: later rules assume earlier ones.
+    """
     yield from _name_and_count_errors(topology)
     yield from _placement_errors(topology)
     yield from _host_errors(topology)
@@ -49,6 +52,7 @@ def broken(topology: Topology) -> Iterator[str]:
 
 
 def _name_and_count_errors(topology: Topology) -> Iterator[str]:
+    """Yield a message per invalid name or invalid count of sites or processes in the topology."""
     sites = [site.name for site in topology.sites]
     if len(sites) > 2 or not sites:
         yield f"expected one or two sites, not {len(sites)}"
@@ -85,6 +89,7 @@ def _name_and_count_errors(topology: Topology) -> Iterator[str]:
 
 
 def _placement_errors(topology: Topology) -> Iterator[str]:
+    """Yield a message per error in how the topology places processes in sites and the witness."""
     sites = [site.name for site in topology.sites]
     known = (*sites, WITNESS)
     placed: tuple[EtcdMember | Coordinator, ...] = (*topology.etcd, *topology.coordinators)
@@ -117,6 +122,7 @@ def _placement_errors(topology: Topology) -> Iterator[str]:
 
 
 def _host_errors(topology: Topology) -> Iterator[str]:
+    """Yield a message per error in the topology's `[[hosts]]` tables."""
     if not topology.hosts:
         return
     if not topology.secured:
@@ -136,6 +142,7 @@ def _host_errors(topology: Topology) -> Iterator[str]:
 
 
 def _address_errors(topology: Topology) -> Iterator[str]:
+    """Yield a message per invalid or duplicate address of a node or etcd member."""
     seen: dict[str, str] = {}
     hosts: tuple[Node | EtcdMember, ...] = (*topology.nodes, *topology.etcd)
     for host in hosts:
@@ -195,7 +202,7 @@ def _check_address(address: str, topology: Topology) -> None:
 
 
 def split(address: str) -> tuple[str, int]:
-    """Split a listening address, whose port must be unprivileged. Raises `ValueError`."""
+    """Split a listening address into host and unprivileged port. Raises `ValueError`."""
     host, port = split_address(address)
     if port < 1024:
         raise ValueError(f"expected a port from 1024 to 65535, not {port}")
@@ -203,6 +210,7 @@ def split(address: str) -> tuple[str, int]:
 
 
 def _standby_site_errors(topology: Topology) -> Iterator[str]:
+    """Yield a message if the active site has `batch_every_ms`, or a site has unknown services."""
     for site in topology.sites:
         if site.batch_every_ms and site.name == topology.active_site:
             yield f"batch_every_ms: expected none for {site.name!r}, the initial active site"
@@ -211,6 +219,7 @@ def _standby_site_errors(topology: Topology) -> Iterator[str]:
 
 
 def _copies_min_errors(topology: Topology) -> Iterator[str]:
+    """Yield a message if `copies_min` is below 1 or more than the synchronous sites guarantee."""
     synchronous = [site for site in topology.sites if not site.batch_every_ms]
     possible = sum(majority(len(site.nodes)) for site in synchronous)
     if not 1 <= topology.copies_min <= possible:
@@ -246,6 +255,7 @@ def postgres(topology: Topology) -> Iterator[str]:
 
 
 def _timing_errors(topology: Topology) -> Iterator[str]:
+    """Yield a message per timeout of the topology that is invalid or conflicts with another."""
     timings, switching = topology.timings, topology.switching
     if timings.suspicion_ms < 3 * timings.heartbeat_ms:
         yield (

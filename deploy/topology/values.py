@@ -33,7 +33,7 @@ def _parse_ip(text: str) -> str:
 
 
 def _parse_address(text: str) -> str:
-    """Return the canonical spelling, so that duplicate addresses compare equal."""
+    """Parse a `host:port` address into its canonical spelling, so that duplicates compare equal."""
     if not text:  # selects the default of `replication`; the topology rules refuse it elsewhere
         return text
     host, port = split_address(clean(text))

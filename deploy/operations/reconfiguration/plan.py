@@ -60,7 +60,7 @@ class Plan(msgspec.Struct, frozen=True):
 
     @property
     def current(self) -> Topology:
-        """The topology that was last distributed."""
+        """The topology that the completed steps last distributed, or the old one if none did."""
         distributed = [step.topology for step in self.steps[: self.done] if step.topology]
         return distributed[-1] if distributed else self.old
 
@@ -148,7 +148,7 @@ def _without_members(topology: Topology, names: Collection[str]) -> Topology:
 
 
 def _with_nodes(old: Topology, new: Topology, names: Collection[str]) -> Topology:
-    """`old`, plus the named nodes of `new` and their hosts."""
+    """Return the topology `old` with the named nodes of `new`, and their hosts, added."""
     sites = []
     for site in old.sites:
         added = (node for node in new.site(site.name).nodes if node.name in names)
@@ -162,7 +162,7 @@ def _with_nodes(old: Topology, new: Topology, names: Collection[str]) -> Topolog
 
 
 def _placements(topology: Topology) -> dict[str, object]:
-    """By process, its definition and its host."""
+    """Map each process name to the process's definition and its host's SSH destination."""
     hosts = {name: host.ssh for host in topology.hosts for name in host.processes}
     services = tuple(service for host in topology.hosts for service in host.services)
     groups = (topology.etcd, topology.nodes, topology.coordinators, services)
@@ -170,6 +170,7 @@ def _placements(topology: Topology) -> dict[str, object]:
 
 
 def _describe_location(topology: Topology, name: str, preposition: str) -> str:
+    """Describe a process's address and host, for the summary of a reconfiguration."""
     addresses = topology.terminal_endpoints | {each.name: each.client for each in topology.etcd}
     address = f" {preposition} {addresses[name]}" if name in addresses else ""
     return address + (f" on {topology.host_of(name).name}" if topology.hosts else "")

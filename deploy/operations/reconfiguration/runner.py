@@ -29,7 +29,9 @@ def make_plan(
     allow_downtime: bool = False,
     abandoned: Plan | None = None,
 ) -> Plan:
-    """Plan the change from `status` to `new`. Raises `ClusterError` if it is unsafe.
+    """Plan the steps from the running topology to `new`.
+
+    Raises `ClusterError` if they are unsafe.
 
     `abandoned` is an unfinished plan that the new one supersedes.
     """
@@ -69,7 +71,7 @@ class Reconfiguration:
     """
 
     def __init__(self, topology: Topology) -> None:
-        """Reads the record. Raises `ClusterError` if it is unreadable."""
+        """Reads any unfinished plan from etcd. Raises `ClusterError` if it is unreadable."""
         self._keys = Keys(topology.cluster)
         self._topology = topology
         found = self._read_etcd_key(self._keys.reconfiguration)
@@ -82,7 +84,10 @@ class Reconfiguration:
             self.unfinished = _with_local_paths(self.unfinished, topology)
 
     def check(self, plan: Plan) -> None:
-        """The checks of a new plan that need I/O. Raises `ClusterError` or `CertificateError`."""
+        """Check a new plan against etcd and the certificates, such as for a cutover in progress.
+
+        Raises `ClusterError` or `CertificateError`.
+        """
         if found := self._read_etcd_key(self._keys.cutover):
             cutover = msgspec.json.decode(found.value, type=Cutover)
             if cutover.next and (cutover.taken or cutover.begun):
@@ -102,7 +107,7 @@ class Reconfiguration:
     def run(
         self, plan: Plan, run_step: Callable[[Step], None], report: Callable[[str], None]
     ) -> None:
-        """Run the remaining steps, then delete the record."""
+        """Run the plan's remaining steps, then delete its progress record from etcd."""
         for number, step in enumerate(plan.steps[plan.done :], plan.done + 1):
             self._write(Put(self._keys.reconfiguration, msgspec.json.encode(plan)))
             report(f"[{number}/{len(plan.steps)}] {step}")

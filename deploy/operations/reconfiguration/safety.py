@@ -17,7 +17,7 @@ _CHANGEABLE: Final = ("sites", "etcd", "coordinators", "hosts")
 
 
 def ready(status: ClusterStatus) -> set[str]:
-    """The healthy etcd members, reporting coordinators, and nodes that are fully in service."""
+    """Return the names of the etcd members, coordinators and nodes that are fully in service."""
     found = {name for name, ok in status.etcd.items() if ok} | {r.source for r in fresh(status)}
     leader = status.leader
     for name, node in status.statuses.items():
@@ -34,7 +34,10 @@ def ready(status: ClusterStatus) -> set[str]:
 
 
 def unsupported(change: Difference) -> Iterator[str]:
-    """Why the change is impossible in any state. Take only the first: later ones assume it."""
+    """Yield the reasons why a topology change is impossible, whatever the cluster's state.
+
+    Take only the first: later ones assume it.
+    """
     old, new = change.old, change.new
     if old.patroni:
         yield "the servers of a local Patroni cluster are fixed"
@@ -66,7 +69,7 @@ def unsupported(change: Difference) -> Iterator[str]:
 
 
 def mismatches(status: ClusterStatus) -> Iterator[str]:
-    """Signs that the topology is not the one that is running."""
+    """Yield each difference between the given topology and the nodes that are running."""
     addresses = status.topology.terminal_endpoints
     for record in status.records.nodes if status.records else ():
         if addresses.get(record.node) != record.terminals:
@@ -100,7 +103,10 @@ def hazards(steps: Iterable[Step], status: ClusterStatus, *, allow_downtime: boo
 
 
 def _shortage(step: Step, topology: Topology, active: str, up: Collection[str]) -> str:
-    """What the cluster would lack without the step's process; empty if it can be spared."""
+    """Describe what the cluster would lack, such as a quorum, if a step's process stopped.
+
+    Returns an empty string if the process can be spared.
+    """
     left = set(up) - {step.name}
     if step.action is Action.LEAVE:
         members = sum(member.name in left for member in topology.etcd)

@@ -65,7 +65,7 @@ class StepRunner:
         return next(safety.hazards([step], status, allow_downtime=self.allow_downtime), "")
 
     def _stop(self, name: str, *, leaving: bool = False) -> None:
-        """Stop a process. For one that leaves its host, a failure is only a warning."""
+        """Stop a process. If the process is being removed from its host, a failure only warns."""
         try:
             self.cluster.stop([name])  # even if it is not running, or systemd would restart it
         except ClusterError as problem:
@@ -98,6 +98,8 @@ class StepRunner:
                 etcd_auth.remove_user(new, holder)
 
     def _join_etcd_member(self, name: str) -> None:
+        """Add the named member to the etcd cluster, and start it."""
+
         def add(etcd: EtcdAdmin, peers: str) -> None:
             """Add the member to etcd with an empty disk, unless etcd already lists it."""
             if etcd.member(peers) is None:  # so any data belongs to a removed member
@@ -141,17 +143,17 @@ class StepRunner:
             self._await(obstacle, needed=name)
 
     def _await(self, obstacle: Callable[[], str], needed: str = "") -> None:
-        """Wait until `obstacle` returns nothing. Fails early if the process `needed` exits."""
+        """Wait until `obstacle()` gives no reason to wait. Fail if the process `needed` exits."""
         why = reported = ""
 
         def is_clear() -> bool:
-            """Whether the obstacle is gone. Remembers it otherwise."""
+            """Whether `obstacle()` gives no reason to keep waiting. Saves any reason for later."""
             nonlocal why
             why = obstacle()
             return not why
 
         def check_and_report() -> str:
-            """An error message if `needed` has exited. Otherwise reports a new obstacle."""
+            """Return an error if process `needed` exited; else report any new reason to wait."""
             nonlocal reported
             if needed and needed not in self.cluster.running():
                 return f"{needed} exited: see `kessai logs {needed}`"
