@@ -231,7 +231,9 @@ def terminal(cluster):
         yield made
 
 
-def test_one_flipped_bit_gives_no_wrong_response_and_does_not_spread(cluster, terminal):
+def test_flipped_bit_on_one_disk_causes_no_wrong_response_and_reaches_no_other_node(
+    cluster, terminal
+):
     outcomes = Counter()
     for seed in range(FIRST_SEED, FIRST_SEED + TRIALS):
         outcome = run_trial(cluster, terminal, seed)

@@ -71,7 +71,7 @@ asyncio.run(main())
     assert done.returncode == 0
 
 
-def test_environment_variables_are_passed_to_children_on_request(monkeypatch):
+def test_variables_listed_in_kessai_pass_env_reach_child_processes(monkeypatch):
     wanted = {"KESSAI_PASS_ENV": "GRPC_TRACE, GO*", "GRPC_TRACE": "api", "GOGC": "50"}
     monkeypatch.setattr(os, "environ", wanted | {"GRPC_OTHER": "1", "https_proxy": "for-pip"})
     assert child_environment() == wanted

@@ -200,7 +200,7 @@ def test_concurrent_launchers_install_only_once(checkout: Checkout) -> None:
     assert checkout.calls().count("--require-hashes") == 1
 
 
-def test_a_python_without_ensurepip_needs_neither_root_nor_sudo(checkout):
+def test_launcher_needs_neither_root_nor_sudo_for_a_python_without_ensurepip(checkout):
     (checkout.fake / "no-venv").touch()
     checkout.program("id", "#!/bin/sh\necho 1000\n")
     assert checkout.run("demo")[:2] == (0, "ran: demo\n")
@@ -231,7 +231,7 @@ def test_an_ascii_locale_is_replaced_with_utf8(checkout, locale):
     assert checkout.run("locale")[1] == "C.UTF-8\n"
 
 
-def test_an_unsupported_system_is_named(checkout):
+def test_launcher_reports_missing_flock_or_a_non_linux_system(checkout):
     (checkout.fake / "bin" / "flock").unlink()
     assert checkout.run() == (1, "", "kessai: flock is missing: install util-linux\n")
     checkout.program("uname", "#!/bin/sh\necho Darwin\n")

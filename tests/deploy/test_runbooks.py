@@ -111,7 +111,7 @@ def test_network_switch_runbook_checks_pass_on_a_healthy_cluster(book, cluster):
 
 
 @covers("node-lost", 1, 2)
-def test_a_crashed_node_is_readmitted(book, cluster):
+def test_runbook_returns_a_crashed_node_to_the_in_sync_set(book, cluster):
     cluster.kill(["a2"])
     book.await_alarm(cluster, ", and is not in sync")
     assert "a2 is unreachable" in book.run(1)
@@ -162,7 +162,7 @@ def test_runbook_fails_over_to_the_standby_site(book, cluster):
 
 
 @covers("link-lost", 1, 2)
-def test_an_unreachable_standby_catches_up(book, cluster):
+def test_standby_site_catches_up_after_being_unreachable(book, cluster):
     cluster.kill(["site:b"])
     book.await_alarm(cluster, "degraded: standby site b is not in sync")
     assert "not in sync" in book.inline("kessai site switch --to b", status=1)
@@ -172,14 +172,14 @@ def test_an_unreachable_standby_catches_up(book, cluster):
 
 
 @covers("standby-site-lost", 1)
-def test_a_lost_standby_site_is_restarted(book, cluster):
+def test_runbook_restarts_a_lost_standby_site(book, cluster):
     cluster.kill(["site:b"])
     book.await_alarm(cluster, "standby site b is down")
     assert "all 6 agree" in book.run(1)
 
 
 @covers("pause-failover", 1)
-def test_failover_is_paused_and_resumed(book, cluster):
+def test_runbook_pauses_and_resumes_automatic_failover(book, cluster):
     assert ", failover paused" in book.run(1)
     await_healthy(cluster)
 
@@ -198,7 +198,7 @@ def test_a_node_catches_up_from_a_snapshot(book, cluster, checkout):
 
 
 @covers("disk-lost", 1, 2)
-def test_a_damaged_disk_is_replaced(book, cluster):
+def test_runbook_replaces_a_damaged_disk(book, cluster):
     cluster.stop(["a2"])
     data = cluster.root / "data" / "a2"
     (data / "disk" / "settlement.db").write_bytes(b"damaged" * 1000)
@@ -236,7 +236,7 @@ def test_second_instance_of_a_running_node_is_refused(book, cluster, checkout):
 
 
 @covers("clock-wrong")
-def test_leadership_moves_away_from_a_wrong_clock(book, cluster, checkout):
+def test_runbook_moves_leadership_away_from_a_node_with_clock_skew(book, cluster, checkout):
     skewed = ProcessCluster(cluster.topology, cluster.root, needs={Ability.CLOCK})
     skewed.stop(["a2"])
     skewed.start(["a2"])
@@ -307,7 +307,7 @@ def test_failover_works_again_after_etcd_reached_its_quota(book, cluster, checko
 
 
 @covers("etcd-member-lost", 1, 2)
-def test_an_etcd_member_is_restarted_or_replaced(book, cluster):
+def test_runbook_restarts_or_replaces_an_etcd_member(book, cluster):
     cluster.kill(["e2"])
     book.await_alarm(cluster, "etcd member down: e2; another failure loses quorum")
     book.run(1)

@@ -90,7 +90,7 @@ def test_up_prints_the_gateway_certificate(shell: Shell) -> None:
     assert folder in shell.run("up").output
 
 
-def test_repeated_up_and_init_change_nothing(shell: Shell) -> None:
+def test_repeating_the_up_and_init_commands_changes_nothing(shell: Shell) -> None:
     cluster = ProcessCluster(Folder(shell.root).topology(), shell.root)
     before = [cluster.pid(name) for name in cluster.running()]
     assert "renewed is up already, and nothing was started" in shell.run("up").output

@@ -7,7 +7,7 @@ from deploy.cli.errors import CannotRunError
 
 
 @pytest.mark.parametrize("extra", extras.MODULES)
-def test_a_missing_extra_is_named_with_its_install_command(extra, monkeypatch):
+def test_missing_optional_dependency_error_gives_the_install_command(extra, monkeypatch):
     extras.require(extra)
     module = extras.MODULES[extra][-1]
     monkeypatch.setitem(sys.modules, module, None)

@@ -61,7 +61,7 @@ def cluster(tmp_path):
     return local
 
 
-def test_second_initialisation_needs_the_new_ledger_option(cluster):
+def test_up_after_total_data_loss_needs_the_new_ledger_option(cluster):
     lost_id = cluster.record.read()
     cluster.lose("a1", "e1")
     assert lost_id in cluster.run("up", status=1)
@@ -91,7 +91,7 @@ def test_cluster_id_of_an_earlier_release_is_recorded_on_first_contact(cluster):
 
 
 @pytest.mark.soak
-def test_empty_nodes_beside_an_intact_etcd_are_reported(cluster):
+def test_up_is_refused_when_nodes_lost_their_data_but_etcd_is_intact(cluster):
     cluster.lose("a1")
     assert "backup restore" in cluster.run("up", status=1)
     assert "etcd still has" in cluster.run("up", "--new-ledger", status=1)
@@ -100,7 +100,7 @@ def test_empty_nodes_beside_an_intact_etcd_are_reported(cluster):
     cluster.run("up")
 
 
-def test_new_disk_needs_force_for_a_member_during_an_outage(cluster, monkeypatch):
+def test_new_disk_command_needs_force_for_an_in_sync_node_during_an_outage(cluster, monkeypatch):
     monkeypatch.setattr(deploy.cli.cluster, "_ELECTION_WAIT_S", 0)
     cluster.run("stop", "a1")
     assert "--force" in cluster.run("new-disk", "a1", status=1)
@@ -109,7 +109,7 @@ def test_new_disk_needs_force_for_a_member_during_an_outage(cluster, monkeypatch
     assert (cluster.root / "data/a1/aside-1").exists()
 
 
-def test_edited_topology_is_refused_by_new_disk_but_down_stops_every_process(cluster):
+def test_edited_topology_is_refused_by_new_disk_command_but_down_stops_every_process(cluster):
     cluster.file.write_text(cluster.file.read_text().replace('"a1"', '"a9"'))
     assert "different topology" in cluster.run("new-disk", "a9", status=1)
     assert json.loads(cluster.run("down", "--json"))["stopped"] == ["e1", "a1"]
@@ -138,7 +138,7 @@ def test_compose_is_refused_after_total_data_loss(clusters):
     assert record.read() == ""
 
 
-def test_running_cluster_does_not_get_a_new_ca(tmp_path):
+def test_lost_ca_is_not_regenerated_while_the_cluster_is_running(tmp_path):
     folder = Folder(tmp_path)
     topology = replace(small.topology(), tls=str(folder.root / "certificates"))
     folder.prepare(topology, in_use=False)

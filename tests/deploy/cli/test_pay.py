@@ -161,7 +161,9 @@ def clock(monkeypatch):
 
 
 @pytest.mark.parametrize("follows_advice", [True, False])
-def test_a_retry_after_midnight_uses_the_original_key(cli_harness, clock, follows_advice):
+def test_payment_retry_after_midnight_uses_the_original_idempotency_key(
+    cli_harness, clock, follows_advice
+):
     cli_harness.api.drop_responses = 1000
     slip = cli_harness.run("pay", "--deadline", "0.2").output
     (advice,) = re.findall("the same command with (.*)", slip)
@@ -174,7 +176,7 @@ def test_a_retry_after_midnight_uses_the_original_key(cli_harness, clock, follow
     assert list(cli_harness.api.ledger) == ["T0001.20261123.000001.0200"]
 
 
-def test_a_script_can_use_the_same_stan_every_day(cli_harness, clock):
+def test_pay_with_the_same_stan_on_the_next_day_creates_a_new_payment(cli_harness, clock):
     for _ in range(2):
         cli_harness.run("pay", "--stan", "1")
         clock.now += datetime.timedelta(days=1)
@@ -221,7 +223,7 @@ def test_an_interrupted_payment_is_unknown_and_says_how_to_retry(cli_harness, cl
     assert "--date 20261123 --stan 1" in done.output
 
 
-def test_reverse_skips_a_rejected_request_under_the_same_key(cli_harness, clock):
+def test_reverse_command_skips_a_rejected_request_with_the_same_idempotency_key(cli_harness, clock):
     rejected = Request(
         "SHOP-0001", "T0001", 20261123, 7, service=1, type=Type.SALE, amount_minor=-1
     )
@@ -264,7 +266,7 @@ def test_points_earned_on_a_receipt_get_their_own_idempotency_key(cli_harness, c
     assert pb.SettleRequest.FromString(sent).original_key == receipt
 
 
-def test_json_has_enum_names_beside_their_numbers(cli_harness):
+def test_json_output_has_enum_names_beside_their_numbers(cli_harness):
     reply = json.loads(cli_harness.run("pay", "--json").output)["reply"]
     assert (reply["outcome"], reply["outcome_name"]) == (1, "APPROVED")
     assert (reply["state"], reply["state_name"]) == (2, "CAPTURED")
@@ -272,7 +274,7 @@ def test_json_has_enum_names_beside_their_numbers(cli_harness):
     assert (refused["result"], refused["code"]) == ("refused", "INVALID_ARGUMENT")
 
 
-def test_nothing_is_sent_if_the_journal_cannot_be_written(cli_harness):
+def test_payment_is_not_sent_if_the_journal_cannot_be_written(cli_harness):
     (cli_harness.home / "terminals" / "T0001.ndjson").mkdir(parents=True)
     done = cli_harness.run("pay")
     assert (done.exit_code, cli_harness.api.received) == (2, [])
@@ -289,7 +291,7 @@ def test_an_approval_is_shown_even_if_it_cannot_be_journaled(cli_harness, monkey
     assert "not journaled: disk full" in done.output
 
 
-def test_refund_in_doubt_stays_unknown_while_its_capture_is_pending(
+def test_retried_refund_stays_unknown_if_refused_while_its_capture_is_pending(
     cli_harness: CliHarness,
 ) -> None:
     hold = "T0001.20261123.000001.0100"

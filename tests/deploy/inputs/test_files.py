@@ -82,7 +82,7 @@ def test_look_alike_characters_in_toml_parse_like_their_ascii_forms(load, old, n
         ("for_s = 30", "", "steps[0]: missing key 'for_s'"),
     ],
 )
-def test_an_error_names_the_file_and_the_cause(load, old, new, message):
+def test_toml_load_error_names_the_file_and_the_cause(load, old, new, message):
     with pytest.raises(InputError, match=rf"plan\.toml: .*{re.escape(message)}"):
         load(TEXT.replace(old, new))
 
@@ -103,7 +103,7 @@ def test_oversized_and_binary_files_are_refused_in_one_short_line(load):
 
 
 @pytest.mark.parametrize("examples", soak_except([60, 300], 60))
-def test_valid_toml_keeps_its_meaning(examples):
+def test_valid_toml_parses_the_same_as_with_tomllib(examples):
     @seed(1)
     @settings(max_examples=examples)
     @given(st.lists(st.sampled_from([*"\"'\\#＃“”‘’　１[.\n", "\n```\n", '""', "''"])).map("".join))
@@ -121,7 +121,7 @@ def test_valid_toml_keeps_its_meaning(examples):
 
 
 @pytest.mark.parametrize("examples", soak_except([60, 300], 60))
-def test_a_damaged_document_gives_a_result_or_an_input_error(examples):
+def test_randomly_edited_toml_parses_or_raises_an_input_error(examples):
     @seed(1)
     @settings(max_examples=examples)
     @given(st.integers(0, len(TEXT)), st.integers(0, 9), st.text("\"'“[]{}=.,\\\n\r1a", max_size=4))

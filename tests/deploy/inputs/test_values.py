@@ -46,7 +46,9 @@ CASES = [
 
 
 @pytest.mark.parametrize(("parse", "value", "valid", "invalid"), CASES)
-def test_value_spellings_are_accepted_or_refused_with_an_example(parse, value, valid, invalid):
+def test_value_parsers_accept_valid_spellings_and_give_an_example_for_invalid_ones(
+    parse, value, valid, invalid
+):
     for text in valid.split("|"):
         assert parse(text) == parse(f"\u3000{text} \r") == value
     for text in ("", "9" * 5000, *invalid.split("|")):
@@ -75,7 +77,7 @@ def test_iso_timestamps_keep_their_instant(naive, minutes):
 
 @seed(1)
 @given(st.text("0129,._-+:/ emsT¥円年５²", max_size=8) | st.text())
-def test_any_text_gives_a_value_or_an_input_error(text):
+def test_value_parsers_return_a_value_or_raise_an_input_error_for_any_text(text):
     for parse, value, _, _ in CASES:
         with suppress(InputError):
             assert isinstance(parse(text), type(value) | float)

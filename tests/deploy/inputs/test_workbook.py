@@ -72,12 +72,12 @@ def patch(path, old, new, part=SHEET):
         (10**16, "General", "1.00000E+16"),
     ],
 )
-def test_typed_cell_keeps_its_whole_value(save, value, form, text):
+def test_formatted_excel_cell_is_read_as_text_without_losing_its_value(save, value, form, text):
     path = save([value, 1], edit=lambda sheet: setattr(sheet["A2"], "number_format", form))
     assert read(path) == [(text, "1")]
 
 
-def test_japanese_built_in_date_format_is_a_date(save):
+def test_cell_with_a_japanese_built_in_date_format_is_read_as_a_date(save):
     path = save([46381, 1], edit=lambda sheet: setattr(sheet["A2"], "number_format", "0.00"))
     patch(path, b'numFmtId="2"', b'numFmtId="31"', "xl/styles.xml")
     assert read(path) == [("2026-12-25", "1")]
@@ -90,7 +90,7 @@ def test_formula_is_read_from_its_saved_result(save):
     assert read(patch(path, b"<f>2*3</f><v />", b"<f>2*3</f><v>6</v>")) == [("a", "6")]
 
 
-def test_error_value_is_refused_only_in_a_column_that_is_read(save):
+def test_excel_error_cell_is_refused_only_in_a_column_that_is_read(save):
     assert read(save(["a", 1, "#N/A"])) == [("a", "1")]
     with pytest.raises(InputError, match="line 2: name: the cell holds the error #N/A"):
         read(save(["#N/A", 1]))
@@ -101,7 +101,7 @@ def test_merged_cell_applies_to_each_of_its_rows(save):
     assert read(path) == [("a", "1"), ("a", "2"), ("", "3")]
 
 
-def test_merged_amount_is_refused(save):
+def test_merged_cell_in_an_amount_column_is_refused(save):
     with pytest.raises(InputError, match="line 3: amount: a merged number"):
         read(save(["a", 1], ["b"], edit=lambda sheet: sheet.merge_cells("B2:B3")))
 
@@ -134,24 +134,24 @@ def test_rows_beyond_the_declared_dimension_are_read(save):
     assert len(read(patch(save(["a", 1], ["b", 2]), b'ref="A1:B3"', b'ref="A1"'))) == 2
 
 
-def test_part_over_its_decompressed_limit_is_refused(save):
+def test_workbook_is_refused_if_a_zip_member_exceeds_its_decompressed_size_limit(save):
     path = patch(save(["a", 1]), b"<fonts", b" " * 2**24 + b"<fonts", "xl/styles.xml")
     with pytest.raises(InputError, match=r"styles.xml' has more than 16,777,216 bytes"):
         read(path)
 
 
-def test_row_number_over_the_limit_is_refused(save, monkeypatch):
+def test_worksheet_with_a_row_number_over_the_limit_is_refused(save, monkeypatch):
     monkeypatch.setattr(workbook, "MAX_ROWS", 100)
     with pytest.raises(InputError, match="more than 100 rows"):
         read(patch(save(["a", 1]), b'<row r="2"', b'<row r="999999999999"'))
 
 
-def test_entity_declaration_is_refused(save):
+def test_workbook_with_an_xml_entity_declaration_is_refused(save):
     with pytest.raises(InputError, match=r"is not an \.xlsx workbook"):
         read(patch(save(["a", 1]), b"<worksheet", b'<!DOCTYPE w [<!ENTITY e "e">]><worksheet'))
 
 
-def test_missing_extra_is_named(save, monkeypatch):
+def test_reading_a_workbook_without_openpyxl_gives_the_install_command(save, monkeypatch):
     monkeypatch.setattr(csv_table, "find_spec", lambda name: None)
     with pytest.raises(InputError, match=r"save it as CSV.*pip install .*openpyxl"):
         read(save(["a", 1]))

@@ -14,7 +14,9 @@ from tests.waiting import LIMIT_S
     ("wall_ms", "expected"),
     [(7_500, ["2.5 s behind"]), (23_000, ["3.0 s ahead of"]), (15_000, []), (20_900, []), (0, [])],
 )
-def test_skew_raises_an_alarm_and_a_slow_response_does_not(monkeypatch, wall_ms, expected):
+def test_clock_skew_raises_an_alarm_and_a_slow_status_response_does_not(
+    monkeypatch, wall_ms, expected
+):
     monkeypatch.setattr(node_client, "wall_ms", iter([10_000, 20_000]).__next__)
     reply = status("a1", leads=True)
     reply.wall_ms = wall_ms

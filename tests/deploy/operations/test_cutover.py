@@ -81,7 +81,9 @@ def cutover_before(night: Window, before: Step, **changed: object) -> Cutover:
     return replace(plan, **changed)
 
 
-def test_switch_and_verify_are_refused_after_the_rollback_deadline(night: Window) -> None:
+def test_cutover_switch_and_verify_steps_are_refused_after_the_rollback_deadline(
+    night: Window,
+) -> None:
     """It must begin by 04:10: 04:30 less twice ten minutes."""
     switch, verify = cutover_before(night, Step.SWITCH), cutover_before(night, Step.VERIFY)
     assert local(switch.back_by_ms) == "2017-06-12 04:10 JST"
@@ -249,7 +251,7 @@ def test_incompatible_target_topology_is_rejected_before_the_cutover() -> None:
             cutover.check(old, wrong, "a")
 
 
-def test_a_plan_that_a_reconfiguration_has_outdated_is_not_started(night):
+def test_cutover_does_not_start_during_a_reconfiguration_or_after_etcd_members_changed(night):
     runner = InMemoryRunner([cutover_before(night, Step.COPY)], "mori", 0)
     runner.cluster.topology = replace(runner.cluster.topology, etcd=())
     with pytest.raises(ClusterError, match="other etcd members"):
@@ -290,7 +292,7 @@ def test_cutover_plan_keeps_existing_gateways(night, tmp_path, added):
     assert plan.topology.settings("a1", tmp_path).gateways == (EAST, *added)
 
 
-def test_plan_rejects_settings_that_would_restrict_live_traffic(night):
+def test_cutover_plan_rejects_a_topology_that_restricts_gateways_or_services(night):
     old, new = replace(find("legacy-2node"), gateways=(EAST,)), find("renewed-3node")
     for narrower in (replace(EAST, terminals=("M42/EAST-1",)), replace(EAST, calls_s=5)):
         with pytest.raises(ClusterError, match="gateway east would be restricted"):
@@ -300,7 +302,7 @@ def test_plan_rejects_settings_that_would_restrict_live_traffic(night):
         planned(old, replace(new, sites=sites), night)
 
 
-def test_plan_rejects_a_window_in_which_verify_cannot_pay(night):
+def test_cutover_plan_rejects_a_service_window_that_blocks_its_test_payments(night):
     old, new = find("legacy-2node"), find("renewed-3node")
     for passes in ((), ("PHONE",), ("TEST1",)):
         with pytest.raises(ClusterError, match='add "TEST" to its `passes`'):

@@ -23,19 +23,19 @@ from tests.deploy.hosts.test_trust import one_site
         ("unknown", "3.5.33"),
     ],
 )
-def test_warning_names_the_fixed_release_of_the_same_series(version, fixed):
+def test_vulnerable_etcd_warning_names_the_patched_release_of_the_same_series(version, fixed):
     warning = access_control_warning(version)
     assert version in warning
     assert fixed in warning
 
 
 @pytest.mark.parametrize("version", ["3.5.33", "3.5.100", "3.6.14", "3.7.1", "3.8.0", "4.0.0"])
-def test_fixed_version_has_no_warning(version):
+def test_patched_etcd_version_gets_no_security_warning(version):
     assert access_control_warning(version) is None
 
 
 @pytest.mark.parametrize(("version", "warns"), [("3.5.28", True), ("3.5.33", False)])
-def test_bundle_warns_on_stderr_if_it_packages_an_affected_etcd(
+def test_bundle_warns_on_stderr_if_it_packages_a_vulnerable_etcd(
     version, warns, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(package, "build", lambda *_: package.Package("1", 4))

@@ -88,7 +88,9 @@ ALL = {*FAILOVER, KEYS.node("a1"), KEYS.report("a"), KEYS.revoked + "x", KEYS.pa
         ("operator", ALL),
     ],
 )
-def test_each_role_reads_the_cluster_and_writes_only_its_keys(topology, holder, writable):
+def test_each_etcd_role_can_read_the_configuration_and_write_only_its_own_keys(
+    topology, holder, writable
+):
     assert allowed(topology, holder, Get(KEYS.configuration))
     assert {key for key in ALL if allowed(topology, holder, Put(key, b"x"))} == writable
     assert allowed(topology, holder, Delete(KEYS.leader)) == bool(writable)
@@ -107,7 +109,7 @@ def test_etcd_health_and_leader_can_be_queried_with_authentication_on(topology):
     assert etcd_health.leader(topology.etcd, topology.credentials(), 60) == "e1"
 
 
-def test_a_new_certificate_has_access_from_its_addition_until_its_revocation(topology):
+def test_new_certificate_has_etcd_access_from_user_creation_until_revocation(topology):
     certificates.issue(Path(topology.tls), "small", Role.WATCHER, "noc")
     assert not allowed(topology, "watcher/noc", Get(KEYS.leader))
     etcd_auth.add_users(topology)
@@ -128,7 +130,7 @@ def test_a_restore_takes_etcd_access_from_a_revoked_operator(topology):
     assert allowed(topology, "watcher", Get(KEYS.leader))
 
 
-def test_the_default_operator_cannot_be_locked_out(topology):
+def test_default_operator_cannot_be_locked_out_of_etcd(topology):
     assert not etcd_auth.remove_user(topology, Holder(Role.OPERATOR, "all"))
     assert allowed(topology, "operator", Put("/other", b""))
 
@@ -151,7 +153,7 @@ def tenant(topology, prefix, **changes):
     return replace(small.two_sites(), etcd=(), external_etcd=external, timings=topology.timings)
 
 
-def test_an_external_etcd_holds_every_key_under_the_prefix(topology):
+def test_every_key_in_an_external_etcd_is_stored_under_the_configured_prefix(topology):
     async def use(client):
         revision = await client.put(KEYS.leader, b"1")
         watch = await client.watch(KEYS.prefix, revision)
@@ -169,14 +171,16 @@ def test_an_external_etcd_holds_every_key_under_the_prefix(topology):
     assert [each.key for each in stored.pairs] == ["/team/kessai/small/pause"]
 
 
-def test_a_refused_restore_names_the_keys_with_their_prefix(topology, tmp_path, monkeypatch):
+def test_restore_refused_for_existing_etcd_keys_names_their_full_prefix(
+    topology, tmp_path, monkeypatch
+):
     monkeypatch.setattr(install, "existing", lambda client, _: client.put(KEYS.pause, b""))
     cluster = ProcessCluster(tenant(topology, "/restore"), tmp_path)
     with pytest.raises(BackupError, match="delete the keys in /restore/kessai/small/"):
         install.LocalNodes(cluster, True, print).check()
 
 
-def test_a_password_login_is_renewed_and_a_wrong_password_is_named(topology, tmp_path):
+def test_etcd_client_renews_an_invalidated_token_and_reports_a_wrong_password(topology, tmp_path):
     file, own = tmp_path / "password", Path(topology.certificate("operator"))
     no_rights = str(Path(topology.certificate("watcher")) / CERTIFICATE)
     user = tenant(topology, "/login", cert_file=no_rights, username="u", password_file=str(file))
@@ -203,7 +207,7 @@ def test_a_password_login_is_renewed_and_a_wrong_password_is_named(topology, tmp
         with_etcd(user, use)
 
 
-def test_unusable_credential_files_are_named(topology):
+def test_missing_or_mismatched_etcd_key_file_raises_a_certificate_error(topology):
     other_key = str(Path(topology.certificate("a1")) / CERTIFICATE)
     for key_file, message in (("/missing.pem", "missing.pem: No such"), (other_key, "key of")):
         with pytest.raises(CertificateError, match=message):

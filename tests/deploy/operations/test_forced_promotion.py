@@ -175,7 +175,7 @@ def test_promotion_completes_when_the_loss_report_cannot_be_written(
         assert "gave no report" in two.events()[1].why
 
 
-def test_unreachable_site_must_be_confirmed_off_by_the_operator(
+def test_promotion_needs_confirmation_that_the_unreachable_site_is_off(
     etcd: EtcdCluster, tmp_path: Path
 ) -> None:
     with two_sites(etcd, node, standby=(), silent=OLD) as two:
@@ -248,7 +248,7 @@ def promise(node: str, epoch: int = 5, index: int = 10, commit: int = 9) -> Fenc
 @pytest.mark.parametrize(
     ("names", "holds"), [("a1 a2 b1", True), ("a2 b1", False), ("b1 b2 b3", False)]
 )
-def test_old_site_is_fenced_by_promises_from_two_of_three_members(names: str, holds: bool) -> None:
+def test_old_site_is_fenced_once_two_of_its_three_replicas_accept(names: str, holds: bool) -> None:
     found = {name: promise(name) for name in names.split()}
     assert split_by_site(found, SITES, "b").holds(DEGRADED) is holds
     for each in found.values():
@@ -272,7 +272,7 @@ def test_loss_report_sources_are_ordered_by_most_recent_log() -> None:
     assert [node for node, _ in donors] == ["a3", "a2", "a1"]
 
 
-def test_promotion_makes_survivors_the_active_set_and_discards_the_old_disks() -> None:
+def test_promotion_puts_surviving_replicas_in_sync_and_discards_the_old_sites_disks() -> None:
     fencing = split_by_site({name: promise(name) for name in ("a1", "a2", "b1", "b2")}, SITES, "b")
     ends, configuration = plan_promotion(DEGRADED, "b", fencing, replicas("a3"))
     assert ends.survivors == configuration.active_set == replicas("b1", "b2")
@@ -315,7 +315,7 @@ def test_forced_promotion_is_refused_when_impossible_or_unnecessary(
         ([], "", 0),
     ],
 )
-def test_survivors_and_their_guaranteed_index_follow_from_the_fence_replies(
+def test_promotion_selects_surviving_replicas_and_their_log_index_from_fence_replies(
     ends: list[tuple[str, int, int, int]], survivors: str, index: int
 ) -> None:
     found = choose_survivors({each[0]: promise(*each) for each in ends}, replicas("a3"))

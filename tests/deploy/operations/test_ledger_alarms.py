@@ -25,7 +25,7 @@ def test_reference_number_alarm_starts_at_80_percent_on_the_leader(index_used, l
     assert [each.sentence.split()[0] for each in low] == expected
 
 
-def test_reference_number_alarm_is_not_a_fault():
+def test_low_reference_numbers_alarm_is_not_counted_as_a_cluster_fault():
     assert faults(cluster_with(0.9)) == faults(cluster_with(0.0))
 
 

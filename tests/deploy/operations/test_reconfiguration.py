@@ -97,19 +97,19 @@ def test_unsafe_reconfiguration_is_refused(new, down, why):
         make_plan(status(down=down), new, "me")
 
 
-def test_allowing_downtime_permits_restarts_but_no_lasting_outage():
+def test_allow_downtime_permits_unsafe_restarts_but_not_fewer_nodes_than_copies_min():
     assert make_plan(status(down="a3"), topology("a1 a2 a4"), "me", allow_downtime=True).steps
     with pytest.raises(ClusterError, match="copies_min"):
         make_plan(status(), topology("a1"), "me", allow_downtime=True)
 
 
-def test_an_outdated_topology_file_is_detected():
+def test_reconfiguration_detects_an_outdated_topology_file():
     outdated = ClusterStatus(topology(), status(topology("a1 a2 a3 a4")).statuses)
     with pytest.raises(ClusterError, match="not the running one: the leader also knows a4"):
         make_plan(outdated, topology("a1 a2 a3'"), "me")
 
 
-def test_postgres_needs_only_one_serving_node():
+def test_postgres_reconfiguration_may_stop_one_of_two_nodes():
     old, new = (topology(n, postgres=Postgres("host=127.0.0.1")) for n in ("a1 a2", "a1 a2'"))
     assert text(make_plan(status(old), new, "me")) == "stop a2, configure, start a2, restart a1"
 
@@ -137,14 +137,14 @@ def test_abandoned_node_move_is_undone(done):
 
 
 @pytest.mark.parametrize("down", ["a3", "a1"])
-def test_a_failure_since_planning_prevents_the_next_stop(down):
+def test_reconfiguration_does_not_stop_a_node_if_another_failed_since_planning(down):
     cluster = Mock(view=lambda: status(down=down), now_ms=lambda: 0, wait=lambda look, *_: look())
     with pytest.raises(ClusterError, match=r"copies_min|no node is serving"):
         StepRunner(cluster, 0).run(Step(Action.RESTART, "a2"))
     cluster.stop.assert_not_called()
 
 
-def test_a_change_resumes_at_the_interrupted_step_and_fences_its_first_command(etcd):
+def test_reconfiguration_resumes_at_the_interrupted_step_and_fences_the_earlier_run(etcd):
     own = topology(cluster=f"c{secrets.token_hex(4)}", etcd=etcd.members)
     plan, first, ran = make_plan(status(), topology("a1 a2 a3'"), "me"), Reconfiguration(own), []
     with pytest.raises(KeyboardInterrupt):

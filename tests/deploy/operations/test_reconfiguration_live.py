@@ -45,7 +45,7 @@ def local(tmp_path):
         checkout.shell("./kessai status --wait 5m; ./kessai audit")
 
 
-def test_load_verification_and_a_restore_follow_a_moved_node(tmp_path):
+def test_load_and_restore_commands_use_the_new_address_of_a_moved_node(tmp_path):
     with closing(Checkout(tmp_path)) as checkout:
         text = (tmp_path / "deploy/topologies/one-site-3node.toml").read_text() + RELAXED_TIMINGS
         text = text.replace('"one-site"', '"renewed"')  # the default cluster
@@ -104,7 +104,7 @@ def test_etcd_grows_to_five_members_and_shrinks_to_three(local):
         assert local.shell("./kessai etcdctl member list").count(", started,") == members
 
 
-def test_a_host_is_replaced(tmp_path):
+def test_reconfigure_replaces_an_unreachable_host_with_a_spare_under_load(tmp_path):
     with Lab(tmp_path, ["h1", "h2", "h3", "spare"]) as lab:
         lab.install(one_site())
         (tmp_path / "new.toml").write_text(one_site(["h1", "h2", "spare"]))

@@ -48,7 +48,7 @@ def file(tmp_path):
         ("03:30:00", '"18:30Z"'),
     ],
 )
-def test_other_spellings_give_the_same_window(file, old, new):
+def test_equivalent_spellings_in_a_window_file_parse_to_the_same_service_window(file, old, new):
     assert old in TEXT
     file.write_text(TEXT.replace(old, new))
     assert read(file, 1).windows == (NIGHT,)
@@ -118,7 +118,7 @@ def test_an_open_window_that_an_earlier_release_accepted_can_be_extended(file, l
     assert leader.stored.windows[0].end_ms == START + 120 * MINUTE
 
 
-def test_a_dry_run_warns_of_a_window_that_starts_at_once(file, leader, capsys):
+def test_window_apply_dry_run_warns_if_a_service_window_starts_immediately(file, leader, capsys):
     leader.stored, leader.now_ms = Windows(), START
     file.write_text(TEXT)
     cli.apply.callback(None, file, dry_run=True, as_json=True)
@@ -138,7 +138,9 @@ def test_window_apply_asks_for_confirmation_on_a_tty(leader, monkeypatch):
     assert leader.stored.windows == ()
 
 
-def test_a_change_during_the_prompt_is_not_overwritten(leader, monkeypatch):
+def test_window_end_fails_if_another_operator_changes_windows_during_the_prompt(
+    leader, monkeypatch
+):
     monkeypatch.setattr(
         cli, "confirm", lambda *_, **__: setattr(leader, "stored", Windows(2, (NIGHT,)))
     )

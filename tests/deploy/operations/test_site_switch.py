@@ -33,7 +33,9 @@ def following(name: str) -> FakeNode:
 
 
 @pytest.mark.parametrize("dies", [False, True])
-def test_a_planned_switch_goes_through_the_leader(etcd: EtcdCluster, dies: bool) -> None:
+def test_planned_site_switchover_is_requested_from_the_leader(
+    etcd: EtcdCluster, dies: bool
+) -> None:
     box: list[FakeSites] = []
 
     def switched(site: str) -> pb.MoveReply:

@@ -126,7 +126,7 @@ def test_replaced_disk_is_not_in_sync_while_the_old_disk_is_a_member() -> None:
 
 
 @pytest.mark.parametrize(("disk_id", "in_sync"), [("da3", True), ("", True), ("new", False)])
-def test_leader_excludes_a_node_that_it_knows_to_have_another_disk(disk_id, in_sync) -> None:
+def test_node_is_not_in_sync_if_the_leader_sees_a_different_disk_id(disk_id, in_sync) -> None:
     leader = status("a1", "leader", peers=(PeerStatus("a3", disk_id, True, 0, 3),))
     assert ("a3" in leader.in_sync_nodes) is in_sync
     assert replication_gaps(leader, ONE) == ("" if in_sync else "a3 in sync")
@@ -260,7 +260,7 @@ def test_a_full_etcd_is_not_reported_as_members_down():
         assert second == "etcd member down: e2"
 
 
-def test_discarded_disk_raises_an_alarm_that_advises_new_disk() -> None:
+def test_discarded_disk_raises_an_alarm_that_advises_the_new_disk_command() -> None:
     configuration = Configuration(
         "c1",
         "b",
@@ -300,7 +300,7 @@ def legacy(**changed: object) -> dict[str, NodeStatus | None]:
     return {"a1": leader, "a2": status("a2"), "b1": status("b1")}
 
 
-def test_asynchronous_standby_is_shown_as_such_and_its_batch_lag_raises_no_alarm() -> None:
+def test_status_labels_an_asynchronous_standby_and_its_batch_lag_raises_no_alarm() -> None:
     sight = seen(legacy(), topology=LEGACY)
     assert alarms(sight) == []
     assert alarms(seen({**legacy(), "b1": None}, topology=LEGACY)) == ["b1 is unreachable"]
@@ -399,13 +399,13 @@ def test_a_rolling_restart_takes_the_leader_last_and_needs_a_healthy_cluster():
         restart_order(seen(legacy(copies_min=2), topology=LEGACY), ["a2"])
 
 
-def test_a_check_that_cannot_run_does_not_read_as_degraded(run_status):
+def test_status_check_exits_with_2_if_the_status_cannot_be_fetched(run_status):
     assert run_status([ClusterError("no certificate")]).exit_code == 1
     for option in ("--check", "--wait"):
         assert run_status([ClusterError("no certificate")], option).exit_code == 2
 
 
-def test_ctrl_c_still_prints_a_json_document(run_status):
+def test_status_wait_with_json_prints_a_json_error_on_ctrl_c(run_status):
     result = run_status([DOWN, KeyboardInterrupt()], "--wait", "--json")
     assert json.loads(result.stdout)["error"]["exit_code"] == result.exit_code == 1
 

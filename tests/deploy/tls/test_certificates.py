@@ -57,7 +57,7 @@ def test_check_accepts_new_certificates_and_reports_swapped_or_missing_ones(tmp_
     assert re.search(r"a3 +ok", found.output)
 
 
-def test_a_renewal_keeps_the_host_names_of_the_sales_site(tmp_path: Path) -> None:
+def test_renewed_sales_website_certificate_keeps_its_host_names(tmp_path: Path) -> None:
     options = ("-t", "one-site-3node", "--folder", str(tmp_path))
     created = run("create", *options)
     assert run("renew", "--offline", *options).exit_code == 0
@@ -121,7 +121,7 @@ def test_clients_also_get_separate_key_and_certificate_files(cli):
 
 
 @pytest.mark.parametrize("holder", ["terminal/M42/T7", "gateway/east", "watcher/night"])
-def test_an_expiring_client_is_reported_until_it_is_renewed(cli, monkeypatch, holder):
+def test_expiring_client_certificate_is_reported_until_it_is_renewed(cli, monkeypatch, holder):
     with monkeypatch.context() as patch:
         patch.setattr(certificates, "DAYS", 1)
         cli("issue", holder)
@@ -139,13 +139,13 @@ def test_check_fails_on_an_empty_directory_and_on_an_expiring_ca(cli, tmp_path, 
     assert "trusts a CA that expires" in cli("check", status=1)
 
 
-def test_renewal_without_the_revocation_list_changes_nothing(cli, tmp_path):
+def test_certificate_renewal_changes_no_file_if_the_revocation_list_is_unavailable(cli, tmp_path):
     before = pki.snapshot(tmp_path / "tls")
     assert "--offline" in cli("renew", status=1)
     assert pki.snapshot(tmp_path / "tls") == before
 
 
-def test_revoke_warns_of_its_limits_and_renewal_skips_what_it_revoked(cli, tmp_path):
+def test_revoke_warns_that_etcd_ignores_it_and_renew_skips_revoked_certificates(cli, tmp_path):
     topology, saved = load(tmp_path / "cluster.toml"), tmp_path / "tls/revoked.json"
     stolen = Path(cli("issue", "terminal/M42/T7").strip())
     first, second = (
@@ -189,7 +189,7 @@ def test_accepted_holder_name_round_trips_and_cannot_escape_the_directory(role, 
 
 
 @given(st.binary(min_size=1, max_size=20))
-def test_serial_numbers_are_read_as_tools_print_them(serial):
+def test_certificate_serials_are_parsed_in_openssl_and_vault_formats(serial):
     for text in (serial.hex(":"), serial.hex("-"), f"serial={serial.hex().upper()}"):
         assert parse_serial(text) == int.from_bytes(serial)
 

@@ -88,14 +88,14 @@ def test_cluster_settles_with_external_rsa_intermediates_and_writes_no_certifica
     assert pki.snapshot(company) == before
 
 
-def test_the_replication_port_rejects_a_sibling_intermediate(company):
+def test_replication_port_rejects_a_certificate_from_a_sibling_intermediate_ca(company):
     assert pki.handshake(Credentials(company / "a2"), Credentials(company / "a1")) == "node/a2"
     with pytest.raises(ssl.SSLCertVerificationError):
         pki.handshake(Credentials(company / "gateway"), Credentials(company / "a1"))
 
 
 @pytest.mark.parametrize("trusted", [("root",), ("cluster-ca", "root"), ("cluster-ca", "shops-ca")])
-def test_a_cluster_bundle_that_admits_terminals_to_etcd_is_refused(issued, company, trusted):
+def test_cluster_ca_bundle_that_admits_terminals_to_etcd_is_refused(issued, company, trusted):
     assert all(finding.ok for finding in check_all(company, ONE_SITE))
     bundle = b"".join((issued / f"pki/{name}.pem").read_bytes() for name in trusted)
     (company / "e2/cluster-ca.pem").write_bytes(bundle)
@@ -121,7 +121,9 @@ def test_up_explains_a_wrongly_assembled_certificate_file(issued, company, parts
         prepare(company)
 
 
-def test_a_node_does_not_start_with_a_shared_root(issued, company, tmp_path):
+def test_node_refuses_to_start_if_it_trusts_a_root_ca_shared_with_terminals(
+    issued, company, tmp_path
+):
     root = Folder(tmp_path / "root")
     root.prepare(replace(small.topology("one-site"), tls=str(company)), in_use=False)
     with (company / "a1/cluster-ca.pem").open("ab") as bundle:
@@ -170,7 +172,7 @@ def test_a_new_server_gets_a_certificate_and_no_file_is_replaced(tmp_path):
     assert pki.handshake(Credentials(folder / "a3"), Credentials(folder / "a1")) == "node/a3"
 
 
-def test_a_missing_server_is_reported_without_the_ca_key(company):
+def test_missing_server_certificate_is_an_error_if_there_is_no_ca_key_to_issue_it(company):
     shutil.rmtree(company / "a3")
     before = pki.snapshot(company)
     with pytest.raises(CertificateError, match="node/a3"):
@@ -179,7 +181,9 @@ def test_a_missing_server_is_reported_without_the_ca_key(company):
 
 
 @pytest.mark.parametrize("keep_keys", [True, False])
-def test_up_neither_uses_nor_needs_the_ca_keys_of_a_named_directory(tmp_path, keep_keys):
+def test_up_leaves_a_complete_certificate_directory_unchanged_with_or_without_ca_keys(
+    tmp_path, keep_keys
+):
     certificates.create(tmp_path / "tls", ONE_SITE)
     for key in () if keep_keys else (tmp_path / "tls").glob("*.key"):
         key.unlink()

@@ -21,7 +21,7 @@ def load(tmp_path, name, more=""):
 
 
 @pytest.mark.parametrize("role", [Role.BACKUP, Role.SALES, Role.MERCHANT])
-def test_node_named_after_a_newer_role_keeps_its_own_certificate(tmp_path, role):
+def test_node_with_the_name_of_a_client_role_keeps_its_own_certificate(tmp_path, role):
     service = f'[[hosts.services]]\nname = "s"\ncommand = ["x"]\ncertificates = ["{role}"]\n'
     loaded = load(tmp_path, role, service)
     folder = Path(loaded.tls)
@@ -40,6 +40,6 @@ def test_node_named_after_a_newer_role_keeps_its_own_certificate(tmp_path, role)
         assert f"s/certificates/{role}/certificate.pem" not in tar.getnames()
 
 
-def test_reserved_name_is_printed_as_typed(tmp_path):
+def test_reserved_node_name_is_rejected_with_an_error_that_quotes_it(tmp_path):
     with pytest.raises(topology.TopologyError, match="the name 'operator' is taken"):
         load(tmp_path, "operator")

@@ -22,7 +22,7 @@ def loaded(folder, table):
     return load(folder / "t.toml")
 
 
-def test_urls_and_relative_paths_reach_the_nodes_in_canonical_form(tmp_path):
+def test_external_etcd_urls_and_relative_paths_are_normalised_in_node_settings(tmp_path):
     table = 'endpoints = "HTTPS://Etcd.example:2379/"\nprefix = "/pay/"\nca_file = "ca.pem"'
     node = loaded(tmp_path, table).settings("a1", tmp_path)
     assert node.etcd == ("etcd.example:2379",)

@@ -173,7 +173,7 @@ def test_missing_file_and_even_etcd_member_count_are_rejected(mine: Path) -> Non
         topology.load(mine)
 
 
-def test_two_site_topology_may_omit_coordinators_and_vary_switch_counts(mine: Path) -> None:
+def test_two_site_topology_may_omit_coordinators_and_vary_network_switch_counts(mine: Path) -> None:
     text = topology.DEFAULT.read_text()
     text = text[: text.index("[[coordinators]]")]
     text = text.replace("switches = 2\n", "", 1).replace("switches = 2", "switches = 1")
@@ -234,7 +234,7 @@ def test_generated_settings_carry_batch_interval_services_and_network_paths(
         ("~/証明書　１", "{}/home/証明書　１"),
     ],
 )
-def test_tls_is_off_or_an_absolute_folder(mine, monkeypatch, written, meant):
+def test_topology_tls_key_loads_as_off_or_as_an_absolute_path(mine, monkeypatch, written, meant):
     monkeypatch.setenv("HOME", str(mine.parent / "home"))
     monkeypatch.chdir(mine.parents[1])
     mine.write_text(f'tls = "{written}"\n{ONE_SITE.read_text()}')
@@ -259,14 +259,14 @@ def test_topologies_of_the_first_release_load(name, caplog):
     assert ("move_leader_ms is obsolete" in caplog.text) == (name == "renewed-3node")
 
 
-def test_observe_only_and_explicit_timings_of_the_first_release_are_kept(mine):
+def test_first_release_topology_keeps_its_observe_only_mode_and_explicit_timings(mine):
     text = (RELEASED / "renewed-3node.toml").read_text()
     mine.write_text(text.replace('"automatic"', '"observe-only"'))
     switching = topology.load(mine).coordinator_settings("ca").switching
     assert (switching.mode, switching.agree_ms) == ("observe-only", 1200)
 
 
-def test_a_stored_topology_with_the_obsolete_key_opens(tmp_path):
+def test_stored_topology_with_the_obsolete_move_leader_ms_key_loads(tmp_path):
     current = topology.load(topology.DEFAULT)
     stored = msgspec.to_builtins(current)
     stored["switching"]["move_leader_ms"] = 700
@@ -283,7 +283,7 @@ def test_a_stored_topology_with_the_obsolete_key_opens(tmp_path):
         ("heartbeat_ms = 100\neviction_ms = 600", (500, 600)),
     ],
 )
-def test_omitted_timeouts_fit_the_given_ones(mine, given, expected):
+def test_default_timeouts_are_raised_if_too_short_for_the_configured_timings(mine, given, expected):
     text = topology.DEFAULT.read_text()
     before, after = text[: text.index("heartbeat_ms")], text[text.index("[limits]") :]
     mine.write_text(f"{before}{given}\n{after}")
@@ -291,7 +291,7 @@ def test_omitted_timeouts_fit_the_given_ones(mine, given, expected):
     assert (timings.suspicion_ms, timings.eviction_ms) == expected
 
 
-def test_the_reference_page_has_every_key_with_its_default(mine):
+def test_topology_reference_page_documents_every_key_with_its_default(mine):
     page = (PROJECT / "docs/topology.md").read_text()
     sections = {part.split("\n")[0].strip("`[]"): part for part in page.split("\n## ")}
 
