@@ -37,7 +37,7 @@ def test_an_estimate_that_omits_most_of_the_year_is_marked_as_unusable(tmp_path)
     assert "do not use" not in run("-t", "renewed-3node").stdout
 
 
-def test_a_review_supplies_the_topologies_and_failover_times(tmp_path):
+def test_estimate_takes_topologies_and_failover_times_from_review_results(tmp_path):
     stored = MeasuredTopology("mine", find("one-site-3node"), {"leader": Measurement((7,))})
     save_measurements(tmp_path / "measurements.json", [stored])
     assert inputs("--results", tmp_path)["failover.leader_s"]["value"] == 7
@@ -64,7 +64,7 @@ def test_error_names_the_invalid_assumption(tmp_path, text, message):
 
 
 @pytest.mark.parametrize("text", ["", '{"format": 1, "topologies": []}', '{"format": 2}'])
-def test_results_without_measurements_are_refused(tmp_path, text):
+def test_availability_command_refuses_an_invalid_measurements_file(tmp_path, text):
     (tmp_path / "measurements.json").write_text(text)
     assert "not the measurements of a review" in run("--results", tmp_path).stderr
 
@@ -81,7 +81,7 @@ def test_a_failover_time_that_the_user_measured_is_not_raised_to_the_ttl(tmp_pat
     assert found["failover.site_s"]["value"] == 20
 
 
-def test_a_users_own_database_is_not_estimated_with_patronis_rules(tmp_path):
+def test_availability_command_refuses_a_topology_with_an_external_database(tmp_path):
     text = (FOLDER / "postgres-3node.toml").read_text()
     (own := tmp_path / "own.toml").write_text(text.replace("# dsn =", "dsn ="))
     result = run("-t", own)

@@ -24,7 +24,7 @@ def solve(topology, values):
 
 
 @pytest.mark.parametrize(("nodes", "copies", "disks"), [(1, 1, 1), (2, 1, 1), (2, 2, 2)])
-def test_losses_in_one_site_match_the_closed_forms(nodes, copies, disks):
+def test_modelled_data_loss_in_one_site_matches_the_closed_forms(nodes, copies, disks):
     values, q = server_failures(20, 10 * HOUR)
     # The share of time in which one running server is the last with every payment.
     last = {(1, 1): 1 - q, (2, 1): 2 * q * (1 - q) - q**2 * (1 - q), (2, 2): 2 * q * (1 - q)}
@@ -34,7 +34,7 @@ def test_losses_in_one_site_match_the_closed_forms(nodes, copies, disks):
     assert alone == pytest.approx(last[nodes, copies] if copies == 1 else 0, rel=1e-6)
 
 
-def test_lone_survivor_loses_everything_since_the_standby_fell_behind():
+def test_disk_loss_on_the_last_server_loses_all_payments_that_the_standby_lacks():
     values = only(node__per_year=4, link__per_year=3, link__duration_s=6 * HOUR)
     events, lost, alone = solve(sized("renewed-3node", 2, copies_min=1), values)
     assert events == pytest.approx(alone * 4 * SHARE, rel=0.01)
@@ -51,7 +51,7 @@ def test_maintenance_destroys_no_disk():
 
 
 @pytest.mark.parametrize("copies", [1, 2])
-def test_command_explains_losses_and_warns_only_about_a_single_copy(tmp_path, copies):
+def test_availability_output_warns_of_a_single_disk_only_with_one_copy(tmp_path, copies):
     pair = MeasuredTopology("pair", sized("one-site-3node", 2, copies_min=copies), {})
     save_measurements(tmp_path / "measurements.json", [pair])
     output = run("--results", tmp_path, "-t", "pair").stdout

@@ -49,7 +49,7 @@ def test_site_outages_stop_payments_only_when_two_overlap(untruncated):
     assert unavailability(values) == pytest.approx(3 * s**2 - 2 * s**3, rel=1e-6)
 
 
-def test_site_maintenance_leaves_no_spare_server():
+def test_one_server_failure_stops_a_majority_layout_during_site_maintenance():
     values, q = server_failures(2, 4 * HOUR)
     values |= {"standby_maintenance.per_year": 1, "standby_maintenance.duration_s": 8 * HOUR}
     # It starts on a healthy cluster, so a server is down for 8 / (8 + 4) of its usual share.
@@ -57,7 +57,7 @@ def test_site_maintenance_leaves_no_spare_server():
     assert unavailability(values) == pytest.approx(expected, rel=0.02)
 
 
-def test_link_failure_stops_payments_only_without_the_third_location():
+def test_link_failure_stops_a_majority_layout_only_if_the_third_location_is_down():
     values = only(link__per_year=1, site__per_year=1)
     link = site = share_down(1, 4 * HOUR)
     assert unavailability(only(link__per_year=1)) == 0
@@ -78,7 +78,7 @@ def test_destruction_of_every_location_loses_payments_since_the_last_backup(untr
     assert events == pytest.approx(3 * d**2, rel=0.05)
 
 
-def test_majority_layout_assumes_the_designs_election_time():
+def test_majority_layout_uses_the_election_time_measured_for_the_reviewed_design():
     arguments = ("-t", "renewed-3node", "-t", "majority-2+2+1")
     design, found = json.loads(run(*arguments, "--json").stdout)["estimates"]
     assert (design["modelled_only"], found["modelled_only"]) == (False, True)
@@ -92,7 +92,7 @@ def test_majority_layout_assumes_the_designs_election_time():
     assert short == run("-t", "majority-2+2+1").stdout
 
 
-def test_file_with_three_sites_points_to_the_majority_layout(tmp_path):
+def test_error_for_a_three_site_topology_file_suggests_the_majority_layout(tmp_path):
     node = (
         '{ name = "c1", terminals = "127.0.0.1:1", peers = "127.0.0.1:2", metrics = "127.0.0.1:3" }'
     )

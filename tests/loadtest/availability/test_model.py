@@ -42,7 +42,7 @@ def server_failures(per_year, repair_s):
 
 @seeded
 @given(rates, repairs)
-def test_three_nodes_match_the_closed_form_for_2_of_3(per_year, repair_s):
+def test_three_node_downtime_matches_the_closed_form_for_2_of_3(per_year, repair_s):
     values, q = server_failures(per_year, repair_s)
     found = downtime_s(find("one-site-3node"), values) / YEAR_S
     assert found == pytest.approx(3 * q**2 - 2 * q**3, rel=1e-6)
@@ -55,7 +55,7 @@ class AnyServerWillDo(QuorumLogRules):
 
 @seeded
 @given(rates, repairs)
-def test_two_nodes_match_the_closed_forms_for_1_of_2(per_year, repair_s):
+def test_two_node_downtime_matches_the_closed_forms_for_1_of_2(per_year, repair_s):
     values, q = server_failures(per_year, repair_s)
     pair = sized("one-site-3node", 2, copies_min=1)
     assert downtime_s(pair, values, AnyServerWillDo) / YEAR_S == pytest.approx(q**2, rel=1e-6)
@@ -97,7 +97,7 @@ def test_server_failures_do_not_cancel_planned_stops(per_year):
 
 
 @pytest.mark.parametrize("per_year", [12, 365, 2000])
-def test_planned_stops_take_their_number_times_their_duration(per_year):
+def test_downtime_from_planned_stops_is_their_count_times_their_duration(per_year):
     values = only(planned_stop__per_year=per_year, planned_stop__duration_s=3 * HOUR)
     model = Model(QuorumLogRules(find("one-site-3node")), values)
     assert model.downtime_s(values) == pytest.approx(per_year * 3 * HOUR)
@@ -146,7 +146,7 @@ def test_destruction_of_both_sites_loses_payments_since_the_last_backup(rebuild_
     assert lost == pytest.approx(both_per_year * 10 * 150, rel=0.01)
 
 
-def test_an_etcd_member_fails_with_the_node_on_its_host():
+def test_modelled_downtime_rises_when_an_etcd_member_shares_a_host_with_a_node():
     apart, values = find("renewed-3node"), only(node__per_year=2, site__per_year=1)
     shared = replace(apart, hosts=(Host(name="h", ssh="h", programs=("b1", "e2")),))
     # Site a cannot fail over while b1 is down, until the first of two repairs.
@@ -154,7 +154,7 @@ def test_an_etcd_member_fails_with_the_node_on_its_host():
     assert downtime_s(shared, values) - downtime_s(apart, values) >= blocked_s
 
 
-def test_measured_times_replace_assumed_ones_and_contributors_add_up():
+def test_estimate_uses_measured_failover_times_and_its_causes_sum_to_the_downtime():
     measured = {"leader": Measurement((10, 30), "runs/1.html"), "site": Measurement(())}
     found = estimate("<x>", find("one-site-3node"), DEFAULTS, measured)
     by_cause = {each.causes: each.downtime_s for each in found.contributors}

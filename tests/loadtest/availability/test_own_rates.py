@@ -17,7 +17,7 @@ def file(tmp_path):
     return tmp_path / "ours.toml"
 
 
-def test_override_applies_only_to_its_topology_and_keeps_other_sources(file):
+def test_assumption_override_changes_only_the_named_topology_and_key(file):
     own = shutil.copy(FOLDER / "one-site-3node.toml", file.with_name("mine.toml"))
     file.write_text(
         '[node]\nper_year = 3\nduration_s = "2h"\nmeasured = "log"\n'
@@ -31,7 +31,7 @@ def test_override_applies_only_to_its_topology_and_keeps_other_sources(file):
     assert (mine["downtime_s"] < other["downtime_s"], result.stderr) == (True, "")
 
 
-def test_variants_inherit_the_designs_rates_unless_they_have_their_own(file):
+def test_topology_variants_inherit_the_designs_failure_rates_unless_overridden(file):
     file.write_text(
         "[topology.renewed-3node.node]\nper_year = 1\n[topology.renewed-2node.node]\nper_year = 5"
     )

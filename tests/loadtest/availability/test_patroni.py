@@ -43,12 +43,12 @@ def test_two_node_patroni_model_matches_the_closed_forms():
         assert downtime_s(pair, values, PatroniRules) / YEAR_S == pytest.approx(expected, rel=1e-6)
 
 
-def test_only_the_primary_and_its_synchronous_standbys_cause_a_pause():
+def test_only_failures_of_the_primary_or_a_synchronous_standby_pause_payments():
     values = only(node__per_year=1, failover__leader_s=20, failover__follower_s=1)
     assert Model(TWO_SITES, values).downtime_s(values) == pytest.approx(20 + 3, rel=0.01)
 
 
-def test_a_disaster_loses_the_payments_since_the_link_failed():
+def test_site_disaster_loses_the_payments_approved_since_the_inter_site_link_failed():
     model = Model(TWO_SITES, values := only(disaster__per_year=1e-4, link__per_year=1))
     lost = model.lost_payments(model.chain.solve(values)[1], values)
     assert lost == pytest.approx(1e-4 * (4 * HOUR / YEAR_S) * 4 * HOUR * 150, rel=0.01)

@@ -26,14 +26,14 @@ def downtime_s(found, kind="leader"):
 
 
 @pytest.mark.parametrize(("share", "mean_s"), [(0, 1), (0.25, 2), (1, 5)])
-def test_leader_failover_is_weighted_by_the_silent_share(solve, share, mean_s):
+def test_leader_failover_time_is_a_weighted_mean_of_crashes_and_hangs(solve, share, mean_s):
     crashes, mixed = solve(CRASH), solve(CRASH | SILENT, f"[silent]\nshare = {share}")
     assert downtime_s(mixed) == pytest.approx(mean_s * downtime_s(crashes))
     assert downtime_s(mixed, "handover") == downtime_s(crashes, "handover")
     assert mixed.silent_unknown == []
 
 
-def test_site_failover_uses_the_silent_site_figure(solve):
+def test_site_failover_downtime_includes_the_time_measured_for_a_hung_site(solve):
     crash, topology = {"site": Measurement((1,))}, "renewed-3node"
     hung = solve(crash | {"site-hangs": Measurement((5,))}, topology=topology)
     crashes = solve(crash, topology=topology)
@@ -41,19 +41,19 @@ def test_site_failover_uses_the_silent_site_figure(solve):
     assert hung.silent_unknown == ["leader"]
 
 
-def test_silent_failure_never_costs_less_than_a_crash(solve):
+def test_modelled_downtime_of_a_hang_is_never_less_than_that_of_a_crash(solve):
     faster = solve(CRASH | {"leader-hangs": Measurement((0.1,))})
     assert downtime_s(faster) == downtime_s(solve(CRASH)) > 0
 
 
 @pytest.mark.parametrize("table", ["failover", "silent"])
-def test_time_that_the_user_measured_overrides_the_drills(solve, table):
+def test_user_measured_failover_time_overrides_the_drill_measurement(solve, table):
     found = solve(CRASH | SILENT, f'[{table}]\nleader_s = 30\nmeasured = "incident log"')
     assert found.inputs[f"{table}.leader_s"].value == 30
 
 
 @pytest.mark.parametrize(("measured", "warns"), [(CRASH, True), (CRASH | SILENT, False)])
-def test_command_warns_without_a_silent_figure(tmp_path, measured, warns):
+def test_availability_command_warns_if_no_hang_was_measured(tmp_path, measured, warns):
     stored = MeasuredTopology("mine", find("one-site-3node"), measured)
     save_measurements(tmp_path / "measurements.json", [stored])
     assert ("counts as a crash" in run("--results", tmp_path).stdout) is warns

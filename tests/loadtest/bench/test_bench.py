@@ -103,7 +103,7 @@ def test_benchmark_sales_use_terminal_ids_interleaved_with_the_preloaded_ones():
         assert ledger.sale(number).key < sale.key < ledger.sale(number + 1).key
 
 
-async def test_benchmark_streams_work_against_the_api_server():
+async def test_benchmark_stream_requests_are_approved_by_the_api_server():
     async with api_channel(FakeEngine()) as channel:
         sample = await run_streams(channel, 5, 0.3, streams=2)
     assert sample.latencies_ms
@@ -128,7 +128,7 @@ async def test_arrivals_do_not_wait_for_responses_and_are_timed_from_their_sched
     assert all(released_s <= each.scheduled_s + each.latency_s < float("inf") for each in sent)
 
 
-async def test_refused_streams_count_as_shed_and_callers_stay_on_their_connections():
+async def test_open_loop_client_counts_refused_streams_as_shed_without_changing_node():
     peers = Counter()
 
     async def refuse(request, context):
@@ -277,7 +277,7 @@ def test_the_plot_puts_higher_throughput_right_and_higher_latency_up():
         ("--away 3", "kessai drill run long-absence"),
     ],
 )
-def test_unusable_options_are_refused_before_anything_starts(arguments, message):
+def test_bench_command_refuses_invalid_options_with_a_usage_error(arguments, message):
     result = CliRunner().invoke(bench, arguments.split())
     assert result.exit_code == 2
     assert message in result.output

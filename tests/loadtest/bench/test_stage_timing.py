@@ -12,7 +12,7 @@ from tests.node.api.fake_server import sale
 from tests.node.api.test_timing import timed_host
 
 
-async def test_stage_timing_targets_are_off_on_and_on_with_stages_requested():
+async def test_stage_timing_benchmark_reports_stages_only_when_enabled_and_requested():
     host, enabled, reported = timed_host(), [], []
 
     def target_of(name, variant):

@@ -199,12 +199,12 @@ def test_live_status_line_is_shown_only_on_a_tty(terminal: bool) -> None:
 
 
 @pytest.mark.parametrize(("options", "exact"), [((), False), (("--rate", "5,000"), True)])
-def test_only_an_explicit_rate_must_be_reached(fake_runner, options, exact):
+def test_drill_requires_the_exact_rate_only_if_the_user_set_it(fake_runner, options, exact):
     assert kessai("run", "leader-crash", *options).exit_code == 0
     assert fake_runner.exact is exact
 
 
-def test_capacity_measures_a_system_that_cannot_reach_the_peak(fake_runner, tmp_path):
+def test_capacity_command_does_not_require_the_load_to_reach_the_peak_rate(fake_runner, tmp_path):
     CliRunner().invoke(main, ["capacity", "--peak", "9000", "--out", str(tmp_path / "c.html")])
     assert fake_runner.exact is False
 
@@ -218,7 +218,7 @@ def test_capacity_command_tests_site_loss_only_with_two_sites(
     assert (Kill("active-site") in fake_runner.steps) == (states == 3)
 
 
-def test_users_text_is_printed_as_written(fake_runner, tmp_path):
+def test_drill_output_prints_markup_in_user_text_literally(fake_runner, tmp_path):
     file = tmp_path / "own.toml"
     file.write_text('title = "[/b] :smile:"\nmethod = [{ do = "kill", target = "leader" }]')
     fake_runner.row = "[/s] :cat:"
@@ -334,7 +334,7 @@ def test_capacity_command_takes_its_peak_rate_from_a_traffic_file(
 
 
 @pytest.mark.parametrize(("ruling", "failures"), [(Ruling.PASS, 0), (Ruling.FAIL, 1)])
-def test_rehearsal_follows_a_replay_and_writes_its_verdict_as_junit(
+def test_cutover_rehearsal_uses_a_replay_file_and_writes_its_verdict_as_junit(
     fake_runner, tmp_path, monkeypatch, ruling, failures
 ):
     monkeypatch.setattr("loadtest.cli.cutover.REHEARSED", tmp_path / "rehearsed.json")

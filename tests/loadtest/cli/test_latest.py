@@ -25,7 +25,7 @@ def state(drill_evidence, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("command", ["report", "verify"])
-def test_latest_warns_only_if_it_skips_a_newer_run(state, command):
+def test_latest_argument_prints_a_warning_only_if_a_newer_run_is_skipped(state, command):
     result = kessai(command, "latest")
     assert (DRILL in result.stdout, result.stderr) == (True, "")
 
@@ -56,7 +56,7 @@ def test_verify_of_latest_warns_of_a_failed_load_test_without_ledgers(failed_loa
     assert "verdict FAIL" in result.stderr
 
 
-def test_report_of_several_runs_takes_the_latest_drill_with_a_warning(failed_load_test):
+def test_multi_run_report_warns_when_latest_skips_a_newer_load_test(failed_load_test):
     result = kessai("report", DRILL, "latest")
     assert result.exit_code == 0
     assert f"{NEWER} (a load test" in result.stderr

@@ -136,7 +136,9 @@ def test_comparison_summarises_results_before_and_after(drill_report: DrillRepor
     assert comparison.renewal.command in as_markdown(found)
 
 
-def test_losses_of_different_drills_are_not_added_up(drill_report: DrillReport) -> None:
+def test_comparison_reports_the_largest_payment_loss_instead_of_the_sum(
+    drill_report: DrillReport,
+) -> None:
     plan = ComparisonPlan((CRASH, LOSS), OLD, NEW)
     found, _ = run_with_fake_drills(
         drill_report, plan, crash_before={"lost": 100}, loss_before={"lost": 117}

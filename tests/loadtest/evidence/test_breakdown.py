@@ -27,7 +27,9 @@ def explain(*args, **options):
         (NodeStages("a1", 90.0, 80.0, 2.0), Cause.DATABASE_COMMIT),
     ],
 )
-def test_slow_commit_is_blamed_instead_of_the_queues_behind_it(stages, cause, terminals):
+def test_latency_is_attributed_to_a_slow_commit_instead_of_the_queues_it_causes(
+    stages, cause, terminals
+):
     found = explain(lambda at: stages, terminals=terminals)
     assert (found.dominant_stage, found.cause) == (Stage.COMMIT, cause)
     assert found.cause_share > 0.8
@@ -35,7 +37,7 @@ def test_slow_commit_is_blamed_instead_of_the_queues_behind_it(stages, cause, te
     assert found.slowest[0].cause is cause
 
 
-def test_terminals_are_blamed_when_responses_are_quick():
+def test_latency_is_attributed_to_too_few_terminals_when_responses_are_quick():
     found = explain(rate=400, terminals=2)
     assert (found.dominant_stage, found.cause) == (Stage.GENERATOR, Cause.TERMINALS)
     assert not found.is_knock_on
@@ -57,7 +59,7 @@ def test_latency_breakdown_names_the_dominant_stage(options, stage, cause):
     assert (found.dominant_stage, found.cause) == (stage, cause)
 
 
-def test_terminals_are_not_blamed_when_the_node_is_saturated():
+def test_latency_is_not_attributed_to_terminals_when_the_node_is_saturated():
     assert explain(lambda at: changed(HEALTHY, queue_ms=70), terminals=5).cause is Cause.QUEUE
 
 
@@ -65,7 +67,7 @@ def test_healthy_run_has_no_dominant_latency_cause():
     assert explain().cause is None
 
 
-def test_backlog_after_a_failover_is_blamed_on_retries_while_it_drains():
+def test_latency_of_the_backlog_after_a_failover_is_attributed_to_retries():
     def outage(at):
         return {"retry_ms": 1500, "attempts": 4} if at == 1000 else None
 
@@ -74,7 +76,7 @@ def test_backlog_after_a_failover_is_blamed_on_retries_while_it_drains():
 
 
 @pytest.mark.parametrize(("node", "cause"), [("a1", Cause.DISK), ("a2", Cause.RETRIES)])
-def test_retries_count_as_a_slow_disk_only_without_a_change_of_leader(node, cause):
+def test_retry_time_is_attributed_to_a_slow_disk_only_without_a_leader_change(node, cause):
     found = explain(
         lambda at: SLOW_DISK if at < 4500 else changed(SLOW_DISK, node=node),
         change=lambda at: {"retry_ms": 1200, "attempts": 3} if at >= 4500 else None,
@@ -82,7 +84,7 @@ def test_retries_count_as_a_slow_disk_only_without_a_change_of_leader(node, caus
     assert found.cause is cause
 
 
-def test_nodes_without_stages_are_shown_as_not_reported():
+def test_latency_stages_are_shown_as_not_reported_if_nodes_send_no_timings():
     found = explain(lambda at: SLOW_DISK, terminals=5, change=lambda at: {"stages": None})
     assert (found.dominant_stage, found.cause) == (Stage.UNREPORTED, Cause.UNREPORTED)
     assert found.slow.stages_ms[Stage.COMMIT] is found.slow.fsync_ms is None
@@ -102,7 +104,7 @@ def test_slowest_requests_have_key_time_wait_attempts_and_node():
     assert "key-250" in as_text(found)
 
 
-def test_requests_before_the_steady_state_are_left_out():
+def test_latency_breakdown_excludes_requests_before_the_steady_state():
     history = timed_history(lambda at: SLOW_DISK if at < 1000 else HEALTHY)
     assert break_down(history, 1000.0).cause is Cause.DISK
     assert break_down(history, 1000.0, 3000.0).cause is None
@@ -122,7 +124,7 @@ def test_timed_out_request_counts_once_with_its_last_result():
     assert found.cause is Cause.RETRIES
 
 
-def test_no_breakdown_without_data_or_with_refusals_only():
+def test_latency_breakdown_is_none_without_requests_or_with_only_refusals():
     assert break_down(gathered([]), 0.0) is None
     assert explain(change=lambda at: {"result": Result.REFUSED, "stages": None}) is None
 

@@ -20,7 +20,7 @@ EVENTS = (
 )
 
 
-def test_a_payment_counts_towards_the_fault_that_delayed_it() -> None:
+def test_latency_during_a_fault_includes_every_payment_that_the_fault_delayed() -> None:
     waits = {500: 400, 1500: 10, 1990: 700, 2500: 200, 3500: 20, 3995: 90, 6500: 30}
     payments = [Payment(due, due + wait, Result.OK) for due, wait in waits.items()]
     kill, handover = around_faults(payments, EVENTS, 7000)

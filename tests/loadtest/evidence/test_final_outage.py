@@ -29,7 +29,7 @@ def run(from_ms, until_ms, result=Result.OK, to_ms=10_000):
 
 
 @pytest.mark.parametrize("from_ms", [1_000, 9_000, 9_950])
-def test_outage_has_the_same_length_wherever_it_starts(from_ms):
+def test_measured_outage_length_is_independent_of_its_start_time(from_ms):
     figures = measure(gathered(run(from_ms, from_ms + 8_000)))
     assert (figures.longest_gap_ms, figures.longest_gap_at_ms) == (8_000, from_ms)
     assert not figures.downtime_ongoing
@@ -41,7 +41,7 @@ def test_outage_is_measured_when_it_starts_after_the_last_arrival():
 
 
 @pytest.mark.parametrize("result", [Result.UNKNOWN, Result.REVERSED, Result.REFUSED])
-def test_outage_without_recovery_misses_any_threshold(result):
+def test_outage_without_recovery_fails_any_downtime_threshold(result):
     figures = measure(gathered(run(9_800, 10_100, result)))
     assert (figures.downtime_ongoing, figures.longest_gap_ms) == (True, 300)
     (check,) = check_thresholds(figures, LoadThresholds(max_gap_ms=1e9), defaults=False)
@@ -53,7 +53,7 @@ def test_outage_without_recovery_misses_any_threshold(result):
     assert gap_ended(figures, [Injected(0, "kill", ("a1",), at_ms=9_790)]) is DowntimeEnd.NEVER
 
 
-def test_report_credits_the_repair_when_payments_resume_after_the_load():
+def test_outage_end_is_attributed_to_the_repair_if_payments_resume_after_the_load_stops():
     events = [Injected(0, "kill", ("a1",), at_ms=5_000), Healed(0, "a1", at_ms=9_900)]
     assert gap_ended(measure(gathered(run(5_000, 10_500))), events) is DowntimeEnd.REPAIR
 
@@ -64,18 +64,18 @@ def test_single_refusal_at_the_end_is_not_an_outage():
 
 
 @pytest.mark.parametrize("result", [Result.OK, Result.UNKNOWN])
-def test_old_payment_that_ends_after_the_load_is_a_wait_but_not_downtime(result):
+def test_single_payment_resolved_after_the_load_counts_as_a_wait_but_not_downtime(result):
     figures = measure(gathered(run(2_000, 25_000, result, to_ms=2_050)))
     assert not figures.downtime_ongoing
     assert (figures.longest_gap_ms, figures.longest_wait_ms) == (60, 23_000)
 
 
-def test_format_2_leaves_unknown_outcomes_out_of_the_longest_wait():
+def test_evidence_format_2_leaves_unknown_outcomes_out_of_the_longest_wait():
     assert format2.measure(gathered(run(9_000, 20_000, Result.UNKNOWN))).longest_wait_ms == 10
 
 
 @pytest.mark.parametrize(("number", "ruling"), [(2, Ruling.PASS), (3, Ruling.FAIL)])
-def test_load_test_is_verified_by_the_rules_of_its_format(tmp_path, number, ruling):
+def test_load_test_verdict_is_rechecked_by_its_evidence_format_version(tmp_path, number, ruling):
     with Recorder(tmp_path / HISTORY) as recorder:
         for line in run(9_000, 17_000):
             recorder.write(line)

@@ -42,7 +42,7 @@ def test_refusals_are_downtime_until_a_payment_completes():
         {"again": True},
     ],
 )
-def test_other_successful_requests_do_not_hide_an_outage(other):
+def test_successful_requests_other_than_new_payments_do_not_end_an_outage(other):
     run = history(request(1_000, 1_001, Result.REFUSED), request(5_000, 5_010, **other))
     figures = measure(run)
     assert figures.longest_gap_ms == 9_000

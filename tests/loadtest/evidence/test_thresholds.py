@@ -17,5 +17,5 @@ from loadtest.evidence.thresholds import is_at_least, is_at_most
         (math.nan, False, False),
     ],
 )
-def test_thresholds_are_inclusive_and_missed_without_data(value, at_most, at_least):
+def test_threshold_checks_accept_an_equal_value_and_fail_without_data(value, at_most, at_least):
     assert (is_at_most(value, 5), is_at_least(value, 5)) == (at_most, at_least)

@@ -41,7 +41,7 @@ def cells(plot, above_row):
     ]
 
 
-def test_single_slow_and_failed_requests_have_their_own_dots():
+def test_latency_plot_shows_a_single_slow_or_failed_request_as_a_separate_dot():
     odd = {2500: {"network_ms": 310}, 4000: {"network_ms": 96, "result": Result.REFUSED}}
     plot = plot_latency(timed_history(rate=1000, terminals=999, change=odd.get), 1000.0, 6000.0)
     assert (plot.requests, plot.min_exponent, plot.max_exponent) == (5000, 0, 3)
@@ -80,7 +80,7 @@ def test_page_size_is_bounded_for_the_least_compressible_plot(drill_report):
 
 
 @pytest.mark.soak
-def test_million_requests_keep_their_outlier_in_a_small_page(drill_report):
+def test_report_of_a_million_requests_shows_an_outlier_within_the_size_limit(drill_report):
     outlier = {500_000: {"network_ms": 900}}
     history = timed_history(rate=1000, terminals=1000, seconds=1000, change=outlier.get)
     tracemalloc.start()
@@ -98,7 +98,7 @@ def test_million_requests_keep_their_outlier_in_a_small_page(drill_report):
 
 
 @pytest.mark.parametrize("number", [2, 3])
-def test_stored_load_test_is_reported_without_stages(tmp_path, number):
+def test_report_of_older_load_test_evidence_shows_stage_timings_as_not_reported(tmp_path, number):
     folder, out = tmp_path / "evidence", tmp_path / "report.html"
     folder.mkdir()
     with tarfile.open(Path(__file__).parents[1] / f"gate/load-evidence-{number}.tar.xz") as archive:

@@ -54,7 +54,7 @@ def entry(at_ms: float, who: str, event: str, **facts: int | str) -> Entry:
 # --- the course -----------------------------------------------------------------------------------
 
 
-def test_a_fault_lasts_until_each_target_is_healed() -> None:
+def test_each_fault_target_has_a_span_from_injection_until_it_is_healed() -> None:
     found = builder.faults(
         [
             Injected(0, "kill", ("a1", "a2"), "follower", at_ms=1.0),
@@ -152,7 +152,7 @@ def test_replication_modes_come_from_leader_logs_only_with_two_sites() -> None:
 # --- recovery -------------------------------------------------------------------------------------
 
 
-def test_site_failover_phases_are_noticed_decided_won_recovered() -> None:
+def test_site_failover_phases_are_timed_from_the_process_logs() -> None:
     log_entries = [
         entry(1_300.0, "cb", "unserved", patience_ms=1200),
         entry(1_310.0, "cw", "site-switch"),

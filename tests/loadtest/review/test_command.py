@@ -67,17 +67,17 @@ def test_every_figure_links_to_its_evidence_or_assumption(page):
     assert evidence.count("10.40 s") >= evidence.count('href="reports/run.html"') == 2
 
 
-def test_the_page_is_self_contained_and_user_text_stays_text(page):
+def test_review_page_has_no_external_resources_and_escapes_user_text(page):
     html = page.read_text()
     assert not re.search(r"<i>|<link|\bsrc=|https?://", html)
     assert "&lt;i&gt;no etcd" in html
 
 
-def test_yearly_downtime_shows_its_unavoidable_part(page):
+def test_review_page_states_the_yearly_downtime_that_no_topology_prevents(page):
     assert page.read_text().count("figure includes about 3 min of") == 1  # 0.1 faults of 30 min
 
 
-def test_page_starts_with_its_conditions_and_puts_the_design_first(page):
+def test_review_page_starts_with_the_test_conditions_and_lists_the_design_first(page):
     top, _, table = page.read_text().partition('<table class="matrix">')
     assert "Measured 2026-05-29, Kessai 1.2.3, 0 ms round trip between the sites, 2 runs" in top
     heads, first_row = table.split("</tr>")[:2]
@@ -99,14 +99,14 @@ def test_a_complete_review_is_rendered_without_running_anything(small, monkeypat
     assert (inputs["node.per_year"]["value"], inputs["failover.leader_s"]["value"]) == (17, 0.06)
 
 
-def test_a_postgres_design_gets_a_yearly_figure_from_its_measurements(tmp_path):
+def test_postgres_availability_estimate_uses_the_measured_failover_time(tmp_path):
     plan = plan_of("postgres-3node", attribution=False)
     stored(tmp_path, plan, completed(plan))
     estimates = json.loads(review(tmp_path, "--no-run", "--json").stdout)["availability"]
     assert estimates["postgres-3node"]["inputs"]["failover.leader_s"]["value"] == 0.06
 
 
-def test_the_json_has_the_verdict_and_the_warnings(small):
+def test_review_json_contains_the_verdict_and_the_warnings(small):
     document = json.loads(review(small.folder, "--no-run", "--json", "--repeat=2").stdout)
     assert document["verdict"] == "inconclusive"
     assert document["warnings"][0].startswith("Incomplete")
@@ -125,7 +125,7 @@ def test_an_interrupted_review_exits_with_130_and_says_how_to_resume(small, monk
     assert f"--assumptions {own}" in result.stderr
 
 
-def test_a_violation_fails_the_review(small):
+def test_review_exits_with_1_after_a_consistency_violation(small):
     stored(small.folder, small.plan, [replace(r, violations=("divergence",)) for r in small.runs])
     result = review(small.folder, "--no-run")
     assert result.exit_code == 1
@@ -141,7 +141,7 @@ def published(tmp_path, monkeypatch):
     monkeypatch.setattr(command, "save_screenshot", lambda *_: None)
 
 
-def test_write_option_publishes_the_worst_case_and_keeps_other_measurements(tmp_path, published):
+def test_review_write_publishes_the_worst_case_and_keeps_other_topologies(tmp_path, published):
     plan = plan_of("legacy-2node", "renewed-3node", nodes=(2, 3, 5))
     runs = completed(plan)
     worst = {
@@ -203,7 +203,7 @@ def test_only_a_complete_review_is_published(small, published):
         ('{"format": 1, "pl', [], "cannot read"),
     ],
 )
-def test_bad_input_is_refused_before_anything_is_written(tmp_path, results, arguments, message):
+def test_review_refuses_bad_input_before_writing_any_file(tmp_path, results, arguments, message):
     if results:
         (tmp_path / RESULTS).write_text(results)
     result = review(tmp_path, *arguments)
@@ -212,7 +212,7 @@ def test_bad_input_is_refused_before_anything_is_written(tmp_path, results, argu
     assert [each.read_text() for each in tmp_path.iterdir()] == ([results] if results else [])
 
 
-def test_complete_review_of_format_1_stays_complete_until_all_failures_are_asked_for(tmp_path):
+def test_format_1_review_lacks_runs_only_with_the_all_failures_option(tmp_path):
     plan = plan_of("renewed-3node", attribution=False, crashes_only=True)
     stored(tmp_path, plan, completed(plan))
     document = json.loads((tmp_path / RESULTS).read_text()) | {"format": 1}
@@ -225,20 +225,20 @@ def test_complete_review_of_format_1_stays_complete_until_all_failures_are_asked
     assert wider["review"]["missing"] == 6
 
 
-def test_results_of_format_2_can_be_read():
+def test_review_results_in_file_format_2_can_be_read():
     store = ReviewStore(Path(__file__).with_name("format2"))
     hung = summarise(store.plan, store.runs).systems["renewed-3node"].failures["site-hangs"]
     assert hung.tolerated
     assert hung.longest_wait_ms.median >= hung.downtime_ms.median > 0
 
 
-def test_results_of_format_1_can_be_read():
+def test_review_results_in_file_format_1_can_be_read():
     store = ReviewStore(Path(__file__).with_name("format1"))
     assert summarise(store.plan, store.runs).systems["legacy-2node"].failures["site"].services == 1
 
 
 @pytest.mark.soak
-def test_the_page_is_accessible_and_its_links_work(page):
+def test_review_page_is_accessible_and_has_no_broken_links(page):
     with browser() as chromium:
         tab = chromium.new_page()
         tab.goto(page.as_uri())
@@ -251,7 +251,7 @@ def test_the_page_is_accessible_and_its_links_work(page):
 
 
 @pytest.mark.soak
-def test_missing_scenarios_run_on_a_real_cluster_with_the_round_trip(tmp_path):
+def test_review_runs_missing_scenarios_on_a_real_cluster_with_inter_site_delay(tmp_path):
     plan = plan_of("renewed-3node", attribution=False, rtt_ms=60, rate=20)
     runs = [replace(run, rate=20) for run in completed(plan)]
     del runs[0].observations[STEADY.name], runs[0].observations[LEADER.name]

@@ -21,7 +21,7 @@ def rates(monkeypatch):
     ("per_year", "legacy", "design", "old_servers"),
     [({}, 2, 2, 4), ({"legacy-2node": 7}, 7, 2, 7), ({"renewed-3node": 0.5}, 2, 0.5, 2)],
 )
-def test_old_servers_fail_as_in_the_old_system_or_by_the_assumed_ratio(
+def test_old_server_failure_rate_comes_from_the_legacy_topology_or_an_assumed_ratio(
     rates, per_year, legacy, design, old_servers
 ):
     found = rates({name: {"node": {"per_year": rate}} for name, rate in per_year.items()})
@@ -31,7 +31,7 @@ def test_old_servers_fail_as_in_the_old_system_or_by_the_assumed_ratio(
     assert set(found.values()) == {design}  # also for the variants and the majority layout
 
 
-def test_design_and_majority_each_survive_a_double_failure_that_stops_the_other():
+def test_reviewed_design_and_majority_layout_tolerate_different_double_failures():
     plan = plan_of("renewed-3node", attribution=False)
     review = summarise(plan, completed(plan))
     rows = tables.against_majority(review, modelled.estimates(review, load_assumptions()))

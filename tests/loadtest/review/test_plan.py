@@ -19,7 +19,7 @@ from loadtest.review.scenarios import SCENARIOS, SWITCH, batches, drill_of
 from tests.loadtest.review.results import completed, plan_of
 
 
-def test_sizes_are_derived_from_the_design_with_the_same_durability():
+def test_resized_topologies_keep_the_minimum_copy_count_of_the_reviewed_design():
     columns = plan_of(nodes=(2, 3, 5), rtt_ms=8).columns()
     assert [(name, len(t.nodes), t.copies_min, t.rtt_ms) for name, t in columns.items()] == [
         ("legacy-2node", 3, 1, 8),
@@ -76,7 +76,7 @@ def test_plan_schedules_only_the_missing_runs():
 
 
 @pytest.mark.parametrize("change", [{"rtt_ms": 8}, {"rate": 80}])
-def test_results_from_other_conditions_are_not_reused(change):
+def test_stored_review_runs_are_not_reused_after_the_plan_settings_change(change):
     assert not plan_of(**change).current(completed(plan_of()))
 
 
@@ -86,7 +86,7 @@ def test_two_topologies_cannot_share_a_name(tmp_path):
         plan_of(str(own), "renewed-3node")
 
 
-def test_the_round_trip_is_split_between_both_directions(tmp_path):
+def test_inter_site_round_trip_time_is_split_evenly_between_both_directions(tmp_path):
     (far := tmp_path / "far.toml").write_text("rtt_ms = 8\n" + DEFAULT.read_text())
     topology = find(str(far))
     assert list(translated(Layout(topology), site_delays(topology)).slow.values()) == [4, 4]

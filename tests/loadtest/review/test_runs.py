@@ -79,7 +79,9 @@ def test_downtime_end_is_attributed_to_cluster_repair_or_operator(evidence, even
 @pytest.mark.parametrize(
     "events", [[PROBE, OperatorCommand(FORCE, at_ms=9000)], [ServicesProbed((), (), at_ms=9100)]]
 )
-def test_a_longer_pause_after_the_repair_does_not_hide_an_outage(evidence, events):
+def test_outage_is_not_reported_as_self_recovered_if_a_longer_pause_follows_repair(
+    evidence, events
+):
     heard = [
         msgspec.structs.replace(each, heard_ms=15_000) if 12_000 < each.heard_ms < 15_000 else each
         for each in evidence.history.heard
@@ -115,7 +117,7 @@ def test_a_run_with_errors_only_is_an_outage(evidence):
     assert only.ended_by is DowntimeEnd.REPAIR
 
 
-def test_a_loss_is_a_violation_unless_a_forced_failover_explains_it(evidence):
+def test_lost_payment_is_a_violation_except_after_a_forced_failover(evidence):
     lossy = with_finding(with_events(evidence, PROBE), "lost_approval", Verdict.FAIL)
     assert (violations(lossy), observe(lossy, [LEADER])["leader"].lost) == (("lost_approval",), 5)
     later = with_events(
@@ -140,7 +142,7 @@ def never_recovered(evidence, *, ledgers=True):
 
 
 @pytest.mark.parametrize("ledgers", [True, False])
-def test_cluster_that_never_recovers_is_a_result_and_is_not_retried(evidence, tmp_path, ledgers):
+def test_review_fails_without_a_retry_if_the_cluster_never_recovers(evidence, tmp_path, ledgers):
     plan = plan_of("renewed-3node", attribution=False)
     runs = completed(plan)
     del runs[0].observations[LEADER.name]
@@ -175,7 +177,7 @@ def store(tmp_path, monkeypatch):
     return stored(tmp_path, plan_of(attribution=False), [])
 
 
-def test_a_scenario_that_always_crashes_does_not_lose_the_others(store, evidence):
+def test_review_completes_the_other_scenarios_when_one_always_crashes(store, evidence):
     def execute(job):
         if SITE in job.batch:
             raise RuntimeError("no etcd")

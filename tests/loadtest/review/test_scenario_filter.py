@@ -14,14 +14,14 @@ from tests.loadtest.review.results import completed, plan_of, stored
 from tests.loadtest.review.test_command import review
 
 
-def test_only_chosen_scenarios_and_the_variants_that_need_them_run():
+def test_scenario_filter_plans_only_the_chosen_scenarios_and_relevant_variants():
     plan = plan_of("renewed-3node", chosen_scenarios=("switch-lossy",))  # it is not in --quick
     jobs = [(job.name, [each.name for each in job.batch]) for job in plan.missing([])]
     assert jobs == [(n, ["switch-lossy"]) for n in ("renewed-3node", "renewed-3node-one-switch")]
     assert "--scenario switch-lossy" in plan.command()
 
 
-def test_review_without_a_failure_is_inconclusive():
+def test_review_without_a_failure_scenario_is_inconclusive():
     plan = plan_of(chosen_scenarios=("steady",))
     assert summarise(plan, completed(plan)).ruling is Ruling.INCONCLUSIVE
 
@@ -64,7 +64,7 @@ def test_scenario_names_are_parsed_in_any_case(names, separator):
 
 
 @pytest.mark.parametrize("rtt_ms", [0, 20, 150])
-def test_only_the_capacity_run_gets_more_terminals_and_latency_does_not_limit_it(rtt_ms):
+def test_only_the_capacity_run_gets_extra_terminals_to_cover_the_round_trip_time(rtt_ms):
     for job in plan_of("renewed-3node", attribution=False, rtt_ms=rtt_ms).missing([]):
         terminals = drill_of(job.batch, job.name, job.topology, 50).load.terminals
         if CAPACITY in job.batch:

@@ -41,7 +41,7 @@ def test_benefit_is_classified_from_outcomes_with_and_without_a_change(present, 
     assert benefit(Outcome.of(present), Outcome.of(absent)) is expected
 
 
-def test_repeated_runs_show_their_range_and_an_outage_shows_no_duration():
+def test_downtime_text_is_a_range_for_repeated_runs_and_until_repair_for_an_outage():
     assert describe(Outcome.of([IMPACT, SLOW])).en == "0.40 s (0.10–0.70), 0 lost"
     assert describe(OUTAGE).en == "until repair, 0 lost"
 
@@ -61,7 +61,7 @@ def test_review_passes_only_if_the_design_tolerates_every_failure(name, ruling):
     assert summarise(plan_of(name), completed(plan_of(name))).ruling == ruling
 
 
-def test_the_yearly_model_gets_automatic_recoveries_only():
+def test_availability_model_receives_only_the_times_of_automatic_recoveries():
     found = {m.name: m.measured for m in measurements(summarise(plan_of(), completed(plan_of())))}
     assert set(found["legacy-2node"]) == {
         "leader",
@@ -83,7 +83,7 @@ def reviewed(name, repeat=1, crashes_only=False, **first_run):
     return summarise(plan, runs)
 
 
-def test_unmeasured_failure_still_counts_as_applicable():
+def test_total_of_failure_scenarios_includes_those_not_measured():
     plan = plan_of("renewed-3node")
     design = summarise(plan, completed(plan)[:1]).systems[plan.design]
     assert "6 of 14" in headline(design).en
@@ -98,7 +98,7 @@ def test_the_worst_downtime_is_the_worst_of_all_runs():
     assert (cell.value.en, cell.source) == ("0.70 s", "switch.renewed-3node")
 
 
-def test_a_manual_failover_shows_how_much_of_its_downtime_is_assumed():
+def test_manual_failover_downtime_shows_the_assumed_operator_response_time():
     review = reviewed("legacy-2node", crashes_only=True, switch=IMPACT)
     site = next(row for row in tables.failures(review) if row.title.en == "Active site is lost")
     for cell in (*site.cells, tables.worst_cases(review.systems[review.design])[1]):
@@ -142,7 +142,7 @@ def test_capacity_that_the_generator_limited_is_shown_as_a_lower_bound(lower_bou
     assert ("or more" in str(capacity.cells[0])) is lower_bound
 
 
-def test_a_violation_in_a_variant_fails_the_verdict():
+def test_consistency_violation_in_a_topology_variant_fails_the_review():
     *runs, last = completed(plan_of())
     review = summarise(plan_of(), [*runs, replace(last, violations=("divergence",))])
     assert review.ruling is Ruling.FAIL
