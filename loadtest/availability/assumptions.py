@@ -117,7 +117,10 @@ class Assumptions(_File, frozen=True):
     sources: dict[str, str] = {}  # by dotted key, for the values that the user measured
 
     def inputs(self) -> dict[str, Input]:
-        """Return each value by its dotted key. A default is never labelled as measured."""
+        """Return each assumed value by its dotted key, such as `node.per_year`.
+
+        A default is never labelled as measured.
+        """
         found = {}
         for name in TABLES:
             for key, value in msgspec.structs.asdict(getattr(self, name)).items():
@@ -134,7 +137,7 @@ class Assumptions(_File, frozen=True):
         return result
 
     def old_server_rate(self, old_system: Assumptions) -> Input:
-        """Failures per year of an old server.
+        """Return the yearly failure rate to assume for an old server.
 
         That is the old system's rate if it is higher than this one, and otherwise this one times
         `old_servers.failure_ratio`.
@@ -144,7 +147,7 @@ class Assumptions(_File, frozen=True):
         return Input(self.node.per_year * self.old_servers.failure_ratio)
 
     def with_server_rate(self, per_year: Input) -> Assumptions:
-        """These assumptions with another `node.per_year`."""
+        """Return a copy of the assumptions with another yearly server failure rate."""
         node = msgspec.structs.replace(self.node, per_year=per_year.value)
         sources = self.sources | {"node.per_year": per_year.source}
         return msgspec.structs.replace(self, node=node, sources=sources)

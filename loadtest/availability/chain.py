@@ -45,7 +45,10 @@ class Chain:
         self._solutions: dict[bytes, tuple[Vector, Vector]] = {}
 
     def _explore(self, rules: Rules, values: Values) -> list[int]:
-        """Visit the most likely states first. Returns the source of each transition."""
+        """Enumerate the Markov chain's states and transitions, the most likely states first.
+
+        Returns the source state of each transition.
+        """
         sources: list[int] = []
         queue = [(-1.0, 0)]
         while queue:
@@ -89,7 +92,7 @@ class Chain:
         return shares, shares[self._sources] * rates
 
     def omitted(self, shares: Vector) -> float:
-        """A first-order estimate of the share of time in the states that were left out."""
+        """Estimate, to first order, the share of time in the states that the chain leaves out."""
         return min(1.0, float(sum(shares[index] * odds for index, odds in self._omitted.items())))
 
     def _stationary_distribution(self, probabilities: Vector) -> Vector:
@@ -134,6 +137,7 @@ def _group_by_longest_fault(states: list[State], values: Values) -> list[int]:
     longest = max(kinds, key=lambda kind: values[f"{kind}.duration_s"], default="")
 
     def key(state: State) -> Hashable:
+        """Return a state's group: its longest-lasting faults, active site and awaited servers."""
         faults = tuple(each for each in state.faults if each.kind == longest)
         awaited = () if state.serving else tuple(s.site for s in state.servers if s.in_sync)
         return faults and (faults, state.active, awaited)
@@ -143,7 +147,7 @@ def _group_by_longest_fault(states: list[State], values: Values) -> list[int]:
 
 
 def _yearly_rate(driver: str, values: Values) -> float:
-    """Events per year spent in a state from which they can occur."""
+    """Convert a model input to events per year spent in a state where they can occur."""
     if driver == "planned_stop.per_year":  # a calendar: all of them start between the stops
         between = 1 - values[driver] * values["planned_stop.duration_s"] / YEAR_S
         return values[driver] / max(between, _NEGLIGIBLE)
@@ -151,7 +155,7 @@ def _yearly_rate(driver: str, values: Values) -> float:
 
 
 def _failure_odds(failure: Failure, values: Values) -> float:
-    """Time with this failure in addition, relative to the time without it."""
+    """Return the ratio of the time spent with one more failure to the time spent without it."""
     repair = "node" if failure.kind == "rack" else failure.kind
     per_year = failure.weight * _yearly_rate(f"{failure.kind}.per_year", values)
     return per_year * values[f"{repair}.duration_s"] / YEAR_S

@@ -26,14 +26,14 @@ def majority_alternative(
 
 
 def assumptions_for(subject: MeasuredTopology, assumptions: Assumptions) -> Assumptions:
-    """The shared assumptions, overridden by those of the subject's design and then by its own."""
+    """Return a topology's assumptions: the shared ones, then its design's and own overrides."""
     return assumptions.for_topologies(*_topology_aliases(subject))
 
 
 def unused_overrides(
     subjects: Sequence[MeasuredTopology], assumptions: Assumptions
 ) -> Iterator[str]:
-    """A warning for each `[topology.NAME]` table that applies to none of the subjects."""
+    """Yield a warning for each `[topology.NAME]` table that matches no estimated topology."""
     known = sorted({name for each in subjects for name in _topology_aliases(each) if name})
     for name in assumptions.topology:
         if name not in known:

@@ -60,12 +60,15 @@ class Estimate(msgspec.Struct, frozen=True):
 
     @property
     def usable(self) -> bool:
-        """Whether the states that the model leaves out take less time than the downtime."""
+        """Whether the time in states that the model omits is at most the estimated downtime."""
         return self.omitted_s <= self.downtime_s
 
     @property
     def silent_unknown(self) -> list[str]:
-        """The kinds of failover whose silent failures count as crashes, for lack of a figure."""
+        """Return the kinds of failover that have no figure for a silent failure, such as a hang.
+
+        The model counts their silent failures as crashes.
+        """
         causes = {each.causes for each in self.contributors}
         return [
             kind
@@ -181,7 +184,7 @@ class Model:
         return float(losses[lags_s > 0].sum())
 
     def _losses(self, counts: Vector, values: Values) -> tuple[Vector, Vector]:
-        """For each transition, how often per year its loss occurs, and its seconds of payments."""
+        """Return each transition's data losses per year, and the seconds of payments in each."""
         lags_s = [
             each.lag_s + (values[f"{each.stale}.duration_s"] if each.stale else 0)
             for each in self.chain.transitions

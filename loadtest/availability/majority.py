@@ -40,7 +40,7 @@ def parse_layout(name: str) -> Topology | None:
 
 
 def name_of(topology: Topology) -> str:
-    """The full name of a layout, under which its own failure rates are given."""
+    """Return a majority layout's name, such as `majority-2+2+1`, which selects its overrides."""
     return "majority-" + "+".join(str(len(site.nodes)) for site in topology.sites)
 
 
@@ -54,7 +54,10 @@ def layout(counts: Sequence[int] = DEFAULT_COUNTS) -> Topology:
 
 
 def is_majority_layout(topology: Topology) -> bool:
-    """Whether `layout` made this topology. A topology file cannot have three sites."""
+    """Whether a topology is a modelled majority layout with three locations.
+
+    Only `layout` makes these, because a topology file cannot have three sites.
+    """
     return len(topology.sites) == len(_LOCATIONS)
 
 
@@ -68,7 +71,10 @@ class MajorityRules(Rules):
     forces_failover = False
 
     def adjust_failover_times(self, inputs: dict[str, Input]) -> None:
-        """Only an election or a path change pauses payments, and no time is a measurement."""
+        """Rewrite the failover times in `inputs` for a majority layout, and mark them as assumed.
+
+        Only an election or a path change pauses payments.
+        """
         inputs["failover.site_s"] = inputs["failover.leader_s"]
         inputs["silent.site_s"] = inputs["silent.leader_s"]
         inputs["failover.follower_s"] = inputs["failover.standby_s"] = Input(0.0)

@@ -45,12 +45,15 @@ class _File(msgspec.Struct):
 
 
 def save_measurements(path: Path, topologies: Iterable[MeasuredTopology]) -> None:
-    """Write a file for `load_measurements`."""
+    """Write the topologies and their measured failover times to a JSON file."""
     path.write_bytes(msgspec.json.encode(_File(1, list(topologies))) + b"\n")
 
 
 def update_measurements(path: Path, topologies: Sequence[MeasuredTopology]) -> None:
-    """Save these topologies, and keep the file's others, whose names users may rely on."""
+    """Add or replace these topologies in a measurements file, keeping its other entries.
+
+    Users may rely on the names of the other entries.
+    """
     names, designs = {each.name for each in topologies}, {each.design for each in topologies}
     kept = [
         each if each.design in designs else msgspec.structs.replace(each, design="")

@@ -52,7 +52,7 @@ class Rules(ABC):
         return self._normalise(state, network)
 
     def switch(self, state: State, *, force: bool = False) -> State | None:
-        """The state after an operator activates the standby; None unless it then serves."""
+        """Return the state after a manual site failover; None if the standby cannot serve."""
         network = Connectivity(self.topology, state)
         switched = self._switch(state, network, force) if self.standby(state) else None
         return self._normalise(switched, network) if switched and switched.serving else None
@@ -62,7 +62,7 @@ class Rules(ABC):
         return {}
 
     def adjust_failover_times(self, inputs: dict[str, Input]) -> None:
-        """Raise each failover time that was not measured to its timeout."""
+        """Raise each unmeasured failover time to at least the timeout that triggers it."""
         for kind, timeout_s in self.timeouts_s().items():
             given = inputs[f"failover.{kind}_s"]
             if not given.measured and given.value < timeout_s:
@@ -70,7 +70,7 @@ class Rules(ABC):
 
     @abstractmethod
     def _recover(self, state: State, network: Connectivity) -> State:
-        """Apply the automatic reactions. Servers keep their positions."""
+        """Return the state after automatic elections and failover, without reordering servers."""
 
     @abstractmethod
     def _switch(self, state: State, network: Connectivity, force: bool) -> State | None:

@@ -41,7 +41,7 @@ class State(NamedTuple):
     stale: str = ""
 
     def all_faults(self) -> tuple[Fault, ...]:
-        """`faults` and one for each server that is down, sorted."""
+        """Return the component faults plus one fault for each server that is down, sorted."""
         down = (Fault(each.down, each.site) for each in self.servers if each.down)
         return tuple(sorted((*self.faults, *down)))
 
@@ -50,7 +50,7 @@ class State(NamedTuple):
         return self._replace(faults=tuple(sorted((*self.faults, fault))))
 
     def without_fault(self, fault: Fault) -> State:
-        """This state after one such component has been repaired."""
+        """Return this state after one failed component other than a server has been repaired."""
         index = self.faults.index(fault)
         return self._replace(faults=self.faults[:index] + self.faults[index + 1 :])
 

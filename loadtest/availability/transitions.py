@@ -43,7 +43,7 @@ class Transition(NamedTuple):
 
 
 def failures(topology: Topology, state: State) -> Iterator[Failure]:
-    """Everything that can fail, or go into maintenance, next."""
+    """Yield each failure or maintenance event that can occur next in a state."""
     healthy = not state.all_faults()
     for site in topology.sites:
         up = [each for each in state.servers if each.site == site.name and not each.down]
@@ -121,7 +121,7 @@ def _failover_kind(before: State, failure: Failure, after: State) -> str:
 
 
 def recoveries(rules: Rules, state: State) -> Iterator[Transition]:
-    """Each repair that is in progress, and the operator's failover if there is an outage."""
+    """Yield a transition for each pending repair, and for a manual failover during an outage."""
     for server, count in Counter(each for each in state.servers if each.down).items():
         yield _repair(rules, state.with_down([server], ""), server.down, count)
     for fault, count in Counter(state.faults).items():

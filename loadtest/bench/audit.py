@@ -45,7 +45,7 @@ def measure(
     full: bool,
     log: Callable[[str], None],
 ) -> list[AuditTimes]:
-    """Builds a ledger of each size below `folder`, then interleaves their rounds.
+    """Build a ledger of each size below `folder`, and time its audits in interleaved rounds.
 
     Raises `AuditFailed` if an audit finds a problem or misses a record, and the store's errors.
     """

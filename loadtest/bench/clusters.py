@@ -59,7 +59,7 @@ def cluster_target(
     payments: int = 0,
     kind: Kind = Kind.PROCESSES,
 ) -> Target:
-    """A new cluster at every start, with `payments` already in its ledger."""
+    """Return a benchmark target that starts a new cluster with `payments` preloaded."""
     options = {}
     if payments and topology.postgres:
         from loadtest.bench.database_ledger import fill_cluster  # psycopg is optional
@@ -86,7 +86,10 @@ def cluster_target(
 def etcd_target(
     name: str, topology: Topology, log: Callable[[str], None], kind: Kind = Kind.PROCESSES
 ) -> Target:
-    """The topology's etcd members alone, with the certificates and settings of a cluster."""
+    """Return a benchmark target that runs only the topology's etcd members.
+
+    They have the certificates and settings of a cluster.
+    """
 
     @contextmanager
     def start() -> Iterator[Ready]:
@@ -101,7 +104,9 @@ def etcd_target(
 def baseline_target(
     name: str, checkout: Path, topology: str, rtt_ms: float | None = None, payments: int = 0
 ) -> Target:
-    """A cluster run by another checkout; `topology` is a file, or a name known there.
+    """Return a benchmark target for a cluster that another checkout of Kessai runs.
+
+    `topology` is a file, or a name known in that checkout.
 
     With `rtt_ms`, it runs in network namespaces (see `enter_namespace`).
     """
@@ -128,7 +133,10 @@ def baseline_target(
 
 @contextmanager
 def _child(name: str, command: Sequence[str]) -> Iterator[tuple[int, str]]:
-    """The pid and first output line of a process that exits when its standard input closes."""
+    """Run a child process during the block, and yield its pid and first output line.
+
+    The process must exit when its standard input closes.
+    """
     with tempfile.TemporaryFile("w+") as errors:
         process = subprocess.Popen(
             command,
@@ -190,7 +198,7 @@ def _database_parts(cluster: PatroniCluster, primary: str) -> Mapping[str, Seque
 
 
 def parts(cluster: ProcessCluster, leader: str) -> Mapping[str, Sequence[int]]:
-    """The cluster's processes: the leader, the other nodes by site, and what is around them."""
+    """Group the cluster's pids for CPU accounting: leader, nodes by site and other processes."""
     found: dict[str, list[int]] = {}
     for name in cluster.running():
         pid = cluster.pid(name)
@@ -211,7 +219,10 @@ def _part(topology: Topology, name: str, leader: str) -> str:
 
 
 def _starting(cluster: ProcessCluster) -> str:
-    """Coordinators without a recent report; their start-up would compete for the CPU."""
+    """Return the names of the coordinators that have no recent report, so are still starting.
+
+    Their start-up would compete for the CPU.
+    """
     if not cluster.topology.coordinators:
         return ""
     seen = cluster.view()
@@ -224,7 +235,7 @@ def _starting(cluster: ProcessCluster) -> str:
 
 
 def named(topologies: Sequence[Topology]) -> dict[str, Topology]:
-    """The topologies by their label in the output."""
+    """Map a unique label for the output, such as "3 replicas", to each topology."""
     found: dict[str, Topology] = {}
     for topology in topologies:
         name = f"{len(topology.nodes)} {'nodes on PostgreSQL' if topology.postgres else 'replicas'}"

@@ -38,7 +38,7 @@ FROM pg_index LEFT JOIN pg_constraint ON conindid = indexrelid WHERE indrelid = 
 
 
 def fill_cluster(topology: Topology, payments: int, report: Callable[[str], None]) -> None:
-    """Fills a new Patroni cluster, and waits until every server has finished writing."""
+    """Preload a new Patroni cluster's ledger, and wait until every server has written it."""
     try:
         fill(f"{topology.database_dsn} {_PATIENT}", topology.cluster, payments, report)
         report("waiting for the standbys and checkpoints")
@@ -49,7 +49,7 @@ def fill_cluster(topology: Topology, payments: int, report: Callable[[str], None
 
 
 def fill(dsn: str, cluster: str, payments: int, report: Callable[[str], None]) -> None:
-    """Writes the ledger of `log(payments)` to an empty database."""
+    """Preload an empty PostgreSQL database with a ledger of `payments` generated sales."""
     with exclusive_transaction(dsn, LOAD_IDLE_S) as connection:
         migrate(connection, cluster)  # COPY FREEZE refuses a table that existed before
         # Gigabytes of unwritten pages would stall etcd's fsyncs at the next checkpoint.

@@ -57,7 +57,7 @@ class _EtcdChannel:
 
 
 def keep_only_etcd(cluster: ProcessCluster) -> Callable[[], Server]:
-    """Stops a running cluster's other processes, and returns the target's `Ready` function."""
+    """Kill a cluster's nodes and coordinators, and return a function that waits for etcd."""
     topology = cluster.topology
     for group in (topology.coordinators, topology.nodes):
         if group:
@@ -89,7 +89,7 @@ def keep_only_etcd(cluster: ProcessCluster) -> Callable[[], Server]:
 
 
 def witness_delays(topology: Topology) -> list[Delay]:
-    """Puts the witness as far from each site as they are from each other.
+    """Return network delays that put the witness as far from each site as the sites are apart.
 
     Otherwise a member in the witness would complete etcd's quorum without any round trip.
     """
@@ -102,7 +102,7 @@ def witness_delays(topology: Topology) -> list[Delay]:
 
 
 async def _delete_sales(server: Server) -> None:
-    """Frees the space of earlier measurements, which would otherwise exhaust etcd's quota."""
+    """Delete and compact earlier benchmark sales in etcd, so that its quota is not exhausted."""
     async with dial(server.address, server.tls) as channel:
         store = rpc.KVStub(channel)
         everything = rpc.DeleteRangeRequest(key=_PREFIX, range_end=_PREFIX_END)

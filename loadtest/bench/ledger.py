@@ -29,7 +29,7 @@ _CACHE_KIB: Final = 262_144
 
 
 def log(payments: int) -> Iterator[Entry]:
-    """A log of card sales from index 1, spread evenly over the terminals."""
+    """Yield log entries, from index 1, with card sales spread evenly over the terminals."""
     chain = GENESIS_HASH
     for index, first in enumerate(range(0, payments, _BATCH), 1):
         sales = tuple(map(sale, range(first, min(first + _BATCH, payments))))
@@ -39,7 +39,7 @@ def log(payments: int) -> Iterator[Entry]:
 
 
 def sale(number: int) -> Command:
-    """The sale at this position in `log`."""
+    """Build the command for the sale with this number in the preloaded ledger."""
     before, place = divmod(number, PRELOADED_TERMINALS)
     terminal, stan = preloaded_terminal(place), before + 1
     return Command(
@@ -60,7 +60,7 @@ def sale(number: int) -> Command:
 
 
 def fill(disks: Sequence[Path], payments: int) -> None:
-    """Write the ledger of `log(payments)`, at least one, to disks that no store has open.
+    """Preload disks that no store has open with a ledger of `payments` sales (at least one).
 
     The log is pruned. Each disk keeps its identity and promised epoch.
     """
@@ -87,7 +87,7 @@ def fill(disks: Sequence[Path], payments: int) -> None:
 
 
 def _settle(file: Path, payments: int) -> tuple[Entry, dict[str, Tally]]:
-    """Create a database with this ledger at `file`, and return its last entry and tallies."""
+    """Create a database of `payments` sales at `file`; return its last entry and tallies."""
     file.unlink()
     schema.create(file, disk_id="")
     rows = _Rows(file)

@@ -48,7 +48,10 @@ class Round(msgspec.Struct, frozen=True):
     after: Phase
 
     def ratio(self, phase: Phase) -> float:
-        """A phase's throughput relative to the mean of the two without a registry."""
+        """Return a phase's throughput relative to the mean before the import and after removal.
+
+        The merchant registry is empty in those two phases.
+        """
         return phase.rate / fmean((self.before.rate, self.after.rate))
 
 
@@ -78,7 +81,10 @@ class ImportBenchmark:
         self._leader = LeaderConnection(lambda: self._topology.control_endpoints)
 
     def run(self, rounds: int) -> Iterator[Round]:
-        """Yield each round as it ends. Raises `ClusterError`."""
+        """Measure throughput before, during and after a registry import, and yield each round.
+
+        Raises `ClusterError`.
+        """
         with closing(self._leader):
             self._measure()  # warm-up
             before = self._measure()

@@ -28,7 +28,7 @@ _OVERLOAD_ROWS: Final = (
 
 
 def as_text(results: Results) -> Iterator[str]:
-    """The lines of the summary."""
+    """Yield the lines of the benchmark's text summary."""
     yield "Median (min to max) of all rounds. A ratio compares measurements of the same round."
     if results.comparisons:
         yield "The echo is a no-op on the stock grpc.aio server, without TLS."
@@ -48,7 +48,7 @@ def as_text(results: Results) -> Iterator[str]:
 
 
 def as_json(results: Results) -> dict[str, Any]:
-    """Every measurement, and the ratios."""
+    """Return the benchmark's measurements and the ratios between targets as a JSON object."""
     document: dict[str, Any] = {
         "comparisons": [
             {
@@ -133,5 +133,5 @@ def _table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
 
 
 def format_spread(values: Sequence[float], form: str) -> str:
-    """`median (min to max)`, each in the format `form`."""
+    """Format values as `median (min to max)`, with the format specification `form`."""
     return f"{median(values):{form}} ({min(values):{form}} to {max(values):{form}})"

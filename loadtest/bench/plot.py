@@ -23,7 +23,10 @@ _TITLES: Final = {
 
 
 def as_svg(comparisons: Sequence[Comparison]) -> str:
-    """Draw the plot. Each point is a median, and its bar spans the min and max throughput."""
+    """Draw the benchmark's latency against throughput as an SVG plot.
+
+    Each point is a median, and its bar spans the min and max throughput.
+    """
     names = [name for name in comparisons[0].rounds if name != UNARY_ECHO]
     colours = {name: _COLOURS[number % len(_COLOURS)] for number, name in enumerate(names)}
     rows = [

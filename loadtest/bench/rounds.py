@@ -132,16 +132,16 @@ class Comparison:
     rounds: dict[str, list[Measurement]]
 
     def spread(self, name: str, metric: str) -> Spread:
-        """One field of a target's measurements over all rounds."""
+        """Return the median, minimum and maximum of one target's metric over all rounds."""
         return Spread.of([getattr(each, metric) for each in self.rounds[name]])
 
     def ratio(self, name: str, to: str, metric: str) -> Spread:
-        """One field of `name` divided by that of `to`, round by round."""
+        """Return the spread of the per-round ratios of a metric, target `name` over target `to`."""
         pairs = zip(self.rounds[name], self.rounds[to], strict=True)
         return Spread.of([getattr(ours, metric) / getattr(other, metric) for ours, other in pairs])
 
     def pairs(self) -> list[tuple[str, str]]:
-        """Every target with each one listed before it."""
+        """Return the pairs of target names to compare: each target with every earlier one."""
         names = list(self.rounds)
         return [(name, to) for number, name in enumerate(names) for to in names[:number]]
 
@@ -184,7 +184,10 @@ class Benchmark:
         log: Callable[[str], None],
         terminals: int = 1,
     ) -> None:
-        """Each loaded node has its own `terminals`, which stay the same from the warm-up on."""
+        """Prepare a benchmark that measures every case on every target.
+
+        Each loaded node has its own `terminals`, which stay the same from the warm-up on.
+        """
         self._source = cache(lambda node: requests(terminals))
         self._targets = targets
         self._overload = overload
@@ -280,7 +283,10 @@ async def measure(
     seconds: float,
     source: Callable[[int], Requests] = lambda node: requests(),
 ) -> Measurement:
-    """One measurement on new channels, with `source(n)` for the nth node. Raises `BenchError`."""
+    """Measure one case's throughput, latency and CPU use on new channels to the server.
+
+    `source(n)` supplies the requests for the nth node. Raises `BenchError`.
+    """
     asyncio.get_running_loop().set_exception_handler(ignore_late_completion)
     async with AsyncExitStack() as stack:
         channels = []

@@ -36,7 +36,7 @@ class SalesBenchmark:
         self._ready, self._client, self._sales = ready, client, sales
 
     def view_ms(self) -> float:
-        """The time to fetch that day's page."""
+        """Fetch the sales page of the benchmark's business date, and return the time taken."""
         started = perf_counter()
         try:
             page = self._client.get(f"/?day={BUSINESS_DATE}").raise_for_status()
@@ -47,7 +47,7 @@ class SalesBenchmark:
         return (perf_counter() - started) * 1000
 
     def throughput(self, seconds: float, views_per_s: float) -> float:
-        """Payments per second at 64 in flight, while the page is fetched at this rate."""
+        """Measure payments/s at 64 in flight, while fetching the sales page at `views_per_s`."""
         server, done = self._ready(), threading.Event()
         self.view_ms()  # the first view also reads the rows that earlier measurements added
 
@@ -68,7 +68,7 @@ class SalesBenchmark:
 
 @contextmanager
 def open_benchmark(ready: Ready, sales: int) -> Iterator[SalesBenchmark]:
-    """Settle the merchant's sales, and start the site."""
+    """Settle a test merchant's sales, start the sales website, and yield its benchmark."""
     server = ready()
     cluster = server.cluster
     assert isinstance(cluster, ProcessCluster), "see `cluster_target`"

@@ -12,7 +12,7 @@ from loadtest.bench.rounds import Ready, Server, Target
 
 
 def scaled_targets(target: Target, topology: Topology, node_cpu: float) -> list[Target]:
-    """One target per number of nodes that can take payments. They share one cluster."""
+    """Return one benchmark target per number of loaded nodes, all sharing one cluster."""
     running: list[Ready] = []
 
     def limited(count: int) -> Server:

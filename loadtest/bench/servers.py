@@ -47,7 +47,7 @@ async def settle_stream(requests: object, context: Context) -> None:
 
 
 def echo() -> grpc.GenericRpcHandler:
-    """Settle and SettleStream, under the settlement service's own name."""
+    """Return no-op gRPC handlers for the settlement service's Settle and SettleStream."""
     return grpc.method_handlers_generic_handler(
         SERVICE,
         {
@@ -64,7 +64,7 @@ def echo() -> grpc.GenericRpcHandler:
 
 
 async def serve(handlers: grpc.GenericRpcHandler, address: str) -> None:
-    """Serve until standard input closes."""
+    """Run a gRPC server, print its port, and stop when standard input closes."""
     server = build_server(
         (handlers,), services=(SERVICE,), health=None, message_bytes=MESSAGE_BYTES
     )
@@ -76,7 +76,7 @@ async def serve(handlers: grpc.GenericRpcHandler, address: str) -> None:
 
 
 def main(address: str) -> None:
-    """Serve the echo."""
+    """Run the no-op gRPC server that is the benchmark's reference."""
     uvloop.run(serve(echo(), address))
 
 

@@ -33,7 +33,7 @@ class TimingChannel:
 def timing_targets(
     name: str, topology: Topology, target_of: Callable[[str, Topology], Target]
 ) -> Iterator[Target]:
-    """The cluster with stage timing off, on, and on with every unary call requesting its stages."""
+    """Yield three benchmark targets: stage timing off, on, and requested by every unary call."""
 
     def variant(label: str, *, enabled: bool) -> Target:
         """Return a cluster target with stage timing enabled or disabled."""

@@ -17,7 +17,9 @@ Parts = Mapping[str, Sequence[int]]
 
 @contextmanager
 def cpu_time(processes: Parts, trees: Parts) -> Iterator[dict[str, float]]:
-    """After the block, the result holds the CPU seconds that each part used in it.
+    """Measure the CPU seconds that each group of processes uses during the block.
+
+    The yielded dictionary is filled when the block ends.
 
     A part in `trees` includes its children, whether they still run or have exited.
     """

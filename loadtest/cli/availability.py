@@ -84,7 +84,7 @@ def availability(
 
 
 def _reviewed_names(stored: Sequence[MeasuredTopology]) -> list[str]:
-    """The review's topologies, and the majority layout if there is a design to compare it with."""
+    """Return the reviewed topologies' names, plus the majority layout if one is a design."""
     alternatives = [majority.DEFAULT_NAME] if any(each.design for each in stored) else []
     return [*(each.name for each in stored), *alternatives]
 

@@ -273,7 +273,7 @@ def _with_plain(topologies: list[Topology]) -> list[Topology]:
 
 
 def _etcd_targets(topologies: list[Topology], kind: Kind) -> Iterator[Target]:
-    """One etcd cluster for each size, TLS setting and round trip among the topologies."""
+    """Return one etcd benchmark target per distinct size, TLS setting and round-trip time."""
     distinct: dict[str, Topology] = {}
     for each in topologies:
         if not each.etcd:

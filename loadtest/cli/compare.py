@@ -175,7 +175,7 @@ def _take_lock() -> None:
 
 
 def _publish(comparison: Comparison, today: datetime.date) -> None:
-    """Updates this checkout's docs with the results."""
+    """Write the comparison's table into this checkout's documentation."""
     try:
         TABLE.update(PAGE, lines(comparison, today))
     except (OSError, ValueError) as problem:

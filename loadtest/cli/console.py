@@ -30,7 +30,10 @@ _DRILL_EVERY_S: Final = 0.5
 
 
 def drill_tab(until: int | None = None) -> Tab:
-    """The live drill page. The server stops when the process with pid `until` exits."""
+    """Build the web console's tab that shows the running drill.
+
+    The server stops when the process with pid `until` exits.
+    """
     watch = live.RecordingFinder()
     page = Page(
         live.PATH, "drill.html", ("title", "stop", "whole"), lambda: live.page(watch.look())
@@ -46,7 +49,10 @@ console = console_command(drill_tab)
 def application(
     topology: Topology | None, now: Callable[[], Topology] | None = None, until: int | None = None
 ) -> Starlette:
-    """The console with its drill tab; see `build_app` and `drill_tab`."""
+    """Build the web console application, including its drill tab.
+
+    See `build_app` and `drill_tab` for the arguments.
+    """
     return build_app(topology, now, [drill_tab(until)])
 
 
@@ -73,8 +79,10 @@ watch_option = click.option(
 
 
 def start_live_page() -> None:
-    """Serves the drill page from a child process that exits with this one. Call it before entering
-    a network namespace; later calls, also in child processes, do nothing."""
+    """Serve the live drill page from a child process that exits with this one.
+
+    Call it before entering a network namespace. Later calls, also in child processes, do nothing.
+    """
     if _PORT_VARIABLE in os.environ:
         return
     port = next(filter(is_port_free, range(PORT, PORT + 100)))
@@ -92,7 +100,7 @@ def start_live_page() -> None:
 
 
 def keep_open() -> None:
-    """At a terminal, blocks until Ctrl-C."""
+    """Keep the live page open by blocking until Ctrl-C, if standard input is a TTY."""
     if sys.stdin.isatty():
         click.echo("the page stays until Ctrl-C", err=True)
         with suppress(KeyboardInterrupt):

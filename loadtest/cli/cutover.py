@@ -38,8 +38,11 @@ from loadtest.evidence.ruling import Ruling
 
 
 def _test_payments(topology: Topology, at_ms: int) -> Sequence[str]:
-    """Pays and reverses once per service, and returns the failures. Terminal ids start with TEST,
-    which a window can exempt, and derive from `at_ms`, so a retry uses the same keys."""
+    """Send and reverse one test payment per service, and return the failures.
+
+    Terminal ids start with TEST, which a window can exempt. They derive from `at_ms`, so a retry
+    uses the same keys.
+    """
     date = date_of(datetime.datetime.fromtimestamp(at_ms / 1000, JST))
     folder = STATE / "cutover" / f"{datetime.datetime.now(JST):%Y%m%d-%H%M%S}"
     folder.mkdir(parents=True)
@@ -114,7 +117,10 @@ def rehearse(
 
 
 def _with_renewal(drill: Drill, renewal: Renewal) -> Drill:
-    """Insert the step after the first steady state, if its optional libraries are installed."""
+    """Return the drill with the merchant renewal step after its first steady state.
+
+    The step is added only if its optional libraries are installed.
+    """
     try:
         extras.require("merchants")
     except CannotRunError as problem:

@@ -18,8 +18,11 @@ Callback = Callable[..., None]
 def _forward_planted(
     selector: str, forwarded: dict[str, str], *, drills: bool
 ) -> Callable[[Callback], Callback]:
-    """`selector` is the option that names mutants. `forwarded` maps the decorated command's
-    parameters to those of `mutants`; its other parameters cannot be combined with `--planted`."""
+    """Return a decorator that forwards the deprecated `--planted` option to `kessai mutants`.
+
+    `selector` is the option that names mutants. `forwarded` maps the decorated command's parameters
+    to those of `mutants`; its other parameters cannot be combined with `--planted`.
+    """
 
     def decorate(callback: Callback) -> Callback:
         """Add the hidden options to a command, and forward it when `--planted` is given."""

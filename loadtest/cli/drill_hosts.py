@@ -84,7 +84,7 @@ class HostDrills:
 
     @property
     def child_options(self) -> dict[str, object]:
-        """What the processes of an approved batch need."""
+        """Return the confirmation and time-limit options for a batch's child processes."""
         return {
             "confirm": self._topology.cluster,
             "abort-after": self._limits.abort_after_s,
@@ -110,7 +110,10 @@ class HostDrills:
         *,
         as_json: bool,
     ) -> None:
-        """Check everything, print the plan and get the confirmation. A dry run exits here."""
+        """Run the drills' preflight checks, print their plan, and get the user's confirmation.
+
+        A dry run exits here.
+        """
         name, log = self._topology.cluster, progress_printer(as_json)
         for drill in drills:
             preflight.require_supported(drill, self._topology)

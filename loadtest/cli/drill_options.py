@@ -40,6 +40,7 @@ class PagePath(click.ParamType[Path]):
     name = "file"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Path:
+        """Return the HTML report's path after checking that it and its JSON file can be written."""
         page = Path(value)
         if page.suffix.lower() == ".json":
             html = page.with_suffix(".html")

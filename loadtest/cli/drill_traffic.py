@@ -31,7 +31,7 @@ class TrafficFiles:
 
     @property
     def child_options(self) -> dict[str, object]:
-        """The same options for the processes of a batch."""
+        """Return the traffic options to pass to the child processes of a drill batch."""
         if not (self.replay or self.rate_table):
             return {"mix": self.mix}
         return {name.replace("_", "-"): value for name, value in asdict(self).items()}
@@ -39,7 +39,10 @@ class TrafficFiles:
     def for_drill(
         self, rate: float | None, fault_at_s: float | None
     ) -> tuple[Mix | None, FileTraffic | None]:
-        """The mix, and the file to follow. By default, the first fault is at its peak."""
+        """Read a drill's traffic mix and its replay or rate table, each None if not given.
+
+        By default, the first fault is at the file's peak.
+        """
         file, mix = self._timed(rate), read_mix(self.mix, warn) if self.mix else None
         if file is None:
             return mix, None
@@ -53,7 +56,10 @@ class TrafficFiles:
         return mix, FileTraffic(file, at_s)
 
     def for_capacity(self, peak: float) -> tuple[Mix | None, float]:
-        """The mix and the planned peak. A replay supplies both, and a rate table the peak."""
+        """Return the traffic mix and the planned peak rate for a capacity test.
+
+        A replay supplies both, and a rate table the peak.
+        """
         if self.rate_table:
             refuse_options({"speed"}, "does not change the peak of a rate table")
         if file := self._timed(None):
@@ -79,7 +85,10 @@ class TrafficFiles:
 def adapt_drills(
     drills: dict[str, Drill], traffic: FileTraffic, required: tuple[str, ...]
 ) -> dict[str, Drill]:
-    """Skips the drills that cannot follow the file; raises `DrillError` if one is `required`."""
+    """Adapt the drills to a replay or rate table, skipping those that cannot follow it.
+
+    Raises `DrillError` instead of skipping a drill that is `required`.
+    """
     adapted = {}
     for argument, drill in drills.items():
         try:

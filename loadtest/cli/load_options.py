@@ -59,7 +59,7 @@ class Traffic:
 
     @property
     def workload(self) -> Workload:
-        """Its identity, for comparison with a baseline."""
+        """Return the `Workload` that identifies this traffic, for comparison with a baseline."""
         profile, totals = self.profile, self.replay and self.replay.totals
         details = (profile.shape, profile.starts, self.mix, totals, self.constant)
         digest = hashlib.sha256(msgspec.json.encode(details)).hexdigest()[:12]
@@ -88,7 +88,10 @@ class TrafficOptions:
         return bool(self.rate or self.peak or self.rate_table or self.replay)
 
     def read(self, script: Path) -> Traffic:
-        """Read the files; a replay is compiled to `script`. Raises `InputError`."""
+        """Build a load test's traffic from the options and the mix, rate table or replay file.
+
+        A replay is compiled to `script`. Raises `InputError`.
+        """
         if not self.replay:
             mix = read_mix(self.mix, warn) if self.mix else None
             profile, summary = self._read_schedule()
@@ -101,7 +104,10 @@ class TrafficOptions:
         return Traffic(file.profile, replay=file.replay, summary=file.summary)
 
     def schedule(self) -> Profile:
-        """The rate over time, without a replay. Raises `InputError`."""
+        """Return the load profile (rate over time) of a run without a replay.
+
+        Raises `InputError`.
+        """
         return self._read_schedule()[0]
 
     def _read_schedule(self) -> tuple[Profile, TrafficSummary | None]:
@@ -217,7 +223,7 @@ class WorkerOptions:
     master_port: int | None
 
     def resolve(self, terminals: int) -> Workers | None:
-        """The workers, with a free address for their master; None for a single process."""
+        """Return the Locust worker counts and a free master address; None for a single process."""
         if not self.remote_workers and self.processes <= 1:
             return None
         if self.processes + self.remote_workers > terminals:

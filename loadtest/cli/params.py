@@ -55,6 +55,7 @@ class OutputFile(click.ParamType[Path]):
     name = "file"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Path:
+        """Resolve an output file's path, create its directory, and check that it is writable."""
         path = Path(value).expanduser().resolve()
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -73,6 +74,7 @@ class ChoiceWithRemoved(Choice):
         self._replacements = replacements
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        """Validate a choice, raising `RemovedError` with the replacement for a removed value."""
         if param and value in self._replacements:
             raise RemovedError(f"{param.opts[0]} {value}", self._replacements[value])
         return super().convert(value, param, ctx)

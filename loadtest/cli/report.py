@@ -109,7 +109,7 @@ def _announce(out: Path, content: str, as_json: bool) -> None:
 
 
 def _folder(name: str, *, needs_ledgers: bool = False, needs_drill: bool = False) -> Path:
-    """Resolves a path, an evidence name, or `latest`."""
+    """Return the evidence folder for an argument: a path, a run's name, or `latest`."""
     if Path(name).exists():
         return Path(name)
     if name == _LATEST:
@@ -118,7 +118,7 @@ def _folder(name: str, *, needs_ledgers: bool = False, needs_drill: bool = False
 
 
 def _latest(*, needs_ledgers: bool, needs_drill: bool) -> Path:
-    """The newest run that the command can use. Warns if a newer one is skipped."""
+    """Return the newest usable run's evidence folder, and warn if a newer run is skipped."""
     runs = [each for kind in ("evidence", "load") for each in STATE.glob(f"{kind}/[0-9]*/")]
     runs.sort(key=lambda each: each.name, reverse=True)  # their names begin with the time
     skipped = []

@@ -158,7 +158,7 @@ def _updated(
     scenarios: Sequence[Sequence[str]],
     **settings: Any,
 ) -> Plan:
-    """The stored plan with the options that were given."""
+    """Return the stored review plan, overridden by the command-line options that were given."""
     given = {key: value for key, value in settings.items() if value is not None}
     if names := {name for group in scenarios for name in group}:
         chosen = () if _ALL in names else (name for name in SCENARIOS if name in names)
@@ -169,7 +169,7 @@ def _updated(
 
 
 def _check_selection(plan: Plan, write: bool) -> None:
-    """Raises `ReviewError` if the chosen scenarios leave nothing to run, or would be published."""
+    """Raise `ReviewError` if `--scenario` leaves nothing to run, or narrows a `--write` run."""
     if write and plan.chosen_scenarios:
         raise ReviewError("--write publishes the worst case, so it needs --scenario all")
     if not any(plan.missing([])):
@@ -179,7 +179,7 @@ def _check_selection(plan: Plan, write: bool) -> None:
 
 
 def _run(store: ReviewStore, as_json: bool) -> bool:
-    """Runs what is missing. Returns false if it was interrupted."""
+    """Run the review's missing jobs, and return False if Ctrl-C interrupted them."""
     console, plan = plain_console(stderr=as_json), store.plan
     if jobs := list(plan.missing(store.runs)):
         enter(Kind.NETNS, NETWORK, console.print, [job.topology for job in jobs])

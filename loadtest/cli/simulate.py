@@ -189,7 +189,7 @@ def _run_one(seed: int, *, shrink: bool, as_json: bool) -> int:
 
 
 def _describe_outcome(outcome: RunResult) -> str:
-    """The result of one run."""
+    """Describe in one line whether a simulation run violated an invariant."""
     bad = outcome.violation
     if bad is not None:
         where = f"seed {outcome.plan.seed}, at {bad.at_ms / 1000:.3f} s"

@@ -125,7 +125,10 @@ def _detect_kind(file: Path) -> str:
 
 
 def _detect_table(file: Path) -> str:
-    """The kind whose columns the file has, or else the first of which it has one."""
+    """Detect from a CSV file's header whether it is a replay, rate table or merchant file.
+
+    Prefers the kind whose columns the file has, or else the first of which it has one.
+    """
     for needed in (2, 1):
         for kind, columns in _TABLE_COLUMNS.items():
             try:

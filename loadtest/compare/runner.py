@@ -189,6 +189,7 @@ class ComparisonRun:
         log(f"Runs: {len(names)}, about a minute each")
 
         def run_one(index: int) -> DrillReport:
+            """Log and run the planned drill at `index`, and return its report."""
             drill, seed = runs[index]
             log(f"{index + 1} of {len(names)}: {names[index]}, seed {seed}")
             return runner(drill, seed)

@@ -78,6 +78,7 @@ def machine() -> str:
 
 
 def _before_and_after_rows(line: ComparisonRow) -> Iterator[tuple[str, ...]]:
+    """Yield one drill's two table rows: its results on the old and on the new topology."""
     names = (escape_markdown(line.title.en), f"`{line.name}`")
     for name, side, cell in zip(names, ("before", "**after**"), line.cells, strict=True):
         yield name, side, *_result_columns(cell)

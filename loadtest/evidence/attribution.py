@@ -115,7 +115,10 @@ class _Attributor:
         self._last_slow: dict[str, tuple[float, Cause]] = {}  # by node
 
     def first_result(self, record: ResultRecord) -> tuple[AttributedRequest, Causes]:
-        """Attribute the result that frees a terminal. Also returns the causes of its late start."""
+        """Split the latency of a request's first result by stage and cause.
+
+        This result frees the terminal. Also returns the causes of the request's late start.
+        """
         terminal = self._terminal_state(record)
         wait = terminal.attribute_wait(record)
         stages, service, is_slow = self._split_service(record, terminal.node)
@@ -126,7 +129,7 @@ class _Attributor:
         return _attributed_request(record, wait, stages, service), wait
 
     def late_result(self, record: ResultRecord, wait: Causes) -> AttributedRequest:
-        """Attribute the result of a request that had timed out."""
+        """Split by stage and cause the latency of a request that was resolved after a timeout."""
         stages, service, _ = self._split_service(record, "")
         return _attributed_request(record, wait, stages, service)
 
@@ -138,7 +141,10 @@ class _Attributor:
     def _split_service(
         self, record: ResultRecord, previous_node: str
     ) -> tuple[dict[Stage, float], Causes, bool]:
-        """The time from the first attempt to the result, and whether it was abnormally long."""
+        """Split the time from a request's first attempt to its result by stage and by cause.
+
+        Also returns whether that time was abnormally long.
+        """
         service_ms = max(0.0, record.heard_ms - (record.sent_ms or record.intended_ms))
         is_slow = service_ms >= SLOW_RESPONSE_MS
         unanswered = record.result in (Result.UNKNOWN, Result.REVERSED)

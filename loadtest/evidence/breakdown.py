@@ -167,7 +167,7 @@ class _Totals:
 
     @classmethod
     def merge(cls, groups: Iterable[_Totals], at_least: float = math.inf) -> _Totals:
-        """Add up whole groups, in order, until they hold `at_least` requests."""
+        """Sum the latency totals of groups, in order, until they cover `at_least` requests."""
         merged = cls()
         for group in groups:
             if merged.requests >= at_least:
@@ -241,7 +241,7 @@ def break_down(
 def _dominant_stage_and_cause(
     stages: Mapping[Stage, float], causes: Mapping[Cause, float]
 ) -> tuple[Stage, Cause]:
-    """The largest cause, and the stage in which it delays requests directly."""
+    """Return the stage that the largest cause of latency delays directly, and that cause."""
     cause = max(causes, key=causes.__getitem__)
     longer = max(Stage.COMMIT, Stage.APPLY, key=lambda stage: stages.get(stage, 0.0))
     return _STAGE_OF.get(cause, longer), cause

@@ -138,7 +138,7 @@ def seal(folder: Path, manifest: Manifest) -> None:
 
 
 def read_json(path: Path, kind: type[_T]) -> _T:
-    """Decode one of the JSON files. Raises `EvidenceError`."""
+    """Decode a JSON evidence file as the type `kind`. Raises `EvidenceError`."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=kind)
     except (OSError, msgspec.MsgspecError) as problem:

@@ -75,7 +75,9 @@ def _latest_completed(payments: Sequence[Payment]) -> list[Payment]:
 
 
 def ended_by(start_ms: float, duration_ms: float, events: Sequence[AnyEvent]) -> DowntimeEnd:
-    """What ended a finite downtime: the last repair or operator command, else the cluster.
+    """Return whether a repair, an operator command or the cluster itself ended a downtime.
+
+    The downtime must be finite. The last repair or command counts.
 
     A repair is logged when it has finished. If a service probe precedes it, that probe shows more
     exactly whether the downtime lasted until the repair began.

@@ -169,7 +169,7 @@ class Ledger:
 
     @property
     def replica(self) -> str:
-        """`node/disk`, as in-sync sets name it."""
+        """Return the replica's id in the form `node/disk`, which in-sync sets use."""
         return f"{self.meta.node}/{self.meta.disk_id}"
 
 

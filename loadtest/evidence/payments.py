@@ -29,7 +29,7 @@ class Payment:
 
     @property
     def completed(self) -> bool:
-        """Whether it was approved or declined."""
+        """Whether the payment was approved or declined."""
         return self.result in SETTLED
 
     @property
@@ -47,7 +47,10 @@ def is_payment(request: Request) -> bool:
 
 
 def is_new_payment(intent: Intent) -> bool:
-    """Like `is_payment`, but without deliberate repeats, which only replay a stored response."""
+    """Whether a request is a payment and not a deliberate repeat of an earlier one.
+
+    A repeat only replays a stored response.
+    """
     return is_payment(intent.request) and not intent.again
 
 

@@ -40,7 +40,10 @@ class RunScope:
         )
 
     def filter(self, lines: Iterable[str]) -> Iterator[str]:
-        """Stream the run's lines as a complete export. Raises `EvidenceError`."""
+        """Filter a ledger export's lines down to this run's rows, with a corrected end marker.
+
+        Raises `EvidenceError`.
+        """
         kept = 0
         for count, line in enumerate(lines):
             try:

@@ -187,7 +187,7 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
 
 
 def _actual_rate(evidence: DrillEvidence) -> float:
-    """The rate at which the drill ran, after fitting."""
+    """Return the drill's request rate, after any adjustment to the machine's capacity."""
     fit = evidence.verdict.course.fit
     return fit.played if fit else sum(header.rate for header in evidence.history.headers)
 
@@ -225,7 +225,7 @@ def _build_outcome(evidence: DrillEvidence) -> Outcome:
 
 
 def _verdict_sentence(verdict: DrillVerdict, outcome: Outcome) -> BilingualText:
-    """The verdict in one line."""
+    """Summarise a drill's verdict and its reasons in one line, in English and Japanese."""
     ruling, summary = verdict.ruling, verdict.course
     if ruling is Ruling.INCONCLUSIVE:
         why = summary.unplayed or "a checker reached no result"
@@ -277,6 +277,7 @@ def _build_timeline(
         return min(max(0.0, _seconds_since_load_start(at_ms, figures)), length_s)
 
     def clamp_span(span: Span) -> Span:
+        """Return a fault's span in seconds since the load began, clamped to the load period."""
         return replace(
             span, from_s=clamp_to_load(span.from_s) or 0.0, until_s=clamp_to_load(span.until_s)
         )
@@ -307,10 +308,14 @@ def _build_timeline(
 
 
 def by_second(history: History, figures: Figures) -> tuple[SecondMetrics, ...]:
-    """Per-second metrics. The last partial second is omitted: it would look like a drop."""
+    """Compute a run's throughput, latency and failures for each second of the load.
+
+    The last partial second is omitted: it would look like a drop.
+    """
     count = max(1, int((figures.stopped_ms - figures.began_ms) / 1000.0))
 
     def second_of(moment_ms: float) -> int:
+        """Return the number of whole seconds from the start of the load to a timestamp."""
         return int((moment_ms - figures.began_ms) // 1000.0)
 
     completed = [each for each in payments_of(history) if each.completed]
@@ -351,7 +356,7 @@ _CLOCK_MS: Final = 2.0
 def recoveries(
     done: Sequence[Span], log_entries: Sequence[Entry], history: History
 ) -> tuple[Recovery, ...]:
-    """One recovery for each fault that led to an election before the next fault."""
+    """Return the failover phases of each fault that led to an election before the next fault."""
     found = []
     moments = sorted({span.from_s for span in done})
     for at_ms, until_ms in pairwise([*moments, math.inf]):

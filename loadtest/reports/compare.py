@@ -25,7 +25,7 @@ _LONGER_MS: Final = 300.0
 
 
 def gap_ended(cell: ComparisonCell) -> BilingualText | None:
-    """What ended the downtime; None if it was brief or recovery was automatic."""
+    """Describe what ended a drill's downtime; None if it was brief or recovery was automatic."""
     if (
         cell.gap_ms is None
         or cell.gap_ms.greatest < OUTAGE_MS
@@ -52,7 +52,7 @@ def gap(cell: ComparisonCell) -> str:
 
 
 def services(cell: ComparisonCell) -> str:
-    """The number of available services; a dash if they were not probed."""
+    """Format the number of available payment services, or a dash if they were not probed."""
     return "–" if cell.services is None else filled("of_seven", cell.services).en
 
 
@@ -207,7 +207,10 @@ def _describe_regressions(line: ComparisonRow) -> BilingualText | None:
 
 
 def _in_sentence(name: str) -> str:
-    """An English heading with a lower-case initial, keeping acronyms such as RTO."""
+    """Return an English heading with its first letter in lower case, for use in a sentence.
+
+    Acronyms such as RTO later in the heading are kept.
+    """
     heading = word(name).en
     return heading[0].lower() + heading[1:]
 

@@ -41,7 +41,7 @@ class LatencyPlot:
     rows: tuple[str, ...]
 
     def path(self, mark: str) -> str:
-        """An SVG path through the cells with this mark, in units of one cell."""
+        """Return the SVG path that draws all plot cells with this mark, in units of one cell."""
         return "".join(
             f"M{run.start()} {number}h{len(run[0]) - 1}"
             for number, row in enumerate(self.rows)
@@ -54,7 +54,10 @@ class LatencyPlot:
         return round(100 * min(max(share, 0.0), 1.0), 2)
 
     def group_starts(self, starts_s: Iterable[float]) -> dict[float, int]:
-        """Number the start times of faults from 1. Those too close for two labels share one."""
+        """Assign label numbers to fault start times; faults too close to label apart share one.
+
+        The numbers start at 1.
+        """
         numbers: dict[float, int] = {}
         number, labelled_at = 0, -math.inf
         for start_s in sorted(starts_s):
@@ -72,7 +75,10 @@ class LatencyPlot:
 
 
 def plot_latency(history: History, began_ms: float, stopped_ms: float) -> LatencyPlot | None:
-    """Plot each request at its last result, without automatic reversals. None if there is none."""
+    """Plot each request's final latency against its start time; None if there are no requests.
+
+    Automatic reversals are left out.
+    """
 
     def points() -> Iterator[tuple[float, float, bool]]:
         """Yield each request's start time, log10 latency and whether it failed."""

@@ -21,7 +21,7 @@ _REQUEST_HEADINGS: Final = ("key", "latency", "wait", "attempts", "node", "cause
 
 
 def findings(breakdown: LatencyBreakdown) -> Iterator[BilingualText]:
-    """The dominant stage and its likely cause, one sentence each."""
+    """Yield sentences that name the stage that dominates latency, and its likely cause."""
     stage, template = word(f"stage_{breakdown.dominant_stage}"), word("dominant_stage")
     figures = f"{breakdown.cause_share:.0%}", f"{breakdown.slow.requests:,}"
     yield BilingualText(
@@ -61,7 +61,7 @@ def request_table(requests: Sequence[SlowRequest]) -> Table:
 def as_text(
     breakdown: LatencyBreakdown, translate: Callable[[str, str], str] = lambda en, ja: en
 ) -> str:
-    """The breakdown for a terminal or a CI log."""
+    """Format a latency breakdown as plain text for a console or a CI log."""
 
     def aligned(table: Table) -> Iterator[str]:
         """Yield a table's rows as text with aligned columns."""

@@ -91,7 +91,7 @@ class Recording:
         return None
 
     def refresh(self) -> None:
-        """Read what was written since the last call."""
+        """Reload a drill's events and verdict, and read its new history lines."""
         with suppress(EvidenceError):
             self.topology = record.read_topology(self.folder)
             self.events = record.read_events(self.folder)
@@ -119,7 +119,7 @@ class Recording:
 
     @property
     def playing(self) -> record.RunStatus | None:
-        """The runner's pid and current step; None once the drill has ended."""
+        """Return the pid and current step of the running drill; None once it has ended."""
         return record.run_status(self.folder)
 
     @property
@@ -157,7 +157,10 @@ class RecordingFinder:
         self._open: dict[Path, Recording] = {}
 
     def look(self) -> tuple[Recording, ...]:
-        """The refreshed recordings, old system first; empty if no drill has run."""
+        """Return the latest drill's recording and any counterpart on the other system, refreshed.
+
+        The old system comes first. The result is empty if no drill has run.
+        """
         kept = self._kept.glob("[0-9]*-[0-9]*-*/" + record.TOPOLOGY)
         # Prefer a running drill to a newer one that has finished.
         folders = sorted(kept, key=_recency_key, reverse=True)
@@ -235,7 +238,10 @@ def _step_states(each: Recording) -> Iterator[tuple[Pair, str]]:
 
 
 def _system_panel(each: Recording, to_s: float, now_s: float | None) -> dict[str, Any]:
-    """One system's panel. `now_s` cuts a recorded run off at the live run's position."""
+    """Build the template data for one system's panel on the live drill page.
+
+    `now_s` cuts a recorded run off at the live run's position.
+    """
     live, fault = each.playing is not None, each.fault_ms is not None
     end_ms = each.now_ms()
     origin_ms = each.fault_ms if each.fault_ms is not None else end_ms - _BEFORE_S * 500
@@ -314,7 +320,7 @@ def _axis_ticks(to_s: float) -> list[tuple[float, str, str]]:
 
 
 def _verdict_rows(found: Sequence[Recording]) -> Iterator[tuple[Pair, str, list[tuple[str, Pair]]]]:
-    """The verdict table: metric, threshold, and each system's value with its CSS class."""
+    """Yield the verdict table's rows: metric, threshold, and each system's value and class."""
     judged = [
         {row.what: row for row in each.verdict.rows if row.limit} if each.verdict else {}
         for each in found

@@ -30,7 +30,7 @@ class LoadTestReport:
 
 
 def read(folder: Path) -> LoadTestReport:
-    """Build the report from sealed evidence. Raises `EvidenceError`."""
+    """Build a load test's report from its sealed evidence folder. Raises `EvidenceError`."""
     result = bundle.read_json(folder / VERDICT, LoadResult)
     try:
         history = history_file.read(sorted(folder.glob("history-*.ndjson")))
@@ -48,7 +48,7 @@ def read(folder: Path) -> LoadTestReport:
 
 
 def write(report: LoadTestReport, out: Path) -> None:
-    """Write the page to `out` and its JSON next to it. Raises `ValueError`."""
+    """Write a load test's HTML report to `out` and its JSON next to it. Raises `ValueError`."""
     html = page.environment().get_template("load_test.html").render(report=report)
     content = {"format": page.FORMAT, "kind": "kessai load test report", "report": report}
     page.write_files(out, html, msgspec.json.format(msgspec.json.encode(content), indent=2))

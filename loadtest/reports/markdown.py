@@ -16,7 +16,10 @@ class Markers:
     end: str
 
     def fill(self, document: str, lines: Sequence[str]) -> str:
-        """The document with these lines between its markers. Raises `ValueError` without them."""
+        """Return `document` with the text between the begin and end markers replaced by `lines`.
+
+        Raises `ValueError` if a marker is missing.
+        """
         head, begin, rest = document.partition(self.begin)
         _, end, tail = rest.partition(self.end)
         if not (begin and end):
@@ -24,7 +27,10 @@ class Markers:
         return "\n".join((f"{head}{self.begin}", *lines, f"{self.end}{tail}"))
 
     def update(self, path: Path, lines: Sequence[str]) -> None:
-        """Write these lines into the document at `path`. Raises `OSError`, `ValueError`."""
+        """Replace the marked section of the Markdown file at `path` with `lines`.
+
+        Raises `OSError` or `ValueError`.
+        """
         path.write_text(self.fill(path.read_text(encoding="utf-8"), lines), encoding="utf-8")
 
 

@@ -51,7 +51,7 @@ def document(comparison: Comparison) -> bytes:
 
 
 def write(comparison: Comparison, out: Path) -> None:
-    """Write the page to `out` and its JSON next to it. Raises `ValueError`."""
+    """Write the HTML drill report to `out` and its JSON next to it. Raises `ValueError`."""
     write_files(out, html(comparison), document(comparison))
 
 
@@ -65,7 +65,7 @@ def write_files(out: Path, page: str, json: bytes) -> None:
 
 
 def both(words: BilingualText) -> Markup:
-    """Markup with both languages, of which the page shows one."""
+    """Render a text as HTML in English and Japanese, of which the page shows one."""
     if words.en == words.ja:
         return escape(words.en)
     return Markup('<span lang="en">{}</span><span lang="ja">{}</span>').format(words.en, words.ja)
@@ -78,7 +78,7 @@ def _new_system_verdicts(comparison: Comparison) -> Counter[Ruling]:
 
 
 def _first_report_per_topology(comparison: Comparison) -> list[DrillReport]:
-    """The first report of each column, from which its topology is shown."""
+    """Return the first drill report of each topology, from which the page describes it."""
     found = {report.system: report for report in reversed(comparison.reports)}
     return [found[column] for column in comparison.columns if column in found]
 

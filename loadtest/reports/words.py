@@ -36,7 +36,7 @@ TABLE: Final[dict[str, BilingualText]] = {
 
 
 def filled(name: str, *values: object) -> BilingualText:
-    """The text for `name` with its placeholders filled in."""
+    """Return the bilingual text for the key `name`, with `values` in its placeholders."""
     words = word(name)
     return BilingualText(words.en.format(*values), words.ja.format(*values))
 

@@ -15,7 +15,10 @@ _SAMPLE_S: Final = 0.5
 
 
 def sample_busy_share() -> float:
-    """The busy share of the processors that this process may use. Call it while no cluster runs."""
+    """Sample the utilisation, from 0 to 1, of the CPUs that this process may use.
+
+    Call it while no cluster runs.
+    """
     percents = psutil.cpu_percent(_SAMPLE_S, percpu=True)
     allowed = os.sched_getaffinity(0)
     # A container may number the processors that it shows differently.

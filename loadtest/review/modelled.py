@@ -20,7 +20,10 @@ def subjects(review: Review) -> list[MeasuredTopology]:
 
 
 def estimates(review: Review, assumptions: Assumptions) -> dict[str, Estimate]:
-    """Estimate each system's yearly availability, and for some also with old servers."""
+    """Estimate the yearly availability of each system in the review.
+
+    Those in `server_comparison` get a second estimate with the old servers' failure rate.
+    """
     by_name = {each.name: each for each in subjects(review)}
     rates = {name: assumptions_for(each, assumptions) for name, each in by_name.items()}
     first = by_name[review.columns[0]]
@@ -36,7 +39,10 @@ def estimates(review: Review, assumptions: Assumptions) -> dict[str, Estimate]:
 
 
 def server_comparison(review: Review) -> Iterator[str]:
-    """The systems that are also estimated with old servers: the pair, if any, and the design."""
+    """Yield the names of the systems to estimate again with the old servers' failure rate.
+
+    They are the two-node variant, if any, and the design.
+    """
     yield from (each.without for each in review.attribution if each.change == "third_node")
     if review.attribution:
         yield review.design

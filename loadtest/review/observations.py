@@ -131,7 +131,10 @@ def observe(evidence: DrillEvidence, batch: Sequence[Scenario]) -> dict[str, Obs
 
 
 def violations(evidence: DrillEvidence) -> tuple[str, ...]:
-    """The failed checkers. After a forced failover, only those that data loss cannot explain."""
+    """Return the names of the consistency checkers that failed in a drill.
+
+    After a forced failover, only failures that data loss cannot explain count.
+    """
     failed = [each.checker for each in evidence.verdict.findings if each.verdict is Verdict.FAIL]
     if _was_forced(evidence.events):
         return tuple(each for each in failed if each in ("divergence", "double_effect"))
@@ -139,7 +142,7 @@ def violations(evidence: DrillEvidence) -> tuple[str, ...]:
 
 
 def failed_checks(evidence: DrillEvidence) -> str:
-    """The step checks that failed, except after a fault that had no effect."""
+    """Describe a drill's failed step checks, ignoring those after a fault that had no effect."""
     starts = [each.at_ms for each in _events_of_type(Injected, evidence.events)]
     ineffective = [
         e.at_ms for e in _events_of_type(Observed, evidence.events) if e.took_effect is False
@@ -225,7 +228,7 @@ def _measure_impact(evidence: DrillEvidence, events: Sequence[AnyEvent], end_ms:
 
 
 def _site_at(evidence: DrillEvidence, at_ms: float) -> str:
-    """The site of the latest elected leader."""
+    """Return the site of the leader that was last elected at or before `at_ms`."""
     for entry in reversed(evidence.process_logs):
         if entry.event == "takeover" and entry.at_ms <= at_ms:
             return evidence.topology.site_of(entry.who)

@@ -27,7 +27,7 @@ DOCUMENT: Final = "review.json"
 
 
 def write(review: Review, assumptions: Assumptions, folder: Path) -> dict[str, Estimate]:
-    """Writes the page, its JSON and the measurements. Returns the yearly estimates."""
+    """Write a review's HTML page, JSON and measurements, and return its yearly estimates."""
     save_measurements(folder / FILE_NAME, measurements(review))
     estimates = modelled.estimates(review, assumptions)
     document = {

@@ -92,7 +92,7 @@ class Plan(msgspec.Struct, frozen=True):
         return shlex.join([*words, "--repeat", str(self.repeat), "--rate", f"{self.rate:g}"])
 
     def columns(self) -> dict[str, Topology]:
-        """The topologies that are shown side by side."""
+        """Return the topologies that the review compares side by side, by name."""
         columns: dict[str, Topology] = {}
         for name, given in self.topologies.items():
             keep = self.rtt_ms is None or len(given.sites) == 1
@@ -128,7 +128,7 @@ class Plan(msgspec.Struct, frozen=True):
         return (scenario.quick or not self.quick) and (scenario.basic or not self.crashes_only)
 
     def current(self, runs: Sequence[Run]) -> list[Run]:
-        """The runs whose topology and load have not changed since."""
+        """Return the stored runs whose topology and request rate still match this plan."""
         topologies = self.all_topologies()
         return [r for r in runs if (r.topology, r.rate) == (topologies.get(r.name), self.rate)]
 

@@ -52,7 +52,7 @@ def run_missing(
     log: Callable[[str], None],
     sample_busy_share: Callable[[], float] = lambda: 0.0,
 ) -> None:
-    """Runs and saves every missing job. What could not be measured is retried once, at the end.
+    """Run and save each review job that has no result, retrying unmeasured ones once at the end.
 
     A failed check is a result, and is kept whatever a later run shows. `sample_busy_share` is
     called between runs, to detect other work on the machine.
@@ -62,6 +62,7 @@ def run_missing(
     done: list[Job] = []
 
     def next_jobs() -> Iterator[Job]:
+        """Yield the queued jobs, logging the progress and estimated time left before each."""
         while queue:
             pace = (time.monotonic() - started) / _estimate_duration_s(done) if done else 1.0
             minutes = math.ceil(pace * _estimate_duration_s(queue) / 60)

@@ -231,7 +231,7 @@ def drill_of(batch: Sequence[Scenario], name: str, topology: Topology, rate: flo
 
 
 def _capacity_terminals(topology: Topology) -> int:
-    """Enough terminals that latency does not limit the measured capacity.
+    """Return how many terminals a capacity run needs so that latency does not limit its rate.
 
     The ramp ends when half of them wait. At `_CAPACITY_RATE`, that allows each request
     `_CAPACITY_LATENCY_S` and two round trips between the sites.

@@ -44,7 +44,10 @@ class ReviewStore:
 
     @contextmanager
     def locked(self) -> Iterator[None]:
-        """Creates the directory and excludes other writers. Raises `ReviewError`."""
+        """Lock the review's directory against other writers during the block, and reload its runs.
+
+        Creates the directory if needed. Raises `ReviewError`.
+        """
         self.folder.mkdir(parents=True, exist_ok=True)
         with (self.folder / "lock").open("a") as lock:
             try:

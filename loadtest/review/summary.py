@@ -83,12 +83,12 @@ class System:
 
     @property
     def tolerated(self) -> int:
-        """The number of failures that it tolerated."""
+        """Return the number of failure scenarios that this system tolerated."""
         return sum(each.tolerated for each in self.failures.values())
 
     @property
     def applicable(self) -> int:
-        """The number of failures that apply to it, measured or not."""
+        """Return the number of failure scenarios that apply to this system, measured or not."""
         return len(self.failures) + len(self.not_measured)
 
     def longest_tolerated(self, *, wait: bool) -> tuple[float, str] | None:
@@ -154,7 +154,7 @@ class Review:
 
     @property
     def runs(self) -> list[Run]:
-        """Every run, by system."""
+        """Return the runs of all systems in one list, ordered by system."""
         return [run for system in self.systems.values() for run in system.runs]
 
     @property
@@ -164,7 +164,7 @@ class Review:
 
     @property
     def check_failed(self) -> bool:
-        """Whether a consistency check failed in any run, or a step check in one of the design."""
+        """Whether any run failed a consistency check, or a design's run failed a step check."""
         return self.violated or any(run.failed_checks for run in self.systems[self.design].runs)
 
     @property

@@ -127,9 +127,13 @@ def attribution(
 
 
 def reliable_servers(review: Review, estimates: Mapping[str, Estimate]) -> Iterator[Row]:
-    """Yearly downtime with the old and the design's server failure rate. It needs attribution."""
+    """Yield table rows that compare yearly downtime at the old and new server failure rates.
+
+    The review must include attribution.
+    """
 
     def old_and_new_estimates(name: str) -> tuple[Estimate, Estimate]:
+        """Return a system's availability estimates with old servers and with its own servers."""
         return estimates[modelled.with_old_servers(name)], estimates[name]
 
     rates = (
@@ -194,7 +198,10 @@ def as_markdown(review: Review, estimates: Mapping[str, Estimate]) -> list[str]:
 
 
 def reliable_servers_position(review: Review) -> int:
-    """The index of the change after which more reliable servers are shown: the third node."""
+    """Return the index of the design change that the server reliability table follows.
+
+    That change is the third node.
+    """
     return max(0, sum(each.change.startswith("third_node") for each in review.attribution) - 1)
 
 
@@ -224,7 +231,7 @@ def headline(review: Review, estimates: Mapping[str, Estimate]) -> list[str]:
 
 
 def _conclusion(review: Review) -> list[str]:
-    """The headline with its worst case, how it was measured, and the warnings."""
+    """Return the review's conclusion as Markdown: headline, worst case, method and warnings."""
     design = review.systems[review.design]
     answer = [f"**{escape_markdown(words.headline(design).en)}**"]
     answer += [escape_markdown(each.en) for each in words.worst_case(design)]
@@ -302,7 +309,7 @@ def worst_cases(system: System) -> list[Cell]:
 
 
 def _operator_delay_note(system: System, outcome: Outcome) -> tuple[BilingualText, ...]:
-    """The part of a downtime that is the scripted operator's delay."""
+    """Return a note on the assumed operator response time, if an operator ended the downtime."""
     manual = outcome.ended_by is DowntimeEnd.OPERATORS
     return (text("assumed_response", system.topology.operators.decide_s),) if manual else ()
 

@@ -53,7 +53,7 @@ def resized(name: str, topology: Topology, count: int) -> tuple[str, Topology]:
 
 
 def _extendable_nodes(site: Site, topology: Topology) -> Iterator[Node]:
-    """The site's nodes, followed by any number of new ones."""
+    """Yield a site's nodes, followed by an endless series of generated ones."""
     yield from site.nodes
     for number in itertools.count(len(site.nodes) + 1):
         name, host = f"{site.name[:28]}{number}", f"127.1.{topology.sites.index(site)}.{number}"

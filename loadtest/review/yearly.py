@@ -31,7 +31,10 @@ def anchor(system: str, subject: str) -> str:
 
 
 def measurements(review: Review) -> list[MeasuredTopology]:
-    """Each system's failover times. A variant inherits those that its change does not affect."""
+    """Return each system's measured failover times, as input for the availability model.
+
+    A variant inherits those that its change does not affect.
+    """
     measured = {name: _automatic_failovers(system) for name, system in review.systems.items()}
     for each in review.attribution:
         if each.without not in review.columns:
@@ -45,7 +48,10 @@ def measurements(review: Review) -> list[MeasuredTopology]:
 
 
 def _automatic_failovers(system: System) -> dict[str, Measurement]:
-    """The model adds repair times, operator response times and site failovers by itself."""
+    """Return the measured pauses of the failures that a system recovered from by itself.
+
+    The model adds repair times, operator response times and site failovers by itself.
+    """
     found = {}
     for scenario in (*SINGLE_FAILURES, *SILENT_FAILURES):
         # The model expects no site failover after a silent leader failure, so its cost counts here.
@@ -61,7 +67,7 @@ def _automatic_failovers(system: System) -> dict[str, Measurement]:
 
 
 def contradictions(system: System) -> Iterator[str]:
-    """The failures from which either the cluster or the model recovers unaided, but not both."""
+    """Yield the failure scenarios in which the drill and the model disagree on self-recovery."""
     rules = rules_for(replace(system.topology, hosts=()))  # drills kill processes, not hosts
     for name, outcome in system.failures.items():
         if SCENARIOS[name] in (HANDOVER, LOSSY_SWITCH, SLOW_DISK):
