@@ -81,7 +81,7 @@ def refuse(fake_api, *failures):
     fake_api.settle = settle
 
 
-def test_importing_the_client_loads_no_cli_and_keeps_the_environment():
+def test_importing_the_client_loads_no_cli_modules_and_keeps_grpc_verbosity():
     script = (
         "import os, sys; os.environ['GRPC_VERBOSITY'] = 'error'\n"
         "from kessai import AsyncClient, Client\n"
@@ -93,7 +93,7 @@ def test_importing_the_client_loads_no_cli_and_keeps_the_environment():
     assert not {"locust", "gevent", "click", "deploy", "loadtest", "apsw", "aetcd"} & set(modules)
 
 
-async def test_each_method_sends_its_transaction_type(connect, fake_api):
+async def test_each_client_payment_method_sends_the_matching_transaction_type(connect, fake_api):
     client = connect()
     held = await client.authorise(900, CARD, business_date=datetime.date(2026, 11, 23))
     assert held.key == "T1.20261123.000001.0100"
@@ -134,7 +134,9 @@ async def test_hedge_settles_at_the_new_leader_while_the_first_attempt_hangs(con
     assert (fake_api.relayed, await client.pending()) == ([], [])
 
 
-async def test_closing_the_client_ends_a_hedged_payment(connect, fake_api):
+async def test_closing_the_client_interrupts_a_hedged_payment_and_leaves_it_pending(
+    connect, fake_api
+):
     fake_api.silent = {0, 1, 2}
     client = connect(retry=RetryPolicy(600_000, 600_000, hedge_after_ms=20))
     key = await interrupted_sale(client, fake_api)
@@ -183,7 +185,7 @@ async def test_an_unknown_payment_is_resumed_after_a_restart(connect, fake_api, 
     assert (list(fake_api.ledger), await restarted.pending()) == ([key], [])
 
 
-async def test_a_reversal_made_offline_replaces_its_payment(connect, fake_api):
+async def test_offline_reversal_replaces_its_payment_in_the_pending_list(connect, fake_api):
     fake_api.leader = None
     key = await interrupted_sale(connect(), fake_api)
     offline = connect(free_addresses(1), retry=RetryPolicy(20, 20))
@@ -233,7 +235,7 @@ async def test_invalid_input_never_reaches_the_journal(connect, tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
-async def test_invalid_settings_name_their_cause(connect, tmp_path):
+async def test_invalid_client_setting_raises_an_error_that_names_the_setting(connect, tmp_path):
     for changes, cause in [
         ({"address": "127.0.0.1"}, "HOST:PORT"),
         ({"address": "http://127.0.0.1:1"}, "HOST:PORT"),
@@ -275,7 +277,9 @@ def failing_disk(*_):
     raise OSError("I/O error")
 
 
-async def test_a_new_sale_does_not_return_the_receipt_of_a_lost_journal(connect, tmp_path):
+async def test_sale_that_reuses_a_key_after_journal_loss_is_rejected_as_key_reused(
+    connect, tmp_path
+):
     date = datetime.date(2026, 11, 23)
     old = await connect().sale(500, CARD, business_date=date)
     client = connect(journal=tmp_path / "new")

@@ -35,7 +35,7 @@ async def discovered(seed):
         return await asyncio.to_thread(discover, (seed,), channels, 60_000)
 
 
-async def test_sites_and_paths_are_learned_and_an_unlisted_seed_is_kept(serve):
+async def test_discovery_returns_sites_and_alternative_addresses_and_keeps_the_seed(serve):
     seed, a1, b1 = free_addresses(3)
     nodes = [Peer("b1", "b", "", b1), Peer("a1", "a", "", a1, paths=("127.0.0.2", "::1"))]
     for address in (seed, a1):
@@ -45,7 +45,7 @@ async def test_sites_and_paths_are_learned_and_an_unlisted_seed_is_kept(serve):
     assert await discovered(seed) == Directory((seed, a1, b1), {a1: "a", b1: "b"}, paths)
 
 
-async def test_unreachable_nodes_are_left_out(serve):
+async def test_discovery_keeps_only_the_seed_if_the_listed_nodes_are_unreachable(serve):
     seed, a1 = free_addresses(2)
     await serve(seed, [Peer("a1", "a", "", a1)])
     assert await discovered(seed) == Directory((seed,), proxied=True)

@@ -127,7 +127,7 @@ async def test_identical_request_returns_the_earlier_receipt(gateway, terminal, 
     assert first.key in caplog.text
 
 
-async def test_reversal_takes_another_stan_on_request(gateway, terminal):
+async def test_gateway_reversal_uses_the_stan_that_the_caller_passes(gateway, terminal):
     sale = build(terminal=terminal)
     assert (await gateway.reverse(sale, stan=7)).key == f"{terminal}.20261123.000007.0400"
 
@@ -141,7 +141,9 @@ async def test_resumed_refund_is_rejected_only_once_its_original_is_final(gatewa
     assert raised.value.reason == "ORIGINAL_NOT_FOUND"
 
 
-def test_manual_example_pays_and_recovers(tls_cluster, tmp_path, monkeypatch):
+def test_documented_gateway_example_pays_and_recovers_after_a_crash(
+    tls_cluster, tmp_path, monkeypatch
+):
     nodes = directory(tls_cluster.topology)
     page = (Path(__file__).parents[2] / "docs/gateways.md").read_text()
     program = re.search(r"```python\n(.*?)```", page, re.DOTALL)[1]
@@ -198,7 +200,7 @@ def test_threads_settle_every_terminal_once_across_a_leader_kill(tls_cluster):
     assert len({each.rrn for each in receipts}) == len(sales)
 
 
-async def test_terminals_share_channels_and_leave_no_state(connect, fake):
+async def test_gateway_shares_channels_and_keeps_no_state_per_terminal(connect, fake):
     gateway = connect(fake.endpoints[0])
 
     async def objects_after_sales(numbers):
@@ -215,7 +217,9 @@ async def test_terminals_share_channels_and_leave_no_state(connect, fake):
     assert len(gateway.client._channels._channels) <= len(fake.endpoints)
 
 
-async def test_temporary_refusal_is_final_only_for_a_first_attempt(connect, fake):
+async def test_temporary_refusal_is_a_rejection_on_the_first_attempt_but_unknown_on_a_retry(
+    connect, fake
+):
     stopped, gateway = refusal("FAILED_PRECONDITION"), connect(fake.endpoints[0])
     refuse(fake, stopped, stopped, ConnectionResetError(), stopped)
     with pytest.raises(kessai.RejectedError):
@@ -225,7 +229,7 @@ async def test_temporary_refusal_is_final_only_for_a_first_attempt(connect, fake
             await method(build())
 
 
-async def test_unreachable_cluster_leaves_only_a_first_send_certain(connect):
+async def test_unreachable_cluster_makes_send_unavailable_but_resume_and_reverse_unknown(connect):
     gateway, sale = connect(free_addresses(1), retry=RetryPolicy(20, 20)), build()
     with pytest.raises(kessai.UnavailableError):
         await gateway.send(sale)
@@ -260,7 +264,7 @@ async def test_invalid_request_is_not_sent(connect, fake):
 
 
 @pytest.mark.parametrize("stan", [0, -1, 1_000_000, 1.0, "1", True, None])
-def test_builder_rejects_an_invalid_stan(stan):
+def test_request_builder_rejects_an_invalid_stan(stan):
     with pytest.raises(kessai.InvalidRequestError, match="stan"):
         build(stan=stan)
 
@@ -274,12 +278,12 @@ def test_builder_rejects_an_invalid_stan(stan):
         ({"dcc": kessai.Dcc(335, "USD", Decimal("0.0067"))}, "(?i)decimal.*rate"),
     ],
 )
-def test_builder_names_the_field_and_type_of_a_mistyped_value(fields, message):
+def test_request_builder_error_names_the_field_and_type_of_a_mistyped_value(fields, message):
     with pytest.raises(kessai.InvalidRequestError, match=message):
         build(**fields)
 
 
-def test_builder_rejects_other_invalid_arguments():
+def test_request_builder_rejects_a_card_number_a_mistyped_date_and_an_unknown_option():
     with pytest.raises(kessai.InvalidRequestError, match="card number"):
         build(token="4111111111111111")
     for name, value in (("business_date", None), ("business_date", 20261123), ("call", "close")):

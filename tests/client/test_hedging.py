@@ -109,7 +109,7 @@ def slow_leader(ms, result=APPROVED):
 @pytest.mark.parametrize("rtt_ms", [1, 8, 20])
 @pytest.mark.parametrize("election_ms", [120, 250, 340, 500])
 @pytest.mark.parametrize("leader", ["a2", "a3"])
-def test_hung_leader_costs_little_more_than_the_election(leader, election_ms, rtt_ms):
+def test_hedged_payment_settles_soon_after_a_hung_leader_is_replaced(leader, election_ms, rtt_ms):
     terminal = Terminal()
     call = terminal.call(failover(election_ms, leader, rtt_ms=rtt_ms))
     assert (call.last.result, call.last.endpoint, call.last.attempts) == (Result.OK, leader, 1)
@@ -154,7 +154,7 @@ def test_policy_refuses_a_burst_too_small_for_one_hedge():
     assert Terminal(RetryPolicy(hedge_burst=1)).call(slow_leader(500)).last.hedges > 0
 
 
-def test_hedge_that_never_connected_leaves_a_refusal_certain():
+def test_refusal_stays_final_if_the_hedges_never_connected():
     with (
         grpc.insecure_channel(*free_addresses(1), wire.CHANNEL_OPTIONS) as channel,
         pytest.raises(grpc.RpcError) as raised,
@@ -180,7 +180,7 @@ def test_hedges_between_proxies_ignore_leader_hints():
 
 
 @pytest.mark.parametrize(("policy", "hedged"), [(HEDGING, True), (NO_HEDGING, False)])
-def test_simulated_terminal_overtakes_a_hung_leader_only_with_hedging(policy, hedged):
+def test_simulated_terminal_beats_a_hung_leaders_timeout_only_with_hedging(policy, hedged):
     cluster = TerminalHarness()
     cluster.terminal.policy = policy
     cluster.nodes["a1"].engine.hold = True
@@ -198,7 +198,7 @@ def test_simulated_terminal_overtakes_a_hung_leader_only_with_hedging(policy, he
 @pytest.mark.parametrize(
     ("latencies", "first_hedge_ms"), [([], 100), ([80] * 7, 240), ([10, 10, 500], 100)]
 )
-def test_first_hedge_follows_the_median_latency(latencies, first_hedge_ms):
+def test_delay_before_the_first_hedge_depends_on_the_median_latency(latencies, first_hedge_ms):
     terminal = Terminal()
     for ms in latencies:
         terminal.selector.record_latency(ms)
@@ -213,7 +213,7 @@ def test_hedges_stay_within_the_budget_during_a_long_outage():
     assert call.last.heard_ms == pytest.approx(terminal.policy.deadline_ms, abs=1)
 
 
-def test_budget_refills_only_up_to_its_burst():
+def test_hedge_budget_refills_only_up_to_its_burst_size():
     budget = HedgeBudget()
     for now_ms, expected in ((0, 4), (1_000, 2), (60_000, 4)):
         assert sum(budget.spend(now_ms, 2, 4) for _ in range(10)) == expected
@@ -227,7 +227,7 @@ def test_overload_pauses_the_hedges_of_later_calls():
     assert terminal.call(slow_leader(500)).last.hedges > 0
 
 
-def test_shed_hedge_is_the_last_one():
+def test_call_stops_hedging_after_an_overloaded_node_sheds_a_hedge():
     call = Terminal().call(lambda node, _: (500, APPROVED) if node == "a1" else (1, SHED))
     assert call.last.hedges == 1
 
@@ -254,7 +254,7 @@ def attempts_of_terminals(count, budget):
     return [call.hedge(call.begin(), budget) for call in calls]
 
 
-def test_many_terminals_stay_within_one_budget_under_a_slow_leader():
+def test_many_terminals_stay_within_one_hedge_budget_under_a_slow_leader():
     attempts, hedges = attempts_of_terminals(200, HedgeBudget()), 0
     for now_ms in range(0, 9_000, 25):
         for each in attempts:
@@ -272,7 +272,7 @@ def test_terminals_avoid_nodes_that_left_another_terminals_hedge_unanswered():
     assert [each.next_hedge(160).endpoint for each in attempts[3:]] == ["b1", "b1"]
 
 
-def test_channel_pools_of_one_process_share_a_budget_per_cluster():
+def test_channel_pools_of_one_process_share_a_hedge_budget_per_cluster():
     def hedge_of_new_terminal(nodes):
         terminal = Terminal()
         terminal.selector = EndpointSelector.create(nodes)
@@ -299,7 +299,7 @@ def test_call_that_was_given_up_sends_no_hedge():
         (HANGS, Result.REFUSED, True),
     ],
 )
-def test_refused_hedge_waits_for_the_first_attempt(first, result, needs_reversal):
+def test_call_waits_for_its_first_attempt_if_a_hedge_is_refused(first, result, needs_reversal):
     call = Terminal().call(lambda node, _: first if node == "a1" else (2, STOPPED))
     assert (call.last.result, call.needs_reversal) == (result, needs_reversal)
 
@@ -309,7 +309,7 @@ def test_refusal_by_a_slow_leader_is_not_put_in_doubt_by_hedges():
     assert (call.last.result, call.last.hedges, call.in_doubt) == (Result.REFUSED, 1, False)
 
 
-def test_hedge_at_the_new_leader_outlives_the_first_attempt():
+def test_hedge_to_the_new_leader_stays_open_after_the_first_attempt_times_out():
     nodes = {"a1": HANGS, "a2": (2, redirect("a3")), "a3": (550, APPROVED)}
     call = Terminal().call(lambda node, _: nodes.get(node, HANGS))
     assert (call.last.heard_ms > 600, call.last.attempts) == (True, 1)

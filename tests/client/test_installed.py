@@ -169,7 +169,9 @@ def test_blocking_client_reconnects_to_a_restarted_node(libraries, request, clus
             process.kill()
 
 
-def test_manual_examples_run_from_a_standby_address(oldest, newest, cluster, tmp_path):
+def test_documented_examples_run_given_only_the_address_of_a_standby_node(
+    oldest, newest, cluster, tmp_path
+):
     nodes = directory(cluster.topology)
     with ChannelPool(nodes.tls) as channels:
         found = discover(nodes.endpoints[-1:], channels, 60_000)

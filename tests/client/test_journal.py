@@ -74,13 +74,13 @@ def test_a_short_write_is_an_error_and_leaves_no_partial_line(journal, monkeypat
     assert journal.path.read_bytes() == before
 
 
-def test_a_line_that_an_earlier_release_appended_to_a_torn_one_is_read(journal):
+def test_journal_reads_a_record_appended_directly_after_a_torn_line(journal):
     journal.begin(replace(SALE, stan=7))
     journal.path.write_bytes(b'{"kind":"heard","ask":"T' + journal.path.read_bytes())
     assert TerminalJournal(journal.path).begin_new(SALE).request.stan == 8
 
 
-def test_a_damaged_line_is_reported_because_its_stan_is_unknown(journal):
+def test_damaged_journal_line_raises_an_error_instead_of_being_skipped(journal):
     journal.begin_new(SALE)
     journal.path.write_bytes(journal.path.read_bytes() + b"\xff?\n")
     with pytest.raises(JournalError, match=r"T1\.ndjson:2 is damaged"):
@@ -150,7 +150,7 @@ def test_a_journal_deleted_while_in_use_does_not_restart_its_stans(journal, fill
         journal.begin_new(SALE)
 
 
-def test_a_reversal_keeps_its_key_until_it_fails(journal):
+def test_retried_reversal_reuses_its_key_until_it_is_declined(journal):
     payment = journal.begin_new(SALE).request
     first, second = journal.begin_reversal(payment), journal.begin_reversal(payment)
     assert first.key == second.key
@@ -188,7 +188,7 @@ def regrow_to_greater_length(lines):
         regrow_to_greater_length,
     ],
 )
-def test_journal_changed_while_in_use_is_refused_until_it_is_put_back(journal, change):
+def test_journal_changed_while_in_use_raises_until_the_file_is_restored(journal, change):
     for _ in range(3):
         journal.begin_new(SALE)
     current = journal.path.read_bytes()
@@ -202,7 +202,7 @@ def test_journal_changed_while_in_use_is_refused_until_it_is_put_back(journal, c
     assert journal.begin_new(SALE).request.stan == 4
 
 
-def test_archive_put_back_is_not_taken_for_a_rotation(journal, fill):
+def test_journal_overwritten_with_an_old_archive_is_reported_as_replaced(journal, fill):
     fill(31)
     journal.path.write_bytes(journal.path.with_suffix(".ndjson.2").read_bytes())
     with pytest.raises(JournalError, match="replaced"):
@@ -237,12 +237,14 @@ def follow_up(kind):
         (replace(follow_up(Type.CAPTURE), original_key="other"), Type.REFUND, False),
     ],
 )
-def test_refusal_may_change_only_through_an_enabling_request(journal, pending, refused, expected):
+def test_refused_request_may_become_valid_only_if_its_prerequisite_is_pending(
+    journal, pending, refused, expected
+):
     journal.begin_new(pending)
     assert journal.may_become_valid(journal.begin_new(follow_up(refused))) is expected
 
 
-def test_refusal_may_change_through_a_capture_that_ended_during_the_call(journal):
+def test_refused_refund_may_become_valid_if_the_capture_settled_during_the_call(journal):
     capture, refund = (journal.begin_new(follow_up(each)) for each in (Type.CAPTURE, Type.REFUND))
     finish(journal, capture, Result.OK)
     assert journal.may_become_valid(refund)

@@ -86,5 +86,5 @@ def test_retry_keeps_its_stan_if_the_caller_changes_the_request(node):
         {"dcc": {"card_amount_minor": 6.5}},
     ],
 )
-def test_number_that_protobuf_would_change_is_not_sent(node, fields):
+def test_nodejs_example_does_not_send_a_number_that_protobuf_would_alter(node, fields):
     assert (node.settle(**fields), node.received) == ("NotSettledError", [])

@@ -151,7 +151,7 @@ def test_plain_locust_pays_through_a_tunnel_with_tls(tls_cluster, follower, tmp_
     assert sum(row["num_failures"] for row in rows) == 0
 
 
-async def test_payments_stay_behind_the_proxy(connect, remote):
+async def test_client_pays_only_through_the_proxy_if_the_nodes_are_unreachable(connect, remote):
     client = connect(remote.entrances[0])
     keys = [(await client.sale(yen, CARD)).key for yen in (1, 2)]
     assert (list(remote.ledger), client.client.endpoints) == (keys, remote.entrances[:1])
@@ -183,7 +183,9 @@ async def test_second_proxy_takes_over_from_the_first(connect, remote):
         pytest.param(["load", *SMALL], marks=pytest.mark.soak),
     ],
 )
-def test_command_stays_behind_the_tunnels_of_its_topology(remote, tmp_path, monkeypatch, command):
+def test_cli_pays_through_the_tunnel_addresses_in_its_topology(
+    remote, tmp_path, monkeypatch, command
+):
     for module in ("loadtest.cli.load", "deploy.cli.pay"):
         monkeypatch.setattr(f"{module}.STATE", tmp_path)
     result = CliHarness(FakeSettlementApi(endpoints=remote.entrances[:1]), tmp_path).run(*command)
@@ -191,7 +193,9 @@ def test_command_stays_behind_the_tunnels_of_its_topology(remote, tmp_path, monk
     assert remote.ledger
 
 
-async def test_nodes_are_used_once_they_respond_and_the_proxy_does_not(connect, monkeypatch):
+async def test_client_switches_to_direct_node_addresses_when_the_proxy_goes_down(
+    connect, monkeypatch
+):
     monkeypatch.setattr(cluster, "REFRESH_INTERVAL_MS", 0)
     with FakeSettlementApi(lists_nodes=True) as fake:
         with tunnel(fake.endpoints[0]) as address, monkeypatch.context() as patch:
@@ -217,14 +221,16 @@ def old_node(tmp_path):
     server.stop(None).wait()
 
 
-async def test_certificate_without_the_shared_name_is_accepted(connect, old_node):
+async def test_node_certificate_that_names_only_its_own_address_is_accepted(connect, old_node):
     address, tls = old_node
     assert (await connect(address, tls=tls).sale(1, CARD)).approved
     with tunnel(address) as local:
         assert (await connect(local, tls=tls, server_name="127.0.0.1").sale(1, CARD)).approved
 
 
-async def test_certificate_with_neither_name_is_refused(connect, old_node):
+async def test_node_certificate_without_the_dialled_host_or_the_server_name_is_refused(
+    connect, old_node
+):
     address, tls = old_node
     with tunnel(address) as local:
         client = connect(local, tls=tls, retry=RetryPolicy(deadline_ms=500))
@@ -233,7 +239,9 @@ async def test_certificate_with_neither_name_is_refused(connect, old_node):
     assert await client.recent() == []
 
 
-async def test_shared_name_from_another_ca_is_refused(connect, old_node, follower):
+async def test_node_certificate_from_another_ca_is_refused_through_a_tunnel(
+    connect, old_node, follower
+):
     with tunnel(follower) as local:
         client = connect(local, tls=old_node[1], retry=RetryPolicy(deadline_ms=500))
         with pytest.raises(kessai.UnavailableError):
@@ -247,7 +255,7 @@ async def test_certificate_removed_after_construction_is_still_used(connect, old
     assert (await client.sale(1, CARD)).approved
 
 
-async def test_invalid_proxy_settings_name_their_cause(connect, old_node):
+async def test_invalid_proxy_setting_raises_an_error_that_names_the_setting(connect, old_node):
     address, tls = old_node
     for name, changes in [
         ("proxy", {"proxy": "http://127.0.0.1:1"}),

@@ -47,7 +47,7 @@ def test_restarted_client_finds_other_nodes_while_its_seed_is_down(connect, fake
     assert fake.received[-1][0] == 2
 
 
-def test_remembered_nodes_are_not_used_for_another_address(connect):
+def test_cached_nodes_are_not_used_if_the_client_has_a_different_seed_address(connect):
     sale(connect())
     with pytest.raises(kessai.UnavailableError):
         sale(connect(address=free_addresses(1), retry=BRIEF))
@@ -98,7 +98,9 @@ def test_async_client_refuses_a_second_open_loop_before_journaling(connect):
 
 @pytest.mark.parametrize("kind", [Client, AsyncClient])
 @pytest.mark.parametrize("cause", ["closed", "fork"])
-def test_unusable_client_journals_nothing(connect, tmp_path, monkeypatch, kind, cause):
+def test_closed_or_forked_client_raises_without_writing_to_the_journal(
+    connect, tmp_path, monkeypatch, kind, cause
+):
     def run(result):
         return asyncio.run(result) if kind is AsyncClient else result
 
@@ -117,7 +119,7 @@ def test_unusable_client_journals_nothing(connect, tmp_path, monkeypatch, kind, 
     assert (tmp_path / "T1.ndjson").read_bytes() == journal
 
 
-def test_forked_child_may_use_only_a_client_that_its_parent_has_not(fake, tmp_path):
+def test_forked_child_can_use_a_client_only_if_the_parent_never_used_it(fake, tmp_path):
     script = """
 import os, sys, kessai
 client = kessai.Client(sys.argv[1], merchant="M1", terminal="T1", journal=".")

@@ -56,7 +56,7 @@ def test_failed_probe_does_not_undo_a_concurrent_successful_one(fake, channels, 
     assert fake.endpoints[1] in (tmp_path / "nodes.json").read_text()
 
 
-def test_remembered_node_that_responds_needs_no_second_probe(fake, channels, tmp_path):
+def test_client_uses_cached_nodes_without_another_probe_once_one_responds(fake, channels, tmp_path):
     cache = tmp_path / "nodes.json"
     with (
         tunnel(fake.endpoints[0]) as address,
@@ -72,7 +72,7 @@ def test_remembered_node_that_responds_needs_no_second_probe(fake, channels, tmp
     assert view.nodes.endpoints == (address, *fake.endpoints)
 
 
-def test_probe_tries_the_second_name_while_another_address_is_down():
+def test_probe_retries_after_a_tls_name_mismatch_while_another_address_is_down():
     call, _ = next(discovery.probe(Directory(("down:1", "tunnel:1")), PATIENT))
     results = {"down:1": [DOWN] * 9, "tunnel:1": [WRONG_NAME, AttemptResult(Responded())]}
     action = call.begin()
@@ -84,12 +84,12 @@ def test_probe_tries_the_second_name_while_another_address_is_down():
     assert results["tunnel:1"] == []
 
 
-def test_command_follows_no_hint_if_its_addresses_could_not_be_probed(channels):
+def test_detect_proxy_assumes_a_proxy_if_no_address_responds(channels):
     nodes = Directory(tuple(free_addresses(1)))
     assert detect_proxy(nodes, channels, PATIENT).proxied
 
 
-def test_command_follows_hints_of_a_release_without_list_nodes(fake, channels):
+def test_detect_proxy_assumes_no_proxy_if_the_node_lacks_the_list_nodes_rpc(fake, channels):
     fake.lists_nodes = False
     assert not detect_proxy(Directory(fake.endpoints), channels, PATIENT).proxied
 
@@ -139,7 +139,7 @@ async def resume_until_settled(gateway):
 
 
 @pytest.mark.parametrize("kind", [Gateway, AsyncGateway])
-async def test_client_leaves_a_balanced_connection_to_a_node_without_a_leader(fake, kind):
+async def test_client_reconnects_if_the_load_balancer_picks_a_leaderless_node(fake, kind):
     with (
         FakeSettlementApi(leader=None) as cut_off,
         tunnel(cut_off.endpoints[0], fake.endpoints[0]) as lb,

@@ -60,7 +60,7 @@ async def settle(endpoints, *, timing, hedge_after_ms=math.inf):
 
 
 @pytest.mark.parametrize("hedge_after_ms", [math.inf, 60_000])
-async def test_result_has_the_stages_and_the_time_spent_on_a_redirect(hedge_after_ms):
+async def test_call_result_has_stage_timings_and_the_time_spent_on_a_redirect(hedge_after_ms):
     leader, follower = timed_host(), FakeNode()
     async with leader.serving(), follower.serving():
         follower.follow(leader.endpoint)
@@ -71,7 +71,7 @@ async def test_result_has_the_stages_and_the_time_spent_on_a_redirect(hedge_afte
 
 
 @pytest.mark.parametrize(("host", "timing"), [(FakeNode, True), (timed_host, False)])
-async def test_result_has_no_stages_unless_both_sides_time_requests(host, timing):
+async def test_result_has_no_stage_timings_unless_client_and_node_enable_them(host, timing):
     node = host()
     async with node.serving():
         assert (await settle((node.endpoint,), timing=timing)).stages is None

@@ -52,7 +52,7 @@ def test_stored_request_with_an_unknown_field_is_not_loaded():
         ("dcc", {"card_amount_minor": 1, "card_currency": "USD", "rate": "1"}),
     ],
 )
-def test_field_of_the_wrong_type_is_named(name, value):
+def test_request_field_of_the_wrong_type_is_named_in_the_error(name, value):
     with pytest.raises(kessai.InvalidRequestError, match=name):
         build(**{name: value})
 
@@ -61,6 +61,6 @@ def test_field_of_the_wrong_type_is_named(name, value):
     ("name", "value"),
     [("address", None), ("address", 7101), ("address", [("127.0.0.1", 7101)]), ("retry", 3)],
 )
-def test_argument_of_the_wrong_type_is_named(name, value):
+def test_gateway_argument_of_the_wrong_type_is_named_in_the_error(name, value):
     with pytest.raises(kessai.ConfigurationError, match=name):
         Gateway(**{"address": "127.0.0.1:1", name: value})

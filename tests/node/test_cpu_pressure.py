@@ -36,7 +36,7 @@ def test_batch_gap_scales_with_the_cpu_cost_of_a_batch():
     assert Machine(3 * COST_S).run(0.5) == pytest.approx(3 * Machine().run(0.5))
 
 
-def test_gap_is_unlimited_only_while_the_node_is_saturated():
+def test_batch_gap_is_infinite_only_while_the_node_is_saturated():
     machine = Machine()
     normal = machine.run(0.2)
     machine.pacer.is_saturated = lambda: True

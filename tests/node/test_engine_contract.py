@@ -75,7 +75,7 @@ async def test_a_retry_is_replayed_in_flight_and_after_a_restart(start, command)
         assert reused.kind == RefusalKind.KEY_REUSED
 
 
-async def test_follow_ups_and_inquiries_see_a_payment_in_flight(engine, command):
+async def test_void_and_inquiry_find_a_payment_that_is_still_in_flight(engine, command):
     sale = command(CREDIT, Type.SALE)
     void = command(CREDIT, Type.VOID, of=sale.key)
     assert (await engine.submit(void)).kind == RefusalKind.ORIGINAL_NOT_FOUND
@@ -88,7 +88,7 @@ async def test_follow_ups_and_inquiries_see_a_payment_in_flight(engine, command)
     assert (await engine.inquire(sale.key)).record.state == State.VOIDED
 
 
-async def test_an_early_reversal_blocks_its_original(engine, command):
+async def test_sale_is_declined_if_its_reversal_arrived_first(engine, command):
     sale = command(CREDIT, Type.SALE)
     for key in (sale.key, "T1.99999999.000001.0200"):
         approved(await engine.submit(command(CREDIT, Type.REVERSAL, of=key)))
@@ -104,7 +104,9 @@ async def test_close_returns_and_resets_the_interim_totals(engine, command):
     assert (await engine.interim("T1", 0)).totals == ()
 
 
-async def test_a_full_queue_rejects_and_cancelled_commands_are_dropped(engine, command):
+async def test_engine_rejects_commands_when_its_queue_is_full_and_drops_cancelled_ones(
+    engine, command
+):
     sale = command(CREDIT, Type.SALE)
     for number in range(Limits().waiting_commands):
         engine.submit(replace(sale, key=f"T1.20261124.{number:06d}.0200")).cancel()
@@ -115,7 +117,7 @@ async def test_a_full_queue_rejects_and_cancelled_commands_are_dropped(engine, c
     assert engine.status().settled == 1
 
 
-async def test_a_window_stops_new_payments_but_not_replays_or_reversals(engine, command):
+async def test_service_window_refuses_new_payments_but_not_replays_or_reversals(engine, command):
     sale = command(CREDIT, Type.SALE)
     await engine.submit(sale)
     window = windows.Window("w", 1, 2**42, (windows.Stop(1, tuple(windows.Act)),))
@@ -143,7 +145,7 @@ async def test_a_registry_update_applies_to_the_next_payment(engine, command):
     assert list(await engine.read_rows(Table.REGISTRY, keys)) == [registry.HEAD_KEY]
 
 
-async def test_audit_and_export_cover_what_was_settled(engine, command):
+async def test_audit_and_export_both_include_a_settled_sale(engine, command):
     receipt = await engine.submit(command(CREDIT, Type.SALE))
     report = await engine.audit(0)
     assert (report.problem, report.records, report.index) == ("", 1, receipt.index)

@@ -102,7 +102,7 @@ async def test_with_certificates_a_node_listens_at_each_of_its_addresses(tmp_pat
         await server.stop(None)
 
 
-def test_grpc_recognises_the_experiment_setting_of_the_node() -> None:
+def test_grpc_starts_without_warning_about_the_nodes_experiment_flags() -> None:
     """gRPC warns about an unknown setting at each start. If so, remove it and measure again."""
     program = "import node.__main__, grpc.aio; grpc.aio.init_grpc_aio()"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)

@@ -9,7 +9,7 @@ from deploy.topology import find
 from node import peer_addresses
 
 
-async def test_only_new_addresses_of_known_peers_are_reported_once(tmp_path, monkeypatch):
+async def test_each_address_change_of_a_known_peer_is_reported_once(tmp_path, monkeypatch):
     settings = find("one-site-3node").settings("a1", tmp_path)
     a2, a3 = settings.others
     moved = replace(a3, replication="127.0.0.2:7603")

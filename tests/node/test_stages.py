@@ -59,7 +59,7 @@ def test_slow_link_is_reported_as_replication_while_the_disk_is_busy_with_later_
     assert leader.stages(1, received_ms=0) == expected
 
 
-def test_apply_behind_an_fsync_counts_as_fsync_when_followers_commit_first(leader):
+def test_apply_time_spent_waiting_for_the_leaders_fsync_is_reported_as_fsync(leader):
     leader.at(0, 0).on_proposed(1)
     leader.at(2, 0).advance(0, 1)
     leader.at(50, 70).on_applied(1, 1)  # that fsync began before the proposal
@@ -67,7 +67,7 @@ def test_apply_behind_an_fsync_counts_as_fsync_when_followers_commit_first(leade
     assert leader.stages(1, received_ms=0) == expected
 
 
-def test_retry_that_joined_its_original_reports_no_more_than_its_own_wait(leader):
+def test_stage_timings_of_a_retry_in_flight_are_scaled_to_its_own_latency(leader):
     leader.at(0, 0).on_proposed(1)
     leader.at(80, 80).advance(1, 1)
     leader.at(100, 80).on_applied(1, 1)

@@ -90,7 +90,7 @@ async def test_a_shed_payment_is_retryable_and_never_reaches_the_engine(metadata
     assert (error.retry_after_ms, engine.asked, engine.admission.shed) == (50, [], 1)
 
 
-async def test_a_stock_retry_policy_retries_a_shed_payment():
+async def test_standard_grpc_retry_policy_retries_a_shed_payment():
     engine = backlogged()
     policy = {
         "maxAttempts": 2,
@@ -107,7 +107,7 @@ async def test_a_stock_retry_policy_retries_a_shed_payment():
     assert engine.admission.shed == 2
 
 
-async def test_probes_and_health_checks_skip_the_queue():
+async def test_probes_and_health_checks_skip_the_admission_queue():
     engine = backlogged()
     async with served(engine) as address, dial(address) as channel:
         await refused(SettlementStub(channel).Inquire(pb.InquireRequest(idempotency_key=KEY)))
@@ -159,14 +159,14 @@ def test_throttling_is_bounded_per_connection_and_in_total_and_eases_as_calls_ar
     assert len(limiter) == throttle.MAX_HELD - 3
 
 
-def test_no_calls_are_held_for_a_flood_over_many_connections():
+def test_throttle_delays_no_calls_if_rejections_are_spread_over_many_connections():
     limiter = throttle.ConnectionThrottle()
     for number in range(10 * throttle.WINDOW):
         limiter.record_rejection(SimpleNamespace(peer=lambda number=number: number % 20))
     assert len(limiter) == 0
 
 
-async def test_the_transport_refuses_a_flooding_connection_and_no_other(monkeypatch):
+async def test_grpc_transport_refuses_calls_only_on_the_flooding_connection(monkeypatch):
     """Fails if a new grpcio no longer counts held calls against their connection."""
     monkeypatch.setattr(throttle, "WINDOW", 2)
     monkeypatch.setattr(throttle, "OPTIONS", [(name, 8) for name, _ in throttle.OPTIONS])

@@ -19,7 +19,9 @@ from node.storage import Storage
 from tests.node.storage.parts import log, opened, settle
 
 
-async def test_since_reports_unapplied_log_entries_as_possible_payments(tmp_path: Path) -> None:
+async def test_export_since_an_index_lists_unapplied_entries_as_possible_payments(
+    tmp_path: Path,
+) -> None:
     store, listener, _ = opened(tmp_path)
     entries = log(5)
     settle(store, listener, entries[:3])

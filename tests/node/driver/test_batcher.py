@@ -253,7 +253,7 @@ def test_batch_interval_follows_the_commit_time_without_pipelining(commit_s, int
 
 
 @pytest.mark.parametrize(("gap_s", "expected_s"), [(0.0, MIN_GAP_S), (0.01, 0.01), (5.0, 0.03)])
-async def test_next_batch_starts_after_the_gap_without_waiting_for_a_commit(
+async def test_next_batch_starts_after_the_pacing_gap_without_waiting_for_a_commit(
     monkeypatch, gap_s, expected_s
 ):
     harness = PacedHarness(monkeypatch, gap_s)
@@ -277,7 +277,7 @@ async def test_pipelined_batches_are_spread_over_the_commit_time_of_a_slow_link(
     assert harness.sizes() == [1, 1, 2]
 
 
-async def test_batch_waits_one_commit_time_at_most_for_callers_that_do_not_return(monkeypatch):
+async def test_incomplete_batch_waits_at_most_one_commit_time_for_more_commands(monkeypatch):
     harness = PacedHarness(monkeypatch, gap_s=0.0)
     await harness.send(10)
     await harness.commit_after(0.005)

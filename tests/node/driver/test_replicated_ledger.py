@@ -86,7 +86,7 @@ def record(log_format: int) -> NodeRecord:
     return NodeRecord("a2", "da2", "a", "h:1", "h:2", 0, "ready", log_format)
 
 
-async def test_E6_a_newer_leader_writes_the_old_format_until_every_node_reads_the_new_one(
+async def test_E6_upgraded_leader_writes_the_old_log_format_until_all_nodes_read_the_new_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(LOG_FORMATS, NEW, "what a later release brings")
@@ -110,7 +110,7 @@ async def test_E6_a_newer_leader_writes_the_old_format_until_every_node_reads_th
     assert [batch.log_format for batch in batches] == [OLD, OLD, NEW]
 
 
-async def test_E6_finish_upgrade_names_the_leader_if_its_release_is_outdated(
+async def test_E6_finish_upgrade_is_refused_if_the_leader_runs_an_outdated_release(
     tmp_path: Path,
 ) -> None:
     async with leading(tmp_path, peers=("a2",)) as engine:

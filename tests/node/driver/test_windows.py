@@ -129,7 +129,7 @@ async def test_close_of_all_services_is_refused_while_a_window_stops_one_of_them
         assert sum(total.captured_minor for total in closed.totals) == 6060
 
 
-def test_service_window_can_exempt_terminals_from_its_stop_on_closes() -> None:
+def test_service_window_allows_daily_closes_from_exempt_terminals() -> None:
     pay = Stop(START, (Act.PAY,), (Service.E_MONEY,))
     stops = (pay, Stop(START, (Act.CLOSE,), (Service.E_MONEY,), passes=("KIOSK",)))
     windows = Windows(1, (Window("renewal-1", START, END, stops),))
@@ -156,7 +156,7 @@ async def test_C6_started_window_stays_open_under_a_new_leader_with_a_slow_clock
         assert code(await engine.submit(e_money(1))) == "91"
 
 
-async def test_C6_window_ended_under_load_refuses_no_later_payment(
+async def test_C6_no_payment_is_refused_after_a_service_window_is_ended_under_load(
     tmp_path: Path,
 ) -> None:
     async with leading(tmp_path, lambda: START + 1) as engine:
@@ -263,7 +263,7 @@ async def test_malformed_window_change_is_refused_with_the_json_path(tmp_path: P
         assert "$.windows[0].id" in reply.refused
 
 
-async def test_C6_stop_scheduled_inside_a_window_stays_in_force_under_a_slow_clock(tmp_path):
+async def test_C6_started_service_stop_still_refuses_payments_if_the_clock_is_behind(tmp_path):
     stop_ms = at(29, "03:30:00.0")
     async with leading(tmp_path, lambda: START - 1) as engine:
         await put(engine, Window("renewal-1", START, END, (Stop(stop_ms, ALL),)))

@@ -43,7 +43,7 @@ class Pair:
         return self
 
 
-def test_H3_slow_disk_names_the_faster_peer_as_successor():
+def test_H3_node_with_a_slow_disk_nominates_the_faster_peer_as_next_leader():
     pair = Pair().run(3, HEALTHY).run(2, SLOW_DISK)
     assessed = pair.a1.assess(pair.now)
     assert (assessed.slow, assessed.successors, pair.causes) == ({"a1"}, {"a2"}, {"disk"})
@@ -64,19 +64,19 @@ def test_H3_slow_node_detection_ignores_stale_reports():
     assert pair.a1.evidence is None
 
 
-def test_H3_throttled_node_is_starved_if_the_peer_has_cpu_to_spare():
+def test_H3_throttled_node_is_diagnosed_as_cpu_starved_if_its_peer_has_spare_cpu():
     pair = Pair().run(3, HEALTHY).run(30, THROTTLED)
     assert (pair.causes, pair.probes) == ({"cpu"}, 1)
 
 
-def test_H3_throttled_node_is_not_slow_if_the_peer_has_the_same_quota():
+def test_H3_throttled_node_is_not_diagnosed_as_slow_if_its_peer_has_the_same_cpu_quota():
     pair = Pair().run(3, HEALTHY).run(120, THROTTLED, spare_cpu=0.2)
     assert not pair.causes
     assert 1 <= pair.probes <= 7
 
 
 @pytest.mark.parametrize("lag_ms", [3, 50])
-def test_H3_node_that_saturates_its_core_is_not_slow(lag_ms):
+def test_H3_node_that_uses_a_full_cpu_core_is_not_diagnosed_as_slow(lag_ms):
     pair = Pair().run(30, Sample(lag_ms, cpu_share=1.0, disk_ms=60))
     assert (pair.causes, pair.probes) == (set(), 0)
 
