@@ -21,12 +21,13 @@ _CLIENT_MISSING: Final = (
 
 
 def _location(package: str) -> str | None:
-    """The file that importing `package` would run. A leftover empty directory has none."""
+    """Return the file that importing `package` would run; None if absent or an empty directory."""
     spec = find_spec(package)
     return os.path.realpath(spec.origin) if spec and spec.origin else None
 
 
 def _load(module: str) -> ModuleType:
+    """Import `module`, or raise `ModuleNotFoundError` if the client package is not installed."""
     if not _location("kessai_client"):
         raise ModuleNotFoundError(_CLIENT_MISSING, name="kessai_client")
     return import_module(module)
@@ -52,6 +53,7 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> object:
+        """Import `main` or a public name of the client library on first use."""
         if name == "main":
             return _load("loadtest.cli.main").main
         if name == "__all__":

@@ -65,6 +65,7 @@ async def export(
         lines = await asyncio.wrap_future(store.export(at_index))
 
     def close_stalled_export() -> None:
+        """Mark the export as ended and close its generator of lines."""
         nonlocal ended
         ended = True
         lines.close()
@@ -88,7 +89,7 @@ async def export(
 
 
 async def since(store: Storage, after_index: int) -> AsyncIterator[list[str]]:
-    """Yield the records after `after_index`, then the commands that are not applied yet."""
+    """Yield the ledger records after `after_index`, then the logged but unapplied commands."""
     applied = after_index
     async for lines in export(store, 0):
         found: list[str] = []

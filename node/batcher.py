@@ -61,14 +61,14 @@ class Batcher(CommandQueue):
         self._tickets = 0
 
     def _may_change(self, pending: Pending, answer: Refusal) -> bool:
-        """Whether a command in flight could invalidate this rejection (C5)."""
+        """Whether a command in flight could invalidate the ledger's rejection of `pending` (C5)."""
         original = pending.command.original_key
         return answer.may_change and (original in self._by_key or self._follow_ups[original] > 1)
 
     # -- the way in -----------------------------------------------------------------------------
 
     def _prepare(self, batch: Batch) -> None:
-        """Resolve replays and rejections from the ledger, then encode and propose the rest."""
+        """Resolve a batch's replays and rejections, then propose its remaining commands."""
         stamp_ms = self.stamps.next()
         try:
             answers = self._admit([pending.command for pending in batch.pending], stamp_ms)
@@ -109,6 +109,7 @@ class Batcher(CommandQueue):
         """
 
         def on_leader_check_done(proof: asyncio.Future[None]) -> None:
+            """Send the rejections, or fail their commands if the leadership check failed."""
             current = not proof.cancelled() and proof.exception() is None
             for pending, answer in refused:
                 self._forget(pending)
@@ -120,7 +121,7 @@ class Batcher(CommandQueue):
         self._prove().add_done_callback(on_leader_check_done)
 
     def pad_log(self) -> None:
-        """Queue empty entries for the indexes at which an earlier leader may have proposed (N3).
+        """Queue empty log entries to cover the indexes that an earlier leader may have used (N3).
 
         Call it before the epoch's first command, and then `propose_admitted`. The entries count as
         batches in flight, which keeps this leader's own uncommitted entries within the same bound.
@@ -166,7 +167,10 @@ class Batcher(CommandQueue):
             self._schedule_batching()
 
     def on_abandon(self) -> None:
-        """On step-down, fail appended commands as unknown and the rest as not proposed (T9)."""
+        """Fail every command in flight, because the leader has stepped down (T9).
+
+        Appended commands fail as unknown, and the rest as not proposed.
+        """
         endpoint = self._leader_endpoint()
         placed, self._placed = self._placed, {}
         for batch in placed.values():

@@ -39,6 +39,7 @@ class ExpiryMonitor:
         return status
 
     def _track_client_expiry(self, peer: Identity) -> None:
+        """Remember a client whose certificate expires soon, or forget one that has renewed."""
         if peer.role is Role.NODE or peer.cluster != self._tls.identity.cluster:
             return  # nodes report their own
         if peer.until - datetime.now(UTC) < EXPIRY_WARNING:

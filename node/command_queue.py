@@ -40,7 +40,7 @@ class Pending:
     over: asyncio.Future[None] | None = None
 
     def has_waiting_caller(self) -> bool:
-        """False once every caller has gone away."""
+        """Whether at least one caller still waits for this command's result."""
         return any(not future.done() for future in self.futures)
 
     def resolve(self, answer: Answer) -> None:
@@ -132,7 +132,10 @@ class CommandQueue(ABC):
         return len(self._waiting)
 
     def is_backlogged(self) -> bool:
-        """Should new commands wait outside, where they can still be shed cheaply?"""
+        """Whether the oldest queued command has waited longer than `BACKLOG_S`.
+
+        New commands should then wait outside the queue, where they can still be shed cheaply.
+        """
         return bool(self._waiting) and self._loop.time() - self._waiting[0].submitted_at > BACKLOG_S
 
     async def wait_for_key(self, key: str) -> None:
@@ -164,6 +167,7 @@ class CommandQueue(ABC):
             self._loop.call_soon(self._start_due_batches)
 
     def _start_due_batches(self) -> None:
+        """Group the queued commands into batches, and start each batch that is due."""
         self._batching_scheduled = False
         at_once, most = self._max_batches, self.limits.batch_commands
         while (
@@ -190,6 +194,7 @@ class CommandQueue(ABC):
         return self._last_was_control or self._waiting[0].command.type == Type.ORDER
 
     def _has_enough_for_batch(self) -> bool:
+        """Whether enough commands are queued to start a batch before it is due."""
         return self._group_commit.is_complete(len(self._waiting), self._batches_in_flight)
 
     def _defer_if_early(self) -> bool:

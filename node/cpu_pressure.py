@@ -59,6 +59,7 @@ class CpuPacer:
 
     @property
     def gap_s(self) -> float:
+        """The minimum seconds between batch starts; infinite while the node is saturated."""
         return inf if self.is_saturated() else self._gap_s
 
     def run(self, start_batch: Callable[[], None]) -> None:

@@ -125,6 +125,7 @@ class DamagedNode:
         return grpc.method_handlers_generic_handler(control.SERVICE, {"Status": method})
 
     def _build_status(self) -> NodeStatus:
+        """Build the status of a halted node, with its damage and the state of its rebuild."""
         status = NodeStatus(
             node=self._settings.node,
             disk_id=self._disk.disk_id,
@@ -144,7 +145,7 @@ class DamagedNode:
         self._events.record(kind, detail)
 
     async def _keep_alive(self) -> None:
-        """Touch the liveness file: a restart would only find the same damage."""
+        """Touch the liveness file, so that the damaged node is not restarted in vain."""
         while True:
             await touch_alive(self._settings)
             await asyncio.sleep(ALIVE_S)

@@ -133,7 +133,7 @@ class Driver:
         self._apply()
 
     def now_ms(self) -> float:
-        """The core's time in milliseconds, excluding process pauses."""
+        """Return the replica's clock in milliseconds, excluding process pauses."""
         return self._awake.now_ms()
 
     def feed(self, *inputs: Input) -> None:
@@ -195,7 +195,7 @@ class Driver:
     # -- from the store's thread ----------------------------------------------------------------
 
     def applied(self, index: int, receipts: Receipts) -> None:
-        """Store listener: these entries are applied, their transaction not yet on disk.
+        """Queue the receipts of entries that the store has applied but not yet synced to disk.
 
         Their receipts may leave: the entries are on a write quorum already.
         """
@@ -205,13 +205,13 @@ class Driver:
             self._loop.call_soon_threadsafe(self._run_store_callbacks)
 
     def persisted(self, number: int) -> None:
-        """Store listener: everything up to write `number` is on disk."""
+        """Notify the replica that every store write up to `number` is on disk."""
         self._persisted = number
         self._reports.append(partial(self.feed, Persisted(number)))
         self._loop.call_soon_threadsafe(self._run_store_callbacks)
 
     def failed(self, reason: str) -> None:
-        """Store listener: the store has failed permanently."""
+        """Notify the replica that the store has failed permanently."""
         self._reports.append(partial(self.feed, StorageFailed(reason)))
         self._loop.call_soon_threadsafe(self._run_store_callbacks)
 
@@ -349,7 +349,7 @@ class Snapshots:
         """Download progress for status output; empty when there is none."""
 
     def make(self, node: str) -> None:
-        """Create a snapshot for `node`; `SnapshotMade` follows."""
+        """Start creating a snapshot for peer `node`; the replica later receives `SnapshotMade`."""
 
         def made(future: Future[SnapshotFile]) -> None:
             """Pass the finished snapshot to the replica, or log why it failed."""

@@ -155,8 +155,9 @@ class Engine(Protocol):
         ...
 
     async def audit(self, at_index: int, incremental: bool = False) -> AuditReply:
-        """A full or routine audit at exactly `at_index` (0: now). Cancelling the call stops it.
+        """Run a full or incremental ledger audit at exactly `at_index` (0: now).
 
+        Cancelling the call stops it.
         Raises `AuditUnavailable`, `StorageDown`.
         """
         ...
@@ -173,15 +174,15 @@ class Engine(Protocol):
         ...
 
     async def recent_batches(self, after_index: int) -> CourseReply:
-        """Statistics of recent entries after this index, and this node's latency histogram."""
+        """Return statistics of the recent batches after an index, and the latency histogram."""
         ...
 
     async def read_windows(self) -> WindowsReply:
-        """The service windows in force, as this replica has them. Raises `StorageDown`."""
+        """Return this replica's copy of the service windows in force. Raises `StorageDown`."""
         ...
 
     async def read_rows(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
-        """The committed rows that exist among `keys`; they may be stale. Raises `StorageDown`."""
+        """Return the committed, possibly stale rows found for `keys`. Raises `StorageDown`."""
         ...
 
     async def order_windows(self, text: bytes) -> WindowsReply:
@@ -202,14 +203,15 @@ class QuorumLog(Protocol):
         ...
 
     async def fence(self, epoch: int) -> FenceReply:
-        """Durably promise `epoch`, if a forced failover holds the leader key at it (X4).
+        """Durably promise to reject leaders older than `epoch` (X4).
 
+        The promise is made only if a forced failover holds the leader key at that epoch.
         Raises `StorageDown`, `EtcdUnavailable`.
         """
         ...
 
     def since(self, after_index: int) -> AsyncIterator[list[str]]:
-        """Stream the records after `after_index`, in the format of `export`.
+        """Stream the ledger records after `after_index` as JSON lines, in the format of `export`.
 
         Then, of kind "possible", the commands that are in the log here and not in the ledger: this
         replica cannot know whether they were settled. Raises `StorageDown`, at the first step.

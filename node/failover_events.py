@@ -28,6 +28,7 @@ class FailoverReporter:
         self._last_contact_ms = 0.0
 
     def __call__(self, event: Event) -> None:
+        """Emit `event`, and add a failover event when an unplanned leader change completes."""
         self._emit(event)
         if event.kind == "campaign":
             self._previous = str(event.facts["previous"])

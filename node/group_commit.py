@@ -33,7 +33,7 @@ class Pacer(Protocol):
         """The minimum time between the starts of two batches, in seconds."""
 
     def run(self, start_batch: Callable[[], None]) -> None:
-        """Call `start_batch`, and learn from its cost."""
+        """Call `start_batch`, and adapt the gap between batches to its cost."""
         ...
 
 
@@ -44,7 +44,7 @@ class FixedPacer:
         self.gap_s = gap_s
 
     def run(self, start_batch: Callable[[], None]) -> None:
-        """Call `start_batch`. The gap does not adapt."""
+        """Call `start_batch` without changing the gap between batches."""
         start_batch()
 
 
@@ -70,11 +70,11 @@ class GroupCommit:
         self._last_start = -inf
 
     def is_complete(self, waiting: int, batches_in_flight: int) -> bool:
-        """Are enough commands waiting to start a batch before it is due?"""
+        """Whether enough commands are waiting to start a batch before it is due."""
         return waiting >= (self._full_size if batches_in_flight else self._expected_size)
 
     def due_at(self, batches_in_flight: int) -> float:
-        """When the next batch starts, however small it is."""
+        """Return the time at which the next batch starts, however small it is."""
         return self._last_start + min(self._max_interval_s, SPACING * self._commit_s)
 
     def start(self, now: float, start_batch: Callable[[], None]) -> None:

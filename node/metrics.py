@@ -111,7 +111,7 @@ class Metrics(Collector):
         self._latency.observe(seconds)
 
     def waits(self) -> Sequence[int]:
-        """Reply counts per bucket of `LATENCY_S`, then the overflow bucket."""
+        """Return the reply counts per latency bucket of `LATENCY_S`, then the overflow bucket."""
         return self._latency.counts
 
     def refused(self, reason: str) -> None:
@@ -157,6 +157,7 @@ class Metrics(Collector):
             )
 
     def _traffic_metrics(self) -> Iterable[Metric]:
+        """Yield the metrics of replies, batches, refusals, snapshots, takeovers and fsyncs."""
         settled = CounterMetricFamily(
             "kessai_settlements",
             "Settlement replies, including replays, by service and outcome",
@@ -193,6 +194,7 @@ class Metrics(Collector):
         )
 
     def _stage_time_metrics(self) -> Iterable[Metric]:
+        """Yield histograms of a payment's time in each stage and its wait for each resource."""
         for name, text, label, values in (
             ("kessai_stage_seconds", "Time of a payment in each stage", "stage", STAGES),
             (
@@ -208,6 +210,7 @@ class Metrics(Collector):
             yield family
 
     def _status_metrics(self, now: NodeStatus) -> Iterable[Metric]:
+        """Yield the counters and gauges that are derived from the node's status."""
         yield CounterMetricFamily(
             "kessai_applied_commands", "Commands applied since start", value=now.settled
         )
@@ -288,6 +291,7 @@ def _package_version() -> str:
 
 
 def _certificate_metrics(status: NodeStatus) -> Iterable[Metric]:
+    """Yield the node and CA certificate expiry times, and the count of expiring clients."""
     family = GaugeMetricFamily(
         "kessai_certificate_expiry_timestamp_seconds",
         "Expiry of the node's certificate, and the earliest expiry of a trusted CA",
@@ -313,4 +317,5 @@ def _add_labelled_samples(
 
 
 def _service_label(number: int) -> str:
+    """Return a payment service's lower-case name as a metric label, or "all" for 0."""
     return Service(number).name.lower() if number else "all"

@@ -20,7 +20,10 @@ RELOAD_INTERVAL_S: Final = 1.0
 async def moved_peers(
     path: Path, peers: Iterable[Peer], interval_s: float = RELOAD_INTERVAL_S
 ) -> AsyncIterator[Peer]:
-    """Yield each of `peers` whenever its addresses change. An unusable file changes nothing."""
+    """Poll the settings file, and yield each of `peers` whenever its addresses change.
+
+    An unusable file changes nothing.
+    """
     known = {(peer.node, peer.site): _peer_addresses(peer) for peer in peers}
     while True:
         await asyncio.sleep(interval_s)

@@ -246,6 +246,7 @@ class Node:
         return Access(self._tls, self._settings.gateways), Access(self._tls)
 
     def _make_peer_link(self, peer: Peer) -> PeerLink:
+        """Build the outgoing replication connection to `peer`."""
         return PeerLink(
             peer.node,
             path_addresses(peer.replication, peer.paths),
@@ -286,6 +287,7 @@ class Node:
         )
 
     def _build_handshake(self) -> Hello:
+        """Build the `Hello` message that identifies this node and its log formats to a peer."""
         settings = self._settings
         return Hello(
             settings.cluster,
@@ -348,6 +350,7 @@ class Node:
             self._configured.set()
 
     def _log_refusal_and_stop(self, why: str) -> None:
+        """Log why the node refuses to run, and request a stop with exit code 1."""
         self._log.write("refused", why)
         self._request_stop(1)
 
@@ -362,6 +365,7 @@ class Node:
             add_damage(status, self._damage, self._rebuilder.state)
 
     async def _rebuild_when_damaged(self) -> None:
+        """Wait for data damage and for permission to rebuild, then stop the node to rebuild it."""
         joining = asyncio.create_task(self._join_cluster())
         try:
             await self._damage_found.wait()
@@ -371,7 +375,7 @@ class Node:
         self._request_stop(REBUILD)
 
     async def _join_cluster(self) -> None:
-        """Save which cluster the disk belongs to, and finish the rebuild that made it, if any."""
+        """Save the disk's cluster ID, and finish any rebuild once the replica has caught up."""
         await self._configured.wait()
         await asyncio.to_thread(save_identity, Path(self._settings.folder), self._disk_identity())
         await self._rebuilder.release_when_caught_up(
@@ -379,12 +383,13 @@ class Node:
         )
 
     def _disk_identity(self) -> DiskIdentity:
+        """Return the cluster ID and disk ID of this node's data."""
         return DiskIdentity(self._engine.cluster_id, self._me.disk)
 
     # -- stopping -------------------------------------------------------------------------------
 
     def _on_signal(self) -> None:
-        """Stop, and cancel a restart that the node was about to make."""
+        """Stop the node on a signal, and cancel any restart that it was about to make."""
         self._request_stop(0 if self._exit_code in (DISK_FULL, REBUILD) else self._exit_code)
 
     def _request_stop(self, exit_code: int) -> None:
@@ -392,6 +397,7 @@ class Node:
         self._stopping.set()
 
     async def _wait_for_stop(self, session: Session) -> None:
+        """Wait for a stop request or the end of the etcd session; a failed session exits with 1."""
         stop_requested = asyncio.ensure_future(self._stopping.wait())
         session_ended = asyncio.ensure_future(session.wait())
         await asyncio.wait((stop_requested, session_ended), return_when=asyncio.FIRST_COMPLETED)

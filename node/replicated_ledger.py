@@ -205,7 +205,7 @@ class ReplicatedLedger:
         return answer
 
     async def _read(self, read: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Read the ledger off the loop. Raises `StorageDown`."""
+        """Read the ledger in a worker thread. Raises `StorageDown`."""
         work = partial(read, *args, **kwargs)
         try:
             return await self._loop.run_in_executor(self._readers, work)
@@ -272,6 +272,7 @@ class ReplicatedLedger:
         return MoveReply(reason=leader.move_refused or self._replica.state.last_change)
 
     async def finish_upgrade(self, copies_min: int = 0) -> FinishUpgradeReply:
+        """Raise `copies_min` and the log format, if every node supports the newest (E6)."""
         state, leader = self._replica.state, self._replica.role
         if not isinstance(leader, Leader) or self.driver.session is None:
             return FinishUpgradeReply(refused=self._not_leader_message())
@@ -298,7 +299,7 @@ class ReplicatedLedger:
         return recent_batches_reply(self._recent_batches, after_index, self.waits())
 
     async def fence(self, epoch: int) -> FenceReply:
-        """Durably promise `epoch`, if a forced failover holds the leader key at it (X4)."""
+        """Durably promise to reject leaders older than `epoch`, during a forced failover (X4)."""
         if isinstance(self._replica.role, Halted):
             raise StorageDown(self._replica.role.reason)
         if not await self._is_forced_failover_epoch(epoch):
@@ -426,6 +427,7 @@ class ReplicatedLedger:
                 self._edge_ms = edge_ms
 
     def _retry_boundary_on_failure(self, marked: asyncio.Future[Answer]) -> None:
+        """Schedule another attempt to log a service window's start or end if this one failed."""
         if marked.cancelled() or marked.exception() is not None:
             self._edge_ms = 0  # this leader, if it still is one, tries again
 

@@ -40,7 +40,7 @@ class BatchTiming:
     text: str = ""
 
     def format(self, share: float = 1.0) -> str:
-        """The stages in milliseconds, each multiplied by `share`."""
+        """Format the batch's stage times as `name=milliseconds` pairs, scaled by `share`."""
         scale = 1000 * share
         text = f"commit={self.commit_s * scale:.2f},apply={self.apply_s * scale:.2f}"
         if self.fsync_s is None or self.replication_s is None:
@@ -71,8 +71,9 @@ class StageRecorder:
             self._recent.popitem(last=False)
 
     def record_reply(self, index: int, received_at: float, now: float, describe: bool) -> str:
-        """Record a reply whose receipt has `index`. With `describe`, return its metadata value.
+        """Record the stage times of a reply whose receipt has log index `index`.
 
+        With `describe`, return its metadata value.
         The queue stage is all the time outside the batch, so the stages add up to `now` minus
         `received_at`. A retry that joined its original in flight gets a share of the batch.
         """
@@ -129,7 +130,7 @@ class LogTimer:
         self._not_committed.append(entry)
 
     def advance(self, durable_index: int, commit_index: int) -> None:
-        """Note which entries are on this node's disk, and which are committed."""
+        """Record the time at which log entries reach this node's disk or are committed."""
         waiting = self._not_durable
         while waiting and waiting[0].index <= durable_index:
             waiting.popleft().durable = self._clock(), self._fsync_seconds()

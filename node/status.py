@@ -123,6 +123,7 @@ def manoeuvre(replica: Replica) -> str:
 
 
 def _role_name(replica: Replica) -> str:
+    """Return the replica's role for the status, including "unconfigured" and "campaigning"."""
     role = replica.role
     if replica.state.configuration is None and not isinstance(role, Halted):
         return "unconfigured"

@@ -63,7 +63,7 @@ class TimestampSource:
         self._others[source] = wall_ms - self._steady_ms()
 
     def _initial_offset(self, own_ms: float) -> float:
-        """Choose the initial offset when no leader's timestamp has been observed.
+        """Choose the ledger clock's first offset when no leader's timestamp has been observed.
 
         The log's last timestamp is no guide, because the cluster may have been down for days.
         """

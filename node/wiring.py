@@ -122,6 +122,7 @@ def make_engine(
     """
 
     def send_with_wall_clock(node: str, message: PeerMessage) -> None:
+        """Send a message to a peer, adding this node's wall clock time if it is a `Promise`."""
         if isinstance(message, Promise):  # a new leader may have no reference clock yet (C3)
             message = msgspec.structs.replace(message, wall_ms=clock_ms())
         send(node, message)

@@ -81,6 +81,7 @@ def _compile(work: Path) -> dict[str, str]:
 
 
 def _message_module(descriptor: FileDescriptorProto) -> str:
+    """Return the source text of the `_pb2` module for one .proto file."""
     return _MESSAGE_MODULE.format(
         source=descriptor.name,
         imports="".join(f"import {_module_name(each)}\n" for each in descriptor.dependency),
@@ -90,6 +91,7 @@ def _message_module(descriptor: FileDescriptorProto) -> str:
 
 
 def _module_name(source: str) -> str:
+    """Return the dotted name of the `_pb2` module for a .proto path."""
     return source.removesuffix(".proto").replace("/", ".") + "_pb2"
 
 
@@ -97,7 +99,10 @@ class StubsHook(BuildHookInterface):  # type: ignore[type-arg]
     """Adds the stubs and their sources to a wheel. Only an editable build writes to the source."""
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        """Called by hatchling before it collects files. `version` is standard or editable."""
+        """Generate the protobuf stubs before hatchling collects the wheel's files.
+
+        `version` is standard or editable.
+        """
         self._work = tempfile.TemporaryDirectory()
         if version == "editable":
             generate(SOURCES)
@@ -106,7 +111,7 @@ class StubsHook(BuildHookInterface):  # type: ignore[type-arg]
             build_data["force_include"][str(path)] = f"{PACKAGE}/{path.name}"
 
     def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
-        """Called by hatchling once the wheel is written."""
+        """Delete the temporary stub directory once hatchling has written the wheel."""
         self._work.cleanup()
 
 

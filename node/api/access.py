@@ -138,6 +138,7 @@ class Access(grpc.aio.ServerInterceptor):
             answer = cast("Callable[[Any, Context], Awaitable[Any]]", handler.unary_unary)
 
             async def authorised_call(request: Any, context: Context) -> Any:
+                """Authorise the caller, then run the unary RPC handler."""
                 await self._authorise(method, request, context)
                 return await answer(request, context)
 
@@ -151,6 +152,7 @@ class Access(grpc.aio.ServerInterceptor):
             build, serve_stream = grpc.stream_stream_rpc_method_handler, handler.stream_stream
 
         async def authorised_stream(request: Any, context: Context) -> None:
+            """Authorise the caller, then serve the stream while its certificate remains valid."""
             holder = await self._authorise(method, request, context)
             if handler.request_streaming and (caller := self._limits_for(holder)):
                 context = cast(Context, _GuardedContext(context, caller))
@@ -235,7 +237,10 @@ class _GuardedContext:
         return getattr(self._context, name)
 
     async def read(self) -> Any:
-        """Read a request, delayed to fit the rate limit. One out of scope aborts the stream."""
+        """Read the stream's next request, delayed to fit the caller's rate limit.
+
+        A request outside the caller's scope aborts the stream.
+        """
         message = await self._context.read()
         if isinstance(message, pb.SettleStreamRequest):
             if not _in_scope(self._limits_for, message.request):

@@ -51,6 +51,7 @@ class BackupHandler:
         return grpc.method_handlers_generic_handler(SERVICE, {"Backup": method})
 
     async def _serve_backup(self, request: pb.BackupRequest | None, context: Context) -> None:
+        """Handle `Backup`: send a snapshot or log entries, and map errors to gRPC statuses."""
         if request is None:
             await refuse(context, UNREADABLE)
         try:
@@ -67,6 +68,7 @@ class BackupHandler:
             await context.abort(grpc.StatusCode.UNAVAILABLE, str(problem))
 
     async def _send_log(self, request: pb.BackupRequest, context: Context) -> None:
+        """Send one chunk of committed log entries, or abort if they cannot continue the backup."""
         after = request.after_index if request.after_hash else None
         committed, entries = await asyncio.to_thread(self._store.read_committed, after, LOG_BYTES)
         if after is not None and after > committed:
@@ -85,6 +87,7 @@ class BackupHandler:
         await context.write(chunk)
 
     async def _send_snapshot(self, request: pb.BackupRequest, context: Context) -> None:
+        """Stream a header and then a snapshot of the store, at a limited byte rate."""
         clock = asyncio.get_running_loop().time
         async with self._one_snapshot:
             made, file = await asyncio.wrap_future(self._store.open_snapshot())
@@ -102,6 +105,7 @@ class BackupHandler:
                 await asyncio.to_thread(release, file)
 
     def _header_chunk(self, index: int) -> pb.BackupChunk:
+        """Build the first chunk of a backup reply, with the node's status and the log `index`."""
         status = self._status()
         status.wall_ms = wall_ms()
         return pb.BackupChunk(status=status, index=index)

@@ -33,6 +33,7 @@ def handler(engine: Engine) -> grpc.GenericRpcHandler:
     """Build the gRPC handler for the Control service of `engine`."""
 
     def require_embedded_engine() -> QuorumLog:
+        """Return the engine, or raise `Unsupported` if PostgreSQL replicates the ledger."""
         if not isinstance(engine, QuorumLog):
             raise Unsupported(
                 "PostgreSQL replicates this ledger: use the database's own tools, "
@@ -105,6 +106,7 @@ async def _read_rows(engine: Engine, table: Table, request: pb.RowsRequest) -> p
 async def _update_registry(
     engine: Engine, request: pb.UpdateRegistryRequest
 ) -> pb.UpdateRegistryReply:
+    """Submit one part of a merchant registry update, and reply with any reason for refusal."""
     try:
         part = registry.decode_part(request.part)
     except (msgspec.MsgspecError, UnicodeDecodeError) as problem:
@@ -120,6 +122,7 @@ def _unary_handler(
     """Wrap `serve` in a unary RPC handler that maps engine errors to statuses."""
 
     async def handle_call(request: Request | None, context: Context) -> Message:
+        """Serve one call, and abort it on a malformed request or an engine error."""
         if request is None:
             await refuse(context, UNREADABLE)
         try:
@@ -140,6 +143,7 @@ def _json_lines_handler(
     async def handle_call(
         request: Request | None, context: Context
     ) -> AsyncIterator[pb.ExportChunk]:
+        """Stream chunks of JSON lines, and abort on a malformed request or an engine error."""
         if request is None:
             await refuse(context, UNREADABLE)
         try:

@@ -46,12 +46,12 @@ LEADER_POLL_S: Final = 0.05
 
 
 def relay_requested(metadata: Iterable[tuple[str, Any]] | None) -> bool:
-    """Does the caller ask to be relayed? A call that has been relayed never does."""
+    """Whether the caller asks for relaying to the leader; False for an already relayed call."""
     return any(key == HOPS_KEY and value == _ONE_HOP for key, value in metadata or ())
 
 
 def timing_requested(context: grpc.aio.ServicerContext[Any, Any]) -> bool:
-    """Does the caller ask for the stages of its request in the response's trailer?"""
+    """Whether the caller asks for its request's stage timings in the response's trailer."""
     return TIMING_REQUESTED in (context.invocation_metadata() or ())
 
 
@@ -133,10 +133,12 @@ class Relay:
             await channel.close()
 
     def _ensure_leader_watch(self) -> None:
+        """Start the task that cancels relayed calls on a leader change, unless it is running."""
         if self._watching is None or self._watching.done():
             self._watching = asyncio.get_running_loop().create_task(self._cancel_on_leader_change())
 
     async def _cancel_on_leader_change(self) -> None:
+        """Poll the leader's address, and cancel the calls that were relayed to another node."""
         while self._in_flight:
             await asyncio.sleep(LEADER_POLL_S)
             leader_endpoint = self._leader_endpoint()

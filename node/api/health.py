@@ -94,6 +94,7 @@ class Health:
             self._changed = asyncio.Event()
 
     async def _poll_services(self) -> None:
+        """Refresh the health status of every service each `WATCH_MS`, until cancelled."""
         while True:
             await asyncio.sleep(WATCH_MS / 1000)
             self._refresh()

@@ -56,6 +56,7 @@ class _Application(Collector):
         self._scrape: Callable[..., Iterable[bytes]] = make_wsgi_app(registry)
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+        """Answer an HTTP request with a health check result, the metrics, or 404."""
         path, accept = environ["PATH_INFO"].rstrip("/"), environ.get("HTTP_ACCEPT", "")
         if path in _CHECKS:  # for any method: HAProxy's default is OPTIONS
             code = (
@@ -75,6 +76,7 @@ class _Application(Collector):
         return self._call_on_loop(lambda: list(self._metrics.collect()))
 
     def _health_check_passes(self, path: str) -> bool:
+        """Whether the health check at `path` passes; False if the event loop does not respond."""
         try:
             return _CHECKS[path](self._call_on_loop(self._status))
         except TimeoutError:

@@ -39,7 +39,7 @@ MAX_TOTALS: Final = len(Service) + 1
 
 
 def settle_command(request: pb.SettleRequest) -> Command | list[FieldProblem]:
-    """The request as a command, or all its validation errors."""
+    """Convert a `SettleRequest` to a ledger command, or return all its validation errors."""
     merchant, terminal, service = request.merchant_id, request.terminal_id, request.service
     brand, kind, amount = request.brand, request.type, request.amount_minor
     currency, date, stan = request.currency, request.business_date, request.stan
@@ -63,7 +63,7 @@ def settle_command(request: pb.SettleRequest) -> Command | list[FieldProblem]:
 
 
 def close_command(request: pb.CloseRequest) -> Command | list[FieldProblem]:
-    """The close request as a command, or all its validation errors."""
+    """Convert a `CloseRequest` to a ledger command, or return all its validation errors."""
     merchant, terminal, service = request.merchant_id, request.terminal_id, request.service
     date, stan = request.business_date, request.stan
     expected = _totals_from_proto(request.expected[:MAX_TOTALS])
@@ -116,7 +116,7 @@ def close_reply(receipt: Receipt) -> pb.CloseReply:
 
 
 def interim_reply(interim: Interim, merchant: str) -> pb.InterimReply:
-    """The reply with the totals since the last close, or none if another merchant owns them."""
+    """Build the reply with a terminal's open totals, omitted if another merchant owns them."""
     return pb.InterimReply(
         totals=_totals_to_proto(interim.totals if interim.merchant in ("", merchant) else ()),
         commit_index=interim.index,

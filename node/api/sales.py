@@ -37,6 +37,7 @@ def handler(
     reader = ThreadPoolExecutor(1, "sales")
 
     async def stream_sales(request: pb.SalesRequest | None, context: Context) -> None:
+        """Stream a merchant's sales for one business day, and abort if the client stops reading."""
         if request is None:
             await refuse(context, UNREADABLE)
         revoked = {
@@ -79,6 +80,7 @@ def read_chunks(
 
 
 def _merchant_name(ledger: LedgerStorage, merchant: str) -> str:
+    """Look up a merchant's name in the registry; return "" if it is not registered."""
     shard = registry.merchant_shard(merchant)
     row = registry.read_shards(ledger.get, registry.read_head(ledger.get), [shard])[shard]
     found = registry.decode_merchants(row).get(merchant)

@@ -98,6 +98,7 @@ class SettleStreamHandler:
             await asyncio.gather(writer, return_exceptions=True)
 
     async def _read_requests(self) -> None:
+        """Read and submit the stream's requests until it ends, pausing at the in-flight limit."""
         read = self._context.read
         while True:
             while self._in_flight >= self._max_in_flight:
@@ -161,6 +162,7 @@ class SettleStreamHandler:
         self._to_write.set()
 
     async def _write_replies(self) -> None:
+        """Write queued replies until the client has half-closed and no request is in flight."""
         write, outbox = self._context.write, self._outbox
         while True:
             while outbox:
@@ -287,6 +289,7 @@ class SettlementService:
         """Wrap `serve` in an RPC handler that maps its exceptions to statuses."""
 
         async def handle_call(request: Request | None, context: Context) -> Message | bytes:
+            """Serve or relay one unary call, and convert any error to a gRPC status."""
             try:
                 if request is None:
                     raise Refused(UNREADABLE)

@@ -67,7 +67,7 @@ class AdmissionQueue(Generic[Call]):
         self._calls.append((now, affordable_s, call))
 
     def take(self, most: int, now: float) -> tuple[list[Call], list[Call]]:
-        """Remove up to `most` calls to serve now, and the calls to reject."""
+        """Dequeue and return up to `most` calls to serve now, and the calls to reject."""
         calls, rejected = self._calls, self._rejected
         admitted: list[Call] = []
         if self.is_backlogged():
@@ -99,14 +99,15 @@ class AdmissionQueue(Generic[Call]):
         return now - self._calls[0][0] if self._calls else 0.0
 
     def is_saturated(self, now: float) -> bool:
-        """Are calls being shed, or queuing for longer than a small burst explains?"""
+        """Whether calls are being shed, or queue for longer than a small burst explains."""
         return self.is_shedding(now) or self.delay_s(now) > MIN_WAIT_S
 
     def is_overloaded(self, now: float) -> bool:
-        """Has shedding lasted long enough for an alarm?"""
+        """Whether load shedding has lasted long enough for an alarm."""
         return self.is_shedding(now) and self._last_shed - self._first_shed >= ALARM_AFTER_S
 
     def is_shedding(self, now: float) -> bool:
+        """Whether a call was shed within the last `COOLDOWN_S` seconds."""
         return now - self._last_shed < COOLDOWN_S
 
     def _note_shedding(self, now: float) -> None:

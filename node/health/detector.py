@@ -142,7 +142,10 @@ class SlowNodeDetector:
         self._update_diagnosis(now)
 
     def report_for(self, peer: str, spare_cpu: float, now: float) -> HealthReport:
-        """The next report to `peer`. `spare_cpu` is the result of a recent probe here, or 0."""
+        """Build the next health report for `peer`.
+
+        `spare_cpu` is the result of a recent CPU probe on this node, or 0.
+        """
         peaks = [link.peak_ms for link in self._measured_links(now) if link.peak_ms is not None]
         return HealthReport(
             *self.links[peer].next_header(now),
@@ -203,7 +206,10 @@ class SlowNodeDetector:
         return Evidence(cause, delay_ms, faster) if faster else None
 
     def _confirm_starvation(self, lag: Evidence | None, now: float) -> Evidence | None:
-        """Return `lag` once a probe has shown that a peer has CPU to spare, or request a probe."""
+        """Return evidence of CPU starvation once a probe shows that a peer has spare CPU.
+
+        Until then, request probes and return None.
+        """
         if lag is None:
             self._is_starved = False
             return None
@@ -246,7 +252,7 @@ class SlowNodeDetector:
                 yield name, link.report
 
     def _measured_links(self, now: float) -> list[Link]:
-        """The links over which reports travel in both directions."""
+        """Return the peer links over which health reports travel in both directions."""
         return [
             link
             for link in self.links.values()

@@ -35,7 +35,7 @@ class Link:
         self._sent = 0
 
     def is_fresh(self, now: float) -> bool:
-        """Whether the last report is recent."""
+        """Whether the peer's last health report is recent."""
         return now - self._received_at <= FRESH_MS
 
     @property
@@ -45,7 +45,10 @@ class Link:
         return None if peak_ms is None else max(peak_ms, self.history.recurring)
 
     def next_header(self, now: float) -> tuple[int, int, int, int]:
-        """The `sequence`, `sent_ms`, `echo_ms` and `held_ms` of the next report to this peer."""
+        """Return the sequence number and timing fields of the next health report to this peer.
+
+        They are `sequence`, `sent_ms`, `echo_ms` and `held_ms`.
+        """
         self._sent += 1
         if self.report is None or not self.is_fresh(now):
             return self._sent, round(now), 0, 0

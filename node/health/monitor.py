@@ -69,7 +69,7 @@ class HealthMonitor:
         self._probed_at = -math.inf
 
     def start(self) -> None:
-        """Begin to sample and report."""
+        """Start sampling this node's health and reporting it to its peers."""
         if self._is_enabled:
             self._sampled_at = self._now_ms()
             self._timer = self._loop.call_later(SAMPLE_MS / 1000, self._on_timer)
@@ -100,6 +100,7 @@ class HealthMonitor:
         return self._loop.time() * 1000
 
     async def _run_cpu_probe(self) -> None:
+        """Measure this node's spare CPU, and record when the probe ended."""
         try:
             self._spare_cpu = await self._processor.probe()
         finally:
@@ -121,6 +122,7 @@ class HealthMonitor:
             self._driver.feed(self._assessed)
 
     def _take_sample(self, now: float) -> Sample:
+        """Measure the event loop lag, CPU share and disk latency since the previous sample."""
         elapsed_ms, self._sampled_at = now - self._sampled_at, now
         used_before_s, self._used_s = self._used_s, self._processor.used_s()
         return Sample(
@@ -131,7 +133,7 @@ class HealthMonitor:
         )
 
     def _sample_disk(self) -> float | None:
-        """The mean duration of the new commits, or else the age of the work in progress."""
+        """Return the mean fsync time in ms since the last sample, or a stalled write's age."""
         commits = self._store.fsyncs - self._commits
         if commits:
             before_s, self._commit_s = self._commit_s, self._store.fsync_seconds
@@ -161,6 +163,7 @@ class HealthMonitor:
         )
 
     def _send_reports(self, now: float) -> None:
+        """Send a health report to each peer that is due to receive one."""
         configuration = self._state.configuration
         if configuration is None:
             return

@@ -21,7 +21,7 @@ class Processor(Protocol):
         ...
 
     async def probe(self) -> float:
-        """Keep one core busy for `PROBE_S`, and return the share of it that was granted."""
+        """Keep one core busy for `PROBE_S`, and return the fraction of CPU time obtained."""
         ...
 
 
@@ -33,7 +33,7 @@ class HostProcessor:
         return time.process_time()
 
     async def probe(self) -> float:
-        """Keep one core busy in a thread, and return the share of it that was granted."""
+        """Keep one core busy in a thread, and return the fraction of CPU time obtained."""
         return await asyncio.to_thread(_measure_cpu_share)
 
 

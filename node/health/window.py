@@ -43,18 +43,18 @@ class Window:
 
     @property
     def sustained(self) -> float:
-        """The level that all intervals but `outliers` reached; 0 until the window is full."""
+        """The lowest interval value, ignoring the `outliers` lowest; 0 until the window is full."""
         is_full = len(self._values) == self._values.maxlen
         return sorted(self._values)[self._outliers] if is_full else 0.0
 
     @property
     def peak(self) -> float | None:
-        """The level of the worst interval; None without data."""
+        """The highest interval value in the window; None without data."""
         return max(self._values, default=None)
 
     @property
     def recurring(self) -> float:
-        """The level of the worst interval after the `outliers` worst; 0 without enough data."""
+        """The highest interval value, ignoring the `outliers` highest; 0 without enough data."""
         values = sorted(self._values, reverse=True)
         return values[self._outliers] if len(values) > self._outliers else 0.0
 

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> object:
+        """Import a public name from `kessai_client.api` on first use."""
         # Python also looks here for a submodule before it imports one, so not every name may load.
         if name == "__all__" or name[:1].isupper() or name.startswith("new_"):
             api = import_module("kessai_client.api")

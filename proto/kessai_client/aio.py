@@ -44,11 +44,15 @@ class AsyncClient(BaseClient[Coroutine[Any, Any, Receipt], AsyncChannelPool], As
         return await asyncio.to_thread(self._session.recent)
 
     async def _settle(self, operation: Operation[Receipt]) -> Receipt:
+        """Run a payment operation, with its blocking journal steps in a worker thread."""
         return await self._run(operation, _advance_in_thread)
 
 
 async def _advance_in_thread(operation: Operation[T]) -> Step | list[T]:
-    """Delay cancellation until the thread ends, so that `pending` is accurate afterwards."""
+    """Run the next step of `operation` in a worker thread.
+
+    Cancellation is delayed until the thread ends, so that `pending` is accurate afterwards.
+    """
     context = copy_context()
     step = asyncio.get_running_loop().run_in_executor(None, lambda: context.run(advance, operation))
     try:

@@ -80,7 +80,7 @@ class RecordedCall:
         self.attempt = AttemptResult(Begin())
 
     def now_ms(self) -> float:
-        """Read the clock that `WaitUntil` refers to."""
+        """Return the time in milliseconds on the clock that schedules this call's retries."""
         return self._context.clock()
 
     @property
@@ -124,7 +124,7 @@ class RecordedCall:
         return self._hedged
 
     def on_attempt(self, attempt: AttemptResult) -> Send | WaitUntil | None:
-        """Handle the result of a `Send`."""
+        """Process one attempt's result, and return the next action, or None when done."""
         self.attempt = attempt
         # The deadline cuts the last attempt short, which must not hide the cause.
         if attempt.code and (attempt.code != "DEADLINE_EXCEEDED" or not self.last_error):
@@ -132,11 +132,14 @@ class RecordedCall:
         return self._step(attempt.event)
 
     def on_timer(self) -> Send | WaitUntil | None:
-        """Handle the end of a `WaitUntil`."""
+        """Process the end of a retry backoff, and return the next action, or None when done."""
         return self._step(TimerFired())
 
     def reversal(self, request: Request) -> RecordedCall:
-        """Return a call, without a deadline, that reverses this one and ends it on `begin`."""
+        """Return a new call, without a deadline, that reverses this call's payment.
+
+        Beginning the new call ends this one.
+        """
         call = RecordedCall(
             f"{self.call_id}/reversal",
             request,
@@ -154,6 +157,7 @@ class RecordedCall:
         self._step(GiveUp())
 
     def _step(self, event: Event) -> Send | WaitUntil | None:
+        """Advance the retry state by `event`, record any result, and return the next action."""
         retry, overdue = self._retry, self._retry.overdue
         if retry.done:
             return None
@@ -174,6 +178,7 @@ class RecordedCall:
         return action
 
     def _end_hedging(self) -> None:
+        """Stop sending hedges, and merge their count, doubt and deciding send into this call."""
         hedged, self._hedged = self._hedged, None
         if hedged is None:
             return
@@ -188,6 +193,7 @@ class RecordedCall:
             self._last_sent_ms = sent_ms
 
     def _write_intent(self) -> None:
+        """Record the request before it is sent, and give up any call that it replaces."""
         self._context.record(
             Intent(
                 ask=self.call_id,
@@ -203,6 +209,7 @@ class RecordedCall:
             self._instead_of.give_up()
 
     def _write_result(self, result: Result, now_ms: float, resolved: str = "") -> None:
+        """Record the call's result with its timings and attempt count, and keep it in `last`."""
         self.last = ResultRecord(
             ask=self.call_id,
             key=self.request.key,

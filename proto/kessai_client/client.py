@@ -178,10 +178,12 @@ class Client(BaseClient[Receipt, ChannelPool], BlockingConnection):
         return self._session.recent()
 
     def _settle(self, operation: Operation[Receipt]) -> Receipt:
+        """Run a payment operation to its end, blocking, and return its receipt."""
         return self._run(operation)
 
 
 def _business_date(date: datetime.date | None) -> int:
+    """Return `date`, by default today in Japan, as a YYYYMMDD number."""
     if not isinstance(date, datetime.date | None):
         raise TypeError(f"business_date must be a datetime.date, not {type(date).__name__}")
     return date_of(date or datetime.datetime.now(JST))

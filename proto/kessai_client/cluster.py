@@ -71,7 +71,10 @@ class ClusterView:
         self._selector = self.nodes.selector()
 
     def connect(self) -> Operation[None]:
-        """Require one response first, so that a wrong address leaves no payment in doubt."""
+        """Discover the cluster on first use, or raise `UnavailableError` if no node responds.
+
+        Requiring one response first means that a wrong address leaves no payment in doubt.
+        """
         if not self._connected:
             call = yield from self._discover(self._policy.deadline_ms)
             if not self._connected:
@@ -102,6 +105,7 @@ class ClusterView:
         return results.to_totals(response.totals)
 
     def _read(self, request: Request) -> Operation[Response | None]:
+        """Send a read-only request and return its response; raise if it is refused or fails."""
         validate(request)
         yield from self.connect()
         call = yield from self.call(request)
@@ -112,13 +116,17 @@ class ClusterView:
         return call.attempt.response
 
     def _reconnect(self) -> None:
-        """Let the proxy choose another node, and check before the next call whether it is down."""
+        """Drop the connections to the proxy, so that it can choose another node.
+
+        The next call first checks whether the proxy is down.
+        """
         if monotonic_ms() >= self._reconnect_at_ms:
             self._reconnect_at_ms = monotonic_ms() + _RECONNECT_INTERVAL_MS
             self._refresh_at_ms = -math.inf
             self._channels.discard(self._seeds)
 
     def _discover(self, within_ms: float) -> Operation[RecordedCall]:
+        """Request the cluster's node list, update the routing, and return the ListNodes call."""
         if self._remembered is not None and not self._connected:
             call = yield from self._list_with_remembered(self._remembered, within_ms)
         else:
@@ -156,7 +164,10 @@ class ClusterView:
         return True
 
     def _check_direct(self, listed: NodeList, responder: str) -> Operation[None]:
-        """Allow direct calls if the nodes accept them. A failure never undoes another's success."""
+        """Enable calls that bypass the proxy if the listed nodes are directly reachable.
+
+        A failed check never undoes the success of another.
+        """
         if self._direct or self._proxy:
             return
         known = (*self._seeds, responder)
@@ -166,7 +177,10 @@ class ClusterView:
     def _list_with_remembered(
         self, remembered: NodeList, within_ms: float
     ) -> Operation[RecordedCall]:
-        """Try the seeds alone first, because they may have been moved to another cluster."""
+        """Request the node list from the seed addresses, falling back to the cached nodes.
+
+        The seeds are tried alone first, because they may have been moved to another cluster.
+        """
         call = yield from probe(Directory(self._seeds), self._policy)
         if call.attempt.result is not None:
             return call
@@ -184,6 +198,7 @@ class ClusterView:
         return (yield from probe(Directory(self._seeds), self._policy))
 
     def _route(self, listed: NodeList | None, responder: str) -> None:
+        """Choose whether calls go to the listed nodes or only the seeds, and update the cache."""
         if listed is None:
             nodes = Directory(self._seeds, proxied=bool(self._proxy))
         elif self._direct:
@@ -202,6 +217,7 @@ class ClusterView:
             self._cache.save(remembered)
 
     def _unavailable(self, call: RecordedCall) -> exceptions.UnavailableError:
+        """Build the `UnavailableError` that names a failed call's endpoints and last error."""
         advice = "" if self._connected else "; check the address and the `tls` certificate"
         return exceptions.UnavailableError(
             f"request to {', '.join(call.endpoints)} failed ({call.last_error}){advice}"
@@ -209,6 +225,7 @@ class ClusterView:
 
 
 def _parse_addresses(address: str | Sequence[str]) -> tuple[str, ...]:
+    """Return the HOST:PORT addresses in a string or sequence, or raise `ConfigurationError`."""
     given = address.replace(",", " ").split() if isinstance(address, str) else address
     addresses = tuple(given) if isinstance(given, Iterable) else (given,)
     for each in addresses or ("",):

@@ -69,10 +69,14 @@ class Connection(ABC, Generic[PoolT]):
 
     @property
     def _is_inherited(self) -> bool:
+        """Whether this connection was first used by another process, before a fork."""
         return self._pid not in (None, os.getpid())
 
     def _check_usable(self) -> None:
-        """Raise `ConfigurationError` before an operation has any effect."""
+        """Raise `ConfigurationError` if the connection is closed or was inherited across a fork.
+
+        Call it before an operation has any effect.
+        """
         if self._channels.closed:
             raise ConfigurationError("the client is closed")
         if self._is_inherited:
@@ -98,6 +102,7 @@ class BlockingConnection(Connection[ChannelPool]):
         return ChannelPool(tls, server_name=server_name)
 
     def _run(self, operation: Operation[T]) -> T:
+        """Check that the connection is usable, then run `operation` and return its result."""
         self._check_usable()
         return run_operation(operation, self._channels)
 
@@ -122,7 +127,10 @@ class AsyncConnection(Connection[AsyncChannelPool]):
         return AsyncChannelPool(tls, server_name=server_name)
 
     def _bind_loop(self) -> None:
-        """Move to the running loop. A channel works only on the loop that opened it."""
+        """Bind the connection to the running event loop.
+
+        A channel works only on the loop that opened it.
+        """
         loop = asyncio.get_running_loop()
         if self._loop is not None and self._loop is not loop:
             if not self._loop.is_closed():
@@ -138,7 +146,10 @@ class AsyncConnection(Connection[AsyncChannelPool]):
         operation: Operation[T],
         run_step: Callable[[Operation[T]], Awaitable[Step | list[T]]] | None = None,
     ) -> T:
-        """Run an operation. `run_step` replaces `advance` for one that blocks."""
+        """Make each call that `operation` yields, and return the operation's result.
+
+        `run_step` replaces `advance` for an operation that blocks.
+        """
         self._check_usable()
         self._bind_loop()
         while True:
@@ -150,7 +161,10 @@ class AsyncConnection(Connection[AsyncChannelPool]):
 
 
 def advance(operation: Operation[T]) -> Step | list[T]:
-    """Return the next step, or the result in a list: a future cannot carry `StopIteration`."""
+    """Resume `operation`, and return its next step or its final result wrapped in a list.
+
+    The list is needed because a future cannot carry `StopIteration`.
+    """
     try:
         return next(operation)
     except StopIteration as finished:
@@ -158,10 +172,12 @@ def advance(operation: Operation[T]) -> Step | list[T]:
 
 
 def _absolute(path: StrPath) -> Path:
+    """Return `path` as an absolute path, with `~` expanded."""
     return Path(path).expanduser().absolute()
 
 
 def _is_host(name: object) -> bool:
+    """Whether `name` is a string that contains only the characters of a host name."""
     return isinstance(name, str) and re.fullmatch(r"[\w.-]+", name, re.ASCII) is not None
 
 

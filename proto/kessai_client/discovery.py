@@ -53,17 +53,20 @@ class NodeList(msgspec.Struct, frozen=True):
         return cls(directory, response.cluster_id)
 
     def includes_any(self, addresses: tuple[str, ...]) -> bool:
-        """Whether any of these is a listed address of a node."""
+        """Whether any of the given addresses belongs to a listed node."""
         return not set(self.nodes.addresses).isdisjoint(addresses)
 
     def is_same_cluster(self, other: NodeList) -> bool:
-        """Whether `other` proves to be this cluster: by its ID or, if this has none, its nodes."""
+        """Whether `other` has this list's cluster ID or, if this list has none, the same nodes."""
         if self.cluster_id:
             return self.cluster_id == other.cluster_id
         return self.nodes == other.nodes
 
     def with_seeds(self, seeds: tuple[str, ...]) -> Directory:
-        """Return the seeds and the nodes. A seed may become the only way in, so all are kept."""
+        """Return a directory of the seed addresses followed by the listed nodes.
+
+        A seed may become the only way in, so all are kept.
+        """
         endpoints = tuple(dict.fromkeys([*seeds, *self.nodes.endpoints]))
         return msgspec.structs.replace(self.nodes, endpoints=endpoints)
 
@@ -75,6 +78,10 @@ class _Probe(RecordedCall):
     _rounds = 1
 
     def on_attempt(self, attempt: AttemptResult) -> Send | WaitUntil | None:
+        """Return the next action, giving up after as many failures as there are addresses.
+
+        A certificate name mismatch doubles that limit.
+        """
         action = super().on_attempt(attempt)
         self._failures += 1
         if attempt.is_name_mismatch:
@@ -146,7 +153,7 @@ def discover(seeds: tuple[str, ...], channels: ChannelPool, within_ms: float) ->
 
 
 def detect_proxy(nodes: Directory, channels: ChannelPool, policy: RetryPolicy) -> Directory:
-    """Return `nodes`, marked as proxied if their addresses may be the only way to the cluster."""
+    """Probe `nodes`, and return them marked as proxied unless direct calls look possible."""
     call = run_operation(probe(nodes, policy), channels)
     if call.attempt.result is None:  # relaying is safe either way, but following a hint is not
         return msgspec.structs.replace(nodes, proxied=True)

@@ -153,7 +153,7 @@ class EndpointSelector:
             self.path_failures[endpoint] = self.path_failures.get(endpoint, 0) + 1
 
     def mark_unreachable(self, endpoint: str, until_ms: float) -> None:
-        """Prefer relaying to this node, unless only its first path has failed."""
+        """Mark a node as reachable only through a relay, unless just its first path has failed."""
         if self.path_failures.get(endpoint, 0) != 1:
             self.unreachable_until_ms[endpoint] = until_ms
 
@@ -236,10 +236,14 @@ class EndpointSelector:
         )
 
     def _only_site_is_suspect(self, endpoint: str, now_ms: float) -> bool:
+        """Whether another node of this endpoint's site timed out recently, but it did not."""
         return not self.is_suspect(endpoint, now_ms) and self.is_site_suspect(endpoint, now_ms)
 
     def _addresses(self, endpoint: str) -> tuple[str, ...]:
-        """The main address usually shares the first path's switch, so try the last path next."""
+        """Return a node's main address, then its alternative addresses in reverse order.
+
+        The main address usually shares the first path's switch, so the last path is tried next.
+        """
         return (endpoint, *reversed(self.paths.get(endpoint, ())))
 
     def _site(self, endpoint: str) -> str:
@@ -247,7 +251,7 @@ class EndpointSelector:
 
 
 def _interleave_sites(endpoints: tuple[str, ...], sites: Mapping[str, str]) -> tuple[str, ...]:
-    """The first of each site, then the second of each, and so on."""
+    """Order the endpoints so that they alternate between sites."""
     groups: dict[str, list[str]] = {}
     for endpoint in endpoints:
         groups.setdefault(sites.get(endpoint, ""), []).append(endpoint)

@@ -63,7 +63,7 @@ class HedgedAttempt:
 
     @property
     def in_doubt(self) -> bool:
-        """Whether a `Send` that is still open, or one that failed, may take effect."""
+        """Whether an unanswered or failed send of this attempt may still take effect."""
         return self._failed_in_doubt or bool(self._open)
 
     def stop(self) -> None:
@@ -123,6 +123,7 @@ class HedgedAttempt:
         return None if self._result is None or self._must_wait(self._result) else self._result
 
     def _must_wait(self, result: AttemptResult) -> bool:
+        """Whether to hold back this failure or refusal until another open send has ended."""
         event = result.event
         if isinstance(event, AttemptFailed) and (event.outcome_unknown or event.disconnected):
             return self._leader in self._open
@@ -130,6 +131,7 @@ class HedgedAttempt:
         return isinstance(event, AttemptFailed | Refused) and bool(self._open)
 
     def _on_failure(self, send: Send, event: AttemptFailed, now_ms: float) -> None:
+        """Back off from a node whose send failed, note its leader hint, and reschedule hedging."""
         self._failed_in_doubt |= event.outcome_unknown
         if event.overloaded:
             pause_ms = max(event.retry_after_ms, _OVERLOAD_PAUSE_MS)
@@ -145,6 +147,7 @@ class HedgedAttempt:
             self.due_ms = min(self.due_ms, now_ms + (0.0 if at_once else self._interval_ms(now_ms)))
 
     def _learn_leader(self, endpoint: str, now_ms: float) -> None:
+        """Adopt a leader hint, unless that node is stalled, suspect or hidden behind a proxy."""
         selector = self._selector
         if selector.proxied and endpoint not in selector.endpoints:
             return
@@ -152,7 +155,10 @@ class HedgedAttempt:
             self._leader = endpoint
 
     def _choose(self, now_ms: float) -> str | None:
-        """Prefer the known leader, then the stalled node's site, where the next one is elected."""
+        """Return the node for the next hedge, or None if no node is eligible.
+
+        Prefer the known leader, then the stalled node's site, where the next one is elected.
+        """
         selector, budget = self._selector, self._budget
         recent_ms = now_ms - self._policy.suspect_ms
         site = selector.sites.get(self.first.endpoint)

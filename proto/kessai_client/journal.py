@@ -43,9 +43,11 @@ class _Checkpoint(msgspec.Struct, tag="checkpoint", tag_field="kind"):
     used: dict[int, list[tuple[int, int]]] = {}
 
     def is_used(self, date: int, stan: int) -> bool:
+        """Whether `stan` is already taken on the business date `date`."""
         return any(first <= stan <= last for first, last in self.used.get(date, ()))
 
     def use(self, date: int, stan: int) -> None:
+        """Mark `stan` as taken on the business date `date`."""
         if not self.is_used(date, stan):
             ranges = self.used.setdefault(date, [])
             first = ranges.pop()[0] if ranges and ranges[-1][1] == stan - 1 else stan
@@ -53,7 +55,7 @@ class _Checkpoint(msgspec.Struct, tag="checkpoint", tag_field="kind"):
             self.last_stan = stan
 
     def succeeds(self, earlier: _Checkpoint) -> bool:
-        """Whether this is a later rotation of the journal that `earlier` describes."""
+        """Whether this checkpoint comes from a later rotation of the same journal as `earlier`."""
         return self.archives > earlier.archives and all(
             any(start <= first and last <= end for start, end in self.used.get(date, ()))
             for date, ranges in earlier.used.items()
@@ -84,7 +86,7 @@ class TerminalJournal:
         self._reset()
 
     def begin(self, request: Request) -> Intent:
-        """Journal a request as it is: a retry, a read, or one whose STAN the caller chose."""
+        """Journal a request without assigning a STAN: a retry, a read, or one that has a STAN."""
         with self._locked() as file:
             return self._begin(file, request)
 
@@ -125,7 +127,10 @@ class TerminalJournal:
             return True
 
     def requests(self) -> list[tuple[Request, Result]]:
-        """The calls in the current file, newest first. No recorded result is UNKNOWN."""
+        """List the current file's requests and results, newest first.
+
+        A call without a recorded result is UNKNOWN.
+        """
         with self._locked():
             return [(each.request, self._result(each)) for each in reversed(self._intents.values())]
 
@@ -178,7 +183,7 @@ class TerminalJournal:
         return list(dict.fromkeys(request for request, _ in ranked if request.type in REVERSIBLE))
 
     def _search(self, key: str) -> _KeyHistory:
-        """Look up `key`, reading archives if needed."""
+        """Return the calls, reversal state and refusal of `key`, reading archives if needed."""
         with self._locked():
             sent, is_reversed = self._calls(self._by_key, key), bool(self._reversal_results(key))
             refusal, number = self._refusal(key), self._checkpoint.archives
@@ -193,22 +198,27 @@ class TerminalJournal:
         return _KeyHistory(sent, is_reversed, refusal)
 
     def _refusal(self, key: str) -> ResultRecord | None:
+        """Return the last result of `key` if every call under it was refused, otherwise None."""
         intents = self._by_key.get(key, [])
         refused = set(map(self._result, intents)) == {Result.REFUSED}
         return self._results[intents[-1].ask] if refused else None
 
     def _calls(self, index: dict[str, list[Intent]], key: str) -> list[tuple[Request, Result]]:
+        """Return the request and result of each call that `index` lists under `key`."""
         return [(intent.request, self._result(intent)) for intent in index.get(key, ())]
 
     def _result(self, intent: Intent) -> Result:
+        """Return the journaled result of a call, or UNKNOWN if it has none."""
         record = self._results.get(intent.ask)
         return record.result if record else Result.UNKNOWN
 
     def _is_unknown(self, key: str) -> bool:
+        """Whether the last call under `key` has an unknown outcome and none has settled."""
         results = [self._result(intent) for intent in self._by_key[key]]
         return results[-1] is Result.UNKNOWN and SETTLED.isdisjoint(results)
 
     def _is_unresolved(self, key: str) -> bool:
+        """Whether the request `key` has an unknown outcome and no approved reversal."""
         return self._is_unknown(key) and Result.OK not in self._reversal_results(key)
 
     def _reversal_results(self, key: str) -> set[Result]:
@@ -216,6 +226,7 @@ class TerminalJournal:
         return set(dict(self._calls(self._by_original, key)).values()).difference(_FAILED)
 
     def _numbered(self, request: Request) -> Request:
+        """Return `request` with the next free STAN of its date, or raise `JournalError`."""
         last_stan = self._checkpoint.last_stan
         for previous in range(last_stan, last_stan + STAN_MAX):
             stan = previous % STAN_MAX + 1
@@ -224,12 +235,14 @@ class TerminalJournal:
         raise JournalError(f"{request.terminal} has used every STAN of {request.business_date}")
 
     def _begin(self, file: int, request: Request) -> Intent:
+        """Append an intent for `request` under a new call ID, and return it."""
         now_ms = round(time.monotonic() * 1000.0, 3)
         intent = Intent(f"{request.terminal}/{uuid.uuid4()}", request.key, now_ms, now_ms, request)
         self._append(file, intent)
         return intent
 
     def _append(self, file: int, line: _Line) -> None:
+        """Append and fsync one journal line, and remove it again if the fsync fails."""
         if not self._bytes_read:  # the file and its directory may be new
             for folder in self.path.absolute().parents[:2]:
                 _sync_directory(folder)
@@ -265,15 +278,18 @@ class TerminalJournal:
 
     @contextmanager
     def _errors(self) -> Iterator[None]:
+        """Convert an `OSError` in the block to a `JournalError` that names the file."""
         try:
             yield
         except OSError as problem:
             raise JournalError(f"{self.path}: {problem.strerror or problem}") from problem
 
     def _sibling(self, suffix: object) -> Path:
+        """Return the journal's path with `.suffix` appended."""
         return Path(f"{self.path}.{suffix}")
 
     def _reset(self) -> None:
+        """Clear the in-memory indexes and read position, so that the file is read anew."""
         self._first_line = b""
         self._tail = b""  # from the last record on; its call ID makes it unique
         self._bytes_read = 0
@@ -286,7 +302,10 @@ class TerminalJournal:
         self._latest_line: dict[str, int] = {}  # by call ID
 
     def _catch_up(self, reader: BinaryIO) -> None:
-        """Read the new lines. The file must continue what was read so far, or be its rotation."""
+        """Index the lines appended to the journal file since the last read.
+
+        The file must continue what was read so far, or be its rotation.
+        """
         reader.seek(0)
         first_line = reader.readline()
         if self._first_line and not first_line:
@@ -303,6 +322,7 @@ class TerminalJournal:
             self._consume(data)
 
     def _consume(self, data: bytes) -> None:
+        """Parse and index one journal line, and advance the read position past it."""
         if data.strip():
             self._index(self._parse(data, self._lines_read + 1))
             self._tail = b""
@@ -312,6 +332,7 @@ class TerminalJournal:
         self._lines_read += 1
 
     def _replaced(self) -> JournalError:
+        """Build the `JournalError` for a journal file that was changed while in use."""
         return JournalError(
             f"{self.path} was shortened, edited or replaced while in use. Put the current file "
             "back, or use a new terminal ID until the next business date"
@@ -339,6 +360,10 @@ class TerminalJournal:
         _sync_directory(self.path.parent)
 
     def _keys_to_carry(self) -> set[str]:
+        """Return the keys that a rotation keeps: recent, unresolved and lately timed-out ones.
+
+        The keys of their reversals are included.
+        """
         keys = set(list(self._by_key)[-RECENT_KEYS:])
         recent_dates = sorted(self._checkpoint.used)[-2:]
         for key, intents in self._by_key.items():
@@ -350,6 +375,7 @@ class TerminalJournal:
         return keys | {each.key for key in keys for each in self._by_original.get(key, ())}
 
     def _parse(self, data: bytes, number: int) -> _Line:
+        """Decode one journal line, or raise a `JournalError` that names its line `number`."""
         try:
             # Earlier releases appended directly after a torn line. Skip the torn part.
             line: _Line = _decode(data[max(0, data.rfind(_LINE_START)) :])
@@ -362,6 +388,7 @@ class TerminalJournal:
         return line
 
     def _index(self, line: _Line) -> None:
+        """Add a checkpoint, intent or result to the in-memory indexes."""
         if isinstance(line, _Checkpoint):
             self._checkpoint = line
             return
@@ -378,7 +405,7 @@ class TerminalJournal:
 
 
 def _enables(other: Request, request: Request) -> bool:
-    """Whether `other` can put the original of `request` in a state that allows `request`.
+    """Whether `other` can change the original transaction so that `request` becomes valid.
 
     The relation has no cycles, so two refused requests never keep each other pending.
     """

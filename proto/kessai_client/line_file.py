@@ -28,6 +28,7 @@ def append_line(file: int, data: bytes) -> None:
 
 
 def _drop_torn_line(file: int) -> None:
+    """Truncate the file after its last newline, removing an incomplete last line."""
     size = end = os.fstat(file).st_size
     while end:
         start = max(0, end - _TAIL_BYTES)

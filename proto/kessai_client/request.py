@@ -170,5 +170,5 @@ class Request(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def derive_key(terminal: str, business_date: int, stan: int, type_: int) -> str:
-    """Terminal, business date (YYYYMMDD), STAN and message class of the type, joined by dots."""
+    """Join the terminal, YYYYMMDD date, STAN and message class by dots into an idempotency key."""
     return f"{terminal}.{business_date:08d}.{stan:06d}.{_MESSAGE_CLASS[type_]}"

@@ -48,7 +48,7 @@ class Transaction:
 
 
 def to_receipt(response: pb.SettleReply | pb.CloseReply) -> Receipt:
-    """Convert the response to a transaction or daily close."""
+    """Convert the protobuf reply for a transaction or daily close into a `Receipt`."""
     reply = response.reply if isinstance(response, pb.CloseReply) else response
     return Receipt(
         key=reply.idempotency_key,
@@ -65,14 +65,14 @@ def to_receipt(response: pb.SettleReply | pb.CloseReply) -> Receipt:
 
 
 def to_transaction(found: pb.InquireReply) -> Transaction:
-    """Convert the response to an inquiry that found its key."""
+    """Convert the protobuf reply for an inquiry that found its key into a `Transaction`."""
     return Transaction(
         to_receipt(found.reply), State(found.state_now), found.captured_minor, found.refunded_minor
     )
 
 
 def to_totals(totals: Iterable[pb.ServiceTotal]) -> tuple[Total, ...]:
-    """Convert per-service totals."""
+    """Convert protobuf per-service totals into the client's result type."""
     return tuple(
         Total(each.service, each.count, each.captured_minor, each.voided_minor, each.refunded_minor)
         for each in totals

@@ -201,6 +201,7 @@ class RetryState:
         self._address, self._relay, self._sent_ms = hedge.address, hedge.relay, sent_ms
 
     def _record_response(self, now_ms: float) -> None:
+        """Record the responding node's latency and reachability, and whether to keep relaying."""
         took_ms = now_ms - self._sent_ms
         self._selector.record_latency(took_ms)
         self._selector.mark_reachable(self._endpoint, self._address)
@@ -215,6 +216,7 @@ class RetryState:
     def _retry(
         self, event: AttemptFailed, now_ms: float, random: Callable[[], float]
     ) -> Send | WaitUntil:
+        """Choose the node to try after a failed attempt, and return a send or a backoff."""
         hint = "" if self._selector.proxied else event.leader_endpoint
         if event.overloaded and hint in ("", self._endpoint):
             self._selector.mark_reachable(self._endpoint, self._address)
@@ -257,6 +259,7 @@ class RetryState:
     def _backoff_ms(
         self, event: AttemptFailed, now_ms: float, random: Callable[[], float]
     ) -> float:
+        """Return the jittered exponential delay before the next attempt, within the deadline."""
         policy = self._policy
         cap = policy.overdue_backoff_cap_ms if self.overdue else policy.backoff_cap_ms
         bound = min(cap, policy.backoff_base_ms * 2.0 ** min(self._attempts - 1, 16))
@@ -271,6 +274,7 @@ class RetryState:
         return wait
 
     def _send(self, now_ms: float, *, relay: bool = False) -> Send:
+        """Count a new attempt, and return its `Send` with the address, timeout and relay flag."""
         self._attempts += 1
         self._sent_ms = now_ms
         factor = 2.0 ** min(max(0, self._timeouts - 1), _MAX_TIMEOUT_DOUBLINGS)
@@ -284,4 +288,5 @@ class RetryState:
         return Send(self._endpoint, self._attempts, timeout, path, self._relay)
 
     def _check_deadline(self, now_ms: float) -> None:
+        """Mark the call as overdue once its deadline has passed."""
         self.overdue = self.overdue or now_ms >= self._began_ms + self._policy.deadline_ms

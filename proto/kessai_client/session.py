@@ -77,6 +77,7 @@ class Session:
         return list(dict.fromkeys(request for request, _ in self._journal.requests()))
 
     def _find(self, key: str) -> Request:
+        """Return the journaled request with this key, or raise `JournalError`."""
         if request := self._journal.find(key):
             return request
         raise exceptions.JournalError(
@@ -97,6 +98,7 @@ class Session:
         return self._journal.is_reversed(key)
 
     def _settle(self, intent: Intent, *, resumed: bool) -> Operation[Receipt]:
+        """Send a journaled request, journal its result, and return the receipt if approved."""
         call = yield from self._cluster.call(intent.request)
         assert call.last is not None
         record, in_doubt = replace(call.last, ask=intent.ask), resumed or call.in_doubt

@@ -28,7 +28,10 @@ class NodeStages(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 def parse_stages(trailers: Iterable[tuple[str, str | bytes]] | None) -> NodeStages | None:
-    """Return the stages, or None if they are absent or malformed. Unknown fields are ignored."""
+    """Parse a response's stage timings; return None if they are absent or malformed.
+
+    Unknown fields are ignored.
+    """
     for key, text in trailers or ():
         if key == TIMING_KEY and isinstance(text, str):
             try:
@@ -47,6 +50,7 @@ def parse_stages(trailers: Iterable[tuple[str, str | bytes]] | None) -> NodeStag
 
 
 def _duration(text: str) -> float:
+    """Parse a finite, non-negative duration, or raise `ValueError`."""
     value = float(text)
     if not 0 <= value < math.inf:
         raise ValueError(text)

@@ -111,6 +111,7 @@ def reverse(cluster: ClusterView, payment: Request, stan: int | None) -> Operati
 
 
 def _to_receipt(call: RecordedCall, *, in_doubt: bool, original_is_final: bool) -> Receipt:
+    """Return a finished call's receipt, or raise if it is declined, refused or in doubt."""
     record, attempt = call.last, call.attempt
     assert record is not None
     if record.result is Result.UNKNOWN:
@@ -127,7 +128,10 @@ def _to_receipt(call: RecordedCall, *, in_doubt: bool, original_is_final: bool) 
 
 
 def _reject_if_reversed(cluster: ClusterView, request: Request) -> Operation[None]:
-    """The cluster replays a payment's approval even after its reversal, so look up its state."""
+    """Look up an approved payment, and raise `RejectedError` if it has since been reversed.
+
+    The cluster replays a payment's approval even after its reversal.
+    """
     if request.type not in REVERSIBLE:
         return
     try:
@@ -140,6 +144,7 @@ def _reject_if_reversed(cluster: ClusterView, request: Request) -> Operation[Non
 
 
 def _validated(request: Request) -> Request:
+    """Return `request` if it is a valid transaction or daily close with a STAN, or else raise."""
     if not isinstance(request, Request):
         raise TypeError(f"expected a Request, not {type(request).__name__}")
     if request.call is not Call.SETTLE and request.call is not Call.CLOSE:
@@ -151,6 +156,7 @@ def _validated(request: Request) -> Request:
 
 
 def _date(date: datetime.date) -> int:
+    """Return a date as a YYYYMMDD number; raise `TypeError` for a datetime or any other type."""
     # A datetime read back in another time zone would have another date, and so another key.
     if not isinstance(date, datetime.date) or isinstance(date, datetime.datetime):
         raise TypeError(f"business_date must be a datetime.date, not {type(date).__name__}")

@@ -68,7 +68,10 @@ class BasePool:
                 self._credentials = wire.credentials(tls)
 
     def discard(self, addresses: Iterable[str] | None = None) -> None:
-        """Give up these channels, or all, so that they stop reconnecting. Any thread may call."""
+        """Drop the channels to `addresses`, or all channels, so that they stop reconnecting.
+
+        Any thread may call this.
+        """
         with self._lock:
             for address in list(self._channels if addresses is None else addresses):
                 self._discard(address)
@@ -80,13 +83,17 @@ class BasePool:
         return self._channels.pop(address, None)
 
     def _switch_name(self, address: str, used_server_name: bool) -> None:
-        """Verify the other name at this address, unless a concurrent call has switched already."""
+        """Switch the TLS name expected at `address` between its own host and the server name.
+
+        Do nothing if a concurrent call has switched already.
+        """
         with self._lock:
             if (address in self._by_server_name) == used_server_name:
                 self._by_server_name ^= {address}
                 self._discard(address)
 
     def _start(self, request: Request, send: Send, until_ms: float, *, future: bool = False) -> Any:
+        """Invoke the RPC for one attempt; return its response, awaitable or future."""
         stubs = self._stubs.get(send.address) or self._connect(send.address)
         stub = stubs[request.call]
         return (stub.future if future else stub.with_call if self._metadata else stub)(
@@ -96,6 +103,7 @@ class BasePool:
         )
 
     def _connect(self, address: str) -> dict[Call, Any]:
+        """Return the RPC stubs for `address`, opening a channel if there is none."""
         with self._lock:
             if self.closed:
                 raise ValueError("the channel pool is closed")
@@ -123,6 +131,7 @@ class BasePool:
         return self._api.secure_channel(address, self._credentials, options)
 
     def _detach_channels(self) -> list[Any]:
+        """Mark the pool as closed, and return its channels for the caller to close."""
         with self._lock:
             self.closed = True
             channels, self._channels, self._stubs = self._channels, {}, {}
@@ -172,11 +181,13 @@ class ChannelPool(BasePool):
                 )
 
     def _discard(self, address: str) -> Any:
+        """Cancel any reconnection to `address`, then remove and return its channel."""
         if (waiting := self._reconnecting.pop(address, None)) is not None:
             waiting.cancel()
         return super()._discard(address)
 
     def _send(self, call: RecordedCall, send: Send, within_ms: float) -> AttemptResult:
+        """Make one attempt, hedged if hedging applies, and return its result."""
         hedged, until_ms = _begin_attempt(call, send), monotonic_ms() + within_ms
         try:
             if hedged.due_ms < math.inf:
@@ -190,6 +201,7 @@ class ChannelPool(BasePool):
     def _send_hedged(
         self, call: RecordedCall, hedged: HedgedAttempt, until_ms: float
     ) -> AttemptResult:
+        """Send an attempt and its hedges until one decides the result, then cancel the rest."""
         finished: queue.SimpleQueue[Any] = queue.SimpleQueue()
         in_flight: dict[Any, Send] = {}
         send: Send | None = hedged.first
@@ -213,10 +225,14 @@ class ChannelPool(BasePool):
                 rpc.cancel()
 
     def _await_future(self, rpc: Any) -> Any:
+        """Wait for an RPC's response; with timing enabled, return the RPC object too."""
         return (rpc.result(), rpc) if self._metadata else rpc.result()
 
     def _receive(self, address: str, wait: Callable[[], Any]) -> AttemptResult:
-        """Decode what `wait` returns: a response or, with timing, a response and its call."""
+        """Wait for an RPC with `wait`, and decode its response or error as an `AttemptResult`.
+
+        `wait` returns a response or, with timing, a response and its call.
+        """
         try:
             if not self._metadata:
                 return wire.decode(wait())
@@ -252,7 +268,10 @@ class AsyncChannelPool(BasePool):
         return result
 
     def _discard(self, address: str) -> Any:
-        """Only the event loop can close a channel, which it does before the next attempt."""
+        """Remove and return the channel to `address`, and queue it to be closed.
+
+        Only the event loop can close a channel, which it does before the next attempt.
+        """
         if (channel := super()._discard(address)) is not None:
             self._discarded.append(channel)
         return channel
@@ -262,6 +281,7 @@ class AsyncChannelPool(BasePool):
             await self._discarded.pop().close()
 
     async def _send(self, call: RecordedCall, send: Send, within_ms: float) -> AttemptResult:
+        """Send an attempt and any hedges until one decides the result, then cancel the rest."""
         hedged, until_ms = _begin_attempt(call, send), monotonic_ms() + within_ms
         if hedged.due_ms == math.inf:
             return await self._send_one(call.request, send, until_ms)
@@ -286,6 +306,7 @@ class AsyncChannelPool(BasePool):
                 task.cancel()
 
     async def _send_one(self, request: Request, send: Send, until_ms: float) -> AttemptResult:
+        """Make one RPC without hedging, and decode its response or error."""
         try:
             return wire.decode(await self._start(request, send, until_ms))
         except grpc.RpcError as error:
@@ -335,7 +356,7 @@ def run_call(
 
 
 async def run_call_async(call: RecordedCall, channels: AsyncChannelPool, within_ms: float) -> None:
-    """Like `run_call`, for asyncio."""
+    """Run a call on the event loop until it is done, or give up after `within_ms`."""
     until_ms = monotonic_ms() + within_ms
     action = call.begin()
     while action is not None:
@@ -350,12 +371,16 @@ async def run_call_async(call: RecordedCall, channels: AsyncChannelPool, within_
 
 
 def _begin_attempt(call: RecordedCall, send: Send) -> HedgedAttempt:
+    """Start a hedged attempt that draws on this process's hedge budget for the cluster."""
     return call.hedge(send, _process_budget(frozenset(call.endpoints)))
 
 
 @lru_cache(maxsize=256)
 def _process_budget(endpoints: frozenset[str]) -> HedgeBudget:
-    """One budget per cluster, so that hedges do not multiply with a gateway's terminals."""
+    """Return the hedge budget that all of this process's calls to one cluster share.
+
+    Sharing keeps hedges from multiplying with a gateway's terminals.
+    """
     return HedgeBudget()
 
 

@@ -208,10 +208,12 @@ def decode(response: Response) -> AttemptResult:
 
 
 def _service(number: int) -> pb.Service:
+    """Cast a service number to the protobuf enum type, for the type checker."""
     return cast("pb.Service", number)
 
 
 def _reply(reply: pb.SettleReply) -> Reply:
+    """Convert a protobuf `SettleReply` to the `Reply` that is stored with a call's result."""
     return Reply(
         key=reply.idempotency_key,
         outcome=reply.outcome,
@@ -293,6 +295,7 @@ def _details(raw: bytes) -> list[object]:
 
 
 def _retry_after_ms(details: Iterable[object]) -> float:
+    """Return the retry delay from a gRPC status's `RetryInfo` detail, or 0 without one."""
     for each in details:
         if isinstance(each, error_details_pb2.RetryInfo):
             return float(each.retry_delay.seconds * 1e3 + each.retry_delay.nanos / 1e6)

@@ -55,6 +55,7 @@ def passes_luhn(digits: str) -> bool:
 
 
 def _run_holds(groups: list[str]) -> bool:
+    """Whether any consecutive digit groups join into a Luhn-valid number of card length."""
     for first in range(len(groups)):
         digits = ""
         for group in groups[first:]:
@@ -90,8 +91,9 @@ _RATE: Final = re.compile(r"[0-9]+(?:\.[0-9]+)?")
 
 
 def dcc_problem(amount_minor: int, dcc: Dcc) -> tuple[str, str] | None:
-    """The field (within `dcc`) and what is wrong with a holder's offer for `amount_minor` JPY.
+    """Return the invalid field of a currency conversion offer and its problem, or None.
 
+    The field is named within `dcc`, and the offer is for `amount_minor` JPY.
     The card amount must be the JPY amount times the rate, in minor units of the card currency, give
     or take one: schemes round in different directions. So an amount stated with another currency's
     exponent does not pass.
@@ -163,7 +165,7 @@ def check_settle(
     card_write: int,
     memo: str,
 ) -> list[FieldProblem]:
-    """Everything wrong with a SettleRequest; fields in the order of the message, raw values.
+    """List the invalid fields of a SettleRequest, given its raw values in message order.
 
     `kind` is the message's `type`; `dcc` None and `card_write` 0 where the message has none.
     """
@@ -219,7 +221,7 @@ def check_close(
     service: int,
     expected: Sequence[ServiceTotal],
 ) -> list[FieldProblem]:
-    """Everything wrong with a CloseRequest. `service` 0 is all; `expected` may be empty."""
+    """List the invalid fields of a CloseRequest. `service` 0 is all; `expected` may be empty."""
     problems: list[FieldProblem] = []
     _check_place(problems, merchant_id, terminal_id, business_date, stan)
     _check_service_or_all(problems, service)
@@ -240,7 +242,7 @@ def check_close(
 
 
 def check_interim(merchant_id: str, terminal_id: str, service: int) -> list[FieldProblem]:
-    """Everything wrong with an InterimRequest. `service` 0 is all."""
+    """List the invalid fields of an InterimRequest. `service` 0 is all."""
     problems: list[FieldProblem] = []
     _check_names(problems, merchant_id, terminal_id)
     _check_service_or_all(problems, service)
@@ -248,7 +250,7 @@ def check_interim(merchant_id: str, terminal_id: str, service: int) -> list[Fiel
 
 
 def check_key(idempotency_key: str) -> list[FieldProblem]:
-    """Everything wrong with an InquireRequest."""
+    """Return a list with one problem if the idempotency key is malformed, else an empty one."""
     if _KEY(idempotency_key):
         return []
     return [
@@ -260,7 +262,7 @@ def check_key(idempotency_key: str) -> list[FieldProblem]:
 
 
 def check_inquiry(idempotency_key: str, merchant_id: str) -> list[FieldProblem]:
-    """Like `check_key`, and also check the form of the optional merchant id."""
+    """List the problems with an inquiry's idempotency key and optional merchant ID."""
     problems = check_key(idempotency_key)
     if merchant_id and not problems:
         _check_names(problems, merchant_id, terminal_of(idempotency_key))
@@ -268,6 +270,7 @@ def check_inquiry(idempotency_key: str, merchant_id: str) -> list[FieldProblem]:
 
 
 def _check_names(problems: list[FieldProblem], merchant_id: str, terminal_id: str) -> None:
+    """Add a problem for a malformed merchant ID or terminal ID."""
     if not _MERCHANT(merchant_id):
         problems.append(FieldProblem("merchant_id", "1 to 15 of A-Z a-z 0-9 -"))
     if not _TERMINAL(terminal_id):
@@ -277,6 +280,7 @@ def _check_names(problems: list[FieldProblem], merchant_id: str, terminal_id: st
 def _check_place(
     problems: list[FieldProblem], merchant_id: str, terminal_id: str, business_date: int, stan: int
 ) -> None:
+    """Add a problem for each invalid merchant ID, terminal ID, business date or STAN."""
     _check_names(problems, merchant_id, terminal_id)
     if not _is_date(business_date):
         problems.append(FieldProblem("business_date", "a date as YYYYMMDD, from 2000 to 2099"))
@@ -285,11 +289,13 @@ def _check_place(
 
 
 def _is_receipt(key: str, latest_date: int) -> bool:
+    """Whether `key` is a valid idempotency key dated no later than `latest_date`."""
     purchased = business_date_of(key)
     return bool(_KEY(key)) and _is_date(purchased) and purchased <= latest_date
 
 
 def _is_date(yyyymmdd: int) -> bool:
+    """Whether the number is a valid YYYYMMDD date in the years 2000 to 2099."""
     try:
         return 2000 <= date(yyyymmdd // 10_000, yyyymmdd // 100 % 100, yyyymmdd % 100).year <= 2099
     except (ValueError, OverflowError):
@@ -297,6 +303,7 @@ def _is_date(yyyymmdd: int) -> bool:
 
 
 def _check_service_or_all(problems: list[FieldProblem], service: int) -> None:
+    """Add a problem unless `service` is a known service, or 0 for all services."""
     if service and service not in _SERVICES:
         problems.append(FieldProblem("service", "one of the seven services, or none for all"))
 
@@ -305,6 +312,7 @@ _SERVICES: Final = frozenset(int(service) for service in Service)
 
 
 def _wrong_pair(service: int, kind: int) -> FieldProblem:
+    """Describe an unknown service, or a transaction type that the service does not allow."""
     if service not in _SERVICES:
         return FieldProblem("service", "one of the seven services")
     allowed = " ".join(sorted(kind.name for kind in ALLOWED[Service(service)]))
@@ -314,6 +322,7 @@ def _wrong_pair(service: int, kind: int) -> FieldProblem:
 def _check_card(
     problems: list[FieldProblem], service: int, kind: int, card_token: str, card_last4: str
 ) -> None:
+    """Add a problem for a missing or malformed card token, or malformed last four digits."""
     if card_token:
         if not _TOKEN(card_token):
             problems.append(FieldProblem("card_token", "4 to 64 of A-Z a-z 0-9 - _"))
@@ -326,6 +335,7 @@ def _check_card(
 def _check_dcc(
     problems: list[FieldProblem], service: int, kind: int, amount_minor: int, dcc: Dcc | None
 ) -> None:
+    """Add a problem if the currency conversion offer is missing, not allowed or invalid."""
     if dcc is None:
         if kind in _DCC_NEEDED:
             problems.append(FieldProblem("dcc", "needed: card amount, card currency and rate"))
@@ -338,6 +348,7 @@ def _check_dcc(
 
 
 def _check_card_numbers(problems: list[FieldProblem], field: str, text: str) -> None:
+    """Add a problem for `field` if its text contains a card number."""
     # Most texts are too short to hold one: that look costs next to nothing.
     if len(text) >= DIGITS_MIN and holds_card_number(text[:SEARCHED_CHARACTERS]):
         problems.append(FieldProblem(field, "holds a card number: send a token, never the number"))

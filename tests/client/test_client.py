@@ -73,6 +73,7 @@ async def interrupted_sale(client, fake_api):
 
 
 def refuse(fake_api, *failures):
+    """Make the fake API raise each of `failures` in turn, one per payment attempt."""
     remaining = iter(failures)
 
     def settle(*_):

@@ -31,6 +31,7 @@ TERMINALS = (f"G{number}" for number in itertools.count())
 
 
 def build(kind=Type.SALE, amount=500, stan=1, terminal="T1", token=CARD, **options):
+    """Build a transaction request; the default is a 500 yen sale at terminal T1."""
     place = {"merchant": "M1", "terminal": terminal, "business_date": DATE, "stan": stan}
     return new_transaction(kind, amount, token, **place | options)
 
@@ -66,6 +67,7 @@ def fake():
 
 
 async def captured(gateway, terminal):
+    """Return a terminal's captured amount, net of voids and refunds."""
     totals = await gateway.totals(merchant="M1", terminal=terminal)
     return sum(each.captured_minor - each.voided_minor - each.refunded_minor for each in totals)
 

@@ -55,6 +55,7 @@ class Terminal:
         )
 
     def call(self, respond):
+        """Run a sale in simulated time; `respond` gives each node's delay and result."""
         self.sent.clear()
         call = self.new_call()
         action = call.begin()
@@ -70,6 +71,7 @@ class Terminal:
         return call
 
     def _attempt(self, hedged, respond):
+        """Simulate one attempt and its hedges, and return the deciding result."""
         self.in_flight, order, send = [], itertools.count(), hedged.first
         while True:
             if send is not None:
@@ -92,6 +94,8 @@ class Terminal:
 
 
 def failover(at_ms, leader, hung=("a1",), rtt_ms=2):
+    """Return a responder in which the `hung` nodes hang and `leader` takes over at `at_ms`."""
+
     def respond(endpoint, now_ms):
         if endpoint in hung:
             return HANGS
@@ -103,6 +107,7 @@ def failover(at_ms, leader, hung=("a1",), rtt_ms=2):
 
 
 def slow_leader(ms, result=APPROVED):
+    """Return a responder in which leader a1 answers after `ms` and other nodes redirect to it."""
     return lambda endpoint, _: (ms, result) if endpoint == "a1" else (2, redirect("a1"))
 
 

@@ -60,6 +60,7 @@ sys.exit("never reconnected")
 
 
 def programs(page):
+    """Return the Python code blocks of a Markdown page."""
     return re.findall(r"```python\n(.*?)```", (PROJECT / page).read_text(), re.DOTALL)
 
 
@@ -70,7 +71,7 @@ def source(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def oldest(source):
-    """The declared lower bounds, from an sdist."""
+    """Install the client from an sdist, with its oldest supported dependencies."""
     sdist = build(source / "proto", "sdist")
     with tarfile.open(sdist) as archive:
         assert not [name for name in archive.getnames() if "_pb2" in name]
@@ -81,7 +82,7 @@ def oldest(source):
 
 @pytest.fixture(scope="module")
 def pinned(source):
-    """An application's own pins, from the directory."""
+    """Install the client from its directory, beside an application's pinned dependencies."""
     environment = Environment(source.parent / "pinned")
     environment.install(source / "proto", "grpcio==1.71.0", "protobuf<6")
     return environment
@@ -89,7 +90,7 @@ def pinned(source):
 
 @pytest.fixture(scope="module")
 def newest(source):
-    """The newest libraries on the newest Python of this machine, from a git URL."""
+    """Install the client from a git URL, with the newest libraries and local Python."""
     environment = Environment(source.parent / "newest", newest_python())
     environment.install(f"{git_url(source)}#subdirectory=proto")
     return environment

@@ -22,6 +22,7 @@ def journal(tmp_path):
 
 
 def finish(journal, intent, result):
+    """Journal `result` as the outcome of the call `intent`."""
     journal.record(ResultRecord(intent.ask, intent.key, result, 0, 0, 0, 1, "a1"))
 
 
@@ -98,6 +99,7 @@ def test_a_reversal_prefers_settled_then_unknown_then_refused_requests(journal):
 
 @pytest.fixture
 def fill(journal, monkeypatch):
+    """Make the journal rotate early, and return a function that journals `count` sales."""
     monkeypatch.setattr(os, "fsync", lambda file: None)
     monkeypatch.setattr("kessai_client.journal.ROTATE_AFTER_LINES", 20)
     monkeypatch.setattr("kessai_client.journal.RECENT_KEYS", 3)

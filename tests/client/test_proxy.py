@@ -85,7 +85,7 @@ def follower(tls_cluster):
 
 @pytest.fixture(params=["unreachable", "another cluster"])
 def remote(request):
-    """A cluster whose listed addresses do not lead to it. Only `entrances` do."""
+    """Run a fake cluster that is reachable only at its `entrances`, not its listed addresses."""
     with (
         FakeSettlementApi(leader=1, relays=True, lists_nodes=True, cluster_id="remote") as remote,
         FakeSettlementApi(leader=1, relays=True, lists_nodes=True, cluster_id="local") as local,
@@ -116,7 +116,7 @@ def test_nodes_list_their_cluster_id(tls_cluster, follower, tmp_path):
 
 @pytest.fixture
 def haproxy(tls_cluster, tmp_path):
-    """The manual's configuration, on another address than the nodes'."""
+    """Run HAProxy with the manual's configuration, on a different address from the nodes."""
     address, file = f"127.0.0.2:{free_port()}", tmp_path / "haproxy.cfg"
     file.write_text(example("HAProxy", tls_cluster).replace("127.0.0.1:7100", address))
     variables = os.environ | {"CERTS": tls_cluster.topology.tls}

@@ -204,6 +204,7 @@ SITES = dict.fromkeys((A1, A2, A3), "a") | dict.fromkeys((B1, B2, B3), "b")
 
 
 def both_sites(first: int = 0, responder: str = "") -> EndpointSelector:
+    """Build an endpoint selector for two sites of three nodes each."""
     selector = EndpointSelector.create((A1, A2, A3, B1, B2, B3), first, SITES)
     if responder:
         selector.preferred = selector.last_responder = responder
@@ -355,6 +356,7 @@ PATHS = {A1: (A1_FIRST, A1_SECOND), A2: ("a2-1:1", "a2-2:1")}
 
 
 def with_paths(responder: str = A1) -> EndpointSelector:
+    """Build a two-site endpoint selector whose nodes have alternative addresses."""
     selector = EndpointSelector.create((A1, A2, A3, B1, B2, B3), 0, SITES, PATHS)
     selector.preferred = selector.last_responder = responder
     return selector

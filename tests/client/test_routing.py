@@ -33,11 +33,13 @@ def channels():
 
 
 def run_step(operation, channels):
+    """Run the next call that `operation` yields."""
     call, within_ms = next(operation)
     run_call(call, channels, within_ms=within_ms)
 
 
 def fail_step(step):
+    """Give up the call of an operation's step without sending it."""
     call, _ = step
     call.begin()
     call.give_up()

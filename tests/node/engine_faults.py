@@ -38,6 +38,7 @@ def _damage_text(file, pages, page_bytes, text):
 
 
 def _damage_sqlite(folder, tree, text):
+    """Corrupt each copy of `text` in the pages of the SQLite table or index `tree`."""
     file = folder / DATABASE
     with closing(apsw.Connection(str(file), flags=apsw.SQLITE_OPEN_READONLY)) as connection:
         query = connection.execute("SELECT pageno - 1 FROM dbstat WHERE name = ?", (tree,))
@@ -46,7 +47,7 @@ def _damage_sqlite(folder, tree, text):
 
 
 def _damage_postgres(server, relation, text):
-    """The restart empties the server's buffers."""
+    """Corrupt `text` in a PostgreSQL relation's file, with a restart to empty the buffers."""
     ((path,),) = server.execute(f"SELECT pg_relation_filepath('kessai.{relation}')")
     server.execute("CHECKPOINT")
     server.stop()
@@ -120,6 +121,7 @@ class PostgresNode:
 
 
 def _topology(**changes):
+    """Return a small topology with one etcd member and timeouts that suit a busy machine."""
     topology = small.topology()
     timings = Timings(suspicion_ms=1000, eviction_ms=2000)  # for a busy machine
     return replace(topology, etcd=topology.etcd[:1], timings=timings, **changes)

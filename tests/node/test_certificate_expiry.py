@@ -32,12 +32,14 @@ class Leader:
         return self.monitor.add_to(NodeStatus(node="a1", site="a", role="leader", serving=True))
 
     def alarms(self):
+        """Return the messages of the certificate expiry alarms that the node's status raises."""
         sight = ClusterStatus(
             ONE_SITE, {"a1": node_status(self.status())}, at_ms=int(time.time() * 1000)
         )
         return [each.sentence for each in alarms(sight) if each.kind == "certificate-expiring"]
 
     def issue_and_call(self, role, name, days):
+        """Issue a client certificate valid for `days`, and present it to the node."""
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(certificates, "DAYS", days)
             own = certificates.issue(self.folder, "one-site", role, name)

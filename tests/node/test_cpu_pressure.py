@@ -20,6 +20,7 @@ class Machine:
         self.cpu_s += self.cost_s
 
     def run(self, pressure, samples=30, step_s=1.01 * SAMPLE_S):
+        """Start `samples` batches under this CPU pressure, and return the resulting batch gap."""
         for _ in range(samples):
             self.now_s += step_s
             self.runnable_s += pressure * step_s

@@ -216,6 +216,7 @@ def try_sale(replicas, stan):
 
 
 def pay(replicas, stan):
+    """Retry a sale until a node settles it, assert its approval, and return the reply."""
     reply = until(lambda: try_sale(replicas, stan), "a node settles the sale")
     assert reply.response_code == "00"
     return reply

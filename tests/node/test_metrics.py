@@ -38,7 +38,7 @@ STATUS = NodeStatus(
 
 
 def read(metrics: Metrics, name: str, **labels: str) -> float | None:
-    """The value of one sample now; None where there is none."""
+    """Return the current value of one metric sample, or None if it does not exist."""
     registry = CollectorRegistry()
     registry.register(metrics)
     return registry.get_sample_value(name, labels)

@@ -17,16 +17,19 @@ class Leader:
         self.timer = LogTimer(self.recorder, lambda: self.fsync_ms / 1e3, lambda: self.now_ms / 1e3)
 
     def at(self, now_ms, fsync_ms):
+        """Set the clock and the total fsync time, and return the log timer."""
         self.now_ms, self.fsync_ms = now_ms, fsync_ms
         return self.timer
 
     def stages(self, index, received_ms):
+        """Record a reply for the entry `index`, and return its milliseconds by stage."""
         text = self.recorder.record_reply(index, received_ms / 1e3, self.now_ms / 1e3, True)
         node, *pairs = (each.split("=") for each in text.split(","))
         assert node == ["node", "a1"]
         return {name: float(value) for name, value in pairs}
 
     def sample(self, name, label):
+        """Return the value of the only metric sample with this name and label value."""
         (value,) = (
             each.value
             for family in self.metrics.collect()

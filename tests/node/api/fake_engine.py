@@ -28,6 +28,7 @@ Answer = Receipt | Refusal | EngineError
 
 
 def approved(command: Command, *, index: int = 7) -> Receipt:
+    """Build an approval receipt for `command`."""
     return Receipt(
         key=command.key,
         fingerprint=command.fingerprint,
@@ -44,6 +45,7 @@ def approved(command: Command, *, index: int = 7) -> Receipt:
 
 
 def altered(status: NodeStatus, **fields: Any) -> NodeStatus:
+    """Return a copy of `status` with these fields replaced."""
     copy = NodeStatus()
     copy.CopyFrom(status)
     for name, value in fields.items():
@@ -86,6 +88,7 @@ class FakeEngine:
         return future
 
     async def holds(self, many: int) -> None:
+        """Wait until at least `many` submitted commands are pending."""
         while len(self.waiting) < many:
             self.came.clear()
             await self.came.wait()

@@ -101,6 +101,7 @@ async def echo(folder: Path) -> AsyncIterator[EchoServer]:
 
 
 async def _code(channel: Any, method: str, request: bytes = b"") -> grpc.StatusCode:
+    """Call an RPC of any streaming kind, and return its final status code."""
     kind = METHODS[method]
     call: Any
     if kind.client_streaming:

@@ -53,6 +53,7 @@ class BlockedHandler:
 
 @asynccontextmanager
 async def serving(admission, unary=echo, stream=echo_stream):
+    """Run a gRPC server with these handlers, and yield it with a channel to it."""
     methods = dict.fromkeys(("Settle", "Inquire"), grpc.unary_unary_rpc_method_handler(unary))
     methods["SettleStream"] = grpc.stream_stream_rpc_method_handler(stream)
     handlers = [grpc.method_handlers_generic_handler(SERVICE, methods)]

@@ -77,6 +77,7 @@ def test_sustained_overload_uses_the_full_capacity_at_a_bounded_delay_and_then_c
 
 
 def backlogged(waiting_commands=0):
+    """Build a fake engine whose admission queue always sees a backlog."""
     return FakeEngine(admission=AdmissionQueue(Limits(waiting_commands), lambda: True))
 
 
@@ -120,6 +121,7 @@ async def test_probes_and_health_checks_skip_the_admission_queue():
 
 
 def on_backlog_check(engine):
+    """Return an event that is set when the admission queue checks for a backlog."""
     checked = asyncio.Event()
     engine.admission.is_backlogged = lambda: checked.set() or True
     return checked

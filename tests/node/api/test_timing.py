@@ -12,12 +12,14 @@ from tests.node.api.test_forwarding import RELAY_REQUESTED, FakeNode, pair
 
 
 def timed_host(name="a1"):
+    """Build a fake node that has recorded the stage timings of one batch."""
     recorder = StageRecorder(name, Metrics(NodeStatus, lambda: (0, 0.0)).stages)
     recorder.record_batch(7, 1, BatchTiming(2e-5, 1e-5, 1e-5, 1e-5, completed_at=math.inf))
     return FakeNode(stages=recorder)
 
 
 async def trailer(stub, *metadata):
+    """Send a sale, and return the stage timings from its trailing metadata, or None."""
     call = stub.Settle(sale(), timeout=5, metadata=metadata)
     assert (await call).rrn
     return (await call.trailing_metadata()).get(TIMING_KEY)

@@ -40,6 +40,7 @@ CLUSTER = "tokyo"
 
 
 def _resigned(epoch: int) -> None:
+    """Fail the test, because the leader is not expected to resign."""
     raise AssertionError("it leads to the end")
 
 
@@ -78,14 +79,14 @@ class _Elections:
             asyncio.get_running_loop().call_soon(self._driver.feed, event)
 
     def set_health_checks(self, enabled: bool) -> None:
-        """There is no etcd."""
+        """Ignore the health checks, because this fake has no etcd session."""
 
     async def promotion_epoch(self) -> int:
         return 0
 
 
 async def no_snapshot(source: str, offer: Offer, part: Path, progress: Progress) -> None:
-    """For nodes without peers."""
+    """Stand in for the snapshot download of a node that has no peers."""
     raise AssertionError("there is nobody to fetch from")
 
 

@@ -51,11 +51,13 @@ class BatcherHarness:
         )
 
     def _admit(self, commands: Sequence[Command], stamp_ms: int) -> list[Receipt | Refusal | None]:
+        """Return each command's preset ledger result, or raise the preset error."""
         if self.broken is not None:
             raise self.broken
         return [self.ledger.get(command.key) for command in commands]
 
     def _prove(self) -> asyncio.Future[None]:
+        """Start a leadership check, and return the future that the test resolves."""
         self.proofs.append(asyncio.get_running_loop().create_future())
         return self.proofs[-1]
 
@@ -65,12 +67,14 @@ class BatcherHarness:
             await asyncio.sleep(0)
 
     def commit(self, position: int) -> None:
+        """Commit the proposed batch at `position`, approving all its commands."""
         index = position + 1
         commands = decode_batch(self.proposed[position][1]).commands
         self.batcher.on_placed(Placed(self.proposed[position][0], index=index, epoch=3))
         self.batcher.on_receipts([(index, tuple(approved(each, index=index) for each in commands))])
 
     def keys(self, position: int) -> list[str]:
+        """Return the command keys of the proposed batch at `position`."""
         return [command.key for command in decode_batch(self.proposed[position][1]).commands]
 
 
@@ -226,6 +230,7 @@ class PacedHarness(BatcherHarness):
         self.commit(len(self.proposed) - 1)
 
     def sizes(self):
+        """Return the number of commands in each proposed batch."""
         return [len(self.keys(position)) for position in range(len(self.proposed))]
 
 

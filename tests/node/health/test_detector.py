@@ -29,6 +29,7 @@ class Pair:
         self.causes: set[str] = set()
 
     def run(self, seconds: float, own: Sample, peer: Sample = HEALTHY, spare_cpu: float = 1.0):
+        """Feed both detectors their samples for `seconds`, exchanging reports every 100 ms."""
         for _ in range(round(10 * seconds)):
             self.now += 100
             self.a1.observe(own, self.now)
