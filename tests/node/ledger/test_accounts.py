@@ -95,7 +95,7 @@ def test_advice_from_another_merchant_is_booked_to_the_original_terminal(
     assert harness.open(terminal="T1") == (ServiceTotal(E_MONEY, 3, 6000, 1000),)
 
 
-def test_card_write_field_is_ignored_except_in_an_advice(harness: LedgerHarness) -> None:
+def test_top_up_is_approved_despite_an_invalid_card_write_field(harness: LedgerHarness) -> None:
     strange = msgspec.structs.replace(harness.command(E_MONEY, Type.TOP_UP), card_write=99)
     approved(harness.apply(strange)[0])
     approved(harness.do(E_MONEY, Type.ADVICE, of=strange.key, write=CardWrite.WRITTEN))
@@ -119,7 +119,7 @@ def test_backdated_points_are_awarded_once_and_only_within_30_days(harness: Ledg
 
 
 @pytest.mark.parametrize("kind", [Type.CANCEL, Type.REVERSAL])
-def test_a_coupon_is_redeemed_once_unless_that_is_undone(
+def test_coupon_can_be_redeemed_again_only_after_its_redemption_is_undone(
     harness: LedgerHarness, kind: Type
 ) -> None:
     first, second = harness.apply(*(harness.command(COUPON, Type.REDEEM, 300) for _ in range(2)))

@@ -37,13 +37,13 @@ def test_other_merchants_transaction_is_refused_like_a_missing_one(token):
         assert [each[0] for each in responses] == [RefusalKind.ORIGINAL_NOT_FOUND]
 
 
-def test_other_merchants_advice_is_admitted_if_the_card_write_is_unknown():
+def test_other_merchants_advice_is_admitted_for_a_top_up_with_an_unknown_outcome():
     harness = LedgerHarness()
     key, _ = unknown_top_up(harness)
     assert harness.admit(harness.command(E_MONEY, Type.ADVICE, of=key, **OUTSIDER)) is None
 
 
-def test_other_merchants_advice_already_in_the_log_keeps_its_decline_code():
+def test_other_merchants_advice_on_a_credit_sale_is_declined_with_code_57_when_applied():
     harness = LedgerHarness()
     key = harness.do(Service.CREDIT, Type.SALE).key
     assert harness.do(E_MONEY, Type.ADVICE, of=key, **OUTSIDER).response_code == "57"

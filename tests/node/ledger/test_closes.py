@@ -25,7 +25,9 @@ def close(
     return harness.do(service, Type.CLOSE, terminal=terminal, token="", expected=expected)
 
 
-def test_close_covers_one_service_or_all_services_in_order(harness: LedgerHarness) -> None:
+def test_daily_close_returns_the_totals_of_one_service_or_of_all_services_in_order(
+    harness: LedgerHarness,
+) -> None:
     approved(harness.do(POINT, Type.EARN, 10))
     approved(harness.do(CREDIT, Type.SALE))
     assert approved(close(harness, POINT)).totals == (ServiceTotal(POINT, 1, 10),)
@@ -116,7 +118,7 @@ def test_a_shared_terminal_authorises_for_any_merchant(harness):
     approved(harness.do(CREDIT, Type.CAPTURE, of=hold.key, merchant="M43", terminal="T2"))
 
 
-def test_another_merchants_advice_does_not_take_over_the_terminal(harness):
+def test_terminal_owner_can_still_close_after_another_merchants_advice_is_booked(harness):
     key = approved(harness.do(Service.E_MONEY, Type.TOP_UP)).key
     approved(harness.do(Service.E_MONEY, Type.ADVICE, of=key, write=CardWrite.UNKNOWN))
     elsewhere = {"merchant": "M43", "terminal": "T2", "write": CardWrite.NOT_WRITTEN}

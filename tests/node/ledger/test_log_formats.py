@@ -38,7 +38,7 @@ def rows_of(storage):
 
 
 @pytest.mark.parametrize("log_format", list(LOG_FORMATS))
-def test_a_log_produces_the_rows_that_its_release_stored(log_format):
+def test_replaying_a_log_of_each_format_reproduces_its_recorded_ledger_rows(log_format):
     cases = msgspec.msgpack.decode(lzma.decompress(fixture_path(log_format).read_bytes()))
     assert cases
     for log, rows in cases:

@@ -100,7 +100,7 @@ def test_approved_amounts_equal_closed_plus_open_totals(
 
 
 @given(days())
-def test_a_close_holds_only_its_own_merchants_transactions(batches):
+def test_daily_close_includes_only_the_closing_merchants_transactions(batches):
     storage, _ = run(batches)
     records = {key: decode_record(row) for key, row in storage.scan(Table.RECORD)}
     closes = {key: records[decode_closing(row).key] for key, row in storage.scan(Table.CLOSING)}
@@ -142,7 +142,7 @@ def test_balances_match_the_approved_transactions_and_are_never_negative(batches
 
 
 @given(days())
-def test_merchant_can_resolve_another_merchants_payment_only_while_it_is_unknown(
+def test_other_merchant_may_only_send_advice_and_only_on_a_payment_with_unknown_outcome(
     batches: Batches,
 ) -> None:
     _, results = run(batches)
@@ -177,7 +177,7 @@ def test_reapplying_the_log_replays_its_receipts_and_changes_nothing(batches: Ba
 
 
 @given(days())
-def test_results_do_not_depend_on_batch_boundaries(batches: Batches) -> None:
+def test_payment_results_do_not_depend_on_batch_boundaries(batches: Batches) -> None:
     _, together = run(batches)
     _, alone = run([(stamp, [command]) for stamp, batch in batches for command in batch])
 

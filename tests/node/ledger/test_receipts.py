@@ -28,14 +28,14 @@ def test_a_sales_receipt_earns_points_once_from_any_terminal_of_the_merchant(har
     assert harness.balance(POINT) == 10
 
 
-def test_the_receipt_of_a_reversed_earn_can_still_be_used(harness):
+def test_points_can_be_claimed_for_a_receipt_whose_earn_was_reversed(harness):
     refused = harness.command(POINT, Type.EARN, 10)
     approved(harness.do(POINT, Type.REVERSAL, 10, of=refused.key))
     approved(earn(harness, refused.key))
 
 
 @pytest.mark.parametrize("order", [1, -1])
-def test_an_earn_of_unknown_outcome_and_its_receipt_award_points_once(harness, order):
+def test_delayed_earn_and_a_claim_for_its_receipt_award_points_once_in_either_order(harness, order):
     delayed = harness.command(POINT, Type.EARN, 10)
     later = harness.command(POINT, Type.EARN, 10, of=delayed.key)
     assert [harness.apply(each)[0].response_code for each in (delayed, later)[::order]] == [

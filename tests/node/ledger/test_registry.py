@@ -90,7 +90,7 @@ def test_close_of_all_services_is_refused_only_if_a_contracted_service_is_stoppe
     assert code(harness, "KIOSK", Service.E_MONEY, Type.TOP_UP) == "91"
 
 
-def test_contracts_apply_to_the_interim_totals_of_an_unlisted_terminal(harness):
+def test_window_blocks_unlisted_terminals_interim_totals_only_for_a_contracted_service(harness):
     register(harness, Registry(MERCHANTS))
     for name in ("HOTEL", "MARKET"):
         assert code(harness, name, Service.CREDIT, Type.SALE) == "00"
@@ -156,7 +156,7 @@ def test_registry_and_window_history_are_not_written_until_the_upgrade_is_finish
     assert b"rolled_back" not in windows.encode_windows(windows.stored(harness.storage))
 
 
-def test_registry_rows_of_log_format_4_keep_their_digest(harness):
+def test_registry_update_in_log_format_4_produces_the_pinned_ledger_digest(harness):
     text = (
         '{"upload":"a","base":0,"number":0,"last":true,"terminals":{"6752":{"T":"M"}},'
         '"merchants":{"672":{"M":["店",[1,100],[["fax","0300000000"]],"ja"]}}}'

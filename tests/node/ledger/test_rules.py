@@ -202,7 +202,7 @@ def test_follow_up_that_conflicts_with_the_original_payment_is_refused(
     )
 
 
-def test_follow_up_of_a_capture_is_refused_with_the_key_of_the_authorisation(
+def test_undoing_a_capture_by_its_own_key_is_refused_and_names_the_authorisation_key(
     harness: LedgerHarness,
 ) -> None:
     original = approved(harness.do(CREDIT, AUTHORISE))
@@ -273,7 +273,7 @@ def test_log_format_2_declines_the_reversal_of_an_expired_or_declined_payment(
     declined(harness.apply(command, log_format=2)[0], "21")
 
 
-def test_early_reversal_declines_its_original_when_that_arrives(harness: LedgerHarness) -> None:
+def test_sale_is_declined_if_its_reversal_arrived_first(harness: LedgerHarness) -> None:
     """Only another reversal may refer to the tombstone."""
     late = harness.command(CREDIT, SALE)
     for _ in range(2):

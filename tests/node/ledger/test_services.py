@@ -82,7 +82,7 @@ def test_approval_codes_are_unique_across_16_full_batches() -> None:
         (Service.COUPON, Type.REDEEM),
     ],
 )
-def test_a_test_token_is_declined_with_the_code_it_ends_with(
+def test_card_token_is_declined_with_the_response_code_in_its_suffix(
     harness: LedgerHarness, service: Service, kind: Type, ending: str
 ) -> None:
     receipt = declined(harness.do(service, kind, token=f"tok-7f-{ending}"), ending[-2:])
@@ -94,7 +94,7 @@ def test_a_test_token_is_declined_with_the_code_it_ends_with(
 
 
 @pytest.mark.parametrize("amount", [0, -1, AMOUNT_MAX_MINOR + 1, 2**63 - 1, -(2**63)])
-def test_an_amount_out_of_range_that_reached_the_log_is_a_decline(
+def test_sale_with_an_out_of_range_amount_is_declined_when_applied(
     harness: LedgerHarness, amount: int
 ) -> None:
     declined(harness.do(Service.CREDIT, Type.SALE, amount), "13")

@@ -63,7 +63,7 @@ PIECES = ["host=", "port=", "user=", "password=", "postgresql://", "%ff", *" '\\
 
 @settings(derandomize=True)
 @given(st.lists(st.sampled_from(PIECES), max_size=8).map("".join))
-def test_arbitrary_dsn_is_rejected_or_keeps_its_options(dsn):
+def test_adding_defaults_to_any_valid_dsn_preserves_its_options(dsn):
     with suppress(DatabaseError):
         assert check_dsn(dsn).items() <= check_dsn(with_defaults(dsn)).items()
         assert "password" not in check_dsn(dsn)
@@ -205,7 +205,7 @@ def test_hung_server_in_a_service_file_is_skipped(postgres, tmp_path, monkeypatc
         assert select.select([hung], [], [], 0)[0], "the hung server was tried first"
 
 
-def test_session_overrides_the_timeouts_that_the_server_has(postgres):
+def test_session_disables_preset_statement_idle_and_transaction_timeouts(postgres):
     query = (
         "SELECT name, setting FROM pg_settings "
         "WHERE name IN ('statement_timeout', 'idle_session_timeout', 'transaction_timeout')"
@@ -217,7 +217,7 @@ def test_session_overrides_the_timeouts_that_the_server_has(postgres):
         assert dict(connection.execute(query).fetchall()) == dict.fromkeys(names, "0")
 
 
-def test_session_sets_transaction_timeout_if_the_server_lists_it(postgres):
+def test_session_disables_transaction_timeout_if_postgres_supports_that_setting(postgres):
     """A temporary view lists it on any version. Before 17, the attempt to set it then fails."""
     with connect(postgres.dsn()) as connection:
         connection.execute("CREATE TEMP VIEW pg_settings AS SELECT 'transaction_timeout' AS name")

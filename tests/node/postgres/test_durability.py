@@ -97,7 +97,9 @@ async def test_commit_is_in_doubt_if_a_config_reload_ends_its_wait_for_the_stand
 
 
 @pytest.mark.usefixtures("absent_standby")
-async def test_abandoning_a_commit_neither_cancels_it_nor_piles_up_sessions(postgres, database):
+async def test_abandoned_commit_keeps_waiting_for_its_standby_and_no_sessions_pile_up(
+    postgres, database
+):
     with closing(writer(database)) as node:
         commit = asyncio.create_task(node.commit(Work([SALE])))
         await until_async(lambda: postgres.execute(f"SELECT pid {WAITING}"))
@@ -220,7 +222,7 @@ async def test_commit_waits_for_a_standby_that_lacks_only_the_commit_record(
 
 
 @pytest.mark.soak
-async def test_other_sessions_wal_is_not_awaited_once_commits_are_known_to_wait(primary, standby):
+async def test_commit_check_ignores_later_wal_once_standby_setting_is_in_effect(primary, standby):
     reloaded = "SELECT now() > pg_conf_load_time() + '2 s'"
     with closing(writer(primary.dsn(), copies_min=2)) as node:
         await node.commit(Work())
@@ -250,7 +252,7 @@ async def test_an_audit_and_an_export_read_the_server_that_the_node_commits_to(p
 
 
 @pytest.mark.soak
-async def test_a_role_that_cannot_see_replication_progress_still_commits(primary, standby):
+async def test_postgres_user_without_access_to_replication_stats_can_commit(primary, standby):
     primary.execute(f"CREATE ROLE plain LOGIN PASSWORD '{primary.password}'")
     primary.execute("GRANT pg_read_all_data, pg_write_all_data TO plain")
     require_standby(primary, standby.name.upper())

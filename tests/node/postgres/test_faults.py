@@ -83,7 +83,7 @@ async def test_missing_sequence_grant_raises_an_alarm_and_blocks_payments_only_a
     assert list(dict(node.alarms.active())) == ["database-rolled-back"]
 
 
-async def test_damaged_row_fails_only_its_terminal(database):
+async def test_damaged_totals_row_fails_only_the_payments_of_that_terminal(database):
     async with serving(database) as node:
         await node.submit(sale("A"))
         sql(database, "UPDATE kessai.ledger SET value = 'x' WHERE tab = 'total'")
@@ -96,7 +96,9 @@ async def test_damaged_row_fails_only_its_terminal(database):
         assert "total A" in node.status().database_alarms[0].message
 
 
-async def test_dump_refuses_damaged_ledger_before_retiring_it(database, tmp_path):
+async def test_final_dump_of_a_damaged_ledger_fails_and_leaves_the_database_serving(
+    database, tmp_path
+):
     with closing(writer(database)) as node:
         await node.commit(Work([sale("A")]))
         sql(database, "UPDATE kessai.ledger SET value = 'x' WHERE tab = 'total'")

@@ -58,7 +58,7 @@ def digest_of(folder):
         pytest.param("transfer.finish", marks=pytest.mark.soak),
     ],
 )
-async def test_an_interrupted_import_serves_nothing_and_can_be_repeated(
+async def test_interrupted_import_blocks_commits_until_the_import_is_repeated(
     empty_database, old, checks, monkeypatch, step
 ):
     def interrupt(*_):
@@ -201,7 +201,7 @@ async def test_a_dump_restores_as_the_same_embedded_ledger(database, old, tmp_pa
 
 
 @pytest.mark.parametrize("stale_state", ["ready", pytest.param("retired", marks=pytest.mark.soak)])
-def test_a_final_dump_comes_from_the_server_that_was_retired(
+def test_final_dump_reads_the_server_it_just_retired_and_not_a_deposed_primary(
     postgres, database, old, tmp_path, monkeypatch, stale_state
 ):
     """Any further connection may reach a deposed primary that is still listed in the DSN."""
@@ -213,7 +213,7 @@ def test_a_final_dump_comes_from_the_server_that_was_retired(
     assert move.dump_ledger(database, CLUSTER, tmp_path / "dump", retire=True) == imported
 
 
-async def test_import_continues_above_the_reference_numbers_of_a_forced_failover(database, old):
+async def test_imported_ledger_issues_reference_numbers_above_a_forced_failovers_gap(database, old):
     folders, configuration = old
     failed_over = msgspec.structs.replace(configuration, given_up=frozenset({ReplicaId("b1", "d")}))
     move.import_ledger(folders, failed_over, database, CLUSTER)

@@ -57,7 +57,9 @@ def write_settings(folder, dsn, **options):
     return settings, str(folder / "a1.json")
 
 
-def test_a_node_waits_for_its_schema_then_serves(postgres, empty_database, tmp_path):
+def test_node_refuses_payments_until_the_database_schema_is_created(
+    postgres, empty_database, tmp_path
+):
     settings, file = write_settings(tmp_path, empty_database)
     node = Program("a1", tmp_path)
     node.start([sys.executable, "-m", "node", file], PROJECT, os.environ)
@@ -224,7 +226,7 @@ def assert_every_answer(topology, node, checks):
 
 
 @pytest.mark.soak
-def test_a_released_cluster_runs_without_psycopg(tmp_path, monkeypatch):
+def test_embedded_cluster_from_an_earlier_release_runs_without_psycopg(tmp_path, monkeypatch):
     (tmp_path / "sitecustomize.py").write_text("import sys; sys.modules['psycopg'] = None")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))  # the nodes inherit it
     with closing(Checkout(tmp_path / "checkout")) as checkout:
@@ -240,7 +242,9 @@ def test_a_released_cluster_runs_without_psycopg(tmp_path, monkeypatch):
 
 
 @pytest.mark.soak
-def test_a_released_cluster_moves_to_postgres_and_back(empty_database, tmp_path, monkeypatch):
+def test_ledger_of_an_earlier_release_moves_to_postgres_and_back(
+    empty_database, tmp_path, monkeypatch
+):
     monkeypatch.setattr(options, "CLUSTERS", tmp_path)
     checks = unpack(SECOND, tmp_path / "one-site", whole=True)
     old, new = tmp_path / "one-site/topology.toml", tmp_path / "new.toml"

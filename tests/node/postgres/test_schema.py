@@ -40,7 +40,7 @@ async def test_a_dump_of_every_schema_version_migrates_and_serves(database, vers
         assert approved(await node.submit(refund)).index > report.index
 
 
-async def test_a_migration_is_atomic_and_runs_once(database, tmp_path, monkeypatch):
+async def test_schema_migration_is_atomic_and_runs_once(database, tmp_path, monkeypatch):
     cluster_id, file = schema.initialise(database, CLUSTER), tmp_path / "next.sql"
     monkeypatch.setattr(schema, "MIGRATIONS", [*schema.MIGRATIONS, file])
     file.write_text("ALTER TABLE payments ADD note text; SELECT 1/0")

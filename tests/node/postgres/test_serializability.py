@@ -159,7 +159,7 @@ async def test_one_balance_is_not_spent_twice_at_two_nodes(database):
     assert balance.balance_minor == 400
 
 
-async def test_a_frozen_node_loses_its_locks_and_its_batch(database):
+async def test_stalled_nodes_transaction_times_out_so_that_another_node_can_commit(database):
     work = Work([LedgerHarness().command(Service.CREDIT, Type.SALE)])
     with closing(writer(database, "a1")) as frozen, closing(writer(database, "a2")) as other:
         paused, resume = pause_before_commit(frozen)

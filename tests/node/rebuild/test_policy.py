@@ -82,7 +82,7 @@ def test_rebuild_always_leaves_a_write_quorum_of_two_or_more_copies():
     assert allowed
 
 
-def test_rebuild_lock_is_finished_only_when_its_holder_is_in_sync_with_a_new_disk():
+def test_rebuild_lock_is_free_only_when_its_holder_is_in_sync_with_a_new_disk():
     assert policy.is_lock_finished(view(lock=RebuildRecord("a3", "old")))
     assert not policy.is_lock_finished(view(lock=RebuildRecord("a3", "d-a3")))
     assert not policy.is_lock_finished(view(lock=RebuildRecord("a4", "old")))

@@ -165,7 +165,7 @@ async def test_rebuild_waits_while_etcd_is_unavailable(harness):
     ("rebuild", "state"),
     [(Rebuild(delay_s=0), "kessai new-disk a1"), (Rebuild(True, delay_s=3600), "starts in")],
 )
-async def test_rebuild_does_not_start_when_off_or_delayed(harness, rebuild, state):
+async def test_rebuild_does_not_start_while_disabled_or_within_its_delay(harness, rebuild, state):
     waiting, acquired = harness.damage("a1", rebuild=rebuild)
     await harness.damage("b1")[1]
     assert state in waiting.state

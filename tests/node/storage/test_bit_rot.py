@@ -220,15 +220,15 @@ def run_trials(template, tmp_path, seeds):
     assert outcomes["halted"] > len(seeds) / 3
 
 
-def test_one_flipped_bit_gives_no_wrong_result(template, tmp_path):
+def test_store_returns_no_wrong_data_after_one_bit_flip_on_disk(template, tmp_path):
     run_trials(template, tmp_path, range(len(KINDS)))
 
 
 @pytest.mark.soak
-def test_one_flipped_bit_gives_no_wrong_result_for_every_file_and_role(template, tmp_path):
+def test_store_returns_no_wrong_data_after_a_bit_flip_in_any_file_and_role(template, tmp_path):
     run_trials(template, tmp_path, range(len(KINDS) * len(ROLES)))
 
 
 @pytest.mark.soak
-def test_one_flipped_bit_gives_no_wrong_result_in_500_trials(template, tmp_path):
+def test_store_returns_no_wrong_data_in_500_random_bit_flip_trials(template, tmp_path):
     run_trials(template, tmp_path, range(1000, 1500))

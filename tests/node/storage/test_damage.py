@@ -342,7 +342,7 @@ def refusal(file: Path, found: int, known: int) -> str:
 @pytest.mark.parametrize(
     ("file", "known"), [(DATABASE, schema.FORMAT_VERSION), (HIGH_WATER, hard_state.FORMAT_VERSION)]
 )
-def test_a_disk_in_another_format_is_refused_and_left_as_it_is(
+def test_disk_in_an_unsupported_format_is_refused_and_left_unchanged(
     stopped: Path, file: str, known: int, found: int
 ) -> None:
     mark(stopped / file, found)

@@ -326,7 +326,7 @@ def test_only_out_of_space_errors_raise_store_full(tmp_path: Path) -> None:
         assert isinstance(refused.value, StoreFull) == (problem in full), problem
 
 
-def test_ambiguous_sqlite_error_counts_as_disk_full_if_no_space_is_free(
+def test_sqlite_io_or_open_error_counts_as_disk_full_if_no_space_is_free(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     really = os.statvfs(tmp_path)

@@ -62,7 +62,7 @@ def run_earlier_release(folder):
         connection.execute("REINDEX").fetchall()
 
 
-def test_released_disk_is_migrated_once(released):
+def test_disk_from_an_earlier_release_is_migrated_to_page_checksums_once(released):
     store, _, recovered = opened(released)
     assert MIGRATED in recovered.notes[0]
     assert store.has_checksums
@@ -131,7 +131,7 @@ def test_interrupted_checksum_migration_is_repeated_at_the_next_start(released, 
     assert_same_answers(store, released)
 
 
-def test_disk_is_migrated_again_after_a_rollback(released):
+def test_checksum_migration_runs_again_after_an_earlier_release_wrote_to_the_disk(released):
     reopened(released)
     run_earlier_release(released)
     store, _, recovered = opened(released)
@@ -151,7 +151,7 @@ def test_node_runs_without_checksums_if_there_is_no_space_to_migrate(released, m
     assert MIGRATED in reopened(released).notes[0]
 
 
-def test_node_waits_for_space_if_its_checksums_are_outdated(released, monkeypatch):
+def test_node_waits_for_disk_space_to_rewrite_outdated_page_checksums(released, monkeypatch):
     reopened(released)
     run_earlier_release(released)
     monkeypatch.setattr(errors, "free_bytes", lambda folder: errors.LOG_BYTES + 1)
@@ -159,7 +159,7 @@ def test_node_waits_for_space_if_its_checksums_are_outdated(released, monkeypatc
         Store.open(released, node="a1")
 
 
-def test_newer_checksum_format_is_refused_but_not_called_damage(released, monkeypatch):
+def test_newer_checksum_format_is_refused_but_not_reported_as_corruption(released, monkeypatch):
     with monkeypatch.context() as patched:
         patched.setattr(pages, "FORMAT_VERSION", 2)
         reopened(released)

@@ -73,7 +73,7 @@ def test_fully_pruned_log_accepts_appends_and_truncations(tmp_path: Path) -> Non
         assert (recovered.base.index, recovered.base.hash) == (5, entries[-1].hash)
 
 
-def test_nothing_above_the_applied_index_on_disk_is_pruned(tmp_path: Path) -> None:
+def test_log_pruning_stops_at_the_applied_index_flushed_to_disk(tmp_path: Path) -> None:
     store, listener, entries = settled_and_flushed(tmp_path, 4)
     store.write(Write(5, 1, 1, None, tuple(log(3, after=entries[-1]))))
     store.apply(log(2, after=entries[-1]))
@@ -90,7 +90,7 @@ def test_nothing_above_the_applied_index_on_disk_is_pruned(tmp_path: Path) -> No
     assert [entry.index for entry in recovered.entries] == [7]
 
 
-def test_last_timestamp_is_kept_after_pruning_entries_without_one(tmp_path: Path) -> None:
+def test_pruning_empty_log_entries_keeps_the_last_timestamp(tmp_path: Path) -> None:
     """C3: the log ends with a timestamped entry followed by two empty ones."""
     store, listener, entries = settled_and_flushed(tmp_path, 3)
     chain, starts = entries[-1].hash, []

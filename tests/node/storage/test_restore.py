@@ -15,7 +15,7 @@ from tests.node.storage.parts import WAIT_S, log, opened, settle, settled_and_fl
 from tests.node.storage.restoring import restore_disks
 
 
-def test_restored_disks_have_the_ledger_under_new_ids(donor, tmp_path):
+def test_restore_keeps_the_ledger_and_assigns_new_cluster_and_disk_ids(donor, tmp_path):
     made, original = donor
     folders = [tmp_path / "a1", tmp_path / "a2"]
     restore_disks(made.path, folders[:1])  # an interrupted restore can be repeated

@@ -207,7 +207,7 @@ def test_audit_checkpoint_survives_a_restart_and_is_rebuilt_when_damaged(replica
         assert replica.audit() == replace(intact, since_index=0)
 
 
-def test_everything_is_audited_again_after_a_snapshot_was_installed(replica, tmp_path):
+def test_routine_audit_rechecks_the_whole_ledger_after_a_snapshot_install(replica, tmp_path):
     other = Replica(tmp_path / "a2")
     other.pay(*map(sale, range(1, 201)))
     other.audit()

@@ -132,7 +132,7 @@ def powered_off(tmp_path, monkeypatch):
     return tmp_path / "a1"
 
 
-def test_a_start_after_a_power_loss_does_not_read_everything(powered_off, tmp_path):
+def test_start_after_a_power_loss_skips_the_full_scan(powered_off, tmp_path):
     assert opens_with_full_scan(Path(shutil.copytree(powered_off, tmp_path / "copy")))
     assert not opens_with_full_scan(powered_off)
 
@@ -154,7 +154,7 @@ def test_store_refuses_to_open_if_a_power_loss_damaged_recent_writes(powered_off
             Store.open(powered_off, node="a1")
 
 
-def test_older_damage_is_found_in_the_background_after_a_power_loss(powered_off):
+def test_background_scan_finds_damage_in_old_rows_after_a_power_loss(powered_off):
     with closing(apsw.Connection(str(powered_off / DATABASE))) as connection:
         connection.execute("UPDATE ledger SET value = x'00' WHERE rowid = 2").fetchall()
     _, listener, _ = opened(powered_off)

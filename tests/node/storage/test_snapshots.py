@@ -97,7 +97,7 @@ def test_snapshot_is_reused_until_the_log_after_it_is_pruned(tmp_path: Path) -> 
     assert [file.name for file in first.path.parent.iterdir()] == [second.path.name]
 
 
-def test_concurrent_snapshot_requests_share_one_attempt(
+def test_concurrent_snapshot_requests_share_one_future_even_if_it_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store, _, _ = settled_and_flushed(tmp_path, 3)
@@ -254,7 +254,7 @@ def test_snapshot_that_does_not_match_its_offer_is_rejected(
         store.check_snapshot(part, with_fields(offer, **fields))
 
 
-def test_a_snapshot_is_synced_and_freed_in_steps(tmp_path, monkeypatch):
+def test_snapshot_file_is_synced_and_truncated_in_small_chunks(tmp_path, monkeypatch):
     """A single large operation on the file system would stall the log's syncs."""
     store, _, _ = settled_and_flushed(tmp_path, 4)
     syncs, sizes = [], []

@@ -49,7 +49,7 @@ def test_torn_page_is_repaired_from_the_write_ahead_log(disks):
     assert (crashed / DATABASE).read_bytes() == checkpointed
 
 
-def test_damaged_page_is_refused_if_the_write_ahead_log_lacks_it(disks):
+def test_store_refuses_to_open_if_a_damaged_page_has_no_copy_in_the_write_ahead_log(disks):
     crashed, checkpointed = disks
     flip(crashed / DATABASE, page_offsets(crashed, checkpointed, is_changed=False)[-1] + 100)
     with pytest.raises(StoreCorrupt):
@@ -57,7 +57,7 @@ def test_damaged_page_is_refused_if_the_write_ahead_log_lacks_it(disks):
 
 
 @pytest.mark.parametrize("offset", range(60, 64))
-def test_flipped_bit_in_the_format_version_is_damage(tmp_path, offset):
+def test_flipped_bit_in_the_format_version_is_reported_as_corruption(tmp_path, offset):
     reopened(tmp_path)
     flip(tmp_path / DATABASE, offset, 2)
     with pytest.raises(StoreCorrupt):

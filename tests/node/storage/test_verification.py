@@ -73,13 +73,13 @@ def test_damaged_row_halts_the_store_instead_of_entering_a_snapshot(
     assert not list(tmp_path.glob("disk/snapshots/*"))
 
 
-def test_intact_snapshot_passes_the_worker_process(tmp_path, monkeypatch):
+def test_intact_snapshot_passes_verification_in_a_worker_process(tmp_path, monkeypatch):
     monkeypatch.setattr(snapshot_check, "INLINE_BYTES", 0)
     store, _, _ = settled_and_flushed(tmp_path, 4)
     assert store.make_snapshot().result(WAIT_S).index == 4
 
 
-def test_checkpoint_of_a_damaged_frame_halts_the_store(tmp_path):
+def test_checkpoint_of_a_damaged_wal_frame_halts_the_store(tmp_path):
     store, listener, _ = opened(tmp_path)
     settle(store, listener, log(4))
     flip(tmp_path / WAL, 32 + 24 + 2000)
@@ -87,7 +87,7 @@ def test_checkpoint_of_a_damaged_frame_halts_the_store(tmp_path):
     assert "write-ahead log" in listener.until_failed()
 
 
-def test_audit_halts_the_store_on_a_damaged_frame_before_reading_it(tmp_path):
+def test_audit_halts_the_store_before_using_a_damaged_wal_frame(tmp_path):
     store, listener, entries = settled_and_flushed(tmp_path, 4)
     flip(tmp_path / WAL, (tmp_path / WAL).read_bytes().rindex(entries[-1].payload) + 40, 0x80)
     with pytest.raises(StoreFailed):
@@ -96,7 +96,7 @@ def test_audit_halts_the_store_on_a_damaged_frame_before_reading_it(tmp_path):
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_frame_check_fails_exactly_for_ranges_with_the_damaged_frame(tmp_path, seed):
+def test_wal_check_fails_only_for_frame_ranges_that_include_the_damaged_frame(tmp_path, seed):
     draw = random.Random(seed)
     with closing(apsw.Connection(str(tmp_path / "db"))) as connection:
         connection.execute("PRAGMA journal_mode = WAL; CREATE TABLE t (a)").fetchall()
@@ -160,7 +160,7 @@ def test_row_scan_repeats_and_halts_the_store_on_later_damage(tmp_path, monkeypa
     assert "a row is missing or stale" in listener.until_failed()
 
 
-def test_page_scan_pauses_for_the_bytes_that_it_reads(stopped):
+def test_page_scan_sleeps_in_proportion_to_the_bytes_read(stopped):
     store, _, _ = opened(stopped, scrub_bytes_s=PAGE_BYTES)
     scanner, pauses = store._scanners[1], []
     scanner._sleep = pauses.append
