@@ -234,6 +234,7 @@ def _check_dcc_offer(stated: Dcc | None, offered: Dcc | None, log_format: int) -
 
 
 def _check_original_state(command: Command, original: Record, log_format: int) -> Refusal | None:
+    """Refuse a follow-up if the state of its original transaction does not allow it."""
     state = original.state
     if state not in _STATES[command.type]:
         return wrong_state(original)
@@ -277,6 +278,7 @@ _CARD_WRITES: Final = frozenset({CardWrite.UNKNOWN, CardWrite.WRITTEN, CardWrite
 
 
 def _check_follow_up_amount(command: Command, original: Record) -> Refusal | None:
+    """Refuse a follow-up whose amount does not fit the original transaction."""
     amount = command.amount_minor
     if command.type == Type.CAPTURE:
         return _refuse_if_exceeds_remaining(amount, original.amount_minor)
@@ -309,7 +311,7 @@ def _not_found_refusal(command: Command) -> Refusal:
 
 
 def wrong_state(original: Record) -> Refusal:
-    """The rejection for an original whose state does not allow the command."""
+    """Build the refusal for a follow-up that its original transaction's state does not allow."""
     return Refusal(
         RefusalKind.WRONG_STATE, "original_key", f"the original is {State(original.state).name}"
     )

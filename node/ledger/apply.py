@@ -264,12 +264,12 @@ class Interim(msgspec.Struct, frozen=True):
 
 
 def owner(storage: LedgerStorage, terminal: str) -> str:
-    """The merchant that last booked at a terminal, or "" if none has since log format 4."""
+    """Return the merchant that last booked at a terminal, or "" if none has since log format 4."""
     return read_texts(storage, Table.OWNER, (terminal,)).get(terminal, "")
 
 
 def interim(storage: LedgerStorage, terminal: str, service: int) -> tuple[ServiceTotal, ...]:
-    """Totals of a terminal since its last close (中間計), without reset.
+    """Return a terminal's totals since its last close (中間計), without resetting them.
 
     One service: its total, also when nothing was done. `service` 0, all: those with any act.
     """

@@ -129,7 +129,7 @@ def decode_rows(
     decode: Callable[[bytes], Row],
     books: AuditSums,
 ) -> Iterator[tuple[str, Row]]:
-    """Decodes rows of `table`; one that cannot be decoded becomes a problem in `books`."""
+    """Decode a table's rows, and report each undecodable row as an audit problem."""
     for key, row in rows:
         try:
             yield key, decode(row)
@@ -138,7 +138,7 @@ def decode_rows(
 
 
 def accumulate_record(books: AuditSums, key: str, record: Record) -> None:
-    """Adds one record to the sums in `books`."""
+    """Add one ledger record to the audit's running sums."""
     if record.receipt.key != key:
         books.add_problem(f"{key}: holds the receipt of {record.receipt.key}")
     if record.receipt.outcome != Outcome.APPROVED:
@@ -185,7 +185,7 @@ def _add_to_period_total(books: AuditSums, place: _Place, record: Record) -> Non
 
 
 def check_record(books: AuditSums, key: str, record: Record) -> None:
-    """Check a record against its follow-ups, and remove those from `books`."""
+    """Check a record against the sums of its follow-ups, and drop those sums from the audit."""
     acts = books.acts.pop(key, FollowUpSums())
     if record.type not in BEGINS or record.receipt.outcome != Outcome.APPROVED:
         if acts.captured_minor or acts.refunded_minor or acts.undone > (not record.type):
@@ -299,7 +299,7 @@ def _compare_claims(storage: LedgerStorage, books: AuditSums) -> None:
 
 
 def digest(storage: LedgerStorage) -> bytes:
-    """SHA-256 over every row of every table, in order: equal ledgers, equal digests.
+    """Return the SHA-256 of every ledger row in order, so that equal ledgers have equal digests.
 
     Each table's name, key and value goes in with its length (4 bytes, big-endian) before it.
     """
@@ -313,7 +313,7 @@ def digest(storage: LedgerStorage) -> bytes:
 
 
 def totals(storage: LedgerStorage) -> dict[str, dict[str, int]]:
-    """Sums by service name, closed and open together, ready for JSON.
+    """Sum the ledger's closed and open totals by service name, ready for JSON.
 
     `open_minor` and `closed_minor` are captured - voided - refunded; `balance_minor` is all stored
     value of the service (0 where it keeps none). Amounts in minor units.
@@ -389,7 +389,7 @@ def _record_matches_command(record: Record, command: Command, index: int) -> boo
 
 
 def differences(stored: LedgerStorage, derived: LedgerStorage) -> list[str]:
-    """Describe up to `PROBLEMS_MAX` rows that differ."""
+    """Describe up to `PROBLEMS_MAX` rows that differ between two ledgers."""
     problems: list[str] = []
     for table in Table:
         ours, theirs = dict(stored.scan(table)), derived.scan(table)

@@ -44,7 +44,7 @@ wording of a stored decline, needs a new format (tests/node/ledger/test_log_form
 
 
 def newest_format() -> int:
-    """The newest format that this release reads and writes."""
+    """Return the newest log format that this release reads and writes."""
     return max(LOG_FORMATS)
 
 
@@ -127,7 +127,10 @@ def fingerprint(*content: object) -> bytes:
 
 
 def control_command(key: str, text: str) -> Command:
-    """An ORDER command that carries `text`. `key` must hold exactly one dot."""
+    """Build a control command (type ORDER) that carries `text`.
+
+    `key` must hold exactly one dot.
+    """
     return Command(key, fingerprint(text), "", "", 0, "", int(Type.ORDER), 0, "", 0, 0, memo=text)
 
 
@@ -149,7 +152,10 @@ def encode_batch(
 
 
 def decode_batch(payload: bytes) -> Batch:
-    """The inverse of `encode_batch`. Raises `PayloadError` on unknown formats and other bytes."""
+    """Decode a log entry's payload into a batch of commands.
+
+    Raises `PayloadError` on unknown formats and other bytes.
+    """
     try:
         batch = _decoder.decode(payload)
     except (msgspec.MsgspecError, UnicodeDecodeError) as problem:

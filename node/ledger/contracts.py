@@ -49,7 +49,10 @@ class RegistryView:
         return self._contracts.get(merchant, ())
 
     def check(self, commands: Sequence[Command]) -> list[Refusal | None]:
-        """The rejection of each command, if any. Uncached shards are fetched in one read."""
+        """Return the merchant registry's refusal of each command, or None if it is allowed.
+
+        Uncached shards are fetched in one read.
+        """
         terminals = {each.terminal for each in commands}.difference(self._merchant_of)
         merchants = {each.merchant for each in commands}.difference(self._contracts)
         self._load_shards((*map(terminal_shard, terminals), *map(merchant_shard, merchants)))
@@ -75,6 +78,7 @@ class RegistryView:
         return row is not None and decode_text(row) == command.merchant
 
     def _load_shards(self, shards: Iterable[int]) -> None:
+        """Read and cache those of the given registry shards that are not yet cached."""
         if not (missing := set(shards) - self._loaded):
             return
         for shard, row in registry.read_shards(self._read, self.head, missing).items():
@@ -104,7 +108,7 @@ def contracted_only(view: Callable[[], RegistryView], admit: Admit) -> Admit:
 
 
 def interim_refusal(rows: LedgerStorage, terminal: str, service: int, at_ms: int) -> Refusal | None:
-    """The rejection if a service window blocks a terminal's interim totals."""
+    """Return a refusal if a service window blocks reading a terminal's interim totals."""
     windows = stored(rows)
     if not windows.open_at(at_ms):
         return None

@@ -28,15 +28,18 @@ class SumStorage(Protocol):
     """Keeps running sums between audits, by kind and key."""
 
     def get(self, kind: str, keys: Collection[str]) -> dict[str, bytes]:
-        """The values that exist among `keys`."""
+        """Return the stored audit sums of one kind that exist among `keys`."""
         ...
 
     def put(self, kind: str, values: Mapping[str, bytes]) -> None:
-        """Inserts or replaces values."""
+        """Insert or replace audit sums of one kind."""
         ...
 
     def changed(self, kind: str) -> Iterator[list[str]]:
-        """The keys put during this audit, in batches. They may be put again meanwhile."""
+        """Yield the keys of the sums stored during this audit, in batches.
+
+        They may be put again meanwhile.
+        """
         ...
 
 
@@ -69,7 +72,10 @@ class _Sums(Generic[T]):
 
     @contextmanager
     def editing(self, keys: Collection[str]) -> Iterator[dict[str, T]]:
-        """The values of `keys`, saved and marked as changed when the block ends."""
+        """Yield the running sums of `keys` for editing, and save them when the block ends.
+
+        Saving marks them as changed.
+        """
         values = self._load(keys)
         yield values
         self._storage.put(self._kind, {k: msgspec.json.encode(v) for k, v in values.items()})
@@ -112,7 +118,7 @@ class IncrementalAudit:
         }
 
     def add(self, inserted: Mapping[Table, Rows]) -> int:
-        """Adds a batch of new rows. Returns the highest log index among its records."""
+        """Add new ledger rows to the running sums, and return their records' highest log index."""
 
         def decode_inserted_rows(table: Table, decode: Callable[[bytes], T]) -> dict[str, T]:
             return self._decode_rows(table, inserted.get(table, ()), decode)

@@ -30,8 +30,9 @@ OFFSET_FORMAT: Final = 5
 
 
 def failover_offset(discarded_replicas: int, log_format: int = OFFSET_FORMAT) -> int:
-    """The offset for new entries, given the size of the configuration's `given_up` set.
+    """Return how far the reference numbers of new entries skip ahead after forced failovers.
 
+    `discarded_replicas` is the size of the configuration's `given_up` set.
     That set only grows, and does so in the transaction that commits a forced failover. No crash can
     therefore separate the failover from its skip.
     """
@@ -39,7 +40,7 @@ def failover_offset(discarded_replicas: int, log_format: int = OFFSET_FORMAT) ->
 
 
 def restore_index(highest_serial: int, age_ms: int = 0) -> int:
-    """The first index of a restored cluster.
+    """Return the first log index of a restored cluster, above all reference numbers in use.
 
     `highest_serial` is the highest known to be used, and `age_ms` the age of the restore's source.
     The age separates two restores that know nothing of each other: the later one starts higher by

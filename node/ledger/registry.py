@@ -77,7 +77,7 @@ class Head(msgspec.Struct, frozen=True):
     slots: bytes = bytes(2 * SHARDS // 8)
 
     def key(self, shard: int, *, spare: bool = False) -> str:
-        """The key of a shard's live or spare row."""
+        """Return the ledger key of a registry shard's live row, or of its spare row."""
         return f"{shard}.{(self.slots[shard // 8] >> shard % 8 & 1) ^ spare}"
 
 
@@ -95,6 +95,7 @@ class Part(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     terminals: dict[int, dict[str, str]] = {}
 
     def __post_init__(self) -> None:
+        """Raise `ValueError` if a shard is out of range or holds another shard's ids."""
         for shards, numbers, shard_of in (
             (self.merchants, MERCHANT_SHARDS, merchant_shard),
             (self.terminals, TERMINAL_SHARDS, terminal_shard),
@@ -133,20 +134,23 @@ def terminal_shard(terminal: str) -> int:
 
 
 def read_head(read: ReadRows) -> Head:
-    """The live version; revision 0 if there has never been a registry."""
+    """Read the merchant registry's live version, which is revision 0 if there is no registry."""
     row = read(Table.REGISTRY, (HEAD_KEY,)).get(HEAD_KEY)
     return Head() if row is None else _decode_head(row)
 
 
 def read_shards(read: ReadRows, head: Head, shards: Iterable[int]) -> dict[int, bytes]:
-    """The encoded contents of shards. They are valid only if `head` is still live afterwards."""
+    """Read the encoded contents of merchant registry shards.
+
+    They are valid only if `head` is still live afterwards.
+    """
     keys = {shard: head.key(shard) for shard in shards}
     rows = read(Table.REGISTRY, list(keys.values())) if head.revision else {}
     return {shard: rows.get(key, _EMPTY_SHARD) for shard, key in keys.items()}
 
 
 def read_merchants(read: ReadRows, head: Head) -> dict[str, Merchant]:
-    """All merchants by id."""
+    """Read all registered merchants, keyed by id."""
     rows = read_shards(read, head, MERCHANT_SHARDS if head.revision else ()).values()
     return {name: merchant for row in rows for name, merchant in decode_merchants(row).items()}
 
@@ -158,13 +162,16 @@ def read_terminals(read: ReadRows, head: Head) -> dict[str, str]:
 
 
 def update_command(part: Part) -> Command:
-    """The control command that applies `part`. Its key makes a retry idempotent."""
+    """Build the control command that applies one part of a merchant registry update.
+
+    Its key makes a retry idempotent.
+    """
     text = msgspec.json.encode(part).decode()
     return control_command(f"{_COMMAND_PREFIX}{part.upload}-{part.number}", text)
 
 
 def is_update(command: Command) -> bool:
-    """Whether `command` was made by `update_command`."""
+    """Whether `command` carries a part of a merchant registry update."""
     return command.type == Type.ORDER and command.key.startswith(_COMMAND_PREFIX)
 
 
@@ -181,7 +188,7 @@ def keys_for(commands: Iterable[Command]) -> set[str]:
 
 
 def apply_part(storage: LedgerStorage, text: str, stamp_ms: int) -> str:
-    """Apply an encoded `Part`. Returns why it was declined, or "" if it was applied."""
+    """Apply one encoded part of a registry update, and return why it was declined, or ""."""
     try:
         part = decode_part(text)
     except msgspec.MsgspecError:
@@ -205,7 +212,10 @@ def apply_part(storage: LedgerStorage, text: str, stamp_ms: int) -> str:
 
 
 def _staged_head(storage: LedgerStorage, part: Part, live: Head, stamp_ms: int) -> Head | None:
-    """The head that the earlier parts have built, or None if `part` is not the next one."""
+    """Return the registry version staged by an update's earlier parts.
+
+    Returns None if `part` is not the next one.
+    """
     if part.number == 0:
         created_ms = live.created_ms or stamp_ms
         return msgspec.structs.replace(live, revision=live.revision + 1, created_ms=created_ms)
@@ -220,7 +230,7 @@ def _staged_head(storage: LedgerStorage, part: Part, live: Head, stamp_ms: int) 
 def _head_with_updated_shards(
     head: Head, shards: Mapping[int, Mapping[str, object]], before: Mapping[int, bytes]
 ) -> Head:
-    """Return `head` with these shards' live slots flipped and its counts adjusted."""
+    """Return a registry version with the updated shards made live and its counts adjusted."""
     slots, counts = bytearray(head.slots), [head.merchants, head.terminals]
     for shard, entries in shards.items():
         slots[shard // 8] ^= 1 << shard % 8
@@ -229,7 +239,7 @@ def _head_with_updated_shards(
 
 
 def find_problems(read: ReadRows) -> Iterator[str]:
-    """Audit the live version: its counts, and that every terminal's merchant exists."""
+    """Audit the merchant registry's counts, and check that every terminal's merchant exists."""
     try:
         head = read_head(read)
         merchants, terminals = read_merchants(read, head), read_terminals(read, head)

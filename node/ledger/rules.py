@@ -74,7 +74,7 @@ _SIGN: Final[dict[int, int]] = {Type.SALE: -1, Type.REDEEM: -1, Type.TOP_UP: 1, 
 
 
 def begin(ledger: WorkingSet, command: Command) -> Verdict:
-    """SALE, TOP_UP, REDEEM and a valid EARN: capture the amount immediately."""
+    """Approve and capture a one-step payment: a SALE, TOP_UP, REDEEM or valid EARN."""
     if command.card_token.endswith(TEST_ENDINGS):
         return _decline_test_token(command)
     amount = command.amount_minor
@@ -139,7 +139,7 @@ def balance(ledger: WorkingSet, command: Command) -> Verdict:
 
 
 def capture(ledger: WorkingSet, command: Command) -> Verdict:
-    """CAPTURE: once, up to the authorised amount; the remainder is released."""
+    """Capture an authorisation once, up to the authorised amount, and release the remainder."""
     original = _original_or_decline(ledger, command)
     if isinstance(original, Verdict):
         return original
@@ -200,7 +200,7 @@ def refund(ledger: WorkingSet, command: Command) -> Verdict:
 
 
 def reverse(ledger: WorkingSet, command: Command) -> Verdict:
-    """REVERSAL: ensure that the original charges nothing.
+    """Apply a REVERSAL, which ensures that the original transaction charges nothing.
 
     If it has not arrived, a tombstone declines it later. A refunded original needs manual review.
     """
@@ -227,7 +227,7 @@ def reverse(ledger: WorkingSet, command: Command) -> Verdict:
 
 
 def advise(ledger: WorkingSet, command: Command) -> Verdict:
-    """ADVICE: record the result of an e-money card write.
+    """Apply an ADVICE, which reports whether an e-money payment was written to the card.
 
     UNKNOWN (処理未了) leaves the value unchanged, WRITTEN confirms it, and NOT_WRITTEN undoes it
     in the totals of the original's terminal.
@@ -314,7 +314,7 @@ def _original_or_decline(ledger: WorkingSet, command: Command) -> Record | Verdi
 
 
 def _expire_if_due(ledger: WorkingSet, original: Record) -> bool:
-    """Whether the authorisation has expired by the entry's timestamp; if so, store that."""
+    """Mark an authorisation as expired if its time is up, and return whether it has expired."""
     if ledger.stamp_ms - original.receipt.settled_at_ms < AUTHORISATION_LIFE_MS:
         return False
     ledger.put_record(_replace(original, state=int(State.EXPIRED)))

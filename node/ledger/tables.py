@@ -51,7 +51,10 @@ class LedgerStorage(Protocol):
         ...
 
     def scan(self, table: Table) -> Iterator[tuple[str, bytes]]:
-        """Every row in ascending order of key (code points, as SQLite's BINARY orders UTF-8)."""
+        """Yield every row of a table in ascending key order.
+
+        Keys compare by code point, as SQLite's BINARY orders UTF-8.
+        """
         ...
 
 
@@ -98,7 +101,7 @@ class OpenTotal(msgspec.Struct, frozen=True, array_like=True, gc=False):
     refunded_minor: int = 0
 
     def total(self) -> ServiceTotal:
-        """The sums as reported to a terminal."""
+        """Convert this open total to the `ServiceTotal` that is reported to a terminal."""
         return ServiceTotal(
             self.service, self.count, self.captured_minor, self.voided_minor, self.refunded_minor
         )
@@ -162,7 +165,7 @@ class MemoryStorage:
     """In-memory ledger storage, with one dictionary per table."""
 
     def __init__(self, rows: LedgerStorage | None = None) -> None:
-        """Empty, or a copy of everything in `rows`."""
+        """Create an in-memory ledger that is empty, or a copy of the ledger `rows`."""
         self._tables: dict[Table, dict[str, bytes]] = {
             table: dict(rows.scan(table)) if rows is not None else {} for table in Table
         }
@@ -183,7 +186,7 @@ _EARN: Final = int(Type.EARN)
 
 
 def read_texts(storage: LedgerStorage, table: Table, keys: Collection[str]) -> dict[str, str]:
-    """The rows of table OWNER or CLAIM that exist among `keys`."""
+    """Read and decode the text rows of table OWNER or CLAIM that exist among `keys`."""
     rows = storage.get(table, keys) if keys else {}
     return {key: decode_text(row) for key, row in rows.items()}
 
@@ -196,7 +199,7 @@ class WorkingSet:
     """
 
     def __init__(self, storage: LedgerStorage, batch: Batch, index: int) -> None:
-        """Read every row the commands can touch: one `get` a table."""
+        """Load every ledger row that a batch's commands can touch, with one read per table."""
         keys: set[str] = set()
         terminals: set[str] = set()
         accounts: set[str] = set()
@@ -273,11 +276,11 @@ class WorkingSet:
             self._changed_owners.add(terminal)
 
     def claim(self, merchant: str, receipt_key: str) -> str:
-        """The key of the EARN that awarded a receipt's points afterwards, or ""."""
+        """Return the key of the EARN that claimed points for a purchase receipt, or ""."""
         return self._claims.get(claim_key(merchant, receipt_key), "")
 
     def put_claim(self, merchant: str, receipt_key: str, earn_key: str) -> None:
-        """Mark a receipt as used by `earn_key`, or release it if that is empty."""
+        """Record which EARN claimed a receipt's points; an empty `earn_key` releases the claim."""
         key = claim_key(merchant, receipt_key)
         self._claims[key] = earn_key
         self._changed_claims.add(key)

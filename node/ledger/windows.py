@@ -71,11 +71,11 @@ class Window(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return self.start_ms <= at_ms < self.end_ms
 
     def edges_ms(self) -> tuple[int, ...]:
-        """The times at which the set of refused requests changes."""
+        """Return the times at which this service window starts, begins a stop, or ends."""
         return (self.start_ms, *(stop.start_ms for stop in self.stops), self.end_ms)
 
     def blocks(self, act: Act, services: Collection[int], terminal: str, at_ms: int) -> bool:
-        """Is this act refused to this terminal, for any of these services?"""
+        """Whether this service window blocks a terminal's operation for any of `services`."""
         if not self.is_open(at_ms) or terminal.startswith(self.passes):
             return False
         return any(
@@ -111,7 +111,7 @@ class Windows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return (first, at_ms) if first else None
 
     def last_edge_ms(self, at_ms: int) -> int:
-        """The latest edge of any window at or before `at_ms`, or 0 if there is none."""
+        """Return the latest service window boundary at or before `at_ms`, or 0 if none."""
         edges = (edge for each in self.windows for edge in each.edges_ms())
         return max((edge for edge in edges if edge <= at_ms), default=0)
 
@@ -120,7 +120,7 @@ class Windows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return tuple(each.id for each in self.windows if each.is_open(at_ms))
 
     def refusal(self, wanted: Windows, at_ms: int, log_format: int = newest_format()) -> str:
-        """The reason why `wanted` cannot replace this schedule; empty if it can."""
+        """Explain why `wanted` cannot replace this service window schedule, or return ""."""
         if wanted.revision != self.revision + 1:
             return f"revision {self.revision} is in force: the windows were changed concurrently"
         web = any(Act.WEB in stop.acts for each in wanted.windows for stop in each.stops)
@@ -155,7 +155,10 @@ _decode: Final = msgspec.json.Decoder(Windows).decode
 
 
 def decode_windows(text: str | bytes) -> Windows:
-    """The inverse of `encode_windows`. Raises `msgspec.MsgspecError` saying what is wrong where."""
+    """Decode a service window schedule from JSON.
+
+    Raises `msgspec.MsgspecError` saying what is wrong where.
+    """
     return _decode(text)
 
 
@@ -165,7 +168,7 @@ def encode_windows(windows: Windows) -> bytes:
 
 
 def stored(rows: LedgerStorage) -> Windows:
-    """Read the schedule from the ledger."""
+    """Read the service window schedule from the ledger."""
     row = rows.get(Table.WINDOWS, (WINDOWS_KEY,)).get(WINDOWS_KEY)
     return Windows() if row is None else _decode(row)
 
@@ -180,12 +183,12 @@ def store(ledger: WorkingSet, command: Command) -> None:
 
 
 def revision_key(revision: int) -> str:
-    """The key of a schedule's control command, and of its row in table HISTORY."""
+    """Return the key of a window schedule revision's control command and HISTORY row."""
     return f"windows.{revision}"
 
 
 def order(windows: Windows) -> Command:
-    """The control command that stores a schedule. Its key is derived from the revision."""
+    """Build the control command that stores a service window schedule, keyed by its revision."""
     return control_command(revision_key(windows.revision), encode_windows(windows).decode())
 
 
@@ -198,7 +201,7 @@ def edge(at_ms: int) -> Command:
 
 
 def order_events(windows: Windows, key: str, *, changed: bool) -> Iterator[tuple[str, str]]:
-    """The kind and text of each event to log after the control command `key` was applied."""
+    """Yield the kind and text of the window events to log after a control command is applied."""
     if changed:
         ids = " ".join(each.id for each in windows.windows)
         yield "windows", f"revision {windows.revision}: {ids}"
@@ -211,7 +214,7 @@ def order_events(windows: Windows, key: str, *, changed: bool) -> Iterator[tuple
 
 
 def is_order(receipts: Sequence[Receipt]) -> bool:
-    """Whether these are the receipts of a control entry, which always holds one command.
+    """Whether a log entry's receipts belong to a control command, which is always alone.
 
     A control key has one dot. A terminal's key has three, whatever the terminal is called.
     """
@@ -265,7 +268,7 @@ def refused(
     at_ms: int,
     contracts: Collection[int] = (),
 ) -> Refusal | None:
-    """The rejection if a window blocks this operation.
+    """Return a refusal if a service window blocks a terminal's operation, or else None.
 
     `service` 0 means all of a registered merchant's `contracts`, or else all services.
     """

@@ -31,7 +31,7 @@ class Work:
     services: Sequence[str] = ()
 
     def footprint(self) -> Footprint:
-        """Predict the rows needed, from what the rules request of an empty ledger."""
+        """Predict the ledger rows that this batch needs, by a dry run on an empty ledger."""
         control = [each for each in self.commands if each.type == Type.ORDER]
         footprint = Footprint(exclusive=bool(control))
         empty = TransactionRows(footprint)
@@ -84,7 +84,10 @@ class Work:
         return answers
 
     def _touch_reads(self, rows: LedgerStorage, stamp_ms: int) -> None:
-        """Add the reads' rows to the footprint. Callers repeat their read after the commit."""
+        """Run the queued reads once, so that the transaction learns which rows to fetch.
+
+        Callers repeat their read after the commit.
+        """
         for read in self.reads:
             with suppress(Exception):  # raised again there, so that it fails only that caller
                 read(rows, stamp_ms)

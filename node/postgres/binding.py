@@ -33,7 +33,7 @@ class LedgerBinding:
         self._saved = False
 
     def check(self, cluster_id: str) -> None:
-        """Raise `DatabaseError` if the directory belongs to another ledger than this one."""
+        """Raise `DatabaseError` if the data directory belongs to a different ledger."""
         if cluster_id == self._accepted:
             return
         try:
@@ -80,7 +80,7 @@ class HighWaterMark:
         self._saving: asyncio.Future[None] | None = None
 
     def get(self, cluster_id: str) -> int:
-        """The mark for this ledger, or 0."""
+        """Return the highest index that this node has seen in the ledger `cluster_id`, or 0."""
         return self._index if cluster_id == self._cluster_id else 0
 
     def advance(self, cluster_id: str, index: int) -> None:
@@ -95,7 +95,10 @@ class HighWaterMark:
 
 
 def bind(folder: Path, cluster_id: str) -> None:
-    """Let the node of this data directory serve only that ledger. Raises `OSError`."""
+    """Record in a data directory that its node may serve only the ledger `cluster_id`.
+
+    Raises `OSError`.
+    """
     _write_durably(folder / LEDGER_ID_FILE, cluster_id)
 
 

@@ -54,7 +54,10 @@ class _Calls:
         return len(self.pending) + len(self.reads)
 
     def split(self, damage: DataDamaged) -> list[_Calls]:
-        """Separate the commands that may need the damaged rows. If unknown, halve the calls."""
+        """Split the calls into groups that isolate the commands which may need damaged rows.
+
+        If no such command is found, halve the calls.
+        """
         others, suspects = _Calls(reads=self.reads), []
         for each in self.pending:
             keys = Work([each.command]).footprint().keys
@@ -108,7 +111,7 @@ class Committer(CommandQueue):
         return future
 
     async def run(self) -> None:
-        """Commit until cancelled."""
+        """Commit queued batches and reads until cancelled, retrying after database errors."""
         failures = 0
         try:
             while True:
@@ -168,6 +171,7 @@ class Committer(CommandQueue):
             self._reads.popleft()
 
     def _build_work(self, calls: _Calls) -> Work:
+        """Combine queued commands and unfinished reads into the work of one transaction."""
         return Work(
             [pending.command for pending in calls.pending],
             [read for read, future in calls.reads if not future.done()],

@@ -92,7 +92,7 @@ def check_encryption(info: psycopg.ConnectionInfo) -> None:
 
 
 def route_of(info: psycopg.ConnectionInfo) -> dict[str, str]:
-    """The options that narrow a DSN to this connection's server, with the same protection."""
+    """Return the DSN options that select only this connection's server, with its TLS mode."""
     mode = info.get_parameters().get("sslmode", "prefer")
     return {"host": info.host, "hostaddr": info.hostaddr, "port": str(info.port), "sslmode": mode}
 
@@ -105,7 +105,10 @@ def _is_local_host(host: str) -> bool:
 
 
 def _password_problem(dsn: str) -> str:
-    """Why libpq found no password. It skips an unusable password file without an error."""
+    """Explain why libpq found no password for a DSN.
+
+    It skips an unusable password file without an error.
+    """
     if not (name := check_dsn(dsn).get("passfile")):
         return "add passfile=PATH to the DSN"
     file = Path(name).absolute()
@@ -117,7 +120,7 @@ def _password_problem(dsn: str) -> str:
 
 
 def describe(diagnostic: psycopg.errors.Diagnostic) -> str:
-    """A server's message without its details, or "" if the error is not the server's."""
+    """Return a PostgreSQL error's message without its details, or "" for a client-side error."""
     if diagnostic.sqlstate == psycopg.errors.LockNotAvailable.sqlstate:
         return "lock timeout: an earlier commit may be waiting for a synchronous standby"
     if diagnostic.sqlstate in _POOLING_ERRORS:
@@ -165,13 +168,14 @@ def no_server_error(dsn: str, search: ServerSearch) -> DatabaseError:
 
 @contextmanager
 def connect(dsn: str, *, primary: bool = True) -> Iterator[Connection]:
-    """A blocking autocommit connection for administration. Raises `DatabaseError`."""
+    """Open a blocking autocommit connection for administration. Raises `DatabaseError`."""
     with database_errors(), _find_server(dsn, primary) as connection:
         connection.execute(SESSION_SETUP)
         yield connection
 
 
 def _find_server(dsn: str, primary: bool) -> Connection:
+    """Connect to the first acceptable server of a DSN. Raises `DatabaseError` if there is none."""
     search = ServerSearch(with_defaults(dsn, primary=primary))
     for candidate in search.candidates(conninfo_attempts(search.options)):
         try:
@@ -182,6 +186,7 @@ def _find_server(dsn: str, primary: bool) -> Connection:
 
 
 def _connect_to_candidate(candidate: Candidate, timeout_s: float) -> Connection:
+    """Connect to one candidate server, and check its encryption and state."""
     connection = psycopg.connect(candidate.conninfo, autocommit=True)
     try:
         check_encryption(connection.info)
@@ -202,7 +207,7 @@ def _connect_to_candidate(candidate: Candidate, timeout_s: float) -> Connection:
 
 @contextmanager
 def _deadline(connection: Connection, timeout_s: float) -> Iterator[threading.Event]:
-    """Shut the connection down if the block takes too long, and then set the event."""
+    """Shut a connection down if the block times out, and yield an event set on timeout."""
     expired = threading.Event()
     with socket.socket(fileno=os.dup(connection.fileno())) as line:
 
@@ -222,7 +227,7 @@ def _deadline(connection: Connection, timeout_s: float) -> Iterator[threading.Ev
 
 @contextmanager
 def confirmed_commit(connection: Connection, timeout_s: float) -> Iterator[None]:
-    """A block that commits. Raises `CommitInDoubt` if the standbys do not acknowledge in time.
+    """Wrap a commit, and raise `CommitInDoubt` if the standbys do not acknowledge it in time.
 
     No server timeout ends the wait for a standby, and cancelling it would publish the transaction.
     The connection is therefore shut down, and the server keeps waiting.

@@ -39,7 +39,7 @@ class Safeguards(msgspec.Struct, frozen=True):
     unpromotable: tuple[str, ...]
 
     def checksum_problem(self) -> str:
-        """Why the server would serve a damaged page, or ""."""
+        """Describe a setting that lets PostgreSQL serve a damaged page, or return ""."""
         for name, safe in (
             ("data_checksums", "on"),
             ("ignore_checksum_failure", "off"),
@@ -70,7 +70,7 @@ class Safeguards(msgspec.Struct, frozen=True):
 
 
 def parse_standbys(setting: str) -> tuple[int, tuple[str, ...]]:
-    """How many standbys a `synchronous_standby_names` value waits for, and the candidates."""
+    """Parse `synchronous_standby_names` into the number of standbys awaited and their names."""
     counted = _COUNTED.fullmatch(setting)
     found = _NAME.findall(counted[2] if counted else setting)
     names = tuple(bare or quoted.replace('""', '"') for quoted, bare in found)

@@ -83,6 +83,7 @@ class PostgresLedger:
         self._audits: dict[object, int] = {}
 
     def submit(self, command: Command) -> asyncio.Future[Answer]:
+        """Queue a command for the next transaction, and return a future of its result."""
         return self.committer.submit(command)
 
     async def read_rows(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
@@ -150,6 +151,7 @@ class PostgresLedger:
         return FinishUpgradeReply(log_format=await self._log_format(), refused=refused)
 
     async def _log_format(self) -> int:
+        """Read the ledger's current log format from the database."""
         return (await self.committer.fetch()).meta.log_format
 
     async def recent_batches(self, after_index: int) -> CourseReply:
@@ -182,6 +184,7 @@ class PostgresLedger:
                 yield message.lines
 
     def status(self) -> NodeStatus:
+        """Build this node's status, including its database alarms."""
         now = asyncio.get_running_loop().time()
         status = NodeStatus(
             node=self._settings.node,

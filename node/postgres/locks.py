@@ -33,12 +33,15 @@ Any other table may be read under the shared `LEDGER_LOCK`, and written under th
 
 
 def node_lock(node: str) -> int:
-    """The lock that makes a node wait for a transaction that it abandoned."""
+    """Return the advisory lock id that makes a node wait for its own abandoned transaction."""
     return _NODE_LOCKS | crc32(node.encode())
 
 
 def row_locks(keys: Mapping[Table, Collection[str]]) -> list[int]:
-    """The locks that guard these rows, whether or not they exist, in locking order."""
+    """Return the advisory lock ids that guard the given ledger keys, in locking order.
+
+    A row is guarded whether or not it exists.
+    """
     names: set[str] = set()
     for table, guard in GUARDS.items():
         names.update(map(guard, keys.get(table, ())))

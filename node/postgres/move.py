@@ -35,7 +35,7 @@ class Moved(msgspec.Struct, frozen=True):
 def import_ledger(
     folders: Mapping[str, Path], configuration: Configuration, dsn: str, cluster: str
 ) -> Moved:
-    """Import from the stopped nodes' data directories, and set their disks aside.
+    """Import the stopped nodes' embedded ledger into PostgreSQL, and set their disks aside.
 
     Can be repeated after an interruption at any point. Raises `DatabaseError`, `StoreRefused`.
     """
@@ -106,6 +106,7 @@ def dump_ledger(dsn: str, cluster: str, file: Path, *, retire: bool = False) -> 
 
 
 def _write_dump(connection: Connection, cluster: str, file: Path) -> Moved:
+    """Audit the PostgreSQL ledger, and write it to a snapshot file."""
     with snapshot_on(connection) as snapshot:
         _require_intact(snapshot, cluster)
         ledger = snapshot.frozen(digest(snapshot), snapshot.highest_index())

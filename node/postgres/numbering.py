@@ -50,7 +50,10 @@ class Marker(msgspec.Struct, frozen=True):
 
     @classmethod
     def decode(cls, text: str) -> Marker:
-        """Decode the result of `READ_MARKER`. A missing or damaged one matches no incarnation."""
+        """Decode the stored record of the last index skip, as `READ_MARKER` returns it.
+
+        A missing or damaged one matches no incarnation.
+        """
         with suppress(msgspec.MsgspecError, ValueError):
             return msgspec.json.decode(bytes.fromhex(text), type=cls)
         return cls()
@@ -65,7 +68,7 @@ class Marker(msgspec.Struct, frozen=True):
 
 
 def next_floor(known: int, highest_seen: int, age_ms: int) -> int:
-    """The index after which numbering may resume.
+    """Return the index after which a possibly restored database can safely number batches.
 
     `known` is the database's highest index, `age_ms` the time since its last commit, and
     `highest_seen` the highest index that the node remembers. Near the end of the range, a skip

@@ -44,7 +44,7 @@ def is_payment(table: Table, key: str) -> bool:
 
 
 def to_payment(key: str, value: bytes) -> Payment:
-    """The `payments` row for an encoded record."""
+    """Convert an encoded ledger record to its row in the `payments` table."""
     record = decode_record(value)
     receipt = record.receipt
     terminal, business_date, _ = key.split(".", 2)
@@ -70,6 +70,7 @@ def to_payment(key: str, value: bytes) -> Payment:
 
 @lru_cache(maxsize=64)
 def _iso_date(digits: str) -> str | None:
+    """Convert YYYYMMDD to an ISO 8601 date, or return None if it is not a valid date."""
     try:
         return date.fromisoformat(digits).isoformat()
     except ValueError:  # a reversal can leave a tombstone under any eight digits

@@ -26,7 +26,7 @@ class Position(ServerSettings, frozen=True):
 
     @property
     def marker(self) -> Marker:
-        """The decoded record of the last index skip."""
+        """Decode the record of the last time that batch indexes were skipped to stay unique."""
         return Marker.decode(self.encoded_marker)
 
     @property

@@ -21,7 +21,10 @@ class RegistryCache:
         self._view: RegistryView | None = None
 
     def view(self, rows: TransactionRows) -> RegistryView:
-        """The registry as of `rows`. Its lookups may raise `RowsMissing`."""
+        """Return the merchant registry as a transaction sees it.
+
+        Its lookups may raise `RowsMissing`.
+        """
         self._rows = rows
         self._view = (
             self._view.refreshed() if self._view else RegistryView(self._read_or_require_refetch)

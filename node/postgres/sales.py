@@ -18,6 +18,7 @@ def open_day(dsn: str, merchant: str, day: int) -> Iterator[MerchantDay]:
     with ExitStack() as opened:
 
         def open_snapshot_on(server: str) -> Snapshot:
+            """Open a ledger snapshot on a server of the given `target_session_attrs` type."""
             return opened.enter_context(
                 open_snapshot(make_conninfo(dsn, target_session_attrs=server))
             )

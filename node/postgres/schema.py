@@ -82,6 +82,7 @@ def decode_meta(text: bytes | str) -> DatabaseMeta:
 
 
 def _supported_schema_version(text: bytes | str) -> int:
+    """Return the `meta` row's schema version. Raises `DatabaseError` if it is absent or too new."""
     try:
         version = msgspec.json.decode(text, type=_Version).schema_version
     except msgspec.MsgspecError:
@@ -102,7 +103,7 @@ def _read_meta_json(connection: Connection) -> str | None:
 
 
 def read_meta(connection: Connection) -> DatabaseMeta:
-    """The `meta` row. Raises `DatabaseError` if the schema is missing or of another version."""
+    """Read the `meta` row. Raises `DatabaseError` if the schema is missing or another version."""
     if (text := _read_meta_json(connection)) is None:
         raise DatabaseError(NOT_INITIALISED)
     return decode_meta(text)
@@ -110,7 +111,7 @@ def read_meta(connection: Connection) -> DatabaseMeta:
 
 @contextmanager
 def exclusive_transaction(dsn: str, patience_s: int = 0) -> Iterator[Connection]:
-    """A transaction that waits for the batches in flight, and holds back new ones.
+    """Open a transaction that waits for the batches in flight, and holds back new ones.
 
     The server ends it if the caller is silent for `IDLE_S`, so that payments can resume. A bulk
     load passes a longer `patience_s`, which also gives the standbys time to receive it.

@@ -57,7 +57,7 @@ class Candidate:
     states: Sequence[str]
 
     def check(self, state: str) -> None:
-        """Raise `DatabaseError` unless this result of `READ_STATE` is acceptable."""
+        """Raise `DatabaseError` unless the server's reported state (`READ_STATE`) is acceptable."""
         if state not in self.states:
             raise DatabaseError(f"the server is {state}")
 
@@ -93,7 +93,10 @@ class ServerSearch:
         self._causes.add(f"{candidate.address}: {_LIBPQ_PREFIX.sub('', first_line)}")
 
     def summary(self) -> str:
-        """One cause per server. Sorted, so that retries in a random order are not new events."""
+        """Join the reasons why each server was unusable into one line.
+
+        They are sorted, so that retries in a random order are not new events.
+        """
         return " ".join("; ".join(sorted(self._causes)).split())
 
 
@@ -116,6 +119,9 @@ def _effective_options(conninfo: str) -> ConnDict:
 
 
 def _system_ca_file() -> str:
-    """The host's CA file. The OpenSSL in psycopg's wheel looks in a folder that does not exist."""
+    """Return the path of the host's CA certificate file, or "system" if none is found.
+
+    The OpenSSL in psycopg's wheel looks in a folder that does not exist.
+    """
     files = filter(None, (ssl.get_default_verify_paths().cafile, *SYSTEM_CA_FILES))
     return next((file for file in files if Path(file).is_file()), "system")

@@ -64,6 +64,7 @@ class Session:
 
     @classmethod
     async def _connect_to_candidate(cls, candidate: Candidate, timeout_ms: int) -> Session:
+        """Open a session to one candidate server, and check its encryption and state."""
         connection = await psycopg.AsyncConnection.connect(candidate.conninfo, autocommit=True)
         session = cls(connection, timeout_ms)
         try:
@@ -111,6 +112,7 @@ class Session:
             ) from None
 
     async def _collect_results(self) -> list[bytes]:
+        """Wait for the sent statements' results, and return the first value of each query."""
         values: list[bytes] = []
         damage = ""
         while True:
@@ -144,4 +146,5 @@ class Session:
 
 
 def _diagnostic_text(diagnostic: psycopg.errors.Diagnostic) -> str:
+    """Return a PostgreSQL error's message, or report a lost connection if it has none."""
     return describe(diagnostic) or "the connection was lost"

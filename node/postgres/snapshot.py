@@ -61,6 +61,7 @@ class Snapshot:
         self._cursors = count()
 
     def get(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
+        """Return the rows of a ledger table that exist among `keys`."""
         arguments = {"table": table.value, "keys": list(keys)}
         found = self._connection.execute(_ROWS + "WHERE key = ANY (%(keys)s)", arguments)
         return dict(found.fetchall())
@@ -70,6 +71,7 @@ class Snapshot:
         raise TypeError("a snapshot is read-only")
 
     def scan(self, table: Table) -> Generator[tuple[str, bytes]]:
+        """Yield every row of a ledger table in key order."""
         return self._stream_query_rows(_ROWS + "ORDER BY key", table=table.value)
 
     def payments_of(self, merchant: str, day: int) -> Generator[tuple[str, bytes]]:
@@ -169,14 +171,14 @@ class Snapshot:
 
 @contextmanager
 def open_snapshot(dsn: str) -> Iterator[Snapshot]:
-    """A snapshot of whichever server `dsn` selects. Raises `DatabaseError`."""
+    """Open a read-only ledger snapshot on the server that `dsn` selects. Raises `DatabaseError`."""
     with connect(dsn, primary=False) as connection, snapshot_on(connection) as snapshot:
         yield snapshot
 
 
 @contextmanager
 def snapshot_on(connection: Connection) -> Iterator[Snapshot]:
-    """A snapshot in a new transaction of an open connection."""
+    """Open a read-only ledger snapshot in a new transaction of an existing connection."""
     with connection.transaction():
         connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
         # An abandoned snapshot would keep vacuum from removing old row versions.
@@ -188,12 +190,12 @@ def snapshot_on(connection: Connection) -> Iterator[Snapshot]:
 
 
 def audit(dsn: str, progress: Progress | None = None) -> AuditReport:
-    """Audit whichever server `dsn` selects. Raises `DatabaseError`."""
+    """Audit the ledger on whichever server `dsn` selects. Raises `DatabaseError`."""
     with open_snapshot(dsn) as snapshot:
         return snapshot.audit(progress)
 
 
 def export(dsn: str, name: str) -> Generator[str]:
-    """The ledger in the format of `node.storage.export`, labelled as that of replica `name`."""
+    """Yield the ledger as JSON lines (`node.storage.export`), labelled as replica `name`."""
     with open_snapshot(dsn) as snapshot:
         yield from lines(snapshot.frozen(digest(snapshot)), name)

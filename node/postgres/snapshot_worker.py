@@ -35,8 +35,9 @@ class Message(msgspec.Struct, omit_defaults=True):
 
 
 async def run(kind: Literal["audit", "export"], dsn: str, node: str) -> AsyncGenerator[Message]:
-    """Start a child and yield its messages. Closing the generator kills it.
+    """Start an audit or export in a child process, and yield its messages.
 
+    Closing the generator kills the child.
     Raises `StorageDown`.
     """
     try:

@@ -39,7 +39,7 @@ def _mark_importing(connection: Connection, cluster: str) -> None:
 
 
 def load(dsn: str, cluster: str, source: FrozenLedger, log_format: int, stamp_ms: int) -> bytes:
-    """Copy `source` in one transaction, and return its digest after comparing it with the copy's.
+    """Copy a ledger into PostgreSQL in one transaction, verify the copy, and return its digest.
 
     Replaces an unfinished import. Nodes serve only after `finish`.
     Raises `DatabaseError`.

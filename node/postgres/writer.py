@@ -73,7 +73,7 @@ class Transaction:
 
     @property
     def index(self) -> int:
-        """The index of the newest change that it made or could see."""
+        """Return the index of the newest ledger change that this transaction made or could see."""
         return self.position.index if self.rows.changed else self.position.last_index
 
 
@@ -115,7 +115,10 @@ class Writer:
 
     @property
     def primary_dsn(self) -> str:
-        """A DSN of only the connected server, if any: another one may be a deposed primary."""
+        """Return a DSN that names only the connected server, if there is one.
+
+        Another server may be a deposed primary.
+        """
         route = self._session.route if self._session else {}
         return make_conninfo(with_defaults(self._settings.dsn), **route)
 
@@ -126,7 +129,7 @@ class Writer:
             self._session = None
 
     async def commit(self, work: Work) -> Transaction:
-        """Run `work`, and return once its outcome is durable.
+        """Run a batch in one transaction, and return once its outcome is durable.
 
         Raises `CommitInDoubt`; after any other `DatabaseError`, nothing was written.
         """
@@ -141,7 +144,10 @@ class Writer:
         return outcome
 
     async def _run_transaction(self, session: Session, work: Work) -> Transaction | DataDamaged:
-        """Prepare and commit `work`. Damage is returned, because the session stays usable."""
+        """Prepare and commit one batch, and return the transaction or the data damage found.
+
+        Damage is returned, not raised, because the session stays usable.
+        """
         if steady_ms() >= self._inspect_at_ms:
             await self._check_safeguards(session)
         try:
@@ -216,7 +222,10 @@ class Writer:
             self.alarms.report(alarms.STANDBY_UNSAFE, safeguards.standby_problem())
 
     async def _prepare(self, session: Session, work: Work) -> Transaction:
-        """Lock, read and run the rules. Starts again if they needed rows that were not foreseen."""
+        """Begin a transaction, lock and read a batch's rows, and run its commands on them.
+
+        Starts again if the commands needed rows that were not foreseen.
+        """
         footprint, begin = work.footprint(), b"BEGIN"
         read_position = b"EXECUTE read_position(%r)" % bool(work.commands)
         while True:
@@ -291,7 +300,7 @@ class Writer:
         return position
 
     async def _make_durable(self, session: Session, transaction: Transaction) -> None:
-        """Commit, and confirm that the settings checked beforehand still applied.
+        """Commit a transaction, and confirm that the checked durability settings still applied.
 
         A reload can release a waiting COMMIT without its standbys. An empty transaction then checks
         the new settings, and its commit covers all earlier ones.
@@ -310,7 +319,10 @@ class Writer:
             raise CommitInDoubt(f"a commit was not confirmed: {problem}") from problem
 
     async def _send_commit(self, session: Session, transaction: Transaction) -> list[bytes]:
-        """Write and commit. Returns the WAL positions around the commit, if they are checked."""
+        """Write a transaction's changed rows and commit it.
+
+        Returns the WAL positions around the commit, if durability is checked.
+        """
         row = (session.literal(self._node), transaction.index, transaction.stamp_ms)
         with naming_damage(transaction.rows.fetched):
             writes = list(_write_statements(session, transaction.rows))
@@ -325,7 +337,10 @@ class Writer:
 
 
 async def _current_time_ms(session: Session, position: Position) -> int:
-    """A starting node's reference time: the ledger's if other nodes commit, or else the clocks'."""
+    """Return the reference time for a starting node's ledger clock.
+
+    It is the ledger's time if other nodes commit, or else that of the clocks.
+    """
     if position.last_stamp_ms and position.stamp_ms(wall_ms()) > (
         position.last_stamp_ms + SUSPECT_GAP_MS
     ):
@@ -338,8 +353,9 @@ async def _current_time_ms(session: Session, position: Position) -> int:
 
 
 async def _confirm(session: Session, position: Position, before: bytes, after: bytes) -> bool:
-    """Wait until the standbys have the commit between two WAL positions. False after a reload.
+    """Wait until the synchronous standbys have a commit; return False if settings were reloaded.
 
+    The commit lies between the WAL positions `before` and `after`.
     Sessions report a new setting at once, but COMMIT waits only after the checkpointer has read it,
     which a checkpoint in progress can delay. Raises `DatabaseError`.
     """

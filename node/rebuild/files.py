@@ -26,7 +26,7 @@ _SPACE_FACTOR: Final = 3
 
 
 def read_identity(folder: Path) -> DiskIdentity:
-    """The identity that was saved beside the database; unknown if it cannot be read."""
+    """Read the disk identity saved beside the database, or return an empty one on any error."""
     try:
         return msgspec.json.decode((folder / DISK / IDENTITY_FILE).read_bytes(), type=DiskIdentity)
     except (OSError, ValueError, msgspec.MsgspecError):
@@ -34,7 +34,7 @@ def read_identity(folder: Path) -> DiskIdentity:
 
 
 def save_identity(folder: Path, identity: DiskIdentity) -> None:
-    """Save the identity beside the database. After an I/O error it stays unknown."""
+    """Save the disk identity beside the database. After an I/O error it stays unknown."""
     if read_identity(folder) != identity:
         with suppress(OSError):
             _write_durably(folder / DISK / IDENTITY_FILE, msgspec.json.encode(identity))
@@ -46,7 +46,10 @@ def archives(folder: Path) -> list[str]:
 
 
 def disk_blocker(folder: Path, max_archives: int) -> str:
-    """Why this disk must not take a new copy now, or "" if it can. Raises `OSError`."""
+    """Explain why too many archives or too little disk space block a rebuild, or return "".
+
+    Raises `OSError`.
+    """
     if len(kept := archives(folder)) >= max_archives:
         return (
             f"earlier rebuilds did not last, so the hardware may be faulty: check it, then move "
@@ -60,7 +63,10 @@ def disk_blocker(folder: Path, max_archives: int) -> str:
 
 
 def mark_damaged(folder: Path, reason: str) -> None:
-    """Record the reason among the damaged files, before they are archived. Raises `OSError`."""
+    """Write the cause of the damage to a marker file beside the database. Raises `OSError`.
+
+    It is archived with the damaged files.
+    """
     _write_durably(folder / DISK / DAMAGE_FILE, f"{reason}\n".encode(errors="replace"))
 
 

@@ -48,7 +48,7 @@ class ClusterView:
 
 
 def cluster_blocker(view: ClusterView, node: str, disk: DiskIdentity) -> str:
-    """Why the cluster cannot spare the damaged `disk` of `node` now, or "" if it can."""
+    """Explain why the cluster's state forbids rebuilding a node's damaged disk, or return ""."""
     configuration, damaged = view.configuration, ReplicaId(node, disk.disk_id)
     if configuration is None:
         return "etcd has no configuration of this cluster"
@@ -77,7 +77,7 @@ def cluster_blocker(view: ClusterView, node: str, disk: DiskIdentity) -> str:
 
 
 def is_lock_finished(view: ClusterView) -> bool:
-    """Whether the lock's holder is in sync again with a new disk, so that the lock is free."""
+    """Whether the rebuild lock is free because its holder is in sync again with a new disk."""
     if view.lock is None:
         return True
     replica = view.ready_replica(view.lock.holder)

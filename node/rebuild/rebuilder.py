@@ -53,8 +53,9 @@ class Rebuilder:
         """What happens next to the damaged data, for the node's status."""
 
     async def acquire(self, disk: DiskIdentity, damage: str) -> None:
-        """Return when the caller must archive the damaged `disk` and restart with an empty one.
+        """Wait until this node holds the rebuild lock and may replace its damaged disk.
 
+        The caller must then archive `disk` and restart with an empty one.
         Never returns if automatic rebuilding is off.
         """
         if not self._settings.rebuild.automatic:
@@ -70,7 +71,10 @@ class Rebuilder:
         self._report("rebuild", f"{self._settings.node} archives its damaged data and starts empty")
 
     async def release_when_caught_up(self, replica: ReplicaId, applied: Callable[[], int]) -> None:
-        """Finish a rebuild that an earlier process of this node began. Returns if there is none."""
+        """Release this node's rebuild lock once its rebuilt replica has caught up.
+
+        An earlier process of this node began the rebuild. Returns if there is none.
+        """
         if not self._settings.rebuild.automatic:
             return
         while True:
@@ -86,7 +90,7 @@ class Rebuilder:
             await asyncio.sleep(POLL_S)
 
     async def _try_acquire(self, disk: DiskIdentity, damage: str) -> str:
-        """Take the lock and mark the files. Returns why that is not possible now, or ""."""
+        """Try to take the rebuild lock and mark the disk as damaged; return any blocker, or ""."""
         try:
             view = await self._read_cluster_view()
             blocker = (
@@ -106,7 +110,10 @@ class Rebuilder:
         return blocker
 
     async def _on_disk(self, work: Callable[..., str | None], argument: object) -> str:
-        """Run a function of `files` off the loop (T10). Returns its blocker, or an I/O error."""
+        """Run a data directory operation in a thread, and return why it blocks a rebuild, or "".
+
+        The reason is the operation's result or an I/O error. The event loop is not blocked (T10).
+        """
         try:
             return await asyncio.to_thread(work, self._folder, argument) or ""
         except OSError as problem:
@@ -125,6 +132,7 @@ class Rebuilder:
         return view.lock is not None and view.lock.holder == self._settings.node
 
     async def _take_lock(self, view: ClusterView, disk: DiskIdentity) -> bool:
+        """Take the rebuild lock in etcd, unless it or the configuration changed since `view`."""
         keys = self._keys
         guards = (
             Unchanged(keys.rebuild, view.lock_revision),
@@ -134,6 +142,7 @@ class Rebuilder:
         return (await self._etcd.transact(guards, (put,))).succeeded
 
     async def _release_lock(self, view: ClusterView) -> bool:
+        """Delete the rebuild lock from etcd, unless it changed since `view`."""
         guard = Unchanged(self._keys.rebuild, view.lock_revision)
         return (await self._etcd.transact((guard,), (Delete(self._keys.rebuild),))).succeeded
 

@@ -52,12 +52,12 @@ class Progress:
         self._report = report
 
     def advance(self, count: int = 0) -> None:
-        """Adds `count` and reports."""
+        """Add `count` to the audit's completed work, and report the percentage done."""
         self.done += count
         self._report(min(99, 100 * self.done // max(1, self.total)))
 
     def track(self, items: Iterable[T]) -> Iterator[T]:
-        """Yields the items and counts them."""
+        """Yield the items, counting each one as audit progress."""
         for item in items:
             self.done += 1
             if not self.done % _REPORT_EVERY:
@@ -97,7 +97,7 @@ def audit_everything(view: ReadView, progress: Progress) -> AuditReport:
 
 
 def audit_ledger(frozen: FrozenLedger, progress: Progress | None = None) -> AuditReport:
-    """Checks every total, closing and balance against the records, and those against the log.
+    """Check totals, closings and balances against the records, and the records against the log.
 
     A complete log is replayed and the result compared row by row. With a pruned log, each record
     after the prune point is compared with its entry.
@@ -135,6 +135,7 @@ def compare_with_log(
     broken: list[str] = []
 
     def verified_payloads() -> Iterator[tuple[int, bytes]]:
+        """Yield each log entry's index and payload, and record any chain hash mismatch."""
         chain = base.hash
         for entry in entries:
             chain = chain_hash(chain, entry.index, entry.epoch, entry.payload)

@@ -83,8 +83,9 @@ class Checkpoint:
 
 @contextmanager
 def open_checkpoint(folder: Path, poll: Callable[[], None]) -> Iterator[Checkpoint]:
-    """Locks the checkpoint, waiting for any other audit. `poll` is called often and may raise.
+    """Open and lock the routine audit's checkpoint database, waiting for any other audit.
 
+    `poll` is called often and may raise.
     Raises `AuditFailed`. After `CheckpointDamaged` the file is gone.
     """
 

@@ -58,7 +58,7 @@ class AuditJob:
         self._cancelled = False
 
     def cancel(self) -> None:
-        """Makes `run` stop its worker and raise `AuditFailed`."""
+        """Cancel the audit, so that `run` stops its worker process and raises `AuditFailed`."""
         self._cancelled = True
 
     def run(self, view: ReadView, release_flushes: Callable[[], None]) -> AuditReport:
@@ -85,6 +85,7 @@ class AuditJob:
                 self.finished.set()
 
     def _run_worker(self, view: ReadView, release_flushes: Callable[[], None]) -> AuditReport:
+        """Run the audit in a child process, and return its report."""
         arguments = (self.kind, view.connection.filename, str(view.last.index))
         with ExitStack() as started:
             try:
@@ -123,6 +124,7 @@ class AuditJob:
                 self.percent = message.percent
 
     def _abort_if_cancelled_or_full(self, view: ReadView) -> None:
+        """Raise `AuditFailed` if cancelled, or if the write-ahead log is filling the disk."""
         if self._cancelled:
             raise AuditFailed("the audit was cancelled")
         folder = Path(view.connection.filename).parent
@@ -138,7 +140,7 @@ def _wal_has_grown(view: ReadView) -> bool:
 
 
 def _drain_wal(view: ReadView) -> None:
-    """Checkpoints what accumulated during a long audit, which would stall the writer thread."""
+    """Checkpoint the write-ahead log after a long audit, which would otherwise stall the writer."""
     if _wal_has_grown(view) and view.connection.in_transaction:
         with suppress(
             apsw.BusyError, apsw.LockedError, apsw.FullError, apsw.CantOpenError, OSError

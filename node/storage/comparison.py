@@ -34,7 +34,7 @@ class LedgerFile:
         return last.epoch, last.index
 
     def known_keys(self, keys: Collection[str]) -> Collection[str]:
-        """Those of `keys` that have a record."""
+        """Return the idempotency keys among `keys` that have a record in this ledger."""
         return self._view.rows.get(Table.RECORD, keys).keys()
 
     def records_missing_from(self, other: LedgerFile) -> Iterator[Record]:

@@ -43,7 +43,10 @@ class Database:
     """
 
     def __init__(self, folder: Path, fault_file: Path | None = None) -> None:
-        """Opens both files and changes nothing. Raises `StoreRefused`."""
+        """Open the database and its high-water file without changing them.
+
+        Raises `StoreRefused`.
+        """
         self.file = folder / DATABASE
         self.vfs: str | None = None
         self.commits = 0
@@ -98,9 +101,11 @@ class Database:
         return log_table.last_index(self.connection, self.meta)
 
     def entry_at(self, index: int) -> Entry:
+        """Return the verified log entry at `index`."""
         return log_table.entry_at(self.connection, self.meta, index)
 
     def log_after(self, index: int) -> Iterator[Entry]:
+        """Yield the log entries after `index` in ascending order."""
         return log_table.log_after(self.connection, index)
 
     def set_high_water(self, promised: int, index: int, chain: bytes) -> None:
@@ -194,7 +199,10 @@ class Database:
         self._opened.close()
 
     def _is_wal_intact(self) -> bool:
-        """Verify the frames that closing would copy. Damage forces a full check at next start."""
+        """Verify the write-ahead log frames that closing would copy into the database.
+
+        Damage forces a full check at next start.
+        """
         try:
             self.wal.check_committed(self.connection)
         except (StoreDamaged, apsw.Error, OSError):
@@ -212,6 +220,7 @@ class Database:
         self._record_commit(started, page_count)
 
     def _record_commit(self, started: float, page_count: int) -> None:
+        """Add a finished commit to the commit count, commit time and write-ahead log size."""
         self.commit_seconds += time.perf_counter() - started
         self.commits += 1
         self._pages += page_count
@@ -227,7 +236,10 @@ class Readers:
     def __init__(
         self, file: Path, vfs: str | None, guard: Callable[[], AbstractContextManager[None]]
     ) -> None:
-        """`guard` is around each read: see `Storage.guard`. Raises `StoreRefused`."""
+        """Open a pool of read connections. Raises `StoreRefused`.
+
+        `guard` is around each read: see `Storage.guard`.
+        """
         self._guard = guard
         self._idle: SimpleQueue[apsw.Connection] = SimpleQueue()
         with refusing(file, "SQLite cannot open it"):
@@ -239,7 +251,10 @@ class Readers:
 
     @contextmanager
     def borrow(self) -> Iterator[apsw.Connection]:
-        """A connection for one short read. Raises `StoreFailed` when the disk or a row is bad."""
+        """Lend a pooled connection for one short read.
+
+        Raises `StoreFailed` when the disk or a row is bad.
+        """
         connection = self._idle.get()
         try:
             with self._guard():

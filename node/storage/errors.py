@@ -129,7 +129,10 @@ def is_damage(problem: BaseException) -> bool:
 
 
 def describe(problem: BaseException) -> str:
-    """The error's message. SQLite itself reports a page checksum mismatch as an I/O error."""
+    """Return an error's message, naming a page checksum mismatch as such.
+
+    SQLite itself reports a page checksum mismatch as an I/O error.
+    """
     if isinstance(problem, apsw.IOError) and is_damage(problem):
         return "the checksum of a page does not match"
     return str(problem)

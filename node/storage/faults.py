@@ -66,7 +66,7 @@ class DiskFaults:
             raise OSError(errno.EIO, "injected: the disk cannot be written")
 
     def before_sync(self) -> None:
-        """Waits as long as a slow disk would; raises `OSError` where a sync must fail."""
+        """Simulate an injected slow disk or sync failure, by sleeping or raising `OSError`."""
         fault = self._current_fault()
         if fault.slow_sync_ms:
             self._report_hit()

@@ -74,7 +74,7 @@ def in_use(database: Path) -> State:
 
 
 def is_from_earlier_boot(state: State, database: Path) -> bool:
-    """Whether `state` is `in_use` of this very file, from before the machine restarted."""
+    """Whether a shutdown state shows that this database was open when the machine restarted."""
     now = in_use(database)
     return state[:8] == now[:8] and state != now
 
@@ -83,7 +83,10 @@ class HighWater:
     """Reads and durably updates the high-water file, which detects lost writes (D5)."""
 
     def __init__(self, file: Path, faults: DiskFaults) -> None:
-        """Opens and checks. Raises `StoreRefused` when neither slot can be read."""
+        """Open and verify the high-water file.
+
+        Raises `StoreRefused` if neither slot is readable.
+        """
         self._faults = faults
         self.file = file
         with refusing(file, "cannot be read"):
@@ -106,7 +109,7 @@ class HighWater:
 
     @property
     def state(self) -> State:
-        """The shutdown state."""
+        """Return the recorded shutdown state: whether the store was closed, in use or in doubt."""
         return self._slot.state
 
     @property
@@ -115,7 +118,7 @@ class HighWater:
         return self._slot.checksum_format
 
     def cover(self, promised: int, index: int, chain: bytes) -> None:
-        """Durably updates the mark if it has changed. Raises `OSError`."""
+        """Durably record the promised epoch and log position, if changed. Raises `OSError`."""
         self._write_slot(replace(self._slot, mark=Mark(self.mark.disk_id, promised, index, chain)))
 
     def become(self, state: State) -> None:
@@ -131,6 +134,7 @@ class HighWater:
         os.close(self._descriptor)
 
     def _write_slot(self, slot: _Slot) -> None:
+        """Durably write a changed high-water record over the older of the file's two slots."""
         if slot == self._slot:
             return
         slot = replace(slot, sequence=slot.sequence + 1)
@@ -140,7 +144,7 @@ class HighWater:
         self._slot = slot
 
     def _read(self) -> tuple[_Slot, str]:
-        """The newest valid slot, and a note when the other one is not valid."""
+        """Read the high-water file's newest valid slot, with a warning if the other is invalid."""
         content = os.pread(self._descriptor, 2 * SLOT_BYTES, 0)
         slots = [_decode_slot(content[at : at + SLOT_BYTES]) for at in (0, SLOT_BYTES)]
         found = [slot for slot in slots if slot is not None]
@@ -192,7 +196,7 @@ def _slot_format_version(slot: bytes) -> int:
 
 
 def _decode_slot(slot: bytes) -> _Slot | None:
-    """A slot's content; None if it is corrupt or in an unknown format."""
+    """Decode one slot of the high-water file; return None if it is corrupt or in another format."""
     layout = _BODIES.get(_slot_format_version(slot))
     if layout is None or len(slot) < layout.size + _CRC.size or not slot.startswith(_MAGIC):
         return None

@@ -52,7 +52,7 @@ class Storage(ABC):
     """
 
     def __init__(self, node: str, file: Path, rounds: WriteScheduler) -> None:
-        """`file` is what messages name."""
+        """Set up the store of `node`; `file` is the path that error messages name."""
         self.node = node
         self._file = file
         self._rounds = rounds
@@ -67,12 +67,16 @@ class Storage(ABC):
     # -- writing ---------------------------------------------------------------------------------
 
     def write(self, write: Write) -> None:
-        """Queue a log and promise write. `Listener.persisted` reports when it is durable."""
+        """Queue a write of log entries and the promised epoch.
+
+        `Listener.persisted` reports when it is durable.
+        """
         self._enqueue(write)
 
     def apply(self, entries: Sequence[Entry], *, inline: bool = False) -> None:
-        """Queues committed entries, next in order; `Listener.applied` reports them.
+        """Queue the next committed entries to be applied to the ledger.
 
+        `Listener.applied` reports them.
         With `inline`, a store whose writer is idle may apply and report them on the calling thread,
         which saves two thread switches. It never writes to the disk there.
         """
@@ -80,7 +84,7 @@ class Storage(ABC):
             self._enqueue(Apply(tuple(entries)))
 
     def _apply_inline(self, entries: Sequence[Entry]) -> bool:
-        """Apply the entries on this thread if that is possible now. Return whether it was."""
+        """Apply entries on the calling thread if possible, and return whether they were applied."""
         return False
 
     def prune(self, index: int) -> None:
@@ -126,7 +130,10 @@ class Storage(ABC):
 
     @property
     def fsyncs(self) -> int:
-        """Commits made durable since the start; each may hold many writes and applied entries."""
+        """Return the number of durable commits since the store started.
+
+        Each may hold many writes and applied entries.
+        """
         return self._rounds.disk.commits
 
     @property
@@ -175,8 +182,9 @@ class Storage(ABC):
             return stored(rows)
 
     def audit(self, at_index: int, job: AuditJob | None = None) -> Future[AuditReport]:
-        """Audits log and ledger at exactly `at_index` (0: now); in full, unless `job` is routine.
+        """Start an audit of the log and the ledger at exactly `at_index` (0: now).
 
+        The audit is a full one, unless `job` is routine.
         Waits for a later index; cancel the future to stop waiting, and `job` to stop the audit.
         Fails with `IndexPassed` for an earlier one, `AuditFailed`, `StoreFailed` or `StoreClosed`.
         This default, for disks without files, always runs a full audit to its end.
@@ -209,14 +217,16 @@ class Storage(ABC):
             self._bulk_reads -= 1
 
     def export(self, at_index: int) -> Future[Generator[str]]:
-        """Log and ledger at exactly `at_index` (0: now) as lines of JSON (`node.storage.export`).
+        """Export the log and the ledger at exactly `at_index` (0: now) as JSON lines.
 
+        `node.storage.export` defines the format.
         A later index is waited for; the future fails, and is cancelled, as that of `audit`. Close
         the lines when they are not read to the end: as long as they are open, the write-ahead log
         grows with all that is settled.
         """
 
         def guarded_export_lines(frozen: FrozenLedger) -> Generator[str]:
+            """Yield the export's JSON lines, and halt the store if reading finds damage."""
             with self.guard():
                 yield from lines(frozen, self.node)
 
@@ -239,7 +249,7 @@ class Storage(ABC):
         return self._snapshot
 
     def snapshot_file(self, index: int, chain: bytes) -> SnapshotFile | None:
-        """The snapshot made here at `index` with this chain hash, if it is the last one."""
+        """Return the latest local snapshot if it has this index and chain hash, or else None."""
         if self._snapshot is None or self._snapshot_index != index:
             return None
         made = self._snapshot.result()
@@ -301,11 +311,15 @@ class Storage(ABC):
             raise StoreFailed(reason) from problem
 
     def _read_at(self, index: int, freeze: Callable[[], F], read: Callable[[F], T]) -> Future[T]:
-        """Calls `freeze` on the writer thread at `index`, then `read` in the background."""
+        """Open a ledger view once `index` is applied, and read it in the background.
+
+        `freeze` opens the view on the writer thread, and `read` produces the future's result.
+        """
         self._check_open()
         done: Future[T] = Future()
 
         def read_and_resolve(frozen: F) -> None:
+            """Read the ledger view, and complete the future with the result or the error."""
             try:
                 with self.guard():
                     found = read(frozen)
@@ -315,6 +329,7 @@ class Storage(ABC):
                 done.set_result(found)
 
         def freeze_and_start_read() -> None:
+            """Open the ledger view, and start reading it in the background."""
             try:
                 with self.guard():
                     frozen = freeze()
@@ -331,4 +346,5 @@ class Storage(ABC):
             raise self._stopped_error()
 
     def _stopped_error(self) -> StoreFailed | StoreClosed:
+        """Return the exception for a request to a store that has failed or was closed."""
         return StoreFailed(self._failure) if self._failure else StoreClosed("the store was closed")

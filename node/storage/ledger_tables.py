@@ -53,7 +53,10 @@ _decode = msgspec.json.Decoder(list[tuple[str, str, int]]).decode
 def fetch(
     connection: apsw.Connection, table: Table, keys: Collection[str]
 ) -> dict[str, tuple[bytes, int]]:
-    """The rows that exist among `keys`, with checksums. Raises `StoreDamaged`, `apsw.Error`."""
+    """Return the verified value and checksum of each ledger row that exists among `keys`.
+
+    Raises `StoreDamaged`, `apsw.Error`.
+    """
     if not keys:
         return {}
     # As bytes: an array of text cannot hold a key with a NUL, which a hostile request may name.
@@ -141,6 +144,7 @@ class ReadRows:
         self._connection = connection
 
     def get(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
+        """Return the verified rows of a ledger table that exist among `keys`."""
         return {key: value for key, (value, _) in fetch(self._connection, table, keys).items()}
 
     def put(self, table: Table, rows: Sequence[tuple[str, bytes]]) -> None:
@@ -148,6 +152,7 @@ class ReadRows:
         raise TypeError("these rows are for reading")
 
     def scan(self, table: Table) -> Iterator[tuple[str, bytes]]:
+        """Yield every row of a ledger table, verifying its checksum."""
         for key, value, crc in self._connection.execute(_SCAN, (TABLE_NUMBER[table],)):
             yield _verify_row(table, key, value, crc)
 

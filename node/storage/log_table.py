@@ -48,7 +48,10 @@ def stamp_at(connection: apsw.Connection, meta: Meta, index: int) -> int:
 
 
 def newest_stamp(newest_first: Iterable[Entry], before: int) -> int:
-    """The timestamp of the newest non-empty entry, or `before`; a lower bound for C3."""
+    """Return the timestamp of the newest non-empty log entry, or `before` if there is none.
+
+    It is a lower bound for C3.
+    """
     for entry in newest_first:
         if entry.payload:
             with contextlib.suppress(PayloadError):
@@ -101,6 +104,7 @@ def log_after(connection: apsw.Connection, index: int, limit: int = -1) -> Itera
 
 
 def _query_entries(connection: apsw.Connection, select: str, *bindings: int) -> Iterator[Entry]:
+    """Yield the log entries that an SQL query selects. Raises `StoreDamaged` on a wrong type."""
     for number, epoch, payload, chain in connection.execute(select, bindings):
         if not (
             isinstance(number, int)
@@ -139,5 +143,8 @@ def verify_chain(entries: Iterable[Entry], before: Entry) -> Iterator[Entry]:
 
 
 def first_verified(entries: Iterable[Entry], before: Entry, max_bytes: int) -> tuple[Entry, ...]:
-    """Take entries up to `max_bytes`, verifying their chain. Raises `StoreDamaged`."""
+    """Return the first log entries up to `max_bytes`, verifying their hash chain.
+
+    Raises `StoreDamaged`.
+    """
     return take_within_bytes(verify_chain(entries, before), before.index + 1, max_bytes)

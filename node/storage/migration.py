@@ -63,6 +63,7 @@ def add_page_checksums(disk: Path) -> str:
 
 
 def _write_verified_copy(database: Database, copy: Path) -> None:
+    """Copy the database to a new file with page checksums, then verify and sync the copy."""
     with refusing(database.file, "cannot be given page checksums"):
         _remove_unfinished_copy(copy)
         size = database.connection.pragma("page_count") * pages.PAGE_BYTES

@@ -22,6 +22,7 @@ from node.storage.snapshot import FrozenLedger
 
 @contextmanager
 def _open_and_verify(disk: Path) -> Iterator[tuple[Database, recovery.Recovered]]:
+    """Open a stopped node's database, and yield it with the result of the startup checks."""
     database = Database(disk, None)
     try:
         with refusing(database.file, "SQLite cannot read it"):
@@ -31,15 +32,19 @@ def _open_and_verify(disk: Path) -> Iterator[tuple[Database, recovery.Recovered]
 
 
 def inspect_disk(disk: Path) -> recovery.Recovered:
-    """A disk's ids and the end of its log. Requires its `Lock`. Raises `StoreRefused`."""
+    """Read a stopped node's disk id, cluster id and end of log.
+
+    Requires the disk's `Lock`. Raises `StoreRefused`.
+    """
     with _open_and_verify(disk) as (_, recovered):
         return recovered
 
 
 @contextmanager
 def ledger_at_end_of_log(disk: Path) -> Iterator[FrozenLedger]:
-    """The verified ledger, with the rest of the log applied in memory and the log left out.
+    """Yield a stopped node's verified ledger, with its unapplied entries applied in memory.
 
+    The view does not include the log.
     Requires the disk's `Lock`. Raises `StoreRefused`.
     """
     with _open_and_verify(disk) as (database, recovered):
@@ -60,6 +65,7 @@ def write_snapshot(ledger: FrozenLedger, file: Path) -> None:
     tallies: dict[str, schema.Tally] = {}
 
     def checksummed_rows(table: Table) -> Iterator[tuple[int, str, bytes, int]]:
+        """Yield a table's rows with their checksums, and record its row count and checksum sum."""
         count = crc_sum = 0
         for key, value in ledger.rows.scan(table):
             crc = schema.row_crc(table, key, value)

@@ -69,7 +69,7 @@ class PageReader:
     """
 
     def __init__(self, file: Path) -> None:
-        """Raises `OSError`."""
+        """Open a database file for reading, with direct I/O if available. Raises `OSError`."""
         flags = os.O_RDONLY | os.O_CLOEXEC
         try:
             self._descriptor = os.open(file, flags | os.O_DIRECT)

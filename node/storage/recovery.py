@@ -33,7 +33,10 @@ class Lock:
     """An exclusive lock on a data directory, held until `release` or process exit."""
 
     def __init__(self, folder: Path) -> None:
-        """Raises `StoreRefused` when another process, or another store in this one, has it."""
+        """Lock a data directory exclusively, creating it if necessary.
+
+        Raises `StoreRefused` when another process, or another store in this one, has the lock.
+        """
         with refusing(folder, "cannot be used"):
             folder.mkdir(parents=True, exist_ok=True)
             self._descriptor = os.open(
@@ -59,7 +62,7 @@ class Lock:
 
 
 def make_disk(folder: Path) -> Path:
-    """The path of the folder's disk, made new with a random disk id if there is none.
+    """Return a data directory's `disk` folder, creating it with a random disk id if it is absent.
 
     Raises `StoreRefused` when it cannot be made, `StoreFull` when the disk is full.
     """
@@ -81,8 +84,9 @@ def make_disk(folder: Path) -> Path:
 
 
 def set_aside(folder: Path) -> Path:
-    """Moves the folder's disk aside and returns where it is now; the next start makes another one.
+    """Rename a data directory's `disk` folder to `aside-N`, and return the new path.
 
+    The next start creates a new disk.
     The operator's choice for a disk that was refused: it comes back as another replica (D6).
     Raises `StoreRefused` when the folder is in use or has no disk.
     """
@@ -190,8 +194,9 @@ def check_recent_rows(database: Database) -> None:
 
 
 def verify(database: Database, entries_in_memory: int, *notes: str) -> Recovered:
-    """Runs the startup checks that do not grow with the data; `scrub` does the rest.
+    """Run the quick startup checks on a database, and return its recovered state.
 
+    These checks do not grow with the data; `scrub` does the rest.
     Raises `StoreRefused` naming the file and what is wrong with it.
     """
     with refusing(database.file, "SQLite cannot read it"):

@@ -93,8 +93,9 @@ class LedgerImage:
                 raise StoreRefused(self.file, str(problem)) from problem
 
     def fork(self, highest_index: int = 0, age_ms: int = 0) -> None:
-        """Makes this the first state of a new cluster, ready for `install_disk`, and closes it.
+        """Turn the restored ledger into the first state of a new cluster, and close its file.
 
+        The file is then ready for `install_disk`.
         `highest_index` is the highest serial that any cluster with this ledger is known to have
         used, and `age_ms` the age of the restore's source (node/ledger/references.py).
         """
@@ -147,8 +148,9 @@ def check_unused(folder: Path) -> None:
 
 
 def highest_serial(folder: Path) -> int:
-    """The highest serial in a stopped node's log (node/ledger/references.py).
+    """Return the highest reference number serial used in a stopped node's log.
 
+    See node/ledger/references.py.
     A restore often replaces damaged disks, so this reads up to the first damage and ignores it.
     """
     file, index, offset = folder / DISK / DATABASE, 0, 0

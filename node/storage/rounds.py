@@ -245,6 +245,7 @@ class TransactionPlan(msgspec.Struct):
         self.size += len(entry.payload)
 
     def _truncate_after(self, after: int, entry_at: Callable[[int], Entry]) -> None:
+        """Plan to drop the log entries after `after`. Raises `InvalidWrite` if one is applied."""
         if after < self.applied:
             raise InvalidWrite(f"dropping what follows {after}, but {self.applied} is applied")
         while self.rows and self.rows[-1].index > after:
@@ -275,8 +276,9 @@ class WriteScheduler:
         flush_rows: int = FLUSH_ROWS,
         prune_entries: int = PRUNE_ENTRIES,
     ) -> None:
-        """`end` is the last entry of the log on `disk`. `is_idle` is true if no request waits.
+        """Set up the scheduler for a disk whose log ends with the entry `end`.
 
+        `is_idle` is true if no request waits.
         `listener` must be set before the first write.
         """
         self.disk = disk
@@ -299,14 +301,14 @@ class WriteScheduler:
         self._unneeded = 0
 
     def work(self, requests: Iterable[Request]) -> Generator[Step]:
-        """Processes the requests in order, then any flushing and pruning that is due."""
+        """Yield the disk steps that serve `requests` in order, then any due flush or prune."""
         self._backlog.extend(requests)
         while self._backlog and not self.stopped:
             yield from self._run_next_transaction()
         yield from self._flush_and_prune()
 
     def apply_only(self, entries: Iterable[Entry]) -> bool:
-        """Apply entries outside `work`, unless an earlier request is unfinished. Syncs nothing."""
+        """Apply entries in memory without a sync; return False if an earlier request is pending."""
         if self._backlog or self._reads or self.stopped:
             return False
         plan = self.plan = TransactionPlan(self.disk.meta, self.plan.end, self.applied)
@@ -387,7 +389,7 @@ class WriteScheduler:
             self.listener.applied(plan.applied, receipts)
 
     def _perform(self, plan: TransactionPlan) -> Generator[Step]:
-        """Applies entries and reports their receipts, then syncs and reports the writes."""
+        """Carry out a transaction plan: apply its entries, then commit and report its writes."""
         self._apply(plan)
         if plan.rows or plan.cut is not None or plan.meta is not self.disk.meta:
             # The high-water record goes down before a cut and up after the commit: a crash in
@@ -450,7 +452,7 @@ class WriteScheduler:
             self.rows = PendingRows(self.disk.rows)
 
     def _flush_and_prune(self) -> Generator[Step]:
-        """Flushes and prunes when idle, or when the backlog is too large."""
+        """Flush ledger rows and prune the log when the writer is idle or too far behind."""
         behind = max(self.rows.pending, self.applied - self.disk.meta.applied_index)
         is_due = behind >= self._flush_rows * (1 if self._is_idle() else MAX_DEFERRAL_FACTOR)
         if is_due and (not self.flush_holds or behind >= HELD_ROWS_MAX):

@@ -57,7 +57,7 @@ class _Position(msgspec.Struct):
 
 
 def audit_changes(view: ReadView, progress: Progress) -> AuditReport:
-    """Audits `view`, and advances the checkpoint if there are no problems.
+    """Audit the ledger's changes since the last checkpoint, and advance it if they pass.
 
     Raises `AuditFailed` or `IndexPassed`; for a damaged ledger `StoreDamaged` or `apsw.Error`.
     """
@@ -141,7 +141,7 @@ class _RoutineAudit:
         return f"{CHECKPOINT_FORMAT} {self._view.meta.disk_id} {version} {row.fetchall()}"
 
     def _read(self, after: int, last: int) -> dict[Table, list[tuple[str, bytes]]]:
-        """A range of new rows, with their checksums and index entries verified."""
+        """Read the new ledger rows in a rowid range, verifying checksums and index entries."""
         inserted = defaultdict(list)
         for table, row in ledger_tables.read_range(self._connection, after, last):
             inserted[table].append(row)

@@ -124,6 +124,7 @@ class SalesReader:
         self._probed_days.add(day)
 
     def _remember_terminals(self, records: Iterable[Record]) -> None:
+        """Add each record's terminal to the known terminals of its merchant."""
         for record in records:
             self._terminals[record.merchant].add(terminal_of(record.receipt.key))
 
@@ -139,6 +140,7 @@ def _terminals_of_day(connection: apsw.Connection, day: int) -> Iterator[list[st
 def _query_batch(
     connection: apsw.Connection, query: str, **arguments: int | str
 ) -> tuple[Any, ...]:
+    """Run a query with the batch size and table numbers bound, and return its first row."""
     return connection.execute(query, {"rows": _BATCH_ROWS, **_TABLES, **arguments}).fetchall()[0]
 
 

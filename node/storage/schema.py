@@ -94,7 +94,7 @@ class Meta(msgspec.Struct, frozen=True):
 
     @property
     def base(self) -> Entry:
-        """The entry at the prune point, before the first one kept; without its payload."""
+        """Return the last pruned log entry, without its payload."""
         return Entry(self.prune_index, self.prune_epoch, b"", bytes.fromhex(self.prune_hash))
 
     def pruned(self, last: Entry, stamp_ms: int) -> Meta:
@@ -141,7 +141,7 @@ def connect(
 
 @contextmanager
 def read_transaction(connection: apsw.Connection) -> Iterator[None]:
-    """One consistent view for several reads.
+    """Hold a read transaction open, so that several reads see one consistent view.
 
     SQLite ends a transaction at a read error. `with connection` would then fail to roll it back,
     and raise that in place of the cause.

@@ -58,7 +58,7 @@ class Scanner(threading.Thread, ABC):
     def __init__(
         self, name: str, file: Path, on_failure: Callable[[str], None], pauses_s: Iterator[float]
     ) -> None:
-        """`pauses_s` gives the time to wait before each scan."""
+        """Set up a background scan thread; `pauses_s` gives the time to wait before each scan."""
         super().__init__(name=name, daemon=True)
         self.passes = 0
         """The number of scans that have finished."""
@@ -90,7 +90,7 @@ class Scanner(threading.Thread, ABC):
 
     @abstractmethod
     def _scan(self, connection: apsw.Connection) -> None:
-        """Run one scan."""
+        """Check the database for damage once; subclasses define what is checked."""
 
     def _sleep(self, seconds: float) -> None:
         """Sleep between scans or chunks. Raises `StoreClosed` once the scanner is stopped."""
@@ -131,6 +131,7 @@ class PageScanner(Scanner):
             self._check_wal(connection)
 
     def _check_wal(self, connection: apsw.Connection) -> None:
+        """Verify the write-ahead log's committed frames, and schedule the next such check."""
         frames, _ = frame_counts(connection)
         self._database.wal.check_committed(connection)
         self._sleep_for_io_budget(frames)
@@ -223,6 +224,7 @@ def _verify_ledger_rows(connection: apsw.Connection, throttle: Throttle) -> None
 
 
 def _check_tallies(connection: apsw.Connection) -> None:
+    """Compare each ledger table's row count and checksum sum with those in the meta row."""
     with read_transaction(connection):
         ledger_tables.check_tallies(connection, read_meta(connection).tallies)
 
@@ -237,6 +239,7 @@ def _run_long_check(
     log = Path(connection.filename_wal)
 
     def has_grown() -> bool:
+        """Throttle the check, and return whether the write-ahead log has grown too large."""
         throttle(0, WHOLE_SHARE)
         return log.stat().st_size > 2 * WAL_BYTES_KEPT
 

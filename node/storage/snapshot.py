@@ -161,6 +161,7 @@ def copy(view: ReadView, check_open: Callable[[], None], suffix: str = "snapshot
 
 
 def _copy_rows_and_meta(view: ReadView, file: Path, check_open: Callable[[], None]) -> None:
+    """Copy a view's ledger rows to a snapshot file in synced chunks, then write its meta row."""
     connection = view.connection
     connection.execute("ATTACH ? AS copy", (str(file),)).fetchall()
     connection.execute(snapshot_tables("copy")).fetchall()
@@ -177,7 +178,10 @@ def _copy_rows_and_meta(view: ReadView, file: Path, check_open: Callable[[], Non
 
 
 def release(file: IO[bytes]) -> None:
-    """Closes an unlinked, writable file. Freeing it all at once would stall the log's syncs."""
+    """Shrink an unlinked, writable snapshot file in steps, and close it.
+
+    Freeing it all at once would stall the log's syncs.
+    """
     with file, contextlib.suppress(OSError):
         for size in reversed(range(0, file.seek(0, os.SEEK_END), _FREE_BYTES)):
             file.truncate(size)
@@ -303,8 +307,9 @@ def replace(connection: apsw.Connection, install: Install, file: Path, meta: Met
 
 
 def meta_after_install(install: Install, fetched: Meta, meta: Meta) -> Meta:
-    """The meta row after `install`, from that of the `fetched` snapshot and the one before.
+    """Return the replica's meta row as it must be after installing a downloaded snapshot.
 
+    `fetched` is the snapshot's meta row, and `meta` is the replica's current one.
     Raises `StoreDamaged` where the snapshot is not the one offered.
     """
     offer = install.offer

@@ -45,7 +45,7 @@ class Store(Storage):
     def __init__(
         self, node: str, lock: Lock, database: Database, rounds: WriteScheduler, requests: Queue
     ) -> None:
-        """For `open` only."""
+        """Assemble a store from an opened database. Callers use `Store.open` instead."""
         super().__init__(node, database.file, rounds)
         self.is_full = False
         """Whether it stopped only because the disk is full, and can be reopened later."""
@@ -72,7 +72,7 @@ class Store(Storage):
         flush_rows: int = FLUSH_ROWS,
         scrub_bytes_s: int = SCAN_BYTES_S,
     ) -> tuple[Store, Recovered]:
-        """Opens the data folder `path`, made with a new disk id if it has no disk, and verifies it.
+        """Open and verify the store in a data directory, creating a new disk if it has none.
 
         A disk without page checksums is migrated first. Unless `recovery.must_read_all`, most of
         the disk is only read after `start`, by the background scans. Damage stops the store.
@@ -171,7 +171,7 @@ class Store(Storage):
             return read_verified(connection, meta, first - 1, last, max_bytes)
 
     def read_committed(self, after: int | None, max_bytes: int) -> tuple[int, tuple[Entry, ...]]:
-        """The last committed index on disk, and entry `after` with the committed ones that follow.
+        """Return the last committed index on disk, and the committed entries from index `after`.
 
         Entry `after` (None: the last one) has no payload. There are no entries if the log lacks it.
         """
@@ -191,6 +191,7 @@ class Store(Storage):
         """Create an unlinked snapshot for a backup. Free it with `snapshot.release`."""
 
         def copy_and_open(view: snapshot.ReadView) -> tuple[SnapshotFile, IO[bytes]]:
+            """Copy a ledger view to a backup snapshot file, then open and unlink that file."""
             with closing(view):
                 made = snapshot.copy(view, self._check_open, f"backup-{secrets.token_hex(4)}")
             try:
@@ -204,7 +205,10 @@ class Store(Storage):
         return self._read_at(0, freeze, copy_and_open)
 
     def open_view(self) -> Future[tuple[snapshot.ReadView, int]]:
-        """The ledger as it is now, and its newest timestamp. The caller closes the view."""
+        """Open a view of the current ledger, and return it with its newest timestamp.
+
+        The caller closes the view.
+        """
 
         def open_view_with_timestamp() -> tuple[snapshot.ReadView, int]:
             return snapshot.freeze(self._file, self._database.vfs), self._rounds.stamp_ms
@@ -297,13 +301,14 @@ class Store(Storage):
                 step()
 
     def _enqueue(self, request: Request) -> None:
+        """Queue a request for the writer thread; fail queued reads if that thread has exited."""
         self._requests.put(request)
         self._wake_ups.put(None)
         if self._ended:
             self._fail_queued_reads()  # the writer thread has exited
 
     def _fail_queued_reads(self, left: Iterable[Request] = ()) -> None:
-        """Fails the reads in `left` and in the queue."""
+        """Fail every read that is still queued or is in `left`, because the store has stopped."""
         waiting = [*left]
         with suppress(Empty):
             while True:
@@ -327,6 +332,7 @@ class Store(Storage):
 
     def _start_snapshot(self) -> Future[SnapshotFile]:
         def copy_and_close(view: snapshot.ReadView) -> SnapshotFile:
+            """Copy a ledger view to a snapshot file, and close the view."""
             with closing(view):
                 return snapshot.copy(view, self._check_open)
 

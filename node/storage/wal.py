@@ -34,7 +34,7 @@ _WORDS: Final = struct.Struct("<II")
 
 
 def frame_counts(connection: apsw.Connection) -> tuple[int, int]:
-    """The number of committed frames, and how many of them are already in the database."""
+    """Return how many write-ahead log frames are committed, and how many are checkpointed."""
     ((_, committed, copied),) = connection.execute("PRAGMA wal_checkpoint(NOOP)")
     return max(0, committed), max(0, copied)
 
@@ -98,6 +98,7 @@ class WriteAheadLog:
         return os.pread(self._descriptor, _HEADER_BYTES, 0)
 
     def _read_at_frame(self, after: int, size: int) -> bytes:
+        """Read `size` bytes of the file, starting after the first `after` frames."""
         return os.pread(self._descriptor, size, _HEADER_BYTES + after * _FRAME_BYTES)
 
     def _frames_are_valid(

@@ -48,6 +48,7 @@ class _Day:
         self.begun: list[Command] = []
 
     def next(self) -> Command:
+        """Generate the next random command: a retry, a follow-up, a close or a new payment."""
         chance = self.random.random()
         if self.commands and chance < 0.06:
             return self.random.choice(self.commands)
@@ -73,12 +74,15 @@ class _Day:
         return command
 
     def terminal(self) -> str:
+        """Pick a random terminal."""
         return self.random.choice(TERMINALS)
 
     def merchant(self, share_of_second):
+        """Pick one of two merchants, the second with probability `share_of_second`."""
         return MERCHANTS[self.random.random() < share_of_second]
 
     def begin(self) -> Command:
+        """Generate a random command that starts a new transaction."""
         service, kind = self.random.choice(BEGINNINGS)
         most = 12 if kind in (Type.TOP_UP, Type.EARN) else 4
         amount = 0 if kind == Type.BALANCE else self.random.randint(1, most)
@@ -92,6 +96,7 @@ class _Day:
         )
 
     def act(self, original: Command) -> Command:
+        """Generate a random follow-up command, such as a refund, for `original`."""
         service = Service(original.service or 1)
         kind = self.random.choice(sorted(ALLOWED[service] & NAMES_ORIGINAL))
         terminal = original.terminal if self.random.random() < 0.8 else self.terminal()
@@ -113,6 +118,7 @@ class _Day:
         return self.make(terminal, service, early, 1, of=key, token=self.token(service))
 
     def token(self, service: Service) -> str:
+        """Pick a random card token, occasionally one that is declined for lack of funds."""
         if self.random.random() < 0.05:
             return "tok-NOFUNDS51"
         return self.random.choice(("tok-a", "tok-b"))
@@ -120,6 +126,7 @@ class _Day:
     def make(
         self, terminal: str, service: int, kind: Type, amount: int | None = None, **more: Any
     ) -> Command:
+        """Build a command with the terminal's next sequence number, or rarely its last one."""
         # Now and then a terminal forgets to count on, and a key comes again with other content.
         self.stans[terminal] += self.random.random() < 0.95
         stan = max(1, self.stans[terminal])

@@ -134,12 +134,12 @@ class LedgerHarness:
 
 
 def approved(receipt: Receipt) -> Receipt:
-    """The receipt, which must be an approval."""
+    """Assert that a receipt is an approval, and return it."""
     assert (receipt.outcome, receipt.response_code) == (Outcome.APPROVED, "00"), receipt
     return receipt
 
 
 def declined(receipt: Receipt, code: str) -> Receipt:
-    """The receipt, which must be a decline with `code`."""
+    """Assert that a receipt is a decline with response code `code`, and return it."""
     assert (receipt.outcome, receipt.response_code) == (Outcome.DECLINED, code), receipt
     return receipt

@@ -105,6 +105,7 @@ def test_backdated_points_are_awarded_once_and_only_within_30_days(harness: Ledg
     """Receipts 99 and 98 of 12 June are submitted on 12 July and 13 July."""
 
     def against(receipt: int) -> Command:
+        """Build an EARN command for a purchase receipt of 12 June 2017."""
         command = harness.command(POINT, Type.EARN, 49, stan=receipt)
         key = idempotency_key("T1", 20170612, receipt, Type.EARN)
         return msgspec.structs.replace(command, key=key, business_date=20170612)

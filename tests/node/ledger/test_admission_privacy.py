@@ -16,6 +16,7 @@ ABSENT = "T1.20261123.000999.0200"
 
 
 def unknown_top_up(harness):
+    """Apply a top-up and an advice that its outcome is unknown, and return both keys."""
     key = approved(harness.do(E_MONEY, Type.TOP_UP)).key
     return key, approved(harness.do(E_MONEY, Type.ADVICE, of=key, write=CardWrite.UNKNOWN)).key
 

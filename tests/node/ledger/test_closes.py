@@ -22,6 +22,7 @@ def close(
     terminal: str = "T1",
     expected: tuple[ServiceTotal, ...] | None = None,
 ) -> Receipt:
+    """Apply a terminal's daily close, and return its receipt."""
     return harness.do(service, Type.CLOSE, terminal=terminal, token="", expected=expected)
 
 

@@ -27,6 +27,7 @@ def fixture_path(log_format):
 
 
 def replay(log):
+    """Apply a log's payloads to an empty ledger, and return that ledger."""
     storage = MemoryStorage()
     for index, payload in enumerate(log, 1):
         apply_payload(storage, index, payload)
@@ -52,6 +53,7 @@ def generate_log(log_format, seed):
     offers = (None, OFFER, OFFER, Dcc(3, "USD", "0.007"), Dcc(3, "EUR", "0.006"))
 
     def vary(command):
+        """Adapt a generated command to the log format, and randomise a follow-up's DCC offer."""
         command = replace(command, fingerprint=command.fingerprint[:1])  # keeps the file small
         if command.type == Type.EARN and log_format < 4:
             return replace(command, original_key="")

@@ -111,6 +111,7 @@ def test_daily_close_includes_only_the_closing_merchants_transactions(batches):
 
 
 def _net(total: ServiceTotal) -> int:
+    """Return a total's captured amount minus its voided and refunded amounts."""
     return total.captured_minor - total.voided_minor - total.refunded_minor
 
 
@@ -182,6 +183,7 @@ def test_payment_results_do_not_depend_on_batch_boundaries(batches: Batches) -> 
     _, alone = run([(stamp, [command]) for stamp, batch in batches for command in batch])
 
     def outcomes(results: list[tuple[Command, Receipt]]) -> list[tuple[object, ...]]:
+        """Return the receipt fields that must not depend on how commands are batched."""
         return [
             (
                 receipt.key,
@@ -227,6 +229,7 @@ def test_admission_result_matches_the_result_of_applying_the_command(batches: Ba
 
 
 def _money(storage: MemoryStorage) -> list[list[tuple[str, bytes]]]:
+    """Return the rows of every ledger table except the transaction records."""
     return [list(storage.scan(table)) for table in Table if table is not Table.RECORD]
 
 

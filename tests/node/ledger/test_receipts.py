@@ -14,6 +14,7 @@ CREDIT, POINT = Service.CREDIT, Service.POINT
 
 
 def earn(harness, receipt_key, **fields):
+    """Claim 10 points for a purchase receipt, and return the result."""
     return harness.do(POINT, Type.EARN, 10, of=receipt_key, **fields)
 
 
@@ -83,6 +84,7 @@ def test_audit_detects_a_corrupt_points_claim(harness):
 
 
 def validated(receipt_key):
+    """Validate an EARN request for a purchase receipt, and return its command."""
     fields = {"terminal_id": "T1", "business_date": DATE, "stan": 5, "original_key": receipt_key}
     return settle_command(sale(service=int(POINT), type=int(Type.EARN), **fields))
 

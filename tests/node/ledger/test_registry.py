@@ -25,17 +25,20 @@ SAMPLE_REGISTRY = Registry(MERCHANTS, {f"{name}-1": name for name in MERCHANTS})
 
 
 def update(harness, wanted):
+    """Return the commands that change the merchant registry to `wanted`."""
     head, current = download(harness.storage.get)
     parts = split(current, wanted, head.revision, message_bytes=340)
     return [registry.update_command(registry.decode_part(each)) for each in parts]
 
 
 def register(harness, wanted):
+    """Change the merchant registry to `wanted`, asserting that each part is approved."""
     for command in update(harness, wanted):
         approved(*harness.apply(command))
 
 
 def code(harness, merchant, service, kind, terminal="", **more):
+    """Admit and apply a merchant's command, and return its response code."""
     terminal = terminal or f"{merchant}-1"
     command = harness.command(service, kind, merchant=merchant, terminal=terminal, **more)
     view = RegistryView(harness.storage.get)
@@ -45,6 +48,7 @@ def code(harness, merchant, service, kind, terminal="", **more):
 
 
 def schedule(acts, *services):
+    """Build a schedule with one open window that blocks the given operations and services."""
     return Windows(1, (Window("w", 0, 2 * START_MS, (Stop(0, acts, services),)),))
 
 
@@ -103,6 +107,7 @@ def test_interleaved_repeated_and_abandoned_registry_updates_are_atomic(harness)
     rng, live, outcomes = random.Random(1), Registry(), set()
 
     def draw():
+        """Return a random merchant registry and the commands that upload it."""
         owners = {f"T{n}": rng.choice(list(MERCHANTS)) for n in rng.sample(range(12), 8)}
         wanted = Registry(MERCHANTS, owners)
         return wanted, update(harness, wanted)

@@ -234,6 +234,7 @@ def test_card_number_search_is_bounded_for_long_fields(monkeypatch: pytest.Monke
     searched: list[str] = []
 
     def search(text: str) -> bool:
+        """Record the searched text, and return whether it holds a card number."""
         searched.append(text)
         return holds_card_number(text)
 

@@ -21,12 +21,14 @@ DEFAULTS: dict[str, Any] = {"copies_min": 1, "timeout_ms": 120_000}
 
 
 def sql(dsn: str, query: Any) -> list[tuple[Any, ...]]:
+    """Run a query without waiting for standbys, and return its rows."""
     with psycopg.connect(dsn, autocommit=True, options="-c synchronous_commit=local") as connection:
         cursor = connection.execute(query)
         return cursor.fetchall() if cursor.description else []
 
 
 def writer(dsn: str, node: str = "a1", folder: Path | None = None, **options: Any) -> Writer:
+    """Create a PostgreSQL ledger writer with the test defaults."""
     return Writer(Postgres(dsn, **DEFAULTS | options), CLUSTER, node, folder)
 
 

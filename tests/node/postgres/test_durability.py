@@ -142,6 +142,7 @@ def test_admin_command_timeout_names_the_standby_that_its_commit_waits_for(
 
 @pytest.fixture(scope="module")
 def primary(tmp_path_factory):
+    """Start a PostgreSQL primary with the ledger schema."""
     with PostgresServer(tmp_path_factory.mktemp("replicated")) as server:
         schema.initialise(server.dsn(), CLUSTER)
         yield server
@@ -149,6 +150,7 @@ def primary(tmp_path_factory):
 
 @pytest.fixture
 def standby(primary, tmp_path):
+    """Start a standby that the primary's commits must wait for."""
     server = primary.add_standby(tmp_path.name)
     require_standby(primary, server.name)
     yield server
@@ -157,6 +159,7 @@ def standby(primary, tmp_path):
 
 @contextmanager
 def stalled(server, backend_type):
+    """Suspend a PostgreSQL process of the given backend type during the block."""
     query = f"SELECT pid FROM pg_stat_activity WHERE backend_type = '{backend_type}'"
     process = psutil.Process(server.execute(query)[0][0])
     process.suspend()

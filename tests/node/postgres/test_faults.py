@@ -38,6 +38,7 @@ async def test_rrn_is_not_reissued_after_a_database_restore(database, replaced):
 
 
 async def pay(node, terminal):
+    """Commit a sale at a terminal, and return its approved receipt."""
     return approved(*(await node.commit(Work([sale(terminal)]))).answers)
 
 

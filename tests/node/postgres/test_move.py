@@ -37,11 +37,13 @@ def replicas(root):
 
 @pytest.fixture
 def checks(tmp_path):
+    """Unpack a released cluster's data, and return its recorded requests and replies."""
     return unpack(SECOND, tmp_path)
 
 
 @pytest.fixture
 def old(tmp_path, checks):
+    """Return the data directories and configuration of the released cluster to import."""
     return replicas(tmp_path / "data")
 
 

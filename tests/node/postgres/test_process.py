@@ -65,6 +65,7 @@ def test_node_refuses_payments_until_the_database_schema_is_created(
     node.start([sys.executable, "-m", "node", file], PROJECT, os.environ)
 
     def logged(text):
+        """Assert that the node is running, and return whether its log contains `text`."""
         assert node.running(), node.log_tail()
         return text in node.log.read_text()
 
@@ -118,6 +119,7 @@ def running_node(folder, dsn):
 
 
 def assert_refuses(status, settle, reason):
+    """Assert that the node's status names `reason`, and that the node refuses a sale."""
     until(lambda: status().serving or "connecting" not in status().reason)
     assert reason in status().reason
     with pytest.raises(grpc.RpcError, match="the database is unavailable"):
@@ -212,12 +214,14 @@ def test_database_dump_or_import_with_an_unsuitable_topology_is_a_usage_error(
 
 
 def run(*arguments):
+    """Run a `kessai` command that must succeed, and return its JSON output."""
     result = kessai(*arguments, "--json")
     assert result.exit_code == 0, result.output
     return json.loads(result.stdout)
 
 
 def assert_every_answer(topology, node, checks):
+    """Send each recorded request to a node, and assert that it gives the recorded reply."""
     tls = topology.credentials(Role.GATEWAY).channel()
     with grpc.secure_channel(topology.terminal_endpoints[node], tls) as channel:
         for check in checks:

@@ -28,10 +28,12 @@ NO_CREDIT = windows.Window("w", 0, 2**42, (windows.Stop(0, (windows.Act.PAY,), (
 
 @pytest.fixture(autouse=True)
 def _on_the_business_date(monkeypatch):
+    """Pin the ledger's timestamps to the business date of the test commands."""
     monkeypatch.setattr(Position, "stamp_ms", lambda position, _: START_MS + position.index)
 
 
 def window_change(revision):
+    """Build a window update that stops credit at odd revisions and resumes it at even ones."""
     return windows.order(windows.Windows(revision, (NO_CREDIT,) * (revision % 2)))
 
 
@@ -49,6 +51,7 @@ async def test_concurrent_batches_on_four_nodes_equal_a_serial_replay(database):
     batches, revisions, history = enumerate(day(1, 900)), itertools.count(1), []
 
     async def run(node):
+        """Commit batches from the shared queue as one node, and record each result."""
         with closing(writer(database, node)) as own:
             for number, (_, commands) in batches:
                 work = Work(commands if number % 15 else [window_change(next(revisions))])
@@ -60,6 +63,7 @@ async def test_concurrent_batches_on_four_nodes_equal_a_serial_replay(database):
 
 
 def same_card(harness):
+    """Return a top-up as setup, and two sales that together would overdraw the card."""
     sales = [
         harness.command(Service.E_MONEY, Type.SALE, 600, terminal=name) for name in ("T2", "T3")
     ]
@@ -67,21 +71,27 @@ def same_card(harness):
 
 
 def sale_and_close(harness):
+    """Return an empty setup, and a sale and a daily close that race at one terminal."""
     return [], harness.command(Service.CREDIT, Type.SALE), harness.command(0, Type.CLOSE)
 
 
 def two_refunds(harness):
+    """Return a sale as setup, and two competing refunds of it from different terminals."""
     sale = harness.command(Service.CREDIT, Type.SALE)
     refund = (Service.CREDIT, Type.REFUND)
     return [sale], *(harness.command(*refund, of=sale.key, terminal=name) for name in ("T2", "T3"))
 
 
 def window_and_sale(harness):
+    """Return an empty setup, and a window change that races with the sale that it would block."""
     return [], window_change(1), harness.command(Service.CREDIT, Type.SALE)
 
 
 def released_receipt(harness):
-    """The cancellation names neither the receipt, its terminal, nor the other card."""
+    """Return a points claim as setup, and its cancellation racing with a second claim.
+
+    The cancellation names neither the receipt, its terminal, nor the other card.
+    """
     sale = harness.command(Service.CREDIT, Type.SALE)
     earn = harness.command(Service.POINT, Type.EARN, of=sale.key, terminal="T2")
     cancel = harness.command(Service.POINT, Type.CANCEL, of=earn.key, terminal="T2")
@@ -94,6 +104,7 @@ def pause_before_commit(node):
     paused, resume, commit = asyncio.Event(), asyncio.Event(), node._make_durable
 
     async def pausing(session, transaction):
+        """Signal the pause and wait to be resumed before committing, except for a heartbeat."""
         if transaction.answers:  # not a heartbeat
             paused.set()
             await resume.wait()
@@ -129,7 +140,7 @@ async def test_conflicting_batches_are_serializable_only_with_locking(
 
 
 async def overlapping(dsn, one, first, other, second):
-    """The answers when `other` receives its command between the reads and writes of `one`."""
+    """Submit a command to one node while another is about to commit, and return both results."""
     paused, resume = pause_before_commit(one._writer)
     early = one.submit(first)
     await paused.wait()

@@ -38,6 +38,7 @@ def destroy_database(cluster, node):
 
 def await_alarm(cluster, node, text):
     def is_raised(status):
+        """Whether the status has the node's halted alarm for damage, with the expected text."""
         found = [
             each for each in alarms(status) if (each.kind, each.about) == ("node-halted", node)
         ]
@@ -52,6 +53,7 @@ def event_kinds(cluster, node):
 
 
 def metrics(cluster, node):
+    """Fetch the text of a node's `/metrics` page."""
     connection = HTTPConnection(next(n.metrics for n in cluster.topology.nodes if n.name == node))
     connection.request("GET", "/metrics")
     with connection.getresponse() as response:

@@ -14,20 +14,26 @@ DAMAGED = DiskIdentity("c1", "d-a1")
 
 
 def replica(node):
+    """Return the replica id of a node with its default test disk."""
     return ReplicaId(node, f"d-{node}")
 
 
 def record(node, **changed):
+    """Build the etcd record of a ready node, with the given fields changed."""
     return replace(NodeRecord(node, f"d-{node}", node[0], "", "", 90, policy.READY), **changed)
 
 
 def configuration(members, **options):
+    """Build a cluster configuration in which the space-separated nodes are in sync."""
     sets = {site: frozenset(replica(n) for n in members.split() if n[0] == site) for site in "ab"}
     return Configuration("c1", "a", sets, **options)
 
 
 def view(members="a2 a3", leader="a2", changed=None, lock=None, **options):
-    """`changed` maps nodes to their records, or to None if they are not registered."""
+    """Build a cluster view for the rebuild policy.
+
+    `changed` maps nodes to their records, or to None if they are not registered.
+    """
     nodes = {node: record(node) for node in members.split()} | (changed or {})
     return ClusterView(
         configuration(members, **options),

@@ -48,14 +48,17 @@ class RebuildHarness:
         return Rebuilder(settings, etcd or self.etcd, lambda *event: self.events.append(event))
 
     def damage(self, node, **options):
+        """Start a rebuild of a node's damaged disk, and return its rebuilder and task."""
         rebuilder = self.rebuilder(node, **options)
         return rebuilder, self.spawn(rebuilder.acquire(DiskIdentity("c1", "old"), "a bad page"))
 
     def spawn(self, work):
+        """Start a task that is cancelled when the test ends."""
         self.tasks.append(asyncio.create_task(work))
         return self.tasks[-1]
 
     async def holder(self):
+        """Return the node that holds the rebuild lock, or None."""
         pair = (await self.etcd.transact((), (Get(self.keys.rebuild),))).found.get(
             self.keys.rebuild
         )
@@ -64,6 +67,7 @@ class RebuildHarness:
 
 @pytest_asyncio.fixture
 async def harness(etcd, tmp_path, monkeypatch):
+    """Yield a rebuild harness whose cluster has a2 and a3 in sync."""
     monkeypatch.setattr("node.rebuild.rebuilder.POLL_S", 0.01)
     made = RebuildHarness(EtcdClient(etcd.endpoints, 10_000), tmp_path)
     await made.set_members("a2 a3")
@@ -102,6 +106,7 @@ async def test_rebuild_lock_is_released_when_the_restarted_holder_is_in_sync(har
     polls = []
 
     def applied():
+        """Count the poll, and report an applied index of 0."""
         polls.append(0)
         return 0
 

@@ -40,13 +40,13 @@ def stopped_once(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def crashed(crashed_once: Path, tmp_path: Path) -> Path:
-    """A copy to damage."""
+    """Return a private copy of the crashed data directory, which the test may damage."""
     return Path(shutil.copytree(crashed_once, tmp_path / "crashed"))
 
 
 @pytest.fixture
 def stopped(stopped_once: Path, tmp_path: Path) -> Path:
-    """A copy to damage."""
+    """Return a private copy of the cleanly stopped data directory, which the test may damage."""
     return Path(shutil.copytree(stopped_once, tmp_path / "stopped"))
 
 

@@ -74,12 +74,14 @@ class RecordingListener:
         self.on_failed: Callable[[], None] = lambda: None
 
     def persisted(self, number: int) -> None:
+        """Record the number of the last durable write, and wake any waiter."""
         with self.changed:
             self.number = number
             self.order.append(f"persisted {number}")
             self.changed.notify_all()
 
     def applied(self, index: int, receipts: list[tuple[int, tuple[Receipt, ...]]]) -> None:
+        """Record the applied index and its receipts, and wake any waiter."""
         self.on_applied(index)
         with self.changed:
             self.index = index
@@ -88,6 +90,7 @@ class RecordingListener:
             self.changed.notify_all()
 
     def failed(self, reason: str) -> None:
+        """Record why the store halted, and wake any waiter."""
         with self.changed:
             self.failures.append(reason)
             self.order.append("failed")
@@ -95,7 +98,7 @@ class RecordingListener:
             self.changed.notify_all()
 
     def until(self, met: Callable[[RecordingListener], bool]) -> None:
-        """Waits; fails the test when it takes too long or the store fails meanwhile."""
+        """Wait for a condition, and fail the test on a timeout or if the store fails meanwhile."""
         with self.changed:
             self.changed.wait_for(lambda: met(self) or bool(self.failures), WAIT_S)
             assert met(self), f"received {self.order}, failures {self.failures}"
@@ -107,6 +110,7 @@ class RecordingListener:
 
 
 def opened(folder: Path, **options: object) -> tuple[Store, RecordingListener, Recovered]:
+    """Open and start a store, and return it with its listener and recovered state."""
     store, recovered = Store.open(folder, node="a1", **options)  # type: ignore[arg-type]
     OPENED.append(store)
     listener = RecordingListener()

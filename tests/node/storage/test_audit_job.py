@@ -27,6 +27,7 @@ from tests.waiting import until
 
 @pytest.fixture(autouse=True)
 def always_in_a_worker(monkeypatch):
+    """Make every audit run in a worker process, however small the ledger is."""
     monkeypatch.setattr(audit_job, "INLINE_ROWS", -1)
 
 
@@ -38,6 +39,7 @@ def blocked(stopped):
 
 
 def workers():
+    """Return the running audit worker processes that this process started."""
     children = [each for each in psutil.Process().children() if each.status() != "zombie"]
     return [each for each in children if "node.storage.audit_worker" in each.cmdline()]
 

@@ -99,6 +99,7 @@ class Replica:
         settle(self.store, self.listener, ENTRIES[FLUSHED:])
 
     def damage(self, kind, pages, draw):
+        """Flip one random bit in the given kind of database page or file."""
         disk = self.folder / "disk"
         if kind in PAGE_KINDS:
             file = self.folder / DATABASE
@@ -124,6 +125,7 @@ class Replica:
         self.offered = self.store.make_snapshot().result(WAIT_S)
 
     def answer_retries(self):
+        """Return the admission results of repeating every sale, and a terminal's interim totals."""
         return self.store.admit(SALES), self.store.interim("T0000001", 1).totals
 
     def send_log(self):
@@ -147,13 +149,14 @@ class Replica:
         return restored(self.folder / "backup")
 
     def audit(self):
+        """Run a routine audit, and return its problem and chain hash."""
         with suppress(CheckpointDamaged):  # it is rebuilt, and the node keeps running
             self.store.audit(0, AuditJob(incremental=True)).result(WAIT_S)
         report = self.store.audit(0, AuditJob(incremental=True)).result(WAIT_S)
         return report.problem, report.chain_hash
 
     def apply_retries(self):
-        """An entry that repeats every sale, which must all be replays."""
+        """Apply a log entry that repeats every sale, and return its receipts, which are replays."""
         payload, last = encode_batch(STAMP_MS + 99, tuple(SALES)), ENTRIES[-1]
         entry = Entry(WRITTEN + 1, 1, payload, chain_hash(last.hash, WRITTEN + 1, 1, payload))
         self.store.write(Write(99, 1, 1, None, (entry,)))
@@ -173,7 +176,7 @@ class Replica:
 
 
 def restored(file):
-    """What a restore of this snapshot and of the log after it gives."""
+    """Restore a snapshot and replay the later log; return the last entry and the ledger digest."""
     with closing(LedgerImage(file)) as image:
         image.replay(ENTRIES[image.meta.applied_index :])
         with closing(snapshot.freeze(file, None)) as view:
@@ -184,6 +187,7 @@ READS = ("answer_retries", "send_log", "back_up_log", "send_snapshot", "back_up_
 
 
 def run_trials(template, tmp_path, seeds):
+    """Flip one bit in a fresh replica for each seed, and check that no read returns wrong data."""
     pages = pages_by_kind(template / DATABASE)
     assert set(pages) == set(PAGE_KINDS)
     intact = Replica(template, tmp_path / "intact")

@@ -292,6 +292,7 @@ DISK = "0123456789abcdef0123456789abcdef"
 
 @pytest.fixture
 def file(tmp_path: Path) -> Path:
+    """Create a new high-water file, and return its path."""
     create(tmp_path / "high-water", Mark(DISK, 0, 0, bytes(32)))
     return tmp_path / "high-water"
 
@@ -332,6 +333,7 @@ def mark(file: Path, version: int) -> None:
 
 
 def refusal(file: Path, found: int, known: int) -> str:
+    """Return the expected error message for a file in an unsupported format."""
     return (
         f"{file}: is in format {found}, and this node reads format {known}: run the version of "
         "Kessai that wrote it, or start over with `kessai new-disk NODE` or with a fresh cluster"

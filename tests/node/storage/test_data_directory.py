@@ -86,6 +86,7 @@ def test_sqlite_temporary_files_are_created_in_the_data_directory(stopped: Path)
     before, during = unlinked(), set[Path]()
 
     def look() -> bool:
+        """Record the temporary files that SQLite has open, without interrupting its query."""
         during.update(unlinked() - before)
         return False
 

@@ -158,6 +158,7 @@ def test_an_entry_that_cannot_be_applied_stops_the_store(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def poisoned(storage: LedgerStorage, index: int, payload: bytes) -> tuple[Receipt, ...]:
+        """Apply a payload, and then raise `PayloadError` if it is that of entry 3."""
         receipts = apply_payload(storage, index, payload)
         if index == 3:
             raise PayloadError("unreadable")
@@ -179,9 +180,11 @@ def test_an_entry_that_cannot_be_applied_stops_the_store(
 def test_exception_in_the_listener_halts_the_store(tmp_path: Path) -> None:
     class Broken(RecordingListener):
         def persisted(self, number: int) -> None:
+            """Raise an error, as a listener does after its event loop has closed."""
             raise RuntimeError("the loop is closed")
 
         def failed(self, reason: str) -> None:
+            """Record the store's failure, and then raise another error."""
             super().failed(reason)
             raise RuntimeError("still closed")
 

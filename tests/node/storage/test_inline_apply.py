@@ -60,6 +60,7 @@ def test_inline_apply_error_halts_the_store_before_later_writes(tmp_path, monkey
     store, listener, _ = written(tmp_path / "node", entries[:2])
 
     def fail(*_):
+        """Raise `StoreDamaged`, as reading a corrupt row would."""
         raise StoreDamaged("a bad row")
 
     with monkeypatch.context() as patch:

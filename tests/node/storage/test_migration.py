@@ -36,10 +36,12 @@ def unpack(name, folder):
 
 @pytest.fixture
 def released(tmp_path):
+    """Unpack a data directory that release 9fc186a wrote without page checksums."""
     return unpack("disk-9fc186a", tmp_path)
 
 
 def assert_same_answers(store, folder):
+    """Assert that the store returns the fixture's reference numbers and passes an audit."""
     expected = json.loads((folder / "rrns.json").read_text())
     assert len(expected) > 40
     assert {key: store.inquire(key).receipt.rrn for key in expected} == expected
@@ -47,6 +49,7 @@ def assert_same_answers(store, folder):
 
 
 def files(folder):
+    """Return the contents of the database and the high-water file, by name."""
     names = ("settlement.db", "high-water")
     return {name: (folder / "disk" / name).read_bytes() for name in names}
 

@@ -41,6 +41,7 @@ class Replica:
         self.index, self.chain = 0, GENESIS_HASH
 
     def pay(self, *commands, stamp_ms=STAMP_MS):
+        """Write and apply the commands as one log entry."""
         payload = encode_batch(stamp_ms, commands, newest_format())
         self.index += 1
         self.chain = chain_hash(self.chain, self.index, 1, payload)
@@ -48,6 +49,7 @@ class Replica:
         settle(self.store, self.listener, [entry], first_number=self.index)
 
     def flush(self):
+        """Force the applied ledger rows to disk by starting an export."""
         next(self.store.export(0).result(WAIT_S))
 
     def audit(self, *, full=False):
@@ -105,6 +107,7 @@ def test_routine_audit_detects_every_lost_write_that_the_full_audit_detects(tmp_
     old = {table: dict(before.scan(table)) for table in Table}
 
     def problems(ledger):
+        """Return the problems that an incremental audit finds in `ledger`."""
         with open_checkpoint(tmp_path, lambda: None) as checkpoint:
             audit = IncrementalAudit(ledger, checkpoint, copy.deepcopy(sums))
             audit.add({t: [row for row in ledger.scan(t) if row[0] not in old[t]] for t in Table})
@@ -183,6 +186,7 @@ def test_routine_audit_digests_stay_different_after_replicas_diverge(tmp_path, m
 
 def test_routine_audit_cost_does_not_grow_with_the_ledger(tmp_path):
     def sqlite_steps(records):
+        """Count the SQLite steps of auditing two new payments in a ledger of the given size."""
         replica, steps = Replica(tmp_path / str(records)), []
         for commands in (map(sale, range(1, records)), (sale(9000), refund(9001, of=1))):
             replica.pay(*commands)

@@ -179,6 +179,7 @@ def test_scrub_is_postponed_while_the_write_ahead_log_is_large(
     looks = 0
 
     def look(connection: apsw.Connection) -> None:
+        """Count the page check and run it, lifting the write-ahead log limit on the third try."""
         nonlocal looks
         looks += 1
         if looks == 3:

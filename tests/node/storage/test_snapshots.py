@@ -36,6 +36,7 @@ from tests.waiting import until
 
 
 def offer_of(made: SnapshotFile) -> Offer:
+    """Build the offer with which a leader would announce a snapshot file."""
     return Offer(9, made.index, made.epoch, made.hash)
 
 
@@ -104,6 +105,7 @@ def test_concurrent_snapshot_requests_share_one_future_even_if_it_fails(
     all_asked = threading.Event()
 
     def fail(*_: object) -> None:
+        """Wait until all snapshot requests are made, and then raise a disk space error."""
         all_asked.wait(20)
         raise OSError("no room")
 
@@ -151,6 +153,7 @@ def test_closing_the_store_aborts_snapshot_creation(
     copying, go_on = threading.Event(), threading.Event()
 
     def hold(*_: object) -> None:
+        """Signal that the snapshot copy has started, and block it until the test continues."""
         copying.set()
         go_on.wait(20)
 
@@ -170,12 +173,14 @@ def test_closing_the_store_aborts_snapshot_creation(
 
 
 def _change(file: Path, sql: str, *bindings: apsw.SQLiteValue) -> None:
+    """Run an SQL statement directly on a snapshot file."""
     connection = apsw.Connection(str(file))
     connection.execute(sql, bindings).fetchall()
     connection.close()
 
 
 def _other_cluster(file: Path) -> None:
+    """Rewrite a snapshot's meta row so that it belongs to another cluster."""
     connection = apsw.Connection(str(file))
     meta = read_meta(connection)
     other = type(meta)("", "osaka", tallies=meta.tallies, applied_index=12, prune_index=12)

@@ -30,6 +30,7 @@ def disks(tmp_path):
 
 
 def page_offsets(crashed, checkpointed, *, is_changed):
+    """Return the offsets of the database pages that a checkpoint changed, or left unchanged."""
     before = (crashed / DATABASE).read_bytes()
     return [
         at

@@ -52,6 +52,7 @@ def test_queued_writes_share_one_commit(tmp_path: Path) -> None:
     busy, go_on = threading.Event(), threading.Event()
 
     def hold(index: int) -> None:
+        """Block the writer thread in its callback until the test continues."""
         busy.set()
         go_on.wait(20)
 
@@ -77,6 +78,7 @@ def test_applied_rows_are_readable_before_they_are_flushed(tmp_path: Path) -> No
     seen: dict[str, Any] = {}
 
     def look(index: int) -> None:
+        """Record the index on disk and the results of reads made right after an apply."""
         committed = freeze(tmp_path / "disk" / "settlement.db", None)
         seen["committed"] = committed.last.index
         committed.close()

@@ -29,11 +29,15 @@ WAL = f"{DATABASE}-wal"
 
 @pytest.fixture(autouse=True)
 def no_scans(monkeypatch):
+    """Postpone the first background page scan beyond the end of the test."""
     monkeypatch.setattr(scrub, "FIRST_PAGE_SCAN_S", 1e6)
 
 
 def execute(folder, statement):
-    """A change with valid page checksums, as faulty memory or a lost write leaves it."""
+    """Change the database with SQL, so that its page checksums stay valid.
+
+    Faulty memory or a lost write leaves such a change.
+    """
     with closing(apsw.Connection(str(folder / DATABASE))) as connection:
         connection.execute(statement).fetchall()
 
@@ -174,6 +178,7 @@ def test_page_scan_ignores_a_read_that_overlaps_a_write(stopped):
         reads = 0
 
         def read(self, first):
+            """Return a torn page on the first read, and the real pages afterwards."""
             self.reads += 1
             return [b"torn" * 1024] if self.reads == 1 else super().read(first)
 
