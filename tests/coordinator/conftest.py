@@ -57,7 +57,10 @@ class Replica:
         return self.all(kind)[0]
 
     async def campaigns(self, attempt: str, suspected: int, revision: int) -> Won | CampaignLost:
+        """Submit a campaign for the leader key, and wait until it is won or lost."""
+
         def told(event: ElectionEvent) -> bool:
+            """Whether the event reports that this campaign attempt was won or lost."""
             return isinstance(event, Won | CampaignLost) and event.attempt == attempt
 
         outcome = await self._submit_and_wait(Campaign(attempt, suspected, revision), told)
@@ -76,15 +79,18 @@ class Replica:
     async def _submit_and_wait(
         self, request: ElectionRequest, told: Callable[[ElectionEvent], bool]
     ) -> ElectionEvent:
+        """Submit an election request, and return the first later event that matches `told`."""
         place = len(self.events)
         self.session.submit(request)
         await until_async(lambda: any(map(told, self.events[place:])))
         return next(filter(told, self.events[place:]))
 
     async def sees_epoch(self, epoch: int) -> None:
+        """Wait until the latest leader that this replica has seen is that of `epoch`."""
         await until_async(lambda: [seen.epoch for seen in self.all(LeaderSeen)][-1:] == [epoch])
 
     def all(self, kind: type[Wanted]) -> list[Wanted]:
+        """Return all recorded election events of type `kind`."""
         return [event for event in self.events if isinstance(event, kind)]
 
 
@@ -120,6 +126,7 @@ class SessionHarness:
         self._clients = [self.etcd_client]
 
     async def configure(self, *nodes: str) -> tuple[Configuration, int]:
+        """Store a single-site configuration of `nodes` in etcd; return it and its revision."""
         members = frozenset(ReplicaId(node, f"disk-{node}") for node in nodes)
         configuration = Configuration("cluster-id", SITE, {SITE: members}, 1)
         outcome = await self.etcd_client.transact(
@@ -130,6 +137,7 @@ class SessionHarness:
     async def replica(
         self, node: str, *, endpoints: list[str] | None = None, deadline_ms: int = 800
     ) -> Replica:
+        """Start an etcd session for `node`, and return a replica that records its events."""
         told: list[ElectionEvent] = []
         etcd_client = EtcdClient(endpoints or self.etcd.endpoints, deadline_ms)
         self._clients.append(etcd_client)
@@ -145,7 +153,7 @@ class SessionHarness:
 
 @pytest_asyncio.fixture
 async def world(etcd: EtcdCluster) -> AsyncIterator[SessionHarness]:
-    """A cluster of its own for the test."""
+    """Provide a session harness with a cluster name that no other test uses."""
     world = SessionHarness(etcd)
     yield world
     await world.close()

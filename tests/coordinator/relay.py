@@ -36,16 +36,16 @@ class Relay:
         await asyncio.gather(*self._pumps, return_exceptions=True)
 
     def drop_responses(self) -> None:
-        """From now on requests arrive, and their answers are lost."""
+        """Drop all server responses from now on, while still forwarding requests."""
         self._dropping = True
 
     def keep_requests(self, within_s: float) -> None:
-        """Keep what clients send `within_s` from now; what they send after that is lost."""
+        """Hold back the requests sent in the next `within_s` seconds, and drop later ones."""
         self._keeping = True
         self._keep_until = asyncio.get_running_loop().time() + within_s
 
     async def deliver_kept(self) -> None:
-        """Hand over what was kept; its answers are lost."""
+        """Forward the held-back requests to the server, and drop their responses."""
         self._dropping = True
         for writer, data in self._kept:
             writer.write(data)
@@ -53,6 +53,7 @@ class Relay:
         self._kept.clear()
 
     def hang_up(self) -> None:
+        """Close all relayed connections, and forward normally on new ones."""
         self._dropping = self._keeping = False
         for pair in self._pairs:
             for writer in pair:
@@ -60,6 +61,7 @@ class Relay:
         self._pairs.clear()
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Connect a new client to the target server, and relay data in both directions."""
         there_reader, there = await asyncio.open_connection(*self._target)
         self._pairs.append((writer, there))
         for pump in (self._requests(reader, there), self._answers(there_reader, writer)):
@@ -68,6 +70,7 @@ class Relay:
             task.add_done_callback(self._pumps.discard)
 
     async def _requests(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Forward a client's data to the server, unless requests are held back or dropped."""
         with contextlib.suppress(OSError):
             while data := await reader.read(65536):
                 if not self._keeping:
@@ -77,6 +80,7 @@ class Relay:
                     self._kept.append((writer, data))
 
     async def _answers(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Forward the server's data to the client, unless responses are being dropped."""
         with contextlib.suppress(OSError):
             while data := await reader.read(65536):
                 if not self._dropping:

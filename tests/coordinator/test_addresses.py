@@ -18,10 +18,10 @@ def test_split_address_inverts_join_address(host, port):
 @pytest.mark.parametrize(
     "address", ["", "7101", ":7101", "::1:7101", "[::1]", "[127.0.0.1]:1", "a:65536", "a:1\n"]
 )
-def test_a_malformed_address_is_refused(address):
+def test_split_address_rejects_a_malformed_address(address):
     with pytest.raises(ValueError, match="expected"):
         split_address(address)
 
 
-def test_paths_may_mix_address_families():
+def test_network_paths_of_one_node_may_mix_ipv4_and_ipv6_addresses():
     assert path_addresses("127.0.0.1:7101", ["::1"]) == ("127.0.0.1:7101", "[::1]:7101")

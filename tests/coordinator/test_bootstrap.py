@@ -113,7 +113,7 @@ async def test_E1_bootstrap_waits_for_an_async_standby_but_leaves_its_in_sync_se
 @pytest.mark.parametrize(
     ("cluster_id", "last_index"), [("restored", 70), ("another", 70), ("restored", 71)]
 )
-async def test_E1_only_identical_unused_restored_disks_are_accepted(
+async def test_E1_bootstrap_accepts_restored_disks_only_if_identical_and_unused(
     world: SessionHarness, cluster_id: str, last_index: int
 ) -> None:
     for node, origin, last in (("a", "restored", 70), ("b", cluster_id, last_index)):
@@ -126,7 +126,7 @@ async def test_E1_only_identical_unused_restored_disks_are_accepted(
             await made(world)
 
 
-async def test_E1_empty_nodes_are_refused_if_the_cluster_has_had_a_ledger(
+async def test_E1_bootstrap_refuses_empty_nodes_if_the_cluster_has_had_a_ledger(
     world: SessionHarness,
 ) -> None:
     for node in ("a", "b"):
@@ -136,7 +136,7 @@ async def test_E1_empty_nodes_are_refused_if_the_cluster_has_had_a_ledger(
     assert await existing(world.etcd_client, world.cluster) is None
 
 
-async def test_E1_restored_nodes_are_accepted_if_the_cluster_has_had_a_ledger(
+async def test_E1_bootstrap_accepts_restored_nodes_if_the_cluster_has_had_a_ledger(
     world: SessionHarness,
 ) -> None:
     for node in ("a", "b"):

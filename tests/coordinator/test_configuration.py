@@ -24,7 +24,7 @@ B = tuple(ReplicaId(f"b{n}", f"db{n}") for n in range(1, 6))
 
 
 def configured(a: int, b: int, copies_min: int = 1) -> Configuration:
-    """`a` replicas in the active site, `b` in the standby."""
+    """Build a configuration with `a` replicas in the active site and `b` in the standby."""
     return Configuration("cluster", "a", {"a": frozenset(A[:a]), "b": frozenset(B[:b])}, copies_min)
 
 
@@ -66,7 +66,7 @@ def test_non_members_do_not_count_towards_any_quorum() -> None:
     assert is_write_quorum(configuration, A[:2])
 
 
-def test_a_write_quorum_needs_both_sites() -> None:
+def test_write_quorum_needs_replicas_from_both_sites() -> None:
     configuration = configured(3, 2)
     assert not is_write_quorum(configuration, (*A[:3], B[0]))
     assert not is_write_quorum(configuration, (A[0], *B[:2]))

@@ -42,7 +42,7 @@ RETRY_MS = 100
 
 
 def configuration(*members: ReplicaId) -> Configuration:
-    """One site, `east`, with these members (ME and OTHER if none are named)."""
+    """Build a configuration of one site, `east`, with `members` (by default ME and OTHER)."""
     return Configuration("c1", "east", {"east": frozenset(members or (ME, OTHER))}, 1)
 
 
@@ -98,6 +98,7 @@ def mine(epoch: int, attempt: str = "t1") -> LeaderRecord:
 
 
 def only(requests: list[Request]) -> Request:
+    """Assert that there is exactly one request, and return it."""
     assert len(requests) == 1, requests
     return requests[0]
 
@@ -159,7 +160,7 @@ def test_E2_campaign_retries_against_an_absent_key_if_the_suspected_key_was_dele
     assert only(out.requests) == put(suspected=0)
 
 
-def test_E2_own_leader_key_is_rewritten_only_by_a_new_campaign() -> None:
+def test_E2_leader_rewrites_its_key_for_a_new_campaign_but_not_for_a_new_lease() -> None:
     node = winner(10)
     assert node.step(LeaseGranted(78)).requests == []
     out = node.step(Campaign("t2", 10, 5))
@@ -221,7 +222,7 @@ def test_T3_failed_confirmation_read_is_retried_until_the_winner_resigns() -> No
     assert node.step(Answered(confirm, True, seen(10, mine(10)))).events == []
 
 
-def test_E3_read_back_after_an_unknown_outcome_recognises_the_win_by_its_nonce() -> None:
+def test_E3_campaign_with_unknown_outcome_wins_if_the_leader_key_has_its_nonce() -> None:
     """The read precedes any resend, and is retried if it fails."""
     node = campaigning()
     assert only(node.step(Unknown(put(), "no answer")).requests) == ReadBack(put())

@@ -87,10 +87,12 @@ class Elections(RuleBasedStateMachine):
         self.failed_changes: set[int] = set()
 
     def number(self) -> int:
+        """Return the next unique number, for use in ids."""
         self.count += 1
         return self.count
 
     def seen(self) -> EtcdState:
+        """Return the leader and configuration that etcd holds now."""
         return state_from_listing(KEYS, self.etcd.list(KEYS.prefix))
 
     def start_node(self, me: ReplicaId) -> Node:
@@ -103,6 +105,7 @@ class Elections(RuleBasedStateMachine):
         return node
 
     def step_node(self, node: Node, said: Input) -> None:
+        """Pass one input to a node's election, and check the events that it emits."""
         out = node.election.step(said, self.now_ms)
         node.in_flight += out.requests
         for event in out.events:
@@ -159,10 +162,12 @@ class Elections(RuleBasedStateMachine):
 
     @initialize()
     def begin(self) -> None:
+        """Start all nodes of the model."""
         self.nodes = [self.start_node(me) for me in NODES]
 
     @rule(who=st.integers(0, 2), of_old=st.booleans())
     def campaign(self, who: int, of_old: bool) -> None:
+        """Start a campaign on one node, against the known leader or an absent leader key."""
         node = self.nodes[who]
         attempt = f"t{self.number()}"
         node.attempts[attempt] = self.now_ms
@@ -171,7 +176,10 @@ class Elections(RuleBasedStateMachine):
 
     @rule(who=st.integers(0, 2), pick=st.integers(0, 9), fate=st.sampled_from("ddddluxx"))
     def answer(self, who: int, pick: int, fate: str) -> None:
-        """d: done and answered; l: done, the answer lost; u: unknown, maybe later; x: not done."""
+        """Resolve one of a node's in-flight etcd requests with the outcome that `fate` selects.
+
+        d: done and answered; l: done, the answer lost; u: unknown, maybe later; x: not done.
+        """
         node = self.nodes[who]
         if not node.in_flight:
             return
@@ -189,21 +197,25 @@ class Elections(RuleBasedStateMachine):
 
     @rule(pick=st.integers(0, 9))
     def arrive_late(self, pick: int) -> None:
+        """Execute one delayed etcd request, without delivering a response."""
         if self.late:
             self.execute(self.late.pop(pick % len(self.late)))
 
     @rule(who=st.integers(0, 2), count=st.integers(1, 3))
     def watch(self, who: int, count: int) -> None:
+        """Deliver `count` pending etcd watch events to one node."""
         self.deliver_watch_events(self.nodes[who], count)
 
     @rule(who=st.integers(0, 2))
     def list_again(self, who: int) -> None:
+        """Give one node a fresh listing of etcd, skipping its pending watch events."""
         node = self.nodes[who]
         node.watched = self.etcd.revision
         self.step_node(node, self.seen())
 
     @rule(ms=st.sampled_from([10, RETRY_MS, CAMPAIGN_MS]))
     def time_passes(self, ms: int) -> None:
+        """Advance the clock by `ms`, and tick each election whose timer is due."""
         self.now_ms += ms
         for node in self.nodes:
             wake_ms = node.election.wake_ms
@@ -212,12 +224,14 @@ class Elections(RuleBasedStateMachine):
 
     @rule(who=st.integers(0, 2))
     def resign(self, who: int) -> None:
+        """Make one node resign the latest epoch that it won, if any."""
         node = self.nodes[who]
         if node.won:
             self.step_node(node, Resign(max(node.won)))
 
     @rule(who=st.integers(0, 2), members=st.sets(st.sampled_from(NODES), min_size=1))
     def change(self, who: int, members: set[ReplicaId]) -> None:
+        """Make a node that has won an election request a membership change."""
         node = self.nodes[who]
         if not node.won:
             return
@@ -242,7 +256,7 @@ class Elections(RuleBasedStateMachine):
 
     @rule(who=st.integers(0, 2), in_transit=st.booleans())
     def restart(self, who: int, in_transit: bool) -> None:
-        """Killed: the lease stays, what was on its way may arrive later."""
+        """Kill and restart a node; its old lease stays and its requests may still arrive."""
         node = self.nodes[who]
         if in_transit:
             self.late += node.in_flight
@@ -250,6 +264,7 @@ class Elections(RuleBasedStateMachine):
 
     @invariant()
     def outcomes_come_in_time(self) -> None:
+        """Assert that no campaign stays undecided for twice the campaign timeout."""
         for node in self.nodes:
             wake_ms = node.election.wake_ms
             if wake_ms is None or wake_ms > self.now_ms:

@@ -29,7 +29,7 @@ class Cluster:
         self._changed = asyncio.Event()
 
     async def look(self, member: str) -> None:
-        """The health check of one fake member."""
+        """Simulate a health check of one fake etcd member."""
         self.looks[member] += 1
         if self.defect is not None:
             raise self.defect
@@ -43,10 +43,12 @@ class Cluster:
         await until_async(lambda: self.looks[member] >= times)
 
     def answer(self, *members: str) -> None:
+        """Set the fake etcd members that respond to health checks."""
         self.answering = set(members)
         self._changed.set()
 
     def refuse(self, *members: str) -> None:
+        """Set the fake etcd members that refuse health checks."""
         self.refusing = set(members)
         self._changed.set()
 

@@ -48,15 +48,18 @@ class RecordingWatcher:
         self.task = asyncio.ensure_future(watcher.run())
 
     def _deliver(self, news: Listing | tuple[Changed, ...]) -> None:
+        """Record an etcd listing or a batch of watch events."""
         if isinstance(news, Listing):
             self.listings.append(news)
         else:
             self.changes += news
 
     async def until_seen(self, revision: int) -> None:
+        """Wait until the watcher has delivered the change at `revision`."""
         await until_async(lambda: revision in [change.mod_revision for change in self.changes])
 
     async def until_listed(self, times: int) -> None:
+        """Wait until the watcher has listed the keys `times` times."""
         await until_async(lambda: len(self.listings) >= times)
 
 
@@ -160,6 +163,7 @@ async def fake_etcd_member(version: str) -> AsyncIterator[str]:
     answer = b"\x12" + bytes([len(version)]) + version.encode()
 
     async def status(request: bytes, context: object) -> bytes:
+        """Respond to etcd's Status call with the configured version."""
         return answer
 
     handlers: dict[str, grpc.RpcMethodHandler[bytes, bytes]] = {
@@ -283,6 +287,7 @@ async def test_watch_delivers_each_event_once_while_etcd_members_are_killed_and_
         await follower.until_listed(1)
 
     async def write(some: int) -> None:
+        """Write `some` numbered keys to etcd, ignoring failed requests."""
         for _ in range(some):
             with suppress(EtcdRequestError):  # perhaps written, perhaps not: etcd says at the end
                 await world.etcd_client.put(f"{world.keys.events}{next(numbers)}", b"x")
@@ -317,6 +322,7 @@ async def test_idle_watch_gets_progress_notifications_but_no_earlier_events(worl
     requests, send = [], WatchStream.open
 
     async def spy(stream, create, within_s):
+        """Record the request that opens a watch, then send it."""
         requests.append(create)
         await send(stream, create, within_s)
 
@@ -330,7 +336,7 @@ async def test_idle_watch_gets_progress_notifications_but_no_earlier_events(worl
     assert requests[0].start_revision <= revision  # matters from etcd 3.5.22 on
 
 
-async def test_a_listing_may_exceed_four_mebibytes(etcd):
+async def test_etcd_client_lists_keys_whose_values_total_over_four_mebibytes(etcd):
     async with with_health_checks(EtcdClient(etcd.endpoints, PATIENT_MS)) as etcd_client:
         for number in range(5):
             await etcd_client.put(f"/large/{number}", bytes(1_000_000))
@@ -388,6 +394,7 @@ class RecordingLeaseKeeper:
         self.task = asyncio.ensure_future(self.keeper.run())
 
     async def until_granted(self, times: int) -> None:
+        """Wait until etcd has granted `times` leases."""
         await until_async(lambda: len(self.granted) >= times)
 
 

@@ -82,7 +82,7 @@ async def test_events_are_queued_during_an_etcd_outage_and_overflow_is_counted(
     assert told[-1].why == "7 events of a1 were dropped: etcd was unreachable"
 
 
-async def test_the_events_in_etcd_stay_bounded(world: SessionHarness) -> None:
+async def test_number_of_events_stored_in_etcd_stays_bounded(world: SessionHarness) -> None:
     for start in range(0, EVENTS_KEPT, 100):
         await world.etcd_client.transact(
             (),
@@ -118,6 +118,7 @@ async def test_event_write_with_unknown_outcome_is_retried_without_a_duplicate(
     put = world.etcd_client.put
 
     async def deaf(key: str, value: bytes, lease: int = 0) -> int:
+        """Write the key to etcd, but report the first write's outcome as unknown."""
         asked.append(key)
         await put(key, value, lease)
         if len(asked) == 1:

@@ -25,12 +25,14 @@ print('{"detail": "200"}')
 
 
 def write(log):
+    """Run a process that writes numbered lines to `log`, with rotation enabled."""
     with log.open("ab") as out:
         command, environment = [sys.executable, "-c", WRITER], os.environ | {LOG_FILE: str(log)}
         subprocess.run(command, stdout=out, stderr=out, env=environment, check=True)
 
 
 def numbers(*files):
+    """Return the sequence numbers of the log lines in `files`."""
     return [int(json.loads(line)["detail"]) for f in files for line in f.read_text().splitlines()]
 
 

@@ -47,7 +47,7 @@ async def pair_at(world: SessionHarness, key: str) -> KeyValue | None:
 
 
 async def leader(world: SessionHarness, *, deadline_ms: int = 800) -> tuple[Replica, Won]:
-    """The replica of node a, which has just won."""
+    """Return the replica of node a, which has just won the election."""
     _, revision = await world.configure("a", "b", "c")
     replica = await world.replica("a", deadline_ms=deadline_ms)
     replica.session.submit(Campaign("t1", 0, revision))
@@ -134,7 +134,9 @@ async def test_delayed_campaign_transaction_is_reported_as_a_win_after_the_timeo
 
 
 @pytest.mark.soak
-async def test_a_session_may_start_before_etcd(world: SessionHarness, etcd: EtcdCluster) -> None:
+async def test_session_starts_while_etcd_is_unreachable(
+    world: SessionHarness, etcd: EtcdCluster
+) -> None:
     for index in range(3):
         etcd.kill(index)
     a = await world.replica("a", deadline_ms=300)
@@ -159,7 +161,7 @@ async def test_a_lost_lease_is_replaced_and_the_node_publishes_again(world: Sess
 # --- Changes of the configuration -------------------------------------------------------------
 
 
-async def test_the_leader_changes_the_configuration_and_others_see_it(
+async def test_leaders_configuration_change_is_visible_to_other_sessions(
     world: SessionHarness,
 ) -> None:
     a, won = await leader(world)
@@ -198,6 +200,7 @@ async def test_published_node_record_is_visible_to_other_sessions(world: Session
     a.session.publish(7, "ok")
 
     async def healthy() -> NodeRecord | None:
+        """Return node a's record once session b sees it as healthy; otherwise None."""
         record = b.session.nodes.get("a")
         return record if record is not None and record.health == "ok" else None
 
@@ -244,6 +247,7 @@ async def test_exception_in_the_event_callback_ends_the_session_and_is_reraised(
         pass
 
     def fail(event: object) -> None:
+        """Raise an exception from the session's event callback."""
         raise OwnerFailedError
 
     async with alone(world.etcd.endpoints, world.cluster, fail) as session:

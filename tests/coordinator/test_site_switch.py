@@ -30,13 +30,13 @@ BOTH = Configuration(
 
 
 async def put(world: SessionHarness, configuration: Configuration) -> int:
-    """Write the configuration, and a leader; the configuration's revision."""
+    """Write the configuration and a leader key to etcd; return the configuration's revision."""
     await world.etcd_client.put(world.keys.leader, b"{}")
     return await world.etcd_client.put(world.keys.configuration, configuration.to_json())
 
 
 async def stored(world: SessionHarness) -> tuple[Configuration, int, bool]:
-    """The configuration, its revision, and whether there is a leader."""
+    """Read from etcd the configuration, its revision, and whether a leader key exists."""
     keys = world.keys
     found = (
         await world.etcd_client.transact((), (Get(keys.configuration), Get(keys.leader)))
@@ -48,7 +48,7 @@ async def stored(world: SessionHarness) -> tuple[Configuration, int, bool]:
 # --- What may be switched ---------------------------------------------------------------------
 
 
-def test_E5_a_switch_changes_nothing_but_the_active_site() -> None:
+def test_E5_switchover_changes_only_the_active_site_in_the_configuration() -> None:
     planned = plan(BOTH, "b")
     assert planned == replace(BOTH, active_site="b")
     assert plan(planned, "a") == BOTH
@@ -130,6 +130,7 @@ def test_X4_refused_forced_failover_states_the_reason(
 async def switched(
     world: SessionHarness, etcd_client: EtcdClient | None = None, **more: Any
 ) -> Switched:
+    """Switch the active site to b as an operator, and return the result."""
     said = {"by": "taro", "why": "", "stamp": stamp(), **more}
     return await switch(etcd_client or world.etcd_client, world.cluster, "b", **said)
 
@@ -171,7 +172,7 @@ async def test_E5_switchover_based_on_a_stale_configuration_revision_is_refused(
     assert (await stored(world))[2]
 
 
-async def test_a_pause_blocks_automatic_switches_but_not_manual_ones(world):
+async def test_pausing_failover_blocks_automatic_site_switches_but_not_manual_ones(world):
     await put(world, BOTH)
     assert await pause(world.etcd_client, world.cluster, "taro", "cabling", stamp())
     with pytest.raises(SwitchRefused, match="paused"):
@@ -200,6 +201,7 @@ class RacingEtcdClient(EtcdClient):
     value = b""
 
     async def transact(self, guards, then, otherwise=()):  # type: ignore[no-untyped-def]
+        """Run the transaction, first making a competing write if it is the first guarded one."""
         if guards and self.key:
             key, self.key = self.key, ""
             await self.put(key, self.value)
@@ -247,6 +249,7 @@ async def test_E5_switchover_with_a_lost_response_is_confirmed_by_its_event_key(
         planned = plan(BOTH, "b")
 
         async def losing(guards, then, otherwise=()):  # type: ignore[no-untyped-def]
+            """Run the etcd transaction, dropping its response if it has guards."""
             if guards:
                 relay.drop_responses()
             return await EtcdClient.transact(etcd_client, guards, then, otherwise)
@@ -269,6 +272,7 @@ async def promote(
     etcd_client: EtcdClient | None = None,
     why: str = "",
 ) -> Switched:
+    """Commit the planned forced failover as an operator."""
     return await promote_with_loss(
         etcd_client or world.etcd_client,
         world.cluster,
@@ -296,7 +300,7 @@ async def test_E5_site_change_reports_an_unknown_outcome_if_all_responses_are_lo
 
 
 async def promoting(world: SessionHarness) -> tuple[int, Configuration, int]:
-    """b is not in sync, and the leader key is taken for its promotion: what `promote` needs."""
+    """Prepare a forced failover to out-of-sync site b; return its revision, plan and epoch."""
     degraded = BOTH.with_set("b", ())
     revision = await put(world, degraded)
     epoch = await take_key(world.etcd_client, world.cluster, "b", by="taro", stamp=stamp())

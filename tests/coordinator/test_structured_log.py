@@ -24,6 +24,7 @@ class Disk(io.RawIOBase):
         self.content = b""
 
     def write(self, data: Any) -> int:
+        """Store as much of `data` as fits, or raise ENOSPC if the fake disk is full."""
         if not self.room:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         written = bytes(data[: self.room])
@@ -32,7 +33,7 @@ class Disk(io.RawIOBase):
         return len(written)
 
     def events(self) -> list[tuple[str, str]]:
-        """Kind and detail of every whole line."""
+        """Return the kind and detail of every complete log line on the fake disk."""
         lines = [line for line in self.content.splitlines() if line.endswith(b"}")]
         return [(line["event"], line["detail"]) for line in map(json.loads, lines)]
 

@@ -31,6 +31,7 @@ from tests import pki
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
+    """Create the certificates of a three-node cluster, and return their directory."""
     certificates.create(tmp_path, find("one-site-3node"))
     return tmp_path
 
@@ -43,6 +44,7 @@ def replace_authorities(folder: Path) -> None:
 
 
 async def _call(port: int, credentials: Credentials) -> bytes:
+    """Call the test gRPC server with `credentials`, and return the identity that it reports."""
     async with grpc.aio.secure_channel(f"127.0.0.1:{port}", credentials.channel()) as channel:
         call: Any = channel.unary_unary("/t.T/Who")
         answer: bytes = await call(b"", timeout=5)
@@ -54,6 +56,7 @@ async def answering(node: Credentials) -> AsyncIterator[tuple[int, int]]:
     """Run a gRPC server that returns the caller's identity; yield its two ports."""
 
     async def who(_: bytes, context: grpc.aio.ServicerContext[bytes, bytes]) -> bytes:
+        """Return the identity in the caller's client certificate."""
         (pem,) = context.auth_context()["x509_pem_cert"]
         return str(node.identify(pem.decode())).encode()
 
@@ -107,6 +110,7 @@ async def test_previous_credentials_stay_in_use_while_certificate_files_are_unre
 
 async def test_running_socket_server_reloads_renewed_certificates(folder: Path) -> None:
     def greet(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Send a greeting to the client, and close the connection."""
         writer.write(b"welcome")
         writer.close()
 
@@ -119,6 +123,7 @@ async def test_running_socket_server_reloads_renewed_certificates(folder: Path) 
     port = server.sockets[0].getsockname()[1]
 
     async def let_in(holder: str) -> bool:
+        """Whether the server accepts a TLS connection with the certificate of `holder`."""
         trusts = Credentials(folder / holder).to_connect()
         reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=trusts)
         try:
@@ -152,6 +157,7 @@ def test_tls_session_cannot_be_resumed_after_its_ca_is_replaced(folder: Path) ->
     server = socket.create_server(("127.0.0.1", 0))
 
     def answer() -> None:
+        """Accept two TLS connections, and greet each client whose handshake succeeds."""
         for _ in range(2):
             plain, _ = server.accept()
             try:
@@ -161,6 +167,7 @@ def test_tls_session_cannot_be_resumed_after_its_ca_is_replaced(folder: Path) ->
                 pass
 
     def call(session: ssl.SSLSession | None) -> tuple[bytes, ssl.SSLSession | None]:
+        """Connect over TLS, resuming `session` if given; return the greeting and the session."""
         plain = socket.create_connection(server.getsockname())
         with caller.wrap_socket(plain, server_hostname="127.0.0.1", session=session) as connection:
             return connection.recv(100), connection.session
@@ -217,6 +224,7 @@ def revoked(path: Path, *news: Listing | tuple[Changed, ...]) -> Mapping[str, da
 
 
 def said(value: str | None) -> tuple[Changed, ...]:
+    """Build the watch event that sets the terminal's revocation to `value`, or deletes it."""
     return (Changed(f"revoked/{TILL}", None if value is None else value.encode(), 7),)
 
 
@@ -250,7 +258,7 @@ def test_corrupt_revocation_file_raises_an_error(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "order", list(itertools.permutations(["2026-12-23T10:00", "2026-10-01", "?"]))
 )
-def test_the_latest_valid_revocation_survives_any_order_and_restarts(tmp_path, order):
+def test_latest_valid_revocation_time_is_kept_in_any_event_order_across_restarts(tmp_path, order):
     path = tmp_path / "revoked.json"
     for value in order:
         assert (revoked(path, said(value))[TILL] == UNREADABLE) == (value == "?")
@@ -274,7 +282,7 @@ def test_implausible_issue_time_in_a_certificate_is_ignored(stated):
     assert read_identity(certificate).since == certificate.not_valid_before_utc
 
 
-def test_new_certificates_pass_strict_verification_on_a_slow_clock(folder):
+def test_new_certificates_pass_strict_verification_if_the_clock_is_minutes_behind(folder):
     a1, a2 = Credentials(folder / "a1"), Credentials(folder / "a2")
     assert pki.handshake(a2, a1, strict=True) == "node/a2"
     slow = str(int((a1.identity.since - timedelta(minutes=4)).timestamp()))
@@ -285,6 +293,7 @@ def test_new_certificates_pass_strict_verification_on_a_slow_clock(folder):
 
 @pytest.fixture
 def released(tmp_path):
+    """Issue certificates as release a6be0eb did, and return their directory."""
     (tmp_path / "old").mkdir()
     pki.issue_as_a6be0eb(tmp_path / "old", certificates.holders(find("one-site-3node")))
     return tmp_path / "old"
@@ -294,6 +303,7 @@ def test_certificates_of_earlier_releases_work_with_python_3_13_defaults(release
     default = ssl.create_default_context
 
     def strict_default(*arguments, **options):
+        """Create a default SSL context with strict X.509 checks, as Python 3.13 does."""
         context = default(*arguments, **options)
         context.verify_flags |= ssl.VERIFY_X509_STRICT
         return context

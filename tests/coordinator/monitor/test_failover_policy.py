@@ -74,6 +74,7 @@ def report(
 
 
 def lost(place: str, unserved_ms: int = AGREE_MS, revision: int = REVISION) -> ReportRecord:
+    """Build a coordinator's report in which no node of site a responds."""
     return report(place, A_SILENT, unserved_ms=unserved_ms, revision=revision)
 
 
@@ -164,6 +165,7 @@ def with_silences(reaches, silences_ms, *, reason=NO_RESPONSE, **more):
     silent = dict(zip(SITES["b"], silences_ms, strict=True))
 
     def observed(node):
+        """Return the node's observation with the test's stall reason and leader silence."""
         stalls = node.reach is Reach.STALLS
         silent_ms = silent.get(node.node, 0)
         return replace(node, reason=reason if stalls else "", leader_silent_ms=silent_ms)
@@ -194,7 +196,7 @@ def test_missed_heartbeats_trigger_failover_only_if_no_active_site_node_responds
     assert decision_for(*seen).to == to
 
 
-def test_leader_without_followers_is_not_taken_for_a_hung_site():
+def test_reported_leader_silence_causes_no_failover_if_the_site_has_one_member():
     alone = BOTH.with_set("a", {ReplicaId("a1", "disk-a1")})
     assert decision_for(*with_silences(A_HUNG, [HUNG_MS] * 3), configuration=alone).to == ""
 
@@ -218,7 +220,7 @@ def test_single_site_cluster_never_fails_over() -> None:
     assert decision_for(lost("b"), lost("witness"), configuration=None).to == ""
 
 
-def test_observe_only_records_the_switch_without_making_or_proposing_it():
+def test_observe_only_mode_records_a_due_failover_without_making_or_proposing_it():
     observing = replace(SWITCHING, mode=Mode.OBSERVE_ONLY)
     decision = decision_for(lost("b"), lost("witness"), switching=observing)
     assert (decision.to, decision.event) == ("", "would-have-switched")

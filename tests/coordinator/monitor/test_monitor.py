@@ -38,6 +38,7 @@ class AutomaticFailoverCluster(TwoSiteSimulation):
         super().__init__(mode=Mode.AUTOMATIC)
 
     def records(self, of: type[Record], prefix: str) -> list[Record]:
+        """Return the valid records of type `of` stored in etcd under `prefix`."""
         found = [of.from_json(pair.value) for pair in self.etcd.keyspace.list(prefix).pairs]
         return [each for each in found if each is not None]
 
@@ -47,6 +48,7 @@ class AutomaticFailoverCluster(TwoSiteSimulation):
 
 @pytest.fixture
 def simulation() -> Iterator[AutomaticFailoverCluster]:
+    """Provide a simulated cluster with automatic failover, and close it after the test."""
     made = AutomaticFailoverCluster()
     yield made
     made.close()
@@ -81,7 +83,7 @@ def test_a_failover_event_names_the_old_leader_and_the_cause(simulation):
     assert 0 < int(found[1]) < 3_000
 
 
-def test_paused_coordinators_propose_a_failover_and_make_it_when_resumed(simulation):
+def test_coordinators_only_propose_a_failover_while_paused_and_fail_over_on_resume(simulation):
     simulation.etcd.transact("operator", (), (Put(KEYS.pause, b"{}"),))
     simulation.crash_nodes(A)
     simulation.advance(5_000)
@@ -140,6 +142,7 @@ def test_coordinator_does_not_count_its_own_pauses_as_site_downtime(
     simulation.advance(100)
 
     def complained() -> bool:
+        """Whether the coordinator has logged that no node is serving."""
         return any(
             line.startswith("unserved: ")
             for line in simulation.event_details(EventKind.SAID, watch.name)
@@ -164,6 +167,7 @@ async def test_coordinator_process_logs_and_records_its_start_and_stop(
     running = await asyncio.create_subprocess_exec(*command, cwd=ROOT, stderr=PIPE)
 
     async def begun() -> list[EventRecord] | None:
+        """Return the events recorded in etcd, or None while there are none."""
         return await events(world.etcd_client, world.cluster) or None
 
     await until_async(begun)

@@ -41,6 +41,7 @@ def engine() -> FakeEngine:
 
 @pytest_asyncio.fixture
 async def node(engine: FakeEngine) -> AsyncIterator[str]:
+    """Serve the fake engine over gRPC, and yield its address."""
     async with served(engine) as address:
         yield address
 
@@ -58,6 +59,7 @@ async def probe_once(endpoint: str) -> ProbeResult:
 
 
 async def serves(probe: Probe) -> bool | None:
+    """Probe the node; return True if it is serving, and otherwise None."""
     return (await probe.check()).reach is Reach.SERVES or None
 
 
@@ -160,6 +162,7 @@ class FakeChannel:
     _waiting: list[asyncio.Future[ProbeResult]] = field(default_factory=list)
 
     async def inquire(self, key: str, within_s: float) -> ProbeResult:
+        """Return the preset probe result, or wait up to `within_s` for the test to supply one."""
         self.asked.append(key)
         if self.answer is not None:
             return self.answer
@@ -207,6 +210,7 @@ class TwoPathProbe:
 
 @pytest_asyncio.fixture
 async def ways() -> AsyncIterator[TwoPathProbe]:
+    """Provide a probe over two fake network paths, and check that it closes both."""
     made = TwoPathProbe()
     yield made
     if made.probe is not None:
@@ -274,6 +278,7 @@ async def test_dead_path_is_reconnected_even_while_another_responds(ways: TwoPat
     ways.first.answer = None
 
     async def renewed() -> bool | None:
+        """Probe the node; return True once the first path has reconnected, and otherwise None."""
         assert await ways.ask(int(3000 * LATE_S)) == SERVES
         return bool(ways.first.renewed) or None
 
@@ -313,7 +318,7 @@ async def test_hedging_delay_adapts_to_the_nodes_recent_latency(ways: TwoPathPro
     assert ways.probe.late_s == LATE_S
 
 
-async def test_late_follower_response_has_a_capped_effect_on_the_probe_deadline(ways):
+async def test_late_follower_response_raises_the_probes_latency_estimate_up_to_a_cap(ways):
     ways.first.answer, ways.second.answer = UNREACHABLE, None
     assert await ways.ask(SHORT_MS) == NO_ANSWER
     ways.second.speak(ELSEWHERE)

@@ -120,7 +120,7 @@ B = report("b")
 
 
 def pair(revision: int, place: str = "b") -> KeyValue:
-    """A report as etcd has it."""
+    """Build the etcd key-value pair that holds a coordinator's report."""
     return KeyValue(f"reports/{place}", report(place).to_json(), revision)
 
 
@@ -160,7 +160,7 @@ def test_reported_leader_silence_is_cleared_once_the_site_serves():
     assert health.view(4.0).nodes[1].leader_silent_ms == 0
 
 
-def test_site_change_after_a_vote_starts_the_cooldown_however_short_the_outage():
+def test_site_change_just_after_a_failover_vote_starts_the_failover_cooldown():
     health = SiteHealth({"a1": "a", "b1": "b"}, AGREE_MS, 0.0)
     health.record_configuration(1, "a", 0.0)
     health.record_vote(10.0)

@@ -75,11 +75,13 @@ class FakeEtcd:
         return self.keyspace.revision
 
     def leader_seen(self) -> LeaderSeen:
+        """Return the election event that describes the current leader key."""
         if self.leader is None:
             return LeaderSeen(0, "", "", self.revision)
         return LeaderSeen(self.leader.epoch, self.leader.node, self.leader.disk, self.leader.epoch)
 
     def configuration_seen(self) -> ConfigurationSeen:
+        """Return the election event that describes the current configuration."""
         return ConfigurationSeen(self.configuration, self.configuration_revision)
 
     def execute(self, request: Request) -> None:
@@ -125,14 +127,14 @@ class FakeEtcd:
         self._transact((), (Put(KEYS.configuration, configuration.to_json()),))
 
     def switch(self, configuration: Configuration, *guards: Unchanged) -> bool:
-        """E5: a new configuration, and the leader key deleted with it, in one transaction."""
+        """Store a new configuration and delete the leader key in one transaction (E5)."""
         put = Put(KEYS.configuration, configuration.to_json())
         return self._transact(guards, (put, Delete(KEYS.leader)))
 
     # -- from outside ---------------------------------------------------------------------------
 
     def plan_switch(self, to: str) -> PlannedSwitch | None:
-        """What a coordinator would send now to make `to` active; None where it may not (E5)."""
+        """Plan a coordinator's switch to site `to`; return None if it is not allowed (E5)."""
         if switch_refusal(self.configuration, to):
             return None
         return PlannedSwitch(
@@ -140,7 +142,7 @@ class FakeEtcd:
         )
 
     def switch_from_outside(self, outside: PlannedSwitch) -> bool:
-        """The coordinator's transaction compares the configuration's revision, and no epoch."""
+        """Apply a coordinator's site switch, guarded by the configuration's revision only."""
         return self.switch(outside.configuration, Unchanged(KEYS.configuration, outside.revision))
 
     def take_key(self) -> int:
@@ -160,6 +162,7 @@ class FakeEtcd:
         return self.switch(configuration, *guards)
 
     def _transact(self, guards: Sequence[Unchanged], then: Sequence[Operation]) -> bool:
+        """Run a transaction, queue its watch events, and return whether its guards held."""
         before = self.revision
         made = self.keyspace.transact(guards, then).succeeded
         if self.revision != before:

@@ -129,6 +129,7 @@ class ReplicaHarness:
         return output
 
     def receive(self, sender: ReplicaId, message: Message, ms: float = 0.0) -> Output:
+        """Deliver a peer's message to the replica, and return the replica's output."""
         return self.feed(Received(sender, message), ms)
 
     def acked(self, *peers: ReplicaId, index: int | None = None) -> Output:
@@ -143,19 +144,23 @@ class ReplicaHarness:
         return self.feed(Tick(), ms)
 
     def persist(self) -> Output:
+        """Report all of the replica's disk writes as durable, and return its output."""
         return self.feed(Persisted(self.state.writes_issued))
 
     @property
     def last_write(self) -> int:
+        """Return the number of the last disk write that the replica issued."""
         return self.state.writes_issued
 
     @property
     def follower(self) -> Follower:
+        """Return the replica's role, asserting that it is a follower."""
         assert isinstance(self.replica.role, Follower)
         return self.replica.role
 
     @property
     def leader(self) -> Leader:
+        """Return the replica's role, asserting that it is the leader."""
         assert isinstance(self.replica.role, Leader)
         return self.replica.role
 
@@ -173,7 +178,7 @@ class ReplicaHarness:
         raise AssertionError("it does not campaign")
 
     def win(self, epoch: int) -> Output:
-        """Campaign and win: a takeover begins."""
+        """Make the replica campaign and win the election, which starts its takeover."""
         attempt = self.campaign().attempt
         return self.feed(Won(attempt, epoch, self.configuration, REVISION))
 

@@ -27,6 +27,7 @@ def legacy() -> SimulatedCluster:
 
 
 def wait_for_a_batch(world: SimulatedCluster) -> None:
+    """Run the cluster until leader a1 has sent its next log batch to standby b1."""
     peer = world.leading("a1").peers["b1"]
     due = peer.batch_at
     world.run_until(lambda: peer.batch_at > due, 2_000)
@@ -44,6 +45,7 @@ def standby() -> tuple[ReplicaHarness, Callable[[], Output]]:
     leader = solo.serve(10)
 
     def work() -> Output:
+        """Advance the leader by 50 ms with replies from a2 and b1, and return its output."""
         out = solo.tick(50)
         last = solo.state.log.last_index
         solo.persist()

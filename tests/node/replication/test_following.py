@@ -141,6 +141,7 @@ def test_M2_leader_that_sends_corrupt_entries_is_replaced(
     deliver = world.deliver
 
     def flip(packet: Packet, *, keep: bool = False) -> None:
+        """Deliver a packet, corrupting the entry payloads if it is an Append from a1."""
         message = packet.message
         if packet.sender.node == "a1" and isinstance(message, Append):
             entries = tuple(with_fields(entry, payload=b"flipped") for entry in message.entries)
@@ -175,7 +176,7 @@ def test_M2_mismatch_reply_hints_at_the_last_index_where_logs_may_agree(
     assert solo.state.log.last.hash == own[-1].hash
 
 
-def test_append_before_the_in_memory_log_gets_the_commit_index_as_hint() -> None:
+def test_follower_hints_its_commit_index_if_an_append_precedes_its_in_memory_log() -> None:
     entries = chain(*[3] * 6)
     solo = ReplicaHarness(entries[3:], base=entries[2], applied=5, promised=3)
     assert sent(solo.receive(A2, append(3, entries[1:], after=entries[0]))) == [Mismatch(3, 1, 5)]
@@ -219,7 +220,7 @@ def test_T1_follower_campaigns_when_a_takeover_quorum_suspects_the_leader() -> N
     assert out.events[0].detail == f"a2 silent {LIMIT // 10 * 10:.0f} ms, agreed by 2"
 
 
-def test_T1_early_vote_expires_after_one_suspicion_timeout() -> None:
+def test_T1_peers_vote_to_suspect_the_leader_expires_after_one_suspicion_timeout() -> None:
     solo = following()
     assert not solo.receive(A3, Suspicion(7, True)).etcd_requests
     assert not campaigns_within(solo, LIMIT)
@@ -249,7 +250,7 @@ def test_T1_negative_stale_and_non_member_votes_do_not_start_a_campaign(
     ],
     ids=["no member", "standby"],
 )
-def test_T1_only_a_member_of_the_active_site_campaigns_when_the_key_is_absent(
+def test_T1_only_an_active_site_member_campaigns_when_the_leader_key_is_absent(
     configuration: Configuration,
 ) -> None:
     solo = ReplicaHarness(configuration=configuration)
@@ -270,6 +271,7 @@ def test_T2_suspicion_timeout_restarts_when_a_new_epoch_is_first_seen() -> None:
 
 
 def follower_after_gaps(*gaps_ms):
+    """Return a follower that received its leader's heartbeats at the given intervals."""
     solo = following()
     for gap_ms in gaps_ms:
         solo.tick(gap_ms)
@@ -281,7 +283,7 @@ def follower_after_gaps(*gaps_ms):
     ("gaps_ms", "timeout_ms"),
     [([50, 100, 50], 500), ([50, 150], 800), ([5_000], 1_500), ([150, *[100] * 100], 650)],
 )
-def test_T2_timeout_grows_with_the_leaders_recent_lateness(gaps_ms, timeout_ms):
+def test_T2_suspicion_timeout_grows_after_late_messages_from_the_leader(gaps_ms, timeout_ms):
     solo = follower_after_gaps(*gaps_ms)
     solo.tick(timeout_ms - 5)
     assert not solo.follower.suspects_leader(solo.now)
@@ -292,7 +294,7 @@ def test_T2_timeout_grows_with_the_leaders_recent_lateness(gaps_ms, timeout_ms):
     assert solo.follower.suspects_leader(solo.now)
 
 
-def test_T2_late_append_does_not_hide_that_the_leader_key_was_deleted() -> None:
+def test_T2_follower_campaigns_for_a_deleted_leader_key_despite_a_late_append() -> None:
     """After a restart, etcd reports no leader and then an older Append arrives."""
     solo = ReplicaHarness(promised=9)
     solo.feed(LeaderSeen(0, "", "", 16))
@@ -395,7 +397,7 @@ def test_T2_a_voter_that_is_cut_off_from_etcd_does_not_block_a_takeover() -> Non
     world.run_until(lambda: world.serving() == ["a2"])
 
 
-def test_H1_a_handover_makes_the_target_campaign_at_once() -> None:
+def test_H1_target_of_a_leadership_handover_campaigns_at_once() -> None:
     solo = following()
     (campaign,) = solo.receive(A2, Handover(7)).etcd_requests
     assert isinstance(campaign, Campaign)

@@ -37,7 +37,7 @@ from tests.node.replication.world import SimulatedCluster, events, payloads
 THREE = {"a": ["a1", "a2", "a3"]}
 
 
-def test_D4_the_leader_counts_itself_only_after_its_own_fsync() -> None:
+def test_D4_leader_counts_towards_the_write_quorum_only_after_its_own_fsync() -> None:
     """The followers can form a quorum without it."""
     solo = serving(b"x")
     solo.acked(A2)

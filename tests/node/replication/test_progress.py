@@ -62,7 +62,7 @@ def test_D5_rolled_back_peer_is_excluded_from_commit_and_read_quorums() -> None:
     assert (solo.state.commit, a2.match, a2.round_acked) == (1, 0, before)
 
 
-def test_D5_a_conflict_below_the_match_is_not_a_rolled_back_disk() -> None:
+def test_D5_mismatch_hint_below_the_match_index_does_not_mark_a_peer_rolled_back() -> None:
     """A Mismatch hints far below the match when the peer's old suffix shares the match's epoch."""
     old = chain(3, 3, 3)
     solo = ReplicaHarness(old, promised=3)
@@ -85,7 +85,7 @@ def test_D5_a_conflict_below_the_match_is_not_a_rolled_back_disk() -> None:
 
 
 @pytest.mark.parametrize("keep", [100, 2])
-def test_D5_rollback_is_detected_on_a_peer_that_is_far_behind(keep: int) -> None:
+def test_D5_leader_detects_a_disk_rollback_on_a_peer_that_is_far_behind(keep: int) -> None:
     """a3 is restored from an old disk image, and must not be readmitted by snapshot.
 
     Its acknowledged entries have left the leader's memory and, with `keep` 2, its log too.
@@ -111,7 +111,7 @@ def test_D5_rollback_is_detected_on_a_peer_that_is_far_behind(keep: int) -> None
 
 
 @pytest.mark.parametrize("keep", [100, 2])
-def test_D5_new_leader_detects_a_rollback_that_preceded_its_election(keep: int) -> None:
+def test_D5_new_leader_detects_a_peers_disk_rollback_from_before_its_election(keep: int) -> None:
     """a3 never replied to a2, but as a member it must have every entry up to the floor."""
     timings = Timings(entries_in_memory=4, log_keep_entries=keep)
     world = SimulatedCluster({"a": ["a1", "a2", "a3"]}, timings=timings)
@@ -204,6 +204,7 @@ def test_M3_leader_never_sends_stale_disk_entries_while_a_truncation_is_pending(
     found: list[Loaded] = []
 
     def see(output: Output) -> None:
+        """Assert that each Append sent matches the leader's log; collect disk writes and reads."""
         window = solo.state.log
         for entry in window.between(window.base_index + 1, window.last_index):
             log.setdefault(entry.index, entry.hash)

@@ -40,7 +40,7 @@ def test_D2_an_ack_waits_for_the_fsync_of_its_entries() -> None:
 
 
 @pytest.mark.parametrize("repeated", [False, True])
-def test_D2_an_ack_of_an_empty_or_repeated_append_waits_for_every_write_before_it(
+def test_D2_ack_of_an_empty_or_repeated_append_waits_for_all_earlier_disk_writes(
     repeated: bool,
 ) -> None:
     solo = ReplicaHarness(promised=7)
@@ -112,7 +112,7 @@ def test_D3_reply_to_an_append_of_a_new_epoch_waits_for_the_promise_fsync(
     assert sent(solo.persist()) == [answer]
 
 
-def test_repeated_fence_of_the_promised_epoch_gets_the_promise_again() -> None:
+def test_replica_resends_its_promise_for_a_repeated_fence_of_the_same_epoch() -> None:
     solo = ReplicaHarness(promised=3)
     solo.receive(A2, Fence(7, REVISION))
     solo.persist()
@@ -208,7 +208,7 @@ def test_D1_new_promise_and_appended_entries_are_persisted_in_one_write() -> Non
     assert out.apply == list(chain(7, 7))
 
 
-def test_applied_entries_leave_memory_only_when_they_are_on_disk() -> None:
+def test_applied_log_entries_are_trimmed_from_memory_only_once_durable() -> None:
     solo = ReplicaHarness(promised=3, timings=Timings(entries_in_memory=4))
     entries = chain(*[3] * 12)
     solo.receive(A2, append(3, entries[:4], commit=4))

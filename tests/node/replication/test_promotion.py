@@ -33,6 +33,7 @@ PROMOTED = Configuration(
 
 
 def fenced(output: Output) -> list[Fenced]:
+    """Return the responses to fence requests in a replica's output."""
     return [answer for answer in output.responses if isinstance(answer, Fenced)]
 
 
@@ -76,7 +77,7 @@ def test_X4_fenced_leader_steps_down_and_commits_nothing() -> None:
     assert isinstance(solo.feed(Proposed(2, b"y")).responses[0], NotProposed)
 
 
-def test_X4_follower_monitors_a_leader_key_older_than_its_promised_epoch() -> None:
+def test_X4_follower_tracks_a_leader_whose_epoch_is_below_its_promised_epoch() -> None:
     """After a restart, a fenced replica sees the leader key from before the fence."""
     solo = ReplicaHarness(promised=20)
     solo.feed(LeaderSeen(10, "a2", "da2", 10))

@@ -8,7 +8,7 @@ from tests.node.replication.solo import A2, A3, ReplicaHarness, sent, serving, u
 from tests.node.replication.world import SimulatedCluster
 
 
-def test_R1_ack_of_a_round_sent_before_the_read_does_not_confirm_it() -> None:
+def test_R1_read_is_not_confirmed_by_an_ack_of_an_earlier_heartbeat_round() -> None:
     solo = serving()
     solo.tick(50)
     before = solo.leader.round
@@ -21,7 +21,7 @@ def test_R1_ack_of_a_round_sent_before_the_read_does_not_confirm_it() -> None:
     assert solo.acked(A2, index=1).responses == [ReadReady(1)]
 
 
-def test_R1_read_starts_a_heartbeat_round_and_later_reads_share_the_next() -> None:
+def test_R1_first_read_starts_a_heartbeat_round_and_later_reads_share_one_round() -> None:
     """Neither an Ack of another epoch nor a Promise confirms a read."""
     solo = serving()
     before = solo.leader.round
@@ -47,7 +47,7 @@ def test_R1_single_node_leader_confirms_reads_alone() -> None:
     ]
 
 
-def test_R1_read_needs_both_quorums_during_a_membership_change() -> None:
+def test_R1_read_needs_the_old_and_new_quorums_during_a_membership_change() -> None:
     """While {a1 a2 a3} changes to {a1 a2}, the Ack of a3 is no longer enough."""
     solo = serving()
     for _ in until(lambda: solo.leader.change is not None):

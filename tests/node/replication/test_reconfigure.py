@@ -77,7 +77,7 @@ def test_E4_membership_change_is_guarded_by_epoch_and_configuration_revision() -
 
 
 def leading_a_pair() -> ReplicaHarness:
-    """a1 has won epoch 10 in a set of a1 and a2."""
+    """Return a1 as the new leader of epoch 10, in an in-sync set of a1 and a2."""
     solo = won(configuration=PAIR)
     solo.receive(A2, Promise(10, 0, 0, 0))
     solo.persist()
@@ -86,7 +86,7 @@ def leading_a_pair() -> ReplicaHarness:
 
 @pytest.mark.parametrize("etcd", ["silent", "unknown", "passed"])
 @pytest.mark.parametrize("admit", [False, True])
-def test_S1_commit_needs_both_write_quorums_during_a_membership_change(
+def test_S1_commit_needs_the_old_and_new_write_quorums_during_a_membership_change(
     admit: bool, etcd: str
 ) -> None:
     """Between {a1 a2} and {a1 a2 a3}, a commit needs two of two and also two of three."""
@@ -184,7 +184,7 @@ def test_S4_unsent_membership_change_is_abandoned_after_a_timeout() -> None:
     assert "abandoned" in [o for o in solo.outputs if o.events][-1].events[-1].detail
 
 
-def test_S4_leader_adopts_a_change_only_on_its_transactions_result_not_a_watch_event() -> None:
+def test_S4_leader_adopts_a_membership_change_on_etcds_reply_not_on_a_watch_event() -> None:
     # A leader after this one may have made the very same change, without what was placed here.
     solo = leading_without_a3()
     (change,) = until_a_change(solo, A2)
@@ -208,7 +208,7 @@ def test_S4_leader_steps_down_when_another_process_changes_the_configuration(sen
 
 
 @pytest.mark.parametrize("late", [lambda number: GuardPassed(number, 9), GuardFailed])
-def test_S4_late_etcd_response_from_an_earlier_epoch_does_not_end_the_current_change(
+def test_S4_membership_change_ignores_a_late_etcd_response_from_an_earlier_epoch(
     late: Callable[[int], GuardPassed | GuardFailed],
 ) -> None:
     solo = leading_without_a3()
@@ -295,7 +295,7 @@ def test_S6_new_disk_is_not_admitted_before_the_nodes_old_disk_times_out() -> No
     assert evict.configuration == PAIR
 
 
-def test_S6_admission_without_a_live_quorum_does_not_block_another_admission() -> None:
+def test_S6_leader_skips_a_replica_whose_admission_would_leave_no_live_quorum() -> None:
     """b2, the only standby member, lost its disk. Admitting b1 first would have no quorum."""
     old, new = ReplicaId("b2", "old"), ReplicaId("b2", "new")
     counting = Configuration("cluster", "a", {"a": frozenset({A1}), "b": frozenset({old})}, 2)

@@ -43,11 +43,12 @@ OFFER = Offer(7, 10, 5, TEN[9].hash)
 
 
 def installs(output: Output) -> list[Install]:
+    """Return the snapshot installations among the disk writes in a replica's output."""
     return [write for write in output.persist if isinstance(write, Install)]
 
 
 def offered(solo: ReplicaHarness, offer: Offer = OFFER) -> Output:
-    """a2, which leads epoch 7, offers a snapshot."""
+    """Deliver a snapshot offer from a2, the leader of epoch 7; return the replica's output."""
     if solo.state.promised < 7:
         solo.receive(A2, append(7))
         solo.persist()
@@ -233,7 +234,7 @@ def test_M4_leader_requests_the_snapshot_again_while_the_peer_still_needs_it() -
     assert made == 1
 
 
-def test_M4_a_snapshot_made_for_another_disk_is_not_offered_to_the_new_one() -> None:
+def test_M4_snapshot_made_for_a_peers_old_disk_is_not_offered_to_its_new_disk() -> None:
     solo = pruned_leader()
     request_pruned_entries(solo)
     other = type(A3)("a3", "another")
@@ -348,7 +349,7 @@ def test_prune_floor_is_the_lowest_index_of_all_members_in_both_sites(
     ("applied", "keep", "floors", "pruned"),
     [(4, 2, [10, 10], [2, 0]), (10, 2, [10], [8]), (10, 4, [4, 7, 7], [0, 3, 0])],
 )
-def test_pruning_never_exceeds_the_applied_index_or_the_floor(
+def test_log_is_never_pruned_beyond_the_applied_index_or_the_leaders_prune_floor(
     applied: int, keep: int, floors: list[int], pruned: list[int]
 ) -> None:
     """It is also skipped if it would free too few entries."""
@@ -393,7 +394,7 @@ def test_T5_takeover_fetch_starts_at_the_later_of_commit_index_and_donors_prune_
     assert solo.leader.start_index == 11
 
 
-def test_T5_winner_resigns_if_the_newest_log_is_pruned_beyond_the_end_of_its_own() -> None:
+def test_T5_election_winner_resigns_if_the_entries_it_must_fetch_were_pruned() -> None:
     """a2 installed a snapshot at 8, the log of a1 ends at 6, and no other peer responds."""
     solo, out = fetching_from(Promise(10, 5, 10, 10, 8), TEN[:6], 4)
     assert out.etcd_requests == [Resign(10)]

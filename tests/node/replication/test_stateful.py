@@ -66,6 +66,7 @@ class Walk(RuleBasedStateMachine):
 
     @initialize(settled=st.booleans(), sync_rounds=st.sampled_from([1, 4]))
     def begin(self, settled: bool, sync_rounds: int) -> None:
+        """Set the disk sync interval and, if `settled`, run the cluster until a leader serves."""
         self.world.sync_rounds = sync_rounds
         if settled:
             self.world.run_until(lambda: bool(self.world.serving()))
@@ -74,6 +75,7 @@ class Walk(RuleBasedStateMachine):
 
     @rule(pick=PICK, ms=st.sampled_from([0, 10, 60, 250, 700]))
     def tick(self, pick: int, ms: int) -> None:
+        """Advance the clock by `ms`, and tick one live node."""
         live = self.world.live()
         self.world.now += ms
         if live:
@@ -81,10 +83,12 @@ class Walk(RuleBasedStateMachine):
 
     @rule(ms=st.sampled_from([10, 60, 300, 1000]))
     def run(self, ms: int) -> None:
+        """Run the simulated cluster for `ms` milliseconds."""
         self.world.run(ms, step_ms=max(10, ms / 10))
 
     @rule(pick=PICK, count=st.integers(1, 8))
     def propose(self, pick: int, count: int) -> None:
+        """Submit `count` proposals to a leader that accepts them, if there is one."""
         leaders = [n for n in self.world.live() if self.world.replica(n).accepting]
         if leaders:
             for _ in range(count):
@@ -106,6 +110,7 @@ class Walk(RuleBasedStateMachine):
 
     @rule(pick=PICK)
     def inquire(self, pick: int) -> None:
+        """Start a linearizable read on a serving node, or else on any live node."""
         names = self.world.serving() or self.world.live()
         if names:
             self.world.inquire(names[pick % len(names)])
@@ -113,11 +118,13 @@ class Walk(RuleBasedStateMachine):
     # -- the network ----------------------------------------------------------------------------
 
     def _packet(self, pick: int) -> Packet | None:
+        """Pick an in-flight packet whose target is not paused; None if there is none."""
         ready = [p for p in self.world.packets if not self.world.nodes[p.target].paused]
         return ready[pick % len(ready)] if ready else None
 
     @rule(picks=st.lists(PICK, min_size=1, max_size=6), keep=st.booleans())
     def deliver(self, picks: list[int], keep: bool) -> None:
+        """Deliver the picked packets in any order; with `keep`, leave duplicates in flight."""
         for pick in picks:
             packet = self._packet(pick)
             if packet is not None:
@@ -125,17 +132,20 @@ class Walk(RuleBasedStateMachine):
 
     @rule(pick=PICK)
     def deliver_first(self, pick: int) -> None:
+        """Deliver up to twelve of the oldest packets in order, except to paused nodes."""
         for packet in list(self.world.packets)[: 1 + pick % 12]:
             if not self.world.nodes[packet.target].paused:
                 self.world.deliver(packet)
 
     @rule(pick=PICK)
     def lose(self, pick: int) -> None:
+        """Drop one in-flight packet."""
         if self.world.packets:
             del self.world.packets[pick % len(self.world.packets)]
 
     @rule(a=PICK, b=PICK, both=st.booleans())
     def cut(self, a: int, b: int, both: bool) -> None:
+        """Cut the network link between two nodes, in one direction or in both."""
         one, other = self.names[a % len(self.names)], self.names[b % len(self.names)]
         self.world.cut.add((one, other))
         if both:
@@ -143,10 +153,12 @@ class Walk(RuleBasedStateMachine):
 
     @rule(pick=PICK)
     def isolate(self, pick: int) -> None:
+        """Cut one node off from all of its peers."""
         self.world.isolate(self.names[pick % len(self.names)])
 
     @rule()
     def mend(self) -> None:
+        """Restore all network links, slow disks, slow snapshot downloads and etcd."""
         self.world.cut.clear()
         self.world.slow_disks.clear()
         self.world.slow_fetches.clear()
@@ -156,18 +168,21 @@ class Walk(RuleBasedStateMachine):
 
     @rule(pick=PICK, count=st.integers(1, 5))
     def persist(self, pick: int, count: int) -> None:
+        """Sync pending disk writes on one live node."""
         names = [n for n in self.world.live() if self.world.nodes[n].unsynced]
         if names:
             self.world.persist(names[pick % len(names)], count)
 
     @rule(pick=PICK)
     def apply(self, pick: int) -> None:
+        """Report one node's queued log entries as applied, without syncing them."""
         names = [n for n in self.world.live() if self.world.nodes[n].unsynced]
         if names:
             self.world.apply(names[pick % len(names)])
 
     @rule(pick=PICK)
     def load(self, pick: int) -> None:
+        """Complete the pending log reads of one live node."""
         names = [n for n in self.world.live() if self.world.nodes[n].loads]
         if names:
             self.world.load(names[pick % len(names)])
@@ -180,28 +195,33 @@ class Walk(RuleBasedStateMachine):
 
     @rule(pick=PICK, whole=st.booleans())
     def fetch(self, pick: int, whole: bool) -> None:
+        """Finish the snapshot download of one live node."""
         names = [n for n in self.world.live() if self.world.nodes[n].fetch]
         if names:
             self.world.fetch(names[pick % len(names)], whole=whole)
 
     @rule(pick=PICK)
     def slow_fetch(self, pick: int) -> None:
+        """Stall the snapshot downloads of one node."""
         self.world.slow_fetches.add(self.names[pick % len(self.names)])
 
     @rule(pick=PICK)
     def slow_disk(self, pick: int) -> None:
+        """Stall the disk writes of one node."""
         self.world.slow_disks.add(self.names[pick % len(self.names)])
 
     # -- processes ------------------------------------------------------------------------------
 
     @rule(pick=PICK, refuse=st.booleans())
     def crash(self, pick: int, refuse: bool) -> None:
+        """Kill one running node, which loses its unsynced writes."""
         names = [n for n in self.names if self.world.nodes[n].replica is not None]
         if names:
             self.world.crash(names[pick % len(names)], refuse=refuse)
 
     @rule(pick=PICK)
     def restart(self, pick: int) -> None:
+        """Restart one crashed node from its disk."""
         names = [n for n in self.names if self.world.nodes[n].replica is None]
         if names:
             self.world.restart(names[pick % len(names)])
@@ -214,16 +234,19 @@ class Walk(RuleBasedStateMachine):
 
     @rule(pick=PICK)
     def pause(self, pick: int) -> None:
+        """Pause one live node, so that it processes no input."""
         live = self.world.live()
         if live:
             self.world.pause(live[pick % len(live)])
 
     @rule(pick=PICK)
     def wake(self, pick: int) -> None:
+        """Resume one node if it is paused."""
         self.world.wake(self.names[pick % len(self.names)])
 
     @rule(pick=PICK, of=PICK)
     def refused(self, pick: int, of: int) -> None:
+        """Report to one live node that a peer refused its connection."""
         live = self.world.live()
         if live:
             name = self.names[of % len(self.names)]
@@ -231,6 +254,7 @@ class Walk(RuleBasedStateMachine):
 
     @rule(pick=PICK)
     def hand_over(self, pick: int) -> None:
+        """Ask a serving leader to hand over leadership."""
         serving = self.world.serving()
         if serving:
             self.world.step(serving[pick % len(serving)], HandoverRequested(""))
@@ -238,11 +262,12 @@ class Walk(RuleBasedStateMachine):
     # -- sites ----------------------------------------------------------------------------------
 
     def _standby(self) -> str:
+        """Return the name of the standby site, or "" if there is none."""
         return self.world.etcd.configuration.standby_site or ""
 
     @rule(site=st.sampled_from(["a", "b", ""]))
     def cut_site(self, site: str) -> None:
-        """A whole site is cut off from the other, or from etcd, too."""
+        """Cut all network links between one site and the other."""
         inside = [n for n in self.names if n[0] == site]
         others = [n for n in self.names if n[0] != site]
         for one in inside:
@@ -265,15 +290,18 @@ class Walk(RuleBasedStateMachine):
 
     @rule()
     def coordinator_plans(self) -> None:
+        """Make a coordinator plan a switch to the standby site, without sending it yet."""
         self.world.plan_switch(self._standby())
 
     @precondition(lambda self: self.world.outside)
     @rule(pick=PICK)
     def coordinator_switches(self, pick: int) -> None:
+        """Send one of the coordinators' planned site switches to etcd."""
         self.world.switch(self.world.outside[pick % len(self.world.outside)])
 
     @rule(pick=PICK)
     def fence_all(self, pick: int) -> None:
+        """Start a forced failover by fencing, if a normal switch to the standby is refused."""
         configuration = self.world.etcd.configuration
         to = self._standby()
         if to and switch_refusal(configuration, to):
@@ -282,6 +310,7 @@ class Walk(RuleBasedStateMachine):
     @precondition(lambda self: self.promotions)
     @rule(pick=PICK)
     def promote(self, pick: int) -> None:
+        """Commit one of the started forced failovers if its fencing is complete."""
         promotion = self.promotions[pick % len(self.promotions)]
         if self.world.promote(promotion):
             self.promotions.clear()
@@ -291,6 +320,7 @@ class Walk(RuleBasedStateMachine):
     @precondition(lambda self: self.world.requests)
     @rule(pick=PICK)
     def execute(self, pick: int) -> None:
+        """Execute one pending etcd request, without delivering its response."""
         waiting = [r for r in self.world.requests if not r.executed]
         if waiting:
             self.world.execute(waiting[pick % len(waiting)])
@@ -298,6 +328,7 @@ class Walk(RuleBasedStateMachine):
     @precondition(lambda self: self.world.requests)
     @rule(pick=PICK, known=st.booleans())
     def answer(self, pick: int, known: bool) -> None:
+        """Deliver the response to one etcd request, or report its outcome as unknown."""
         waiting = [
             r
             for r in self.world.requests
@@ -309,6 +340,7 @@ class Walk(RuleBasedStateMachine):
     @precondition(lambda self: self.world.requests)
     @rule(pick=PICK)
     def never_arrives(self, pick: int) -> None:
+        """Drop one etcd request, and report its outcome to the sender as unknown."""
         waiting = [r for r in self.world.requests if not self.world.nodes[r.node].paused]
         if waiting:
             request = waiting[pick % len(waiting)]
@@ -318,12 +350,14 @@ class Walk(RuleBasedStateMachine):
 
     @rule(pick=PICK, count=st.integers(1, 3))
     def watch(self, pick: int, count: int) -> None:
+        """Deliver pending etcd watch events to one live node."""
         live = self.world.live()
         if live:
             self.world.watch(live[pick % len(live)], count)
 
     @rule(pick=PICK)
     def expire(self, pick: int) -> None:
+        """Expire the etcd lease of one node."""
         self.world.expire(self.names[pick % len(self.names)])
 
     @rule()
@@ -333,6 +367,7 @@ class Walk(RuleBasedStateMachine):
     # -- at the end of each walk ----------------------------------------------------------------
 
     def teardown(self) -> None:
+        """Assert that no node reported an unexpected fault, and that the cluster recovers."""
         world = self.world
         if not world.sound:
             return  # the step that broke it has said so
@@ -344,7 +379,7 @@ class Walk(RuleBasedStateMachine):
         self._finish(world)
 
     def _finish(self, world: SimulatedCluster) -> None:
-        """6 liveness: once faults stop and a quorum is connected, a settlement succeeds."""
+        """Stop all faults, and check that a settlement succeeds if a quorum remains (liveness)."""
         world.heal()
         for name, node in world.nodes.items():
             given_up = node.id in world.etcd.configuration.given_up
@@ -375,10 +410,12 @@ class Walk(RuleBasedStateMachine):
         return name
 
     def _leader(self, world: SimulatedCluster) -> str:
+        """Run the cluster until a leader accepts proposals, and return its name."""
         world.run_until(lambda: any(world.replica(n).accepting for n in world.serving()), 60_000)
         return next(n for n in world.serving() if world.replica(n).accepting)
 
     def _answers(self, world: SimulatedCluster, name: str) -> bool:
+        """Submit one proposal, and return whether the leader applied it and still serves."""
         world.propose(name)
         replica = world.replica(name)
         last = replica.state.log.last_index
@@ -386,7 +423,7 @@ class Walk(RuleBasedStateMachine):
         return replica.serving
 
     def _quorum_of_disks(self) -> bool:
-        """Do enough of the in-sync replicas still have their disks?"""
+        """Whether a majority of each site's in-sync replicas still have their disks."""
         configuration = self.world.etcd.configuration
         ids = {node.id for node in self.world.nodes.values()}
         return all(

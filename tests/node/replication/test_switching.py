@@ -34,6 +34,7 @@ RENEWED = {"a": ["a1", "a2", "a3"], "b": ["b1", "b2", "b3"]}
 
 
 def switches(output: Output) -> list[ChangeConfiguration]:
+    """Return the site switchover requests that a replica's output sends to etcd."""
     changes = (ask for ask in output.etcd_requests if isinstance(ask, ChangeConfiguration))
     return [ask for ask in changes if ask.switches]
 
@@ -86,7 +87,7 @@ def test_H2_switchover_waits_until_all_entries_are_committed_and_on_the_target()
     assert solo.state.commit == 3
 
 
-def test_H2_switchover_waits_for_the_targets_own_ack() -> None:
+def test_H2_switchover_waits_for_an_ack_from_the_node_chosen_as_next_leader() -> None:
     """The other two replicas in site b are enough to commit, but not to switch over."""
     world = SimulatedCluster(RENEWED)
     world.elect("a1")
@@ -295,7 +296,7 @@ def test_replication_events_carry_machine_readable_facts() -> None:
     }
 
 
-def test_S6_a_replica_is_admitted_under_load_without_ever_reaching_the_commit_index() -> None:
+def test_S6_replica_slightly_behind_the_commit_index_is_admitted_under_load() -> None:
     """b2 always lags by two entries (100 ms), which is close enough for admission."""
     solo = serving_without_b2()
     for _ in until(lambda: solo.leader.change is not None):

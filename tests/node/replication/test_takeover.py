@@ -144,7 +144,7 @@ def test_T8_takeover_is_aborted_by_a_higher_epoch_or_a_configuration_change(
     assert out.etcd_requests == ([Resign(10)] if isinstance(event, ConfigurationSeen) else [])
 
 
-def test_T4_winners_own_promise_counts_only_once_it_is_durable() -> None:
+def test_T4_winners_own_promise_counts_towards_the_takeover_quorum_once_durable() -> None:
     solo = ReplicaHarness()
     solo.win(10)
     solo.receive(A2, Promise(10, 0, 0, 0))
@@ -173,7 +173,7 @@ def test_T4_standby_promises_do_not_count_towards_the_takeover_quorum() -> None:
     assert solo.replica.role.role == "leader"
 
 
-def test_T2_a_leader_in_takeover_repeats_fence() -> None:
+def test_T2_election_winner_resends_fence_messages_during_its_takeover() -> None:
     solo = won()
     assert not sent(solo.tick(10), Fence)
     assert len(sent(solo.tick(50), Fence)) == 2
@@ -305,7 +305,7 @@ def test_T6_new_leader_serves_only_after_epoch_start_is_committed_and_applied() 
     assert solo.replica.serving
 
 
-def test_T8_a_restarted_process_does_not_resume_its_epoch() -> None:
+def test_T8_restarted_leader_does_not_resume_leading_its_old_epoch() -> None:
     solo = ReplicaHarness(chain(10), promised=10)
     solo.feed(LeaderSeen(10, "a1", "da1", 10))
     for _ in range(300):
@@ -370,7 +370,7 @@ def test_D5_election_winner_halts_if_its_own_disk_was_rolled_back() -> None:
     assert out.etcd_requests == [Resign(10)]
 
 
-def test_D5_promise_from_a_lagging_member_counts_if_its_log_reaches_the_floor() -> None:
+def test_D5_takeover_accepts_a_lagging_members_promise_at_the_prune_floor() -> None:
     """The log of a2 ends below the floor, and that of a3 exactly at it."""
     entries = chain(3, 3, 3)
     solo = ReplicaHarness(promised=3)

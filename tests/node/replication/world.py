@@ -61,11 +61,11 @@ class Disk:
     entries: list[Entry] = field(default_factory=list)
 
     def read(self, first: int, count: int) -> tuple[Entry, ...]:
-        """Entries from `first` on; none where it was pruned."""
+        """Return the log entries from index `first` on, or none if that index was pruned."""
         return tuple(self.entries[first - 1 : first - 1 + count]) if first > self.pruned else ()
 
     def prune(self, index: int) -> None:
-        """Never above what is applied on disk, as the store does it."""
+        """Prune the log up to `index`, but like the real store never beyond the applied index."""
         self.pruned = max(self.pruned, min(index, self.applied))
 
     def install(self, install: Install, entries: Iterable[Entry]) -> None:
@@ -146,11 +146,12 @@ class Node:
 
     @property
     def live(self) -> bool:
+        """Whether the node is running and not paused."""
         return self.replica is not None and not self.paused
 
     @property
     def id(self) -> ReplicaId:
-        """The replica that is on its disk now."""
+        """Return the replica id made of the node's name and its current disk."""
         return ReplicaId(self.name, self.disk.disk_id)
 
 
@@ -209,6 +210,7 @@ class SimulatedCluster:
     # -- one thing at a time --------------------------------------------------------------------
 
     def step(self, name: str, input: Input) -> Output:
+        """Pass one input to a node's replica, check its invariants, and perform its output."""
         node = self.nodes[name]
         replica = self.replica(name)
         if isinstance(input, Inquired):
@@ -228,6 +230,7 @@ class SimulatedCluster:
         return node.replica
 
     def leading(self, name: str) -> Leader:
+        """Return the role of node `name`, asserting that it is the leader."""
         role = self.replica(name).role
         assert isinstance(role, Leader), f"{name} is {role.role}"
         return role
@@ -244,6 +247,7 @@ class SimulatedCluster:
         return self._tickets
 
     def inquire(self, name: str) -> int:
+        """Start a linearizable read on node `name`, and return the read's id."""
         self._tickets += 1
         self.step(name, Inquired(self._tickets))
         return self._tickets
@@ -258,6 +262,7 @@ class SimulatedCluster:
     def select(
         self, sender: str = "", target: str = "", kind: type[object] = object
     ) -> list[Packet]:
+        """Return the in-flight packets that match the given sender, target and message type."""
         return [
             packet
             for packet in self.packets
@@ -267,7 +272,10 @@ class SimulatedCluster:
         ]
 
     def deliver_all(self, sender: str = "", target: str = "", kind: type[object] = object) -> int:
-        """Deliver these messages, in the order sent, not those they cause. Returns how many."""
+        """Deliver the given packets in the order sent, and return how many were delivered.
+
+        The messages that they cause are not delivered.
+        """
         selected = [p for p in self.select(sender, target, kind) if not self.nodes[p.target].paused]
         for packet in selected:
             self.deliver(packet)
@@ -376,27 +384,28 @@ class SimulatedCluster:
         return len(news)
 
     def expire(self, name: str) -> None:
-        """The node's lease runs out: its leader key goes."""
+        """Expire the node's etcd lease, which deletes the leader key if the node holds it."""
         held = self.etcd.leader
         if held is not None and held.node == name:
             self.etcd.delete_leader()
             self._queue_watch_events()
 
     def plan_switch(self, to: str) -> PlannedSwitch | None:
-        """A coordinator reads the configuration and plans a switch, which waits in `outside`."""
+        """Plan a coordinator's site switch, and queue it in `outside` without sending it."""
         planned = self.etcd.plan_switch(to)
         if planned is not None:
             self.outside.append(planned)
         return planned
 
     def switch(self, outside: PlannedSwitch) -> bool:
-        """A coordinator's switch reaches etcd. Returns whether its guard held (E5)."""
+        """Apply a coordinator's planned site switch in etcd; return whether its guard held (E5)."""
         self.outside.remove(outside)
         made = self.etcd.switch_from_outside(outside)
         self._queue_watch_events()
         return made
 
     def fence(self, name: str, epoch: int) -> int:
+        """Ask node `name` to promise a forced failover's `epoch`; return the request's ticket."""
         self._tickets += 1
         self.step(name, FenceRequested(self._tickets, epoch))
         return self._tickets
@@ -475,7 +484,7 @@ class SimulatedCluster:
         return made
 
     def reconfigure(self, configuration: Configuration) -> None:
-        """A person sets the configuration (E5): the leader key goes with it."""
+        """Replace the configuration and delete the leader key, as an operator would (E5)."""
         self.etcd.switch(configuration)
         self._queue_watch_events()
 
@@ -524,7 +533,7 @@ class SimulatedCluster:
         node.watch_events = [self.etcd.configuration_seen(), self.etcd.leader_seen()]
 
     def pause(self, name: str) -> None:
-        """The process stops taking inputs; what is sent to it waits."""
+        """Pause a node, so that its inputs wait until it is resumed."""
         self.nodes[name].paused = True
 
     def wake(self, name: str) -> None:
@@ -532,7 +541,7 @@ class SimulatedCluster:
         self.nodes[name].paused = False
 
     def lose_disk(self, name: str) -> None:
-        """A stopped node comes back later with an empty disk of another id (D6)."""
+        """Replace a stopped node's disk with an empty one that has another id (D6)."""
         node = self.nodes[name]
         assert node.replica is None, "stop it first"
         self.lost[node.id] = node.disk
@@ -557,6 +566,7 @@ class SimulatedCluster:
     # -- everything at once ---------------------------------------------------------------------
 
     def live(self) -> list[str]:
+        """Return the names of the nodes that are running and not paused."""
         return [name for name, node in self.nodes.items() if node.live]
 
     def settle(self) -> None:
@@ -581,6 +591,7 @@ class SimulatedCluster:
             self.run(10)
 
     def serving(self) -> list[str]:
+        """Return the names of the live nodes that are serving as leader."""
         return [name for name in self.live() if self.replica(name).serving]
 
     def elect(self, name: str) -> None:
@@ -598,6 +609,7 @@ class SimulatedCluster:
         self.run_until(lambda: self.serving() == [name], 1000)
 
     def _advance(self) -> bool:
+        """Run one round of the pending etcd, disk and network work that is not blocked."""
         moved = 0
         self._rounds += 1
         for request in list(self.requests):
@@ -628,6 +640,7 @@ class SimulatedCluster:
         return moved > 0
 
     def _perform(self, node: Node, replica: Replica, output: Output) -> None:
+        """Queue the messages, disk work and other actions in a replica's output."""
         if replica.state.bound:
             node.disk.bound = True  # durable before the first promise (E1)
         node.unsynced.extend(output.persist)
@@ -655,6 +668,7 @@ class SimulatedCluster:
             self._check_commit(node, replica.role.epoch, output.apply[-1].index)
 
     def _check_commit(self, node: Node, epoch: int, index: int) -> None:
+        """Check that an index committed by the leader key's holder is on a write quorum."""
         held = self.etcd.leader
         if held is not None and held.epoch == epoch:
             self.checker.check_commit_quorum(
@@ -662,10 +676,12 @@ class SimulatedCluster:
             )
 
     def _disks(self) -> dict[ReplicaId, list[Entry]]:
+        """Return the log entries on each replica's disk, including lost disks."""
         disks = {other.id: other.disk.entries for other in self.nodes.values()}
         return disks | {replica: disk.entries for replica, disk in self.lost.items()}
 
     def _check_pruning(self, node: Node, index: int) -> None:
+        """Check a node's request to prune its log against the logs on all members' disks."""
         if node.id in self.etcd.configuration.given_up:
             return  # whatever it does, nobody asks for it any more
         members = self.etcd.configuration.members
@@ -682,6 +698,7 @@ class SimulatedCluster:
 
 
 def events(node: Node, kind: str) -> list[str]:
+    """Return the details of the node's replication events of one kind."""
     return [event.detail for event in node.events if event.kind == kind]
 
 

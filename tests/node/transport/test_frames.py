@@ -57,6 +57,7 @@ BY_TYPE: dict[Any, tuple[st.SearchStrategy[Any], Any]] = {
 
 
 def messages_of(kind: type) -> st.SearchStrategy[Any]:
+    """Return a Hypothesis strategy that generates messages of type `kind`."""
     return st.builds(kind, *(BY_TYPE[each.type][0] for each in fields(kind)))
 
 
@@ -79,7 +80,7 @@ class EarlierWelcome(Struct, frozen=True, array_like=True, tag=3):
     disk_id: str
 
 
-def test_welcome_is_compatible_with_earlier_releases_in_both_directions() -> None:
+def test_handshake_reply_is_compatible_with_earlier_releases_in_both_directions() -> None:
     old, new = EarlierWelcome("a1", "d"), Welcome("a1", "d", accepts_health=True)
     assert Codec(EarlierWelcome).decode(ANSWER.encode(new)[4:]) == old
     assert ANSWER.decode(Codec(EarlierWelcome).encode(old)[4:]) == Welcome("a1", "d", False)
@@ -95,7 +96,7 @@ def test_wire_format_2_encoding_is_unchanged() -> None:
 
 
 def reader_after_preface(most: int = 10_000) -> FrameReader:
-    """A reader that has the preface already."""
+    """Return a frame reader that has already received the stream's opening bytes."""
     reader = FrameReader(most)
     assert reader.feed(PREFACE) == []
     return reader

@@ -95,7 +95,7 @@ def test_selector_neither_flaps_nor_reconnects_if_all_paths_are_unresponsive() -
     assert peer.paths.stuck_paths(peer.now) == ()
 
 
-def test_selector_leaves_a_closed_connection_immediately() -> None:
+def test_selector_switches_path_immediately_when_the_connection_closes() -> None:
     peer = Peer(1, 1, 1)
     peer.paths.mark_disconnected(0)
     assert peer.paths.choose(0) == 1

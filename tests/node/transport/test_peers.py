@@ -59,6 +59,7 @@ class RecordingListener:
     strangers: list[str] = field(default_factory=list)
 
     def on_messages(self, sender: ReplicaId, messages: Sequence[Message]) -> None:
+        """Record each received message with its sender."""
         self.messages += [(sender, message) for message in messages]
 
     async def wait_for_messages(self, many: int) -> None:
@@ -134,7 +135,7 @@ async def linked(
     now_s: Callable[[], float] = time.monotonic,
     tls: Credentials | None = None,
 ) -> AsyncIterator[RecordingLink]:
-    """A link from `hello` to node `to`, which has these addresses."""
+    """Run a link from the node in `hello` to node `to` at the given addresses."""
     refused: list[str] = []
     rejected: list[tuple[str, str]] = []
     link = PeerLink(
@@ -203,7 +204,9 @@ async def test_misconfigured_peer_is_rejected_with_a_reason_on_both_sides(
 
 
 @pytest.mark.parametrize("old", ["a1", "a2"])
-async def test_E6_a_node_that_cannot_read_the_log_is_refused_and_told_to_upgrade(old: str) -> None:
+async def test_E6_peer_without_support_for_the_log_format_is_refused_and_told_to_upgrade(
+    old: str,
+) -> None:
     inbox = RecordingListener()
     a1, a2 = (
         hello if hello.node == old else with_fields(hello, log_format_max=2, log_format=2)
@@ -347,6 +350,7 @@ async def test_messages_received_together_are_delivered_in_one_batch() -> None:
     inbox = RecordingListener()
 
     def on_messages(sender: ReplicaId, messages: Sequence[Message]) -> None:
+        """Record each batch of messages, and pass it on to the recording listener."""
         calls.append(messages)
         RecordingListener.on_messages(inbox, sender, messages)
 
@@ -359,7 +363,7 @@ async def test_messages_received_together_are_delivered_in_one_batch() -> None:
 
 
 @pytest.mark.parametrize(("number", "older"), [(WIRE_FORMAT + 1, "a1"), (0, "127.0.0.1")])
-async def test_another_wire_format_is_refused_and_the_older_release_named(
+async def test_wire_format_mismatch_is_refused_naming_the_node_to_upgrade(
     number: int, older: str
 ) -> None:
     inbox, preface = RecordingListener(), MAGIC + number.to_bytes(2, "big")
@@ -373,6 +377,7 @@ async def fixed_reply_server(answer: bytes) -> asyncio.Server:
     """Start a server that sends `answer` on every connection."""
 
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Send the fixed reply, and wait for the client to close the connection."""
         writer.write(answer)
         await read_until_closed(reader)
         writer.close()
@@ -409,12 +414,14 @@ async def test_reconnect_backoff_grows_if_the_peer_closes_every_connection(
     sleep = asyncio.sleep
 
     async def welcome(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Count the connection, accept its handshake, and close it at once."""
         nonlocal calls
         calls += 1
         writer.write(PREFACE + ANSWER.encode(Welcome("a1", "disk-a1")))
         writer.close()
 
     async def pause(seconds: float) -> None:
+        """Record the requested reconnect delay instead of sleeping."""
         pauses.append(seconds)
         await sleep(0)
 
@@ -430,6 +437,7 @@ async def test_reconnect_backoff_grows_if_the_peer_closes_every_connection(
 def test_every_message_type_is_delivered_in_both_directions(expected: list[Any]) -> None:
 
     async def converse() -> None:
+        """Send every message both ways between two nodes, and assert that all arrive."""
         first, second = RecordingListener(), RecordingListener()
         async with (
             listening(first) as at_a1,
@@ -455,6 +463,7 @@ async def test_health_reports_are_not_sent_to_an_earlier_release() -> None:
     frames, bodies = FrameReader(10_000), list[Any]()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Accept the handshake as an earlier release would, and collect the frames received."""
         writer.write(PREFACE + ANSWER.encode(Welcome("a1", "disk-a1")))
         while data := await reader.read(1000):
             bodies.extend(frames.feed(data))
@@ -474,6 +483,7 @@ async def test_send_buffer_is_bounded_if_the_peer_stops_reading() -> None:
     large = Append(1, 1, 1, 1, b"", (Entry(2, 1, bytes(1_000_000), b""),), 1)
 
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Accept the handshake, and never read from the connection."""
         writer.transport.pause_reading()  # type: ignore[attr-defined]
         writer.write(PREFACE + ANSWER.encode(Welcome("a1", "disk-a1")))
         writers.callback(writer.close)  # newer Pythons close a writer that nothing refers to

@@ -47,7 +47,7 @@ class GatedSleep:
         self.open = asyncio.Event()
 
     async def __call__(self, seconds: float) -> None:
-        """Instead of `asyncio.sleep`."""
+        """Record a sleep without waiting; after the allowed calls, block until `open` is set."""
         self.slept_s += seconds
         self._passes -= 1
         if self._passes < 0:
@@ -64,12 +64,14 @@ def kept(path: Path) -> bytes:
 async def serving(
     found: SnapshotFile, pauses: GatedSleep | None = None, sent: list[int] | None = None
 ) -> AsyncIterator[str]:
-    """A replica that offers `found`, at 1,000 bytes a second; yields its address."""
+    """Serve the snapshot `found` at 1,000 bytes a second, and yield the server's address."""
 
     def find(index: int, chain_hash: bytes) -> SnapshotFile | None:
+        """Return the served snapshot if the index and hash match it; otherwise None."""
         return found if (index, chain_hash) == (found.index, found.hash) else None
 
     def unheard(*what: object) -> None:
+        """Fail the test, because the listener should not invoke this callback."""
         raise AssertionError(what)
 
     told = (sent if sent is not None else []).append
