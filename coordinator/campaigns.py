@@ -46,7 +46,7 @@ class Campaigns:
 
     @property
     def wake_ms(self) -> int | None:
-        """When `tick` is next due, if at all."""
+        """Return the time of the campaign's next retry or timeout, or None without a campaign."""
         if self._awaited is None:
             return None
         retry_at_ms = self._awaited.retry_at_ms
@@ -66,13 +66,13 @@ class Campaigns:
         self._send(attempt, out)
 
     def lease_granted(self, lease: int, out: Output) -> None:
-        """Attach later attempts to `lease`."""
+        """Use the new etcd lease for campaigns, and send the campaign that is waiting, if any."""
         self._lease = lease
         if self._awaited is not None and not self._awaited.in_flight:
             self._send(self._awaited, out)
 
     def lease_lost(self, lease: int) -> None:
-        """Forget attempts that can no longer win because their lease expired."""
+        """Forget the campaign attempts that can no longer win because their lease expired."""
         if lease == self._lease:
             self._lease = 0
         for attempt in list(self._pending.values()):
@@ -80,14 +80,14 @@ class Campaigns:
                 del self._pending[attempt.put.record.nonce]
 
     def take_winner(self, nonce: str) -> Attempt | None:
-        """Remove and return the attempt with this nonce, if any."""
+        """Remove and return the campaign attempt with this nonce, if any."""
         attempt = self._pending.pop(nonce, None)
         if attempt is self._awaited:
             self._awaited = None
         return attempt
 
     def on_response(self, nonce: str, seen: EtcdState, out: Output) -> None:
-        """Resend or fail an attempt after an etcd response that does not show a win."""
+        """Resend or fail a campaign attempt after an etcd response that does not show a win."""
         attempt = self._pending.get(nonce)
         if attempt is None:
             return
@@ -121,7 +121,7 @@ class Campaigns:
             attempt.retry_at_ms = now_ms + self._retry_ms
 
     def read_failed(self, nonce: str, now_ms: int) -> None:
-        """Schedule a retry of the read."""
+        """Schedule a retry after a campaign's etcd read has failed."""
         attempt = self._pending.get(nonce)
         if attempt is not None:
             attempt.in_flight = False
@@ -147,12 +147,12 @@ class Campaigns:
             out.events.append(CampaignLost(attempt.name, reason))
 
     def _forget(self, attempt: Attempt) -> None:
-        """Drop the nonce, unless a copy of its transaction may still arrive and win (E3)."""
+        """Forget a campaign attempt's nonce, unless its transaction may still win (E3)."""
         if not (attempt.unknown or attempt.in_flight):
             self._pending.pop(attempt.put.record.nonce, None)
 
     def _send(self, attempt: Attempt, out: Output) -> None:
-        """Send the transaction, or the read that must come before it is sent again."""
+        """Send the campaign's etcd transaction, or the read that must precede a resend."""
         attempt.retry_at_ms = None
         if not self._lease:
             attempt.last_error = "there is no lease"

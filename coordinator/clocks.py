@@ -31,7 +31,7 @@ class EventStamp(msgspec.Struct, frozen=True):
 
 
 def stamp() -> EventStamp:
-    """Create a stamp for the current time."""
+    """Create an event stamp from the wall-clock time and a random serial."""
     return EventStamp(wall_ms(), secrets.token_hex(8))
 
 
@@ -55,7 +55,7 @@ class AwakeClock:
     """
 
     def __init__(self, time_s: Callable[[], float], look_ms: float) -> None:
-        """`time_s` is a monotonic clock, in seconds."""
+        """Create a clock that excludes process pauses, from the monotonic seconds of `time_s`."""
         self._time_s = time_s
         self._most_ms = 2 * look_ms
         self._looked_ms = self._now_ms = time_s() * 1000

@@ -32,7 +32,7 @@ class ClusterIdFile:
         return text if text and text.isprintable() else UNKNOWN
 
     def write(self, cluster_id: str) -> None:
-        """Replace the record atomically and durably. Raises `OSError`."""
+        """Write the cluster id to the file atomically and durably. Raises `OSError`."""
         if self.read() == cluster_id:
             return
         self.path.parent.mkdir(parents=True, exist_ok=True)

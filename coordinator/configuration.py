@@ -22,7 +22,7 @@ class ReplicaId(msgspec.Struct, frozen=True, order=True):
 
     @classmethod
     def parse(cls, text: str) -> ReplicaId:
-        """The inverse of `str()`. Raises `ValueError` unless `text` is `node/disk`."""
+        """Parse a replica id written as `node/disk`. Raises `ValueError` for other text."""
         node, slash, disk = text.partition("/")
         if not (node and slash and disk):
             raise ValueError(f"a replica is written node/disk, not {text!r}")
@@ -78,7 +78,7 @@ class Configuration(msgspec.Struct, frozen=True):
 
     @property
     def standby_site(self) -> str | None:
-        """The other site; None where there is only one."""
+        """Return the site that is not active, or None in a single-site cluster."""
         return next((site for site in sorted(self.in_sync) if site != self.active_site), None)
 
     def copies(self) -> int:
@@ -86,7 +86,7 @@ class Configuration(msgspec.Struct, frozen=True):
         return sum(majority(len(members)) for members in self.in_sync.values())
 
     def to_json(self) -> bytes:
-        """Canonical bytes for etcd."""
+        """Serialise the configuration to canonical JSON bytes for etcd."""
         written = _StoredConfiguration(
             self.cluster_id,
             self.active_site,
@@ -99,7 +99,7 @@ class Configuration(msgspec.Struct, frozen=True):
 
     @classmethod
     def from_json(cls, data: bytes) -> Configuration:
-        """The inverse of `to_json`. Raises `ConfigurationError` on anything else."""
+        """Parse the JSON that `to_json` writes. Raises `ConfigurationError` on anything else."""
         try:
             written = msgspec.json.decode(data, type=_StoredConfiguration)
             return cls(
@@ -132,17 +132,17 @@ def _parse_replicas(written: Set[str]) -> frozenset[ReplicaId]:
 
 
 def majority(size: int) -> int:
-    """`size // 2 + 1`, or 0 for an empty set."""
+    """Return the size of a majority of `size` members, or 0 for an empty set."""
     return size // 2 + 1 if size else 0
 
 
 def takeover_size(size: int) -> int | None:
-    """The number of members that intersects every majority of `size`; None for an empty set."""
+    """Return the fewest members that overlap every majority of `size`; None for an empty set."""
     return size - majority(size) + 1 if size else None
 
 
 def is_write_quorum(configuration: Configuration, replicas: Collection[ReplicaId]) -> bool:
-    """Is `replicas` a majority of every site's in-sync set? (`W(C)`)"""
+    """Whether `replicas` includes a majority of every site's in-sync set (`W(C)`)."""
     have = frozenset(replicas)
     return all(
         len(members & have) >= majority(len(members)) for members in configuration.in_sync.values()
@@ -190,7 +190,7 @@ def switch_refusal(configuration: Configuration, to: str) -> str:
 
 
 def target_refusal(configuration: Configuration, to: str) -> str:
-    """The reason why `to` is not a standby site, or ""."""
+    """Return the reason why site `to` is not a standby site, or "" if it is one."""
     sites = sorted(configuration.in_sync)
     if to not in configuration.in_sync:
         there = f"there are {' and '.join(sites)}" if len(sites) > 1 else f"there is {sites[0]}"

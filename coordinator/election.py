@@ -50,7 +50,7 @@ class ConfigurationChanges:
 
     @property
     def wake_ms(self) -> int | None:
-        """When `tick` is next due, if at all."""
+        """Return the time at which `tick` must next be called, or None if nothing is due."""
         return min(self._unknown_at_ms.values(), default=None)
 
     def send(self, request: ChangeConfiguration, out: Output) -> None:
@@ -98,12 +98,12 @@ class ConfigurationChanges:
             out.requests.append(ReadBack(request))
 
     def schedule_unknown(self, request: ChangeConfiguration, now_ms: int) -> None:
-        """Schedule `GuardUnknown`, so that the replica retries."""
+        """Schedule an event that reports a change's outcome as unknown, so the replica retries."""
         if request.change in self._open:
             self._unknown_at_ms[request.change] = now_ms + self._retry_ms
 
     def tick(self, now_ms: int, out: Output) -> None:
-        """Emit the `GuardUnknown` events that are due."""
+        """Emit the due `GuardUnknown` events, which report a change's outcome as unknown."""
         for number, at_ms in list(self._unknown_at_ms.items()):
             if now_ms >= at_ms:
                 self._finish(GuardUnknown(number), out)
@@ -194,7 +194,7 @@ class Election:
 
     @property
     def wake_ms(self) -> int | None:
-        """When the next `Ticked` is due, if at all."""
+        """Return the time of the election's next timeout or retry, or None if there is none."""
         times = [self._campaigns.wake_ms, self._changes.wake_ms, *self._deleting.values()]
         for win in self._wins.values():
             times += [win.retry_at_ms, win.deadline_ms]
@@ -232,7 +232,7 @@ class Election:
     # --- Having won (T3) ----------------------------------------------------------------------
 
     def _on_confirmed(self, epoch: int, out: Output) -> None:
-        """Report the win if this replica is still a member; otherwise resign (T3)."""
+        """Report the election win if this replica is still a member; otherwise resign (T3)."""
         win = self._wins.get(epoch)
         if win is None:
             return  # it is over already
@@ -279,7 +279,7 @@ class Election:
     def _update_leader(
         self, as_of: int, epoch: int, leader: LeaderRecord | None, out: Output
     ) -> None:
-        """Record the leader key as of revision `as_of`, and end any wins that it supersedes."""
+        """Record the leader key as of revision `as_of`, and drop election wins it supersedes."""
         if as_of <= self._leader_as_of:
             return
         changed = epoch != self.epoch or self._leader_as_of < 0

@@ -87,7 +87,7 @@ class LeaderSeen(msgspec.Struct, frozen=True):
 
     @property
     def holder(self) -> str:
-        """Describe the key's holder."""
+        """Describe which node holds the leader key, or state that the key is gone."""
         return f"{self.node} holds epoch {self.epoch}" if self.epoch else "the leader key is gone"
 
 

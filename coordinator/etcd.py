@@ -130,7 +130,7 @@ class Stream:
         return response
 
     async def _wait(self, task: asyncio.Future[Any], within_s: float) -> None:
-        """Wait for `task`, `within_s` seconds at most, as long as its member is in use."""
+        """Wait up to `within_s` for `task`. Raises `Unavailable` on a change of etcd member."""
         await asyncio.wait(
             {task, self._switched}, timeout=within_s, return_when=asyncio.FIRST_COMPLETED
         )
@@ -400,7 +400,7 @@ class EtcdClient:
             raise failure(problem, member.endpoint) from problem
 
     async def _probe(self, member: Member) -> None:
-        """Log in if necessary, check the version and read. Raises `AioRpcError` too."""
+        """Log in to the member if needed, check its version, and read. Raises `AioRpcError`."""
         if self._login is not None and not member.token:
             user, password = self._login.settings.username, self._login.password()
             login = rpc.AuthenticateRequest(name=user, password=password)

@@ -88,7 +88,7 @@ class EtcdAdmin:
         return bool(self._auth("AuthStatus", rpc.AuthStatusRequest()).enabled)
 
     def enable_auth(self) -> None:
-        """Start checking permissions. The user `ROOT` must exist."""
+        """Turn on etcd's permission checks. The user `ROOT` must exist."""
         self._auth("AuthEnable", rpc.AuthEnableRequest())
 
     def add_role(self, role: str, grants: Iterable[Grant]) -> None:
@@ -106,7 +106,7 @@ class EtcdAdmin:
                 self._auth("RoleGrantPermission", request)
 
     def add_user(self, user: str, role: str) -> None:
-        """Give `role` to the certificates whose common name is `user`. It gets no password."""
+        """Create a passwordless etcd user with `role`, for certificates with that common name."""
         request = rpc.AuthUserAddRequest(name=user, options=rpc.UserAddOptions(no_password=True))
         self._auth("UserAdd", request, done="already exists")
         self._auth("UserGrantRole", rpc.AuthUserGrantRoleRequest(user=user, role=role))
@@ -120,7 +120,10 @@ class EtcdAdmin:
         return self._call(rpc.AuthStub, method, request, done)
 
     def _call(self, stub: Any, method: str, request: Any, done: str = "") -> Any:
-        """Call the first endpoint that responds; return None for an error containing `done`."""
+        """Call an etcd method at the first endpoint that responds.
+
+        Return None for an error whose message contains `done`.
+        """
         problems = []
         for endpoint in tuple(self._endpoints):
             try:
@@ -137,6 +140,7 @@ class EtcdAdmin:
         raise Unavailable("; ".join(problems) or "no etcd member to ask")
 
     def _channel(self, endpoint: str) -> grpc.Channel:
+        """Open a gRPC channel to an etcd endpoint, with TLS if it is configured."""
         if self._tls is None:
             return grpc.insecure_channel(endpoint, _OPTIONS)
         return grpc.secure_channel(endpoint, self._tls.channel(), _OPTIONS)

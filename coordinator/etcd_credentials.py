@@ -33,7 +33,7 @@ class EtcdCredentials:
         return None
 
     def channel(self) -> grpc.ChannelCredentials:
-        """Credentials for a TLS channel."""
+        """Return the gRPC credentials for a TLS channel to etcd."""
         with suppress(CertificateError):
             self._load()
         return self._channel

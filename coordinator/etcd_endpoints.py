@@ -141,13 +141,13 @@ class MemberSelector(Generic[M]):
             self._suspected = True
 
     async def close(self) -> None:
-        """Cancel the running search and its waiters."""
+        """Cancel the running search for a healthy etcd member, and the callers waiting for it."""
         if self._search is not None:
             self._search.cancel()
             await asyncio.gather(self._search, return_exceptions=True)
 
     async def _join_search(self) -> M:
-        """Join the shared search, which survives the cancellation of a waiter."""
+        """Wait for the shared search for a healthy etcd member, which outlives its waiters."""
         if self._search is None or self._search.done():
             self._search = asyncio.ensure_future(self._find_healthy())
             self._search.add_done_callback(_consume_exception)
@@ -208,6 +208,6 @@ async def _first_healthy(checks: dict[asyncio.Task[None], M], within_s: float | 
 
 
 def _consume_exception(search: asyncio.Task[M]) -> None:
-    """Retrieve the exception of a search that may have no waiters left."""
+    """Retrieve a finished task's exception, so that asyncio does not log it as unhandled."""
     if not search.cancelled():
         search.exception()

@@ -152,7 +152,7 @@ async def record(etcd: KeyValueStore, cluster: str, event: EventRecord) -> None:
 
 
 async def _prune(etcd: KeyValueStore, keys: Keys) -> None:
-    """Delete all but the newest `EVENTS_KEPT`."""
+    """Delete all but the newest `EVENTS_KEPT` events from etcd."""
     old = [Delete(pair.key) for pair in (await _list_events(etcd, keys))[:-EVENTS_KEPT]]
     for start in range(0, len(old), _BATCH):
         await etcd.transact((), old[start : start + _BATCH])

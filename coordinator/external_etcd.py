@@ -21,5 +21,5 @@ class ExternalEtcd(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit
     password_file: str = ""
 
     def files(self) -> dict[str, str]:
-        """The paths that are set, by key."""
+        """Return the configured credential file paths, keyed by setting name."""
         return {key: path for key in _FILE_KEYS if (path := getattr(self, key))}

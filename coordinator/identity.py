@@ -83,7 +83,7 @@ def serial_key(holder: str, serial: int) -> str:
 
 
 def uri(cluster: str, role: Role, name: str) -> str:
-    """The URI SAN for a holder."""
+    """Return the SPIFFE URI that names a certificate's holder in its subject alternative name."""
     return f"spiffe://{cluster}/{role}/{name}"
 
 

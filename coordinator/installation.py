@@ -34,7 +34,7 @@ def docs_epilog(page: str) -> str:
 
 
 def install_advice(extra: str) -> str:
-    """How to add an optional dependency group to the running interpreter.
+    """Return instructions for installing an optional dependency group in this interpreter.
 
     The command names the libraries. `kessai[extra]` could install an unrelated project of that
     name from a package index.

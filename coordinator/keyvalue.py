@@ -148,7 +148,7 @@ class KeyValueStore(Protocol):
         """Run health checks until cancelled. A failover ends the old member's streams."""
 
     async def check_versions(self) -> None:
-        """Raises `UnsupportedVersion` if a member that answers is too old."""
+        """Raise `UnsupportedVersion` if a reachable etcd member's version is too old."""
 
     async def transact(
         self,
@@ -178,7 +178,7 @@ class KeyValueStore(Protocol):
         """Watch `prefix` from revision `start` on. Raises `Unavailable`."""
 
     async def renewals(self, lease: int) -> LeaseRenewals:
-        """A stream of renewals of `lease`. Raises `Unavailable`."""
+        """Open a keep-alive stream that renews `lease`. Raises `Unavailable`."""
 
     async def close(self) -> None:
         """Cancel all calls and close the connections."""

@@ -89,12 +89,12 @@ class Record(msgspec.Struct, frozen=True):
     """Base class for JSON values stored in etcd."""
 
     def to_json(self) -> bytes:
-        """Canonical bytes for etcd."""
+        """Serialise the record to canonical JSON bytes for etcd."""
         return msgspec.json.encode(self, order="sorted")
 
     @classmethod
     def from_json(cls, data: bytes) -> Self | None:
-        """The inverse of `to_json`; None for anything else."""
+        """Parse the JSON that `to_json` writes; return None for anything else."""
         try:
             return msgspec.json.decode(data, type=cls)
         except msgspec.MsgspecError:
@@ -115,7 +115,7 @@ class LeaderRecord(Record, frozen=True, omit_defaults=True):
     epoch: int = 0
 
     def to_json(self) -> bytes:
-        """Canonical bytes for etcd, without the epoch."""
+        """Serialise the leader record to canonical JSON bytes for etcd, without the epoch."""
         return Record.to_json(msgspec.structs.replace(self, epoch=0))
 
 

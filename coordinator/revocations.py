@@ -30,13 +30,13 @@ RevocationList = Mapping[str, datetime]
 
 
 def is_revoked(identity: Identity, revoked: RevocationList) -> bool:
-    """Whether the list covers this certificate, by name or by serial number."""
+    """Whether the revocation list covers this certificate, by name or by serial number."""
     cutoff = revoked.get(identity.holder)
     return (cutoff is not None and identity.since <= cutoff) or identity.serial_key in revoked
 
 
 def read_revocations(path: Path) -> dict[str, datetime]:
-    """The list saved at `path`; empty if there is none. Raises `CertificateError`."""
+    """Read the revocation list at `path`; empty if there is none. Raises `CertificateError`."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=dict[str, datetime])
     except FileNotFoundError:
@@ -48,7 +48,7 @@ def read_revocations(path: Path) -> dict[str, datetime]:
 
 
 def save_revocations(path: Path, revoked: RevocationList) -> None:
-    """Replaces the list at `path` atomically. Raises `OSError`."""
+    """Replace the revocation list at `path` atomically. Raises `OSError`."""
     part = path.with_suffix(".part")
     with part.open("wb") as file:
         file.write(msgspec.json.encode(revoked))
@@ -76,7 +76,7 @@ class Revocations:
         on_change(self._all)
 
     def deliver(self, news: Listing | tuple[Changed, ...]) -> None:
-        """Apply a listing or watch events from etcd."""
+        """Update the revocation list from an etcd listing or from watch events."""
         changed = False
         for each in news.pairs if isinstance(news, Listing) else news:
             if each.key.startswith(self._prefix) and each.value is not None:
@@ -103,7 +103,7 @@ class Revocations:
 
 
 def parse_time(value: bytes) -> datetime:
-    """An etcd value as a time, in UTC unless it has an offset; else `UNREADABLE`."""
+    """Parse an etcd value as a time, in UTC unless it has an offset; `UNREADABLE` if invalid."""
     try:
         found = datetime.fromisoformat(value.decode())
     except ValueError:

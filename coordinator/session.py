@@ -50,14 +50,14 @@ class Publisher:
         self._changed = asyncio.Event()
 
     def update(self, last_index: int, health: str) -> None:
-        """Update the published last index and health."""
+        """Update the last log index and the health that this node publishes in etcd."""
         record = msgspec.structs.replace(self._record, last_index=last_index, health=health)
         if record != self._record:
             self._record = record
             self._changed.set()
 
     def bind(self, lease: int) -> None:
-        """Republish under `lease`, or pause if it is 0."""
+        """Republish the node's record under `lease`, or pause publishing if `lease` is 0."""
         self._lease = lease
         self._changed.set()
 
@@ -159,7 +159,7 @@ class Session:
         self._spawn(self._etcd.run_health_checks())
 
     async def wait(self) -> None:
-        """Wait for `stop`. Re-raises a failure of a background task or of `on_event`."""
+        """Wait until the session stops; re-raise a failure of a background task or `on_event`."""
         if self._over is None:
             raise RuntimeError("the session has not been started")
         await asyncio.shield(self._over)
@@ -260,10 +260,12 @@ class Session:
         self._step(result)
 
     def _on_lease_granted(self, lease: int) -> None:
+        """Publish the node's record under the new etcd lease, and notify the election."""
         self._publisher.bind(lease)
         self._step(LeaseGranted(lease))
 
     def _on_lease_lost(self, lease: int) -> None:
+        """Pause publishing the node's record, and notify the election of the lost lease."""
         self._publisher.bind(0)
         self._step(LeaseLost(lease))
 
@@ -286,6 +288,7 @@ class Session:
                 self._step(input)
 
     def _update_node_record(self, key: str, value: bytes | None) -> None:
+        """Cache the node record at an etcd key, or drop it if it was deleted or is invalid."""
         if key.startswith(self._keys.nodes):
             record = NodeRecord.from_json(value) if value is not None else None
             if record is not None:
@@ -302,6 +305,7 @@ class Session:
         task.add_done_callback(self._on_task_done)
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        """Forget a finished background task, and fail the session if the task raised."""
         self._tasks.pop(task, None)
         if not task.cancelled() and (problem := task.exception()) is not None:
             self._fail(problem)

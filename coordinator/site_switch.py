@@ -51,8 +51,9 @@ async def switch(
     revision: int = 0,
     automatic: bool = False,
 ) -> Switched:
-    """Make `to` the active site (E5); the event names `by` (no slash), `place` and `why`.
+    """Make `to` the active site in etcd, and record an event for the switch (E5).
 
+    The event names `by` (no slash), `place` and `why`.
     `stamp` is a new one: where the answer is lost, the event under it tells that this switch was
     made. `revision`, where given, is the configuration's on which the decision rests. Raises
     `SwitchRefused`; `Unavailable` or `Refused` (not done); `OutcomeUnknown` (may yet be done: look
@@ -182,6 +183,7 @@ def _describe_conflict(planned: Configuration, revision: int, seen: EtcdState) -
 
 
 def _stale_revision_error(revision: int, found: int) -> str:
+    """Return the error message for a configuration that changed after `revision` was read."""
     return (
         f"concurrent membership change: the configuration is at revision {found}, not {revision}; "
         "check the status and retry"

@@ -31,7 +31,7 @@ class StructuredLog:
     """
 
     def __init__(self, role: str, name: str, out: io.RawIOBase | None = None) -> None:
-        """`role` is "node" or "coordinator". `out` must be unbuffered."""
+        """Create a JSON-lines log for a "node" or "coordinator" `role` on unbuffered `out`."""
         self._writer = {role: name}
         self._log_file = os.environ.get(LOG_FILE) if out is None else None
         if out is None:

@@ -94,7 +94,10 @@ class Credentials:
         return self._channel
 
     def server(self, *, shops: bool = False) -> grpc.ServerCredentials:
-        """Credentials for exactly one gRPC port. `shops`: also trust the merchant CA."""
+        """Return TLS server credentials for exactly one gRPC port.
+
+        With `shops`, the merchant CA is also trusted.
+        """
         trusted = BUNDLES if shops else (CLUSTER_CA,)
 
         def configuration() -> grpc.ServerCertificateConfiguration:
@@ -117,11 +120,11 @@ class Credentials:
         return grpc.dynamic_ssl_server_credentials(configuration(), renewed, True)
 
     def to_connect(self) -> ssl.SSLContext:
-        """A client context for one non-gRPC connection."""
+        """Return a TLS client context for one non-gRPC connection."""
         return self._context(ssl.Purpose.SERVER_AUTH)
 
     def to_listen(self) -> ssl.SSLContext:
-        """A server context for a non-gRPC port. It trusts the cluster CA only."""
+        """Return a TLS server context for a non-gRPC port. It trusts the cluster CA only."""
         context = self._context(ssl.Purpose.CLIENT_AUTH)
         self.keep_fresh(context)
         return context
@@ -174,7 +177,7 @@ class Credentials:
             ) from problem
 
     def identify(self, pem: bytes | str) -> Identity:
-        """The holder of a certificate that has passed a handshake. Runs for every call.
+        """Return the holder of a certificate that passed a TLS handshake. Runs for every call.
 
         Raises `CertificateError` if it is untrusted, expired or revoked.
         """
@@ -214,7 +217,7 @@ class Credentials:
         return list(self._open.values())
 
     def invalid(self, holder: Identity) -> str:
-        """Why a verified certificate is not accepted now; empty if it is."""
+        """Return the reason why a verified certificate is not accepted now, or "" if it is."""
         if holder.cluster != self.identity.cluster:
             return f"{holder} belongs to cluster {holder.cluster!r}"
         if datetime.now(UTC) > holder.until:
@@ -296,9 +299,11 @@ class ClientCredentials(Protocol):
     """A source of channel credentials. `version` changes when they do."""
 
     @property
-    def version(self) -> object: ...
+    def version(self) -> object:
+        """Return a token that changes whenever a credential file changes."""
 
-    def channel(self) -> grpc.ChannelCredentials: ...
+    def channel(self) -> grpc.ChannelCredentials:
+        """Return the gRPC credentials for a TLS channel."""
 
 
 def dial(

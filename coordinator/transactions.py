@@ -70,7 +70,7 @@ Transaction = tuple[tuple[Unchanged, ...], tuple[Operation, ...], tuple[Operatio
 
 
 def transaction(keys: Keys, request: Request) -> Transaction:
-    """The transaction that carries out `request`."""
+    """Build the etcd transaction that carries out an election request."""
     look = (Get(keys.leader), Get(keys.configuration))
     guards: tuple[Unchanged, ...]
     match request:

@@ -44,7 +44,7 @@ class Watcher:
         self._failures = 0
 
     async def run(self) -> None:
-        """Watch until cancelled."""
+        """Watch the etcd key prefix and deliver its changes, until cancelled."""
         while True:
             try:
                 await self._follow(await self._resume_revision())

@@ -28,7 +28,10 @@ from coordinator.tls import CertificateError, Credentials, checked_credentials
 
 
 def main() -> int:
-    """Return 0 after a clean stop, 2 if startup was refused, or 1 after a failure."""
+    """Run the coordinator process and return its exit code.
+
+    The code is 0 after a clean stop, 2 if startup was refused, or 1 after a failure.
+    """
     parser = argparse.ArgumentParser(prog="python -m coordinator.monitor", description=__doc__)
     parser.add_argument("settings", type=Path)
     try:

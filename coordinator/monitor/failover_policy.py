@@ -58,7 +58,9 @@ def decide(
     *,
     paused: bool = False,
 ) -> Decision:
-    """Apply the failover policy. Each coordinator does so independently.
+    """Decide from the coordinators' reports whether to fail over to the standby site.
+
+    Each coordinator does so independently.
 
     `revision` is the configuration's; a report made on another one does not count. While
     `paused`, a failover is proposed to the operator instead.
@@ -119,7 +121,7 @@ def describe_outage(report: View, configuration: Configuration, switching: Switc
 
 
 def site_silence_ms(report: View, configuration: Configuration) -> int:
-    """How long the standby has had no heartbeat from an active site in which no node responds.
+    """Return how long the standby has had no heartbeat, if no active-site node responds.
 
     This is the shortest silence among the standby's responding members, which must be a majority.
     It is 0 without such evidence.

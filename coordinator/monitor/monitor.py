@@ -100,7 +100,10 @@ class Monitor:
         self._paused = False
 
     async def run(self) -> None:
-        """Probe, report and act until cancelled. Any exception is a bug."""
+        """Probe nodes, publish reports and fail over if needed, until cancelled.
+
+        Any exception is a bug.
+        """
         async with asyncio.TaskGroup() as tasks:
             for node in self._settings.nodes:
                 tasks.create_task(self._probe_loop(node))
@@ -140,11 +143,17 @@ class Monitor:
             await probe.close()
 
     def _is_in_doubt(self, node: MonitoredNode) -> bool:
-        """Whether the node may have failed together with a leader that is late or unavailable."""
+        """Whether the node is in the active site while a fault is suspected there.
+
+        Such a node may have failed together with a leader that is late or unavailable.
+        """
         return self._fault_suspected.is_set() and node.site == self._health.active_site
 
     def _probe_interval_ms(self, last: ProbeResult) -> float:
-        """`probe_ms`, or less if the silence that a follower reported reaches a timeout sooner."""
+        """Return the delay until a node's next probe, which is normally `probe_ms`.
+
+        It is less if the leader silence that a follower reported reaches a timeout sooner.
+        """
         agree_ms, probe_ms = self._switching.agree_ms, self._switching.probe_ms
         for timeout_ms in (agree_ms, HUNG_FACTOR * agree_ms):
             if 0 < last.leader_silent_ms < timeout_ms:
@@ -165,7 +174,7 @@ class Monitor:
             self._fault_suspected.clear()
 
     def _check_outage(self) -> None:
-        """Start a round at once if this location has a new vote for failover."""
+        """Start a report round at once if this coordinator has a new vote for failover."""
         if (
             self._fault_suspected.is_set()
             and not self._outage_reported
@@ -203,6 +212,7 @@ class Monitor:
             await _sleep_until(begun_ms + HEALTHY_REPORT_MS, self._fault_suspected)
 
     def _round_interval_ms(self) -> float:
+        """Return the time between health reports, which is shorter after a failover vote."""
         return VOTE_REPORT_MS if self._has_recent_vote() else REPORT_MS
 
     async def _publish(self) -> Outcome:
@@ -226,7 +236,10 @@ class Monitor:
                     request.exception()  # superseded by the result above
 
     async def _round(self) -> None:
-        """Publish our report, read the others and act on them. Raises `EtcdRequestError`."""
+        """Publish our health report, and apply the failover policy to all coordinators' reports.
+
+        Raises `EtcdRequestError`.
+        """
         keys = self._keys
         outcome = await self._publish()
         self._paused = keys.pause in outcome.found
@@ -264,7 +277,7 @@ class Monitor:
     # --- Acting -------------------------------------------------------------------------------
 
     async def _act(self, decision: Decision, revision: int) -> None:
-        """Perform the failover that the policy decided on, or record its event."""
+        """Perform the failover that the policy decided on, or record why it is not performed."""
         self._summary = decision.why
         self._proposal = decision.why if decision.event == "switch-proposed" else ""
         if decision.to:

@@ -37,7 +37,10 @@ class ProbeChannel(Protocol):
     """A coordinator's connection to a node's payment port, real or simulated."""
 
     async def inquire(self, key: str, within_s: float) -> ProbeResult:
-        """Send an inquiry for `key` and classify the response; SILENT on timeout."""
+        """Probe the node with a payment inquiry for `key`, and classify the response.
+
+        The result is SILENT on timeout.
+        """
 
     async def accepts_connections(self, within_s: float) -> bool:
         """Whether the port accepts TCP connections, which it does even if the node is busy."""
@@ -58,7 +61,7 @@ class GrpcProbeChannel:
         self._channel = dial(endpoint, tls, _OPTIONS)
 
     async def inquire(self, key: str, within_s: float) -> ProbeResult:
-        """Send an inquiry for `key` and classify the response."""
+        """Probe the node with a payment inquiry for `key`, and classify the response."""
         call = self._channel.unary_unary(
             _INQUIRE,
             request_serializer=settlement_pb2.InquireRequest.SerializeToString,
@@ -174,6 +177,7 @@ class Probe:
 
     @property
     def _deadline_s(self) -> float:
+        """Return the timeout of one probe, scaled to the node's recent latency."""
         return self._adaptive_timeout_s(self._least_s)
 
     def _adaptive_timeout_s(self, least_s: float) -> float:

@@ -104,7 +104,7 @@ class SiteHealth:
             self._unserved_ms = min(took_ms, now_ms - self._served_at_ms)
 
     def view(self, now_ms: float) -> View:
-        """A snapshot of the current state."""
+        """Return the active site's downtime and each node's latest probe result."""
         self._advance(now_ms)
         return View(
             revision=self._revision,
@@ -126,7 +126,7 @@ class SiteHealth:
         )
 
     def _advance(self, now_ms: float) -> None:
-        """Add the elapsed time to the downtime and the other durations."""
+        """Add the elapsed time to the downtime, the time since failover and each result's age."""
         step_ms, self._at_ms = now_ms - self._at_ms, now_ms
         if self.active_site and not self.served:
             self._unserved_ms += step_ms

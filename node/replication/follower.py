@@ -16,7 +16,10 @@ from node.replication.state import PeerViolation, ProtocolViolation, State
 
 
 def on_offer(state: State, sender: ReplicaId, offer: Offer) -> None:
-    """Fetch a needed snapshot of the promised epoch, unless one is downloading or installing."""
+    """Download an offered snapshot if this replica needs it and it is of the promised epoch.
+
+    The offer is ignored while another snapshot is downloading or installing.
+    """
     busy = state.fetching is not None and state.fetching.epoch == state.promised
     installing = state.durable_index < state.log.base_index
     if offer.epoch == state.promised and not (busy or installing) and _needs_snapshot(state, offer):
@@ -26,7 +29,7 @@ def on_offer(state: State, sender: ReplicaId, offer: Offer) -> None:
 
 
 def on_snapshot_fetched(state: State, fetched: SnapshotFetched, *, follows: bool) -> None:
-    """Install the snapshot, unless its epoch is over or the log has caught up meanwhile."""
+    """Install a downloaded snapshot, unless its epoch is over or the log has caught up."""
     offer = fetched.offer
     if state.fetching != offer:
         return
@@ -145,7 +148,7 @@ def _send_mismatch(
 
 
 def _index_before_epoch(state: State, index: int) -> int:
-    """The last index before the run of entries that share the conflicting epoch (Raft 5.3)."""
+    """Return the last log index before the entries of the conflicting epoch (Raft 5.3)."""
     epoch = state.log.at(index).epoch
     while index > state.commit and state.log.at(index).epoch == epoch:
         index -= 1
@@ -215,12 +218,18 @@ class Follower(msgspec.Struct):
 
     @property
     def timeout_ms(self) -> float:
-        """The suspicion timeout: up to three times `suspicion_ms` after late messages (T2)."""
+        """Return how long the leader may be silent before this follower suspects it (T2).
+
+        The timeout grows to at most three times `suspicion_ms` after late messages.
+        """
         suspicion_ms = self.state.timings.suspicion_ms
         return suspicion_ms + min(JITTER_FACTOR * self.jitter_ms, 2 * suspicion_ms)
 
     def distrust(self, leader: ReplicaId, epoch: int, violation: PeerViolation, now: float) -> None:
-        """Ignore this leader. It is replaced if the others agree (T1), or else evicts us (S6)."""
+        """Temporarily ignore a leader that violated the protocol.
+
+        The leader is replaced if the others agree (T1), or else evicts this replica (S6).
+        """
         self.distrusted = epoch
         self.distrusted_until = now + DISTRUST * self.state.timings.eviction_ms
         self.state.fetching = None
@@ -265,7 +274,10 @@ class Follower(msgspec.Struct):
         self.state.send(asker.node, Suspicion(epoch, agreed))
 
     def on_suspicion(self, sender: ReplicaId, suspicion: Suspicion, now: float) -> None:
-        """Record a peer's vote, which is valid for one suspicion timeout."""
+        """Record a peer's vote on whether the leader has failed.
+
+        The vote is valid for one suspicion timeout.
+        """
         if suspicion.agreed and suspicion.epoch == self.leader_epoch:
             self.votes[sender] = now
             self._campaign_if_due(now)
@@ -316,7 +328,10 @@ class Follower(msgspec.Struct):
         return missed and self.state.is_member()
 
     def is_leader_late(self, now: float) -> bool:
-        """Whether the leader is unusually late. Adaptive, since fast ticks slow a busy host."""
+        """Whether the leader's next message is unusually late.
+
+        The threshold is adaptive, since fast ticks slow a busy host.
+        """
         return now - self.last_contact_at > max(
             self.state.timings.watchful_ms, 2 * self.recent_gap_ms
         )
@@ -378,12 +393,12 @@ class Follower(msgspec.Struct):
             )
 
     def campaign_if_requested(self, now: float) -> None:
-        """Campaign if a requested transfer has now become possible (H1, H2)."""
+        """Campaign if a requested leadership transfer has now become possible (H1, H2)."""
         if self.handover_epoch:
             self._campaign_if_due(now)
 
     def _campaign(self, suspected: int, why: str, cause: str, now: float) -> None:
-        """Log the reason, and request the leader key from etcd."""
+        """Start a campaign: log its reason, and request the leader key from etcd."""
         identity = self.state.identity
         self.campaigning = f"{self.state.me}/{identity.incarnation}/{self.state.next_attempt()}"
         silent_ms = round(now - self.last_contact_at)

@@ -172,7 +172,10 @@ class Loaded(msgspec.Struct, frozen=True):
 
     @property
     def valid_entries(self) -> tuple[Entry, ...]:
-        """The entries up to `load.last`, which no pending truncation can have replaced."""
+        """Return the loaded log entries that no pending truncation can have replaced.
+
+        These are the entries up to `load.last`.
+        """
         return self.entries[: max(0, self.load.last - self.load.first + 1)]
 
 

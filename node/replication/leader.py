@@ -141,7 +141,7 @@ class Leader(msgspec.Struct):
         self.advance_commit(now)
 
     def on_applied(self, now: float) -> None:
-        """Start serving and release reads, if the applied index allows."""
+        """Start serving once EpochStart is applied, and release the reads that are ready."""
         if not self.serving and self.state.applied >= self.start_index:
             self.serving = True
             description = f"epoch {self.epoch} from index {self.start_index}"
@@ -202,7 +202,7 @@ class Leader(msgspec.Struct):
         self._begin_transfer(target, site or "", now)
 
     def on_health(self, health: HealthAssessed, now: float) -> None:
-        """Record which nodes are slow, and hand over if this one is (H3)."""
+        """Record which nodes are slow, and hand over leadership if this node is slow (H3)."""
         self.slow_nodes.health = health
         if health.successors and not self._transfer_refusal():
             target = self.slow_nodes.choose_successor(self.configuration, self.peers.values(), now)
@@ -240,7 +240,7 @@ class Leader(msgspec.Struct):
             self._begin_change(target, description, now)
 
     def _transfer_refusal(self) -> str:
-        """The reason why no transfer or upgrade can start now, or ""."""
+        """Return the reason why no leadership transfer or upgrade can start now, or ""."""
         if not self.serving:
             return "this leader is still starting"
         if self.move is not None:
@@ -250,7 +250,7 @@ class Leader(msgspec.Struct):
         return ""
 
     def _advance_transfer(self, now: float) -> None:
-        """Advance the transfer in progress, or abort it on timeout."""
+        """Advance the leadership transfer in progress, or abort it on timeout."""
         move = self.move
         if move is not None:
             move.advance(now)
@@ -258,7 +258,7 @@ class Leader(msgspec.Struct):
                 self._abort_transfer("the target did not take over in time")
 
     def _abort_transfer(self, why: str) -> None:
-        """Abort the transfer and accept proposals again."""
+        """Abort the leadership transfer and accept proposals again."""
         if self.move is not None:
             self.state.event(self.move.kind, f"{why}: resuming as leader")
         self.move = None
@@ -294,7 +294,7 @@ class Leader(msgspec.Struct):
             self._begin_change(*due, now)
 
     def _begin_async_batches(self, now: float) -> None:
-        """Start the batches that are due for asynchronous standbys (X6)."""
+        """Start sending the log batches that are due for asynchronous standbys (X6)."""
         for peer in self.peers.values():
             every_ms = self.state.identity.batch_every_ms(peer.node)
             if not every_ms:
@@ -403,7 +403,7 @@ class Leader(msgspec.Struct):
         return floor
 
     def _snapshot_prune_floors(self, floor: int, now: float) -> Iterable[int]:
-        """Prune floors that retain the log after each snapshot until its receiver catches up.
+        """Return the log indexes after which entries are kept for snapshot receivers.
 
         Otherwise it could need new snapshots forever. The values compensate for the normal
         retention, and keep the snapshot's last entry, which the next Append refers to (M1).

@@ -32,7 +32,10 @@ BEGINNING: Final = Entry(0, 0, b"", GENESIS_HASH)
 
 
 def chain_hash(previous: bytes, index: int, epoch: int, payload: bytes) -> bytes:
-    """SHA-256 of previous hash, index and epoch (8 bytes each, big-endian), payload bytes."""
+    """Compute the SHA-256 hash that chains a log entry to the previous entry.
+
+    It covers the previous hash, index and epoch (8 bytes each, big-endian), and payload bytes.
+    """
     return hashlib.sha256(
         previous + index.to_bytes(8, "big") + epoch.to_bytes(8, "big") + payload
     ).digest()
@@ -48,17 +51,17 @@ class Log:
     __slots__ = ("_entries",)
 
     def __init__(self, base: Entry, entries: Iterable[Entry] = ()) -> None:
-        """Start with `entries` after `base`, whose payload may be empty."""
+        """Create an in-memory log of `entries` after the entry `base`, which needs no payload."""
         self._entries = [base, *entries]
 
     @property
     def base_index(self) -> int:
-        """Index of the base, 0 where memory holds the log from its beginning."""
+        """Return the index just before the in-memory entries; 0 if all entries are in memory."""
         return self._entries[0].index
 
     @property
     def last(self) -> Entry:
-        """The last entry, or the base."""
+        """Return the last log entry, or the base entry if no entry follows it."""
         return self._entries[-1]
 
     @property
@@ -77,7 +80,7 @@ class Log:
         return self._entries[index - self.base_index]
 
     def matches(self, index: int, epoch: int, chain: bytes) -> bool:
-        """Does the log hold exactly this entry (and so everything before it) at `index`?"""
+        """Whether the entry at `index` has this epoch and hash, so all earlier ones match too."""
         return self.holds(index) and self.at(index).epoch == epoch and self.at(index).hash == chain
 
     def matching_prefix_length(self, entries: Sequence[Entry]) -> int:
@@ -92,11 +95,14 @@ class Log:
         return count
 
     def between(self, first: int, last: int) -> Sequence[Entry]:
-        """Entries `first .. last`, both in the window (an empty range is fine)."""
+        """Return the entries `first .. last`, which must be in memory. The range may be empty."""
         return self._entries[first - self.base_index : last - self.base_index + 1]
 
     def from_index(self, first: int, max_bytes: int) -> tuple[Entry, ...]:
-        """Entries from `first` on, up to `max_bytes` of payload, at least one if there is one."""
+        """Return the entries from index `first` on, up to `max_bytes` of payload.
+
+        At least one entry is returned if there is one.
+        """
         taken: list[Entry] = []
         size = 0
         for position in range(first - self.base_index, len(self._entries)):
@@ -120,7 +126,7 @@ class Log:
         self._entries.extend(entries)
 
     def truncate_after(self, index: int) -> None:
-        """Drop every entry above `index`, which is not below the base."""
+        """Drop every entry above `index`, which must not be below `base_index`."""
         del self._entries[index - self.base_index + 1 :]
 
     def trim(self, index: int) -> None:

@@ -32,11 +32,14 @@ class Change(msgspec.Struct):
 
     @property
     def phase(self) -> str:
-        """The current phase, for status output."""
+        """Return the current phase of the membership change, for status output."""
         return "covering" if self.sent_at is None else "sent"
 
     def advance(self, durable: Mapping[ReplicaId, int], cover: int, now: float) -> None:
-        """Send the guarded transaction once index `cover` is durable on `W(target)` (S2, S3)."""
+        """Send the membership change to etcd once the new write quorum has caught up (S2, S3).
+
+        That is, once index `cover` is durable on `W(target)`.
+        """
         if self.sent_at is None and quorum_index(self.target, durable) >= cover:
             self._send(now)
 
@@ -47,7 +50,7 @@ class Change(msgspec.Struct):
             self._send(now)
 
     def is_expired_unsent(self, now: float) -> bool:
-        """Whether the change timed out before it was ever sent (S4)."""
+        """Whether the membership change timed out before it was ever sent to etcd (S4)."""
         return self.sent_at is None and now - self.started_at > self.state.timings.eviction_ms
 
     def _send(self, now: float) -> None:
@@ -59,7 +62,10 @@ class Change(msgspec.Struct):
 
 
 def evicting(configuration: Configuration, gone: Set[ReplicaId]) -> Configuration | None:
-    """The configuration without `gone`; None if unchanged or below `copies_min` (S6)."""
+    """Return the configuration without the replicas in `gone` (S6).
+
+    Return None if it would be unchanged or below `copies_min`.
+    """
     target = configuration
     for site, members in configuration.in_sync.items():
         if members & gone:
@@ -69,7 +75,7 @@ def evicting(configuration: Configuration, gone: Set[ReplicaId]) -> Configuratio
 
 
 def admitting(configuration: Configuration, site: str, replica: ReplicaId) -> Configuration | None:
-    """The configuration with `replica` added; None if it is a member or discarded (X4).
+    """Return the configuration with `replica` added; None if it is a member or discarded (X4).
 
     It replaces any other replica of the same node.
     """

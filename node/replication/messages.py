@@ -131,7 +131,7 @@ class Offer(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=27):
 
     @property
     def entry(self) -> Entry:
-        """The entry at `index`, without its payload."""
+        """Return the last log entry that the offered snapshot covers, without its payload."""
         return Entry(self.index, self.entry_epoch, b"", self.hash)
 
 

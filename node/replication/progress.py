@@ -86,7 +86,7 @@ class Progress(msgspec.Struct):
     def on_mismatch(
         self, sender: ReplicaId, mismatch: Mismatch, round_now: int, now: float
     ) -> bool:
-        """Resume from the hint. Return False if the peer has lost acknowledged entries.
+        """Rewind replication after a log mismatch; return False if the peer lost acked entries.
 
         Only an Append sent *after* the Ack arrived, and at its index, proves that (D5). An older
         one may have crossed the Ack, and one at a later index may hit a stale suffix whose epoch
@@ -155,7 +155,7 @@ class Progress(msgspec.Struct):
         return last if self.until is None else min(last, self.until)
 
     def update_catch_up(self, commit: int, now: float) -> None:
-        """Update whether the peer is caught up: reaching `commit` within a timeout (S6).
+        """Mark the peer as caught up if it reaches a recent commit index within a timeout (S6).
 
         Under load only quorum members have the current commit index, so catch-up is measured in
         rounds (Ongaro 2014, 4.2.1). An asynchronous standby is never close.
@@ -177,7 +177,7 @@ class Progress(msgspec.Struct):
             self.state.send(self.node, offer)
 
     def request_snapshot_if_due(self, now: float) -> None:
-        """Request a snapshot periodically while one is needed, since a download can fail."""
+        """Request a snapshot periodically while the peer needs one, since a download can fail."""
         if self.wants_snapshot and now - self.offered_at > self.state.timings.eviction_ms:
             self.offered_at = now
             self.state.out.make_snapshot.append(self.node)
@@ -202,7 +202,7 @@ class Progress(msgspec.Struct):
             self.next = self.match + 1
 
     def replicate(self, next_round: int, floor: int, now: float) -> int:
-        """Send the entries that the peer lacks, subject to flow control; return the last round.
+        """Send the peer its missing entries, subject to flow control; return the last round.
 
         `floor` is the index that is durable on every member, and permits pruning.
         """
@@ -254,7 +254,7 @@ class Progress(msgspec.Struct):
             self._send(round_, previous, entries, floor, now)
 
     def _sendable(self, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
-        """The prefix of `entries` up to `last_sendable_index`."""
+        """Return the leading `entries` that may be sent now, up to `last_sendable_index`."""
         beyond = entries[-1].index - self.last_sendable_index if entries else 0
         return entries[:-beyond] if beyond > 0 else entries
 

@@ -168,7 +168,7 @@ class Replica:
         return starting or self.role.is_urgent(now)
 
     def leader_silent_ms(self, now: float) -> int:
-        """The time since this follower's last contact with a leader; 0 in any other case."""
+        """Return the time since this follower's last contact with a leader, or else 0."""
         role = self.role
         return (
             int(now - role.last_contact_at)
@@ -371,7 +371,10 @@ class Replica:
     # -- transitions ----------------------------------------------------------------------------
 
     def follow_leader(self, sender: ReplicaId, epoch: int, now: float) -> Follower | None:
-        """Promise `epoch` in memory and follow its leader. None if it is our own epoch."""
+        """Become a follower of `sender`, and promise its `epoch` in memory.
+
+        Return None if `epoch` is this replica's own.
+        """
         state = self.state
         role = self.role
         if isinstance(role, Leader | Takeover):
@@ -384,7 +387,7 @@ class Replica:
         return self.role
 
     def on_won(self, won: Won, now: float) -> None:
-        """Start the takeover, or resign if the win is stale or we are not a member."""
+        """Start the takeover after an election win; resign if it is stale or we are no member."""
         role, state = self.role, self.state
         expected = isinstance(role, Follower) and role.campaigning == won.attempt
         state.update_configuration(won.configuration, won.revision)
@@ -418,13 +421,16 @@ class Replica:
             state.out.etcd_requests.append(Resign(role.epoch))
 
     def _step_down_for_fence(self, epoch: int, now: float) -> None:
-        """Step down and time out our own epoch, so an aborted failover ends in a new election."""
+        """Step down because a forced failover has fenced this replica.
+
+        Our own epoch then times out, so an aborted failover ends in a new election.
+        """
         self.become_follower(now, "fenced for a promotion of the other site")
         assert isinstance(self.role, Follower)
         self.role.on_leader_contact(self.state.me.node, epoch, now)
 
     def _update_role(self, now: float) -> None:
-        """Make any role transition that the step has caused."""
+        """Switch between follower, takeover and leader if the last input requires it."""
         role = self.role
         if isinstance(role, Takeover) and role.ready:
             leader = Leader(self.state, role.epoch, role.configuration, self.state.revision)

@@ -34,7 +34,7 @@ class SlowNodes(msgspec.Struct):
     def choose_successor(
         self, configuration: Configuration, peers: Iterable[Progress], now: float
     ) -> Progress | None:
-        """The healthy member to hand over to now, if any. Choosing one starts the back-off."""
+        """Choose a healthy member to take over leadership now, if any, and start the back-off."""
         if now < self.retry_at:
             return None
         fit = [
@@ -55,7 +55,7 @@ class SlowNodes(msgspec.Struct):
     def next_eviction(
         self, configuration: Configuration, me: ReplicaId, responsive: Set[ReplicaId]
     ) -> tuple[Configuration, str] | None:
-        """The change that evicts the slow members that every commit waits for, and why.
+        """Return a configuration without the slow members that delay commits, and the reason.
 
         A site that has a majority without its slow members keeps them, and no site is emptied.
         Neither is a site reduced so far that failover would become impossible.
@@ -84,8 +84,9 @@ class SlowNodes(msgspec.Struct):
         peers: Mapping[str, Progress],
         responsive: Set[ReplicaId],
     ) -> Mapping[str, Progress]:
-        """`peers`, less the non-members on probation that every commit would wait for.
+        """Return `peers` without the recently slow ones whose admission would delay commits.
 
+        These are the non-members on probation that every commit would wait for.
         Admission is not deferred if the cluster needs the replica to commit or to fail over.
         """
         on_probation = self.health.on_probation
@@ -98,6 +99,7 @@ class SlowNodes(msgspec.Struct):
         fast = {replica for replica in responsive if replica.node not in on_probation}
 
         def is_deferred(peer: Progress) -> bool:
+            """Whether the peer is on probation and its admission would delay every commit."""
             site = peer.state.identity.peers[peer.node]
             members = configuration.in_sync.get(site, frozenset())
             return (
@@ -110,8 +112,9 @@ class SlowNodes(msgspec.Struct):
         return {node: peer for node, peer in peers.items() if not is_deferred(peer)}
 
     def covering(self, durable: Mapping[ReplicaId, int], index: int) -> set[ReplicaId]:
-        """While a node is on probation, the replicas that hold `index`, responsive or not.
+        """Return the replicas that have log entry `index`, if a slow node is on probation.
 
+        Unresponsive replicas are included.
         They satisfy S2, so an evicted node can be readmitted after the standby site has failed.
         Without it, `copies_min` may forbid the eviction of that site.
         """

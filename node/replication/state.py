@@ -49,7 +49,10 @@ class Timings(msgspec.Struct, frozen=True):
 
     @property
     def watchful_ms(self) -> float:
-        """Time without contact after which checks become more frequent, ahead of suspicion."""
+        """Return how long a peer may be silent before it is checked more often.
+
+        This comes ahead of suspicion.
+        """
         return max(2 * self.heartbeat_ms, 0.75 * self.suspicion_ms)
 
 
@@ -148,7 +151,7 @@ class State(msgspec.Struct):
         return self.attempts
 
     def event(self, kind: str, detail: str, **facts: int | str) -> None:
-        """Emit an event. The latest is also the `reason` in the node's status."""
+        """Emit a replication event, which also becomes the `reason` in the node's status."""
         self.last_change = f"{kind}: {detail}"
         self.out.events.append(Event(kind, detail, facts))
 
@@ -157,7 +160,7 @@ class State(msgspec.Struct):
         self.event("rolled-back", f"{replica} lost acknowledged entries: excluded from quorums")
 
     def send(self, node: str, message: Message) -> None:
-        """Send a message that makes no claim about durability."""
+        """Send a message to a peer at once, without waiting for pending disk writes."""
         self.out.send.append(Send(node, message))
 
     def send_when_durable(self, node: str, message: Promise | Ack | Mismatch) -> None:
@@ -174,7 +177,7 @@ class State(msgspec.Struct):
         self._release_replies()
 
     def write(self, truncate_after: int | None = None, entries: Sequence[Entry] = ()) -> int:
-        """Issue an atomic write of the current promise and revision, a truncation and entries.
+        """Issue one atomic disk write: promised epoch, revision, log truncation and entries.
 
         The log in memory is changed by the caller. Returns the write's number.
         """
@@ -291,7 +294,7 @@ class State(msgspec.Struct):
             self.log.trim(min(surplus, self.applied, self.durable_index))
 
     def prune(self, floor: int) -> None:
-        """Record the leader's floor, and request pruning once enough can be freed (M5).
+        """Record the index that all members have, and request log pruning if worthwhile (M5).
 
         No member needs entries up to the floor, and non-members get a snapshot (M4). Unapplied
         entries and `log_keep_entries` more are always retained.

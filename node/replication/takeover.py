@@ -145,11 +145,11 @@ class Takeover(msgspec.Struct):
         return True
 
     def responsive_replicas(self, now: float) -> Set[ReplicaId]:
-        """The replicas whose promise has arrived."""
+        """Return the replicas that have promised the new epoch."""
         return self.promises.keys()
 
     def silent_since(self) -> dict[str, float]:
-        """The nodes whose eviction timeout began before the takeover, and when (S5).
+        """Map each node that was already silent before the takeover to its timeout's start (S5).
 
         These are the previous leader and, after a site failover, the rest of its site, if no write
         quorum remains without them. Each has at least one heartbeat interval to respond to Fence.
@@ -176,7 +176,7 @@ class Takeover(msgspec.Struct):
         self._choose_log(now)
 
     def on_promise(self, sender: ReplicaId, promise: Promise, now: float) -> None:
-        """Record a member's promise.
+        """Record a member's promise of the new epoch.
 
         Non-members are ignored (T5): a forced failover may have abandoned them unknowingly (X4). A
         log that ends below the floor has lost acknowledged entries and does not count (D5). Raises
@@ -266,7 +266,7 @@ class Takeover(msgspec.Struct):
         self._send_fetch(now)
 
     def _needs_second_promise(self, now: float) -> bool:
-        """Whether to wait for a second promise, which could reveal a local rollback (D5)."""
+        """Whether to wait for a second promise, which could show that our disk lost data (D5)."""
         alone = len(self.promises) == 1 < len(self.configuration.members)
         waited = now - self.started_at
         return alone and not self.state.floor.index and waited < self.state.timings.suspicion_ms

@@ -38,7 +38,7 @@ class Transfer(msgspec.Struct):
 
     @property
     def kind(self) -> str:
-        """The event kind for this transfer."""
+        """Return the kind of event under which this leadership transfer is logged."""
         return "switch" if self.site else "handover"
 
     @property
@@ -70,7 +70,7 @@ class Transfer(msgspec.Struct):
         self.state.event(self.kind, description, to=self.target.node)
 
     def has_timed_out(self, now: float) -> bool:
-        """Whether the current phase has timed out."""
+        """Whether the current phase of the leadership transfer has timed out."""
         timings = self.state.timings
         if self.requested_at is None:
             return now - self.started_at > timings.handover_ms

@@ -44,7 +44,7 @@ class FrameReader:
     """Splits a byte stream into length-prefixed frames, buffering incomplete ones."""
 
     def __init__(self, max_bytes: int) -> None:
-        """`max_bytes` limits a frame's body, and may be changed between reads."""
+        """Create a reader that limits frame bodies to `max_bytes`, which may change later."""
         self.max_bytes = max_bytes
         self._begun = False
         self._rest = bytearray()
@@ -76,7 +76,7 @@ class FrameReader:
         return found
 
     def _check_preface(self, data: Body) -> int:
-        """Validate the preface and return its length, or 0 while it is incomplete."""
+        """Validate the stream's opening bytes and return their length, or 0 while incomplete."""
         if data[: len(MAGIC)] != MAGIC[: len(data)]:
             raise FrameError("an invalid protocol preface")
         if len(data) < len(PREFACE):
@@ -92,7 +92,7 @@ class Codec(Generic[T]):
     """Encodes and decodes the message types allowed at one stage of a replica connection."""
 
     def __init__(self, kinds: Any) -> None:
-        """`kinds`: a union of tagged classes."""
+        """Create a codec for the message types in `kinds`, a union of tagged classes."""
         self._decode = msgspec.msgpack.Decoder(kinds).decode
 
     def encode(self, message: T) -> bytes:

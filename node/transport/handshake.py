@@ -144,7 +144,10 @@ class HandshakeValidator:
     def __init__(
         self, hello: Callable[[], Hello], sites: Mapping[str, str], now_s: Callable[[], float]
     ) -> None:
-        """`hello` returns this node's identity; `sites` maps each peer's name to its site."""
+        """Create a validator for the handshakes of connecting peers.
+
+        `hello` returns this node's identity; `sites` maps each peer's name to its site.
+        """
         self._hello = hello
         self._sites = sites
         self._now_s = now_s

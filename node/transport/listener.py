@@ -57,7 +57,10 @@ class Listener:
         now_s: Callable[[], float] = time.monotonic,
         tls: Credentials | None = None,
     ) -> None:
-        """`sites` maps known peers to sites. `on_stranger` receives rate-limited rejections."""
+        """Create a listener for connections from peer nodes.
+
+        `sites` maps known peers to sites. `on_stranger` receives rate-limited rejections.
+        """
         self.hello = hello
         self.validator = HandshakeValidator(hello, sites, now_s)
         self.on_messages = on_messages
@@ -80,7 +83,7 @@ class Listener:
         return int(server.sockets[0].getsockname()[1])
 
     async def stop(self) -> None:
-        """Close the listening sockets first, so that reconnects are refused, then the rest."""
+        """Close the listening sockets, so that reconnects are refused, then the connections."""
         for server in self._servers:
             server.close()
         for transport in self.transports:

@@ -80,7 +80,7 @@ class PathSelector:
         return any(path.connected for path in self._paths)
 
     def needs_polling(self, now: float) -> bool:
-        """Whether any ping is needed or outstanding."""
+        """Whether any network path needs a ping or awaits a ping reply."""
         return now - self._refused_at < REFUSED_MS or any(
             path.connected and (path.has_traffic or path.ping_sent_at is not None)
             for path in self._paths
@@ -136,7 +136,7 @@ class PathSelector:
         return tuple(due)
 
     def stuck_paths(self, now: float) -> tuple[int, ...]:
-        """The paths whose ping has timed out while another path works, and should reconnect."""
+        """Return the paths to reconnect: their ping has timed out while another path works."""
         if min(path.cost(now) for path in self._paths) > SWITCH_MARGIN_MS:
             return ()  # the peer may be at fault, and not its paths
         return tuple(

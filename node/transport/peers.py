@@ -76,7 +76,9 @@ class PeerLink:
         now_s: Callable[[], float] = time.monotonic,
         tls: Credentials | None = None,
     ) -> None:
-        """`addresses` lists the primary first. `on_refused` is called when the peer is down, and
+        """Create a link to peer `node`, with one connection for each of its addresses.
+
+        `addresses` lists the primary first. `on_refused` is called when the peer is down, and
         `on_rejected`, rate-limited, when a handshake fails.
         """
         self.node = node
@@ -174,7 +176,7 @@ class Connection(asyncio.Protocol):
         number: int,
         tls: Credentials | None,
     ) -> None:
-        """The connection reports its state to `link`, as path `number`."""
+        """Create a connection to `node` that reports its state to `link` as path `number`."""
         self.address = address
         self._node = node
         self._hello = hello
@@ -307,6 +309,7 @@ class Connection(asyncio.Protocol):
         return check_peer_certificate(self._tls, self._opened, self._node)
 
     def _wrong_address_error(self, found: str) -> str:
+        """Return the error message for an address that does not lead to the expected peer."""
         return f"{self.address} {found}: correct the addresses in the settings"
 
 

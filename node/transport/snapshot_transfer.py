@@ -55,7 +55,9 @@ class SnapshotSender:
         guard: Callable[[], AbstractContextManager[None]] = nullcontext,
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
     ) -> None:
-        """`known` lists the permitted nodes, and `find(index, hash)` looks up a snapshot.
+        """Create a sender that streams snapshots to peers.
+
+        `known` lists the permitted nodes, and `find(index, hash)` looks up a snapshot.
 
         `on_sent` receives the size of each chunk sent. `guard` is `Storage.guard`.
         """
