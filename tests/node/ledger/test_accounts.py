@@ -76,7 +76,7 @@ def test_account_credit_cannot_be_undone_after_part_of_it_is_spent(
     assert harness.state(original.key) is State.CAPTURED
 
 
-def test_advice_from_another_merchant_is_booked_to_the_original_terminal(
+def test_failed_e_money_sale_reported_by_another_merchant_is_booked_to_the_original_terminal(
     harness: LedgerHarness,
 ) -> None:
     approved(harness.do(E_MONEY, Type.TOP_UP, 5000))
@@ -95,7 +95,9 @@ def test_advice_from_another_merchant_is_booked_to_the_original_terminal(
     assert harness.open(terminal="T1") == (ServiceTotal(E_MONEY, 3, 6000, 1000),)
 
 
-def test_top_up_is_approved_despite_an_invalid_card_write_field(harness: LedgerHarness) -> None:
+def test_e_money_top_up_is_approved_despite_an_unknown_card_write_status(
+    harness: LedgerHarness,
+) -> None:
     strange = msgspec.structs.replace(harness.command(E_MONEY, Type.TOP_UP), card_write=99)
     approved(harness.apply(strange)[0])
     approved(harness.do(E_MONEY, Type.ADVICE, of=strange.key, write=CardWrite.WRITTEN))

@@ -38,7 +38,7 @@ def test_other_merchants_transaction_is_refused_like_a_missing_one(token):
         assert [each[0] for each in responses] == [RefusalKind.ORIGINAL_NOT_FOUND]
 
 
-def test_other_merchants_advice_is_admitted_for_a_top_up_with_an_unknown_outcome():
+def test_another_merchant_may_report_the_result_of_a_top_up_with_an_unknown_outcome():
     harness = LedgerHarness()
     key, _ = unknown_top_up(harness)
     assert harness.admit(harness.command(E_MONEY, Type.ADVICE, of=key, **OUTSIDER)) is None

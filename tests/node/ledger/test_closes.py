@@ -37,7 +37,9 @@ def test_daily_close_returns_the_totals_of_one_service_or_of_all_services_in_ord
     assert [total.service for total in approved(close(harness)).totals] == [CREDIT, POINT]
 
 
-def test_close_without_transactions_is_approved_with_empty_totals(harness: LedgerHarness) -> None:
+def test_daily_close_without_transactions_is_approved_with_empty_totals(
+    harness: LedgerHarness,
+) -> None:
     assert approved(close(harness)).totals == ()
     assert approved(close(harness, CREDIT)).totals == (ServiceTotal(CREDIT),)
     assert not list(harness.storage.scan(Table.CLOSING))
@@ -63,7 +65,7 @@ def test_reading_interim_totals_does_not_reset_them(harness: LedgerHarness) -> N
         (ServiceTotal(POINT), ServiceTotal(CREDIT, 1, 1000), ServiceTotal(Service.DCC)),
     ],
 )
-def test_close_is_approved_when_the_expected_totals_match(
+def test_daily_close_is_approved_when_the_expected_totals_match(
     harness: LedgerHarness, expected: tuple[ServiceTotal, ...]
 ) -> None:
     approved(harness.do(CREDIT, Type.SALE))
@@ -81,7 +83,7 @@ def test_close_is_approved_when_the_expected_totals_match(
         (ServiceTotal(CREDIT, 1, 1000), ServiceTotal(POINT, 1, 1)),
     ],
 )
-def test_mismatched_close_returns_both_totals_and_resets_nothing(
+def test_daily_close_with_wrong_totals_returns_both_and_resets_nothing(
     harness: LedgerHarness, expected: tuple[ServiceTotal, ...]
 ) -> None:
     approved(harness.do(CREDIT, Type.SALE))
@@ -112,14 +114,14 @@ def test_a_terminal_id_changes_merchant_only_after_its_totals_are_closed(harness
     assert harness.do(0, Type.CLOSE, merchant="M43").totals == (ServiceTotal(CREDIT, 1, 700),)
 
 
-def test_a_shared_terminal_authorises_for_any_merchant(harness):
+def test_terminal_in_use_by_one_merchant_can_authorise_but_not_capture_for_another(harness):
     approved(harness.do(CREDIT, Type.SALE, merchant="M42"))
     hold = approved(harness.do(CREDIT, Type.AUTHORISE, merchant="M43"))
     declined(harness.do(CREDIT, Type.CAPTURE, of=hold.key, merchant="M43"), "58")
     approved(harness.do(CREDIT, Type.CAPTURE, of=hold.key, merchant="M43", terminal="T2"))
 
 
-def test_terminal_owner_can_still_close_after_another_merchants_advice_is_booked(harness):
+def test_daily_close_succeeds_after_another_merchant_reports_a_failed_top_up(harness):
     key = approved(harness.do(Service.E_MONEY, Type.TOP_UP)).key
     approved(harness.do(Service.E_MONEY, Type.ADVICE, of=key, write=CardWrite.UNKNOWN))
     elsewhere = {"merchant": "M43", "terminal": "T2", "write": CardWrite.NOT_WRITTEN}

@@ -14,7 +14,7 @@ from tests.node.ledger.harness import LedgerHarness, approved, declined
 CREDIT = Service.CREDIT
 
 
-def test_empty_epoch_start_entry_leaves_the_ledger_unchanged(harness: LedgerHarness) -> None:
+def test_new_leaders_empty_log_entry_leaves_the_ledger_unchanged(harness: LedgerHarness) -> None:
     before = digest(harness.storage)
     assert apply_payload(harness.storage, 1, b"") == ()
     assert digest(harness.storage) == before
@@ -46,7 +46,7 @@ def test_duplicate_command_in_one_entry_is_applied_once(harness: LedgerHarness) 
     assert harness.open() == (ServiceTotal(CREDIT, 1, 1000),)
 
 
-def test_a_key_reused_with_other_content_is_refused(harness: LedgerHarness) -> None:
+def test_idempotency_key_reused_with_other_content_is_refused(harness: LedgerHarness) -> None:
     approved(harness.do(CREDIT, Type.SALE, stan=7))
     answer = harness.admit(harness.command(CREDIT, Type.SALE, 1001, stan=7))
     assert isinstance(answer, Refusal)

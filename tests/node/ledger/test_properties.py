@@ -44,7 +44,7 @@ def new_approvals(results: list[tuple[Command, Receipt]]) -> list[tuple[Command,
     ]
 
 
-def test_generated_days_cover_every_transaction_type_decline_code_and_state() -> None:
+def test_random_test_payments_cover_every_transaction_type_decline_code_and_state() -> None:
     approvals: Counter[tuple[int, int]] = Counter()
     codes: Counter[str] = Counter()
     states: Counter[int] = Counter()
@@ -143,7 +143,7 @@ def test_balances_match_the_approved_transactions_and_are_never_negative(batches
 
 
 @given(days())
-def test_other_merchant_may_only_send_advice_and_only_on_a_payment_with_unknown_outcome(
+def test_merchant_can_change_another_merchants_payment_only_to_resolve_an_unknown_outcome(
     batches: Batches,
 ) -> None:
     _, results = run(batches)
@@ -200,7 +200,7 @@ def test_payment_results_do_not_depend_on_batch_boundaries(batches: Batches) -> 
 
 
 @given(days())
-def test_admission_result_matches_the_result_of_applying_the_command(batches: Batches) -> None:
+def test_ledger_admission_check_agrees_with_applying_the_command(batches: Batches) -> None:
     storage = MemoryStorage()
     index = 0
     for stamp, batch in batches:

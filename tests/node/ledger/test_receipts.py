@@ -36,7 +36,7 @@ def test_points_can_be_claimed_for_a_receipt_whose_earn_was_reversed(harness):
 
 
 @pytest.mark.parametrize("order", [1, -1])
-def test_delayed_earn_and_a_claim_for_its_receipt_award_points_once_in_either_order(harness, order):
+def test_delayed_and_retroactive_points_requests_for_one_receipt_award_points_once(harness, order):
     delayed = harness.command(POINT, Type.EARN, 10)
     later = harness.command(POINT, Type.EARN, 10, of=delayed.key)
     assert [harness.apply(each)[0].response_code for each in (delayed, later)[::order]] == [
@@ -75,7 +75,7 @@ def test_points_cannot_be_claimed_for_a_receipt_older_than_30_days(harness):
     declined(earn(harness, "T1.20261023.000001.0200"), "57")
 
 
-def test_audit_detects_a_corrupt_points_claim(harness):
+def test_audit_detects_a_lost_record_that_a_receipt_has_earned_points(harness):
     receipt = approved(harness.do(CREDIT, Type.SALE)).key
     approved(earn(harness, receipt))
     damaged = MemoryStorage(harness.storage)
@@ -92,11 +92,13 @@ def validated(receipt_key):
 @pytest.mark.parametrize(
     "key", ["99", "T1.20261123.000005.0200", "T1.20261124.000001.0200", "T1.20261099.000001.0200"]
 )
-def test_points_claim_must_name_an_earlier_transaction_key(key):
+def test_earning_points_for_a_receipt_requires_an_earlier_transaction_key(key):
     assert [problem.field for problem in validated(key)] == ["original_key"]
 
 
 @pytest.mark.parametrize(("log_format", "code"), [(3, "30"), (4, "00")])
-async def test_points_claims_are_refused_until_the_upgrade_is_finished(tmp_path, log_format, code):
+async def test_earning_points_for_a_receipt_requires_an_upgraded_log_format(
+    tmp_path, log_format, code
+):
     async with leading(tmp_path, lambda: START_MS, log_format=log_format) as engine:
         assert (await engine.submit(validated("T2.20261122.000099.0200"))).response_code == code

@@ -30,7 +30,7 @@ def test_N1_reference_offset_changes_rrn_and_approval_code_but_not_the_index():
     assert verify(storage) == rederive(storage, [(3, payload)]) == []
 
 
-def test_N2_log_format_4_has_no_reference_offset():
+def test_N2_log_format_4_does_not_skip_reference_numbers_after_a_failover():
     assert failover_offset(3, log_format=4) == 0
     assert encode_batch(7, (), log_format=4) == msgspec.msgpack.encode((4, 7, ()))
     with pytest.raises(ValueError, match="format 4"):

@@ -94,7 +94,7 @@ def test_close_of_all_services_is_refused_only_if_a_contracted_service_is_stoppe
     assert code(harness, "KIOSK", Service.E_MONEY, Type.TOP_UP) == "91"
 
 
-def test_window_blocks_unlisted_terminals_interim_totals_only_for_a_contracted_service(harness):
+def test_service_window_blocks_interim_totals_only_for_merchants_with_that_service(harness):
     register(harness, Registry(MERCHANTS))
     for name in ("HOTEL", "MARKET"):
         assert code(harness, name, Service.CREDIT, Type.SALE) == "00"
@@ -149,7 +149,7 @@ def test_audit_detects_a_lost_registry_shard():
     assert "registry: terminal KIOSK-1 belongs to unknown merchant KIOSK" in verify(harness.storage)
 
 
-def test_registry_and_window_history_are_not_written_until_the_upgrade_is_finished(harness):
+def test_log_format_3_stores_no_merchant_registry_or_service_window_history(harness):
     (answer,) = supported_only(lambda: 3, lambda commands: [None])(
         update(harness, SAMPLE_REGISTRY)[:1]
     )

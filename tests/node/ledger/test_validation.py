@@ -90,7 +90,7 @@ AT_THEIR_BOUNDS = {
         ({**DCC, "dcc": Dcc(2040, "KWD", "0.00204")}, []),
     ],
 )
-def test_validation_reports_all_invalid_fields_together(
+def test_payment_validation_reports_all_invalid_fields_together(
     changes: dict[str, Any], at_fault: list[str]
 ) -> None:
     assert invalid_fields(**changes) == at_fault
@@ -115,7 +115,7 @@ def test_validation_reports_all_invalid_fields_together(
         "memo": ["m" * 65, "two\nlines"],
     }.items(),
 )
-def test_validation_names_an_out_of_range_field(field: str, values: list[object]) -> None:
+def test_payment_validation_names_an_out_of_range_field(field: str, values: list[object]) -> None:
     for value in values:
         assert invalid_fields(**{field: value}) == [field], value
 

@@ -129,7 +129,9 @@ async def test_password_file_error_names_the_file_and_the_problem(empty_database
             await writer(dsn).commit(Work())
 
 
-async def test_each_missing_privilege_is_named_before_any_payment(postgres, empty_database):
+async def test_each_missing_postgres_privilege_is_reported_before_any_payment(
+    postgres, empty_database
+):
     postgres.execute(f"CREATE ROLE limited LOGIN PASSWORD '{postgres.password}'")
     dsn = f"{empty_database} user=limited"
     with pytest.raises(DatabaseError, match="permission denied for database"):

@@ -51,7 +51,7 @@ def test_durability_check_accepts_settings_that_wait_for_enough_standbys(names, 
         ),
     ],
 )
-def test_durability_check_rejects_an_unsafe_setting_unless_the_provider_is_trusted(server, named):
+def test_unsafe_postgres_setting_is_rejected_unless_durability_is_provider(server, named):
     with pytest.raises(DatabaseError, match=named):
         check_durability(ServerSettings(*server), Postgres(""))
     check_durability(ServerSettings(*server), Postgres("", "provider"))
@@ -225,7 +225,9 @@ async def test_commit_waits_for_a_standby_that_lacks_only_the_commit_record(
 
 
 @pytest.mark.soak
-async def test_commit_check_ignores_later_wal_once_standby_setting_is_in_effect(primary, standby):
+async def test_standby_confirms_a_commit_without_later_wal_once_replication_is_synchronous(
+    primary, standby
+):
     reloaded = "SELECT now() > pg_conf_load_time() + '2 s'"
     with closing(writer(primary.dsn(), copies_min=2)) as node:
         await node.commit(Work())

@@ -109,7 +109,7 @@ async def test_final_dump_of_a_damaged_ledger_fails_and_leaves_the_database_serv
     assert not list(tmp_path.iterdir())
 
 
-async def test_server_warning_raises_alarm_without_failing_the_commit(database):
+async def test_postgres_warning_raises_an_alarm_without_failing_the_commit(database):
     sql(
         database,
         "CREATE FUNCTION kessai.warn() RETURNS trigger LANGUAGE plpgsql "
@@ -121,7 +121,7 @@ async def test_server_warning_raises_alarm_without_failing_the_commit(database):
     assert "vacuum" in dict(node.alarms.active())["database-warning"]
 
 
-async def test_immediate_shutdown_raises_no_warning_alarm(postgres, database):
+async def test_immediate_postgres_shutdown_raises_no_warning_alarm(postgres, database):
     with closing(writer(database)) as node:
         await node.commit(Work())
         postgres.stop()
@@ -141,14 +141,14 @@ def test_clock_jump_on_both_node_and_database_is_ignored_with_an_alarm():
 
 
 @pytest.mark.parametrize(("connected", "named"), [([], "not connected"), (["s2", "S2"], "fence")])
-def test_standby_name_needs_exactly_one_connection(connected, named):
+def test_synchronous_standby_is_rejected_unless_connected_exactly_once(connected, named):
     server = ServerSettings("on", "on", "s2")
     check_standbys(server, ["s2", "other", "other"], Postgres(""))
     with pytest.raises(DatabaseError, match=named):
         check_standbys(server, connected, Postgres(""))
 
 
-def test_safeguard_check_reports_disabled_checksums_and_a_default_standby_name():
+def test_postgres_check_reports_disabled_checksums_and_a_default_standby_name():
     safe, unsafe = (
         Safeguards("on", "off", "off", "s2", ()),
         Safeguards("off", "off", "off", '"15/main"', ()),

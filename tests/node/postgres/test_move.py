@@ -91,7 +91,7 @@ async def test_interrupted_import_blocks_commits_until_the_import_is_repeated(
         assert approved(refund).rrn > newest_rrn
 
 
-async def test_import_uses_the_replica_with_the_longest_log(empty_database, tmp_path):
+async def test_postgres_import_uses_the_replica_with_the_longest_log(empty_database, tmp_path):
     for name, sales in (("a1", 1), ("a2", 3), ("a3", 2)):
         harness = LedgerHarness()
         async with leading(tmp_path / name, eviction_ms=600_000) as engine:
@@ -112,7 +112,7 @@ def test_data_directory_is_bound_to_the_imported_ledger(empty_database, old):
     binding.check(old[1].cluster_id)
 
 
-def test_a_ledger_is_imported_only_once(database, old):
+def test_a_ledger_is_imported_into_postgres_only_once(database, old):
     move.import_ledger(*old, database, CLUSTER)
     with pytest.raises(DatabaseError, match="already holds a ledger"):
         move.import_ledger(*old, database, CLUSTER)
@@ -203,7 +203,7 @@ async def test_a_dump_restores_as_the_same_embedded_ledger(database, old, tmp_pa
 
 
 @pytest.mark.parametrize("stale_state", ["ready", pytest.param("retired", marks=pytest.mark.soak)])
-def test_final_dump_reads_the_server_it_just_retired_and_not_a_deposed_primary(
+def test_dump_that_retires_a_postgres_ledger_never_reads_a_deposed_primary(
     postgres, database, old, tmp_path, monkeypatch, stale_state
 ):
     """Any further connection may reach a deposed primary that is still listed in the DSN."""

@@ -94,7 +94,7 @@ async def test_concurrently_damaged_nodes_rebuild_one_at_a_time(harness):
         await harness.set_members(members)
 
 
-async def test_rebuild_resumes_under_its_own_lock_after_a_crash(harness):
+async def test_restarted_node_resumes_a_disk_rebuild_if_it_still_holds_the_lock(harness):
     await harness.damage("a1")[1]
     await harness.damage("a1")[1]
     assert await harness.holder() == "a1"
@@ -177,7 +177,7 @@ async def test_rebuild_does_not_start_while_disabled_or_within_its_delay(harness
     assert not acquired.done()
 
 
-def test_rebuild_archives_exclude_disks_set_aside_by_an_operator(tmp_path):
+def test_list_of_automatic_rebuild_archives_omits_manually_archived_disks(tmp_path):
     (tmp_path / "disk").mkdir()
     set_aside(tmp_path)
     assert files.archives(tmp_path) == []

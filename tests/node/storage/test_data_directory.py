@@ -23,7 +23,7 @@ def test_two_stores_cannot_open_one_folder(tmp_path: Path) -> None:
     reopened(tmp_path)
 
 
-def test_set_aside_keeps_the_damaged_disk_and_allows_a_new_one(stopped: Path) -> None:
+def test_archiving_a_damaged_disk_keeps_its_files_and_allows_a_new_disk(stopped: Path) -> None:
     database = stopped / "disk" / "settlement.db"
     damaged = b"x" + database.read_bytes()[1:]
     database.write_bytes(damaged)
@@ -40,7 +40,7 @@ def test_set_aside_keeps_the_damaged_disk_and_allows_a_new_one(stopped: Path) ->
     assert set_aside(stopped) == stopped / "aside-2"
 
 
-def test_set_aside_fails_if_there_is_no_disk(tmp_path: Path) -> None:
+def test_archiving_a_disk_fails_if_the_data_directory_is_empty(tmp_path: Path) -> None:
     with pytest.raises(StoreRefused, match="no data to move aside"):
         set_aside(tmp_path)
 

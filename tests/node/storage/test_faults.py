@@ -198,7 +198,7 @@ def test_exception_in_the_listener_halts_the_store(tmp_path: Path) -> None:
     assert len(listener.failures) == 1
 
 
-def test_close_returns_while_the_store_is_failing(tmp_path: Path) -> None:
+def test_closing_a_failing_store_does_not_hang(tmp_path: Path) -> None:
     store, _ = Store.open(tmp_path, node="a1")
     listener = RecordingListener()
     store.write(Write(1, 1, 1, None, tuple(log(2)[1:])))

@@ -45,7 +45,7 @@ def test_busy_store_queues_the_entries_in_order(tmp_path):
     assert [index for index, _ in listener.receipts] == [1, 2]
 
 
-def test_inline_apply_does_not_skip_an_audit_that_waits_for_an_index(tmp_path):
+def test_audit_sees_its_requested_index_even_if_entries_are_applied_inline(tmp_path):
     entries = log(3)
     store, listener, _ = written(tmp_path, entries)
     audit = store.audit(2)
@@ -55,7 +55,7 @@ def test_inline_apply_does_not_skip_an_audit_that_waits_for_an_index(tmp_path):
     listener.until(lambda listener: listener.index == 3)
 
 
-def test_inline_apply_error_halts_the_store_before_later_writes(tmp_path, monkeypatch):
+def test_error_applying_an_entry_inline_halts_the_store_before_later_writes(tmp_path, monkeypatch):
     entries = log(3)
     store, listener, _ = written(tmp_path / "node", entries[:2])
 

@@ -92,7 +92,7 @@ def test_page_checksum_format_1_opens_without_migration(tmp_path):
     assert_same_answers(store, tmp_path)
 
 
-def test_migration_keeps_entries_of_the_write_ahead_log(crashed):
+def test_checksum_migration_keeps_entries_of_the_write_ahead_log(crashed):
     expected = log(12)
     (crashed / "disk/high-water").unlink()
     with closing(apsw.Connection(str(crashed / DATABASE), flags=apsw.SQLITE_OPEN_READONLY)) as db:
@@ -104,7 +104,7 @@ def test_migration_keeps_entries_of_the_write_ahead_log(crashed):
     assert list(recovered.entries) == expected
 
 
-def test_migration_refuses_a_damaged_index_and_changes_nothing(released):
+def test_checksum_migration_refuses_a_damaged_index_and_changes_nothing(released):
     key = max(json.loads((released / "rrns.json").read_text())).encode()
     content, at = (released / DATABASE).read_bytes(), -1
     while content[(at := content.index(key, at + 1)) // 4096 * 4096] not in (0x0A, 0x02):

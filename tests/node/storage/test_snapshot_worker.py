@@ -4,7 +4,9 @@ from node.storage import snapshot_check
 from tests.node.storage.parts import WAIT_S, settled_and_flushed
 
 
-def test_worker_logs_nothing_for_an_intact_snapshot(tmp_path, monkeypatch, capfd):
+def test_snapshot_verification_worker_prints_no_error_for_an_intact_file(
+    tmp_path, monkeypatch, capfd
+):
     monkeypatch.setattr(snapshot_check, "INLINE_BYTES", 0)
     store, _, entries = settled_and_flushed(tmp_path, 3)
     assert store.make_snapshot().result(WAIT_S).index == entries[-1].index

@@ -134,7 +134,7 @@ def test_stale_snapshot_files_are_removed_at_start(tmp_path: Path) -> None:
     assert store.snapshot_file(made.index, made.hash) is None
 
 
-def test_partial_snapshot_download_is_kept_only_for_the_same_offer(tmp_path: Path) -> None:
+def test_partial_download_is_kept_only_for_the_same_snapshot_hash(tmp_path: Path) -> None:
     store, _, _ = settled_and_flushed(tmp_path, 1)
     first = store.snapshot_part(9, b"\1" * 32)
     first.write_bytes(b"half")
@@ -241,7 +241,7 @@ def test_closing_the_store_aborts_snapshot_verification(
         ("", {}, "has joined a cluster"),
     ],
 )
-def test_snapshot_that_does_not_match_its_offer_is_rejected(
+def test_downloaded_snapshot_is_rejected_if_it_differs_from_the_announced_metadata(
     tmp_path: Path,
     donor: tuple[SnapshotFile, AuditReport],
     cluster: str,
