@@ -295,6 +295,7 @@ def _check_follow_up_amount(command: Command, original: Record) -> Refusal | Non
 
 
 def _refuse_if_exceeds_remaining(amount: int, remaining: int) -> Refusal | None:
+    """Return a refusal if `amount` is more than the remaining amount of the original payment."""
     if amount <= remaining:
         return None
     return Refusal(
@@ -303,6 +304,7 @@ def _refuse_if_exceeds_remaining(amount: int, remaining: int) -> Refusal | None:
 
 
 def _not_found_refusal(command: Command) -> Refusal:
+    """Build the refusal for a command whose original transaction is unknown to its merchant."""
     return Refusal(
         RefusalKind.ORIGINAL_NOT_FOUND,
         "original_key",
@@ -358,7 +360,7 @@ def _admit(command: Command, records: dict[str, bytes]) -> Receipt | Refusal | N
 
 
 def _is_hidden_from_advice(command: Command, original: Record | None) -> bool:
-    """Whether the original's existence must be hidden from the sender of this advice.
+    """Whether an ADVICE (card write report) must be refused as if its payment did not exist.
 
     Another merchant may only resolve an unknown card write, and must present the card. An absent
     key of another terminal gets the same response as a hidden one.

@@ -78,7 +78,7 @@ def close(ledger: WorkingSet, command: Command, approval_code: str) -> Receipt:
 
 
 def apply_control(ledger: WorkingSet, command: Command) -> Receipt:
-    """Apply a control command: a registry update, new windows or, without a memo, a marker."""
+    """Apply a non-payment command, such as a merchant registry or service window update."""
     receipt = _close_or_control_receipt(ledger, command, Outcome.APPROVED, "", (), ())
     if registry.is_update(command):
         if reason := registry.apply_part(ledger.storage, command.memo, ledger.stamp_ms):

@@ -120,6 +120,7 @@ def verify(storage: LedgerStorage) -> list[str]:
 def _scan_decoded_rows(
     storage: LedgerStorage, table: Table, decode: Callable[[bytes], Row], books: AuditSums
 ) -> Iterator[tuple[str, Row]]:
+    """Yield a ledger table's decoded rows, and report undecodable ones as audit problems."""
     return decode_rows(table, storage.scan(table), decode, books)
 
 
@@ -262,6 +263,7 @@ def _compare_totals(storage: LedgerStorage, books: AuditSums) -> None:
 def _report_if_totals_differ(
     books: AuditSums, name: str, stored: ServiceTotal, found: ServiceTotal | None
 ) -> None:
+    """Add an audit problem if a stored total differs from the sum of its transactions."""
     if stored != found:
         books.add_problem(f"{name}: {stored}, its records sum to {found}")
 
@@ -289,7 +291,7 @@ def _compare_balances(storage: LedgerStorage, books: AuditSums) -> None:
 
 
 def _compare_claims(storage: LedgerStorage, books: AuditSums) -> None:
-    """Compare the stored points claims with the EARN records that made them."""
+    """Check that each receipt marked as having earned points matches its EARN transaction."""
     for key, holder in _scan_decoded_rows(storage, Table.CLAIM, decode_text, books):
         recorded = books.claims.pop(key, "")
         if holder != recorded:
@@ -378,6 +380,7 @@ def compare_with_entries(
 
 
 def _record_matches_command(record: Record, command: Command, index: int) -> bool:
+    """Whether a ledger record has the index and fields of the logged command that created it."""
     begun = record.type in BEGINS and record.receipt.outcome == Outcome.APPROVED
     return (
         (record.receipt.index, record.receipt.fingerprint) == (index, command.fingerprint)

@@ -149,7 +149,7 @@ class IncrementalAudit:
             return max((record.receipt.index for record in records.values()), default=0)
 
     def referenced(self) -> Iterator[Collection[str]]:
-        """The keys of all records that the new records may have updated, in batches."""
+        """Yield batches of keys of the original payments that this audit must recheck."""
         return self._originals.changed()
 
     def check(self) -> list[str]:
@@ -314,7 +314,7 @@ class IncrementalAudit:
                 self._report.add_problem(f"balance {key}: {stored}, its records sum to {expected}")
 
     def _check_holders(self, table: Table, takers: Mapping[str, set[str]]) -> None:
-        """Check that each coupon or points claim is held by its one captured record."""
+        """Check that each used coupon or rewarded receipt names the transaction that used it."""
         stored = self._read_decoded_rows(
             table, takers, tables.decode_text if table is Table.CLAIM else _decode_coupon_holder
         )
@@ -348,4 +348,5 @@ def _initial_minor(record: Record) -> int:
 
 
 def _decode_coupon_holder(row: bytes) -> str:
+    """Return the key of the transaction that redeemed a coupon, from its account row."""
     return tables.decode_account(row).used_by

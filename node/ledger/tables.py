@@ -248,7 +248,7 @@ class WorkingSet:
         self._changed_records.add(key)
 
     def terminal_totals(self, terminal: str) -> TerminalTotals:
-        """A terminal's open totals."""
+        """Return the cached totals, by service, of a terminal's payments since its last close."""
         by_service = self._totals.get(terminal)
         if by_service is None:
             by_service = self._totals[terminal] = {}

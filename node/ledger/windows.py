@@ -116,7 +116,7 @@ class Windows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return max((edge for edge in edges if edge <= at_ms), default=0)
 
     def open_at(self, at_ms: int) -> tuple[str, ...]:
-        """The ids of the windows active at this time."""
+        """Return the ids of the service windows that are active at `at_ms`."""
         return tuple(each.id for each in self.windows if each.is_open(at_ms))
 
     def refusal(self, wanted: Windows, at_ms: int, log_format: int = newest_format()) -> str:
@@ -214,7 +214,7 @@ def order_events(windows: Windows, key: str, *, changed: bool) -> Iterator[tuple
 
 
 def is_order(receipts: Sequence[Receipt]) -> bool:
-    """Whether a log entry's receipts belong to a control command, which is always alone.
+    """Whether a log entry's receipts are those of a control command rather than of payments.
 
     A control key has one dot. A terminal's key has three, whatever the terminal is called.
     """

@@ -49,7 +49,7 @@ class Work:
         stamp_ms: int,
         log_format: int,
     ) -> list[Receipt | Refusal]:
-        """Admit and apply the commands, and return an answer for each."""
+        """Check and apply a batch's commands, and return a receipt or refusal for each."""
         answers = self._defer_dependent(self._admit(rows, registry, stamp_ms, log_format))
         pairs = zip(self.commands, answers, strict=True)
         admitted = tuple(command for command, answer in pairs if answer is None)

@@ -103,6 +103,7 @@ def bind(folder: Path, cluster_id: str) -> None:
 
 
 def _try_write_durably(path: Path, line: str) -> None:
+    """Atomically replace a file with one line and sync it, ignoring I/O errors."""
     with suppress(OSError):  # a full disk must not stop payments
         _write_durably(path, line)
 

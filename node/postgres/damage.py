@@ -28,7 +28,7 @@ _DECODERS: Final[dict[Table, Callable[[bytes], object]]] = {
 
 
 def unreadable_keys(table: Table, rows: Iterable[tuple[str, bytes]]) -> Iterator[str]:
-    """The keys of the rows that cannot be decoded."""
+    """Yield the keys of the ledger rows whose values cannot be decoded."""
     for key, value in rows:
         try:
             to_payment(key, value) if is_payment(table, key) else _DECODERS[table](value)

@@ -78,7 +78,7 @@ def parse_standbys(setting: str) -> tuple[int, tuple[str, ...]]:
 
 
 def check_durability(server: ServerSettings, wanted: Postgres) -> None:
-    """Raise a `DatabaseError` that names the first unsafe setting."""
+    """Raise `DatabaseError` if a PostgreSQL fsync or replication setting could lose commits."""
     if wanted.durability == "provider":
         return
     for name, value in (("fsync", server.fsync), ("full_page_writes", server.full_page_writes)):
@@ -112,7 +112,7 @@ def check_standbys(server: ServerSettings, connected: Iterable[str], wanted: Pos
 
 
 def missing_standbys(server: ServerSettings, reached: Iterable[str]) -> set[str]:
-    """The synchronous standbys that a commit has not `reached`."""
+    """Return the names of the configured synchronous standbys that are not in `reached`."""
     _, names = parse_standbys(server.synchronous_standby_names)
     return set(map(str.lower, names)).difference(map(str.lower, reached))
 

@@ -87,6 +87,7 @@ class PostgresLedger:
         return self.committer.submit(command)
 
     async def read_rows(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
+        """Return the committed rows of a ledger table that exist among `keys`."""
         storable = [key for key in keys if "\0" not in key]  # a NUL would fail the whole batch
         seen = await self.committer.fetch(lambda rows, _: rows.get(table, storable))
         return seen.rows.get(table, storable)
@@ -120,6 +121,7 @@ class PostgresLedger:
             raise damaged() from problem
 
     async def read_windows(self, refused: str = "") -> WindowsReply:
+        """Return the service window schedule and the ledger's current time."""
         seen = await self.committer.fetch()
         text = windows.encode_windows(windows.stored(seen.rows))
         return WindowsReply(windows=text, now_ms=seen.stamp_ms, refused=refused)
@@ -139,7 +141,10 @@ class PostgresLedger:
         return await self.read_windows(why)
 
     async def finish_upgrade(self, copies_min: int = 0) -> FinishUpgradeReply:
-        """Raise the log format. `copies_min` is ignored: each node has it in its settings."""
+        """Switch the ledger to the newest log format, if every node has run this release.
+
+        `copies_min` is ignored: each node has it in its settings.
+        """
         nodes, behind = [peer.node for peer in self._settings.others], []
         if await self._log_format() < newest_format():
             try:
@@ -209,6 +214,7 @@ class PostgresLedger:
         return status
 
     def _add_database_status(self, status: NodeStatus, last: Transaction) -> None:
+        """Fill a node's status with the ledger's versions, indexes, primary and standbys."""
         status.cluster_id = last.meta.cluster_id
         status.log_format = last.meta.log_format
         status.schema_version = last.meta.schema_version
@@ -261,6 +267,7 @@ class PostgresLedger:
 
 
 def _reject_historical_index(at_index: int) -> None:
+    """Raise `AuditUnavailable` if a log index is given: PostgreSQL has only the current ledger."""
     if at_index:
         raise AuditUnavailable(
             "the PostgreSQL engine reads only the current ledger: omit the index"

@@ -59,11 +59,11 @@ class Marker(msgspec.Struct, frozen=True):
         return cls()
 
     def statement(self) -> bytes:
-        """The SQL statement that stores this marker."""
+        """Return the SQL statement that stores this record of a skip in batch indexes."""
         return _WRITE_MARKER % msgspec.json.encode(self).hex().encode()
 
     def has_skipped(self, index: int) -> bool:
-        """Whether `index` belongs to a history that the database has lost."""
+        """Whether batch `index` is in the range that was skipped after a possible restore."""
         return self.resumed_after < index < self.floor
 
 

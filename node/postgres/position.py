@@ -39,7 +39,7 @@ class Position(ServerSettings, frozen=True):
         return max(self.last_stamp_ms, min(self.clock_ms, node_clock_ms + MAX_CLOCK_AHEAD_MS))
 
     def may_be_restored(self, highest_seen: int) -> bool:
-        """Whether indexes above `highest_index` may have been issued in a lost history."""
+        """Whether the database may have been restored from a backup, losing issued indexes."""
         return self.marker.incarnation != self.incarnation or highest_seen > self.highest_index
 
     def next_marker(self, highest_seen: int, node_clock_ms: int) -> Marker:

@@ -80,7 +80,7 @@ class ServerSearch:
         self._causes: set[str] = set()
 
     def candidates(self, attempts: Sequence[ConnDict]) -> Iterator[Candidate]:
-        """The servers to try, in order."""
+        """Yield the PostgreSQL servers to try to connect to, in order of preference."""
         for states in self._passes:
             for attempt in attempts:
                 parts = (attempt.get("host") or attempt.get("hostaddr"), attempt.get("port"))
@@ -88,7 +88,7 @@ class ServerSearch:
                 yield Candidate(make_conninfo("", **attempt), address, states)
 
     def pass_over(self, candidate: Candidate, problem: Exception) -> None:
-        """Record why a candidate cannot be used."""
+        """Record why a PostgreSQL server was skipped, for the connection error message."""
         first_line = str(problem).removeprefix("PostgreSQL: ").partition("\n")[0]
         self._causes.add(f"{candidate.address}: {_LIBPQ_PREFIX.sub('', first_line)}")
 

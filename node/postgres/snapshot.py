@@ -75,7 +75,7 @@ class Snapshot:
         return self._stream_query_rows(_ROWS + "ORDER BY key", table=table.value)
 
     def payments_of(self, merchant: str, day: int) -> Generator[tuple[str, bytes]]:
-        """A merchant's rows of table RECORD for one business date (YYYYMMDD)."""
+        """Yield a merchant's encoded payment records for one business date (YYYYMMDD)."""
         return self._stream_query_rows(
             "SELECT key, record FROM payments "
             "WHERE merchant = %(merchant)s AND business_date = %(day)s::date ORDER BY key",
@@ -97,7 +97,7 @@ class Snapshot:
         return bool(disconnected)
 
     def size(self) -> int:
-        """The number of rows."""
+        """The total number of rows in the `ledger` and `payments` tables."""
         ((rows,),) = self._connection.execute(
             "SELECT (SELECT count(*) FROM ledger) + (SELECT count(*) FROM payments)"
         )
@@ -156,7 +156,7 @@ class Snapshot:
         )
 
     def highest_index(self) -> int:
-        """The highest index that is used or was skipped, after which a copy must continue."""
+        """The highest batch index used or skipped; a copy of the ledger must continue above it."""
         ((marker,),) = self._connection.execute(b"SELECT " + READ_MARKER)
         return int(max(self.index, Marker.decode(marker).floor))
 

@@ -81,10 +81,12 @@ def main(kind: str, dsn: str, node: str) -> None:
 
 @lru_cache(maxsize=1)  # only when it changes
 def _send_progress(percent: int) -> None:
+    """Report the audit's percentage done to the parent process."""
     _print_message(Message(percent))
 
 
 def _print_message(message: Message) -> None:
+    """Send a message to the parent process as one JSON line on standard output."""
     print(msgspec.json.encode(message).decode(), flush=True)
 
 

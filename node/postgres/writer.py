@@ -280,7 +280,7 @@ class Writer:
         return meta
 
     def _check_position(self, text: bytes, meta: schema.DatabaseMeta) -> Position:
-        """Decode the ledger's position, and check durability settings and RRN uniqueness."""
+        """Decode the server's state; check its durability settings and that no index repeats."""
         position = _decode_position(text)
         check_durability(position, self._settings)
         check_standbys(position, position.connected, self._settings)

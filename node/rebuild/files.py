@@ -71,6 +71,7 @@ def mark_damaged(folder: Path, reason: str) -> None:
 
 
 def _write_durably(path: Path, content: bytes) -> None:
+    """Write a file, then fsync it and its directory."""
     with path.open("wb") as file:
         file.write(content)
         file.flush()

@@ -93,7 +93,7 @@ def is_catching_up(view: ClusterView, node: str) -> bool:
 
 
 def is_caught_up(view: ClusterView, replica: ReplicaId, applied: int, asynchronous: bool) -> bool:
-    """Whether a rebuilt replica is complete.
+    """Whether a rebuilt replica has caught up with the leader.
 
     A replica of an `asynchronous` standby site is never in sync (X6). It is complete when it has
     `applied` the last index that the leader has published.

@@ -147,6 +147,7 @@ class Rebuilder:
         return (await self._etcd.transact((guard,), (Delete(self._keys.rebuild),))).succeeded
 
     async def _read_cluster_view(self) -> ClusterView:
+        """Read the cluster's configuration, leader, rebuild lock and node records from etcd."""
         keys = self._keys
         reads = (Get(keys.configuration), Get(keys.leader), Get(keys.rebuild))
         outcome = await self._etcd.transact((), reads)

@@ -81,7 +81,7 @@ class _CountedRows:
 
 
 def audit_everything(view: ReadView, progress: Progress) -> AuditReport:
-    """Run a full audit: sums, log, index, tallies and pages. Raises `StoreDamaged`.
+    """Audit all ledger totals, the log, indexes, row counts and pages. Raises `StoreDamaged`.
 
     It can also raise `apsw.Error`.
     """

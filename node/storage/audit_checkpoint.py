@@ -67,7 +67,7 @@ class Checkpoint:
             yield keys
 
     def clear(self) -> None:
-        """Forgets all previous audits."""
+        """Delete the running sums that earlier audits saved."""
         self._execute_sql("DELETE FROM sums", [()])
 
     def commit(self) -> None:

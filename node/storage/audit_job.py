@@ -136,6 +136,7 @@ class AuditJob:
 
 
 def _wal_has_grown(view: ReadView) -> bool:
+    """Whether SQLite's write-ahead log file is larger than `WAL_BYTES_KEPT`."""
     return Path(view.connection.filename_wal).stat().st_size > WAL_BYTES_KEPT
 
 

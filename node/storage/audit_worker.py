@@ -23,7 +23,7 @@ from node.storage.snapshot import freeze
 
 
 def main(kind: str, database: str, index: str) -> None:
-    """Runs the audit and prints its outcome."""
+    """Audit the ledger in the worker process, and print the report or error as JSON."""
     workers.exit_with_parent()
     gc.set_threshold(200_000)  # batches are large and have no cycles
     try:
@@ -53,10 +53,12 @@ def _audit(kind: str, database: Path, index: int) -> AuditReport:
 
 @lru_cache(maxsize=1)  # only when it changes
 def _send_progress(percent: int) -> None:
+    """Report the audit's percentage done to the parent process."""
     _print_message(WorkerMessage(percent))
 
 
 def _print_message(message: WorkerMessage) -> None:
+    """Send a message to the parent process as one JSON line on standard output."""
     sys.stdout.buffer.write(msgspec.json.encode(message) + b"\n")
     sys.stdout.buffer.flush()
 

@@ -93,7 +93,7 @@ class Database:
 
     @property
     def mark(self) -> Mark:
-        """The current high-water mark."""
+        """The promised epoch and log position that are recorded in the high-water file."""
         return self.high_water.mark
 
     @property

@@ -146,7 +146,7 @@ def read_failure(problem: BaseException, file: Path) -> str:
 
 
 def reason(problem: BaseException, folder: Path) -> str:
-    """Describes `problem` for an operator; starts with `FULL` or `DAMAGED` where they apply."""
+    """Describe a storage error for an operator, prefixed with `FULL` or `DAMAGED` if they apply."""
     if isinstance(problem, StoreFailed):
         return str(problem)
     if is_damage(problem):

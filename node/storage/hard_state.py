@@ -180,6 +180,7 @@ def create(file: Path, mark: Mark, state: State = DOUBTED, *, has_checksums: boo
 
 
 def _encode_slot(slot: _Slot) -> bytes:
+    """Encode one of the high-water file's two records, with its CRC and trailer."""
     mark = slot.mark
     fields = (mark.disk_id.encode(), mark.promised, mark.index, mark.hash)
     body = _BODY.pack(_MAGIC, FORMAT_VERSION, slot.sequence, *fields, slot.state)
@@ -192,6 +193,7 @@ def _trailer(body: bytes, checksum_format: int) -> bytes:
 
 
 def _slot_format_version(slot: bytes) -> int:
+    """Read the format version from an encoded record of the high-water file."""
     return int.from_bytes(slot[8:12], "big")
 
 

@@ -125,7 +125,7 @@ class Storage(ABC):
 
     @property
     def prune_stamp_ms(self) -> int:
-        """The leader's time in the newest stamped entry up to `prune_index` (C3)."""
+        """The timestamp of the newest non-empty log entry that has been pruned (C3)."""
         return self._rounds.disk.meta.prune_stamp_ms
 
     @property
@@ -152,7 +152,7 @@ class Storage(ABC):
         """
 
     def admit(self, commands: Sequence[Command]) -> list[Receipt | Refusal | None]:
-        """Checks commands against the ledger: see `node.ledger.admission`."""
+        """Pre-check each command: return its stored receipt, a refusal, or None to propose it."""
         with self._reading() as rows:
             return admission.admit(rows, commands)
 
@@ -177,7 +177,7 @@ class Storage(ABC):
             return rows.get(table, keys)
 
     def windows(self) -> Windows:
-        """The service windows in force."""
+        """Read the ledger's schedule of service windows, during which operations are blocked."""
         with self._reading() as rows:
             return stored(rows)
 
@@ -209,7 +209,7 @@ class Storage(ABC):
 
     @contextmanager
     def bulk_read(self) -> Iterator[None]:
-        """Marks a backup or an export as running. Event loop only."""
+        """Count a backup or an export as running during the block. Event loop only."""
         self._bulk_reads += 1
         try:
             yield
@@ -265,7 +265,7 @@ class Storage(ABC):
 
     @abstractmethod
     def snapshot_part(self, index: int, chain: bytes) -> Path:
-        """The download path for this snapshot, stable across restarts.
+        """Return the file to download a peer's snapshot to, which is stable across restarts.
 
         Removes other partial downloads. Raises `OSError`.
         """

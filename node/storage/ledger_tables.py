@@ -206,14 +206,14 @@ class WriteRows(ReadRows):
         self.forget(tallies)
 
     def forget(self, tallies: Mapping[str, Tally]) -> None:
-        """Resets the cache and tallies after all rows were replaced."""
+        """Reset the row cache and the per-table counts and checksums after all rows changed."""
         self.tallies = dict(tallies)
         self._cache: dict[str, dict[str, tuple[bytes, int]]] = {table: {} for table in _CACHED}
         # The checksum that each row read since the last `write` has; None where there is no row.
         self._before: dict[Table, dict[str, int | None]] = {table: {} for table in Table}
 
     def get(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
-        """Reads rows through the cache."""
+        """Return the ledger rows that exist among `keys`, from the cache where possible."""
         before = self._before[table]
         cache = self._cache.get(table, {})
         found: dict[str, bytes] = {}

@@ -90,6 +90,7 @@ def last_index(connection: apsw.Connection, meta: Meta) -> int:
 
 
 def _read_unverified_entry(connection: apsw.Connection, meta: Meta, index: int) -> Entry:
+    """Read the log entry at `index` without checking its hash. Raises `StoreDamaged` if absent."""
     if index == meta.prune_index:
         return meta.base
     for entry in log_after(connection, index - 1, 1):

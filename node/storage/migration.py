@@ -96,5 +96,6 @@ def copy_with_checksums(source: Path, target: Path) -> None:
 
 
 def _remove_unfinished_copy(copy: Path) -> None:
+    """Delete the database copy that a checksum migration left, with its side files."""
     for file in copy.parent.glob(f"{copy.name}*"):
         file.unlink()

@@ -80,7 +80,7 @@ class PageReader:
         self._buffer = mmap.mmap(-1, CHUNK_PAGES * PAGE_BYTES)  # aligned, as direct I/O requires
 
     def read(self, first: int) -> list[bytes]:
-        """Up to `CHUNK_PAGES` pages from position `first`, counted from 0. Raises `OSError`."""
+        """Read up to `CHUNK_PAGES` database pages from 0-based page `first`. Raises `OSError`."""
         size = os.preadv(self._descriptor, [self._buffer], first * PAGE_BYTES)
         ends = range(PAGE_BYTES, size + 1, PAGE_BYTES)
         return [self._buffer[end - PAGE_BYTES : end] for end in ends]

@@ -57,7 +57,7 @@ class Lock:
                 raise
 
     def release(self) -> None:
-        """Releases the lock."""
+        """Release the data directory's lock by closing its file descriptor."""
         os.close(self._descriptor)
 
 
@@ -140,7 +140,7 @@ class Recovered(msgspec.Struct, frozen=True):
 
     @property
     def restored(self) -> tuple[str, int] | msgspec.UnsetType:
-        """The cluster id and index of a freshly restored disk, for `NodeRecord.restored`.
+        """The cluster id and last index if the disk was just restored from a backup, else unset.
 
         Only a restore creates an entry of epoch 0.
         """

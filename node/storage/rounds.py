@@ -90,12 +90,12 @@ class Disk(Protocol):
 
     @property
     def mark(self) -> Mark:
-        """The current high-water mark."""
+        """The promised epoch and log position that are recorded in the high-water file."""
         ...
 
     @property
     def rows(self) -> LedgerStorage:
-        """The ledger at `meta.applied_index`."""
+        """The ledger's tables on disk, as of the log index `meta.applied_index`."""
         ...
 
     @property
@@ -112,7 +112,7 @@ class Disk(Protocol):
         ...
 
     def set_high_water(self, promised: int, index: int, chain: bytes) -> None:
-        """Updates the high-water mark."""
+        """Record the promised epoch and the log position that the disk must still contain."""
         ...
 
     def commit(self, plan: TransactionPlan) -> None:
@@ -325,7 +325,7 @@ class WriteScheduler:
         return max(0, min(self._unneeded, meta.applied_index) - meta.prune_index)
 
     def abandon(self) -> list[Request]:
-        """Removes and returns all unfinished requests."""
+        """Remove and return all unfinished storage requests, including waiting reads."""
         left = [*self._reads, *self._backlog]
         self._reads.clear()
         self._backlog.clear()

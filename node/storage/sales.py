@@ -145,4 +145,5 @@ def _query_batch(
 
 
 def _key_at_rowid(connection: apsw.Connection, rowid: int) -> object:
+    """Look up the table and key of the ledger row with this SQLite rowid."""
     return connection.execute("SELECT tab, key FROM ledger WHERE rowid = ?", (rowid,)).fetchall()

@@ -214,7 +214,7 @@ def check_header(file: Path, application_id: int) -> None:
 
 
 def _was_written_in_this_format(first_page: bytes) -> bool:
-    """Whether the page's checksum is the one that it would have with `FORMAT_VERSION` in it."""
+    """Whether a database's first page passes its checksum once its version is `FORMAT_VERSION`."""
     page = bytearray(first_page)
     page[_USER_VERSION] = FORMAT_VERSION.to_bytes(4, "big")
     with closing(apsw.Connection(":memory:")) as connection:

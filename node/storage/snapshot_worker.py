@@ -17,7 +17,7 @@ from node.storage.snapshot_check import check_file
 
 
 def main(file: str) -> None:
-    """Check the snapshot, and print what is damaged."""
+    """Verify a snapshot file in the worker process, and print any corruption found."""
     workers.exit_with_parent()
     os.nice(workers.NICENESS)
     try:

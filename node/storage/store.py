@@ -293,9 +293,11 @@ class Store(Storage):
             self._working.release()
 
     def _request_halt(self, reason: str) -> None:
+        """Queue a request that makes the writer thread fail the store with `reason`."""
         self._enqueue(Fail(reason))
 
     def _process_requests(self, requests: Sequence[Request]) -> None:
+        """Run the disk operations that the write scheduler plans for these storage requests."""
         with closing(self._rounds.work(requests)) as steps:
             for step in steps:
                 step()
@@ -331,6 +333,8 @@ class Store(Storage):
         return snapshot.freeze(self._file, self._database.vfs)
 
     def _start_snapshot(self) -> Future[SnapshotFile]:
+        """Start copying the current ledger to a snapshot file in the background."""
+
         def copy_and_close(view: snapshot.ReadView) -> SnapshotFile:
             """Copy a ledger view to a snapshot file, and close the view."""
             with closing(view):
@@ -340,4 +344,5 @@ class Store(Storage):
         return self._read_at(0, freeze, copy_and_close)
 
     def _run_in_background(self, work: Callable[[], None]) -> None:
+        """Run `work` on a new daemon thread."""
         threading.Thread(target=work, name="store-reader", daemon=True).start()

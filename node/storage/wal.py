@@ -104,6 +104,7 @@ class WriteAheadLog:
     def _frames_are_valid(
         self, connection: apsw.Connection, header: bytes, after: int, last: int
     ) -> bool:
+        """Whether the frames after number `after`, up to `last`, match the salt and checksums."""
         if len(header) < _HEADER_BYTES or not header.startswith(_LITTLE_ENDIAN_MAGIC):
             return False
         salt = header[16:24]

@@ -17,7 +17,7 @@ NICENESS: Final = 10
 
 @contextmanager
 def running(module: str, *arguments: str) -> Iterator[subprocess.Popen[bytes]]:
-    """Start the module with its output on a pipe, and kill it afterwards. Raises `OSError`."""
+    """Run a Python module as a child process, and kill it after the block. Raises `OSError`."""
     with subprocess.Popen(
         [sys.executable, "-m", module, *arguments],
         cwd=Path(__file__).parents[2],
