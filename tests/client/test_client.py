@@ -177,7 +177,7 @@ async def test_declined_payment_raises_a_rejection_with_a_receipt(connect):
 
 
 @pytest.mark.parametrize("settled", [True, False])
-async def test_an_unknown_payment_is_resumed_after_a_restart(connect, fake_api, settled):
+async def test_restarted_client_resumes_a_payment_of_unknown_outcome(connect, fake_api, settled):
     fake_api.leader, fake_api.drop_responses = (0 if settled else None), 10**6
     key = await interrupted_sale(connect(), fake_api)
     restarted = connect()
@@ -202,7 +202,7 @@ async def test_offline_reversal_replaces_its_payment_in_the_pending_list(connect
 
 
 @pytest.mark.parametrize("code", ["PERMISSION_DENIED", "FAILED_PRECONDITION"])
-async def test_refusal_leaves_the_outcome_unknown_after_an_attempt_in_doubt(
+async def test_refused_retry_raises_outcome_unknown_if_an_earlier_attempt_may_have_settled(
     connect, fake_api, code
 ):
     refuse(fake_api, refusal(code), ConnectionResetError(), refusal(code), refusal(code))
@@ -257,7 +257,7 @@ async def test_an_approval_is_returned_even_if_it_cannot_be_journaled(connect, m
     assert (await connect().sale(500, CARD)).approved
 
 
-async def test_a_cancelled_payment_stays_pending(fake_api, tmp_path):
+async def test_cancelled_async_sale_stays_pending_in_the_journal(fake_api, tmp_path):
     fake_api.leader = None
     async with AsyncClient(
         fake_api.endpoints, merchant="M", terminal="T", journal=tmp_path
@@ -352,7 +352,9 @@ async def test_failed_journal_fsync_leaves_no_payment_pending(connect, monkeypat
     assert await client.pending() == []
 
 
-async def test_a_payment_is_not_rejected_until_its_reversal_is_approved(connect, fake_api):
+async def test_resume_raises_outcome_unknown_while_the_payments_reversal_is_pending(
+    connect, fake_api
+):
     client = connect()
     key = (await client.sale(500, CARD)).key
     offline = connect(free_addresses(1), retry=RetryPolicy(20, 20))
@@ -403,7 +405,9 @@ async def test_refund_in_doubt_stays_unknown_until_its_capture_is_resolved(conne
     assert await client.pending() == []
 
 
-async def test_nothing_is_journaled_after_a_cancelled_task_ends(fake_api, tmp_path, monkeypatch):
+async def test_cancelled_sale_writes_no_journal_line_after_its_task_ends(
+    fake_api, tmp_path, monkeypatch
+):
     entered, release, begin = threading.Event(), threading.Event(), TerminalJournal.begin_new
 
     def slow_begin(*args):

@@ -123,7 +123,9 @@ async def test_reused_stan_cannot_affect_the_earlier_payment(gateway, terminal, 
     assert (await gateway.inquire(key, merchant="M1")).state is State.CAPTURED
 
 
-async def test_identical_request_returns_the_earlier_receipt(gateway, terminal, caplog):
+async def test_gateway_returns_the_earlier_receipt_for_a_duplicate_payment(
+    gateway, terminal, caplog
+):
     first, second = [await gateway.send(build(terminal=terminal)) for _ in range(2)]
     assert (second.rrn, second.replayed) == (first.rrn, True)
     assert first.key in caplog.text
@@ -134,7 +136,7 @@ async def test_gateway_reversal_uses_the_stan_that_the_caller_passes(gateway, te
     assert (await gateway.reverse(sale, stan=7)).key == f"{terminal}.20261123.000007.0400"
 
 
-async def test_resumed_refund_is_rejected_only_once_its_original_is_final(gateway, terminal):
+async def test_resumed_refund_of_a_missing_sale_is_unknown_unless_marked_final(gateway, terminal):
     refund = build(Type.REFUND, 500, 2, terminal, original_key=build(terminal=terminal).key)
     with pytest.raises(kessai.OutcomeUnknownError, match="NOT_FOUND"):
         await gateway.resume(refund)
@@ -241,7 +243,9 @@ async def test_unreachable_cluster_makes_send_unavailable_but_resume_and_reverse
         assert raised.value.key == sale.key
 
 
-async def test_replayed_approval_is_unknown_if_its_state_cannot_be_read(connect, fake, monkeypatch):
+async def test_resume_raises_outcome_unknown_if_the_reversal_check_fails(
+    connect, fake, monkeypatch
+):
     def unavailable(*_):
         raise kessai.UnavailableError("no leader")
 

@@ -129,7 +129,7 @@ def test_hedges_reach_the_other_site_when_a_whole_site_hangs():
     assert (call.last.endpoint, call.last.attempts) == ("b2", 1)
 
 
-def test_hedges_neither_reach_a_slow_leader_nor_ask_for_relaying():
+def test_hedged_requests_skip_a_slow_leader_and_never_ask_for_relaying():
     terminal = Terminal()
     call = terminal.call(slow_leader(500))
     assert call.last.hedges > 5
@@ -171,7 +171,7 @@ def test_refusal_stays_final_if_the_hedges_never_connected():
     assert (call.last.result, call.in_doubt, call.needs_reversal) == (Result.REFUSED, False, False)
 
 
-def test_hedge_that_lost_its_connection_puts_a_refusal_in_doubt():
+def test_refusal_is_not_final_if_a_hedged_request_lost_its_connection():
     lost = wire.decode_status(grpc.StatusCode.UNAVAILABLE, "Socket closed", b"")
     call = Terminal().call(lambda node, _: (150, STOPPED) if node == "a1" else (1, lost))
     assert call.in_doubt
@@ -309,7 +309,7 @@ def test_call_waits_for_its_first_attempt_if_a_hedge_is_refused(first, result, n
     assert (call.last.result, call.needs_reversal) == (result, needs_reversal)
 
 
-def test_refusal_by_a_slow_leader_is_not_put_in_doubt_by_hedges():
+def test_refusal_by_a_slow_leader_stays_final_despite_hedged_requests():
     call = Terminal().call(slow_leader(101, STOPPED))
     assert (call.last.result, call.last.hedges, call.in_doubt) == (Result.REFUSED, 1, False)
 
@@ -321,7 +321,7 @@ def test_hedge_to_the_new_leader_stays_open_after_the_first_attempt_times_out():
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_refusal_is_certain_only_if_no_other_send_can_settle(seed):
+def test_hedged_call_refusal_is_final_only_if_no_other_attempt_can_settle(seed):
     rng, certain = random.Random(seed), 0
     may_settle = [APPROVED, AttemptResult(AttemptFailed(disconnected=True))]
     results = [*may_settle, STOPPED, SHED, *map(redirect, ("", *NODES))]

@@ -43,7 +43,7 @@ def test_concurrent_writers_never_share_a_stan(journal, shared):
     assert stans == stans_on_disk(journal) == list(range(1, 41))
 
 
-def test_an_intent_is_synced_before_it_is_returned(journal, monkeypatch):
+def test_journal_fsyncs_a_new_request_before_returning_it(journal, monkeypatch):
     synced = []
     monkeypatch.setattr(os, "fsync", lambda file: synced.append(os.fstat(file)))
     journal.begin_new(SALE)
@@ -88,7 +88,7 @@ def test_damaged_journal_line_raises_an_error_instead_of_being_skipped(journal):
         journal.begin_new(SALE)
 
 
-def test_a_reversal_prefers_settled_then_unknown_then_refused_requests(journal):
+def test_journal_ranks_payments_to_reverse_as_settled_then_unknown_then_refused(journal):
     refused, unknown, settled = (replace(SALE, stan=7, amount_minor=each) for each in (1, 2, 3))
     finish(journal, journal.begin(refused), Result.REFUSED)
     journal.begin(unknown)
@@ -112,7 +112,7 @@ def fill(journal, monkeypatch):
     return fill
 
 
-def test_rotation_bounds_the_file_and_keeps_stans_and_pending_requests(journal, fill):
+def test_journal_rotation_bounds_the_file_and_keeps_stans_and_pending_requests(journal, fill):
     journal.begin(replace(SALE, stan=204, business_date=20261124))
     unknown = journal.begin(replace(SALE, stan=1)).request
     reversal = journal.begin_reversal(journal.begin_new(SALE).request).request
@@ -135,7 +135,9 @@ def test_archived_payments_can_be_found_and_reversed(journal, fill):
 
 
 @pytest.mark.parametrize("step", ["hardlink_to", "replace"])
-def test_an_interrupted_rotation_loses_nothing(journal, fill, monkeypatch, step):
+def test_interrupted_journal_rotation_keeps_the_requests_and_next_stan(
+    journal, fill, monkeypatch, step
+):
     fill(10)
     with monkeypatch.context() as patch:
         patch.setattr(f"pathlib.Path.{step}", lambda *_: os.close(-1))
@@ -239,7 +241,7 @@ def follow_up(kind):
         (replace(follow_up(Type.CAPTURE), original_key="other"), Type.REFUND, False),
     ],
 )
-def test_refused_request_may_become_valid_only_if_its_prerequisite_is_pending(
+def test_refused_request_can_still_settle_only_if_its_prerequisite_is_pending(
     journal, pending, refused, expected
 ):
     journal.begin_new(pending)

@@ -64,7 +64,7 @@ def node(example, tmp_path):  # noqa: F811
     server.stop(None).wait()
 
 
-def test_transport_error_is_never_reported_as_not_settled(node):
+def test_nodejs_example_reports_a_transport_error_as_an_unknown_outcome(node):
     codes = grpc.StatusCode
     node.failures += [codes.RESOURCE_EXHAUSTED, codes.DATA_LOSS, codes.PERMISSION_DENIED]
     assert node.settle() == "OutcomeUnknownError"

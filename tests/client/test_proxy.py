@@ -139,7 +139,7 @@ async def test_sales_through_haproxy_survive_a_leader_kill(connect, tls_cluster,
 
 
 @pytest.mark.soak
-def test_plain_locust_pays_through_a_tunnel_with_tls(tls_cluster, follower, tmp_path):
+def test_standalone_locust_run_pays_through_a_tunnel_with_tls(tls_cluster, follower, tmp_path):
     locust = [sys.executable, "-m", "locust", "-f", PROJECT / "loadtest/load/locustfile.py"]
     options = ["--headless", "--users", "2", "--pace", "0.1", "--run-time", "4s", "--json"]
     variables = os.environ | {"KESSAI_TLS": directory(tls_cluster.topology).tls}
@@ -157,7 +157,7 @@ async def test_client_pays_only_through_the_proxy_if_the_nodes_are_unreachable(c
     assert (list(remote.ledger), client.client.endpoints) == (keys, remote.entrances[:1])
 
 
-async def test_redirect_through_a_proxy_is_not_followed(connect, remote):
+async def test_client_behind_a_proxy_ignores_leader_redirects(connect, remote):
     settle = remote.settle
 
     def redirect_three_times(*arguments):
@@ -169,7 +169,7 @@ async def test_redirect_through_a_proxy_is_not_followed(connect, remote):
     assert [node for node, _ in remote.received] == [0, 0, 0]
 
 
-async def test_second_proxy_takes_over_from_the_first(connect, remote):
+async def test_client_fails_over_to_the_second_proxy_when_the_first_stops(connect, remote):
     client = connect([remote.entrances[0], remote.entrances[2]])
     await client.sale(1, CARD)
     remote.stop(0)

@@ -79,7 +79,7 @@ def test_unwritable_node_cache_does_not_stop_payments(connect, tmp_path):
     assert list(tmp_path.glob("T1.nodes.json.*")) == []
 
 
-def test_async_client_moves_to_the_next_event_loop(connect, fake):
+def test_async_client_can_be_reused_across_successive_event_loops(connect, fake):
     client = connect(AsyncClient)
     keys = [asyncio.run(client.sale(yen, CARD)).key for yen in (1, 2, 3)]
     assert (list(fake.ledger), asyncio.run(client.pending())) == (keys, [])

@@ -72,7 +72,7 @@ class RetryHarness:
 
 
 @pytest.mark.parametrize("event", [Responded(), Refused(), GiveUp()])
-def test_response_refusal_or_giving_up_ends_the_retries(event: Event) -> None:
+def test_retries_end_after_a_response_a_refusal_or_giving_up(event: Event) -> None:
     harness = RetryHarness()
     assert harness.step(event) is None
     assert harness.state.done
@@ -126,7 +126,7 @@ def test_leader_hint_to_a_node_that_just_timed_out_is_not_followed() -> None:
     assert harness.next_send(AttemptFailed(leader_endpoint=A), after_ms=900).endpoint == A
 
 
-def test_failure_without_a_hint_tries_the_next_node_and_suspects_none() -> None:
+def test_client_tries_the_next_node_after_a_failure_without_a_leader_hint() -> None:
     harness = RetryHarness()
     assert [harness.next_send(AttemptFailed()).endpoint for _ in range(4)] == [B, C, A, B]
     assert harness.step(AttemptFailed(leader_endpoint=A)) == Send(A, 6, 500)
@@ -180,7 +180,7 @@ def test_request_becomes_overdue_at_the_deadline_and_retries_continue() -> None:
     assert harness.state.done
 
 
-def test_no_attempt_and_no_wait_outlasts_the_deadline() -> None:
+def test_retry_timeouts_and_backoffs_end_by_the_request_deadline() -> None:
     harness = RetryHarness(random=max_jitter)
     send = harness.next_send(AttemptFailed(timed_out=True), after_ms=1_800)
     assert send.timeout_ms <= 200
@@ -342,7 +342,7 @@ def test_C4_relaying_resumes_if_the_leader_is_still_unreachable() -> None:
     assert next_request(still, 2_990).first == Send(other.endpoint, 1, 500, relay=True)
 
 
-def test_C4_a_new_leader_ends_the_relaying() -> None:
+def test_C4_client_stops_relaying_when_it_learns_of_a_new_leader() -> None:
     harness = next_request(relayed(), 100)
     assert harness.step(AttemptFailed(leader_endpoint=B2)) == Send(B2, 2, 500)
     harness.step(Responded())

@@ -45,7 +45,7 @@ def fail_step(step):
     call.give_up()
 
 
-def test_failed_probe_does_not_undo_a_concurrent_successful_one(fake, channels, tmp_path):
+def test_failed_node_discovery_keeps_the_addresses_from_a_concurrent_one(fake, channels, tmp_path):
     with tunnel(fake.endpoints[0]) as address:
         view = cluster.ClusterView(address, channels, PATIENT, None, tmp_path / "nodes.json")
         slow = view.connect()
@@ -153,7 +153,7 @@ async def test_client_reconnects_if_the_load_balancer_picks_a_leaderless_node(fa
             await gateway.close()
 
 
-def test_nodes_are_probed_again_once_a_call_through_the_proxy_fails(fake, channels):
+def test_client_retries_direct_node_addresses_after_a_call_through_the_proxy_fails(fake, channels):
     with tunnel(fake.endpoints[0]) as address:
         view = cluster.ClusterView(address, channels, PATIENT, None, None)
         connect = view.connect()

@@ -46,7 +46,7 @@ class Leader:
         return self.tls.identify((own / "certificate.pem").read_bytes())
 
 
-def test_a_nodes_certificate_raises_an_alarm_until_it_is_renewed(tmp_path):
+def test_expiring_node_certificate_raises_an_alarm_until_it_is_renewed(tmp_path):
     leader = Leader(tmp_path)
     until = leader.issue_and_call(Role.NODE, "a1", 13).until
     assert leader.alarms() == [f"the TLS certificate of a1 expires on {until:%Y-%m-%d} (UTC)"]

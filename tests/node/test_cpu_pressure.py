@@ -29,15 +29,15 @@ class Machine:
 
 
 @pytest.mark.parametrize(("pressure", "costs"), [(0.0, 0), (0.2, 0.25), (0.5, 1), (0.9, 9)])
-def test_batch_gap_equals_the_expected_queueing_delay(pressure, costs):
+def test_pause_between_batches_equals_the_expected_cpu_queueing_delay(pressure, costs):
     assert Machine().run(pressure) == pytest.approx(costs * COST_FACTOR * COST_S)
 
 
-def test_batch_gap_scales_with_the_cpu_cost_of_a_batch():
+def test_pause_between_batches_scales_with_the_cpu_cost_of_a_batch():
     assert Machine(3 * COST_S).run(0.5) == pytest.approx(3 * Machine().run(0.5))
 
 
-def test_batch_gap_is_infinite_only_while_the_node_is_saturated():
+def test_pause_between_batches_is_infinite_only_while_the_node_is_saturated():
     machine = Machine()
     normal = machine.run(0.2)
     machine.pacer.is_saturated = lambda: True
@@ -46,11 +46,11 @@ def test_batch_gap_is_infinite_only_while_the_node_is_saturated():
     assert machine.pacer.gap_s == normal
 
 
-def test_batch_gap_is_bounded_when_the_event_loop_is_saturated():
+def test_pause_between_batches_stays_under_a_second_when_the_event_loop_is_saturated():
     assert 0.03 < Machine().run(1.2) < 1.0
 
 
-def test_one_expensive_batch_does_not_lengthen_the_gap():
+def test_one_cpu_heavy_batch_does_not_lengthen_the_pause_between_batches():
     machine = Machine()
     before = machine.run(0.5)
     machine.cost_s = 0.05
@@ -64,7 +64,7 @@ def test_cpu_pressure_resets_after_an_idle_period():
 
 
 @pytest.mark.parametrize("content", [None, b"", b"1 x 3"])
-def test_cpu_time_is_used_alone_without_scheduler_statistics(monkeypatch, tmp_path, content):
+def test_runnable_time_falls_back_to_cpu_time_without_schedstat(monkeypatch, tmp_path, content):
     if content is not None:
         (tmp_path / "schedstat").write_bytes(content)
     monkeypatch.setattr(cpu_pressure, "_SCHEDULER_STATISTICS", tmp_path / "schedstat")

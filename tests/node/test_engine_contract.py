@@ -64,7 +64,7 @@ def command():
     return LedgerHarness().command
 
 
-async def test_a_retry_is_replayed_in_flight_and_after_a_restart(start, command):
+async def test_engine_replays_the_receipt_for_a_retry_in_flight_or_after_a_restart(start, command):
     sale = command(CREDIT, Type.SALE)
     async with start() as engine:
         first, second = await asyncio.gather(engine.submit(sale), engine.submit(sale))

@@ -53,7 +53,7 @@ def test_stage_timing_attributes_a_slow_disk_to_fsync(leader):
     assert leader.stages(1, received_ms=4) == expected
 
 
-def test_slow_link_is_reported_as_replication_while_the_disk_is_busy_with_later_entries(leader):
+def test_stage_timer_blames_a_slow_link_on_replication_despite_later_fsyncs(leader):
     leader.at(0, 0).on_proposed(1)
     leader.at(3, 2).advance(1, 0)
     leader.at(100, 80).advance(9, 1)
@@ -85,7 +85,7 @@ def test_replayed_payment_reports_zero_commit_time(leader):
     assert leader.stages(1, received_ms=200) == {"queue": 3, "commit": 0, "apply": 0}
 
 
-def test_entries_are_not_timed_after_a_step_down_or_on_a_follower(leader):
+def test_stage_timer_records_no_commit_time_after_a_step_down_or_on_a_follower(leader):
     leader.at(0, 0).on_proposed(1)
     leader.timer.clear()
     leader.at(5000, 0).on_applied(1, 3)
@@ -93,7 +93,7 @@ def test_entries_are_not_timed_after_a_step_down_or_on_a_follower(leader):
     assert leader.sample("kessai_stage_seconds_count", "commit") == 0
 
 
-def test_histograms_count_a_batch_once_per_payment(leader):
+def test_stage_time_histograms_count_one_sample_per_payment_in_a_batch(leader):
     leader.at(0, 0).on_proposed(1)
     leader.at(4, 3).advance(1, 0)
     leader.at(10, 3).advance(1, 1)

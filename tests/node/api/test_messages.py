@@ -29,7 +29,7 @@ OTHER_OFFER = pb.DccOffer(card_amount_minor=816, card_currency="USD", rate="0.00
 ADVICE = {**REFUND, "service": 4, "type": 12, "amount_minor": 0, "card_write": 2}
 
 
-def test_the_same_request_has_the_same_key_and_fingerprint() -> None:
+def test_identical_settle_requests_get_the_same_idempotency_key_and_fingerprint() -> None:
     first, again = command(sale()), command(sale())
     assert (first.key, first.fingerprint) == (again.key, again.fingerprint)
     assert first.key == KEY

@@ -72,7 +72,9 @@ async def serving(admission, unary=echo, stream=echo_stream):
 
 @unary_methods
 @pytest.mark.parametrize("deadline_s", [None, 3600])
-async def test_a_handler_sees_the_deadline_and_metadata(admission, method, deadline_s):
+async def test_rpc_handler_receives_the_callers_deadline_and_metadata(
+    admission, method, deadline_s
+):
     seen = []
 
     async def record(request, context):
@@ -84,7 +86,7 @@ async def test_a_handler_sees_the_deadline_and_metadata(admission, method, deadl
     assert seen == [pytest.approx(deadline_s, abs=120), b"\xff"]
 
 
-async def test_handler_errors_reach_the_caller_as_grpc_statuses(admission):
+async def test_rpc_handler_errors_reach_the_caller_as_grpc_statuses(admission):
     async def fail(request, context):
         if request == b"abort":
             await context.abort(StatusCode.ABORTED, "取消 100%", TRAILERS)
@@ -100,7 +102,7 @@ async def test_handler_errors_reach_the_caller_as_grpc_statuses(admission):
 
 @unary_methods
 @pytest.mark.parametrize("compression", [None, grpc.Compression.Gzip])
-async def test_an_oversized_request_is_rejected(admission, method, compression):
+async def test_rpc_server_rejects_an_oversized_request(admission, method, compression):
     async with serving(admission) as (_, channel):
         send, largest = channel.unary_unary(method), bytes(MESSAGE_BYTES)
         call = send(largest + b"x", compression=compression)
@@ -108,7 +110,7 @@ async def test_an_oversized_request_is_rejected(admission, method, compression):
         assert await send(largest, compression=compression) == largest
 
 
-async def test_an_oversized_message_does_not_look_like_the_end_of_a_stream(admission):
+async def test_oversized_rpc_stream_message_fails_with_resource_exhausted(admission):
     async with serving(admission) as (_, channel):
         call = channel.stream_stream(STREAM)()
         await call.write(b"first")
@@ -118,14 +120,16 @@ async def test_an_oversized_message_does_not_look_like_the_end_of_a_stream(admis
 
 
 @unary_methods
-async def test_a_unary_call_without_a_request_is_rejected(method):
+async def test_unary_rpc_without_a_request_message_fails_as_unimplemented(method):
     async with serving(AdmissionQueue(Limits())) as (_, channel):
         assert await channel.stream_unary(method)(iter(())).code() is StatusCode.UNIMPLEMENTED
 
 
 @pytest.mark.parametrize(("count", "size"), [(3, 1), (300, 1019), (5, 65_531), (5, 200_000)])
 @pytest.mark.parametrize("code", [StatusCode.OK, StatusCode.ABORTED])
-async def test_a_stream_flushes_each_burst_and_sends_its_status_last(admission, count, size, code):
+async def test_rpc_stream_flushes_each_burst_of_responses_and_sends_its_status_last(
+    admission, count, size, code
+):
     burst = [bytes([number % 256]) * size for number in range(count)]
 
     async def respond(requests, context):
@@ -144,7 +148,7 @@ async def test_a_stream_flushes_each_burst_and_sends_its_status_last(admission, 
         assert await call.code() is code
 
 
-async def test_a_stalled_reader_blocks_neither_other_calls_nor_the_shutdown():
+async def test_stalled_rpc_stream_reader_blocks_neither_other_calls_nor_shutdown():
     written = []
 
     async def flood(requests, context):
@@ -164,7 +168,7 @@ async def test_a_stalled_reader_blocks_neither_other_calls_nor_the_shutdown():
 
 @pytest.mark.parametrize("method", [SETTLE, STREAM])
 @pytest.mark.parametrize("cause", ["cancel", "disconnect", "stop"])
-async def test_a_handler_is_cancelled_with_its_call(admission, method, cause):
+async def test_rpc_handler_is_cancelled_when_its_call_ends_early(admission, method, cause):
     handler = BlockedHandler()
     async with serving(admission, handler.serve, handler.serve) as (server, channel):
         call = channel.unary_unary(method)(b"")
@@ -179,7 +183,7 @@ async def test_a_handler_is_cancelled_with_its_call(admission, method, cause):
         )
 
 
-async def test_a_call_may_finish_during_the_grace_period(admission):
+async def test_rpc_in_flight_completes_during_the_shutdown_grace_period(admission):
     handler = BlockedHandler()
     async with serving(admission, handler.serve) as (server, channel):
         call = channel.unary_unary(SETTLE)(b"x")
@@ -189,7 +193,7 @@ async def test_a_call_may_finish_during_the_grace_period(admission):
         assert await call == b"x"
 
 
-async def test_a_call_that_was_cancelled_in_the_queue_is_not_served():
+async def test_rpc_cancelled_in_the_admission_queue_never_reaches_its_handler():
     queue, handler = AdmissionQueue(Limits(), lambda: True), BlockedHandler()
     handler.released.set()
     async with serving(queue, handler.serve) as (server, channel):
@@ -202,7 +206,7 @@ async def test_a_call_that_was_cancelled_in_the_queue_is_not_served():
     assert not handler.started.is_set()
 
 
-async def test_no_call_task_or_thread_outlives_the_server():
+async def test_stopped_rpc_server_leaks_no_call_task_or_thread():
     def live_calls():
         gc.collect()
         return sum(issubclass(type(each), UnaryCall) for each in gc.get_objects())

@@ -293,7 +293,7 @@ async def test_close_request_passes_its_expected_totals_to_the_engine() -> None:
     assert reply.expected == [own]
 
 
-async def test_interim_returns_totals_index_and_time_even_on_a_follower() -> None:
+async def test_follower_returns_interim_totals_with_their_commit_index_and_time() -> None:
     engine = FakeEngine(raise_at_once=NotLeader(LEADER), totals=(ServiceTotal(4, 2, 900, 0, 0),))
     async with api_channel(engine) as channel:
         reply = await SettlementStub(channel).Interim(INTERIM, timeout=5)

@@ -38,7 +38,7 @@ def test_callers_without_a_deadline_do_not_starve_one_with_a_short_deadline():
     assert queue.take(1, 5) == (["terminal"], ["patient"])
 
 
-def test_queue_is_saturated_while_calls_wait_long_or_are_shed():
+def test_admission_queue_is_saturated_while_calls_wait_long_or_are_shed():
     queue = AdmissionQueue(Limits())
     queue.push("call", 0, 8)
     assert not queue.is_saturated(0.01)
@@ -48,7 +48,7 @@ def test_queue_is_saturated_while_calls_wait_long_or_are_shed():
     assert not queue.is_saturated(4.5)
 
 
-def test_a_full_queue_sheds_its_oldest_calls():
+def test_full_admission_queue_sheds_its_oldest_calls():
     queue = AdmissionQueue(Limits(waiting_commands=2))
     for call in range(5):
         queue.push(call, 0, math.inf)
@@ -138,7 +138,7 @@ async def test_a_queued_payment_is_served_when_the_backlog_ends_without_further_
         assert (await call).outcome == pb.OUTCOME_APPROVED
 
 
-async def test_stopping_the_server_ends_queued_calls():
+async def test_stopping_the_rpc_server_fails_calls_in_the_admission_queue():
     engine = FakeEngine()
     queued = on_backlog_check(engine)
     async with served(engine) as address:
@@ -149,7 +149,7 @@ async def test_stopping_the_server_ends_queued_calls():
     await channel.close()
 
 
-def test_throttling_is_bounded_per_connection_and_in_total_and_eases_as_calls_are_served():
+def test_connection_throttle_caps_held_calls_and_releases_them_as_others_are_served():
     limiter, held = throttle.ConnectionThrottle(), []
     for peer in range(6):
         for _ in range(3 * throttle.MAX_CALLS):

@@ -148,7 +148,7 @@ async def test_R1_refusal_is_returned_only_after_leadership_is_confirmed() -> No
     assert len(harness.batcher) == 0
 
 
-async def test_R1_refusal_becomes_not_proposed_if_leadership_is_not_confirmed() -> None:
+async def test_R1_refused_command_raises_not_proposed_if_leadership_is_unconfirmed() -> None:
     harness = BatcherHarness()
     harness.ledger[sale(1).key] = Refusal(RefusalKind.ORIGINAL_NOT_FOUND, "original_key", "no such")
     refused = harness.batcher.submit(sale(1))
@@ -236,7 +236,7 @@ class PacedHarness(BatcherHarness):
 
 @pytest.mark.parametrize("gap_s", [0.0, 0.006])
 @pytest.mark.parametrize("callers", [1, 3, 8, 47])
-async def test_batch_starts_as_soon_as_all_previous_callers_have_sent_again(
+async def test_group_commit_starts_once_all_previous_callers_have_sent_again(
     monkeypatch, callers, gap_s
 ):
     harness = PacedHarness(monkeypatch, gap_s)

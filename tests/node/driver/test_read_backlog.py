@@ -34,7 +34,7 @@ async def test_health_probe_overtakes_a_backlog_of_reads(tmp_path, monkeypatch, 
     assert submitted.index((PROBE_KEY,)) < 100
 
 
-async def test_reads_that_wait_for_the_disk_are_bounded(tmp_path, monkeypatch):
+async def test_ledger_reads_beyond_the_concurrency_limit_fail_as_overloaded(tmp_path, monkeypatch):
     monkeypatch.setattr("node.replicated_ledger.READS_BOUND", 3)
     async with leading(tmp_path) as engine:
         for _ in range(2):

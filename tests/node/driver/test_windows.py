@@ -257,7 +257,7 @@ async def test_E6_window_changes_are_refused_until_the_upgrade_is_finished(
         assert "kessai upgrade finish" in await put(engine, RENEWAL)
 
 
-async def test_malformed_window_change_is_refused_with_the_json_path(tmp_path: Path) -> None:
+async def test_malformed_service_window_is_refused_with_its_json_path(tmp_path: Path) -> None:
     async with leading(tmp_path) as engine:
         reply = await engine.order_windows(b'{"revision":1,"windows":[{"id":"a b"}]}')
         assert "$.windows[0].id" in reply.refused
@@ -276,7 +276,7 @@ async def test_C6_started_service_stop_still_refuses_payments_if_the_clock_is_be
 
 
 @pytest.mark.parametrize("terminal", ["edge", "windows"])
-async def test_a_terminal_named_like_a_control_key_is_served(tmp_path, terminal):
+async def test_payment_is_approved_if_its_terminal_id_resembles_an_internal_key(tmp_path, terminal):
     async with leading(tmp_path) as engine:
         for stan in (1, 2):
             assert code(await engine.submit(make_command(stan, terminal_id=terminal))) == "00"

@@ -87,7 +87,7 @@ def test_H3_node_is_not_diagnosed_as_slow_during_maintenance():
     assert not Pair().run(3, HEALTHY).run(20, during).run(3, SLOW_DISK).run(5, HEALTHY).causes
 
 
-def test_H3_slow_node_probation_doubles_after_a_relapse():
+def test_H3_slow_node_recovery_period_doubles_if_the_node_is_soon_slow_again():
     pair = Pair()
     for probation_s in (10, 20, 40):
         pair.run(3, SLOW_DISK).run(probation_s - 1, HEALTHY)
@@ -115,7 +115,7 @@ def test_health_link_accepts_a_restarted_peer_but_drops_out_of_order_reports():
 
 
 @pytest.mark.parametrize(("same_site", "delay_ms"), [(True, 40), (False, 0)])
-def test_health_link_ignores_network_delay_to_another_site(same_site, delay_ms):
+def test_slow_node_detection_ignores_network_delay_to_another_site(same_site, delay_ms):
     link = Link(same_site=same_site)
     for number in range(1, 50):
         link.receive(HealthReport(number, 1, 100 * number, 10), 100 * number + 50)
