@@ -44,7 +44,7 @@ GARBAGE_THRESHOLD = 20_000
 
 
 def main() -> int:
-    """Return 0 after a clean stop, 2 if startup was refused, or 1 after a failure."""
+    """Run a node; return 0 after a clean stop, 2 if startup was refused, or 1 on failure."""
     parser = argparse.ArgumentParser(prog="python -m node", description=__doc__)
     parser.add_argument("settings", type=Path)
     parser.add_argument(

@@ -147,7 +147,7 @@ class Batcher(CommandQueue):
     # -- the way out ----------------------------------------------------------------------------
 
     def on_placed(self, placed: Placed) -> None:
-        """Record the log index assigned to a batch."""
+        """Record the log index at which the replica appended a proposed batch."""
         self._placed[placed.index] = self._proposing.pop(placed.ticket)
 
     def on_not_proposed(self, refused: CoreNotProposed) -> None:

@@ -44,7 +44,7 @@ class Pending:
         return any(not future.done() for future in self.futures)
 
     def resolve(self, answer: Answer) -> None:
-        """Resolve all callers; all but the first get the receipt marked as replayed."""
+        """Give `answer` to each caller waiting for this command; duplicates get it as a replay."""
         first = True
         for future in self.futures:
             if not future.done():
@@ -55,7 +55,7 @@ class Pending:
             first = False
 
     def fail(self, error: Callable[[], EngineError]) -> None:
-        """Fail all callers, each with its own exception instance."""
+        """Raise a new `error()` in each caller that waits for this command."""
         for future in self.futures:
             if not future.done():
                 future.set_exception(error())
@@ -198,7 +198,7 @@ class CommandQueue(ABC):
         return self._group_commit.is_complete(len(self._waiting), self._batches_in_flight)
 
     def _defer_if_early(self) -> bool:
-        """Set a timer and return True if the next batch should wait for more commands."""
+        """Delay the next batch by a timer if it is neither due nor full; return whether it was."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

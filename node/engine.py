@@ -112,7 +112,7 @@ class InquiryResult(msgspec.Struct, frozen=True):
 def recent_batches_reply(
     batches: Iterable[tuple[int, int, int]], after_index: int, waits: Iterable[int]
 ) -> CourseReply:
-    """Build a `CourseReply` from each recent batch's index, timestamp and size."""
+    """Build the reply that lists the log index, timestamp and size of each recent batch."""
     reply = CourseReply(waits=waits)
     for index, stamp_ms, settled in batches:
         if index > after_index and stamp_ms:
@@ -126,7 +126,7 @@ class Engine(Protocol):
     """The payment and operator calls that the API server makes, all on the event loop."""
 
     def submit(self, command: Command) -> asyncio.Future[Receipt | Refusal]:
-        """Submit a command without blocking.
+        """Submit a ledger command, and return a future for its receipt or refusal.
 
         The future resolves to a `Receipt` (approved, declined or replayed) or a `Refusal` (not
         logged), or fails with an `EngineError`. `NotLeader`, `NoQuorum`, `Overloaded` and

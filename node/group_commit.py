@@ -121,7 +121,7 @@ class PipelinedGroupCommit(GroupCommit):
         self._pacer.run(start_batch)
 
     def committed(self, started_at: float, now: float, size: int, outstanding: int) -> None:
-        """Update the estimates, and detect a fixed group of callers that wait in lockstep."""
+        """Update the batching estimates after a commit, and detect callers that run in lockstep."""
         super().committed(started_at, now, size, outstanding)
         if GROUP_SIZE <= size == outstanding:
             self._group_answered_at = now

@@ -48,7 +48,7 @@ class Histogram:
         self._sum = 0.0
 
     def observe(self, value: float) -> None:
-        """Count one value."""
+        """Add `value` to its histogram bucket and to the sum."""
         self.counts[bisect_left(self._bounds, value)] += 1
         self._sum += value
 
@@ -64,7 +64,7 @@ class Histogram:
         return family
 
     def add_to(self, family: HistogramMetricFamily, labels: Sequence[str]) -> None:
-        """Add the cumulative counts by upper bound, and the sum of all values."""
+        """Add this histogram's cumulative buckets and sum to a Prometheus metric family."""
         bounds = (*map(str, map(float, self._bounds)), "+Inf")
         buckets = list(zip(bounds, map(float, accumulate(self.counts)), strict=True))
         family.add_metric(labels, buckets, self._sum)
@@ -311,6 +311,7 @@ def _certificate_metrics(status: NodeStatus) -> Iterable[Metric]:
 def _add_labelled_samples(
     family: CounterMetricFamily | GaugeMetricFamily, values: Mapping[str, float]
 ) -> Metric:
+    """Add one sample per label in `values` to a Prometheus metric family, and return it."""
     for label, value in values.items():
         family.add_metric((label,), float(value))
     return family

@@ -38,4 +38,5 @@ async def moved_peers(
 
 
 def _peer_addresses(peer: Peer) -> tuple[str, ...]:
+    """Return a peer's replication, payment and alternative addresses."""
     return peer.replication, peer.terminals, *peer.paths

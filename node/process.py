@@ -304,6 +304,7 @@ class Node:
     async def _fetch_snapshot(
         self, node: str, offer: Offer, part: Path, progress: Progress
     ) -> None:
+        """Download the offered snapshot from peer `node` into the file `part`."""
         request = SnapshotRequest(
             self._engine.cluster_id, self._settings.node, offer.index, offer.hash
         )
@@ -393,6 +394,7 @@ class Node:
         self._request_stop(0 if self._exit_code in (DISK_FULL, REBUILD) else self._exit_code)
 
     def _request_stop(self, exit_code: int) -> None:
+        """Signal the node to shut down with `exit_code`."""
         self._exit_code = exit_code
         self._stopping.set()
 

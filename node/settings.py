@@ -138,7 +138,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     rebuild: Rebuild = Rebuild()
 
     def bound(self, address: str) -> tuple[str, ...]:
-        """The local addresses at which the node serves one of its advertised addresses."""
+        """Return the local addresses to bind in order to serve the advertised `address`."""
         return bind_addresses(address, self.paths, self.listen)
 
 

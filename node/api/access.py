@@ -87,7 +87,7 @@ class _Caller:
         self._refilled_at = time.monotonic()
 
     def try_acquire(self) -> bool:
-        """Take a token; False if the rate limit is exceeded."""
+        """Take a token from the caller's rate limit bucket; return False if it is empty."""
         now = time.monotonic()
         self._tokens = min(self._capacity, self._tokens + (now - self._refilled_at) * self.calls_s)
         self._refilled_at = now

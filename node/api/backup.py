@@ -44,7 +44,7 @@ class BackupHandler:
         self._one_snapshot = asyncio.Lock()
 
     def handler(self) -> grpc.GenericRpcHandler:
-        """The handler to register with the control port's server."""
+        """Build the gRPC handler for the `Backup` method on the control port."""
         method = grpc.unary_stream_rpc_method_handler(
             self._serve_backup, deserializer(pb.BackupRequest), pb.BackupChunk.SerializeToString
         )

@@ -100,6 +100,7 @@ def handler(engine: Engine) -> grpc.GenericRpcHandler:
 
 
 async def _read_rows(engine: Engine, table: Table, request: pb.RowsRequest) -> pb.RowsReply:
+    """Handle a request for ledger rows: return those of `table` with the requested keys."""
     return pb.RowsReply(rows=await engine.read_rows(table, set(request.keys)))
 
 

@@ -53,7 +53,7 @@ class Health:
         request: health_pb2.HealthCheckRequest,
         context: grpc.aio.ServicerContext[Any, Any],
     ) -> health_pb2.HealthCheckResponse:
-        """Return the current status, or NOT_FOUND for an unknown service."""
+        """Handle a gRPC health check: return the service's status, or abort with NOT_FOUND."""
         state = self.state(request.service)
         if state == _UNKNOWN:
             await context.abort(
@@ -66,7 +66,7 @@ class Health:
         request: health_pb2.HealthCheckRequest,
         context: grpc.aio.ServicerContext[Any, Any],
     ) -> None:
-        """Stream the current status and every change, until the client cancels."""
+        """Stream a gRPC service's health status and each change, until the client cancels."""
         if self._poller is None:
             self._refresh()
             self._poller = asyncio.get_running_loop().create_task(self._poll_services())
@@ -86,7 +86,7 @@ class Health:
                 self._poller = None
 
     def _refresh(self) -> None:
-        """Check every service and wake the watchers if any changed."""
+        """Recompute each gRPC service's health, and wake the `Watch` streams on a change."""
         seen = {service: self.state(service) for service in self._services}
         if seen != self._seen:
             self._seen = seen
@@ -100,7 +100,7 @@ class Health:
             self._refresh()
 
     def handler(self) -> grpc.GenericRpcHandler:
-        """The handler to register with a server."""
+        """Build the gRPC handler for the health service's `Check` and `Watch` methods."""
         read = health_pb2.HealthCheckRequest.FromString
         write = health_pb2.HealthCheckResponse.SerializeToString
         return grpc.method_handlers_generic_handler(

@@ -137,8 +137,9 @@ def serve(
     tls: Credentials | None = None,
     blocking: Collector | None = None,
 ) -> WSGIServer:
-    """Serve on `host:port` (port 0: any) in daemon threads. Raises `OSError`.
+    """Serve HTTP metrics and health checks on `host:port` (port 0: any). Raises `OSError`.
 
+    The server runs in daemon threads.
     `metrics` is collected on the event loop, and `blocking` in the request's thread.
     """
     server = _Server(address, tls)

@@ -321,7 +321,7 @@ class SettlementService:
         return await self._relay.forward(leader, method, request.SerializeToString(), context)
 
     def handler(self) -> grpc.GenericRpcHandler:
-        """The handler to register with a server."""
+        """Build the gRPC handler for all methods of the Settlement service."""
         return grpc.method_handlers_generic_handler(
             messages.SERVICE,
             {

@@ -159,7 +159,7 @@ class SlowNodeDetector:
         )
 
     def assess(self, now: float) -> HealthAssessed:
-        """The diagnoses of this node and its peers, as input for the replica."""
+        """Return the nodes that are slow or were recently slow, as input for the replica."""
         reports = dict(self._fresh_reports(now))
         slow = {name for name, report in reports.items() if report.is_slow}
         on_probation = {name for name, report in reports.items() if report.on_probation}
@@ -175,7 +175,7 @@ class SlowNodeDetector:
         )
 
     def _find_evidence(self, now: float) -> Evidence | None:
-        """Compare this node's CPU, disk and link delays with its peers', and return any finding."""
+        """Return why this node is slower than its peers (CPU, disk or network), or None."""
         busy_ms = BUSY_ALLOWANCE_MS * max(0.0, self._cpu_share.mean - BUSY_SHARE)
         threshold_ms = self._threshold_ms + LAG_ALLOWANCE * self._lag.mean + busy_ms
         # One good link shows that the fault is at the other end of the bad ones.
@@ -195,7 +195,7 @@ class SlowNodeDetector:
     def _compare_with_peers(
         self, cause: str, delay_ms: float, threshold_ms: float, now: float
     ) -> Evidence | None:
-        """Return evidence if a delay exceeds the threshold and a same-site peer is much faster."""
+        """Report a delay that exceeds the threshold if a peer in the same site is much faster."""
         if delay_ms < threshold_ms:
             return None
         faster = {}
@@ -206,7 +206,7 @@ class SlowNodeDetector:
         return Evidence(cause, delay_ms, faster) if faster else None
 
     def _confirm_starvation(self, lag: Evidence | None, now: float) -> Evidence | None:
-        """Return evidence of CPU starvation once a probe shows that a peer has spare CPU.
+        """Report CPU starvation only after a CPU probe shows that a peer has spare capacity.
 
         Until then, request probes and return None.
         """
@@ -233,7 +233,7 @@ class SlowNodeDetector:
         return None
 
     def _update_diagnosis(self, now: float) -> None:
-        """Keep the latest evidence as the diagnosis, and clear it after the probation."""
+        """Mark this node as slow, or clear the mark after a long enough period without slowness."""
         quiet_ms = now - self._evidence_at
         if self.evidence is None:
             if quiet_ms >= self._probation_ms:
@@ -261,4 +261,5 @@ class SlowNodeDetector:
 
 
 def _round_up(delay_ms: float | None) -> int | None:
+    """Round a delay up to whole milliseconds, passing None through."""
     return None if delay_ms is None else math.ceil(delay_ms)

@@ -30,35 +30,35 @@ class Window:
         self._started_at: float | None = None
 
     def add(self, sample: float, now: float) -> None:
-        """Record one sample."""
+        """Add a measurement to the sliding window, and summarise each interval when it ends."""
         self._samples.append(sample)
         if self._started_at is None or now - self._started_at >= self._interval_ms:
             self._values.append(self._summarise(self._samples))
             self._samples, self._started_at = [], now
 
     def clear(self) -> None:
-        """Forget all samples."""
+        """Empty the sliding window of measurements."""
         self._values.clear()
         self._samples.clear()
 
     @property
     def sustained(self) -> float:
-        """The lowest interval value, ignoring the `outliers` lowest; 0 until the window is full."""
+        """The lowest measurement in the sliding window, without outliers; 0 until it is full."""
         is_full = len(self._values) == self._values.maxlen
         return sorted(self._values)[self._outliers] if is_full else 0.0
 
     @property
     def peak(self) -> float | None:
-        """The highest interval value in the window; None without data."""
+        """The highest per-interval measurement in the sliding window; None without data."""
         return max(self._values, default=None)
 
     @property
     def recurring(self) -> float:
-        """The highest interval value, ignoring the `outliers` highest; 0 without enough data."""
+        """The highest measurement in the sliding window, without outliers; 0 if too few."""
         values = sorted(self._values, reverse=True)
         return values[self._outliers] if len(values) > self._outliers else 0.0
 
     @property
     def mean(self) -> float:
-        """The mean of the intervals; 0 without data."""
+        """The mean of the measurements in this sliding window, one per interval; 0 without data."""
         return sum(self._values) / max(1, len(self._values))

@@ -90,7 +90,7 @@ class RecordedCall:
 
     @property
     def needs_reversal(self) -> bool:
-        """Whether the request was refused, but a delayed attempt could still settle."""
+        """Whether a refused payment must be reversed, as a delayed attempt could still settle."""
         return self._retry.needs_reversal
 
     @property
@@ -99,7 +99,7 @@ class RecordedCall:
         return self._retry.in_doubt
 
     def begin(self) -> Send | WaitUntil | None:
-        """Record the intent and return the first action."""
+        """Record the request before it is sent, and return the call's first send or wait."""
         self._write_intent()
         return self._step(Begin())
 
@@ -109,7 +109,7 @@ class RecordedCall:
         return self._selector.endpoints
 
     def hedge(self, send: Send, budget: HedgeBudget | None = None) -> HedgedAttempt:
-        """Start hedging a `Send`, by default on the selector's own budget.
+        """Start and return a hedged attempt for `send`, limited by `budget` or the default one.
 
         Pass its one result to `on_attempt`.
         """
@@ -178,7 +178,7 @@ class RecordedCall:
         return action
 
     def _end_hedging(self) -> None:
-        """Stop sending hedges, and merge their count, doubt and deciding send into this call."""
+        """Stop sending hedged requests, and record their count and outcome in this call."""
         hedged, self._hedged = self._hedged, None
         if hedged is None:
             return
@@ -193,7 +193,7 @@ class RecordedCall:
             self._last_sent_ms = sent_ms
 
     def _write_intent(self) -> None:
-        """Record the request before it is sent, and give up any call that it replaces."""
+        """Record the request before sending it, and stop retrying any call that it replaces."""
         self._context.record(
             Intent(
                 ask=self.call_id,

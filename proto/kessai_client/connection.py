@@ -161,7 +161,7 @@ class AsyncConnection(Connection[AsyncChannelPool]):
 
 
 def advance(operation: Operation[T]) -> Step | list[T]:
-    """Resume `operation`, and return its next step or its final result wrapped in a list.
+    """Run a client operation's generator one step; return the step, or its result in a list.
 
     The list is needed because a future cannot carry `StopIteration`.
     """

@@ -78,7 +78,7 @@ class _Probe(RecordedCall):
     _rounds = 1
 
     def on_attempt(self, attempt: AttemptResult) -> Send | WaitUntil | None:
-        """Return the next action, giving up after as many failures as there are addresses.
+        """Choose the probe's next retry step; give up after as many failures as addresses.
 
         A certificate name mismatch doubles that limit.
         """
@@ -99,7 +99,7 @@ def new_call(
     policy: RetryPolicy,
     kind: type[RecordedCall] = RecordedCall,
 ) -> RecordedCall:
-    """Create a call on the system clock that writes no history."""
+    """Create a retrying RPC call that uses the system clock and is not journaled."""
     return kind(
         request.key,
         request,
@@ -111,7 +111,7 @@ def new_call(
 
 
 def probe(nodes: Directory, policy: RetryPolicy) -> Operation[RecordedCall]:
-    """Call ListNodes briefly, without waiting for a node that is down to come back."""
+    """Request the node list with a short timeout, to test whether `nodes` are reachable."""
     policy = replace(policy, backoff_cap_ms=1.0)
     call = new_call(LIST_NODES, nodes.selector(), policy, _Probe)
     yield call, min(2 * policy.attempt_timeout_ms, policy.deadline_ms)
@@ -132,7 +132,7 @@ def can_call_directly(
 
 
 def run_operation(operation: Operation[T], channels: ChannelPool) -> T:
-    """Run an operation to its end, blocking."""
+    """Make each RPC that `operation` yields, blocking, and return the operation's result."""
     while True:
         try:
             call, within_ms = next(operation)
@@ -142,7 +142,7 @@ def run_operation(operation: Operation[T], channels: ChannelPool) -> T:
 
 
 def discover(seeds: tuple[str, ...], channels: ChannelPool, within_ms: float) -> Directory | None:
-    """Return the addresses to call, as the first responding seed lists them, or None."""
+    """Ask the seed addresses for the cluster's nodes; return the addresses to call, or None."""
     call = new_call(LIST_NODES, EndpointSelector.create(seeds), RetryPolicy())
     run_call(call, channels, within_ms=within_ms)
     if (listed := NodeList.from_call(call)) is None:

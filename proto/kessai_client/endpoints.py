@@ -79,7 +79,7 @@ class HedgeBudget:
         return True
 
     def pause(self, until_ms: float) -> None:
-        """Allow no hedges before this time."""
+        """Allow no hedged requests before `until_ms`."""
         self.paused_until_ms = max(self.paused_until_ms, until_ms)
 
 
@@ -153,19 +153,19 @@ class EndpointSelector:
             self.path_failures[endpoint] = self.path_failures.get(endpoint, 0) + 1
 
     def mark_unreachable(self, endpoint: str, until_ms: float) -> None:
-        """Mark a node as reachable only through a relay, unless just its first path has failed."""
+        """Record that a node must be reached via a relay, unless only one address has failed."""
         if self.path_failures.get(endpoint, 0) != 1:
             self.unreachable_until_ms[endpoint] = until_ms
 
     def mark_suspect(self, endpoint: str, until_ms: float) -> None:
-        """Avoid this node and its site, unless only its first path has failed."""
+        """Avoid a failed node and its site until `until_ms`, unless only one address has failed."""
         if self.path_failures.get(endpoint, 0) == 1:
             return
         self.suspect_until_ms[endpoint] = until_ms
         self.site_suspect_until_ms[self._site(endpoint)] = until_ms
 
     def mark_reachable(self, endpoint: str, address: str) -> None:
-        """Clear the suspicion of this node and its site, and remember the path that worked."""
+        """Record that a node responded at `address`, so that it and its site are used again."""
         self.suspect_until_ms.pop(endpoint, None)
         self.unreachable_until_ms.pop(endpoint, None)
         self.site_suspect_until_ms.pop(self._site(endpoint), None)
@@ -191,7 +191,7 @@ class EndpointSelector:
             self.leader, self.relay_until_ms = hint, 0.0
 
     def record_response(self, endpoint: str) -> None:
-        """Record a direct response, which ends relaying."""
+        """Record `endpoint` as the leader after it responded directly, and stop relaying."""
         self.preferred = self.last_responder = self.leader = endpoint
         self.relay_until_ms = 0.0
 
@@ -206,7 +206,7 @@ class EndpointSelector:
         return self.trusts_hint(hint, now_ms) and now_ms >= self.unreachable_until_ms.get(hint, 0.0)
 
     def should_relay(self, endpoint: str, now_ms: float) -> bool:
-        """Whether to ask this node to relay to the leader."""
+        """Whether to ask `endpoint` to forward the request to the leader."""
         return self.proxied or (endpoint != self.leader and now_ms < self.relay_until_ms)
 
     def trusts_hint(self, hint: str, now_ms: float) -> bool:
@@ -247,6 +247,7 @@ class EndpointSelector:
         return (endpoint, *reversed(self.paths.get(endpoint, ())))
 
     def _site(self, endpoint: str) -> str:
+        """Return the name of the site that hosts `endpoint`, or "" if it is unknown."""
         return self.sites.get(endpoint, "")
 
 

@@ -123,7 +123,7 @@ class HedgedAttempt:
         return None if self._result is None or self._must_wait(self._result) else self._result
 
     def _must_wait(self, result: AttemptResult) -> bool:
-        """Whether to hold back this failure or refusal until another open send has ended."""
+        """Whether to delay returning a failure or refusal while another attempt is in flight."""
         event = result.event
         if isinstance(event, AttemptFailed) and (event.outcome_unknown or event.disconnected):
             return self._leader in self._open

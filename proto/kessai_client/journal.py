@@ -96,7 +96,7 @@ class TerminalJournal:
             return self._begin(file, self._numbered(request))
 
     def begin_retry(self, request: Request) -> Intent | ResultRecord:
-        """Journal a retry, or return the final refusal that rules one out."""
+        """Journal a retry of `request`, or return its earlier refusal if that was final."""
         earlier = self.refusal(request.key)
         with self._locked() as file:
             return earlier or self._refusal(request.key) or self._begin(file, request)
@@ -113,13 +113,13 @@ class TerminalJournal:
             return self._begin(file, self._numbered(reversal))
 
     def record(self, line: Intent | ResultRecord) -> None:
-        """Append a line. An intent that is already in the journal is not written again."""
+        """Append a request or result to the journal, skipping a request that is already in it."""
         with self._locked() as file:
             if not (isinstance(line, Intent) and line.ask in self._intents):
                 self._append(file, line)
 
     def record_if_only_call(self, record: ResultRecord) -> bool:
-        """Append a result, unless another thread or process has also sent its key."""
+        """Journal a call's result and return True, unless another call has used the same key."""
         with self._locked() as file:
             if [each.ask for each in self._by_key.get(record.key, ())] != [record.ask]:
                 return False
@@ -158,9 +158,9 @@ class TerminalJournal:
         return self._search(key).refusal
 
     def may_become_valid(self, intent: Intent) -> bool:
-        """Whether another request could let a delayed attempt of a refused call succeed.
+        """Whether a delayed attempt of a refused request could settle after its prerequisite.
 
-        Such a request is pending, or has ended since the call began. Call this before recording
+        The prerequisite is pending, or has ended since the call began. Call this before recording
         the call's result.
         """
         with self._locked():
@@ -172,7 +172,7 @@ class TerminalJournal:
             )
 
     def reversible(self, key: str) -> list[Request]:
-        """The payments that the ledger may hold under `key`, the most likely first.
+        """List the payments sent under `key` that a reversal could undo, the most likely first.
 
         A refusal leaves the key free, so different requests can have used it. Refused ones come
         last: they only matter if an earlier attempt timed out and is still in the network.
@@ -405,7 +405,7 @@ class TerminalJournal:
 
 
 def _enables(other: Request, request: Request) -> bool:
-    """Whether `other` can change the original transaction so that `request` becomes valid.
+    """Whether settling `other` could make `request` valid, as a capture does for a refund.
 
     The relation has no cycles, so two refused requests never keep each other pending.
     """

@@ -32,7 +32,7 @@ class NodeCache:
         self._seeds = frozenset(seeds)
 
     def load(self) -> NodeList | None:
-        """Return the remembered nodes, if there are any."""
+        """Read the cluster's node list from the cache file; None if absent or for other seeds."""
         try:
             content = msgspec.json.decode(self._path.read_bytes(), type=_Content)
         except (FileNotFoundError, NotADirectoryError):
@@ -43,7 +43,7 @@ class NodeCache:
         return content.listed if content.seeds == self._seeds else None
 
     def save(self, listed: NodeList | None) -> None:
-        """Replace the remembered nodes atomically. None forgets them."""
+        """Write the cluster's node list to the cache file atomically; None clears the list."""
         partial = Path(f"{self._path}.{uuid.uuid4().hex}")
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)

@@ -15,7 +15,7 @@ neither does a refusal that depends on an original whose state may change."""
 
 
 def unknown(call: RecordedCall) -> exceptions.OutcomeUnknownError:
-    """Return the error for a call whose request may still settle."""
+    """Build the `OutcomeUnknownError` to raise for a request that may still settle."""
     key = call.request.key
     return exceptions.OutcomeUnknownError(
         f"the outcome of {key} is unknown ({call.last_error})", key
@@ -23,7 +23,7 @@ def unknown(call: RecordedCall) -> exceptions.OutcomeUnknownError:
 
 
 def rejection(record: ResultRecord, reason: str = "") -> exceptions.RejectedError:
-    """Return the error for a refusal that is final."""
+    """Build the `RejectedError` to raise for a request that the cluster definitely refused."""
     if record.code == "INVALID_ARGUMENT":
         return exceptions.InvalidRequestError(record.detail, reason or record.code)
     default = "KEY_REUSED" if record.code == "ALREADY_EXISTS" else record.code

@@ -196,7 +196,7 @@ class RetryState:
         return math.inf if self.overdue else self._began_ms + self._policy.deadline_ms
 
     def adopt(self, hedge: Send, sent_ms: float) -> None:
-        """Attribute the next event to this hedge instead of the attempt that it overtook."""
+        """Make a hedged request the current attempt, because its result decided the call."""
         self._endpoint = self._selector.preferred = hedge.endpoint
         self._address, self._relay, self._sent_ms = hedge.address, hedge.relay, sent_ms
 

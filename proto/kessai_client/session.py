@@ -140,7 +140,7 @@ class Session:
 
 
 def _predates_call(record: ResultRecord) -> bool:
-    """Whether the response is a replay too old to come from a proxy's retry of this call."""
+    """Whether a replayed receipt was settled before this call, so that its key was reused."""
     if record.reply is None or not record.reply.replayed:
         return False
     sent_at_ms = time.time() * 1000.0 - (monotonic_ms() - record.sent_ms)

@@ -50,7 +50,7 @@ def parse_stages(trailers: Iterable[tuple[str, str | bytes]] | None) -> NodeStag
 
 
 def _duration(text: str) -> float:
-    """Parse a finite, non-negative duration, or raise `ValueError`."""
+    """Parse a stage timing as a finite, non-negative number, or raise `ValueError`."""
     value = float(text)
     if not 0 <= value < math.inf:
         raise ValueError(text)

@@ -71,7 +71,7 @@ def new_daily_close(
 
 
 def send(cluster: ClusterView, request: Request) -> Operation[Receipt]:
-    """Send a request that no process has sent before."""
+    """Send a payment request for the first time, and return its receipt if it is approved."""
     _validated(request)
     yield from cluster.connect()
     call = yield from cluster.call(request)
@@ -84,7 +84,7 @@ def send(cluster: ClusterView, request: Request) -> Operation[Receipt]:
 
 
 def resume(cluster: ClusterView, request: Request, original_is_final: bool) -> Operation[Receipt]:
-    """Send a request that may have been sent before, or may be in flight elsewhere."""
+    """Resend a payment that may be settled or in flight, and return its approved receipt."""
     call = yield from cluster.call(_validated(request))
     receipt = _to_receipt(call, in_doubt=True, original_is_final=original_is_final)
     if receipt.replayed:

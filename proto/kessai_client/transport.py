@@ -116,6 +116,7 @@ class BasePool:
             return self._stubs[address]
 
     def _open_channel(self, address: str) -> Any:
+        """Open a gRPC channel to `address`, with TLS if it is configured."""
         options: list[tuple[str, object]] = [*wire.CHANNEL_OPTIONS]
         if address in self._discarded_addresses:  # otherwise gRPC may reuse the old connection
             options.append(("grpc.use_local_subchannel_pool", 1))
@@ -277,6 +278,7 @@ class AsyncChannelPool(BasePool):
         return channel
 
     async def _close_discarded(self) -> None:
+        """Close the gRPC channels that were removed from the pool."""
         while self._discarded:
             await self._discarded.pop().close()
 
@@ -385,6 +387,7 @@ def _process_budget(endpoints: frozenset[str]) -> HedgeBudget:
 
 
 def _seconds_until(at_ms: float) -> float:
+    """Return the seconds until the monotonic time `at_ms`, or 0 if it has passed."""
     return max(0.0, at_ms - monotonic_ms()) / 1000.0
 
 

@@ -19,7 +19,10 @@ _ENCODED_AS_TEXT = (bytes, bytearray, memoryview, date, datetime, time, timedelt
 
 
 def validate(request: Request) -> None:
-    """Raise `InvalidRequestError`, naming each invalid field. The STAN may still be 0."""
+    """Check a payment request, and raise `InvalidRequestError` naming each invalid field.
+
+    The STAN may still be 0.
+    """
     try:  # a float amount, for example, would make the journal unreadable
         fields = msgspec.to_builtins(request, builtin_types=_ENCODED_AS_TEXT)
         stored = msgspec.convert(fields, Request)

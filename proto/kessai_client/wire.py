@@ -119,7 +119,7 @@ class AttemptResult:
 
     @property
     def depends_on_state(self) -> bool:
-        """Whether this is a refusal that a change of the request's original could invalidate."""
+        """Whether this refusal depends on the current state of the original transaction."""
         return self.code == "NOT_FOUND" or self.reason in _STATE_DEPENDENT
 
     @property
@@ -192,7 +192,7 @@ def metadata(send: Send) -> tuple[tuple[str, str], ...]:
 
 
 def decode(response: Response) -> AttemptResult:
-    """Decode a response. An unrecognised outcome counts as a retryable failure."""
+    """Convert a protobuf response to an `AttemptResult`; an unknown outcome is retryable."""
     if isinstance(response, pb.InterimReply | pb.ListNodesReply):
         return AttemptResult(Responded(), Result.READ, response=response)
     if isinstance(response, pb.InquireReply):
@@ -303,7 +303,7 @@ def _retry_after_ms(details: Iterable[object]) -> float:
 
 
 def _fields(details: Iterable[object]) -> str:
-    """Describe the invalid fields, if any."""
+    """Join the field violations in a gRPC error's details into one message."""
     return "; ".join(
         f"{violation.field}: {violation.description}"
         for each in details

@@ -289,7 +289,7 @@ def _check_place(
 
 
 def _is_receipt(key: str, latest_date: int) -> bool:
-    """Whether `key` is a valid idempotency key dated no later than `latest_date`."""
+    """Whether `key` can name an earlier purchase: well-formed and dated by `latest_date`."""
     purchased = business_date_of(key)
     return bool(_KEY(key)) and _is_date(purchased) and purchased <= latest_date
 

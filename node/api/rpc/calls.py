@@ -49,7 +49,7 @@ _CRASHED: Final = Status.of(grpc.StatusCode.UNKNOWN, "the handler failed: see th
 
 
 def reject(accepted: Any, status: Status) -> None:
-    """End an accepted call without reading its request."""
+    """End an incoming RPC with `status`, without reading its request."""
     operations = (
         cygrpc.SendInitialMetadataOperation(None, 0),
         cygrpc.ReceiveCloseOnServerOperation(0),
@@ -267,6 +267,7 @@ class StreamingCall(UnaryCall):
         self._queue_for_sending(status)
 
     def _queue_for_sending(self, item: bytes | Status) -> None:
+        """Queue a response or the final status, and schedule the stream's writer if it is idle."""
         self._outbox.append(item)
         if not self._writing:
             self._writing = True

@@ -40,7 +40,7 @@ class CompletionPump:
         threading.Thread(target=self._wait_for_events, name="grpc-completions", daemon=True).start()
 
     def stop(self) -> None:
-        """End the thread. Call this from the tag of the last event."""
+        """Make the gRPC polling thread exit. Call this from the last event's callback."""
         self._stopped = True
 
     def _wait_for_events(self) -> None:

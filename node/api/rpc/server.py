@@ -82,9 +82,11 @@ class RpcServer(grpc.aio.Server):
         self._services.extend(generic_rpc_handlers)
 
     def add_insecure_port(self, address: str) -> int:
+        """Bind `address` without TLS, and return the port number."""
         return self._bind_port(address, None)
 
     def add_secure_port(self, address: str, server_credentials: grpc.ServerCredentials) -> int:
+        """Bind `address` with TLS, and return the port number."""
         return self._bind_port(address, cast(Any, server_credentials)._credentials)
 
     async def start(self) -> None:
@@ -131,7 +133,7 @@ class RpcServer(grpc.aio.Server):
         self._stopped.set()
 
     def _accept(self, request_call: Callable[[Tag], object], on_call: Tag) -> None:
-        """Pass every call of one queue in the core to `on_call`, until the server stops."""
+        """Keep accepting RPCs from a gRPC completion queue, and pass each to `on_call`."""
 
         def on_accepted(event: Any) -> None:
             if not self._stopping:
@@ -179,7 +181,7 @@ class RpcServer(grpc.aio.Server):
         return None
 
     def _admit(self, caught_up: bool) -> bool:
-        """Start or shed the calls at the head of the queue. Returns whether there were any."""
+        """Start or reject the next RPCs in the admission queue; return whether there were any."""
         if not self._admission:
             return False
         self._turns += 1

@@ -66,12 +66,12 @@ class ConnectionThrottle:
             self._recent.clear()
 
     def record_served(self, calls: int) -> None:
-        """Release one held call for every `SERVED_PER_RELEASE` calls served."""
+        """Count served RPCs, and release one throttled call per `SERVED_PER_RELEASE` of them."""
         due, self._served = divmod(self._served + calls, SERVED_PER_RELEASE)
         self.release(due)
 
     def release(self, most: int) -> None:
-        """Release up to `most` held calls, oldest first, which raises their connections' limits."""
+        """Release up to `most` throttled RPCs, oldest first, so their connections can send more."""
         for _ in range(min(most, len(self._held))):
             peer, _ = self._held.popleft()
             self._by_peer[peer] -= 1
