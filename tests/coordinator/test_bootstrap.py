@@ -126,7 +126,7 @@ async def test_E1_bootstrap_accepts_restored_disks_only_if_identical_and_unused(
             await made(world)
 
 
-async def test_E1_bootstrap_refuses_empty_nodes_if_the_cluster_has_had_a_ledger(
+async def test_E1_bootstrap_refuses_empty_nodes_if_a_ledger_existed_before(
     world: SessionHarness,
 ) -> None:
     for node in ("a", "b"):
@@ -136,7 +136,7 @@ async def test_E1_bootstrap_refuses_empty_nodes_if_the_cluster_has_had_a_ledger(
     assert await existing(world.etcd_client, world.cluster) is None
 
 
-async def test_E1_bootstrap_accepts_restored_nodes_if_the_cluster_has_had_a_ledger(
+async def test_E1_bootstrap_accepts_restored_nodes_if_a_ledger_existed_before(
     world: SessionHarness,
 ) -> None:
     for node in ("a", "b"):

@@ -10,7 +10,7 @@ import pytest
 from coordinator.clocks import AwakeClock, wait_for_event
 
 
-def test_awake_clock_excludes_process_pauses() -> None:
+def test_awake_clock_does_not_count_time_while_the_process_is_paused() -> None:
     looks_s = [100.0, 100.03, 100.05, 100.15, 102.15, 102.15, 162.2, 162.22]
     looks = iter(looks_s)
     clock = AwakeClock(lambda: next(looks), 50)

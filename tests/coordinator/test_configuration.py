@@ -73,7 +73,7 @@ def test_write_quorum_needs_replicas_from_both_sites() -> None:
     assert is_write_quorum(configuration, (*A[1:3], *B[:2]))
 
 
-def test_quorum_index_is_the_highest_on_a_write_quorum() -> None:
+def test_quorum_index_is_the_highest_log_index_stored_on_a_write_quorum() -> None:
     configuration = configured(3, 0)
     assert quorum_index(configuration, {A[0]: 9, A[1]: 5, A[2]: 3}) == 5
     assert quorum_index(configuration, {A[0]: 9}) == 0
@@ -113,7 +113,7 @@ def test_replica_id_is_formatted_and_parsed_as_node_slash_disk() -> None:
         ("cluster", "elsewhere", 1, "empty"),
     ],
 )
-def test_inconsistent_configuration_is_rejected(
+def test_inconsistent_cluster_configuration_is_rejected(
     cluster: str, active: str, copies_min: int, problem: str
 ) -> None:
     sets = {"a": frozenset(A[:3]), "b": frozenset[ReplicaId]()}
@@ -121,7 +121,7 @@ def test_inconsistent_configuration_is_rejected(
         Configuration(cluster, active, sets, copies_min)
 
 
-def test_configuration_survives_a_json_round_trip() -> None:
+def test_cluster_configuration_survives_a_json_round_trip() -> None:
     configuration = configured(3, 2, 2)
     assert Configuration.from_json(configuration.to_json()) == configuration
     assert configuration.to_json() == Configuration.from_json(configuration.to_json()).to_json()
@@ -139,6 +139,6 @@ def test_configuration_survives_a_json_round_trip() -> None:
         b'{"cluster_id": "c", "active_site": "a", "in_sync": {"a": ["a/b"]}}',
     ],
 )
-def test_invalid_configuration_json_is_rejected(data: bytes) -> None:
+def test_invalid_cluster_configuration_json_is_rejected(data: bytes) -> None:
     with pytest.raises(ConfigurationError):
         Configuration.from_json(data)

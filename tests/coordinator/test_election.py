@@ -307,7 +307,7 @@ def test_E3_leader_key_of_a_previous_incarnation_is_deleted_with_a_revision_guar
 # --- Resigning, and what is seen --------------------------------------------------------------
 
 
-def test_resignation_is_retried_until_etcd_confirms_it() -> None:
+def test_leader_resignation_is_retried_until_etcd_confirms_it() -> None:
     node = winner(10)
     assert only(node.step(Resign(10)).requests) == Resign(10)
     node.step(Unknown(Resign(10), "no answer"))
@@ -319,7 +319,7 @@ def test_resignation_is_retried_until_etcd_confirms_it() -> None:
     assert node.election.wake_ms is None
 
 
-def test_initial_leader_state_is_reported_even_if_the_key_is_absent_or_invalid() -> None:
+def test_election_reports_no_leader_if_the_leader_key_is_absent_or_invalid() -> None:
     out = ElectionHarness().step(seen(3))
     assert out.events == [LeaderSeen(0, "", "", 3), ConfigurationSeen(configuration(), 5)]
     assert ElectionHarness().step(LeaderChanged(9, 9, None)).events == [LeaderSeen(9, "", "", 9)]

@@ -76,7 +76,7 @@ async def test_healthy_current_etcd_member_is_checked_only_once(
     assert cluster.looks == {"a": 1}
 
 
-async def test_successful_etcd_request_replaces_a_health_check(
+async def test_etcd_member_is_not_health_checked_right_after_a_successful_request(
     cluster: Cluster, selector: MemberSelector[str]
 ) -> None:
     selector.record_success("a")
@@ -86,7 +86,7 @@ async def test_successful_etcd_request_replaces_a_health_check(
     assert not cluster.looks
 
 
-async def test_selector_fails_over_if_the_current_etcd_member_is_unresponsive(
+async def test_member_selector_fails_over_if_the_current_etcd_member_is_unresponsive(
     cluster: Cluster, selector: MemberSelector[str]
 ) -> None:
     left = selector.switched
@@ -98,7 +98,7 @@ async def test_selector_fails_over_if_the_current_etcd_member_is_unresponsive(
     assert cluster.looks == {"a": 1, "b": 1, "c": 1}
 
 
-async def test_selector_fails_over_without_delay_if_the_current_etcd_member_refuses(
+async def test_member_selector_fails_over_at_once_if_the_current_etcd_member_refuses(
     cluster: Cluster,
 ) -> None:
     cluster.refuse("a")
@@ -152,7 +152,7 @@ async def test_concurrent_callers_share_one_search_for_a_healthy_etcd_member(
     assert cluster.looks == {"a": 1, "b": 1, "c": 1}
 
 
-async def test_background_health_checks_run_only_while_enabled(
+async def test_background_etcd_health_checks_run_only_while_enabled(
     cluster: Cluster, selector: MemberSelector[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(etcd_endpoints, "CHECK_INTERVAL_S", 0.0)
@@ -173,7 +173,7 @@ async def test_background_health_checks_run_only_while_enabled(
     tending.cancel()
 
 
-async def test_background_health_checks_fail_over_before_the_next_request(
+async def test_background_etcd_health_checks_fail_over_before_the_next_request(
     cluster: Cluster, selector: MemberSelector[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(etcd_endpoints, "CHECK_INTERVAL_S", 0.0)
@@ -191,7 +191,7 @@ async def test_background_health_checks_fail_over_before_the_next_request(
     tending.cancel()
 
 
-async def test_unexpected_exception_in_a_health_check_propagates(
+async def test_unexpected_exception_in_an_etcd_health_check_propagates(
     cluster: Cluster, selector: MemberSelector[str]
 ) -> None:
     cluster.defect = ZeroDivisionError()
@@ -199,7 +199,7 @@ async def test_unexpected_exception_in_a_health_check_propagates(
         await selector.healthy_member()
 
 
-async def test_closing_the_selector_cancels_the_search_and_its_waiters(
+async def test_closing_the_etcd_member_selector_cancels_callers_waiting_for_a_member(
     cluster: Cluster, selector: MemberSelector[str]
 ) -> None:
     waiting = asyncio.ensure_future(selector.healthy_member())

@@ -66,7 +66,9 @@ class RecordingWatcher:
 # --- Requests ---------------------------------------------------------------------------------
 
 
-async def test_transaction_runs_the_branch_selected_by_its_guards(world: SessionHarness) -> None:
+async def test_etcd_transaction_runs_the_branch_selected_by_its_guards(
+    world: SessionHarness,
+) -> None:
     key = world.keys.events + "x"
     first = await world.etcd_client.transact((Unchanged(key, 0),), (Put(key, b"1"), Get(key)))
     assert first.succeeded
@@ -77,21 +79,21 @@ async def test_transaction_runs_the_branch_selected_by_its_guards(world: Session
     assert again.found[key].value == b"1"
 
 
-async def test_put_with_a_revoked_lease_raises_lease_gone(world: SessionHarness) -> None:
+async def test_etcd_put_with_a_revoked_lease_raises_lease_gone(world: SessionHarness) -> None:
     lease, _ = await world.etcd_client.grant(5)
     await world.etcd_client.revoke(lease)
     with pytest.raises(LeaseGone):
         await world.etcd_client.put(world.keys.events + "x", b"1", lease)
 
 
-async def test_put_raises_unavailable_if_no_etcd_member_is_reachable() -> None:
+async def test_etcd_put_raises_unavailable_if_no_member_is_reachable() -> None:
     etcd_client = EtcdClient(free_addresses(3), DEADLINE_MS)
     with pytest.raises(Unavailable):
         await etcd_client.put("/kessai/nobody/x", b"1")
     await etcd_client.close()
 
 
-async def test_put_to_a_paused_member_has_unknown_outcome_and_the_client_fails_over(
+async def test_etcd_put_to_a_paused_member_has_unknown_outcome_and_causes_failover(
     world: SessionHarness, etcd: EtcdCluster
 ) -> None:
     asleep = etcd.a_follower()
@@ -118,7 +120,7 @@ async def test_read_fails_over_from_a_paused_etcd_member(
     await etcd_client.close()
 
 
-async def test_committed_write_has_unknown_outcome_if_its_response_is_lost(
+async def test_committed_etcd_write_has_unknown_outcome_if_its_response_is_lost(
     world: SessionHarness, etcd: EtcdCluster
 ) -> None:
     key = world.keys.events + "x"
@@ -196,7 +198,7 @@ async def test_supported_etcd_version_is_accepted(version: str) -> None:
         await etcd_client.close()
 
 
-async def test_unsupported_etcd_member_is_skipped_on_first_use(etcd: EtcdCluster) -> None:
+async def test_client_skips_an_etcd_member_with_an_unsupported_version(etcd: EtcdCluster) -> None:
     async with fake_etcd_member("3.4.23") as endpoint:
         etcd_client = EtcdClient([endpoint, etcd.endpoints[0]], DEADLINE_MS)
         await etcd_client.list("/kessai/none/")
@@ -242,7 +244,7 @@ async def test_client_proactively_leaves_an_etcd_member_that_lost_its_leader(
             assert etcd_client.endpoint in etcd.endpoints
 
 
-async def test_watch_stream_ends_when_the_client_fails_over_to_another_member(
+async def test_etcd_watch_stream_ends_when_the_client_fails_over_to_another_member(
     world: SessionHarness, etcd: EtcdCluster
 ) -> None:
     asleep = etcd.a_follower()
@@ -318,7 +320,9 @@ async def test_watch_delivers_each_event_once_while_etcd_members_are_killed_and_
         await etcd_client.close()
 
 
-async def test_idle_watch_gets_progress_notifications_but_no_earlier_events(world, monkeypatch):
+async def test_idle_etcd_watch_gets_progress_notifications_but_no_earlier_events(
+    world, monkeypatch
+):
     requests, send = [], WatchStream.open
 
     async def spy(stream, create, within_s):
@@ -343,7 +347,7 @@ async def test_etcd_client_lists_keys_whose_values_total_over_four_mebibytes(etc
         assert len((await etcd_client.list("/large/")).pairs) == 5
 
 
-async def test_full_etcd_is_reported_once_and_causes_no_member_failover(etcd):
+async def test_etcd_out_of_space_is_reported_once_and_causes_no_member_failover(etcd):
     reports = []
     async with with_health_checks(EtcdClient(etcd.endpoints, PATIENT_MS)) as etcd_client:
         etcd_client.on_full = reports.append
@@ -356,7 +360,7 @@ async def test_full_etcd_is_reported_once_and_causes_no_member_failover(etcd):
     assert "database space exceeded" in report
 
 
-async def test_watcher_lists_the_keys_again_after_compaction(
+async def test_etcd_watcher_lists_the_keys_again_after_compaction(
     world: SessionHarness, etcd: EtcdCluster
 ) -> None:
     async with Relay(etcd.endpoints[0]) as relay:
@@ -414,7 +418,9 @@ async def test_lease_survives_the_failure_of_the_etcd_member_that_renewed_it(
     await etcd_client.close()
 
 
-async def test_lease_reported_as_expired_is_replaced_immediately(world: SessionHarness) -> None:
+async def test_etcd_lease_reported_as_expired_is_replaced_immediately(
+    world: SessionHarness,
+) -> None:
     holder = RecordingLeaseKeeper(world.etcd_client, 600)  # a renewal would be 200 s away
     await holder.until_granted(1)
     holder.keeper.report_expired(holder.keeper.lease)

@@ -37,7 +37,9 @@ async def recording(
     running.cancel()
 
 
-async def test_event_is_recorded_with_time_source_site_and_reason(world: SessionHarness) -> None:
+async def test_cluster_event_is_recorded_with_timestamp_source_site_and_reason(
+    world: SessionHarness,
+) -> None:
     async with recording(world, lambda: 1_700_000_000_000) as recorder:
         recorder.record("leader-lost", "it was silent", epoch=7, index=12)
         recorder.record("leader-won", "it was asked to")
@@ -47,7 +49,9 @@ async def test_event_is_recorded_with_time_source_site_and_reason(world: Session
     ]
 
 
-async def test_events_keep_their_order_if_the_clock_is_set_back(world: SessionHarness) -> None:
+async def test_cluster_events_keep_their_order_if_the_clock_is_set_back(
+    world: SessionHarness,
+) -> None:
     clock = iter([5000, 4000, 6000])
     async with recording(world, lambda: next(clock)) as recorder:
         for why in ("first", "second", "third"):
@@ -105,13 +109,13 @@ async def test_number_of_events_stored_in_etcd_stays_bounded(world: SessionHarne
     assert kept <= EVENTS_KEPT + event_log._PRUNE_EVERY
 
 
-async def test_invalid_event_record_is_skipped(world: SessionHarness) -> None:
+async def test_reading_the_cluster_event_log_skips_an_invalid_record(world: SessionHarness) -> None:
     await world.etcd_client.put(world.keys.events + "00000000000001.n.1", b"{")
     await record(world.etcd_client, world.cluster, an_event(2))
     assert await events(world.etcd_client, world.cluster) == [an_event(2)]
 
 
-async def test_event_write_with_unknown_outcome_is_retried_without_a_duplicate(
+async def test_cluster_event_write_with_unknown_outcome_is_retried_without_a_duplicate(
     world: SessionHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked: list[str] = []

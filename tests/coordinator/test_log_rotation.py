@@ -45,7 +45,7 @@ def test_rotation_keeps_the_newest_log_lines_in_a_bounded_number_of_files(tmp_pa
     assert kept == list(range(kept[0], 201))
 
 
-def test_logging_continues_when_the_file_cannot_be_renamed(tmp_path):
+def test_logging_continues_when_rotation_cannot_rename_the_log_file(tmp_path):
     for number in (BACKUPS - 1, BACKUPS):
         (tmp_path / f"a1.log.{number}" / "in the way").mkdir(parents=True)
     write(tmp_path / "a1.log")
@@ -53,7 +53,7 @@ def test_logging_continues_when_the_file_cannot_be_renamed(tmp_path):
 
 
 @pytest.mark.soak
-def test_a_long_lived_cluster_rotates_the_logs_of_nodes_and_etcd(tmp_path):
+def test_long_lived_cluster_rotates_the_log_files_of_nodes_and_etcd(tmp_path):
     cluster = stub_cluster(tmp_path / "a, b #1", owned=False)
     log = cluster.log("e1")
     log.parent.mkdir(parents=True)

@@ -45,7 +45,7 @@ def test_invalid_json_decodes_to_no_leader_or_node_record(data: bytes) -> None:
 @pytest.mark.parametrize(
     ("at_ms", "source", "serial"), [(-1, "a", "1"), (1, "", "1"), (1, "a/b", "1"), (1, "a", "")]
 )
-def test_event_key_requires_a_valid_time_source_and_serial(
+def test_etcd_event_key_rejects_an_invalid_timestamp_source_or_serial(
     at_ms: int, source: str, serial: str
 ) -> None:
     with pytest.raises(RecordError):

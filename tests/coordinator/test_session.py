@@ -95,7 +95,7 @@ async def test_election_winner_holds_the_leader_key_and_other_sessions_see_it(
     assert record.endpoint == "a:7101"
 
 
-async def test_stopping_a_session_deletes_its_leader_key_and_node_record(
+async def test_stopping_an_etcd_session_deletes_its_leader_key_and_node_record(
     world: SessionHarness,
 ) -> None:
     a, _ = await leader(world)
@@ -110,7 +110,7 @@ async def test_stopping_a_session_deletes_its_leader_key_and_node_record(
 # --- Faults of etcd in a campaign -------------------------------------------------------------
 
 
-async def test_delayed_campaign_transaction_is_reported_as_a_win_after_the_timeout(
+async def test_election_is_won_if_its_etcd_transaction_commits_after_the_timeout(
     world: SessionHarness, etcd: EtcdCluster
 ) -> None:
     _, revision = await world.configure("a")
@@ -134,7 +134,7 @@ async def test_delayed_campaign_transaction_is_reported_as_a_win_after_the_timeo
 
 
 @pytest.mark.soak
-async def test_session_starts_while_etcd_is_unreachable(
+async def test_election_session_starts_while_etcd_is_unreachable(
     world: SessionHarness, etcd: EtcdCluster
 ) -> None:
     for index in range(3):
@@ -146,7 +146,9 @@ async def test_session_starts_while_etcd_is_unreachable(
     await a.wait_for(LeaderSeen)
 
 
-async def test_a_lost_lease_is_replaced_and_the_node_publishes_again(world: SessionHarness) -> None:
+async def test_node_record_is_republished_under_a_new_etcd_lease_after_lease_loss(
+    world: SessionHarness,
+) -> None:
     a, won = await leader(world)
     before = await a_lease(world, a)
     await world.etcd_client.revoke(before.lease)
@@ -195,7 +197,9 @@ async def test_configuration_change_is_unknown_without_etcd_quorum_and_passes_on
 # --- Records, versions, ends ------------------------------------------------------------------
 
 
-async def test_published_node_record_is_visible_to_other_sessions(world: SessionHarness) -> None:
+async def test_published_node_record_is_visible_to_other_etcd_sessions(
+    world: SessionHarness,
+) -> None:
     a, b = await world.replica("a"), await world.replica("b")
     a.session.publish(7, "ok")
 
@@ -208,7 +212,9 @@ async def test_published_node_record_is_visible_to_other_sessions(world: Session
     assert record == NodeRecord("a", "disk-a", SITE, "a:7101", "a:7201", 7, "ok")
 
 
-async def test_stopping_a_session_flushes_its_queued_events(world: SessionHarness) -> None:
+async def test_stopping_an_etcd_session_flushes_queued_cluster_events(
+    world: SessionHarness,
+) -> None:
     a = await world.replica("a")
     a.session.record("handover", "b leads", 7, 42)
     a.session.record("halted", "the disk is full", 7, 42)
@@ -220,7 +226,7 @@ async def test_stopping_a_session_flushes_its_queued_events(world: SessionHarnes
     ]
 
 
-async def test_X4_promotion_epoch_is_nonzero_only_while_a_forced_failover_holds_the_key(
+async def test_X4_promotion_epoch_is_zero_unless_a_forced_failover_holds_the_leader_key(
     world: SessionHarness,
 ) -> None:
     a, _ = await leader(world)
@@ -231,7 +237,7 @@ async def test_X4_promotion_epoch_is_nonzero_only_while_a_forced_failover_holds_
     assert await a.session.promotion_epoch() == 0
 
 
-async def test_session_refuses_to_start_on_an_unsupported_etcd_version() -> None:
+async def test_election_session_refuses_to_start_on_an_unsupported_etcd_version() -> None:
     async with (
         fake_etcd_member("3.4.23") as endpoint,
         alone([endpoint], "x", lambda event: None) as session,
@@ -240,7 +246,7 @@ async def test_session_refuses_to_start_on_an_unsupported_etcd_version() -> None
             await session.start()
 
 
-async def test_exception_in_the_event_callback_ends_the_session_and_is_reraised(
+async def test_event_callback_exception_ends_the_etcd_session_and_is_reraised(
     world: SessionHarness,
 ) -> None:
     class OwnerFailedError(Exception):
@@ -258,7 +264,7 @@ async def test_exception_in_the_event_callback_ends_the_session_and_is_reraised(
         await session.stop()
 
 
-async def test_session_stops_in_bounded_time_without_etcd() -> None:
+async def test_election_session_stops_in_bounded_time_without_etcd() -> None:
     async with alone(free_addresses(2), "x", lambda event: None) as session:
         await session.start()
         async with asyncio.timeout(PATIENCE_S):

@@ -181,7 +181,7 @@ async def test_pausing_failover_blocks_automatic_site_switches_but_not_manual_on
     assert (await switched(world)).configuration.active_site == "b"
 
 
-async def test_pause_and_resume_are_idempotent_and_name_the_operator(world):
+async def test_failover_pause_and_resume_are_idempotent_and_name_the_operator(world):
     await put(world, BOTH)
     for changed in (True, False):
         assert await pause(world.etcd_client, world.cluster, "taro", "", stamp()) is changed

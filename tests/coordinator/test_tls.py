@@ -228,7 +228,9 @@ def said(value: str | None) -> tuple[Changed, ...]:
     return (Changed(f"revoked/{TILL}", None if value is None else value.encode(), 7),)
 
 
-def test_revocation_is_saved_to_disk_and_survives_its_loss_from_etcd(tmp_path: Path) -> None:
+def test_certificate_revocation_is_saved_to_disk_and_survives_loss_from_etcd(
+    tmp_path: Path,
+) -> None:
     path = tmp_path / "revoked.json"
     assert revoked(path, said(THEN.isoformat())) == {TILL: THEN}
     assert revoked(path) == {TILL: THEN}
@@ -245,11 +247,11 @@ def test_revocation_time_defaults_to_utc_and_an_invalid_one_revokes_indefinitely
     assert revoked(tmp_path / "revoked.json", said(written)) == {TILL: until}
 
 
-def test_revocation_applies_even_if_it_cannot_be_saved(tmp_path: Path) -> None:
+def test_certificate_revocation_applies_even_if_it_cannot_be_saved(tmp_path: Path) -> None:
     assert revoked(tmp_path / "gone" / "revoked.json", said(THEN.isoformat())) == {TILL: THEN}
 
 
-def test_corrupt_revocation_file_raises_an_error(tmp_path: Path) -> None:
+def test_corrupt_certificate_revocation_file_raises_an_error(tmp_path: Path) -> None:
     (tmp_path / "revoked.json").write_text("{")
     with pytest.raises(CertificateError, match="delete it"):
         revoked(tmp_path / "revoked.json")
@@ -258,7 +260,7 @@ def test_corrupt_revocation_file_raises_an_error(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "order", list(itertools.permutations(["2026-12-23T10:00", "2026-10-01", "?"]))
 )
-def test_latest_valid_revocation_time_is_kept_in_any_event_order_across_restarts(tmp_path, order):
+def test_latest_certificate_revocation_time_wins_in_any_order_across_restarts(tmp_path, order):
     path = tmp_path / "revoked.json"
     for value in order:
         assert (revoked(path, said(value))[TILL] == UNREADABLE) == (value == "?")
@@ -276,7 +278,7 @@ def test_reissued_certificate_is_valid_immediately_after_a_revocation(folder):
 
 
 @pytest.mark.parametrize("stated", ["2999-01-01T00:00:00Z", "2999-01-01", "branch 7"])
-def test_implausible_issue_time_in_a_certificate_is_ignored(stated):
+def test_certificate_issue_time_falls_back_to_not_before_if_the_stated_one_is_implausible(stated):
     names = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(f"spiffe://c/{TILL}")])
     certificate = pki.minimal_pair(f"2.5.4.46={stated}", names).certificate
     assert read_identity(certificate).since == certificate.not_valid_before_utc
@@ -328,7 +330,7 @@ async def test_upgraded_ca_passes_strict_verification_and_works_with_older_certi
             assert await _call(terminals, Credentials(client / "gateway")) == b"gateway/all"
 
 
-def test_revocation_file_of_an_earlier_release_still_applies(released):
+def test_certificate_revocation_file_of_an_earlier_release_still_applies(released):
     node, path = Credentials(released / "a1"), released / "revoked.json"
     path.write_text(f'{{"gateway/all":"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%fZ}"}}')
     Revocations("revoked/", path, node.revoke)

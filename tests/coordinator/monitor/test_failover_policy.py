@@ -196,7 +196,7 @@ def test_missed_heartbeats_trigger_failover_only_if_no_active_site_node_responds
     assert decision_for(*seen).to == to
 
 
-def test_reported_leader_silence_causes_no_failover_if_the_site_has_one_member():
+def test_missed_heartbeats_cause_no_failover_if_the_active_site_has_one_member():
     alone = BOTH.with_set("a", {ReplicaId("a1", "disk-a1")})
     assert decision_for(*with_silences(A_HUNG, [HUNG_MS] * 3), configuration=alone).to == ""
 
@@ -227,7 +227,7 @@ def test_observe_only_mode_records_a_due_failover_without_making_or_proposing_it
     assert decision.why.startswith("would have failed over to site b: site a is unavailable")
 
 
-def test_manual_mode_proposes_the_switch_command_instead_of_failing_over() -> None:
+def test_manual_failover_mode_suggests_the_switch_command_without_failing_over() -> None:
     decision = decision_for(
         lost("b"), lost("witness"), switching=replace(SWITCHING, mode=Mode.MANUAL)
     )

@@ -63,7 +63,7 @@ async def serves(probe: Probe) -> bool | None:
     return (await probe.check()).reach is Reach.SERVES or None
 
 
-async def test_probe_distinguishes_a_serving_leader_from_a_follower(
+async def test_health_probe_distinguishes_a_serving_leader_from_a_follower(
     node: str, engine: FakeEngine
 ) -> None:
     assert await probe_once(node) == ProbeResult(Reach.SERVES)
@@ -83,7 +83,7 @@ async def test_probe_distinguishes_a_serving_leader_from_a_follower(
         (NoQuorum("alone"), ProbeResult(Reach.STALLS, "NO_QUORUM")),
     ],
 )
-def test_probe_classifies_each_engine_error_by_its_reason(
+def test_health_probe_maps_each_node_error_to_a_probe_result(
     error: EngineError, answer: ProbeResult
 ) -> None:
     rejection = errors.of_engine(error)
@@ -92,14 +92,14 @@ def test_probe_classifies_each_engine_error_by_its_reason(
     assert classify_failure(grpc.StatusCode.UNAVAILABLE, b"") == UNREACHABLE
 
 
-async def test_probe_reports_a_stall_if_the_leadership_check_times_out(
+async def test_health_probe_reports_a_stall_if_the_leadership_check_times_out(
     node: str, engine: FakeEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(engine, "inquire", lambda key: asyncio.Event().wait())
     assert await probe_once(node) == ProbeResult(Reach.STALLS, "leadership check timed out")
 
 
-async def test_probe_reports_a_host_as_silent_if_connecting_times_out() -> None:
+async def test_health_probe_reports_a_host_as_silent_if_connecting_times_out() -> None:
     with socket.socket() as full:  # who is not let in wait_for nothing
         full.bind(("127.0.0.1", 0))
         full.listen(0)
@@ -108,7 +108,9 @@ async def test_probe_reports_a_host_as_silent_if_connecting_times_out() -> None:
             assert await probe_once(endpoint) == ProbeResult(Reach.SILENT, "timed out")
 
 
-async def test_probe_tracks_a_node_across_restarts(engine: FakeEngine) -> None:
+async def test_health_probe_reports_a_node_silent_when_stopped_and_serving_after_restart(
+    engine: FakeEngine,
+) -> None:
     address = f"127.0.0.1:{free_port()}"
     probe = Probe([GrpcProbeChannel(address)], DEADLINE_MS, ignore)
     assert await probe.check() == UNREACHABLE
@@ -119,7 +121,7 @@ async def test_probe_tracks_a_node_across_restarts(engine: FakeEngine) -> None:
     await probe.close()
 
 
-async def test_probe_reconnects_after_repeated_timeouts(node: str) -> None:
+async def test_health_probe_reconnects_after_repeated_timeouts(node: str) -> None:
     """A node that accepts connections without responding is reported as stalled."""
     async with Relay(node) as relay:
         line = GrpcProbeChannel(relay.endpoint)
@@ -267,14 +269,18 @@ async def test_node_is_reported_stalled_if_it_accepts_connections_but_never_resp
     assert await ways.ask(SHORT_MS) == ProbeResult(Reach.STALLS, "leadership check timed out")
 
 
-async def test_probe_returns_to_the_first_path_when_the_second_fails(ways: TwoPathProbe) -> None:
+async def test_health_probe_returns_to_the_first_network_path_when_the_second_fails(
+    ways: TwoPathProbe,
+) -> None:
     ways.first.answer = None
     assert await ways.ask(SHORT_MS) == SERVES
     ways.first.answer, ways.second.answer = ELSEWHERE, None
     assert await ways.ask() == ELSEWHERE
 
 
-async def test_dead_path_is_reconnected_even_while_another_responds(ways: TwoPathProbe) -> None:
+async def test_dead_network_path_is_reconnected_even_while_another_responds(
+    ways: TwoPathProbe,
+) -> None:
     ways.first.answer = None
 
     async def renewed() -> bool | None:
@@ -304,7 +310,9 @@ async def test_late_probe_response_is_ignored_after_a_newer_response(ways: TwoPa
     assert ways.late == []
 
 
-async def test_hedging_delay_adapts_to_the_nodes_recent_latency(ways: TwoPathProbe) -> None:
+async def test_delay_before_a_hedged_probe_follows_the_nodes_recent_latency(
+    ways: TwoPathProbe,
+) -> None:
     ways.first.answer = ways.second.answer = None
     asked = asyncio.ensure_future(ways.ask())
     await until_async(lambda: ways.second.asked)  # the first one is late

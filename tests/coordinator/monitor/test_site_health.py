@@ -51,7 +51,7 @@ def test_downtime_runs_from_the_first_failed_probe_until_an_active_site_node_ser
     assert (view.revision, view.active_site) == (10, "a")
 
 
-def test_downtime_resets_when_the_active_site_changes() -> None:
+def test_measured_site_downtime_resets_when_the_active_site_changes() -> None:
     seen = healthy_site()
     seen.record_probe("a1", SILENT, 1250.0, 1750.0)
     seen.record_configuration(11, "b", 2000.0)
@@ -62,7 +62,7 @@ def test_downtime_resets_when_the_active_site_changes() -> None:
     assert (view.unserved_ms, view.awaited) == (0, False)
 
 
-def test_membership_change_does_not_reset_downtime() -> None:
+def test_membership_change_does_not_reset_the_active_sites_measured_downtime() -> None:
     seen = healthy_site()
     seen.record_probe("a1", SILENT, 1250.0, 1750.0)
     seen.record_configuration(11, "a", 1750.0)
@@ -81,7 +81,7 @@ def test_health_view_lists_every_node_with_its_probe_result_and_duration() -> No
     assert nodes["a2"].for_ms > 750
 
 
-def test_late_probe_success_resets_downtime() -> None:
+def test_late_successful_health_probe_resets_the_active_sites_measured_downtime() -> None:
     seen = healthy_site()
     # Each probe is called silent after 500 ms, and answered after 900.
     for begun_ms in range(1000, 6000, 500):
@@ -93,7 +93,7 @@ def test_late_probe_success_resets_downtime() -> None:
         assert seen.view(begun_ms + 1000.0).unserved_ms == 100
 
 
-def test_site_change_after_an_outage_counts_as_a_failover() -> None:
+def test_coordinator_records_a_site_change_after_an_outage_as_a_failover() -> None:
     seen = healthy_site()
     assert seen.view(1000.0).failover_ms == -1
     seen.record_probe("a1", SILENT, 1250.0, 1750.0)
@@ -105,7 +105,7 @@ def test_site_change_after_an_outage_counts_as_a_failover() -> None:
     assert seen.view(3200.0).failover_ms == 750
 
 
-def test_planned_switchover_does_not_count_as_a_failover() -> None:
+def test_coordinator_does_not_record_a_planned_switchover_as_a_failover() -> None:
     seen = healthy_site()
     seen.record_probe("a1", ELSEWHERE, 1250.0, 1260.0)
     seen.record_configuration(11, "b", 1800.0)
@@ -135,7 +135,7 @@ def pair(revision: int, place: str = "b") -> KeyValue:
         [(5, 0.0, None), (6, 300.0, 0.0), (6, 5000.0, 4700.0)],
     ],
 )
-def test_report_age_is_the_local_time_since_its_last_observed_change(
+def test_health_report_age_is_the_local_time_since_the_report_last_changed(
     looks: list[tuple[int, float, float | None]],
 ) -> None:
     book = ReportTracker(FRESH_MS)
@@ -144,14 +144,14 @@ def test_report_age_is_the_local_time_since_its_last_observed_change(
         assert heard == ((AgedReport(B, age_ms),) if revision else ())
 
 
-def test_report_ages_are_tracked_per_coordinator_and_invalid_reports_skipped() -> None:
+def test_health_report_ages_are_tracked_per_coordinator_skipping_invalid_reports() -> None:
     book = ReportTracker(FRESH_MS)
     book.update([pair(5), pair(6, "witness"), KeyValue("reports/x", b"{", 7)], 0.0)
     heard = book.update([pair(5), pair(8, "witness"), KeyValue("reports/x", b"{", 9)], 300.0)
     assert [(each.report.place, each.age_ms) for each in heard] == [("b", None), ("witness", 0.0)]
 
 
-def test_reported_leader_silence_is_cleared_once_the_site_serves():
+def test_reported_time_without_leader_heartbeats_resets_once_the_active_site_serves():
     health = SiteHealth({"a1": "a", "b1": "b"}, AGREE_MS, 0.0)
     health.record_configuration(1, "a", 0.0)
     health.record_probe("b1", ProbeResult(Reach.ANSWERS, "NOT_LEADER", 900), 0.0, 1.0)

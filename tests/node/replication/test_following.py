@@ -107,7 +107,7 @@ def test_M2_follower_temporarily_ignores_a_leader_that_sent_an_invalid_append() 
     assert not solo.follower.suspects_leader(solo.now)
 
 
-def test_T8_distrusted_leader_is_still_notified_of_a_higher_epoch() -> None:
+def test_T8_follower_reports_a_higher_epoch_even_to_a_leader_that_sent_invalid_entries() -> None:
     solo = ReplicaHarness(promised=3)
     solo.follow(3)
     solo.receive(A1, append(3, chain(3, 3)[1:]))

@@ -82,7 +82,7 @@ GOOD = Offer(5, 2, 3, OWN[1].hash)
         ("C1: t0000 got a response for 4", lambda w: w.check_response("t0000", 4)),
     ],
 )
-def test_checker_detects_each_durability_and_quorum_violation(
+def test_invariant_checker_detects_each_durability_and_quorum_violation(
     words: str, see: Callable[[InvariantChecker], None]
 ) -> None:
     """The stateful tests cover the opposite case: no false alarms in correct runs."""
@@ -90,7 +90,7 @@ def test_checker_detects_each_durability_and_quorum_violation(
         see(checker_with_commits(3, 3, 3))
 
 
-def test_checker_detects_two_entries_applied_at_one_index() -> None:
+def test_invariant_checker_detects_two_entries_applied_at_one_index() -> None:
     """It also detects a follower that applies an entry which no leader committed."""
     checker, solo = checker_with_commits(3), ReplicaHarness()
     with pytest.raises(Violation, match="agreement"):
@@ -99,7 +99,7 @@ def test_checker_detects_two_entries_applied_at_one_index() -> None:
         step(InvariantChecker(), solo, chain(4)[0])
 
 
-def test_checker_detects_a_leader_that_lacks_a_committed_entry() -> None:
+def test_invariant_checker_detects_a_leader_that_lacks_a_committed_entry() -> None:
     """A stale leader may lack entries that were committed in a later epoch."""
     checker, solo = checker_with_commits(3), ReplicaHarness()
     solo.lead(10)
@@ -110,7 +110,7 @@ def test_checker_detects_a_leader_that_lacks_a_committed_entry() -> None:
     step(checker, solo)
 
 
-def test_checker_detects_two_leaders_in_one_epoch() -> None:
+def test_invariant_checker_detects_two_leaders_in_one_epoch() -> None:
     checker, solo = InvariantChecker(), ReplicaHarness()
     solo.lead(10)
     step(checker, solo)
@@ -120,7 +120,9 @@ def test_checker_detects_two_leaders_in_one_epoch() -> None:
             checker.check_step(name, life, solo.replica, (), Output())
 
 
-def test_checker_detects_a_fenced_leader_committing_an_entry_its_successor_lacks() -> None:
+def test_invariant_checker_detects_a_fenced_leader_committing_an_entry_its_successor_lacks() -> (
+    None
+):
     checker, fenced, later = InvariantChecker(), ReplicaHarness(), ReplicaHarness()
     fenced.serve(10)
     step(checker, fenced, fenced.state.log.at(1))
@@ -132,7 +134,7 @@ def test_checker_detects_a_fenced_leader_committing_an_entry_its_successor_lacks
         step(checker, fenced, fenced.state.log.at(2))
 
 
-def test_checker_detects_an_older_epochs_entry_committed_without_a_current_one() -> None:
+def test_invariant_checker_detects_an_older_epochs_entry_committed_without_a_current_one() -> None:
     checker, solo = InvariantChecker(), ReplicaHarness()
     solo.receive(A2, append(9, chain(9)))
     solo.lead(10)
@@ -143,7 +145,7 @@ def test_checker_detects_an_older_epochs_entry_committed_without_a_current_one()
     step(checker, solo, old, start)
 
 
-def test_checker_detects_an_ack_sent_before_its_fsync() -> None:
+def test_invariant_checker_detects_an_ack_sent_before_its_fsync() -> None:
     """A simulated replica treats every write as durable immediately."""
     world = SimulatedCluster({"a": ["a1", "a2", "a3"]})
     world.elect("a1")
@@ -154,7 +156,7 @@ def test_checker_detects_an_ack_sent_before_its_fsync() -> None:
         world.deliver(world.select("a1", "a2", Append)[0])
 
 
-def test_checker_detects_a_leader_sending_entries_that_are_not_in_its_log() -> None:
+def test_invariant_checker_detects_a_leader_sending_entries_that_are_not_in_its_log() -> None:
     """This also works if the log is known only from earlier messages."""
     checker, solo = InvariantChecker(), ReplicaHarness(chain(3, 3), promised=3)
     solo.lead(10)
@@ -170,14 +172,14 @@ def test_checker_detects_a_leader_sending_entries_that_are_not_in_its_log() -> N
         checker.check_message(A1, append(10, chain(10, after=first, mark="x"), after=first), 10, ())
 
 
-def test_checker_detects_a_stale_read() -> None:
+def test_invariant_checker_detects_a_stale_read() -> None:
     checker, solo = checker_with_commits(3), ReplicaHarness()
     checker.record_read("a1", 1, 5)
     with pytest.raises(Violation, match="R1"):
         checker.check_step("a1", 1, solo.replica, (), Output(responses=[ReadReady(5)]))
 
 
-def test_checker_detects_a_membership_change_that_the_leader_did_not_request() -> None:
+def test_invariant_checker_detects_a_membership_change_that_the_leader_did_not_request() -> None:
     mine, others = (Configuration("c", "a", {"a": frozenset({A1, other})}, 1) for other in (A2, A3))
     checker = InvariantChecker()
     checker.changes[7] = ChangeConfiguration(1, 7, 4, mine)
@@ -188,7 +190,7 @@ def test_checker_detects_a_membership_change_that_the_leader_did_not_request() -
         checker.check_change_author(8, 9, mine)
 
 
-def test_checker_detects_a_membership_change_abandoned_after_it_was_sent() -> None:
+def test_invariant_checker_detects_a_membership_change_abandoned_after_it_was_sent() -> None:
     checker, solo = InvariantChecker(), ReplicaHarness()
     solo.serve(10)
     leader = solo.replica.role
@@ -199,7 +201,7 @@ def test_checker_detects_a_membership_change_abandoned_after_it_was_sent() -> No
         checker.check_step("a1", 1, solo.replica, (), Output(etcd_requests=[sent]))
 
 
-def test_checker_detects_a_read_served_without_quorum_confirmation() -> None:
+def test_invariant_checker_detects_a_read_served_without_quorum_confirmation() -> None:
     checker, solo = InvariantChecker(), ReplicaHarness()
     solo.serve(10)
     acks = chain(10)

@@ -119,7 +119,7 @@ def test_replica_resends_its_promise_for_a_repeated_fence_of_the_same_epoch() ->
     assert sent(solo.receive(A2, Fence(7, REVISION))) == [Promise(7, 0, 0, 0)]
 
 
-def test_fetch_returns_entries_only_for_the_promised_epoch_and_a_matching_prefix() -> None:
+def test_log_fetch_returns_entries_only_for_the_promised_epoch_and_a_matching_prefix() -> None:
     entries, others = chain(3, 3), chain(3, mark="x")
     solo = ReplicaHarness(entries, promised=7)
     for fetch, answer in (
@@ -130,7 +130,7 @@ def test_fetch_returns_entries_only_for_the_promised_epoch_and_a_matching_prefix
         assert sent(solo.receive(A2, fetch)) == [answer]
 
 
-def test_fetch_of_entries_no_longer_in_memory_is_read_from_disk() -> None:
+def test_log_fetch_of_entries_no_longer_in_memory_is_read_from_disk() -> None:
     entries = chain(*[3] * 6)
     solo = ReplicaHarness(entries[4:], base=entries[3], applied=4, promised=7)
     out = solo.receive(A2, Fetch(7, 1, 3, entries[0].hash))

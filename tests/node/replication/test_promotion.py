@@ -233,7 +233,7 @@ def test_X4_forced_failover_excludes_standbys_that_lack_known_committed_entries(
     assert b"p2" in payloads(world.checker.committed.values())
 
 
-def test_X4_checker_detects_lost_entries_if_forced_failover_skips_fencing() -> None:
+def test_X4_invariant_checker_detects_lost_entries_if_forced_failover_skips_fencing() -> None:
     """Site a is cut off from etcd but keeps committing entries that are in no loss report."""
     world = degraded()
     world.etcd_cut |= set(RENEWED["a"])

@@ -359,7 +359,7 @@ def test_log_is_never_pruned_beyond_the_applied_index_or_the_leaders_prune_floor
     assert [out.prune for out in outs] == pruned
 
 
-def test_admission_waits_until_the_peer_has_reached_the_announced_prune_floor() -> None:
+def test_peer_joins_the_in_sync_set_only_after_reaching_the_announced_log_prune_index() -> None:
     solo = ReplicaHarness.of_two_sites(configuration=TWO_SITES.with_set("b", {B1}), timings=SMALL)
     leader = solo.serve(10)
     for _ in until(lambda: leader.change is not None):

@@ -369,7 +369,7 @@ def test_X3_uncommitted_entry_of_a_partitioned_site_is_discarded_after_failover(
 # -- copies --------------------------------------------------------------------------------------
 
 
-def test_S6_leader_reports_a_missing_quorum_below_copies_min() -> None:
+def test_S6_leader_reports_no_quorum_if_commits_would_reach_fewer_disks_than_copies_min() -> None:
     """This occurs after a forced failover with one survivor, until a second has caught up."""
     one = replace(TWO_SITES, in_sync={"a": frozenset({A1}), "b": frozenset()})
     solo = ReplicaHarness.of_two_sites(configuration=one)

@@ -67,7 +67,7 @@ def sample_message(kind: type) -> Any:
 
 
 @given(st.one_of([messages_of(kind) for kind in KINDS]))
-def test_every_message_type_survives_encoding_and_decoding(message: Any) -> None:
+def test_every_replication_message_type_survives_encoding_and_decoding(message: Any) -> None:
     codec = KINDS[type(message)]
     (body,) = reader_after_preface().feed(codec.encode(message))
     assert codec.decode(body) == message

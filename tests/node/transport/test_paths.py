@@ -51,7 +51,7 @@ class Peer:
         return used
 
 
-def test_alternate_path_addresses_use_the_primary_port() -> None:
+def test_alternate_network_path_addresses_use_the_primary_port() -> None:
     assert path_addresses("198.18.1.1:7201", ()) == ("198.18.1.1:7201",)
     assert path_addresses("198.18.1.1:7201", ("198.18.65.1",)) == (
         "198.18.1.1:7201",
@@ -59,7 +59,7 @@ def test_alternate_path_addresses_use_the_primary_port() -> None:
     )
 
 
-def test_traffic_leaves_an_unresponsive_path_within_250_ms() -> None:
+def test_replication_traffic_leaves_an_unresponsive_network_path_within_250_ms() -> None:
     peer = Peer(1, 1, 1)
     peer.run_for(3_000)
     peer.takes[0] = None
@@ -67,7 +67,7 @@ def test_traffic_leaves_an_unresponsive_path_within_250_ms() -> None:
     assert peer.run_for(2_000) == [1]
 
 
-def test_traffic_does_not_return_to_an_intermittently_slow_path() -> None:
+def test_replication_traffic_does_not_return_to_an_intermittently_slow_network_path() -> None:
     """Packet loss in a network switch appears as occasional late ping replies."""
     peer = Peer(1, 1, 1)
     used: list[int] = []
@@ -78,7 +78,7 @@ def test_traffic_does_not_return_to_an_intermittently_slow_path() -> None:
     assert set(used[left:]) == {2}
 
 
-def test_selector_does_not_flap_between_paths_of_similar_latency() -> None:
+def test_path_selector_does_not_flap_between_network_paths_of_similar_latency() -> None:
     peer = Peer(1, 1, 1)
     used: list[int] = []
     for turn in range(40):
@@ -87,7 +87,7 @@ def test_selector_does_not_flap_between_paths_of_similar_latency() -> None:
     assert set(used) == {0}
 
 
-def test_selector_neither_flaps_nor_reconnects_if_all_paths_are_unresponsive() -> None:
+def test_path_selector_neither_flaps_nor_reconnects_if_all_paths_are_unresponsive() -> None:
     peer = Peer(1, 1, 1)
     peer.run_for(3_000)
     peer.takes = [None, None, None]
@@ -95,7 +95,7 @@ def test_selector_neither_flaps_nor_reconnects_if_all_paths_are_unresponsive() -
     assert peer.paths.stuck_paths(peer.now) == ()
 
 
-def test_selector_switches_path_immediately_when_the_connection_closes() -> None:
+def test_path_selector_switches_path_immediately_when_the_connection_closes() -> None:
     peer = Peer(1, 1, 1)
     peer.paths.mark_disconnected(0)
     assert peer.paths.choose(0) == 1
@@ -107,7 +107,7 @@ def test_selector_switches_path_immediately_when_the_connection_closes() -> None
     assert (peer.paths.is_connected, peer.paths.choose(0)) == (True, 0)
 
 
-def test_only_the_active_path_is_pinged_while_it_is_healthy() -> None:
+def test_only_the_active_network_path_is_pinged_while_it_is_healthy() -> None:
     peer = Peer(1, 1, 1)
     peer.run_for(10_000)
     assert peer.asked.count(0) == pytest.approx(10_000 / PING_INTERVAL_MS, rel=0.1)
@@ -118,7 +118,7 @@ def test_only_the_active_path_is_pinged_while_it_is_healthy() -> None:
     assert not peer.paths.needs_polling(peer.now)
 
 
-def test_stuck_path_is_reconnected_if_another_path_responds() -> None:
+def test_stuck_network_path_is_reconnected_if_another_path_responds() -> None:
     peer = Peer(None, 1, 1)
     peer.run_for(STUCK_MS)
     assert peer.paths.stuck_paths(peer.now) == ()
@@ -128,7 +128,7 @@ def test_stuck_path_is_reconnected_if_another_path_responds() -> None:
     assert peer.paths.stuck_paths(peer.now) == ()
 
 
-def test_path_latency_history_survives_a_reconnect_and_decays() -> None:
+def test_network_path_latency_history_survives_a_reconnect_and_decays() -> None:
     peer = Peer(400, 1, 1)
     peer.run_for(1_000)
     assert peer.run_for(100) == [1]

@@ -191,7 +191,7 @@ async def test_messages_from_a_known_peer_are_delivered_with_its_replica_id(hell
         ),
     ],
 )
-async def test_misconfigured_peer_is_rejected_with_a_reason_on_both_sides(
+async def test_misconfigured_peers_handshake_is_rejected_and_both_nodes_report_why(
     hello: Hello, expected: str
 ) -> None:
     inbox = RecordingListener()
@@ -235,7 +235,7 @@ async def test_duplicate_node_name_is_rejected_without_disturbing_the_first_conn
 
 
 @pytest.mark.parametrize("ended", [True, False])
-async def test_new_disk_is_accepted_once_the_old_disks_connection_closes_or_goes_idle(
+async def test_peer_with_a_new_disk_is_accepted_once_its_old_connection_closes_or_idles(
     ended: bool,
 ) -> None:
     inbox, now = RecordingListener(), [0.0]
@@ -300,7 +300,7 @@ async def test_connection_without_a_valid_hello_is_closed_and_logged_once(sent: 
     assert len(inbox.strangers) == 1, "the same is said once in a while"
 
 
-async def test_incomplete_handshake_is_closed_after_a_timeout(
+async def test_peer_connection_is_closed_if_its_handshake_times_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("node.transport.listener.OPENING_S", 0.05)
@@ -320,7 +320,9 @@ async def test_incomplete_handshake_is_closed_after_a_timeout(
         (OPENING.encode(A2), "a2 sent a malformed or unexpected frame"),
     ],
 )
-async def test_invalid_frame_closes_only_its_own_connection(bad: bytes, expected: str) -> None:
+async def test_invalid_frame_closes_only_the_peer_connection_that_sent_it(
+    bad: bytes, expected: str
+) -> None:
     inbox = RecordingListener()
     async with listening(inbox) as address, linked(address, A2) as a2:
         async with raw_connection(address) as (reader, writer):
@@ -334,7 +336,7 @@ async def test_invalid_frame_closes_only_its_own_connection(bad: bytes, expected
         await a2.send_until_received(1, inbox, "disk-a2")
 
 
-async def test_listener_replies_to_pings_and_delivers_only_messages() -> None:
+async def test_peer_listener_replies_to_pings_without_delivering_them_as_messages() -> None:
     inbox = RecordingListener()
     async with listening(inbox) as address, raw_connection(address) as (reader, writer):
         writer.write(PREFACE + OPENING.encode(A2) + PING)
@@ -345,7 +347,7 @@ async def test_listener_replies_to_pings_and_delivers_only_messages() -> None:
     assert inbox.messages == [(ReplicaId("a2", "disk-a2"), Ack(1, 1, 7))]
 
 
-async def test_messages_received_together_are_delivered_in_one_batch() -> None:
+async def test_peer_messages_received_together_are_delivered_in_one_batch() -> None:
     calls: list[Sequence[Message]] = []
     inbox = RecordingListener()
 
@@ -434,7 +436,9 @@ async def test_reconnect_backoff_grows_if_the_peer_closes_every_connection(
 
 @given(st.lists(st.one_of([messages_of(kind) for kind in get_args(Message)]), max_size=30))
 @settings(max_examples=20)
-def test_every_message_type_is_delivered_in_both_directions(expected: list[Any]) -> None:
+def test_every_replication_message_type_is_delivered_in_both_directions(
+    expected: list[Any],
+) -> None:
 
     async def converse() -> None:
         """Send every message both ways between two nodes, and assert that all arrive."""
@@ -504,7 +508,7 @@ async def test_send_buffer_is_bounded_if_the_peer_stops_reading() -> None:
             assert WAITING_BYTES < waiting < WAITING_BYTES + 1_100_000
 
 
-async def test_link_reports_a_stopped_peer_and_reconnects_after_its_restart() -> None:
+async def test_peer_link_reports_a_stopped_peer_and_reconnects_after_its_restart() -> None:
     before, after = RecordingListener(), RecordingListener()
     address = f"127.0.0.1:{free_port()}"
     async with AsyncExitStack() as life:
