@@ -78,7 +78,7 @@ class BootstrapPlan(msgspec.Struct, frozen=True):
 
 
 async def existing(etcd_client: KeyValueStore, cluster: str) -> Configuration | None:
-    """Read the cluster's configuration, if it has one.
+    """Read the cluster's configuration from etcd; None if the cluster is not initialised.
 
     Raises `InitialiseError` if it is invalid, or `EtcdRequestError` if etcd is unavailable.
     """

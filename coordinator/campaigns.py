@@ -105,7 +105,7 @@ class Campaigns:
             self._send(attempt, out)
 
     def put_failed(self, nonce: str, unknown: bool, reason: str, now_ms: int, out: Output) -> None:
-        """Handle a failed transaction; `unknown` means that it may still commit."""
+        """Handle a failed etcd write of the leader key; if `unknown`, it may still commit."""
         attempt = self._pending.get(nonce)
         if attempt is None:
             return

@@ -31,7 +31,7 @@ class EventStamp(msgspec.Struct, frozen=True):
 
 
 def stamp() -> EventStamp:
-    """Create an event stamp from the wall-clock time and a random serial."""
+    """Return the wall-clock time and random serial that identify a new cluster event."""
     return EventStamp(wall_ms(), secrets.token_hex(8))
 
 
@@ -61,7 +61,7 @@ class AwakeClock:
         self._looked_ms = self._now_ms = time_s() * 1000
 
     def now_ms(self) -> float:
-        """Advance the clock and return its time."""
+        """Return the elapsed milliseconds, not counting long pauses of this process."""
         at_ms = self._time_s() * 1000
         self._now_ms += min(at_ms - self._looked_ms, self._most_ms)
         self._looked_ms = at_ms

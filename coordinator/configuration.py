@@ -128,6 +128,7 @@ class _StoredConfiguration(msgspec.Struct, frozen=True):
 
 
 def _parse_replicas(written: Set[str]) -> frozenset[ReplicaId]:
+    """Parse a set of replica ids, each written as `node/disk`."""
     return frozenset(map(ReplicaId.parse, written))
 
 
@@ -209,7 +210,7 @@ class SwitchRefused(Exception):
 
 
 def plan(configuration: Configuration, to: str) -> Configuration:
-    """Return `configuration` with `to` as its active site.
+    """Return the cluster configuration after a switchover that makes site `to` active.
 
     Raises `SwitchRefused` if that site is unknown, already active or not in sync.
     """

@@ -67,7 +67,7 @@ class ConfigurationChanges:
         now_ms: int,
         out: Output,
     ) -> None:
-        """Decide from etcd's response whether a change passed, failed or is still unknown."""
+        """Decide from etcd's response if a configuration change passed, failed or is unknown."""
         if request.change not in self._open:
             return
         revision = seen.configuration_revision
@@ -86,30 +86,30 @@ class ConfigurationChanges:
     def on_configuration_seen(
         self, epoch: int, revision: int, configuration: Configuration, out: Output
     ) -> None:
-        """Complete any change that etcd shows as applied while the leader key was at its epoch."""
+        """Complete each configuration change that etcd applied while its leader held the key."""
         for request in list(self._open.values()):
             ours = request.epoch == epoch and not request.switches
             if ours and revision > request.revision and configuration == request.configuration:
                 self._finish(GuardPassed(request.change, revision), out)
 
     def read_back(self, request: ChangeConfiguration, out: Output) -> None:
-        """Request a read that resolves the change's unknown outcome."""
+        """Request an etcd read to learn whether a configuration change was committed."""
         if request.change in self._open:
             out.requests.append(ReadBack(request))
 
     def schedule_unknown(self, request: ChangeConfiguration, now_ms: int) -> None:
-        """Schedule an event that reports a change's outcome as unknown, so the replica retries."""
+        """Schedule a report that a configuration change's outcome is unknown, to cause a retry."""
         if request.change in self._open:
             self._unknown_at_ms[request.change] = now_ms + self._retry_ms
 
     def tick(self, now_ms: int, out: Output) -> None:
-        """Emit the due `GuardUnknown` events, which report a change's outcome as unknown."""
+        """Emit `GuardUnknown` for each unresolved configuration change whose retry is due."""
         for number, at_ms in list(self._unknown_at_ms.items()):
             if now_ms >= at_ms:
                 self._finish(GuardUnknown(number), out)
 
     def _finish(self, event: GuardPassed | GuardFailed | GuardUnknown, out: Output) -> None:
-        """Stop tracking a change, and emit its result."""
+        """Stop tracking a configuration change, and emit the event with its result."""
         del self._open[event.change]
         self._unknown_at_ms.pop(event.change, None)
         out.events.append(event)

@@ -69,7 +69,7 @@ class Member:
 
     @property
     def metadata(self) -> tuple[tuple[str, str], ...]:
-        """The gRPC metadata of a request."""
+        """Return the gRPC metadata for an etcd request: require-leader and any login token."""
         return (*_HAS_LEADER, *self.token)
 
     def _open(self) -> None:
@@ -82,7 +82,7 @@ class Member:
         self.maintenance: Any = rpc.MaintenanceStub(self.channel)
 
     def renew(self) -> None:
-        """Reopen the channel if our certificate has changed."""
+        """Reopen the gRPC channel to this etcd member if our certificate has changed."""
         if self._tls is not None and self._tls.version != self._version:
             self._open()
 
@@ -138,7 +138,7 @@ class Stream:
             raise Unavailable(f"etcd at {self._member.endpoint}: switched to another member")
 
     def _stream_error(self, why: str) -> Unavailable:
-        """Mark the member as suspect, and return the error to raise."""
+        """Mark the stream's etcd member as suspect, and return the error to raise."""
         self._selector.record_failure(self._member)
         return Unavailable(f"etcd at {self._member.endpoint}: {why}")
 
@@ -454,7 +454,7 @@ class EtcdClient:
         raise Unavailable(str(error)) from error
 
     def _report_full(self, problem: QuotaExceeded) -> None:
-        """Call `on_full` for an exceeded etcd quota, at most once a minute."""
+        """Report to the `on_full` callback that etcd is out of space, at most once a minute."""
         now = asyncio.get_running_loop().time()
         if now >= self._next_full_report:
             self._next_full_report = now + _FULL_REPORT_INTERVAL_S

@@ -63,7 +63,7 @@ class EtcdAdmin:
         return str(self._call(rpc.MaintenanceStub, "Status", rpc.StatusRequest()).version)
 
     def member(self, peers: str, *, stale: bool = False) -> MemberInfo | None:
-        """The member with this peer address, if any. A `stale` read needs no quorum."""
+        """Find the etcd member with this peer address, if any. A `stale` read needs no quorum."""
         request = rpc.MemberListRequest(linearizable=not stale)
         for each in self._call(rpc.ClusterStub, "MemberList", request).members:
             if any(url.endswith(f"//{peers}") for url in each.peerURLs):

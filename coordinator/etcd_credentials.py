@@ -59,6 +59,7 @@ class EtcdCredentials:
 
 
 def _read_file(path: str) -> bytes:
+    """Read an etcd credential file. Raises `CertificateError` if it is unreadable."""
     try:
         return Path(path).read_bytes()
     except OSError as problem:

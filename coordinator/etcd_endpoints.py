@@ -192,7 +192,7 @@ class MemberSelector(Generic[M]):
 
 
 async def _first_healthy(checks: dict[asyncio.Task[None], M], within_s: float | None) -> M | None:
-    """The first member whose health check succeeds; None if all fail or time runs out."""
+    """Return the first etcd member to pass its health check; None if none does in time."""
     waiting = set(checks)
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(within_s):

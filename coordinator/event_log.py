@@ -130,13 +130,19 @@ class EventRecorder:
 
 
 async def events(etcd: KeyValueStore, cluster: str) -> list[EventRecord]:
-    """The newest events, oldest first; invalid ones are skipped. Raises `EtcdRequestError`."""
+    """Read the newest cluster events from etcd, oldest first, skipping invalid ones.
+
+    Raises `EtcdRequestError`.
+    """
     pairs = (await _list_events(etcd, Keys(cluster)))[-EVENTS_KEPT:]
     return [event for pair in pairs if (event := EventRecord.from_json(pair.value)) is not None]
 
 
 async def record(etcd: KeyValueStore, cluster: str, event: EventRecord) -> None:
-    """Write one event directly, retrying an unknown outcome. Raises `EtcdRequestError`."""
+    """Write one event to the cluster's event log in etcd, retrying an unknown outcome.
+
+    Raises `EtcdRequestError`.
+    """
     keys = Keys(cluster)
     key = keys.event(event.at_ms, event.source, secrets.token_hex(8))
     for attempt in range(_TRIES):

@@ -29,7 +29,7 @@ def doc_path(page: str) -> str:
 
 
 def docs_epilog(page: str) -> str:
-    """A last paragraph for a command's help that names a page. Click does not wrap it."""
+    """Return a command's help footer that points to a docs page. Click does not wrap it."""
     return f"\b\nSee {doc_path(page)}"
 
 

@@ -118,7 +118,7 @@ class Watch(Protocol):
         """Request a progress notification. Raises `Unavailable`."""
 
     def report_unresponsive(self) -> None:
-        """Report the member as unresponsive, so that the client fails over."""
+        """Report this watch's etcd member as unresponsive, so that the client fails over."""
 
     def close(self) -> None:
         """Cancel the watch."""

@@ -52,7 +52,7 @@ class Keys:
         """The prefix of coordinators' reports."""
 
     def event(self, at_ms: int, source: str, serial: str) -> str:
-        """The etcd key of one event. Keys sort by time, then source, then serial.
+        """Return the etcd key of one cluster event. Keys sort by time, source and serial.
 
         Raises `RecordError` for a time below 0 and for names with a slash, or none.
         """
@@ -77,7 +77,7 @@ def _key_segment(name: str) -> str:
 
 
 def written(keys: Keys, key: str, value: bytes) -> tuple[str, int] | None:
-    """The source and wall-clock time of an event or report; None for other records."""
+    """Return the author and time of an event or health report in etcd; None for other keys."""
     if key.startswith(keys.events):
         at_ms, _, rest = key.removeprefix(keys.events).partition(".")
         return (rest.rpartition(".")[0], int(at_ms)) if at_ms.isdecimal() else None

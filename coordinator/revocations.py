@@ -30,7 +30,7 @@ RevocationList = Mapping[str, datetime]
 
 
 def is_revoked(identity: Identity, revoked: RevocationList) -> bool:
-    """Whether the revocation list covers this certificate, by name or by serial number."""
+    """Whether the revocation list covers a certificate, by holder name or by serial number."""
     cutoff = revoked.get(identity.holder)
     return (cutoff is not None and identity.since <= cutoff) or identity.serial_key in revoked
 

@@ -134,7 +134,7 @@ async def _send(
     stamp: EventStamp,
     *more: Unchanged,
 ) -> Switched:
-    """Send the guarded transaction, and retry while its outcome is unknown.
+    """Send the etcd transaction that switches sites, retrying while its outcome is unknown.
 
     At most one attempt commits. If the guard fails, the event key shows whether an earlier one did.
     """
@@ -173,7 +173,7 @@ async def _send(
 
 
 def _describe_conflict(planned: Configuration, revision: int, seen: EtcdState) -> str:
-    """Describe the concurrent change that made the transaction's guard fail."""
+    """Describe the concurrent change that made a site switch's etcd transaction fail."""
     now = seen.configuration_revision
     if now == revision:
         return "another leader was elected concurrently: check the status and retry"

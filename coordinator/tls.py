@@ -130,7 +130,7 @@ class Credentials:
         return context
 
     def keep_fresh(self, context: ssl.SSLContext) -> None:
-        """Make a server context reload changed files at each handshake."""
+        """Make a TLS server context reload changed certificate files at each handshake."""
 
         def renew(connection: ssl.SSLObject, name: str | None, _: ssl.SSLContext) -> None:
             """Switch a connection to the current TLS context during its handshake."""
@@ -209,11 +209,11 @@ class Credentials:
         self._open[end] = holder
 
     def closed(self, end: Callable[[], None]) -> None:
-        """Unregister a stream passed to `opened`."""
+        """Stop tracking a closed stream for certificate revocation."""
         self._open.pop(end, None)
 
     def connected(self) -> list[Identity]:
-        """The peers that have a stream open."""
+        """Return the certificate identities of the peers that have an open stream."""
         return list(self._open.values())
 
     def invalid(self, holder: Identity) -> str:
@@ -271,7 +271,7 @@ class Credentials:
 
 
 def credentials(folder: str) -> Credentials | None:
-    """Load a certificate directory; None if `folder` is empty. Raises `CertificateError`."""
+    """Load TLS credentials from `folder`; None if it is "". Raises `CertificateError`."""
     return Credentials(Path(folder)) if folder else None
 
 

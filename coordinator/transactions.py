@@ -139,7 +139,7 @@ class Unknown(msgspec.Struct, frozen=True):
 
 
 def state_from_outcome(keys: Keys, outcome: Outcome) -> EtcdState:
-    """Extract the leader and configuration from a transaction's reads."""
+    """Extract the leader and cluster configuration from an etcd transaction's reads."""
     leader = outcome.found.get(keys.leader)
     configuration = outcome.found.get(keys.configuration)
     return EtcdState(
@@ -172,11 +172,13 @@ def input_from_change(keys: Keys, change: Changed) -> LeaderChanged | Configurat
 
 
 def _parse_leader(value: bytes, epoch: int) -> LeaderRecord | None:
+    """Parse the leader key's value into a record with `epoch`; None if it is invalid."""
     record = LeaderRecord.from_json(value)
     return record and msgspec.structs.replace(record, epoch=epoch)
 
 
 def _parse_configuration(value: bytes) -> Configuration | None:
+    """Parse the cluster configuration stored in etcd; None if it is invalid."""
     try:
         return Configuration.from_json(value)
     except ConfigurationError:

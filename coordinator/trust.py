@@ -62,7 +62,7 @@ class TrustStore:
 
 
 def bundle_for(role: Role) -> str:
-    """The file name of the bundle whose CAs may issue `role`."""
+    """Return the file name of the CA bundle that may issue certificates for `role`."""
     return SHOPS_CA if role in MERCHANT_ROLES else CLUSTER_CA
 
 

@@ -159,4 +159,5 @@ def patience_ms(report: View, configuration: Configuration, switching: Switching
 
 
 def _is_reachable(node: NodeObservation) -> bool:
+    """Whether the health probe reached the node, even if the node is stalled."""
     return node.reach is not Reach.SILENT

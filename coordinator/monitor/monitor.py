@@ -143,7 +143,7 @@ class Monitor:
             await probe.close()
 
     def _is_in_doubt(self, node: MonitoredNode) -> bool:
-        """Whether the node is in the active site while a fault is suspected there.
+        """Whether the node is in the active site while that site is suspected of a fault.
 
         Such a node may have failed together with a leader that is late or unavailable.
         """
@@ -161,7 +161,7 @@ class Monitor:
         return probe_ms
 
     def _update_probe_rate(self) -> None:
-        """Adjust the probe and health-check rates to the current state."""
+        """Adjust how often nodes are probed and etcd is health-checked."""
         self._set_fast_probing(not self._health.served or self._etcd_down_since_ms is not None)
         self._etcd.set_health_checks(self._fault_suspected.is_set())
         self._check_outage()
@@ -190,7 +190,7 @@ class Monitor:
         return self._health.voting_ms(self._awake.now_ms()) < VOTE_RUSH_MS
 
     async def _poll_clock(self) -> None:
-        """Poll the pause-aware clock, and start a round as soon as an outage is detected."""
+        """Keep the clock that excludes process pauses up to date, and check for a site outage."""
         while True:
             begun_ms = _now_ms()
             self._awake.now_ms()

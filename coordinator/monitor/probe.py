@@ -181,7 +181,7 @@ class Probe:
         return self._adaptive_timeout_s(self._least_s)
 
     def _adaptive_timeout_s(self, least_s: float) -> float:
-        """A timeout of at least `least_s`, scaled to recent latency."""
+        """Return a probe timeout of at least `least_s`, scaled to the node's recent latency."""
         return max(least_s, min(LATENCY_FACTOR * self.recent_latency_s, _LATE * self._least_s))
 
     async def check(self, *, all_paths: bool = False) -> ProbeResult:
@@ -238,7 +238,7 @@ class Probe:
     async def _inquire(
         self, path: _Path, number: int, response: asyncio.Future[ProbeResult]
     ) -> None:
-        """Send one inquiry, and pass its response to the waiter or to the `late` callback."""
+        """Send one probe request, and pass its result to `response`, or to the callback if late."""
         loop = asyncio.get_running_loop()
         begun_s = loop.time()
         result = await path.channel.inquire(PROBE_KEY, self._least_s * _LATE)

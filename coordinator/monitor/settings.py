@@ -64,7 +64,10 @@ class CoordinatorSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=Tru
 
 
 def load(path: Path) -> CoordinatorSettings:
-    """Read and check a settings file. Raises `SettingsError` saying what is wrong and where."""
+    """Read and validate the coordinator's settings file.
+
+    Raises `SettingsError` saying what is wrong and where.
+    """
     settings = read(path, CoordinatorSettings)
     try:
         keys = Keys(settings.cluster)

@@ -54,7 +54,7 @@ class SiteHealth:
         return any(map(self.serves, self._nodes))
 
     def serves(self, node: str) -> bool:
-        """Whether this node is serving and in the active site."""
+        """Whether the given node is in the active site and serving requests."""
         seen = self._nodes[node]
         return seen.site == self.active_site and seen.result.reach is Reach.SERVES
 
@@ -64,7 +64,7 @@ class SiteHealth:
             self._voted_at_ms = now_ms
 
     def voting_ms(self, now_ms: float) -> float:
-        """The time since the first vote in the current outage; infinite without one."""
+        """Return the time since our first failover vote in this outage; infinite without one."""
         return math.inf if self._voted_at_ms is None else now_ms - self._voted_at_ms
 
     def record_configuration(self, revision: int, active_site: str, now_ms: float) -> None:
@@ -126,7 +126,7 @@ class SiteHealth:
         )
 
     def _advance(self, now_ms: float) -> None:
-        """Add the elapsed time to the downtime, the time since failover and each result's age."""
+        """Add elapsed time to the downtime, the time since failover and each probe result's age."""
         step_ms, self._at_ms = now_ms - self._at_ms, now_ms
         if self.active_site and not self.served:
             self._unserved_ms += step_ms

@@ -58,7 +58,7 @@ def _log_download_event(state: State, description: str) -> None:
 
 
 def _needs_snapshot(state: State, offer: Offer) -> bool:
-    """Whether the snapshot's entry is beyond the commit index and not in the log.
+    """Whether the offered snapshot ends beyond the commit index, at an entry that we lack.
 
     Any local entry at that index is then an uncommitted one of an older epoch, and safe to drop.
     """
@@ -124,7 +124,7 @@ def handle_append(state: State, leader: str, append: Append) -> None:
 
 
 def _log_conflict_error(state: State, what: str) -> PeerViolation | ProtocolViolation:
-    """Decide which side is at fault when two logs conflict in a way that the protocol forbids.
+    """Return the error for a forbidden log conflict, blaming the leader or this replica.
 
     A member with an intact log blames the leader. A non-member may have entries that a forced
     failover discarded (X4), and must halt.
@@ -322,7 +322,7 @@ class Follower(msgspec.Struct):
         self._campaign_if_due(now)
 
     def is_urgent(self, now: float) -> bool:
-        """Whether the leader may have failed and this replica is eligible to replace it."""
+        """Whether to tick faster, because the leader may have failed and we could replace it."""
         late = now - self.last_contact_at > self.timeout_ms - self.state.timings.heartbeat_ms
         missed = self.refused or self.key_absent_since is not None or late
         return missed and self.state.is_member()

@@ -183,7 +183,7 @@ class Leader(msgspec.Struct):
         self.state.prune(min([floor, *self._snapshot_prune_floors(floor, now)]))
 
     def is_urgent(self, now: float) -> bool:
-        """Whether a pending read is waiting for the next heartbeat round."""
+        """Whether to tick faster, because a pending read awaits the next heartbeat round."""
         return bool(self.reads) and self.reads[-1].round > self.round
 
     # -- planned moves: one at a time, and none while the in-sync sets are being changed ----------
@@ -394,7 +394,7 @@ class Leader(msgspec.Struct):
             self.move.advance(now)
 
     def _prune_floor(self) -> int:
-        """The highest index durable on all members and on replicas close to admission (M5)."""
+        """Return the highest log index durable on all members and caught-up replicas (M5)."""
         durable = self.durable_indexes()
         members = frozenset().union(*(c.members for c in self._configurations()))
         members |= {p.replica for p in self.peers.values() if p.caught_up and p.replica is not None}
@@ -429,7 +429,7 @@ class Leader(msgspec.Struct):
             self.round = peer.replicate(self.round, floor, now)
 
     def _send_heartbeats(self, peers: Collection[Progress], now: float) -> None:
-        """Start a new round by sending a heartbeat to each of `peers`."""
+        """Start a new heartbeat round, sending a heartbeat to each of `peers`."""
         self.heartbeat_at = now
         self.round += 1  # also without peers: a read waits for it
         floor = self._prune_floor()

@@ -148,7 +148,7 @@ def _admission(
 
 
 def report_standby_mode(state: State, before: Configuration, after: Configuration) -> None:
-    """Emit an event if the standby site has left or rejoined the quorum (X2, X6)."""
+    """Emit an event if the standby site has left or rejoined the write quorum (X2, X6)."""
     standby = after.standby_site
     if standby is None:
         return

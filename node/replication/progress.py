@@ -117,7 +117,7 @@ class Progress(msgspec.Struct):
         return True
 
     def is_unresponsive(self, member: ReplicaId, now: float) -> bool:
-        """Whether `member`, a replica of this node, has exceeded the eviction timeout (S6).
+        """Whether the peer's replica `member` has been silent past the eviction timeout (S6).
 
         A rolled-back replica is treated as permanently unresponsive (D5).
         """
@@ -141,7 +141,7 @@ class Progress(msgspec.Struct):
 
     @property
     def replication_state(self) -> str:
-        """The replication state, for status output."""
+        """Return this peer's replication state, for status output."""
         if self.wants_snapshot:
             return "snapshot"
         if self.loading or self.probing:
@@ -190,7 +190,7 @@ class Progress(msgspec.Struct):
             self.wants_snapshot, self.offer = False, None
 
     def check_stall(self, now: float) -> None:
-        """Stop pipelining and probe from the match index after a retransmission timeout."""
+        """Stop pipelining Appends and rewind to the match index if the peer's acks time out."""
         timings = self.state.timings
         patience = min(
             max(timings.retransmit_ms, self.retransmit_timeout_ms), 2 * timings.eviction_ms
@@ -202,8 +202,9 @@ class Progress(msgspec.Struct):
             self.next = self.match + 1
 
     def replicate(self, next_round: int, floor: int, now: float) -> int:
-        """Send the peer its missing entries, subject to flow control; return the last round.
+        """Send the peer its missing log entries, and return the last heartbeat round used.
 
+        Sending is subject to flow control.
         `floor` is the index that is durable on every member, and permits pruning.
         """
         log, timings = self.state.log, self.state.timings
@@ -226,13 +227,13 @@ class Progress(msgspec.Struct):
         return next_round
 
     def send_heartbeat(self, round_: int, floor: int, now: float) -> None:
-        """Send an empty Append that refers to the last entry sent."""
+        """Send the peer a heartbeat: an empty Append that follows the last log entry sent."""
         log = self.state.log
         before = log.at(max(self.next - 1, log.base_index))
         self._send(round_, self.last_acked if self.rollback_check_round else before, (), floor, now)
 
     def send_probe(self, round_: int, now: float) -> None:
-        """Send an empty Append at index 0, which identifies the peer but changes no log (X4)."""
+        """Send an empty Append at index 0 to learn the peer's disk id, changing no log (X4)."""
         self._send(round_, BEGINNING, (), 0, now)
 
     def on_loaded(self, entries: tuple[Entry, ...], round_: int, floor: int, now: float) -> None:

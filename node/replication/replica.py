@@ -75,7 +75,7 @@ class Halted:
         self.reason = reason
 
     def is_urgent(self, now: float) -> bool:
-        """Always false, because a halted replica has no timeouts."""
+        """Whether to tick faster: never, because a halted replica has no timeouts."""
         return False
 
     def refuse(self, input: Input) -> None:
@@ -177,7 +177,7 @@ class Replica:
         )
 
     def has_late_peer(self, now: float) -> bool:
-        """Whether the leader or a member is so late that etcd may soon be needed."""
+        """Whether the leader or a member is overdue, so an election or eviction may follow."""
         role, watchful_ms = self.role, self.state.timings.watchful_ms
         if isinstance(role, Leader):
             return any(
@@ -387,7 +387,7 @@ class Replica:
         return self.role
 
     def on_won(self, won: Won, now: float) -> None:
-        """Start the takeover after an election win; resign if it is stale or we are no member."""
+        """Start the takeover after an election win; resign on a stale win or as a non-member."""
         role, state = self.role, self.state
         expected = isinstance(role, Follower) and role.campaigning == won.attempt
         state.update_configuration(won.configuration, won.revision)

@@ -99,7 +99,7 @@ class SlowNodes(msgspec.Struct):
         fast = {replica for replica in responsive if replica.node not in on_probation}
 
         def is_deferred(peer: Progress) -> bool:
-            """Whether the peer is on probation and its admission would delay every commit."""
+            """Whether the peer was recently slow and its admission would delay every commit."""
             site = peer.state.identity.peers[peer.node]
             members = configuration.in_sync.get(site, frozenset())
             return (
@@ -112,7 +112,7 @@ class SlowNodes(msgspec.Struct):
         return {node: peer for node, peer in peers.items() if not is_deferred(peer)}
 
     def covering(self, durable: Mapping[ReplicaId, int], index: int) -> set[ReplicaId]:
-        """Return the replicas that have log entry `index`, if a slow node is on probation.
+        """Return the replicas that have log entry `index`; empty if no node was recently slow.
 
         Unresponsive replicas are included.
         They satisfy S2, so an evicted node can be readmitted after the standby site has failed.
@@ -124,7 +124,7 @@ class SlowNodes(msgspec.Struct):
 
 
 def _allows_failover(configuration: Configuration, site: str) -> bool:
-    """Whether the in-sync set of `site` is large enough to be left without its slow nodes.
+    """Whether the in-sync sets still allow a failover once `site` has lost its slow nodes.
 
     The standby site must be able to take over. The active site needs that or a follower.
     """
@@ -135,4 +135,5 @@ def _allows_failover(configuration: Configuration, site: str) -> bool:
 
 
 def _has_majority(members: Set[ReplicaId], replicas: Set[ReplicaId]) -> bool:
+    """Whether `replicas` includes a majority of `members`."""
     return len(members & replicas) >= majority(len(members))

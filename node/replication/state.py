@@ -208,7 +208,7 @@ class State(msgspec.Struct):
         self.write(truncate_after=cut, entries=entries)
 
     def install(self, offer: Offer) -> None:
-        """Issue the write that replaces the log and ledger with the snapshot (M4).
+        """Request the disk write that replaces the log and ledger with a snapshot (M4).
 
         The caller has checked that the log diverges or ends before the snapshot's index. As after a
         truncation, entries beyond the commit index no longer count as durable.
@@ -294,7 +294,7 @@ class State(msgspec.Struct):
             self.log.trim(min(surplus, self.applied, self.durable_index))
 
     def prune(self, floor: int) -> None:
-        """Record the index that all members have, and request log pruning if worthwhile (M5).
+        """Record the log index that all members have, and request pruning if worthwhile (M5).
 
         No member needs entries up to the floor, and non-members get a snapshot (M4). Unapplied
         entries and `log_keep_entries` more are always retained.

@@ -23,14 +23,17 @@ from node.replication.state import ProtocolViolation, State
 
 
 def may_promise(state: State, fence: Fence) -> bool:
-    """Whether to accept a Fence: a higher epoch with a current configuration (W2), or a retry."""
+    """Whether to accept a new leader's Fence: a retry, or a newer epoch that is not stale.
+
+    A higher epoch is stale if its configuration is older than this replica's (W2).
+    """
     if fence.epoch == state.promised:
         return True
     return fence.epoch > state.promised and fence.configuration_revision >= state.revision
 
 
 def make_promise(state: State) -> Promise:
-    """Build a Promise from the current epoch and log."""
+    """Build the reply to a new leader's Fence from this replica's promised epoch and log."""
     log, floor = state.log, state.floor.index
     return Promise(
         state.promised, log.last.epoch, log.last_index, state.commit, state.pruned, floor
@@ -45,7 +48,7 @@ def send_promise(state: State, leader: str) -> None:
 
 
 def on_fence_asked(state: State, request: FenceRequested) -> None:
-    """Durably promise a forced failover's epoch (X4).
+    """Durably promise the epoch of a forced failover, which fences the old leader (X4).
 
     That epoch has no leader. The replica rejects its old leader and accepts only a later epoch.
     """
@@ -141,7 +144,7 @@ class Takeover(msgspec.Struct):
         self._choose_log(now)
 
     def is_urgent(self, now: float) -> bool:
-        """Always true, because the cluster is unavailable during a takeover."""
+        """Whether to tick faster: always, because the cluster is unavailable during a takeover."""
         return True
 
     def responsive_replicas(self, now: float) -> Set[ReplicaId]:
@@ -149,7 +152,7 @@ class Takeover(msgspec.Struct):
         return self.promises.keys()
 
     def silent_since(self) -> dict[str, float]:
-        """Map each node that was already silent before the takeover to its timeout's start (S5).
+        """Return the eviction timer's start for each node that failed before the takeover (S5).
 
         These are the previous leader and, after a site failover, the rest of its site, if no write
         quorum remains without them. Each has at least one heartbeat interval to respond to Fence.
@@ -199,7 +202,7 @@ class Takeover(msgspec.Struct):
             self.state.report_rolled_back(sender)
 
     def on_entries(self, sender: ReplicaId, reply: Entries, now: float) -> None:
-        """Validate a chunk of the donor's log, then fetch the next or install the result (T5)."""
+        """Validate a fetched chunk of a peer's log, then fetch the next or install them (T5)."""
         if reply.epoch != self.epoch or sender != self.donor:
             return
         last = self.fetched[-1] if self.fetched else None
@@ -272,7 +275,7 @@ class Takeover(msgspec.Struct):
         return alone and not self.state.floor.index and waited < self.state.timings.suspicion_ms
 
     def _send_fetch(self, now: float) -> None:
-        """Request the next chunk of log entries from the donor."""
+        """Request the next chunk of entries from the peer whose log the new leader adopts."""
         assert self.donor is not None
         self.fetch_at = now
         if self.fetched:
@@ -287,7 +290,7 @@ class Takeover(msgspec.Struct):
         self.state.send(self.donor.node, fetch)
 
     def _retry_fetch(self, now: float) -> None:
-        """Retry the Fetch, or skip an unresponsive donor if a quorum remains without it (T5)."""
+        """Retry the log fetch, or skip the silent peer if a quorum remains without it (T5)."""
         self.fetch_tries += 1
         if self.fetch_tries > FETCH_TRIES and self._has_quorum_without_donor():
             self._skip_donor(f"{self.donor} is unresponsive", now)
@@ -295,17 +298,21 @@ class Takeover(msgspec.Struct):
             self._send_fetch(now)
 
     def _has_quorum_without_donor(self) -> bool:
+        """Whether a takeover quorum remains without the replica whose log is being fetched."""
         others = {replica for replica in self.promises if replica != self.donor}
         return is_takeover_quorum(self.configuration, self.state.identity.site, others)
 
     def _reject_donor(self, what: str, now: float) -> None:
-        """Reject a donor that sent invalid data. Raises `ProtocolViolation` if our log is bad."""
+        """Reject the peer whose log we fetch, because it sent invalid entries.
+
+        Raises `ProtocolViolation` if our own log is bad.
+        """
         self.state.check_log()
         self.state.event("breach", f"{self.donor} {what}: its log is refused")
         self._skip_donor(f"the log of {self.donor} is refused", now)
 
     def _skip_donor(self, why: str, now: float) -> None:
-        """Skip the donor if a quorum remains without it; otherwise abandon the takeover."""
+        """Give up on the peer whose log we fetch; abandon the takeover if no quorum remains."""
         assert self.donor is not None
         if not self._has_quorum_without_donor():
             self.abort_reason = why

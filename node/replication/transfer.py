@@ -38,7 +38,7 @@ class Transfer(msgspec.Struct):
 
     @property
     def kind(self) -> str:
-        """Return the kind of event under which this leadership transfer is logged."""
+        """Return this leadership transfer's event kind: "switch" between sites, or "handover"."""
         return "switch" if self.site else "handover"
 
     @property
@@ -47,7 +47,7 @@ class Transfer(msgspec.Struct):
         return "draining" if self.requested_at is None else "asking etcd"
 
     def advance(self, now: float) -> None:
-        """Send Handover to the target once all entries are committed and it has them.
+        """Send Handover to the next leader once the whole log is committed and on that node.
 
         A slow leader asks at once, because draining may need its own disk or link. The target
         obtains any committed entry that it lacks as in every takeover (T5).
@@ -86,7 +86,7 @@ def choose_target(
     site: str | None,
     avoid: Set[str],
 ) -> Progress | str:
-    """Select the next leader, or return the reason why there is none.
+    """Select the node to transfer leadership to, or return the reason why there is none.
 
     It is the in-sync peer `wanted`, or else the most up-to-date one in `site` (by default ours).
     A node in `avoid` is selected only if there is no other.

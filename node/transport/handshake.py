@@ -154,7 +154,7 @@ class HandshakeValidator:
         self._last_active_s: dict[ReplicaId, float] = {}
 
     def rejection_reason(self, hello: Hello) -> str:
-        """The reason for rejecting this peer, or ""."""
+        """Return the reason for rejecting a peer's handshake, or "" to accept it."""
         return self._identity_error(hello) or self._duplicate_error(hello)
 
     def record_activity(self, replica: ReplicaId) -> None:

@@ -299,7 +299,7 @@ class Connection(asyncio.Protocol):
         self._ended.set()
 
     def _check_handshake_reply(self, answer: Welcome | Refusal) -> str:
-        """The reason why the handshake failed, or ""."""
+        """Validate the peer's handshake reply; return the reason for failure, or ""."""
         if isinstance(answer, Refusal):
             return answer.reason
         if answer.node != self._node:

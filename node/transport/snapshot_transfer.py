@@ -108,7 +108,7 @@ class SnapshotSender:
             return snapshot.read(file, offset)
 
     def _rejection_reason(self, request: SnapshotRequest) -> str:
-        """The reason for rejecting this request, or ""."""
+        """Return the reason for rejecting a snapshot request, or "" to accept it."""
         cluster_id = self._cluster_id()
         if not cluster_id or request.cluster_id != cluster_id:
             return (
