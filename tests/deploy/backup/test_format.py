@@ -77,7 +77,7 @@ def test_another_clusters_backup_is_not_restored_to_the_default_cluster(backup, 
     assert "holds backups of test, but the default cluster is" in result.output
 
 
-def test_renamed_log_segment_is_detected_as_damage(backup):
+def test_renamed_backup_log_segment_is_detected_as_damage(backup):
     shutil.copy(backup / SEGMENTS[0], backup / SEGMENTS[1])
     assert f"{SEGMENTS[1]} is corrupt" in verify(backup).output
 
@@ -118,7 +118,7 @@ def test_wrong_backup_key_is_reported_and_keygen_never_overwrites_a_key_file(bac
         assert recipient in result.output
 
 
-def test_a_private_key_is_never_echoed(backup, tmp_path):
+def test_backup_key_errors_never_print_the_private_key(backup, tmp_path):
     secret = KEY.read_text().split()[-1]
     (tmp_path / "cut.txt").write_text(secret[:-1])
     as_recipient = kessai("backup", "run", "-r", secret, "--to", backup)
@@ -166,13 +166,13 @@ def test_malformed_s3_environment_variable_is_rejected_by_name(setting, monkeypa
 
 
 @pytest.mark.parametrize("url", ["", "s3://", "s3:/bucket", "gs://bucket", " s3://bucket"])
-def test_a_mistyped_url_is_not_taken_for_a_directory(url):
+def test_mistyped_backup_target_url_is_refused_instead_of_used_as_a_directory(url):
     with pytest.raises(BackupError, match="expected a directory or s3://"):
         open_target(url)
 
 
 @pytest.mark.parametrize("text", ["30", "0d", "-1d", "soon"])
-def test_retention_needs_a_positive_duration_with_a_unit(text):
+def test_backup_retention_needs_a_positive_duration_with_a_unit(text):
     with pytest.raises(InputError):
         parse_retention(text)
 
@@ -182,7 +182,9 @@ INDEX = st.integers(0, 16**9)
 
 @settings(derandomize=True, max_examples=50)
 @given(INDEX, INDEX, st.text(), st.binary())
-def test_object_names_and_records_round_trip_and_garbage_is_refused(first, last, text, content):
+def test_backup_object_names_and_metadata_round_trip_and_garbage_is_refused(
+    first, last, text, content
+):
     timeline = layout.Timeline(1, first, "c-1", 3, "0123abcd")
     assert layout.Timeline.parse(Path(timeline.path).name) == timeline
     for each in (

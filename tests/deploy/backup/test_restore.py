@@ -54,7 +54,7 @@ def contents(folder):
     return {each: each.read_bytes() for each in folder.rglob("*") if each.is_file()}
 
 
-def test_preview_lists_the_same_payments_as_the_restore_and_changes_nothing(harness):
+def test_restore_preview_lists_the_same_omitted_payments_and_changes_nothing(harness):
     at_ms = wall_ms() + 60_000
     for offset_ms in range(3):
         harness.pay(at_ms=at_ms + offset_ms)
@@ -77,14 +77,14 @@ def test_complete_restore_writes_no_list_of_omitted_payments(harness):
     assert not list(harness.out.glob("*.jsonl"))
 
 
-def test_omitted_payments_list_includes_payments_of_later_timelines(harness):
+def test_restore_lists_the_payments_of_later_backup_timelines_as_omitted(harness):
     harness.a1.facts["given_up"] = harness.a2.facts["given_up"] = ["b1/d"]
     harness.pay()
     harness.service().run_once()
     assert listed(harness.command("restore", "--timeline", "1")[1]) == [("record", sale(2).key)]
 
 
-def test_requests_after_a_log_gap_are_listed_as_possibly_omitted(harness):
+def test_restore_lists_requests_after_a_backup_log_gap_as_possibly_omitted(harness):
     for _ in range(2):
         harness.pay()
         timeline, _ = harness.ship()

@@ -23,7 +23,7 @@ def test_retention_period_with_a_capital_m_is_refused_as_ambiguous(text):
         ("6m30s", 390, False),
     ],
 )
-def test_retention_period_with_two_readings_warns_and_uses_the_longer(text, seconds, warns):
+def test_ambiguous_backup_retention_period_warns_and_uses_the_longer_meaning(text, seconds, warns):
     warnings = []
     assert parse_retention(text, warnings.append) == seconds
     assert bool(warnings) == warns

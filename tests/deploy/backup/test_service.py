@@ -91,7 +91,7 @@ def test_a_lagging_follower_does_not_make_the_backup_look_current(harness):
     assert harness.ship()[1] == before
 
 
-def test_a_new_timeline_starts_only_when_no_node_has_the_log(harness):
+def test_backup_starts_a_new_timeline_only_when_every_node_has_pruned_the_needed_log(harness):
     for replicas, number in (([harness.a2], 1), ([harness.a1, harness.a2], 2)):
         harness.pay()
         for replica in replicas:
@@ -158,7 +158,7 @@ def test_backup_target_refuses_another_cluster_unless_it_was_restored_from_there
     assert harness.restored_digest() == restored.digest()
 
 
-def test_new_encryption_key_starts_a_timeline_and_uploads_with_the_old_key_fail(harness):
+def test_new_backup_key_starts_a_timeline_and_uploads_with_the_old_key_fail(harness):
     old = LogShipper("test", harness.repository, harness.encryptor, harness.log)
     harness.ship(old)
     old_key, harness.key = harness.key, harness.root / "new.txt"
@@ -202,7 +202,7 @@ def test_backup_fails_instead_of_recreating_a_target_directory_that_vanished(har
     assert not harness.folder.exists()
 
 
-def test_an_interrupted_snapshot_is_deleted(harness):
+def test_interrupted_snapshot_upload_is_deleted_from_the_backup(harness):
     def parts():
         yield b"first"
         raise KeyboardInterrupt
@@ -236,7 +236,7 @@ def test_retention_keeps_the_snapshots_and_segments_needed_to_restore_its_period
     assert harness.restored_digest() == harness.a1.digest()
 
 
-def test_lost_head_object_starts_a_new_timeline_and_the_old_one_expires(harness):
+def test_backup_starts_a_new_timeline_and_expires_the_old_one_if_its_head_record_is_lost(harness):
     (harness.folder / harness.ship()[0].head).unlink()
     harness.ship()
     assert retention.prune(harness.repository, 2 * wall_ms(), 1) == []
@@ -280,7 +280,9 @@ def test_merchant_registry_and_service_windows_are_restored_from_snapshot_and_lo
 
 
 @pytest.mark.parametrize("has_snapshot", [False, True])
-def test_older_timelines_stay_restorable_when_the_newest_key_is_lost(harness, has_snapshot):
+def test_older_backup_timeline_is_restorable_when_the_newest_encryption_key_is_lost(
+    harness, has_snapshot
+):
     harness.encryptor = keys.Encryptor([keys.generate(harness.root / "lost.txt")])
     (harness.service().run_once if has_snapshot else harness.ship)()
     for command in ("verify", "restore"):
@@ -315,7 +317,7 @@ def test_restore_fails_if_the_newest_snapshot_is_damaged_and_the_log_is_missing(
 @pytest.mark.parametrize(
     "lost", soak_except(["*", "manifest.json", "000000.gz.age"], "000000.gz.age")
 )
-def test_a_snapshot_that_disappears_is_replaced(harness, lost):
+def test_backup_service_takes_a_new_snapshot_when_the_stored_one_disappears(harness, lost):
     with running(harness.service()) as metric:
         first = until(lambda: metric("last_snapshot_timestamp_seconds"))
         for file in list(harness.folder.glob(f"timelines/*/snapshots/*/{lost}")):
@@ -356,7 +358,7 @@ def test_one_off_backup_deletes_expired_snapshots_even_if_the_target_is_full(har
     assert harness.command("verify")[1]["snapshots"] == 1
 
 
-def test_failed_retention_is_retried_often_enough_to_alert(harness, monkeypatch):
+def test_backup_service_retries_failed_pruning_and_counts_each_error(harness, monkeypatch):
     def denied(*arguments):
         raise BackupError("cannot delete")
 
@@ -374,7 +376,9 @@ def test_one_off_backup_replaces_a_corrupt_revocation_list(harness):
 
 
 @pytest.mark.parametrize("read", soak_except(["read_segment", "manifest"], "read_segment"))
-def test_verify_does_not_report_objects_that_expire_while_it_runs(harness, monkeypatch, read):
+def test_backup_verify_does_not_report_objects_that_expire_while_it_runs(
+    harness, monkeypatch, read
+):
     for _ in range(2):
         harness.pay()
         harness.service().run_once()

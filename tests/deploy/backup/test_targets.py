@@ -130,7 +130,7 @@ def private_tls(folder, address="127.0.0.1", days_left=1):
     return context
 
 
-def test_s3_private_ca_is_trusted_only_through_the_bundle(s3, tmp_path, monkeypatch):
+def test_s3_private_ca_is_trusted_only_if_aws_ca_bundle_names_it(s3, tmp_path, monkeypatch):
     with s3(tls=private_tls(tmp_path)) as requests:
         with pytest.raises(BackupError, match="not trusted: set AWS_CA_BUNDLE"):
             open_target("s3://bucket").put("a", b"")

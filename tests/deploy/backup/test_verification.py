@@ -107,7 +107,9 @@ def store_unverified(harness, snapshot, edit=None):
 
 
 @pytest.mark.parametrize("damage", soak_except(DAMAGE, "row", "chain hash"))
-def test_damaged_snapshot_is_reported_and_taken_from_the_next_node(harness, monkeypatch, damage):
+def test_backup_reports_a_damaged_snapshot_and_fetches_one_from_the_next_node(
+    harness, monkeypatch, damage
+):
     damage_snapshots(harness.a2, DAMAGE[damage], harness.root, monkeypatch)
     service = harness.service()
     service.run_once()
@@ -119,7 +121,9 @@ def test_damaged_snapshot_is_reported_and_taken_from_the_next_node(harness, monk
     assert harness.restored_digest() == harness.a1.digest()
 
 
-def test_last_verified_snapshot_survives_damage_on_every_node(harness, monkeypatch):
+def test_backup_keeps_its_verified_snapshot_when_every_node_sends_a_damaged_one(
+    harness, monkeypatch
+):
     harness.service().run_once()
     before = stored(harness)
     for replica in harness.replicas.values():
@@ -130,7 +134,9 @@ def test_last_verified_snapshot_survives_damage_on_every_node(harness, monkeypat
 
 
 @pytest.mark.parametrize("seed", soak_except(range(4), 0))
-def test_flipped_bit_in_a_log_entry_is_reported_and_not_stored(harness, monkeypatch, seed):
+def test_backup_reports_a_flipped_bit_in_a_log_entry_and_does_not_store_it(
+    harness, monkeypatch, seed
+):
     harness.service().run_once()
     harness.pay()
     original, chance = harness.a2.store.read_committed, random.Random(seed)
@@ -153,7 +159,7 @@ def test_flipped_bit_in_a_log_entry_is_reported_and_not_stored(harness, monkeypa
     assert harness.command("verify")[0] == 0
 
 
-def test_retention_does_not_rely_on_an_unverified_snapshot(harness):
+def test_backup_retention_does_not_rely_on_an_unverified_snapshot(harness):
     for _ in range(2):
         harness.service().run_once()
         harness.pay()
@@ -167,7 +173,7 @@ def test_retention_does_not_rely_on_an_unverified_snapshot(harness):
     assert retention.prune(harness.repository, 2 * wall_ms(), 1) == old
 
 
-def test_retention_does_not_rely_on_a_snapshot_that_rotted_in_the_target(harness):
+def test_backup_retention_keeps_the_older_snapshot_if_the_newer_one_is_corrupt(harness):
     for _ in range(2):
         harness.service().run_once()
     (harness.folder / stored(harness)[1].part(0)).write_bytes(b"rotten")
@@ -176,7 +182,7 @@ def test_retention_does_not_rely_on_a_snapshot_that_rotted_in_the_target(harness
 
 
 @pytest.mark.parametrize("damage", soak_except(["row", "key", "chain hash"], "key"))
-def test_verify_fails_on_damage_in_an_older_snapshot(harness, damage):
+def test_backup_verify_fails_on_damage_in_an_older_snapshot(harness, damage):
     for _ in range(2):
         harness.service().run_once()
         harness.pay()
@@ -187,7 +193,7 @@ def test_verify_fails_on_damage_in_an_older_snapshot(harness, damage):
     assert older.path in result["problems"][0]
 
 
-def test_snapshot_is_stored_unverified_when_scratch_is_full(harness, monkeypatch):
+def test_backup_snapshot_is_stored_unverified_when_the_scratch_disk_is_full(harness, monkeypatch):
     harness.service().run_once()
     monkeypatch.setattr("deploy.backup.snapshot_check.check_room", lambda *_: no_space(0))
     with pytest.raises(BackupError, match=r"without verifying.*No space left.*--scratch"):
@@ -196,7 +202,7 @@ def test_snapshot_is_stored_unverified_when_scratch_is_full(harness, monkeypatch
     assert [each["verified"] for each in timeline["snapshots"]] == [True, False]
 
 
-def test_scratch_copy_of_a_killed_service_is_deleted_but_not_a_running_ones(tmp_path):
+def test_snapshot_verification_deletes_abandoned_scratch_copies_but_not_one_in_use(tmp_path):
     with closing(SnapshotCheck(tmp_path, 1)):
         (in_use,) = tmp_path.glob("snapshot-check-*")
         (tmp_path / "snapshot-check-killed").mkdir()

@@ -79,7 +79,7 @@ def test_host_agent_error_is_printed_on_one_line(systemd):
         system.print_result(lambda: system.systemctl("start", ["unit"]))
 
 
-def test_an_outdated_bundle_cannot_stop_a_running_node(systemd, tmp_path):
+def test_host_configuration_that_omits_a_running_node_is_refused_unless_forced(systemd, tmp_path):
     with pytest.raises(AgentError, match=r"a1 is running.*kessai reconfigure"):
         configure.configure("c", archive(a2="node"))
     assert not systemd.ran("disable")
@@ -88,7 +88,7 @@ def test_an_outdated_bundle_cannot_stop_a_running_node(systemd, tmp_path):
     assert systemd.ran("disable --now --no-reload kessai-node@a1")
 
 
-def test_no_copy_of_a_retired_key_stays_on_the_host(systemd, tmp_path):
+def test_reconfiguring_a_host_deletes_every_copy_of_a_removed_services_key(systemd, tmp_path):
     (tmp_path / "etc/host.tar").write_bytes(archive(a1="node", extra="service"))  # by install.yml
     configure.configure("c", archive(a1="node"))
     left = b"".join(each.read_bytes() for each in tmp_path.rglob("*") if each.is_file())

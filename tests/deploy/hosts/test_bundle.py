@@ -72,7 +72,9 @@ def files_of(loaded, host):
         ("tokyo-1:7101", "tokyo-1:0", "expected a port"),
     ],
 )
-def test_invalid_hosts_table_is_rejected_with_the_cause(staging, old, new, expected):
+def test_invalid_hosts_section_of_a_topology_is_rejected_with_the_cause(
+    staging, old, new, expected
+):
     with pytest.raises(topology.TopologyError, match=expected):
         staging(old, new)
 
@@ -154,7 +156,9 @@ def test_bundle_is_not_written_into_an_existing_non_bundle_directory(staging, tm
         write_bundle(staging(), tmp_path, package.OWN_PYTHON, print)
 
 
-def test_an_interrupted_bundle_can_be_written_again(staging, tmp_path, monkeypatch):
+def test_installation_bundle_can_be_rewritten_after_an_interrupted_write(
+    staging, tmp_path, monkeypatch
+):
     archives(staging())
     (tmp_path / "out").mkdir()
     (tmp_path / "out/kessai.part").touch()
@@ -170,13 +174,13 @@ def test_keys_beside_a_topology_in_the_source_tree_stay_out_of_the_package(stagi
 
 
 @pytest.mark.soak
-def test_the_package_has_every_committed_file():
+def test_debian_package_has_every_committed_file():
     command = ["git", "ls-files", "coordinator", "deploy", "loadtest", "node", "proto/kessai_wire"]
     committed = subprocess.check_output(command, cwd=PROJECT, text=True).split()
     assert {PROJECT / name for name in committed} <= {file for _, file in package._own_files()}
 
 
-def test_manifest_format_1_opens_and_a_newer_one_is_refused():
+def test_host_manifest_in_format_1_is_read_and_a_newer_format_is_refused():
     stored = (HERE / "host-format-1.json").read_bytes()
     assert Manifest.decode(stored).unit("e1") == "kessai-etcd@e1.service"
     with pytest.raises(AgentError, match="format 2"):
@@ -184,7 +188,7 @@ def test_manifest_format_1_opens_and_a_newer_one_is_refused():
 
 
 @pytest.mark.parametrize("python", wheels.PYTHON_VERSIONS)
-def test_the_package_pins_each_runtime_library_once(python):
+def test_debian_package_pins_each_runtime_library_once(python):
     names = package.library_names()
     assert {"grpcio", "gevent", "numpy", "psycopg-binary", "pyrage", "httpx"} <= names
     assert names.isdisjoint({"ansible-core", "mypy", "grpcio-tools"})

@@ -73,7 +73,7 @@ def hosts(tmp_path, monkeypatch):
     return Hosts(loaded, tmp_path)
 
 
-def test_one_broken_node_does_not_leave_the_cluster_without_failover(hosts):
+def test_coordinators_are_started_even_if_one_node_crashes_at_startup(hosts):
     hosts.crashes["b3"] = 0
     with pytest.raises(ClusterError, match="b3 exited on osaka-3"):
         hosts.start()
@@ -119,7 +119,7 @@ def test_start_succeeds_on_hosts_whose_package_keeps_no_cluster_id(hosts):
     assert not [each for each in messages if "warning" in each]
 
 
-def test_connect_detects_duplicate_machines_sudo_errors_and_missing_files(hosts, tmp_path):
+def test_ssh_connect_detects_duplicate_machines_sudo_errors_and_missing_files(hosts, tmp_path):
     hosts.connect()
     hosts.machines["tokyo-2"] = "tokyo-1"
     with pytest.raises(ClusterError, match="tokyo-1 and tokyo-2 are the same machine"):

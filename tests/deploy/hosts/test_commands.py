@@ -91,7 +91,7 @@ def test_down_needs_confirmation_and_up_brings_the_data_back(lab):
     assert lab.json("up")["started"] == []
 
 
-def test_new_disk_archives_the_data_and_the_node_rejoins(lab):
+def test_new_disk_command_archives_a_nodes_data_and_the_node_rejoins(lab):
     assert "in-sync replica" in error_of(lab.kessai("new-disk", "a3", check=False))
     lab.kessai("stop", "a3")
     lab.kessai("new-disk", "a3")
@@ -146,7 +146,7 @@ def test_changing_the_ssh_user_does_not_retire_a_host(lab):
     control(lab, script, "topology.toml")
 
 
-def test_restart_replaces_the_process(lab):
+def test_restart_command_gives_a_node_on_a_remote_host_a_new_pid(lab):
     pid = f"echo {MAIN_PID.format('node@a1')}"
     before = lab.on("h1", pid).stdout
     lab.kessai("restart", "a1")

@@ -38,7 +38,7 @@ def test_partition_rules_spare_the_other_servers_on_a_host(fault, expected):
     assert [(host.name, rule.field, rule.ports, rule.peers) for host, rule in rules] == expected
 
 
-def test_only_the_ports_of_the_cluster_can_be_blocked():
+def test_firewall_fault_rule_is_refused_for_a_port_outside_the_cluster():
     assert re.search(RENDERED, ruleset(json.dumps([RULE]).encode(), [7101]))
     with pytest.raises(AgentError, match="expected ports of this cluster"):
         ruleset(json.dumps([RULE | {"ports": [7101, 22]}]).encode(), [7101])
@@ -47,7 +47,7 @@ def test_only_the_ports_of_the_cluster_can_be_blocked():
 @settings(max_examples=150, derandomize=True, deadline=None, database=None)
 @given(st.sampled_from([*RULE, "invert", "share", "other"]), VALUES | st.lists(VALUES, max_size=2))
 @example("peers", ["::1%free text"])
-def test_firewall_request_is_refused_or_yields_plain_drop_rules(key, value):
+def test_fuzzed_firewall_request_is_refused_or_yields_only_drop_rules(key, value):
     try:
         script = ruleset(json.dumps([RULE | {key: value}]).encode(), [7101])
     except AgentError:

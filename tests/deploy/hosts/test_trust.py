@@ -59,7 +59,9 @@ def contents(folder):
 
 
 @pytest.mark.parametrize("force", [False, True])
-def test_foreign_ca_is_refused_without_changing_a_file(first, config, tmp_path, force):
+def test_host_install_refuses_another_clusters_ca_without_changing_a_file(
+    first, config, tmp_path, force
+):
     before, second = contents(config), Operator(tmp_path / "second")
     with pytest.raises(AgentError, match=r"cluster-ca\.pem and shops-ca\.pem.*--allow-foreign-ca"):
         second.install(force=force)
@@ -96,7 +98,7 @@ def test_ca_fingerprint_is_the_sha256_of_its_public_key():
 
 
 @given(st.binary(max_size=40))
-def test_damaged_certificate_does_not_hide_the_next_one(damaged):
+def test_ca_fingerprint_is_found_after_a_damaged_certificate_in_the_same_file(damaged):
     ca = authority.generate_ca("test").certificate_pem
     found = trust.fingerprints({CA_PATH: ssl.DER_cert_to_PEM_cert(damaged).encode() + ca})
     assert set(trust.fingerprints({CA_PATH: ca})["cluster-ca.pem"]) <= set(found["cluster-ca.pem"])
@@ -122,7 +124,7 @@ def test_missing_certificate_directory_prompts_advice_to_copy_the_existing_one(t
 
 
 @pytest.mark.parametrize("command", ["create", "issue operator/all", "renew --offline"])
-def test_certificates_of_another_cluster_are_not_replaced(tmp_path, command):
+def test_certificates_command_refuses_to_overwrite_another_clusters_certificates(tmp_path, command):
     operator = Operator(tmp_path / "first")
     before = contents(operator.certificates)
     operator.file.write_text(one_site().replace('"lab"', '"production"'))

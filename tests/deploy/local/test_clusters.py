@@ -112,7 +112,9 @@ def test_paused_processes_stop_responding_until_resumed(cluster: ProcessCluster)
     await_etcd_healthy(cluster)
 
 
-def test_a_replaced_disk_is_empty_and_the_old_one_kept(cluster: ProcessCluster) -> None:
+def test_replacing_a_disk_empties_the_nodes_data_and_archives_the_old_data(
+    cluster: ProcessCluster,
+) -> None:
     data = cluster.root / "data" / "b2"
     with pytest.raises(ClusterError, match="b2 is running"):
         cluster.replace_disk("b2")
@@ -196,7 +198,7 @@ def test_failed_node_start_shows_the_log_and_leaves_no_process(tmp_path: Path) -
     assert cluster.running() == ()
 
 
-def test_a_busy_port_is_named_with_its_holder(tmp_path: Path) -> None:
+def test_port_in_use_error_names_the_port_and_the_listening_process(tmp_path: Path) -> None:
     made_of = small.topology()
     address = made_of.nodes[1].metrics
     with socket.create_server(split(address)):
@@ -273,13 +275,13 @@ def test_etcd_member_listens_for_clients_at_every_address_of_its_host() -> None:
 # --- which kind of cluster will do ----------------------------------------------------------------
 
 
-def test_first_cluster_kind_with_all_required_abilities_is_chosen() -> None:
+def test_first_cluster_backend_that_supports_all_required_faults_is_chosen() -> None:
     assert choose("x", {Ability.KILL, Ability.CLOCK}) is Kind.PROCESSES
     assert choose("x", {Ability.KILL, Ability.SWITCHES}) is Kind.NETNS
     assert choose("x", {Ability.KILL}, Kind.NETNS) is Kind.NETNS
 
 
-def test_cluster_kind_without_a_required_ability_is_rejected_naming_it() -> None:
+def test_cluster_backend_is_rejected_with_the_name_of_the_fault_it_cannot_inject() -> None:
     words = "switch-down needs switches, which processes does not have"
     with pytest.raises(NotAble, match=words):
         choose("switch-down", {Ability.KILL, Ability.SWITCHES}, Kind.PROCESSES)

@@ -47,7 +47,7 @@ def unpack(release, folder, *, whole=False):
 
 
 @pytest.mark.parametrize("release", [FIRST, SECOND])
-def test_node_data_of_a_release_opens_with_its_records(tmp_path, release):
+def test_node_database_written_by_an_earlier_release_opens_with_its_records(tmp_path, release):
     checks = unpack(release, tmp_path)
     stored = [each["reply"] for each in checks if each["reply"].get("found")]
     assert len(stored) >= 41
@@ -183,7 +183,7 @@ def test_etcd_peer_urls_are_migrated_when_tls_is_turned_on_and_off_again(tmp_pat
     assert registered_scheme(folder.data("e1"), secured.etcd[0]) == "http"
 
 
-def test_running_cluster_keeps_the_batch_window_of_an_earlier_release(tmp_path):
+def test_running_cluster_keeps_the_in_flight_batch_limit_of_an_earlier_release(tmp_path):
     folder, topology = Folder(tmp_path), find("one-site-3node")
 
     def with_window(size):

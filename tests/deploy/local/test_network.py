@@ -207,7 +207,9 @@ def addresses(topology: Topology) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("path", TOPOLOGIES, ids=lambda path: path.stem)
-def test_network_layout_assigns_unique_addresses_and_changes_nothing_else(path: Path) -> None:
+def test_network_layout_changes_only_the_topologys_addresses_and_makes_them_unique(
+    path: Path,
+) -> None:
     asked = load(path)
     made = Layout(asked)
     given = [each for host in made.hosts.values() for each in host.addresses]
@@ -229,7 +231,9 @@ def test_network_layout_assigns_unique_addresses_and_changes_nothing_else(path: 
         ({"place": "terminals"}, "a place cannot be called 'terminals'"),
     ],
 )
-def test_reserved_host_or_place_name_is_refused(changed: dict[str, str], words: str) -> None:
+def test_network_layout_refuses_a_reserved_host_or_failure_domain_name(
+    changed: dict[str, str], words: str
+) -> None:
     topology = load(DEFAULT)
     first, *others = topology.etcd
     renamed = msgspec.structs.replace(first, **changed)

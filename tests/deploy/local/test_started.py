@@ -78,7 +78,9 @@ def test_cluster_must_be_selected_by_name_when_several_are_up(clusters: Path) ->
     assert selected_cluster(topology_option, "--topology", "yours").output == "yours\n"
 
 
-def test_dead_cluster_stays_marked_up_until_another_is_started(clusters: Path) -> None:
+def test_crashed_local_cluster_stays_marked_as_started_until_another_is_started(
+    clusters: Path,
+) -> None:
     dead, alive = mark_cluster_up(clusters, "dead"), mark_cluster_up(clusters, "alive")
     program = Program("a1", alive)
     program.start(SLEEP, clusters, {})

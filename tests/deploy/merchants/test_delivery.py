@@ -128,7 +128,7 @@ async def test_hung_dns_lookup_for_one_webhook_host_does_not_delay_other_notices
             released.set()
 
 
-async def test_undeliverable_message_is_abandoned_and_can_be_retried(tmp_path, receiver):
+async def test_undeliverable_notice_is_marked_failed_and_can_be_retried(tmp_path, receiver):
     channels = receiver.channels()
     working, channels.settings = channels.settings, replace(channels.settings, smtp=None)
     with open_outbox(tmp_path, sender_of="c") as outbox:
@@ -145,7 +145,7 @@ async def test_undeliverable_message_is_abandoned_and_can_be_retried(tmp_path, r
     assert notices(tmp_path, "list", "--check").exit_code == 0
 
 
-def test_backoff_survives_a_restart_and_ends_when_the_contact_is_removed(tmp_path):
+def test_notice_retry_backoff_survives_a_restart_and_ends_when_the_contact_is_removed(tmp_path):
     assert [Retry().delay_s(each) for each in (1, 2, 3, 9999)] == [5, 10, 20, 600]
     merchants = {"M": merchant("a@shop.example")}
     with open_outbox(tmp_path, sender_of="c") as outbox:
@@ -170,7 +170,7 @@ def attempt(outbox, state):
         yield message.contact.address, message.event
 
 
-def test_a_new_or_restored_contact_gets_the_latest_notice_of_each_coming_window(tmp_path):
+def test_added_contact_gets_the_latest_notice_of_each_upcoming_service_window(tmp_path):
     coming = [Event(kind, FIRST.end_ms, 1, SECOND) for kind in (Kind.ANNOUNCED, Kind.CHANGED)]
     with open_outbox(tmp_path, sender_of="c") as outbox:
         outbox.enqueue(Cursor(), EVENTS, {"M": merchant("a@x")}, 0)
@@ -207,7 +207,7 @@ def test_window_start_notice_is_not_retried_after_the_end_notice_was_delivered(t
         assert not any(each.counts["failed"] for each in outbox.broadcasts())
 
 
-def test_retrying_one_windows_notice_skips_the_backoff_of_another_windows_notice(tmp_path):
+def test_manual_notice_retry_also_sends_the_contacts_earlier_pending_notice(tmp_path):
     events = [EVENTS[0], Event(Kind.ANNOUNCED, FIRST.end_ms, 1, SECOND)]
     with open_outbox(tmp_path, sender_of="c") as outbox:
         outbox.enqueue(Cursor(), events, {"M": merchant("a@x")}, 0)
@@ -235,7 +235,7 @@ def test_long_sender_name_is_not_split_in_the_mail_header(name):
     assert (str(make_header(decode_header(shown))), address) == (name, smtp.sender)
 
 
-def test_an_outbox_of_format_1_opens_and_its_ids_are_stable(tmp_path):
+def test_notice_outbox_in_format_1_opens_with_unchanged_message_ids(tmp_path):
     fixture = Path(__file__).with_name("outbox-format-1.db.xz")
     (tmp_path / "outbox.db").write_bytes(lzma.decompress(fixture.read_bytes()))
     with open_outbox(tmp_path, sender_of="c") as outbox:
@@ -244,7 +244,7 @@ def test_an_outbox_of_format_1_opens_and_its_ids_are_stable(tmp_path):
         assert message.id == message_id("c", EVENTS[0], "HOTEL", message.contact)
 
 
-def test_a_missing_idle_busy_foreign_or_damaged_outbox_is_reported(tmp_path):
+def test_missing_idle_locked_foreign_or_damaged_notice_outbox_is_reported(tmp_path):
     assert "has no outbox" in notices(tmp_path, "list").output
     with open_outbox(tmp_path, sender_of="c"):
         assert notices(tmp_path, "list", "--check").exit_code == 1
@@ -313,7 +313,7 @@ async def test_smtp_password_is_only_sent_over_tls(receiver, tls):
             assert not logins
 
 
-def test_a_merchant_verifies_a_signature_with_its_own_secret(monkeypatch):
+def test_webhook_signature_verifies_with_a_secret_unique_to_the_merchant(monkeypatch):
     monkeypatch.setenv("KESSAI_WEBHOOK_KEY", "short")
     assert "at least 32 characters" in kessai("notices", "secret", "A").output
     monkeypatch.setenv("KESSAI_WEBHOOK_KEY", "k" * 32)

@@ -36,7 +36,7 @@ def no_pauses(monkeypatch):
     monkeypatch.setattr(registry, "_MAX_PAUSE_S", 0)
 
 
-async def test_a_registry_is_previewed_applied_exported_and_enforced(
+async def test_merchant_registry_is_previewed_applied_exported_and_enforced(
     harness, tmp_path, monkeypatch
 ):
     monkeypatch.setattr("deploy.local.started.default_topology", lambda _: harness.topology)

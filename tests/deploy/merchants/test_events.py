@@ -33,7 +33,9 @@ MUCH_LATER = END + 1000 * HOUR_MS
         (END + 1, Windows(2, (postponed(FIRST),)), "started ended announced started ended"),
     ],
 )
-def test_notice_events_do_not_depend_on_when_the_sender_ran(at_ms, schedule, kinds):
+def test_service_window_events_are_the_same_whenever_the_notice_sender_polls(
+    at_ms, schedule, kinds
+):
     history = [ANNOUNCED, Revision(at_ms, schedule)]
     _, at_once = advance(Cursor(), history, MUCH_LATER)
     assert [each.kind for each in at_once] == ["announced", *kinds.split()]
@@ -66,7 +68,9 @@ def test_service_window_in_the_past_is_not_announced():
         (Kind.ROLLED_BACK, "", "reserve date, starting at 2017-06-26 00:00 JST", "01:30"),
     ],
 )
-def test_a_notice_gives_hours_and_fallbacks_in_its_language(kind, language, present, absent):
+def test_merchant_notice_gives_outage_hours_and_fallbacks_in_the_contacts_language(
+    kind, language, present, absent
+):
     contact = Contact(Channel.FAX, "0300000001")
     body = Message("id", Event(kind, START, 1, SECOND), "M", "", language, contact).body()
     assert present in body
@@ -74,6 +78,6 @@ def test_a_notice_gives_hours_and_fallbacks_in_its_language(kind, language, pres
 
 
 @pytest.mark.parametrize("service", [Service.E_MONEY, Service.CREDIT])
-def test_transit_ic_is_mentioned_only_when_e_money_stops(service):
+def test_merchant_instructions_mention_transit_ic_cards_only_when_e_money_stops(service):
     [line] = instructions(Stop(0, (Act.CLOSE,), (service,)))
     assert ("transit IC" in line.en) == ("交通系IC" in line.ja) == (service is Service.E_MONEY)

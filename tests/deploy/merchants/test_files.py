@@ -169,7 +169,7 @@ def test_validate_recognises_the_example_merchant_file():
     ]
 
 
-def test_window_preview_shows_when_payments_stop():
+def test_service_window_preview_shows_when_payments_stop():
     assert line(SECOND, 0).endswith(
         "stops WEB; PAY CLOSE INTERIM of all services from 2017-06-12 01:30 JST"
     )
@@ -196,7 +196,7 @@ def read_rows(tmp_path, rows, header=HEADER):
         ("A,T1,credit,,+81 50 0000 001", "10 digits"),
     ],
 )
-def test_merchant_file_cell_with_two_readings_or_an_invalid_value_is_refused(tmp_path, rows, error):
+def test_ambiguous_or_invalid_merchant_file_cell_is_refused(tmp_path, rows, error):
     with pytest.raises(InputError, match=error):
         read_rows(tmp_path, rows)
 
@@ -228,7 +228,7 @@ def test_merchant_name_possibly_garbled_by_an_encoding_gets_a_warning(tmp_path, 
 
 
 @pytest.mark.parametrize("separator", ["; ", "、", "・", "･", "／", " / ", "｜", "，", "\n"])
-def test_every_list_field_accepts_the_same_separators(tmp_path, separator):
+def test_every_list_column_of_a_merchant_file_accepts_the_same_separators(tmp_path, separator):
     lists = [
         ["T1", "T2"],
         ["credit", "電子マネー"],

@@ -64,7 +64,7 @@ async def console_page(topology):
     return page(poller.snapshot, poller.history)
 
 
-def test_operator_commands_work_with_the_first_node_down(checkout):
+def test_operator_commands_work_on_postgres_with_the_first_node_down(checkout):
     checkout.shell("./kessai up -t postgres-3node; ./kessai stop a1")
     cluster, book = checkout.cluster("postgres-3node"), Runbook("database", (), checkout)
     topology = cluster.topology
@@ -88,7 +88,7 @@ def test_operator_commands_work_with_the_first_node_down(checkout):
     await_on_running_nodes(topology, "revoked")
 
 
-def test_a_standby_is_recloned_and_the_cluster_survives_restarts(checkout):
+def test_postgres_standby_is_recloned_and_the_cluster_survives_restarts(checkout):
     checkout.shell("./kessai up -t postgres-3node; ./kessai pay --service credit --amount 100")
     book = Runbook("database", (), checkout)
     assert "Leader" in book.inline("kessai patronictl list")
@@ -111,7 +111,7 @@ def test_cluster_switched_to_postgres_serves_only_after_its_ledger_is_imported(c
     assert " 1 records" in checkout.shell("./kessai up -t new.toml; ./kessai audit")
 
 
-def test_a_load_test_is_verified_on_the_users_database(checkout, tmp_path):
+def test_load_test_passes_verification_on_an_external_postgres_database(checkout, tmp_path):
     text = (FOLDER / "postgres-3node.toml").read_text().replace("127.0.0.1", checkout.host)
     with PostgresServer(tmp_path / "database") as server:
         server.add_standby("s2")
@@ -151,7 +151,7 @@ def test_a_downloaded_postgres_runs(tmp_path, monkeypatch):
     assert [Path(folder).is_relative_to(tmp_path) for (folder,) in rows] == [True, True]
 
 
-def test_a_node_on_a_host_reaches_the_users_database_over_tls(tmp_path):
+def test_node_on_a_remote_host_connects_to_an_external_postgres_over_tls(tmp_path):
     ca = authority.generate_ca("database")
     pair = authority.sign(ca, "database", Role.NODE, "db", hosts=["operator"], days=1)
     (tmp_path / "ca.pem").write_bytes(ca.certificate_pem)

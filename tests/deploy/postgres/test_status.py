@@ -72,7 +72,7 @@ def test_database_status_determines_the_alarms_and_the_console_severity(status, 
 
 
 @pytest.mark.parametrize("code", NODE_REPORTED)
-def test_alarm_that_every_node_reports_is_raised_once(code):
+def test_database_alarm_that_every_node_reports_is_raised_once(code):
     reported = [DatabaseAlarm(code=each, message="cause") for each in (code, "of-a-later-release")]
     status = cluster(database_alarms=reported)
     assert [(each.kind, each.sentence) for each in alarms(status)] == [(code, "cause")]
@@ -80,7 +80,7 @@ def test_alarm_that_every_node_reports_is_raised_once(code):
     assert "cause" in view.document(status).decode()
 
 
-def test_status_describes_the_database_instead_of_a_leader():
+def test_postgres_cluster_status_shows_the_database_primary_instead_of_a_leader():
     assert "5 of 6 nodes serve, PostgreSQL primary a2" in view.headline(with_a1(None))
     document = json.loads(view.document(OWN_DATABASE))
     assert (document["leader"], document["database"]["primary"]) == (None, "127.0.0.1:7702")
@@ -96,11 +96,11 @@ def test_console_request_rate_sums_all_nodes_without_double_counting():
     assert history.rate(2000) == 5
 
 
-def test_a_rolling_restart_ends_with_the_primarys_host():
+def test_rolling_restart_handles_the_host_of_the_postgres_primary_last():
     assert restart_order(cluster(), NAMES) == ["b1", "b2", "b3", "a1", "a3", "a2"]
 
 
-def test_drills_see_the_primary_with_the_newest_timeline_as_the_leader():
+def test_drills_treat_the_postgres_primary_with_the_newest_timeline_as_the_leader():
     deposed = {"a1": PatroniMember("running", "primary", 1)}
     leader = leader_of(with_database_roles(TOPOLOGY, cluster().statuses, MEMBERS | deposed))
     assert (leader.node, leader.epoch, leader.settled) == ("a2", 2, 6)
@@ -131,7 +131,7 @@ def test_up_reports_once_why_it_waits_for_an_external_database(tmp_path):
     assert said == ["waiting up to 60 s: unsafe setting fsync = off"]
 
 
-def test_an_outage_does_not_make_a_standby_look_asynchronous():
+def test_postgres_standby_is_not_labelled_asynchronous_while_no_node_serves():
     assert cluster().database.role_of("a3") == "sync standby"
     assert UNSAFE.database.role_of("a3") == "standby"
 

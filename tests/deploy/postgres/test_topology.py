@@ -58,7 +58,7 @@ def test_a_dsn_with_a_password_or_bad_syntax_is_refused_without_being_quoted(tmp
         ("[postgres]", "[postgres.patroni]\nretry_timeout_s = 10", "expected ttl_s"),
     ],
 )
-def test_invalid_postgres_table_is_refused(tmp_path, old, new, message):
+def test_invalid_postgres_section_of_a_topology_is_refused(tmp_path, old, new, message):
     with pytest.raises(TopologyError, match=message):
         load(edited(tmp_path, new, old))
 
@@ -70,19 +70,19 @@ def test_any_file_path_round_trips_through_a_generated_dsn(path):
     assert conninfo_to_dict(format_dsn(options)) == options
 
 
-def test_postgres_table_is_stored_only_for_a_postgres_topology(tmp_path):
+def test_serialised_topology_has_a_postgres_section_only_if_it_uses_postgres(tmp_path):
     topology = with_certificates(find("postgres-3node"), tmp_path)
     assert decode(dump(topology)) == topology
     embedded = find("renewed-3node")
     assert b"postgres" not in dump(embedded) + dump(embedded.settings("a1", Path()))
 
 
-def test_two_sites_require_more_synchronous_standbys_than_one_site_has():
+def test_two_site_postgres_requires_more_synchronous_standbys_than_one_site_has():
     assert synchronous_count(find("postgres-3node")) == 1
     assert synchronous_count(find("postgres-two-sites")) == 3
 
 
-def test_a_temporary_cluster_never_uses_the_users_database(tmp_path):
+def test_temporary_cluster_never_uses_the_configured_external_database(tmp_path):
     topology = load(edited(tmp_path, 'dsn = "service=production"'))
     with opened(Kind.PROCESSES, topology, tmp_path / "run") as cluster:
         assert "production" not in cluster.topology.settings("a1", tmp_path).postgres.dsn
@@ -90,7 +90,7 @@ def test_a_temporary_cluster_never_uses_the_users_database(tmp_path):
         pass
 
 
-def test_a_host_receives_the_files_that_the_dsn_names(tmp_path):
+def test_files_named_in_the_postgres_dsn_are_copied_to_the_host(tmp_path):
     (tmp_path / "pgpass").write_text("secret")
     dsn = format_dsn({"passfile": tmp_path / "pgpass", "sslrootcert": "system"})
     files = relocate_dsn(replace(find("postgres-3node"), postgres=Postgres(dsn)), Path("/a1"))

@@ -78,7 +78,7 @@ def test_sales_stored_by_an_earlier_release_appear_after_a_move_to_postgres(
         assert_shown(harness, booked)
 
 
-def test_replica_reports_the_snapshot_time_as_its_freshness_after_installing_it(tmp_path):
+def test_sales_as_of_time_equals_the_snapshot_time_after_a_replica_installs_a_snapshot(tmp_path):
     ahead, _, _ = settled_and_flushed(tmp_path / "ahead", 3)
     behind, listener, _ = settled_and_flushed(tmp_path / "behind", 1)
     with closing(ahead), closing(behind):

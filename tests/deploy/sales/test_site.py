@@ -100,7 +100,7 @@ def test_reporting_another_merchants_failed_top_up_leaves_own_sales_total_at_zer
     ]
 
 
-def test_points_are_not_added_to_yen(tmp_path):
+def test_sales_page_totals_loyalty_points_separately_from_yen(tmp_path):
     with open_harness(tmp_path) as harness:
         harness.pay(100)
         harness.pay(30, Type.EARN, service=Service.POINT)
@@ -135,7 +135,7 @@ def test_a_merchant_sees_only_its_own_data_on_a_terminal_that_changed_hands(harn
 
 
 @POSTGRES_IN_SOAK
-def test_only_a_valid_merchant_certificate_signs_in(harness):
+def test_sales_site_sign_in_requires_a_valid_merchant_certificate(harness):
     key = harness.pay(100).key
     anonymous = ssl.create_default_context(cafile=f"{harness.topology.tls}/cluster-ca.pem")
     gateway = harness.topology.credentials(Role.GATEWAY).to_connect()
@@ -167,7 +167,7 @@ def test_sales_site_escapes_user_text_and_returns_400_or_503_on_errors(tmp_path)
         assert harness.get("/").status_code == 503
 
 
-def test_displayed_and_exported_values_can_be_pasted_into_the_search(tmp_path):
+def test_values_shown_or_exported_by_the_sales_site_work_as_search_terms(tmp_path):
     with open_harness(tmp_path) as harness:
         sale = harness.pay(5000, terminal_id="0001A")
         harness.pay(1200, Type.REFUND, original_key=sale.key)
@@ -262,7 +262,7 @@ def test_staged_service_window_stops_the_sales_site_before_payments(
         assert ("2017-06-12 04:30" in harness.get("/sales.csv").text) == (site == 503)
 
 
-def test_in_sync_standbys_are_read_first_and_a_halted_replica_never():
+def test_sales_site_prefers_in_sync_standbys_and_never_reads_from_a_halted_replica():
     statuses = {name: status(name) for name in ("a2", "b1", "b2")}
     statuses |= {"a1": status("a1", "leader", standby_in_sync=("b1/old", "b2/db2")), "a3": None}
     assert rank_nodes(statuses | {"b3": status("b3", "halted")}) == ["b2", "a2", "a1", "b1"]
@@ -277,7 +277,7 @@ def test_enrol_refuses_an_id_that_no_merchant_can_have(merchant, monkeypatch):
     assert "expected 1 to 15 ASCII letters, digits and hyphens" in result.output
 
 
-def test_the_browser_bundle_holds_the_merchants_certificate(tmp_path):
+def test_pkcs12_browser_bundle_holds_the_merchants_certificate(tmp_path):
     secured = replace(topology(), tls=str(tmp_path))
     create_certificates(tmp_path, secured)
     bundle = certificates.browser_bundle(certificates.enrol(secured, "M7"), "secret")

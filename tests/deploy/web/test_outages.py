@@ -33,12 +33,12 @@ def failover(from_ms, to_ms):
 
 
 @pytest.mark.parametrize("later", [(), (23_000,), traffic((23_000, 40_000))])
-def test_idle_time_is_not_downtime(later):
+def test_console_does_not_count_idle_time_as_downtime(later):
     assert observe([*traffic((0, 3000)), *later], slow={2000: 0.1, 24_000: 0.3}) is None
 
 
 @pytest.mark.parametrize("from_ms", [3500, 10_000, 22_000])
-def test_failover_without_traffic_is_not_downtime(from_ms):
+def test_console_does_not_count_a_failover_without_traffic_as_downtime(from_ms):
     assert observe([*traffic((0, 3000)), 23_000], failover(from_ms, from_ms + 900)) is None
 
 
@@ -54,7 +54,9 @@ def test_failover_before_the_console_started_is_found_from_events():
 
 
 @pytest.mark.parametrize(("last_commit_ms", "downtime_s"), [(50_000, 10), (20_000, None)])
-def test_ongoing_outage_counts_only_if_it_interrupted_traffic(last_commit_ms, downtime_s):
+def test_console_counts_an_ongoing_outage_as_downtime_only_if_it_interrupted_traffic(
+    last_commit_ms, downtime_s
+):
     assert observe(traffic((0, last_commit_ms)), failover(50_010, END_MS + 1)) == downtime_s
 
 
