@@ -151,7 +151,7 @@ class _Envelope(msgspec.Struct, frozen=True):
 
 
 def encode_record(record: Head | Manifest) -> bytes:
-    """Encodes a metadata record.
+    """Encodes a backup's head record or snapshot manifest.
 
     JSON with a checksum. Records are not encrypted, because the service has to read them.
     """
@@ -160,7 +160,7 @@ def encode_record(record: Head | Manifest) -> bytes:
 
 
 def decode_record(content: bytes, kind: type[T]) -> T:
-    """The inverse of `encode_record`. Raises `ValueError`."""
+    """Decodes a backup's head record or snapshot manifest. Raises `ValueError`."""
     envelope = msgspec.json.decode(content, type=_Envelope)
     if zlib.crc32(envelope.record) != envelope.crc32:
         raise ValueError("checksum mismatch")

@@ -63,7 +63,7 @@ def from_snapshot_file(file: Path, folder: Path, used_serial: int = 0) -> Restor
 
 
 def _fork(image: LedgerImage, used_serial: int, end_ms: int, revoked: RevocationList) -> Restored:
-    """Turns the restored ledger into that of a new cluster.
+    """Gives a restored ledger a new cluster id and an unused range of reference numbers.
 
     `end_ms` is the newest time that the restore's source knows, or 0.
     """
@@ -252,6 +252,7 @@ class BackupReader:
             self._on_damage(problem)
 
     def _newest_revocation_list(self, timeline: Timeline) -> str:
+        """Returns the revocation list name in a timeline's head record; empty if unreadable."""
         with suppress(ObjectDamaged):
             return self.repository.head(timeline).revocations
         return ""
@@ -313,7 +314,10 @@ class BackupReader:
             self._on_damage(damage or self.repository.missing(gap.path))
 
     def continuation(self, segment: Segment, last: Entry | None) -> list[Entry]:
-        """The segment's entries after `last`; all of them if it does not include `last`."""
+        """Reads the entries of a backup log segment that follow the entry `last`.
+
+        Returns all of its new entries if it does not include `last`.
+        """
         entries = self.repository.read_segment(segment, self._keys)
         if last is None or not entries[0].index <= last.index <= segment.last:
             return entries[1:]

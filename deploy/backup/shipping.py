@@ -62,7 +62,7 @@ class LogShipper:
         return timeline, head
 
     def _reason_to_fork(self, newest: Timeline, source: ClusterSource) -> str:
-        """Why the backup needs a new timeline, if it does."""
+        """Returns the reason why the backup must start a new timeline; empty if it need not."""
         url, (cluster_id, discarded) = self._repository.url, source.lineage
         if cluster_id != newest.cluster_id:
             # Otherwise a cluster that was wiped and started empty would supersede its own backup.

@@ -99,7 +99,7 @@ def _program_files(topology: Topology, name: str) -> Files:
 
 
 def _relocate(topology: Topology, name: str) -> Generator[tuple[str, bytes], None, Topology]:
-    """Yields an external etcd's credential files, and returns the topology with host paths.
+    """Yields an external etcd's credential files, and returns a topology that uses the copies.
 
     The paths are those that process `name` uses on its host.
     """

@@ -48,7 +48,7 @@ class Bundle(msgspec.Struct, frozen=True):
 
 
 def read_bundle(folder: Path, cluster: str) -> Bundle:
-    """Reads a bundle's description.
+    """Reads the metadata of the host installation bundle in a folder.
 
     Raises `ClusterError` unless `folder` is a bundle for `cluster`.
     """
@@ -87,7 +87,7 @@ def write_bundle(
     report: Callable[[str], None],
     servers_from: Path | None = None,
 ) -> Bundle:
-    """Creates or updates the bundle in `folder`. Raises `ClusterError` or `CertificateError`."""
+    """Writes a host installation bundle to `folder`. Raises `ClusterError`, `CertificateError`."""
     archives = host_archives(topology)
     files = {f"hosts/{name}.tar": content for name, content in archives.items()}
     files |= {each.name: each.read_bytes() for each in Path(__file__).parent.glob("*.yml")}

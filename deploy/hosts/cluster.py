@@ -362,7 +362,7 @@ class SshCluster(LiveCluster):
         Folder(self.root).record_id(self.topology, "")
 
     def _on_responding_hosts(self, *words: str) -> list[str]:
-        """Runs an admin action on all hosts, skipping those that are down or too old for it."""
+        """Runs an admin agent command on every reachable host whose release supports it."""
 
         def call(host: Host) -> str:
             try:

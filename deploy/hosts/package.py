@@ -111,7 +111,7 @@ def build(
 
 
 def library_names() -> set[str]:
-    """Kessai's dependencies, with every extra that is of use on a host."""
+    """Returns the names of the Python dependencies that the Debian package includes."""
     return wheels.with_dependencies(
         re.split(r"[^\w-]", each)[0]
         for each in metadata.requires("kessai") or ()
@@ -142,7 +142,7 @@ def libraries(python: str, report: Callable[[str], None]) -> Path:
 
 
 def _own_files() -> Iterator[tuple[Path, Path]]:
-    """Yields (path in the package, source file), from a checkout or an installed wheel."""
+    """Yields (path in the Debian package, source file) for Kessai's code, docs and units."""
     code = _HOME / "python"
     yield code / "kessai.py", PROJECT / "kessai.py"
     for name in _PACKAGES:
@@ -159,6 +159,7 @@ def _own_files() -> Iterator[tuple[Path, Path]]:
 
 
 def _source_files_below(source: Path, target: Path) -> Iterator[tuple[Path, Path]]:
+    """Yields (path in the package, file) for each source file below `source`."""
     for file in source.rglob("*"):
         if file.is_file() and _SOURCE_FILE.fullmatch(file.name):
             yield target / file.relative_to(source), file
@@ -193,6 +194,7 @@ def _compile(root: Path, python: str) -> None:
 
 
 def _content_digest(files: dict[Path, Path]) -> str:
+    """Returns a short SHA-256 digest of the packaged files' paths and contents."""
     digest = hashlib.sha256()
     for path, source in sorted(files.items()):
         digest.update(bytes(path) + hashlib.sha256(source.read_bytes()).digest())

@@ -25,7 +25,7 @@ LEAST: Final = (3, 5, 16)
 
 
 def check(etcd: Path) -> None:
-    """Raises `ToolMissing` if `etcd` is too old or not an etcd at all."""
+    """Raises `ToolMissing` if the `etcd` binary is too old or is not etcd."""
     need = f"Kessai needs {_REQUIRED} (leases, etcd#15247)"
     found = version(etcd)
     if not found:
@@ -35,7 +35,7 @@ def check(etcd: Path) -> None:
 
 
 def version(etcd: Path) -> str:
-    """The binary's version, such as "3.5.16"; empty if it reports none. Raises `ToolMissing`."""
+    """Returns the etcd binary's version, such as "3.5.16", or "". Raises `ToolMissing`."""
     found = re.search(r"etcd Version: (\d+\.\d+\.\d+)", version_of(etcd))
     return found[1] if found else ""
 

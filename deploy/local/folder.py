@@ -137,7 +137,7 @@ class Folder:
             (self.root / beside).mkdir(exist_ok=True)
 
     def is_compose_twin(self, topology: Topology) -> bool:
-        """Whether `topology` describes the Compose cluster that has this cluster's name."""
+        """Whether `topology` belongs to the Docker Compose cluster with this cluster's name."""
         return (
             Path(topology.tls) == self.root.with_name(f"{self.root.name}-compose") / "certificates"
         )
@@ -160,7 +160,7 @@ class Folder:
             require_usable(Path(topology.tls), topology)
 
     def _issues_certificates(self, topology: Topology) -> bool:
-        """Whether `tls` is the cluster's own directory, or a new and empty one."""
+        """Whether Kessai issues the TLS certificates, as their directory is its own or is empty."""
         if not topology.secured:
             return False
         folder = Path(topology.tls).resolve()

@@ -69,7 +69,7 @@ def enter(
     report: Callable[[str], None],
     topologies: Iterable[Topology] = (),
 ) -> None:
-    """Prepares the backend's environment for clusters of `topologies`. Raises `ClusterError`.
+    """Prepares this process to run local clusters on the backend `kind`. Raises `ClusterError`.
 
     This may re-execute the current command in a network namespace, so call it first.
     """
@@ -105,7 +105,7 @@ def enter(
 
 @contextmanager
 def opened(kind: Kind, topology: Topology, root: Path, **options: Any) -> Iterator[ProcessCluster]:
-    """Yields an empty, unstarted cluster under `root` that can run alongside others.
+    """Yields an empty, unstarted temporary cluster that can run alongside other clusters.
 
     `options` are passed to `ProcessCluster`. Raises `ClusterError`.
     """
@@ -129,14 +129,14 @@ def opened(kind: Kind, topology: Topology, root: Path, **options: Any) -> Iterat
 
 
 def _patroni_backend(kind: Kind) -> type[ProcessCluster]:
-    """The class that runs Patroni on this backend. Raises `NotAble` if there is none."""
+    """Returns the Patroni cluster class for the backend `kind`. Raises `NotAble` if it has none."""
     if kind not in PATRONI_KINDS:
         raise NotAble(f"a local Patroni cluster runs on {' or '.join(PATRONI_KINDS)}, not {kind}")
     return PATRONI_KINDS[kind]
 
 
 def _with_own_database(topology: Topology) -> Topology:
-    """Drops the DSN: a temporary cluster must never write to the user's database."""
+    """Removes the topology's DSN, so that a temporary cluster never uses the user's database."""
     assert topology.postgres is not None
     replace = msgspec.structs.replace
     topology = replace(topology, postgres=replace(topology.postgres, dsn=""))

@@ -100,7 +100,7 @@ def on_free_loopback(topology: Topology) -> Topology:
 
 
 def _holder(host: str, port: int) -> str:
-    """Describes the listening process; empty if it is not visible to this user."""
+    """Describes the process that listens on a port; empty if this user cannot see it."""
     try:
         sockets = psutil.net_connections(kind="tcp")
     except psutil.AccessDenied:

@@ -235,6 +235,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
         self._folder.record_id(self.topology, "")
 
     def _initialise_ledger(self) -> None:
+        """Initialises the cluster's keys in etcd."""
         initialise_etcd(self)
 
     # Status -------------------------------------------------------------------------------------
@@ -287,7 +288,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
             raise ClusterError(str(problem)) from problem
 
     def set_disk(self, node: str, fault: DiskFault | None) -> None:
-        """Writes the fault file that the node's store polls (node/storage/faults.py)."""
+        """Injects a disk fault by writing the file that the node's storage polls for faults."""
         if Ability.DISK_FAULTS not in self.abilities:
             self._lacks(Ability.DISK_FAULTS)
         file = self._folder.disk_fault(self._node(node))
@@ -297,7 +298,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
             self._folder.write(file, msgspec.json.encode(fault))
 
     def corrupt_disk(self, node: str, rng: random.Random) -> str:
-        """Flips one random bit in a node's database, and says which."""
+        """Flips one random bit in a node's database, and returns a description of that bit."""
         if Ability.CORRUPT not in self.abilities:
             self._lacks(Ability.CORRUPT)
         flip = self._flips[node] = flip_random_bit(self._folder.data(self._node(node)), rng)
@@ -314,6 +315,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
         return pid is not None and observe.is_suspended(pid)
 
     def has_empty_disk(self, node: str) -> bool:
+        """Whether a node's data directory has no ledger database."""
         return not (self._folder.data(node) / DISK).exists()
 
     def disk_fault_hit(self, node: str) -> bool:
@@ -321,7 +323,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
         return observe.disk_fault_hit(self._folder.disk_fault(node), self.read_log(node))
 
     def corruption(self, node: str) -> Corruption | None:
-        """The state of the bit that `corrupt_disk` flipped last on this node."""
+        """Reports whether the bit that `corrupt_disk` last flipped on a node is still present."""
         return self._flips[node].state() if node in self._flips else None
 
     def clock_is_offset(self, node: str, offset_s: int) -> bool:
@@ -331,6 +333,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
 
     @cached_property
     def _etcd_binary(self) -> Path:
+        """Returns the path of the etcd binary, which is downloaded if necessary."""
         return etcd.find(report=self._report)
 
     @cached_property

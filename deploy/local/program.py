@@ -183,12 +183,12 @@ def describe_first_exit(programs: Sequence[Program], awaited: str) -> str:
 
 
 def recorded(root: Path) -> list[Program]:
-    """Every process with a pid file under `root`, running or not, sorted by name."""
+    """Returns every process with a pid file under `root`, running or not, sorted by name."""
     return [Program(path.stem, root) for path in sorted((root / "run").glob("*.json"))]
 
 
 def end_all(root: Path) -> None:
-    """SIGKILL every program with a record below `root`, all at once, then wait for them."""
+    """Kill every process with a pid file below `root` at once, then wait for them to exit."""
     programs = recorded(root)
     for program in programs:
         program.signal(signal.SIGKILL)

@@ -23,19 +23,19 @@ CUT_OVER: Final = "cut-over"
 
 
 def mark_up(root: Path) -> None:
-    """Remember that the cluster in `root` is up."""
+    """Mark the local cluster in `root` as started."""
     (root / _DOWN).unlink(missing_ok=True)
     (root / _UP).touch()
 
 
 def mark_down(root: Path) -> None:
-    """Remember that the cluster in `root` is not up any more."""
+    """Mark the local cluster in `root` as stopped."""
     (root / _DOWN).touch()
     (root / _UP).unlink(missing_ok=True)
 
 
 def started(clusters: Path = CLUSTERS) -> list[Path]:
-    """The folders of the clusters that are up, by name."""
+    """Returns the folders of the local clusters that are marked as started, sorted by name."""
     return sorted(mark.parent for mark in clusters.glob(f"*/{_UP}"))
 
 
@@ -66,7 +66,7 @@ def mark_dead_clusters_down(clusters: Path, but: str) -> None:
 
 
 def default_topology(clusters: Path = CLUSTERS) -> Topology | None:
-    """The topology of the cluster that is up; None if there is none.
+    """Returns the topology of the one started local cluster; None if none is started.
 
     Raises `ClusterError` naming them if there are several.
     """

@@ -26,7 +26,7 @@ _ADOPT_ORPHANS: Final = 36  # PR_SET_CHILD_SUBREAPER: orphans are reparented to 
 
 
 def main(command: Sequence[str]) -> int:
-    """Runs `command` and returns its exit status, or 128 plus the signal that killed it."""
+    """Runs `command` under a supervisor, and returns its exit status or 128 plus its signal."""
     if command[0] == _SECOND:
         return supervise(command[2:], command[1])
     folder = tempfile.mkdtemp(prefix="kessai-")

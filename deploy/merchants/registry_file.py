@@ -145,7 +145,7 @@ def read_with_summary(
 
 
 def _similar_ids(ids: Iterable[str], kind: str) -> Iterator[tuple[str, str]]:
-    """Each id that differs from an earlier one only in case or leading zeros, with a warning."""
+    """Yield a warning for each id that matches an earlier one but for case or leading zeros."""
     spellings: dict[str, str] = {}
     for name in ids:
         if (other := spellings.setdefault(name.upper().lstrip("0"), name)) != name:
@@ -173,7 +173,7 @@ def _first_few(items: Sequence[str]) -> str:
 
 
 def _merge(draft: _Draft, where: str, cells: Mapping[str, str]) -> None:
-    """Merge a row into its merchant's draft, and reject conflicting values."""
+    """Merge a file row into the merchant's values so far, and reject conflicting values."""
     for column, parse in _SINGLE_VALUED.items():
         if text := cells.get(column):
             with files.naming(column):

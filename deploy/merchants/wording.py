@@ -23,13 +23,13 @@ RETRY_LATER: Final = Text("try again when service resumes", "再開後にもう�
 
 
 def hours(start_ms: int, end_ms: int) -> str:
-    """A period in Japan time, without repeating its date."""
+    """Format a start and end time in Japan time, with the date only once if it is the same."""
     day = local(start_ms, "%Y-%m-%d ")
     return f"{day}{local(start_ms, '%H:%M')} – {local(end_ms).removeprefix(day)}"
 
 
 def stopped(stop: Stop) -> Text:
-    """The operations and services that a stop blocks."""
+    """Describe in both languages the operations and services that a service window stops."""
     acts = ", ".join(ACT_NAMES[act][0] for act in stop.acts).capitalize()
     acts_ja = "・".join(ACT_NAMES[act][1] for act in stop.acts)
     if set(stop.acts) == {Act.WEB}:
@@ -58,7 +58,7 @@ def instructions(stop: Stop) -> list[Text]:
 
 
 def _close_of_all(stop: Stop) -> Text:
-    """The instruction for a stop that blocks the daily close of all services."""
+    """Describe when a service window blocks the combined daily close of all services."""
     e_money = Service.E_MONEY in stop.services
     exempt = Text(", other than transit IC", "（交通系ICを除く）") if e_money else Text("", "")
     return Text(

@@ -81,8 +81,9 @@ def serving(
     certificate: Path | None = None,
     now_ms: Callable[[], int] = wall_ms,
 ) -> Iterator[str]:
-    """Run the site in a thread, and yield its URL. Raises `CertificateError` or `ClusterError`.
+    """Serve the sales site in a thread, and yield its URL.
 
+    Raises `CertificateError` or `ClusterError`.
     `certificate` holds the key and chain shown to browsers; by default the site's own.
     """
     tls = site_credentials(topology())

@@ -43,8 +43,9 @@ class Transaction(msgspec.Struct, frozen=True, gc=False):
 def to_transactions(
     records: Iterable[Record], totals: Mapping[str, TerminalTotals]
 ) -> Iterator[Transaction]:
-    """Attribute one merchant's day to its terminals, whose open totals are in `totals`.
+    """Convert a merchant's ledger records of one day to transactions, each with its terminal.
 
+    `totals` holds the terminals' open totals.
     Any merchant's terminal can report a failed card write, which the ledger undoes at the
     original's terminal. If only one of the pair is among `records`, it counts as 0.
     """

@@ -40,7 +40,7 @@ def build_app(
     reload: Callable[[], Topology] | None = None,
     extra_tabs: Sequence[Tab] = (),
 ) -> Starlette:
-    """Serve the cluster's status page, if there is a cluster, and `extra_tabs`.
+    """Build the web console, with a cluster tab if there is a cluster, and `extra_tabs`.
 
     `reload` returns the current topology, which a cutover changes.
     """
@@ -75,6 +75,7 @@ def _cluster_tab(observer: ClusterPoller) -> Tab:
 
 
 async def _refresh_tab_forever(tab: Tab) -> None:
+    """Re-renders a console tab at its refresh interval, and prints any error."""
     while True:
         try:
             await tab.page.refresh()

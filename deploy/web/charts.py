@@ -174,7 +174,7 @@ def line(values: Iterable[float | None]) -> str:
 
 
 def top_of(values: Iterable[float], least: float) -> float:
-    """A round axis maximum, so that the scale does not change with every sample."""
+    """Rounds a chart's largest value up to an axis maximum that stays stable between samples."""
     most = max((least, *values))
     unit = 10.0 ** math.floor(math.log10(most))
     return next(unit * each for each in (1, 2, 4, 10) if unit * each >= most)

@@ -30,7 +30,7 @@ _UNREACHABLE: Final = ("unreachable", "応答なし")
 
 
 def page(snapshot: ConsoleSnapshot, history: TrafficHistory) -> dict[str, Any]:
-    """The context for templates/console.html."""
+    """Builds the template variables of the web console's cluster status page."""
     cluster, now_ms = snapshot.cluster, snapshot.cluster.at_ms
     takeovers_ms = [each.at_ms for each in snapshot.events if each.kind == "serving"]
     outage = history.longest_outage(
@@ -286,7 +286,7 @@ def _link(cluster: ClusterStatus) -> tuple[str, Pair] | None:
 
 
 def _witness(cluster: ClusterStatus) -> list[tuple[Pair, str, str]]:
-    """The etcd members and coordinators in the witness, for the cluster map."""
+    """Lists the etcd members and coordinators outside both sites, for the console's cluster map."""
     topology = cluster.topology
     places = {each.place for each in topology.etcd} | {each.place for each in topology.coordinators}
     return _control_plane(cluster, places - {site.name for site in topology.sites})

@@ -48,7 +48,7 @@ def banner(cluster: ClusterStatus, database: DatabaseStatus) -> dict[str, Any]:
 
 
 def site(cluster: ClusterStatus, database: DatabaseStatus, of: Site) -> dict[str, Any]:
-    """A site's state and its nodes."""
+    """Builds the console's template data for one site of a PostgreSQL cluster."""
     reachable = [status for node in of.nodes if (status := cluster.statuses.get(node.name))]
     if any(each.serving for each in reachable):
         kind, role = "settles", _SERVING

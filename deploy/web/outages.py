@@ -75,7 +75,7 @@ class OutageFinder:
             self._slow_requests.append((from_ms, to_ms, least_ms, most_ms))
 
     def expire(self, before_ms: int) -> None:
-        """Forget what ended before this time."""
+        """Discard the leader changes and slow requests that ended before `before_ms`."""
         self._interruptions = [each for each in self._interruptions if each[1] >= before_ms]
         self._slow_requests = [each for each in self._slow_requests if each[1] >= before_ms]
 
@@ -116,7 +116,7 @@ class OutageFinder:
 
 
 def _during_interruption(commits: Commits, from_ms: float, to_ms: float) -> Outage | None:
-    """The downtime between the last sight of one leader and the first sight of the next."""
+    """Returns the payment outage during a leader change, or None if no traffic was affected."""
     if from_ms == -math.inf:  # nothing was committed earlier
         return None
     retried = _between(commits, to_ms, to_ms + _RETRY_MS)
@@ -138,7 +138,7 @@ def _longest_pause(commits: Commits, from_ms: float, to_ms: float) -> Outage:
 
 
 def _is_steady(commits: Commits, from_ms: float, to_ms: float) -> bool:
-    """Whether traffic lasted until `from_ms`, at a rate that brings a payment before `to_ms`."""
+    """Whether payments arrived steadily until `from_ms`, so that one was due before `to_ms`."""
     recent = _between(commits, from_ms - _RECENT_MS, from_ms)
     requests = sum(count for _, count in recent)
     if requests < _MIN_STEADY_REQUESTS:

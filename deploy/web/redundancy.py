@@ -74,7 +74,7 @@ def tolerates_site_loss(cluster: ClusterStatus, counts: ReplicaCounts) -> bool:
 
 
 def next_failures(cluster: ClusterStatus, events: Sequence[EventRecord] = ()) -> Iterator[Row]:
-    """One row per possible next failure; none while the cluster is down."""
+    """Yields a console row with the effect of each possible failure; none without a leader."""
     counts, leader = ReplicaCounts(cluster), cluster.leader
     if leader is None:
         return

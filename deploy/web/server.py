@@ -57,7 +57,7 @@ class Page:
         self._version = 0
 
     async def refresh(self) -> None:
-        """Renders the blocks once and notifies all connected browsers."""
+        """Renders the page's template blocks, and notifies all connected browsers."""
         variables = self._template.new_context(dict(self._context()))
         blocks = self._template.blocks
         self._shown = {name: "".join(blocks[name](variables)) for name in self._parts}
@@ -78,7 +78,7 @@ class Page:
         )
 
     async def _changes(self, server: uvicorn.Server) -> AsyncIterator[str]:
-        """Yields an event per refresh, and checks for shutdown between them."""
+        """Yields a server-sent event with the changed HTML blocks after each page refresh."""
         sent: dict[str, str] = {}
         version = 0
         while not server.should_exit:
@@ -127,7 +127,7 @@ def application(
     work: Callable[[], Awaitable[None]],
     more: Sequence[BaseRoute] = (),
 ) -> Starlette:
-    """Builds the ASGI application.
+    """Builds the ASGI application that serves the live-updating `pages`.
 
     `tabs` are the navigation links (path, English, Japanese). `work` runs in the background and
     refreshes the pages.

@@ -68,7 +68,7 @@ def main() -> None:
 
 
 def _dispatch(arguments: argparse.Namespace) -> object:
-    """Runs the action that the command line names, and returns its result."""
+    """Runs the admin agent action named on the command line, and returns its result."""
     if arguments.action == "configure":
         return configure(
             arguments.cluster,

@@ -50,7 +50,7 @@ def main() -> None:
 
 
 def _dispatch(arguments: argparse.Namespace) -> object:
-    """Runs the action that the command line names, if this host allows drills."""
+    """Runs the fault agent action named on the command line, if this host allows drills."""
     manifest, action = Manifest.installed(arguments.cluster), arguments.action
     if action != "repair":  # withdrawing the permission must not make a fault permanent
         _require_drills_allowed(manifest.cluster)
@@ -159,7 +159,7 @@ def repair(manifest: Manifest, names: Sequence[str]) -> list[str]:
 
 @_locked()
 def release(names: Iterable[str]) -> None:
-    """Forgets the named faults without repairing them."""
+    """Cancels the named faults' repair timers and records, without undoing the faults."""
     active = _active(names)
     _cancel_repair_timers(active)
     for name in active:

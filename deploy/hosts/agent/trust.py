@@ -39,7 +39,7 @@ def fingerprints(files: Mapping[Path, bytes]) -> dict[str, list[str]]:
 
 
 def installed(config: Path) -> dict[str, list[str]]:
-    """The CAs that the processes of a host trust."""
+    """Returns the fingerprints of the CA certificates installed on a host, by CA file name."""
     paths = (path for name in CA_FILES for path in config.glob(f"*/certificates/**/{name}"))
     return fingerprints({path.relative_to(config): path.read_bytes() for path in paths})
 

@@ -46,12 +46,12 @@ def mounts(root: Path, name: str) -> dict[Path, str]:
 
 
 def subnet(cluster: str) -> str:
-    """A subnet derived from the name. It must be stable, because etcd stores member addresses."""
+    """Derives a Compose subnet from the cluster name: stable, as etcd stores member addresses."""
     return f"198.18.{96 + crc32(cluster.encode()) % 31}"
 
 
 def addresses(topology: Topology, subnet: str) -> dict[str, str]:
-    """An address for each program, by its name."""
+    """Assigns each process of the topology an IP address in `subnet`, by process name."""
     names = [name for place in topology.places() for name in topology.at(place)]
     return {name: f"{subnet}.{number}" for number, name in enumerate(names, 10)}
 

@@ -70,7 +70,7 @@ def build(client: docker.DockerClient, report: Callable[[str], None]) -> str:
 
 
 def _packages() -> list[Path]:
-    """The directories of our packages, in a checkout or an installed wheel."""
+    """Returns the directories of the Kessai Python packages that the Docker image includes."""
     return [Path(import_module(name).__path__[0]) for name in _OURS]
 
 
@@ -96,7 +96,7 @@ def _fill(context: Path, python: str, etcd: Path) -> None:
 
 
 def _digest(etcd: Path) -> str:
-    """A hash of the image's inputs."""
+    """Hashes the files and settings from which the Docker image is built."""
     found = hashlib.sha256(
         f"{os.environ.get(BASE_IMAGE) or _distribution_codename()} {etcd}\n".encode()
     )

@@ -34,7 +34,7 @@ _SO_MARK, _SO_RCVBUFFORCE = 36, 33
 
 
 def main(interface: str, delay_ms: str) -> None:
-    """Delays packets until EOF on stdin."""
+    """Delays a network interface's outgoing packets by `delay_ms`, until stdin is closed."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C
     into, out = f"w{interface}", f"v{interface}"
     _run_ip_command("link", "add", into, "up", "type", "veth", "peer", "name", out)

@@ -48,7 +48,7 @@ class Link:
 
     @property
     def label(self) -> str:
-        """The name of the interface at either end."""
+        """The name of this link's network interface, which is the same on both hosts."""
         return f"l{self.number}"
 
     def far(self, host: str) -> str:
@@ -128,7 +128,7 @@ class Layout:
         return found
 
     def at(self, host: str) -> tuple[Link, ...]:
-        """All links of a host."""
+        """Returns the virtual network links attached to `host`."""
         return tuple(link for link in self.links if host in link.ends)
 
     def place(self, name: str) -> str:
@@ -171,7 +171,7 @@ class Layout:
                 yield Host(name, main, tuple(paths))
 
     def _pairs(self) -> Iterator[tuple[str, str]]:
-        """The links to create.
+        """Yields the pairs of hosts, switches and routers that a virtual link connects.
 
         Hosts connect to the management host and to each switch of their site, or to the router if
         it has none. Switches connect to each other and to the router. Routers form a full mesh,
@@ -258,5 +258,5 @@ class Layout:
 
 
 def _net(third: int, path: int, length: int) -> str:
-    """A subnet of 198.18.0.0/16, given its third octet and network path."""
+    """Returns the subnet 198.18.X.0/`length`, where X is `third` offset by the network path."""
     return f"198.18.{third + _PATHS_APART * path}.0/{length}"

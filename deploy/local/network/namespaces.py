@@ -30,12 +30,12 @@ _HELP: Final = (
 
 
 def inside() -> bool:
-    """Whether this process is in the private namespace."""
+    """Whether this process runs in the private network namespace of a local cluster."""
     return os.environ.get(MARK, _namespace_id()) != _namespace_id()
 
 
 def enter() -> None:
-    """Re-executes this command in a private namespace, unless it is already in one.
+    """Re-executes this command in a private network namespace, unless it is already in one.
 
     Call it before creating threads, connections or open files. Raises `ClusterError`.
     """

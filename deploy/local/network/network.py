@@ -142,7 +142,7 @@ class Network:
         self._faults = wanted
 
     def hit(self, impairment: Impairment) -> bool:
-        """Whether the kernel shows an effect of this impairment: links down, or packets counted."""
+        """Whether an injected network fault has taken links down, or dropped or delayed packets."""
         own = translated(self.layout, [impairment])
         for host, rules in own.drops.items():
             if has_dropped(command_on(host, ()), self._faults.drops.get(host, ()), rules):
@@ -243,7 +243,7 @@ class _DelayProcess:
 
 
 def _run(scripts: Sequence[Script]) -> None:
-    """Runs the scripts on their hosts. Raises `ClusterError` with the first failure's output."""
+    """Runs network setup scripts in their hosts' namespaces. Raises `ClusterError` if one fails."""
     started = [
         subprocess.Popen(
             command_on(host, command),

@@ -186,6 +186,7 @@ class PatroniCluster(PostgresCluster):
         self.servers[node].archive()
 
     def has_empty_disk(self, node: str) -> bool:
+        """Whether a node's PostgreSQL server has no initialised data directory."""
         return not self.servers[node].has_data
 
     # Starting -----------------------------------------------------------------------------------

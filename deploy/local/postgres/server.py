@@ -26,10 +26,11 @@ class PatroniServer:
 
     @property
     def has_data(self) -> bool:
+        """Whether PostgreSQL's data directory has been initialised."""
         return (self.folder / "data" / "PG_VERSION").exists()
 
     def postmasters(self) -> list[psutil.Process]:
-        """The postmaster, if it is running."""
+        """Returns a list with this server's PostgreSQL postmaster process, if it is running."""
         return postmasters.find(self.folder)
 
     def signal(self, number: signal.Signals) -> None:

@@ -23,7 +23,7 @@ _TRIAL: Final = "import time; print(time.time(), time.monotonic())"
 
 
 def check(library: Path) -> None:
-    """Raises `ToolMissing` unless this library moves the wall clock, and that one only."""
+    """Raises `ToolMissing` unless this libfaketime shifts the wall clock and no other clock."""
     with tempfile.TemporaryDirectory() as folder:
         clock = Path(folder) / "clock"
         clock.write_bytes(moved_by(_TRIAL_S))

@@ -57,7 +57,7 @@ class Channels:
         self._http_tls = _tls_context(settings.ca_file)
 
     def connections(self, channel: Channel) -> int:
-        """The limit on concurrent first attempts, and separately on concurrent retries."""
+        """Return a channel's connection limit, which applies to first attempts and retries each."""
         table = self.settings.webhooks if channel is Channel.WEBHOOK else self.settings.smtp
         return table.connections if table else 1
 

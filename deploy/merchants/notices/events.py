@@ -33,7 +33,7 @@ class Event(msgspec.Struct, frozen=True):
 
     @property
     def key(self) -> str:
-        """Identifies the event, whenever and by whichever sender it is derived."""
+        """A stable id for this service window event, identical for every notice sender."""
         return f"{self.window.id}.{self.kind}.{self.revision}.{self.at_ms}"
 
 

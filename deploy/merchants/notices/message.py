@@ -97,7 +97,7 @@ class Message:
 
 
 def _details(event: Event) -> Iterator[Text]:
-    """Yield the notice's sentences that depend on the kind of event."""
+    """Yield the sentences of a merchant notice that are specific to its kind of event."""
     window, reserve = event.window, local(event.window.reserve_ms)
     if event.kind is Kind.ROLLED_BACK and window.reserve_ms:
         yield Text(

@@ -109,7 +109,7 @@ class Broadcast(msgspec.Struct, frozen=True):
 
 
 def destination(contact: Contact) -> str:
-    """Return a contact's failure domain: a webhook's server, or else its own address."""
+    """Return where a contact's notices go: the webhook's server, or else the contact's address."""
     is_url = contact.channel is Channel.WEBHOOK
     return urlsplit(contact.address).netloc if is_url else contact.address
 

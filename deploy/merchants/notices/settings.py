@@ -84,7 +84,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def load(path: Path, warn: Callable[[str], None] = lambda warning: None) -> Settings:
-    """Read and check a settings file. Raises `InputError`."""
+    """Read and validate the merchant notice sender's settings file. Raises `InputError`."""
     settings = files.load(path, Settings)
     if settings.smtp is None and settings.webhooks is None:
         raise InputError(f"{path}: has neither [smtp] nor [webhooks]")

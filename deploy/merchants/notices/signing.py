@@ -10,7 +10,7 @@ _PREFIX: Final = "whsec_"
 
 
 def merchant_secret(key: bytes, merchant: str) -> str:
-    """Derive a merchant's secret, so that none is stored in the ledger or its backups."""
+    """Derive a merchant's webhook signing secret from `key`, so that it need not be stored."""
     return _PREFIX + b64encode(hmac.digest(key, f"webhook {merchant}".encode(), "sha256")).decode()
 
 

@@ -41,7 +41,10 @@ def serving(
     certificate: Path | None = None,
     clock_ms: Callable[[], int] = wall_ms,
 ) -> AbstractContextManager[str]:
-    """Poll and serve in threads, and yield the URL. Raises `CertificateError`, `ClusterError`."""
+    """Serve the status page in threads, and yield its URL.
+
+    Raises `CertificateError` or `ClusterError`.
+    """
     app = _build_app(monitor, clock_ms)
     config = uvicorn.Config(
         app, ssl_certfile=certificate, ws="none", log_config=None, timeout_graceful_shutdown=5
@@ -54,6 +57,7 @@ def serving(
 
 
 def _build_app(monitor: Monitor, clock_ms: Callable[[], int]) -> Starlette:
+    """Build the ASGI application of the service status page."""
     environment = server.environment()
     environment.loader = jinja2.FileSystemLoader([Path(__file__).parent, server.HERE / "templates"])
     template = environment.get_template("status.html", globals={"wording": wording, "local": local})

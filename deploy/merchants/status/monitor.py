@@ -79,7 +79,7 @@ class Monitor:
         draft.replace(self._file)
 
     def _endpoints(self) -> dict[str, Endpoint]:
-        """The nodes' control endpoints, with the watcher's credentials."""
+        """Return each node's control endpoint, with the TLS credentials of the watcher role."""
         topology = self._topology()
         tls = topology.credentials(Role.WATCHER)
         return {node.name: Endpoint(node.peers, tls) for node in topology.nodes}

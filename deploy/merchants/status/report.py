@@ -56,11 +56,11 @@ class Report:
 
     @property
     def age_s(self) -> int:
-        """How old the information is."""
+        """The age in seconds of the data on the status page."""
         return max(0, self.now_ms - self.as_of_ms) // 1000
 
     def as_json(self) -> dict[str, object]:
-        """The document at /status.json."""
+        """Return the status report as the JSON object that /status.json serves."""
         return {
             "state": self.state,
             "as_of_ms": self.as_of_ms or None,
