@@ -96,11 +96,11 @@ def disagreements(topology, depth):
     return found
 
 
-def test_the_model_agrees_with_the_simulator_on_single_failures():
+def test_availability_model_agrees_with_the_simulator_on_single_failures():
     assert disagreements(TOPOLOGIES["one-site"], depth=1) == []
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("name", TOPOLOGIES)
-def test_the_model_agrees_with_the_simulator_on_every_single_and_double_failure(name):
+def test_availability_model_agrees_with_the_simulator_on_all_single_and_double_failures(name):
     assert disagreements(TOPOLOGIES[name], depth=2) == []

@@ -56,7 +56,7 @@ def test_estimate_takes_topologies_and_failover_times_from_review_results(tmp_pa
         ("", "holds no assumptions"),
     ],
 )
-def test_error_names_the_invalid_assumption(tmp_path, text, message):
+def test_error_names_the_invalid_availability_assumption(tmp_path, text, message):
     (file := tmp_path / "ours.toml").write_text(text)
     result = run(file)
     assert result.exit_code == 2

@@ -43,7 +43,7 @@ def test_disk_loss_on_the_last_server_loses_all_payments_that_the_standby_lacks(
     assert (never_alone, with_three < lost / 100) == (0, True)
 
 
-def test_maintenance_destroys_no_disk():
+def test_modelled_maintenance_destroys_no_disk():
     events, _, alone = solve(
         sized("one-site-3node", 2, copies_min=1), only(maintenance__per_year=9)
     )

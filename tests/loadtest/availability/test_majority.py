@@ -38,7 +38,7 @@ def share_down(per_year, duration_s):
 
 @pytest.mark.parametrize("counts", [(1, 1, 1), (2, 2, 1)])
 @pytest.mark.parametrize("per_year", [2, 300])
-def test_server_failures_match_the_binomial_tail(untruncated, counts, per_year):
+def test_modelled_server_failures_match_the_binomial_tail(untruncated, counts, per_year):
     (values, q), n = server_failures(per_year, 20 * HOUR), sum(counts)
     expected = sum(comb(n, k) * q**k * (1 - q) ** (n - k) for k in range(n // 2 + 1, n + 1))
     assert unavailability(values, counts) == pytest.approx(expected, rel=1e-6)
@@ -103,7 +103,7 @@ def test_error_for_a_three_site_topology_file_suggests_the_majority_layout(tmp_p
 
 @seeded
 @given(st.lists(st.integers(0, 7), min_size=2, max_size=4), st.sampled_from(["+", "＋"]))
-def test_layout_names_are_parsed_or_refused(counts, plus):
+def test_majority_layout_name_needs_three_server_counts_from_1_to_5(counts, plus):
     name = plus.join(map(str, counts))
     if len(counts) == 3 and all(1 <= each <= 5 for each in counts):
         assert [len(site.nodes) for site in parse_layout(name).sites] == counts

@@ -81,7 +81,7 @@ def test_iterative_solver_converges_with_a_long_rebuild_time(monkeypatch):
     assert iterative == pytest.approx(model.downtime_s(values))
 
 
-def test_omitted_states_account_for_the_truncation_error(monkeypatch):
+def test_omitted_markov_states_account_for_the_truncation_error(monkeypatch):
     values, q = server_failures(2, 4 * HOUR)
     monkeypatch.setattr(chain, "_NEGLIGIBLE", 1e-4)
     model = Model(QuorumLogRules(find("one-site-3node")), values)
@@ -90,7 +90,7 @@ def test_omitted_states_account_for_the_truncation_error(monkeypatch):
 
 
 @pytest.mark.parametrize("per_year", [2, 8])
-def test_server_failures_do_not_cancel_planned_stops(per_year):
+def test_modelled_server_failures_do_not_cancel_planned_stops(per_year):
     values, _ = server_failures(per_year, 24 * HOUR)
     values |= {"planned_stop.per_year": 2, "planned_stop.duration_s": 3 * HOUR}
     assert downtime_s(find("renewed-3node"), values) == pytest.approx(6 * HOUR, rel=0.005)
@@ -112,7 +112,7 @@ def test_an_assumptions_file_takes_only_the_documented_tables(tmp_path):
         load_assumptions(path)
 
 
-def test_without_failures_there_is_no_downtime():
+def test_modelled_downtime_is_zero_without_failures():
     assert downtime_s(find("renewed-3node"), only()) == 0
 
 

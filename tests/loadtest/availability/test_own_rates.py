@@ -41,7 +41,7 @@ def test_topology_variants_inherit_the_designs_failure_rates_unless_overridden(f
     assert [rates[name] for name in names] == [2, 1, 1, 5]
 
 
-def test_override_for_an_unknown_topology_is_reported(file):
+def test_assumption_override_for_an_unknown_topology_is_reported(file):
     file.write_text("[topology.legacy-2nod.node]\nper_year = 1")
     assert "did you mean 'legacy-2node'" in run(file, "-t", "one-site-3node").stderr
 
@@ -58,7 +58,7 @@ def test_override_for_an_unknown_topology_is_reported(file):
         ("[topology.x.disaster]\nper_year = 60", "topology.x.disaster: per_year times"),
     ],
 )
-def test_bad_assumption_is_refused_with_its_key(file, text, message):
+def test_invalid_availability_assumption_is_refused_with_its_key(file, text, message):
     file.write_text(text)
     result = run(file)
     assert (result.exit_code, message in result.stderr) == (2, True)

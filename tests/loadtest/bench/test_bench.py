@@ -71,7 +71,7 @@ async def serving(settle):
         await server.stop(0)
 
 
-async def test_each_approval_is_timed_once_and_shed_requests_are_counted_apart():
+async def test_benchmark_times_each_approval_once_and_counts_shed_requests_as_failed():
     seen = Counter()
 
     async def shed_every_other(request, context):
@@ -86,7 +86,7 @@ async def test_each_approval_is_timed_once_and_shed_requests_are_counted_apart()
 
 @pytest.mark.parametrize("case", [Case(Mode.UNARY, 2), Case(Mode.RATE, arrival_rate=100)], ids=str)
 @pytest.mark.parametrize("code", [None, SHED, grpc.StatusCode.PERMISSION_DENIED])
-async def test_declines_and_errors_alone_give_no_measurement(case, code):
+async def test_benchmark_raises_an_error_if_no_request_is_approved(case, code):
     async def refuse(request, context):
         return await context.abort(code) if code else pb.SettleReply(outcome=pb.OUTCOME_DECLINED)
 
@@ -110,7 +110,7 @@ async def test_benchmark_stream_requests_are_approved_by_the_api_server():
     assert not sample.failed
 
 
-async def test_arrivals_do_not_wait_for_responses_and_are_timed_from_their_schedule():
+async def test_open_loop_client_sends_without_waiting_and_times_requests_from_their_schedule():
     release = asyncio.Event()
 
     async def hold(request, context):
@@ -148,7 +148,7 @@ async def test_open_loop_client_counts_refused_streams_as_shed_without_changing_
     assert len(peers) == 2
 
 
-async def test_retries_keep_their_key_and_leave_an_unavailable_node():
+async def test_benchmark_client_retries_on_another_node_with_the_same_idempotency_key():
     refused, settled = set(), set()
 
     async def follower(request, context):
@@ -195,7 +195,7 @@ def test_a_failover_is_one_leader_change_however_far_the_epoch_jumps():
     assert changes == [0, 1, 1, 2]
 
 
-def test_leader_changes_are_unknown_if_no_node_reports():
+def test_benchmark_leader_monitor_raises_an_error_if_no_node_reports():
     monitor = LeaderMonitor(SimpleNamespace(node="a1", epoch=6), {})
     monitor.sample({"a1": None})
     with pytest.raises(BenchError, match="no node reported"):
@@ -217,7 +217,9 @@ def test_a_cpu_limit_pauses_a_busy_process_and_always_resumes_it():
     ("isolate", "expected"),
     [(False, "echo b /b /echo"), (True, "echo /echo b /b b /b echo /echo")],
 )
-def test_rounds_are_interleaved_and_targets_start_once_unless_isolated(isolate, expected):
+def test_benchmark_interleaves_rounds_and_starts_each_target_once_unless_isolated(
+    isolate, expected
+):
     said, order = [], []
 
     def target(name):
@@ -255,7 +257,7 @@ def test_benchmark_ratios_are_computed_per_round():
     assert "3 / echo  0.50 (0.20 to 0.75)" in "\n".join(as_text(results))
 
 
-def test_the_plot_puts_higher_throughput_right_and_higher_latency_up():
+def test_benchmark_plot_puts_higher_throughput_right_and_higher_latency_up():
     svg = as_svg([comparison(64, {"<a&b>": (900,)}), comparison(1, {"<a&b>": (100,)})])
     root = ElementTree.fromstring(svg)
     low, high, *_ = root.findall(".//{*}circle")

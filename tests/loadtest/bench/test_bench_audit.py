@@ -32,7 +32,7 @@ def test_audit_benchmark_gives_no_timing_if_the_audit_finds_a_problem(run, monke
     assert "7 is not 8" in result.stderr
 
 
-def test_ledgers_that_do_not_fit_on_the_disk_are_refused(run):
+def test_benchmark_refuses_ledger_sizes_that_do_not_fit_on_the_disk(run):
     assert "GB free" in run(f"--records {10**14}").stderr
 
 

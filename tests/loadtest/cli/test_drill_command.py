@@ -102,7 +102,7 @@ def fake_runner(drill_evidence, tmp_path, monkeypatch) -> FakeDrillRunner:
     return runner
 
 
-def test_text_output_has_events_and_verdict_but_no_per_second_progress(
+def test_drill_text_output_has_events_and_verdict_but_no_per_second_progress(
     fake_runner: FakeDrillRunner,
 ) -> None:
     done = kessai("run", "leader-crash")
@@ -113,7 +113,7 @@ def test_text_output_has_events_and_verdict_but_no_per_second_progress(
     assert "59/s" not in done.output
 
 
-def test_json_output_is_a_single_document_with_events_on_stderr(
+def test_drill_json_output_is_a_single_document_with_events_on_stderr(
     fake_runner: FakeDrillRunner,
 ) -> None:
     done = kessai("run", "leader-crash", "--json")
@@ -313,7 +313,9 @@ def test_run_all_skips_drills_that_the_topology_or_traffic_cannot_support(child)
         ((REPLAY, "--speed=0.6"), 1, 2),
     ],
 )
-def test_a_batch_passes_its_traffic_to_each_drill(fake_runner, child, options, peak, fault_at_s):
+def test_drill_batch_passes_its_traffic_options_to_each_drill(
+    fake_runner, child, options, peak, fault_at_s
+):
     kessai("run", "demo", "leader-crash", *options)
     assert kessai("run", *child.call_args.args[0]).exit_code == 0
     assert (fake_runner.traffic.file.peak_rate, fake_runner.traffic.fault_at_s) == (

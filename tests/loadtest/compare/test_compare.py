@@ -85,7 +85,7 @@ def run_with_fake_drills(
 # --- the plan -------------------------------------------------------------------------------------
 
 
-def test_only_drills_with_an_operators_step_are_comparable() -> None:
+def test_topology_comparison_accepts_only_drills_with_an_operators_step() -> None:
     other = msgspec.structs.replace(CRASH, steps=(Steady(1.0), Kill("leader")), name="other")
     assert comparable((CRASH, other, LOSS)) == (CRASH, LOSS)
     assert chosen((CRASH, other, LOSS), (), quick=False) == (CRASH, LOSS)
@@ -95,7 +95,7 @@ def test_only_drills_with_an_operators_step_are_comparable() -> None:
         chosen((CRASH, other, LOSS), ("other",), quick=False)
 
 
-def test_both_topologies_get_the_same_seeds_rate_and_cluster_kind() -> None:
+def test_compared_topologies_get_the_same_seeds_rate_and_cluster_kind() -> None:
     plan = ComparisonPlan((CRASH, LOSS), OLD, NEW, seed=5, repeat=2, rate=40.0)
     found = plan.runs()
     assert [(drill.name, drill.topology, seed) for drill, seed in found] == [
@@ -120,7 +120,9 @@ def test_reproduction_command_includes_every_plan_setting() -> None:
 # --- what comes of it -----------------------------------------------------------------------------
 
 
-def test_comparison_summarises_results_before_and_after(drill_report: DrillReport) -> None:
+def test_comparison_summary_counts_passed_drills_and_losses_on_old_and_new_topology(
+    drill_report: DrillReport,
+) -> None:
     bad = {"ruling": Ruling.FAIL, "lost": 117, "gap_ended": DowntimeEnd.OPERATORS}
     found, order = run_with_fake_drills(
         drill_report, ComparisonPlan((CRASH, LOSS), OLD, NEW), loss_before=bad
@@ -172,7 +174,7 @@ def test_drill_is_skipped_without_failure_if_the_topology_lacks_equipment(
         ({"crash_before": DrillNotRun("etcd did not start")}, NOT_KNOWN),
     ],
 )
-def test_exit_status_reflects_new_system_failures_and_inconclusive_runs(
+def test_compare_exits_nonzero_if_the_new_topology_fails_or_any_run_is_inconclusive(
     drill_report: DrillReport, ends: dict[str, object], status: int
 ) -> None:
     found, _ = run_with_fake_drills(drill_report, ComparisonPlan((CRASH,), OLD, NEW), **ends)

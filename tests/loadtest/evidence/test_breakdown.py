@@ -130,7 +130,7 @@ def test_latency_breakdown_is_none_without_requests_or_with_only_refusals():
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_stages_and_causes_each_add_up_to_the_latency(seed):
+def test_request_latency_equals_the_sum_of_its_stages_and_the_sum_of_its_causes(seed):
     rng = random.Random(seed)
     history = timed_history(
         lambda at: rng.choice([SLOW_DISK, SLOW_LINK, *[HEALTHY] * 20]),

@@ -35,7 +35,7 @@ def test_measured_outage_length_is_independent_of_its_start_time(from_ms):
     assert not figures.downtime_ongoing
 
 
-def test_outage_is_measured_when_it_starts_after_the_last_arrival():
+def test_request_stalled_at_the_end_of_the_load_counts_as_downtime():
     lines = [*run(9_950, 18_000), *request(9_990, 10_005)]
     assert measure(gathered(lines)).longest_gap_ms == 7_995
 
@@ -75,7 +75,9 @@ def test_evidence_format_2_leaves_unknown_outcomes_out_of_the_longest_wait():
 
 
 @pytest.mark.parametrize(("number", "ruling"), [(2, Ruling.PASS), (3, Ruling.FAIL)])
-def test_load_test_verdict_is_rechecked_by_its_evidence_format_version(tmp_path, number, ruling):
+def test_load_test_recheck_uses_the_downtime_rule_of_the_recorded_format_version(
+    tmp_path, number, ruling
+):
     with Recorder(tmp_path / HISTORY) as recorder:
         for line in run(9_000, 17_000):
             recorder.write(line)

@@ -50,7 +50,7 @@ def test_successful_requests_other_than_new_payments_do_not_end_an_outage(other)
     assert resumed(run, 2_000) is None
 
 
-def test_the_outcomes_add_up_to_the_number_of_requests():
+def test_request_counts_by_outcome_add_up_to_the_number_of_requests():
     requests = [request(at, at + 5, result) for at, result in enumerate(Result)]
     figures = measure(history(*requests, [Unsent("T", 1)]))
     assert list(figures.outcomes.values()) == [1] * 8

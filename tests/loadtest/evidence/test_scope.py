@@ -49,7 +49,7 @@ def test_lost_payment_is_detected_in_exports_taken_at_different_indexes(folder):
 
 
 @pytest.mark.parametrize("missing", [3, -1])
-def test_filtering_does_not_hide_a_truncated_export(folder, missing):
+def test_filtering_a_truncated_ledger_export_raises_an_error(folder, missing):
     lines = (folder / "ledger-a1.ndjson").read_text().splitlines()
     del lines[missing]
     with pytest.raises(bundle.EvidenceError, match="truncated"):

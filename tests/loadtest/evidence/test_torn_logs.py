@@ -14,7 +14,7 @@ def test_an_event_log_continues_after_a_torn_line(tmp_path):
     assert [each.what for each in events.read(path)] == ["before", "after"]
 
 
-def test_a_restarted_process_loses_no_event_to_a_torn_line():
+def test_process_log_parser_reads_an_event_appended_to_a_partly_written_line():
     log = io.BytesIO()
     StructuredLog("node", "a1", log).write("started", "起動")
     line = log.getvalue()

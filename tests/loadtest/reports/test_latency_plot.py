@@ -50,12 +50,12 @@ def test_latency_plot_shows_a_single_slow_or_failed_request_as_a_separate_dot():
     assert plot.path("2") == f"M0 45h{COLUMNS - 1}"
 
 
-def test_faults_that_start_together_share_a_label():
+def test_faults_that_start_together_share_a_plot_label():
     plot = LatencyPlot(1, 100.0, 0, 1, ())
     assert plot.group_starts([50.0, 10.0, 10.1, 12.0]) == {10.0: 1, 10.1: 1, 12.0: 1, 50.0: 2}
 
 
-def test_empty_history_has_no_plot():
+def test_empty_request_history_has_no_latency_plot():
     assert plot_latency(gathered([]), 0.0, 1000.0) is None
 
 
@@ -74,7 +74,7 @@ def test_keys_and_node_names_are_html_escaped(drill_report):
     assert "<img" not in html
 
 
-def test_page_size_is_bounded_for_the_least_compressible_plot(drill_report):
+def test_report_page_size_is_bounded_for_the_least_compressible_latency_plot(drill_report):
     plot = LatencyPlot(10**9, 60.0, 0, 4, ("12" * (COLUMNS // 2),) * ROWS)
     assert len(render(drill_report, latency_plot=plot).encode()) < PAGE_BYTES_MAX
 

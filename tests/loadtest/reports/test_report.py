@@ -99,7 +99,7 @@ GAP_FROM, GAP_TO = 10_000.0, 22_000.0
         (21_000.0, None, GAP_TO, DowntimeEnd.NEVER),
     ],
 )
-def test_downtime_end_is_attributed_from_the_drill_events(
+def test_drill_report_infers_what_ended_downtime_from_repair_and_operator_events(
     healed_ms: float, typed_ms: float | None, stopped_ms: float, ending: DowntimeEnd
 ) -> None:
     events: list[AnyEvent] = [

@@ -104,7 +104,7 @@ def test_charts_have_titles_and_all_text_is_bilingual(
     assert languages == ["en", "ja"] * (len(languages) // 2)
 
 
-def test_evidence_text_is_html_escaped(pages: dict[str, Path]) -> None:
+def test_text_recorded_in_a_drill_is_html_escaped_in_the_report(pages: dict[str, Path]) -> None:
     text = pages["one"].read_text(encoding="utf-8")
     assert "&lt;made up&gt; for tests &amp; nothing else" in text
     assert "<made up>" not in text

@@ -212,7 +212,7 @@ def test_review_refuses_bad_input_before_writing_any_file(tmp_path, results, arg
     assert [each.read_text() for each in tmp_path.iterdir()] == ([results] if results else [])
 
 
-def test_format_1_review_lacks_runs_only_with_the_all_failures_option(tmp_path):
+def test_review_in_file_format_1_is_complete_unless_all_failures_are_requested(tmp_path):
     plan = plan_of("renewed-3node", attribution=False, crashes_only=True)
     stored(tmp_path, plan, completed(plan))
     document = json.loads((tmp_path / RESULTS).read_text()) | {"format": 1}

@@ -38,7 +38,7 @@ def test_every_built_in_topology_can_be_reviewed_in_any_size(name):
         assert not list(drill.unsupported_steps(made, job.topology))
 
 
-def test_each_variant_changes_only_its_own_settings():
+def test_each_topology_variant_differs_from_the_design_only_in_the_expected_settings():
     design = find("renewed-3node")
     changed = {
         each.change: {
@@ -65,7 +65,7 @@ def test_site_failover_is_the_last_scenario_on_its_cluster(by_operators):
     assert SWITCH in [batch[-1] for batch in grouped]
 
 
-def test_plan_schedules_only_the_missing_runs():
+def test_review_plan_schedules_only_the_missing_runs():
     plan = plan_of()
     runs = completed(plan)
     assert not list(plan.missing(runs))
@@ -99,7 +99,7 @@ def test_inter_site_round_trip_time_is_split_evenly_between_both_directions(tmp_
 
 @settings(derandomize=True, deadline=None, max_examples=50)
 @given(st.lists(st.integers(-2, 12), max_size=3), st.sampled_from([",", ", ", "、", "，", " "]))
-def test_node_counts_are_parsed_or_refused(counts, separator):
+def test_review_node_counts_are_parsed_and_invalid_ones_refused(counts, separator):
     text = separator.join(map(str, counts))
     if counts and all(1 <= each <= MAX_NODES for each in counts):
         assert parse_counts(text) == tuple(counts)

@@ -92,7 +92,7 @@ def test_outage_is_not_reported_as_self_recovered_if_a_longer_pause_follows_repa
     assert found.ended_by is not DowntimeEnd.ITSELF
 
 
-def test_impact_is_measured_only_with_an_effective_fault_and_checked_ledgers(evidence):
+def test_review_discards_a_scenario_if_its_fault_had_no_effect_or_ledgers_are_unchecked(evidence):
     good = with_events(evidence, PROBE)
     assert not observe(with_events(good, Observed("kill", "a1", False, at_ms=11_500)), [LEADER])
     assert not observe(with_finding(good, "lost_approval", Verdict.UNKNOWN), [LEADER])
@@ -156,7 +156,7 @@ def test_review_fails_without_a_retry_if_the_cluster_never_recovers(evidence, tm
     assert ("0 lost" in describe(outcome).en) is ledgers
 
 
-def test_failed_check_after_an_ineffective_fault_is_not_a_result(evidence):
+def test_review_ignores_a_failed_check_after_a_fault_that_had_no_effect(evidence):
     dead = with_events(never_recovered(evidence), Observed("kill", "a1", False, at_ms=11_500))
     assert (observe(dead, [LEADER]), failed_checks(dead)) == ({}, "")
 
@@ -190,14 +190,16 @@ def test_review_completes_the_other_scenarios_when_one_always_crashes(store, evi
     assert said.count("  incomplete: RuntimeError: no etcd") == 4
 
 
-def test_a_violation_is_kept_when_its_run_cannot_be_measured(store, evidence, monkeypatch):
+def test_review_records_a_consistency_violation_even_if_measuring_the_run_fails(
+    store, evidence, monkeypatch
+):
     monkeypatch.setattr(runner, "observe", lambda *_: 1 / 0)
     diverged = with_finding(evidence, "divergence", Verdict.FAIL)
     runner.run_missing(store, lambda _: diverged, "a laptop", print)
     assert (store.runs[0].violations, store.runs[0].evidence) == (("divergence",), "run")
 
 
-def test_an_interrupted_review_resumes(store, evidence):
+def test_interrupted_review_resumes_without_repeating_finished_jobs(store, evidence):
     started = []
 
     def execute(job):

@@ -26,7 +26,7 @@ def test_review_without_a_failure_scenario_is_inconclusive():
     assert summarise(plan, completed(plan)).ruling is Ruling.INCONCLUSIVE
 
 
-def test_stored_scenario_filter_is_reported_until_all_scenarios_are_requested(tmp_path):
+def test_review_warns_of_a_stored_scenario_filter_that_a_new_option_can_replace(tmp_path):
     plan = plan_of("one-site-3node", attribution=False, chosen_scenarios=("leader",))
     stored(tmp_path, plan, completed(plan))
 
@@ -59,7 +59,7 @@ def test_unusable_scenario_filter_is_refused_before_any_run(tmp_path, arguments,
     st.lists(st.sampled_from(list(SCENARIOS)), min_size=1, max_size=3),
     st.sampled_from([",", ", ", "、", "，"]),
 )
-def test_scenario_names_are_parsed_in_any_case(names, separator):
+def test_review_scenario_names_are_case_insensitive(names, separator):
     assert parse_scenarios(separator.join(names).upper()) == tuple(names)
 
 

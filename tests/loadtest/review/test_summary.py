@@ -37,7 +37,9 @@ SLOW = replace(IMPACT, downtime_ms=700)
         ([FORCED], [OUTAGE], Benefit.WORSE),
     ],
 )
-def test_benefit_is_classified_from_outcomes_with_and_without_a_change(present, absent, expected):
+def test_design_change_benefit_is_classified_from_failure_outcomes_with_and_without_it(
+    present, absent, expected
+):
     assert benefit(Outcome.of(present), Outcome.of(absent)) is expected
 
 
@@ -117,7 +119,9 @@ def test_a_failure_after_which_no_service_works_is_not_tolerated():
         (replace(OUTAGE, failed_check="no steady state"), Ruling.FAIL),
     ],
 )
-def test_expected_outage_is_not_tolerated_and_passes_only_if_it_is_safe(impact, ruling):
+def test_review_accepts_an_expected_outage_only_if_the_cluster_recovers_without_loss(
+    impact, ruling
+):
     review = reviewed("renewed-3node", **{"site-during-standby-outage": impact})
     assert (review.ruling, review.systems[review.design].tolerated) == (ruling, 13)
 
