@@ -96,7 +96,7 @@ class Chain:
         return min(1.0, float(sum(shares[index] * odds for index, odds in self._omitted.items())))
 
     def _stationary_distribution(self, probabilities: Vector) -> Vector:
-        """The stationary distribution of the jump chain.
+        """Solve for the stationary distribution of the Markov model's embedded jump chain.
 
         Power iteration is fast and, having no subtraction, accurate for rare states. It is damped
         because failures and repairs alternate. If it does not converge, a dense solution is used.

@@ -159,7 +159,7 @@ class Model:
         return min(YEAR_S, sum(self.downtime_by_cause(values).values()))
 
     def reduced_service_s(self, shares: Vector) -> float:
-        """Seconds per year on a standby that lacks some of the primary site's services."""
+        """Return the seconds per year spent on a standby site that lacks some payment services."""
         offered = {site.name: set(site.services) or _ALL for site in self._topology.sites}
         usual = offered[self._topology.active_site]
         reduced = [not (_is_down(s) or usual <= offered[s.active]) for s in self.chain.states]
@@ -192,7 +192,7 @@ class Model:
         return counts * values["disk.share"] ** self._disks, np.array(lags_s, dtype=np.float64)
 
     def sensitivity(self, values: Values) -> list[Sensitivity]:
-        """The inputs that affect downtime, the most influential first."""
+        """Rank the model inputs that affect downtime, the most influential first."""
         found = [
             Sensitivity(key, *(self.downtime_s({**values, key: value * by}) for by in (0.5, 2)))
             for key, value in values.items()
@@ -202,7 +202,7 @@ class Model:
 
 
 def _is_down(state: State) -> bool:
-    """Whether no payment can be settled in this state."""
+    """Whether the modelled cluster cannot settle payments in this state."""
     return not state.serving or any(each.kind in _CLUSTER_WIDE for each in state.faults)
 
 

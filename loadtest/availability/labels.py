@@ -49,18 +49,18 @@ def causes_label(causes: Sequence[str], separator: str = " + ") -> BilingualText
 
 
 def is_failover_time(key: str) -> bool:
-    """Whether an input is a downtime per event, which differs between topologies."""
+    """Whether an availability model input is a downtime per event, which varies by topology."""
     return key.startswith(("failover.", "silent.")) and key.endswith("_s")
 
 
 def input_label(key: str) -> BilingualText:
-    """The label of an input such as `node.per_year`."""
+    """Return the display label of an availability model input, such as `node.per_year`."""
     parts = [key.removesuffix("_s")] if is_failover_time(key) else key.split(".")
     return causes_label(parts, ": ")
 
 
 def format_duration(seconds: float) -> str:
-    """Three significant digits in the largest fitting unit."""
+    """Format a duration to three significant digits in the largest fitting unit."""
     for unit, size in (("d", 86_400), ("h", 3600), ("min", 60)):
         if seconds >= 2 * size:
             return f"{seconds / size:.3g} {unit}"
@@ -68,21 +68,21 @@ def format_duration(seconds: float) -> str:
 
 
 def format_count(count: float) -> str:
-    """An expected number of events, which is shown as 0 only if it is 0."""
+    """Format an expected number of events, showing 0 only if it is exactly 0."""
     return "<0.1" if 0 < count < 0.1 else f"{count:,.{1 if 0 < count < 10 else 0}f}"
 
 
 def format_availability(share: float) -> str:
-    """A percentage, rounded down so that it never claims another nine."""
+    """Format an availability as a percentage, rounded down so that it never gains a nine."""
     return f"{int(share * 1e7) / 1e5:.5f}%"
 
 
 def format_input(key: str, value: float) -> str:
-    """An input's value, with its unit if it is a duration."""
+    """Format an availability model input, with its unit if it is a duration."""
     return format_duration(value) if key.endswith("_s") and "per_" not in key else f"{value:,g}"
 
 
 def format_interval(per_year: float) -> str:
-    """The mean number of years between events, to two significant digits."""
+    """Format the mean number of years between events, to two significant digits."""
     years = float(f"{1 / per_year:.2g}")
     return f"{years:,.0f}" if years >= 10 else f"{years:g}"

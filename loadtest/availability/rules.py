@@ -28,7 +28,7 @@ class Rules(ABC):
         self.topology = topology
 
     def healthy(self) -> State:
-        """The state in which nothing has failed."""
+        """Return the modelled cluster's state in which nothing has failed."""
         topology = self.topology
         etcd = {member.name for member in topology.etcd}
         shared = {
@@ -38,11 +38,11 @@ class Rules(ABC):
         return self.react(State(topology.active_site, tuple(sorted(servers))))
 
     def standby(self, state: State) -> str:
-        """The site that is not active; empty if there is only one."""
+        """Return the name of the standby site; empty if the topology has only one site."""
         return next((site.name for site in self.topology.sites if site.name != state.active), "")
 
     def react(self, state: State) -> State:
-        """The state once elections, evictions and automatic failover have finished."""
+        """Return the modelled cluster's state after elections, evictions and automatic failover."""
         network = Connectivity(self.topology, state)
         servers = tuple(
             each._replace(leader=False) if each.site in network.unpowered else each
@@ -58,7 +58,7 @@ class Rules(ABC):
         return self._normalise(switched, network) if switched and switched.serving else None
 
     def timeouts_s(self) -> dict[str, float]:
-        """Lower bounds on assumed failover times, by kind."""
+        """Return the timeouts that are lower bounds on assumed failover times, by failover kind."""
         return {}
 
     def adjust_failover_times(self, inputs: dict[str, Input]) -> None:
@@ -96,12 +96,12 @@ class Rules(ABC):
 
 
 def leader_index(state: State) -> int | None:
-    """The leader's position in `state.servers`."""
+    """Return the leader's index in a model state's list of servers."""
     return next((index for index, each in enumerate(state.servers) if each.leader), None)
 
 
 def with_roles(state: State, leader: int, in_sync: Container[int], serving: bool) -> State:
-    """The state with this leader and these in-sync servers, given by position."""
+    """Return a model state with this leader and these in-sync servers, given by index."""
     servers = tuple(
         Server(each.site, each.hosts_etcd, each.down, index in in_sync, index == leader)
         for index, each in enumerate(state.servers)
@@ -229,7 +229,7 @@ class PatroniRules(Rules):
         return None
 
     def _electable(self, state: State, network: Connectivity) -> list[int]:
-        """The running servers that reach etcd, by priority."""
+        """Return the indexes of the running servers that reach etcd, in promotion order."""
         sites = {site.name for site in self.topology.sites if network.has_etcd(site.name)}
         running = (i for i, s in enumerate(state.servers) if s.site in sites and not s.down)
         return self._sort_by_priority(state, running)

@@ -99,7 +99,7 @@ class Connectivity:
         return self._offline.isdisjoint(pair) and (one == other or pair != self._cut)
 
     def visible(self, place: str) -> list[int]:
-        """The indexes of the running servers that `place` can reach."""
+        """Return the indexes of the running servers that the failure domain `place` can reach."""
         return [
             index
             for index, each in enumerate(self._servers)
@@ -107,7 +107,7 @@ class Connectivity:
         ]
 
     def has_etcd(self, place: str) -> bool:
-        """Whether `place` reaches an etcd member that reaches a majority."""
+        """Whether the failure domain `place` can reach an etcd member that has a quorum."""
         return any(
             sum(count for other, count in self._etcd_up.items() if self.connected(member, other))
             >= self._etcd_quorum

@@ -107,6 +107,7 @@ class _Replica:
         return time.perf_counter() - started
 
     def close(self) -> None:
+        """Close the benchmark replica's store."""
         self._store.close()
 
     def persisted(self, number: int) -> None:
@@ -116,10 +117,10 @@ class _Replica:
         """Ignore the store's notification that an entry is applied."""
 
     def failed(self, reason: str) -> None:
-        """Ignore the notification, because the next call to the store raises the error."""
+        """Ignore the store's failure notification, because its next call raises the error."""
 
     def _command(self, number: int) -> Command:
-        """A sale, or a partial refund of a random sale from anywhere in the history."""
+        """Build the next benchmark command: a sale, or a partial refund of a random old sale."""
         command = ledger.sale(number)
         if number % _REFUND_EVERY:
             return command

@@ -87,7 +87,7 @@ def fill(disks: Sequence[Path], payments: int) -> None:
 
 
 def _settle(file: Path, payments: int) -> tuple[Entry, dict[str, Tally]]:
-    """Create a database of `payments` sales at `file`; return its last entry and tallies."""
+    """Create a ledger database of `payments` sales; return its last log entry and table tallies."""
     file.unlink()
     schema.create(file, disk_id="")
     rows = _Rows(file)
@@ -116,7 +116,7 @@ class _Rows(MemoryStorage):
         self.tallies: dict[str, Tally] = {}
 
     def get(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
-        """Read rows from memory. Payment records always appear absent."""
+        """Read ledger rows from memory, treating every payment record as absent."""
         return {} if table is Table.RECORD else super().get(table, keys)
 
     def put(self, table: Table, rows: Sequence[tuple[str, bytes]]) -> None:
@@ -127,7 +127,7 @@ class _Rows(MemoryStorage):
             super().put(table, rows)
 
     def write(self, table: Table, rows: Sequence[tuple[str, bytes]]) -> None:
-        """Insert rows with their checksums, and update the table's tally."""
+        """Insert ledger rows into SQLite, and update the table's row count and checksum sum."""
         crcs = [row_crc(table, key, value) for key, value in rows]
         self.connection.executemany(
             "INSERT INTO ledger (tab, key, value, crc) VALUES (?, ?, ?, ?)",

@@ -80,7 +80,7 @@ def as_json(results: Results) -> dict[str, Any]:
 
 
 def _comparison(found: Comparison) -> Iterator[str]:
-    """Yield the text table of one case, with the ratios between targets."""
+    """Yield the text table of one benchmark case, with the ratios between its targets."""
     yield f"\n{found.case}"
     rows = [["", "requests/s", "p50 ms", "p99 ms", "failed"]]
     for name, rounds in found.rounds.items():
@@ -121,7 +121,7 @@ def _spread(spread: Spread) -> dict[str, float]:
 
 
 def _cell(spread: Spread, form: str = ".2f") -> str:
-    """Format a spread as `median (min to max)`."""
+    """Format a metric's values over all benchmark rounds as `median (min to max)`."""
     return f"{spread.median:{form}} ({spread.least:{form}} to {spread.greatest:{form}})"
 
 

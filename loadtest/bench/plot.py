@@ -44,7 +44,7 @@ def as_svg(comparisons: Sequence[Comparison]) -> str:
 
 
 def _load(comparison: Comparison) -> float:
-    """Return a case's offered load: requests in flight, or the arrival rate."""
+    """Return a benchmark case's offered load: requests in flight, or the arrival rate."""
     return comparison.case.in_flight or comparison.case.arrival_rate
 
 

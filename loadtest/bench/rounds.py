@@ -201,7 +201,7 @@ class Benchmark:
             self._results.comparisons.append(Comparison(case, {name: [] for name in names}))
 
     def run(self) -> Results:
-        """Run all rounds. Raises `BenchError`."""
+        """Run all benchmark rounds on every target. Raises `BenchError`."""
         with ExitStack() as cleanup:
             for stack in self._stacks.values():
                 cleanup.push(stack)
@@ -241,7 +241,7 @@ class Benchmark:
                 each.rounds[UNARY_ECHO].append(once(Case(Mode.UNARY, each.case.in_flight)))
 
     def _measure(self, server: Server, case: Case, seconds: float) -> Measurement:
-        """Run one measurement on a new event loop."""
+        """Run one benchmark measurement on a new event loop."""
         return uvloop.run(measure(server, case, seconds, self._source))
 
     def _measure_overload(self, label: str, target: Target, plan: OverloadPlan) -> None:

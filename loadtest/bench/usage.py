@@ -36,7 +36,7 @@ def peak_memory_mib(pids: Iterable[int]) -> float | None:
 
 
 def _cpu_s(processes: Parts, trees: Parts) -> dict[str, float]:
-    """Return the CPU seconds used so far by each part. Raises `BenchError` if one exited."""
+    """Return each process group's CPU seconds so far. Raises `BenchError` if a process exited."""
     try:
         return {
             part: sum(read(psutil.Process(pid)) for pid in pids)

@@ -65,6 +65,7 @@ async def _exit_after(pid: int) -> None:
 
 
 def _is_running(pid: int) -> bool:
+    """Whether a process with this pid exists."""
     with suppress(ProcessLookupError):
         os.kill(pid, 0)
         return True

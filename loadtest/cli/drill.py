@@ -334,7 +334,7 @@ def _title(drill: Drill) -> str:
 
 
 def _describe_field(field: msgspec.structs.FieldInfo) -> str:
-    """Format a step's key, with its default value if it has one."""
+    """Format a drill step's key for the help listing, with its default value if it has one."""
     if field.required or field.default is None:
         return field.name
     return f"{field.name} = {msgspec.json.encode(field.default).decode()}"

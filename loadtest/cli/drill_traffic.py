@@ -72,7 +72,7 @@ class TrafficFiles:
         return read_mix(self.mix, warn) if self.mix else None, peak
 
     def _timed(self, rate: float | None) -> TimedFile | None:
-        """Read the replay or rate table, if one was given, and reject conflicting options."""
+        """Read the replay file or rate table, if one was given, and reject conflicting options."""
         if self.replay:
             refuse_options({"mix", "rate", "rate_table"}, "cannot be used with --replay")
             return TimedFile.of_replay(self.replay, self.speed)

@@ -41,7 +41,7 @@ def warn(text: str) -> None:
 
 
 def print_understood(path: Path, summary: TrafficSummary | None) -> None:
-    """Print what was read from a replay file or rate table, and the warnings about it."""
+    """Print the traffic summary and warnings of a replay file or rate table."""
     if summary:
         click.echo("\n  ".join([f"{path}:", *summary.describe()]), err=True)
         report_warnings(path, summary, warn)

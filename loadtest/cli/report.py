@@ -137,7 +137,7 @@ def _latest(*, needs_ledgers: bool, needs_drill: bool) -> Path:
 
 
 def _reason_to_skip(folder: Path, *, needs_ledgers: bool, needs_drill: bool) -> str:
-    """Return why `latest` cannot select this run, or an empty string."""
+    """Return why the `latest` argument cannot select this run, or an empty string."""
     if not (folder / bundle.MANIFEST).exists():
         return "still running, or ended without a verdict"
     if folder.parent.name == "load" and needs_drill:
@@ -152,7 +152,7 @@ def _reason_to_skip(folder: Path, *, needs_ledgers: bool, needs_drill: bool) -> 
 
 
 def _show(console: Console, verified: VerificationResult) -> None:
-    """Print the findings, differences and conclusion of a verification."""
+    """Print the checker findings, differences and conclusion of `kessai verify`."""
     for finding in verified.findings:
         print_finding(console, finding)
     lines = [f"note: {note}" for note in verified.notes]

@@ -200,5 +200,5 @@ def _describe_outcome(outcome: RunResult) -> str:
 
 
 def _format_counts(counts: Counter[str]) -> str:
-    """Event counts as wrapped text."""
+    """Format event counts as wrapped text."""
     return textwrap.fill(", ".join(f"{name} {n:,}" for name, n in sorted(counts.items())), 100)

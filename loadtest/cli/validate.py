@@ -93,7 +93,7 @@ def validate(files: tuple[Path, ...], kind: str | None, as_json: bool) -> None:
 
 
 def _validate(file: Path, kind: str | None) -> tuple[_Result, list[str]]:
-    """Check one file, and return its result and the lines of its summary."""
+    """Validate an input file, such as a topology or drill; return the result and summary lines."""
     result = _Result(str(file), kind)
 
     def record_warning(text: str) -> None:

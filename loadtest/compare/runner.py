@@ -73,12 +73,12 @@ class ComparisonPlan:
         ]
 
     def on(self, system: str, drill: Drill) -> Drill:
-        """Adapt a drill to a system. Both systems get network namespaces and the same rate."""
+        """Return the drill set to run on topology `system`, in namespaces, at the plan's rate."""
         load = replace(drill.load, rate=self.rate)
         return replace(drill, on=Kind.NETNS, topology=system, load=load)
 
     def lacking(self) -> dict[tuple[str, str], str]:
-        """Return why a drill cannot run on a topology, for each pair that lacks equipment."""
+        """Return the missing equipment for each drill and topology that cannot run together."""
         return {
             (drill.name, system): absent
             for drill in self.drills
@@ -106,7 +106,7 @@ class ComparisonPlan:
 
 
 def comparable(drills: Sequence[Drill]) -> tuple[Drill, ...]:
-    """The drills with an `operators` step, which also work without automatic failover."""
+    """Select the drills that also work without automatic failover, through an `operators` step."""
     return tuple(each for each in drills if any(isinstance(step, Operators) for step in each.steps))
 
 

@@ -132,7 +132,7 @@ def to_ledger(lines: Iterable[bytes | str], in_sync: Iterable[str], where: str) 
 
 
 def seal(folder: Path, manifest: Manifest) -> None:
-    """Write a manifest with the SHA-256 of every file now in the evidence folder."""
+    """Write a manifest with the SHA-256 of every file now in a run's evidence folder."""
     sealed = msgspec.structs.replace(manifest, files=_file_digests(folder))
     (folder / MANIFEST).write_bytes(msgspec.json.format(msgspec.json.encode(sealed), indent=2))
 
@@ -158,7 +158,7 @@ def read_manifest(folder: Path) -> Manifest:
 
 
 def altered(folder: Path) -> dict[str, str]:
-    """Label each file that is changed, missing or added since `seal`. Raises `EvidenceError`."""
+    """List a run's files changed, missing or added since its manifest. Raises `EvidenceError`."""
     sealed, now = read_manifest(folder).files, _file_digests(folder)
     found = {name: "changed" for name in sealed if now.get(name, sealed[name]) != sealed[name]}
     found |= dict.fromkeys(sealed.keys() - now.keys(), "missing")

@@ -55,7 +55,7 @@ def ends_in_outage(payments: Sequence[Payment], stopped_ms: float) -> bool:
 
 
 def downtime_horizon(history: History, payments: Sequence[Payment], stopped_ms: float) -> float:
-    """The time up to which downtime is measured: until the last payments have completed.
+    """Return the end of the downtime measurement: when the load's last payments completed.
 
     If the run ends in an outage, that is its last result.
     """

@@ -294,7 +294,7 @@ class Entry(msgspec.Struct, frozen=True):
 
     @property
     def who(self) -> str:
-        """The process that wrote the line."""
+        """The name of the node or coordinator that wrote this log entry."""
         return self.node or self.coordinator
 
 

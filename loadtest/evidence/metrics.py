@@ -120,7 +120,7 @@ class Figures:
 
     @property
     def outcomes(self) -> dict[str, int]:
-        """Requests by final outcome. The counts add up to `slots`."""
+        """Count the requests by final outcome. The counts add up to all scheduled requests."""
         return {
             "approved": self.approved,
             "declined": self.declined,
@@ -134,7 +134,7 @@ class Figures:
 
     @property
     def breakdown(self) -> str:
-        """`outcomes` as text, such as "95 approved, 0 declined, 5 inquiries, 0 refused"."""
+        """Format the request counts by outcome, such as "95 approved, 0 declined, 0 refused"."""
         always = ("approved", "declined", "refused")
         return ", ".join(
             f"{count:,} {name}" for name, count in self.outcomes.items() if count or name in always

@@ -59,7 +59,7 @@ class RunScope:
         raise EvidenceError("the export is truncated")
 
     def _filter_row(self, row: LedgerLine) -> LedgerLine | None:
-        """Return the part of an exported row that belongs to the run, or None."""
+        """Return the part of an exported ledger row that belongs to this run, or None."""
         match row:
             case Meta():
                 omitted = max(row.prune_index, min(self.start_index, row.index))

@@ -369,6 +369,7 @@ def recoveries(
 
 
 def _entries_between(log_entries: Sequence[Entry], from_ms: float, until_ms: float) -> list[Entry]:
+    """Return the process log entries in a time interval, with a small tolerance at its start."""
     return [entry for entry in log_entries if from_ms - _CLOCK_MS <= entry.at_ms < until_ms]
 
 
@@ -412,7 +413,7 @@ def _starts_planned_move(entry: Entry) -> bool:
 
 
 def _terminal_phases(at_ms: float, from_ms: float, history: History) -> list[FailoverPhase]:
-    """The phases that terminals see: the first response, and the end of the backlog."""
+    """Return the failover phases that terminals see: first response, and end of the backlog."""
     first_ms = next((heard for heard in acknowledgements(history) if heard >= from_ms), None)
     if first_ms is None:
         return []

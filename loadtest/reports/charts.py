@@ -61,24 +61,24 @@ class Chart:
         self.bottom = LANES + LANE * len(self.lanes)
 
     def x(self, at_s: float | None) -> float:
-        """The x coordinate of a time, clamped to the plot; None is the right edge."""
+        """Convert a time to an x coordinate within the chart; None gives the right edge."""
         share = 1.0 if at_s is None else min(max(at_s / self._length_s, 0.0), 1.0)
         return round(LEFT + (RIGHT - LEFT) * share, 2)
 
     def rate(self, per_second: float) -> float:
-        """The y coordinate of a throughput."""
+        """Convert a throughput to its y coordinate in the timeline chart."""
         top, bottom = SETTLED
         return round(bottom - (bottom - top) * per_second / self.highest, 2)
 
     def wait(self, ms: float) -> float:
-        """The y coordinate of a latency, on a logarithmic scale."""
+        """Convert a latency to its y coordinate on the timeline chart's logarithmic scale."""
         top, bottom = LATENCY
         least, most = self.decades[0], self.decades[-1]
         share = (math.log10(max(ms, 10.0**least)) - least) / (most - least)
         return round(bottom - (bottom - top) * share, 2)
 
     def line(self, seconds: tuple[SecondMetrics, ...], name: str) -> str:
-        """The SVG path of "p50_ms" or "p99_ms", with gaps for seconds without data."""
+        """Return the SVG path of the p50 or p99 latency, with gaps for seconds without data."""
         parts = []
         for there, run in groupby(seconds, lambda each: getattr(each, name) is not None):
             points = [f"{self.x(e.at_s + 0.5)} {self.wait(getattr(e, name))}" for e in run if there]
@@ -94,7 +94,7 @@ def round_step(rough: float) -> float:
 
 
 def lanes_of(timeline: Timeline) -> Iterator[Lane]:
-    """The leader, replication and fault lanes, from top to bottom."""
+    """Yield the timeline chart's rows for leaders, replication and faults, from top to bottom."""
     epoch = word("epoch")
     yield Lane(
         word("lane_leader"),

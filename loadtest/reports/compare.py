@@ -46,7 +46,7 @@ def verdict(cell: ComparisonCell) -> BilingualText:
 
 
 def gap(cell: ComparisonCell) -> str:
-    """Describe a cell's downtime and what ended it, in English."""
+    """Describe, in English, a drill's downtime on one topology and what ended it."""
     ended = gap_ended(cell)
     return seconds(cell.gap_ms) + (f", {ended.en}" if ended else "")
 
@@ -133,6 +133,7 @@ def _same_timings(reports: Sequence[DrillReport]) -> bool:
 
 
 def _group_by_drill(reports: Iterable[DrillReport]) -> list[list[DrillReport]]:
+    """Group drill reports by drill name, in order of first appearance."""
     found: dict[str, list[DrillReport]] = {}
     for report in reports:
         found.setdefault(report.name, []).append(report)
@@ -252,6 +253,6 @@ def _summarise_column(column: Sequence[ComparisonCell]) -> BilingualText:
 
 
 def _worst(values: Sequence[int | None]) -> int | None:
-    """The maximum over all runs; None if any value is unknown."""
+    """Return the maximum of a count over repeated drill runs; None if any run's is unknown."""
     known = [value for value in values if value is not None]
     return max(known) if len(known) == len(values) else None

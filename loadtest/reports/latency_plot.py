@@ -49,7 +49,7 @@ class LatencyPlot:
         )
 
     def x_percent(self, at_s: float | None) -> float:
-        """The horizontal position of a time; None is the right edge."""
+        """Convert a time to a horizontal position in percent; None gives the right edge."""
         share = 1.0 if at_s is None else at_s / self.length_s
         return round(100 * min(max(share, 0.0), 1.0), 2)
 

@@ -100,4 +100,5 @@ def _request_row(request: SlowRequest) -> Sequence[BilingualText]:
 
 
 def _format_ms(value: float | None) -> BilingualText:
+    """Format milliseconds as bilingual text, or "not reported" for None."""
     return word("not_reported") if value is None else same(f"{value:,.1f} ms")

@@ -85,7 +85,7 @@ class Recording:
 
     @classmethod
     def of(cls, folder: Path) -> Recording | None:
-        """Open an evidence directory; None if it is not readable yet."""
+        """Open a drill's recorded files for the live page; None if they are not readable yet."""
         with suppress(EvidenceError):
             return cls(folder, record.read_drill(folder), record.read_topology(folder))
         return None
@@ -124,7 +124,7 @@ class Recording:
 
     @property
     def fault_ms(self) -> float | None:
-        """The time of the first fault."""
+        """The time at which the drill injected its first fault."""
         return next((each.at_ms for each in self.events if isinstance(each, Injected)), None)
 
     def now_ms(self) -> float:
@@ -135,7 +135,7 @@ class Recording:
         return ended or max(self.settled_ms, default=0.0)
 
     def silent(self) -> set[str]:
-        """The targets that are currently killed, stopped or paused."""
+        """The drill's fault targets that are currently killed, stopped or paused."""
         away = [each for each in faults(self.events) if each.until_s is None]
         hurt = [each.who for each in away if each.kind in (*TERMINATING_FAULTS, "pause")]
         return {name for target in hurt for name in hit(target, self.topology)}
@@ -181,6 +181,7 @@ class RecordingFinder:
         return tuple(sorted(found, key=_is_old_system, reverse=True))
 
     def _open_recording(self, folder: Path) -> Recording | None:
+        """Return a drill folder's cached recording, or open it; None if it is not readable yet."""
         return self._open.get(folder) or Recording.of(folder)
 
 
@@ -300,12 +301,13 @@ def _share_rate_scale(systems: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 
 def _start_time_label(each: Recording) -> str:
+    """Format a drill's start time, taken from its folder name, as `MM/DD HH:MM`."""
     day, clock, *_ = each.folder.name.split("-")
     return f"{day[4:6]}/{day[6:]} {clock[:2]}:{clock[2:4]}"
 
 
 def _axis_percent(after_s: float, to_s: float) -> float:
-    """A time's position on the axis, as a percentage."""
+    """Convert a time to a percentage position on the live page's time axis."""
     return round(100 * min(1.0, (after_s - _BEFORE_S) / (to_s - _BEFORE_S)), 2)
 
 
@@ -366,6 +368,7 @@ def _event_row(each: Recording, event: AnyEvent) -> tuple[str, Pair]:
 
 
 def _english_and_japanese(words: BilingualText) -> Pair:
+    """Convert a bilingual text to an (English, Japanese) tuple."""
     return words.en, words.ja
 
 

@@ -40,9 +40,10 @@ def markdown(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
 
 
 def escape_markdown(text: str) -> str:
-    """Users' text as one line of Markdown that renders as written."""
+    """Escape user text as one line of Markdown that renders literally."""
     return re.sub(r"([\\`*_\[\]<>&~])", r"\\\1", " ".join(text.splitlines()))
 
 
 def _table_row(cells: Sequence[str]) -> str:
+    """Format cells as one Markdown table row, escaping pipe characters."""
     return f"| {' | '.join(cell.replace('|', '&#124;') for cell in cells)} |"

@@ -129,7 +129,7 @@ def _old_topology(name: str, topology: _Json) -> _Json:
 
 
 def _old_place(name: str, site: _Json, topology: _Json) -> _Json:
-    """Return one failure domain in the first release's JSON layout."""
+    """Convert a site or other failure domain to the first release's report JSON layout."""
     return {
         "name": name,
         "active": name == topology["active_site"],

@@ -92,7 +92,7 @@ def _checker_description(finding: Finding) -> tuple[BilingualText, BilingualText
 
 
 def environment(*folders: Path) -> jinja2.Environment:
-    """The report's templates, filters and styles, plus the templates in `folders`."""
+    """Build the Jinja environment for reports, adding the templates in `folders`."""
     made = jinja2.Environment(
         loader=jinja2.FileSystemLoader([*folders, _TEMPLATES]),
         autoescape=True,
@@ -125,4 +125,5 @@ def environment(*folders: Path) -> jinja2.Environment:
 
 
 def _format_ms(value: float | None) -> str:
+    """Format a duration as whole milliseconds, or a dash for None."""
     return "–" if value is None else f"{value:,.0f} ms"

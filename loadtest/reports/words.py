@@ -21,7 +21,7 @@ class BilingualText:
 
 
 def same(text: str) -> BilingualText:
-    """A text that needs no translation, such as a name or number."""
+    """Wrap a text that needs no translation, such as a name or number, as bilingual text."""
     return BilingualText(text, text)
 
 

@@ -178,7 +178,7 @@ def _measure_impacts(
 
 
 def _has_result(events: Sequence[AnyEvent]) -> bool:
-    """Whether the faults took effect, and a check failed or a steady state followed."""
+    """Whether a scenario is usable: its faults took effect, then it recovered or failed a check."""
     if any(each.took_effect is False for each in _events_of_type(Observed, events)):
         return False
     if summarise_events(events).broken:

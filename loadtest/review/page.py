@@ -47,6 +47,7 @@ def write(review: Review, assumptions: Assumptions, folder: Path) -> dict[str, E
 def _render_html(
     review: Review, estimates: Mapping[str, Estimate], assumptions: Assumptions
 ) -> str:
+    """Render the design review and its yearly availability estimates as an HTML page."""
     template = environment(Path(__file__).parent / "templates").get_template("review.html")
     return template.render(
         review=review,

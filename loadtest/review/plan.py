@@ -116,24 +116,25 @@ class Plan(msgspec.Struct, frozen=True):
         return topologies
 
     def scenarios(self, name: str) -> tuple[Scenario, ...]:
-        """The scenarios wanted for a topology, including those that do not apply to it."""
+        """Return the review scenarios selected for a topology, including inapplicable ones."""
         wanted = tuple(SCENARIOS.values())
         if name not in self.columns():
             wanted = next(each.scenarios for each in self.variants() if each.name == name)
         return tuple(filter(self._includes_scenario, wanted))
 
     def _includes_scenario(self, scenario: Scenario) -> bool:
+        """Whether the review's scenario filter, or else its scope options, select this scenario."""
         if self.chosen_scenarios:
             return scenario.name in self.chosen_scenarios
         return (scenario.quick or not self.quick) and (scenario.basic or not self.crashes_only)
 
     def current(self, runs: Sequence[Run]) -> list[Run]:
-        """Return the stored runs whose topology and request rate still match this plan."""
+        """Return the stored review runs whose topology and request rate still match this plan."""
         topologies = self.all_topologies()
         return [r for r in runs if (r.topology, r.rate) == (topologies.get(r.name), self.rate)]
 
     def missing(self, runs: Sequence[Run]) -> Iterator[Job]:
-        """Yields the jobs left to do. Every topology runs once before any is repeated."""
+        """Yield the review jobs left to run. Every topology runs once before any is repeated."""
         done = {(r.name, r.seed, each) for r in self.current(runs) for each in r.observations}
         for seed in range(1, self.repeat + 1):
             for name, topology in self.all_topologies().items():

@@ -34,7 +34,7 @@ _ROOT: Final = STATE / "runs" / "review"
 
 
 def run_on_cluster(store: ReviewStore, display: ProgressReporter, job: Job) -> DrillEvidence:
-    """Runs a job in network namespaces, and stores its evidence, log and report."""
+    """Run a review job's drill on a temporary cluster, and store its records, log and report."""
     folder = store.folder
     drill = drill_of(job.batch, job.name, job.topology, store.plan.rate)
     options = RunOptions(job.seed, folder.resolve() / EVIDENCE, store.plan.command(), fitted=True)
@@ -98,7 +98,7 @@ def run_missing(
 
 
 def _complete_run(job: Job, run: Run, evidence: DrillEvidence | DrillNotRun) -> Run:
-    """Complete `run` with the job's measurements, or with the reason why it has none."""
+    """Complete a review run with its job's measurements, or with the reason why it has none."""
     if isinstance(evidence, DrillNotRun):
         return replace(run, problem=f"{type(evidence.error).__name__}: {evidence.error}")
     try:
@@ -124,7 +124,7 @@ def _complete_run(job: Job, run: Run, evidence: DrillEvidence | DrillNotRun) -> 
 
 
 def _retry_jobs(job: Job, run: Run) -> Iterator[Job]:
-    """Split a failed job so that its likely culprit cannot block the other scenarios again.
+    """Split a failed review job, so that the suspect scenario cannot block the others again.
 
     That is the first one without a result, or the last one if no ledger could be checked.
     """

@@ -210,7 +210,7 @@ def _forces_site_failover(scenario: Scenario, topology: Topology) -> bool:
 
 
 def drill_of(batch: Sequence[Scenario], name: str, topology: Topology, rate: float) -> Drill:
-    """Build the drill that runs a batch. It has no downtime threshold: a review measures."""
+    """Build one drill that runs a batch of review scenarios, without a downtime threshold."""
     steps: list[Step | Fault] = [] if batch[0] is STEADY else [Steady(_BASELINE_S)]
     for scenario in batch:
         steps += _scenario_steps(
@@ -249,7 +249,7 @@ def _failover_timeout_s(topology: Topology) -> float:
 
 
 def _scenario_steps(scenario: Scenario, failover_s: float, *, last: bool) -> Iterator[Step | Fault]:
-    """A scenario's steps, which end in a steady state."""
+    """Yield the drill steps of a review scenario, which end in a steady state."""
     if scenario is STEADY:
         yield Steady(STEADY_STATE_S)
         return

@@ -216,7 +216,7 @@ def samples(runs: Sequence[Run], scenario: Scenario, kind: type[_T]) -> list[_T]
 
 
 def benefit(present: Outcome | None, absent: Outcome | None) -> Benefit:
-    """Compares the outcomes of one failure with and without a change."""
+    """Classify a design change's benefit from one failure's outcomes with and without it."""
     if present is None or absent is None:
         return Benefit.UNKNOWN
     gain, cost = _advantage(present, absent), _advantage(absent, present)
@@ -226,7 +226,7 @@ def benefit(present: Outcome | None, absent: Outcome | None) -> Benefit:
 
 
 def _advantage(one: Outcome, other: Outcome) -> Benefit:
-    """Classify how the first outcome of a failure is better than the second, if at all."""
+    """Classify how one topology's outcome of a failure is better than another's, if at all."""
     if other.lost.greatest and not one.lost.greatest:
         return Benefit.NO_LOSS
     if _SEVERITY.index(one.ended_by) < _SEVERITY.index(other.ended_by):

@@ -240,15 +240,17 @@ def _conclusion(review: Review) -> list[str]:
 
 
 def _markdown_table(heads: Sequence[str], rows: Iterable[Row]) -> list[str]:
+    """Format a review table as Markdown lines, followed by a blank line."""
     return [*markdown(list(map(escape_markdown, heads)), list(map(_row_as_text, rows))), ""]
 
 
 def _row_as_text(row: Row) -> list[str]:
+    """Return a review table row's English title and cells as Markdown strings."""
     return [escape_markdown(row.title.en), *map(str, row.cells)]
 
 
 def _summary_cells(system: System, estimate: Estimate) -> Iterator[Cell]:
-    """Yield one topology's cells of the summary table, from top to bottom."""
+    """Yield one topology's cells of the review's summary table, from top to bottom."""
     yield from worst_cases(system)
     yield _longest_tolerated_cell(system, wait=False)
     yield _longest_tolerated_cell(system, wait=True)
@@ -334,6 +336,7 @@ def _cost_cell(system: System, scenario: Scenario, spread: Spread | None, unit: 
 
 
 def _yearly_downtime_cell(estimate: Estimate) -> Cell:
+    """Build the review table cell that shows a topology's estimated downtime per year."""
     return Cell(same(format_duration(estimate.downtime_s)), "availability")
 
 

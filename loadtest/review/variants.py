@@ -34,7 +34,7 @@ class Variant:
 
 
 def resized(name: str, topology: Topology, count: int) -> tuple[str, Topology]:
-    """The topology with `count` nodes in every site, and its name.
+    """Return the name and topology of a variant with `count` nodes in every site.
 
     `copies_min` is kept unless one site alone could no longer meet it.
     """
@@ -114,6 +114,7 @@ def _weaker_standby_variants(name: str, design: Topology) -> Iterator[Variant]:
 
 
 def _with_standby_settings(topology: Topology, **settings: Any) -> Topology:
+    """Return the topology with `settings` applied to every site except the active one."""
     sites = (
         s if s.name == topology.active_site else replace(s, **settings) for s in topology.sites
     )

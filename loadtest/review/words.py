@@ -107,7 +107,7 @@ def worst_case(system: System) -> Iterator[BilingualText]:
 
 
 def provenance(review: Review) -> BilingualText:
-    """When and how the figures were measured: date, version, round trip, runs and load."""
+    """Describe how the review was measured: date, version, round-trip time, runs and load."""
     runs = [run for run in review.runs if run.observations]
     dates = sorted({run.date for run in runs if run.date})
     versions = sorted({run.version for run in runs if run.version})
@@ -126,6 +126,7 @@ def provenance(review: Review) -> BilingualText:
 
 
 def _format_range(ordered: Sequence[object]) -> BilingualText:
+    """Format sorted values as a bilingual first-to-last range, or one value if all are equal."""
     first, last = ordered[0], ordered[-1]
     return same(str(first)) if first == last else text("from_to", first, last)
 

@@ -26,7 +26,7 @@ from loadtest.review.summary import Review, System, samples
 
 
 def anchor(system: str, subject: str) -> str:
-    """The id, in the review page, of a system's evidence for a scenario."""
+    """Return the HTML id of the review page's details on one system's scenario or topology."""
     return f"{subject}.{quote(system, safe='')}"
 
 
