@@ -80,7 +80,7 @@ def test_every_visible_option_has_help():
     ]
 
 
-def test_help_imports_no_subcommand():
+def test_top_level_cli_help_imports_no_subcommand_module():
     code = "import kessai, sys; kessai.main(['--help'], standalone_mode=False); print(*sys.modules)"
     output = subprocess.check_output([sys.executable, "-c", code], cwd=PROJECT, text=True)
     modules = set(output.splitlines()[-1].split())
@@ -114,7 +114,7 @@ def test_every_alarm_code_is_documented_with_its_runbook():
         assert re.search(rf"`{code}` \| {severity} .*\({runbook}\.md\)", page), code
 
 
-def test_validate_detects_the_kind_of_each_file(tmp_path):
+def test_validate_command_recognises_topology_drill_and_service_window_files(tmp_path):
     (tmp_path / "w.toml").write_text("window = []")
     files = (
         PROJECT / "deploy/topologies/renewed-3node.toml",
@@ -126,7 +126,7 @@ def test_validate_detects_the_kind_of_each_file(tmp_path):
 
 
 @pytest.mark.parametrize("text", [None, "", "=", "cluster = 1", "[[window]]", "method = ['kil']"])
-def test_validate_rejects_an_invalid_file_and_checks_the_rest(text, tmp_path):
+def test_validate_command_reports_an_invalid_file_and_checks_the_other_files(text, tmp_path):
     if text is not None:
         (tmp_path / "bad.toml").write_text(text)
     (tmp_path / "good.toml").write_text("window = []")

@@ -83,7 +83,7 @@ def test_rule_tables_list_exactly_the_rules_of_the_protocol() -> None:
 
 
 @pytest.mark.parametrize("rule", [r for r in rules(RULE_TABLES.read_text()) if "(!)" in r[0]])
-def test_critical_rule_cites_its_module_and_test(rule: tuple[str, str, str]) -> None:
+def test_documented_protocol_rule_cites_its_module_and_test(rule: tuple[str, str, str]) -> None:
     number, where, tests = rule
     assert tests == NOT_BUILT or (quoted(where) and quoted(tests)), number
 
@@ -194,7 +194,9 @@ def test_manual_index_lists_every_page_or_the_index_of_its_folder() -> None:
 
 
 @pytest.mark.soak
-def test_documented_comparison_reports_regressions_of_a_smaller_topology(tmp_path: Path) -> None:
+def test_documented_run_comparison_reports_regressions_of_a_smaller_topology(
+    tmp_path: Path,
+) -> None:
     section = (
         (ROOT / "docs" / "comparison.md").read_text().split("## Comparing your own topology\n")[1]
     )

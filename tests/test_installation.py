@@ -51,7 +51,7 @@ def test_kessai_and_kessai_client_export_every_public_name():
     assert not hasattr(kessai_client, "Missing")
 
 
-def test_ledger_reexports_the_same_objects_as_kessai_wire():
+def test_ledger_package_reexports_the_types_and_validator_of_kessai_wire():
     for name in ("CardWrite", "Dcc", "Service", "ServiceTotal", "State", "Type"):
         assert getattr(commands, name) is getattr(values, name)
     assert (kessai.Service, kessai.State) == (commands.Service, commands.State)

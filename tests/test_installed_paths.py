@@ -110,7 +110,7 @@ def test_install_advice_names_the_pip_extra_when_package_metadata_is_missing(mon
     assert "`postgres` extra" in install_advice("postgres")
 
 
-def test_docs_never_install_kessai_by_name():
+def test_docs_never_pip_install_kessai_by_bare_package_name():
     by_name = re.compile(r"pip install ['\"]?kessai[\w-]*+(\[[\w,]+\])?+(?! ?@)")
     pages = [ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("proto/*.md")]
     assert [page for page in pages if by_name.search(page.read_text())] == []
@@ -128,7 +128,7 @@ def site(tmp_path_factory):
     return root / "site"
 
 
-def test_wheel_has_every_page_that_a_message_names(site):
+def test_wheel_ships_every_docs_page_that_a_message_refers_to(site):
     pages = {f"operations/{each.runbook}.md" for each in ALARM_TYPES.values()}
     for path in product_sources():
         pages.update(re.findall(r"(?:doc_path|docs_epilog)\(['\"]([^'\"]+)", path.read_text()))

@@ -33,7 +33,7 @@ def test_soak_run_prints_each_failure_with_the_command_to_reproduce_it(stop, fai
     assert capsys.readouterr().out.count("the cause\n\nFAILED; reproduce with: ") == failures
 
 
-def test_ci_selection_is_repeatable_and_names_existing_paths():
+def test_ci_soak_jobs_are_deterministic_and_name_existing_test_paths():
     assert fixed_jobs(CI_PATHS) == fixed_jobs(CI_PATHS)
     assert [path for path in CI_PATHS if not (PROJECT / path).exists()] == []
 

@@ -6,7 +6,7 @@ import sys
 from deploy.state import PROJECT
 
 
-def test_the_baseline_script_imports_with_the_released_module_layout(tmp_path):
+def test_baseline_benchmark_script_loads_against_an_old_releases_modules(tmp_path):
     (tmp_path / "deploy/clusters").mkdir(parents=True)
     (tmp_path / "deploy/__init__.py").touch()
     (tmp_path / "deploy/topology.py").write_text("find = None")

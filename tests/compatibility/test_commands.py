@@ -36,14 +36,14 @@ def test_version_option_prints_the_project_version():
     assert kessai("--version").output == f"kessai {project['version']}\n"
 
 
-def test_site_status_prints_the_sites(etcd):
+def test_site_status_command_prints_the_leader_and_each_sites_role(etcd):
     with two_sites(etcd) as two:
         sites = json.loads(run(two, "status", "--json").stdout)
         assert "a1 leads" in run(two, "status").stdout
     assert [(site["name"], site["role"]) for site in sites] == [("a", "active"), ("b", "standby")]
 
 
-def test_switch_back_targets_the_topologys_active_site(monkeypatch):
+def test_site_switch_back_command_returns_to_the_topologys_initial_active_site(monkeypatch):
     switch = Mock(return_value=SwitchoverResult("b", "a", "a1", 7, 200, direct=False))
     monkeypatch.setattr("deploy.cli.site.fetch_status", lambda _: Mock(active_site="b"))
     monkeypatch.setattr("deploy.operations.site_switch.switch", switch)
@@ -66,7 +66,7 @@ def test_confirming_data_loss_from_a_script_requires_the_right_site_name(etcd):
 @pytest.mark.parametrize(
     ("more", "off"), [((), False), (("--confirm-off", "b"), False), (("--confirm-off", "a"), True)]
 )
-def test_confirm_option_does_not_declare_the_old_site_powered_off(more, off, monkeypatch):
+def test_confirming_data_loss_does_not_confirm_that_the_old_site_is_off(more, off, monkeypatch):
     answers = []
 
     def ask_whether_off(promotion):

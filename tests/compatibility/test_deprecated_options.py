@@ -36,6 +36,6 @@ def test_a_removed_option_prints_its_replacement(arguments, message):
     assert message in result.stderr
 
 
-def test_help_shows_only_current_options():
+def test_cli_help_hides_deprecated_options():
     words = CliRunner().invoke(command, "--help").output.split()
     assert [word for word in words if word.startswith("--")] == ["--rate", "--watch", "--help"]

@@ -50,7 +50,7 @@ def test_all_built_in_drills_load(release, count, tmp_path):
         ({"do": "lossy", "target": "between-sites", "share": 0.3}, Lossy("between-sites", 0.3)),
     ],
 )
-def test_old_drill_steps_and_default_rate_keep_their_meaning(written, step):
+def test_old_drill_file_parses_to_equivalent_steps_and_a_default_rate_of_300(written, step):
     drill = old_drill(written)
     assert (drill.steps, drill.load.rate) == ((step,), 300)
 
@@ -85,14 +85,14 @@ def test_drill_in_the_old_file_format_passes_on_the_simulator(name, tmp_path):
 
 
 @pytest.mark.parametrize("size", [{"in_sync": 2}, {"standby_in_sync": 1}])
-def test_await_step_times_out_if_the_in_sync_set_has_a_different_size(size, tmp_path):
+def test_drill_await_step_times_out_if_the_in_sync_replica_count_differs(size, tmp_path):
     drill = old_drill({"do": "await", "within_s": 1, **size}, topology="one-site-3node")
     verdict, _ = play_drill(drill, seed=1, keep=tmp_path)
     assert verdict.ruling is not Ruling.PASS
     assert "caught-up replicas" in verdict.course.broken + verdict.course.unplayed
 
 
-def test_an_alarm_step_also_matches_the_wording_of_earlier_releases():
+def test_drill_alarm_step_accepts_the_alarm_text_of_earlier_releases():
     def is_raised(text, status):
         """Whether an alarm step that expects `text` passes for the cluster status."""
         harness = StepHarness()

@@ -26,7 +26,7 @@ def without_additions(actual, expected):
 
 
 @pytest.mark.parametrize(("release", "name"), ARCHIVES)
-def test_verify_and_report_give_the_same_results_as_each_release(release, name, tmp_path):
+def test_verify_and_report_commands_reproduce_results_of_earlier_releases(release, name, tmp_path):
     folder = unpack(release, name, tmp_path / name)
     expected = json.loads((FOLDER / release / f"{name}.json").read_bytes())
     kessai("report", folder, "--by-topology", "--out", tmp_path / "report.html")
@@ -50,7 +50,7 @@ def test_verify_and_report_give_the_same_results_as_each_release(release, name, 
         ("ledger-a2.ndjson", '"amount_minor":', '"amount_minor":1'),
     ],
 )
-def test_verify_rejects_old_evidence_that_was_edited_and_resealed(file, old, new, tmp_path):
+def test_verify_command_rejects_old_drill_results_edited_and_rehashed(file, old, new, tmp_path):
     path = unpack(FIRST, "evidence", tmp_path) / file
     path.write_bytes(path.read_bytes().replace(old.encode(), new.encode()))
     bundle.seal(tmp_path, bundle.read_manifest(tmp_path))
@@ -59,7 +59,7 @@ def test_verify_rejects_old_evidence_that_was_edited_and_resealed(file, old, new
     assert not verified.holds
 
 
-def test_verify_reports_a_changed_fact_in_an_old_releases_checker_finding(tmp_path):
+def test_verify_command_detects_an_edited_checker_finding_from_an_old_release(tmp_path):
     path = unpack(FIRST, "evidence-site-loss", tmp_path) / "verdict.json"
     sealed = path.read_bytes()
     assert b" is not there" in sealed  # now "is missing"; the archive verifies above
@@ -68,7 +68,7 @@ def test_verify_reports_a_changed_fact_in_an_old_releases_checker_finding(tmp_pa
     assert [each.what for each in verify(tmp_path).differences] == ["lost_approval"]
 
 
-def test_slow_requests_are_counted_as_in_the_first_release(tmp_path):
+def test_recomputed_slow_request_count_matches_the_one_saved_by_the_first_release(tmp_path):
     evidence = record.read(unpack(FIRST, "evidence-site-loss", tmp_path))
     assert measure(evidence.history).slow == evidence.verdict.figures.slow > 0
 

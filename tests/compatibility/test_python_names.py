@@ -17,7 +17,7 @@ from loadtest.load.replay import rows
 from tests.compatibility.releases import FIRST, unpack
 
 
-def test_evidence_is_read_checked_and_sealed_through_the_old_names(tmp_path):
+def test_deprecated_functions_still_read_check_and_seal_drill_results(tmp_path):
     found = evidence.read(unpack(FIRST, "evidence", tmp_path))
     assert isinstance(found, Evidence)
     findings = ask_all(PANEL, found)
@@ -30,7 +30,7 @@ def test_evidence_is_read_checked_and_sealed_through_the_old_names(tmp_path):
     assert evidence.altered(tmp_path) == []
 
 
-def test_nodes_are_paused_and_resumed_through_the_old_names():
+def test_deprecated_pause_node_and_resume_node_forward_to_pause_and_resume():
     cluster = cluster_of(find("one-site-3node"))
     cluster.pause, cluster.resume = Mock(), Mock()
     for node in cluster.terminal_endpoints():
@@ -52,6 +52,6 @@ def test_csv_load_helpers_are_still_available_from_their_released_modules():
     assert rows.describe_ignored(["memo"]).startswith("ignored columns: ")
 
 
-def test_deprecated_evidence_counting_method_returns_the_in_sync_ledgers(tmp_path):
+def test_deprecated_method_named_counting_still_returns_the_in_sync_ledgers(tmp_path):
     found = evidence.read(unpack(FIRST, "evidence", tmp_path))
     assert found.counting() == tuple(ledger for ledger in found.ledgers if ledger.in_sync)

@@ -123,7 +123,7 @@ def failed_checkers(given: Evidence) -> set[str]:
     }
 
 
-def test_correct_evidence_passes_all_checkers(generated: Path) -> None:
+def test_correct_request_history_and_ledgers_pass_all_checkers(generated: Path) -> None:
     findings = findings_by_checker(bundle.read(generated))
     assert {name: found.problems for name, found in findings.items()} == dict.fromkeys(
         checkers(), ()
@@ -154,7 +154,9 @@ def test_sale_missing_from_all_replicas_is_a_lost_approval_without_divergence(fo
     assert found["double_effect"].verdict is Verdict.FAIL  # logged, and no record
 
 
-def test_sale_kept_only_by_discarded_replicas_counts_as_lost(folder: Path) -> None:
+def test_sale_kept_only_by_replicas_discarded_in_a_failover_is_reported_as_lost(
+    folder: Path,
+) -> None:
     """A forced failover discarded the two replicas that still have the sale."""
     one = alter(folder, "ledger-a2.ndjson", change_first(records(SALE), lambda line: None))
     left = tuple(replace(ledger, in_sync=ledger.name == "a2") for ledger in one.ledgers)
@@ -202,7 +204,9 @@ def test_lost_approval_checker_ignores_out_of_sync_replicas(folder: Path) -> Non
 # --- double_effect --------------------------------------------------------------------------------
 
 
-def test_a_key_with_two_records_is_a_double_effect(folder: Path) -> None:
+def test_idempotency_key_with_two_ledger_records_is_reported_as_a_double_effect(
+    folder: Path,
+) -> None:
     path = folder / "ledger-a1.ndjson"
     twin = next(line for line in path.read_text().splitlines() if '"kind":"record"' in line)
     path.write_text(path.read_text().replace(twin, f"{twin}\n{twin}"))
@@ -227,7 +231,7 @@ def test_reissued_reference_number_of_a_lost_payment_is_a_double_effect(folder: 
     assert line.reply.rrn in found.problems[0]
 
 
-def test_transaction_that_no_terminal_sent_is_a_double_effect(folder: Path) -> None:
+def test_double_effect_checker_reports_a_transaction_that_no_terminal_sent(folder: Path) -> None:
     asked: list[str] = []
 
     def forget(line: Json) -> Json | None:
@@ -250,7 +254,7 @@ def test_two_voids_of_one_sale_are_a_double_effect(folder: Path, pruned: bool) -
     assert {"double_effect", "conservation"} <= failed_checkers(given)
 
 
-def test_key_logged_with_two_fingerprints_is_a_double_effect(folder: Path) -> None:
+def test_idempotency_key_logged_for_two_different_requests_is_a_double_effect(folder: Path) -> None:
     held: list[Json] = []
 
     def twice(line: Json) -> Json:
@@ -282,7 +286,9 @@ def test_key_logged_with_two_fingerprints_is_a_double_effect(folder: Path) -> No
         {"replayed": False},
     ],
 )
-def test_retry_with_a_different_response_is_a_wrong_replay(folder: Path, change: Json) -> None:
+def test_replay_checker_fails_if_a_retry_gets_a_different_response(
+    folder: Path, change: Json
+) -> None:
     changed: list[str] = []
 
     def lie(line: Json) -> Json:
@@ -367,7 +373,9 @@ def test_not_found_error_for_an_acknowledged_payment_is_a_stale_read(folder: Pat
         ),
     ],
 )
-def test_total_that_is_off_by_one_fails_conservation(folder: Path, kind: str, column: str) -> None:
+def test_conservation_checker_fails_if_a_ledger_total_is_off_by_one(
+    folder: Path, kind: str, column: str
+) -> None:
     given = alter_all_ledgers(folder, change_first(of_kind(kind), plus(column)))
     assert failed_checkers(given) == {"conservation"}
     assert len(findings_by_checker(given)["conservation"].problems) == 3
@@ -381,7 +389,7 @@ def test_total_that_is_off_by_one_fails_conservation(folder: Path, kind: str, co
         pytest.param({"card_amount_minor": 10**9}, marks=pytest.mark.soak),
     ],
 )
-def test_dcc_follow_up_outside_the_accepted_offer_fails_conservation(
+def test_dcc_follow_up_outside_the_currency_offer_fails_the_conservation_checker(
     tmp_path: Path, change: Json
 ) -> None:
     # This seed produces a DCC follow-up.
@@ -438,7 +446,9 @@ def test_export_row_missing_from_one_replica_is_a_divergence(
 @pytest.mark.parametrize(
     "change", [('"chain_hash": "', '"chain_hash": "0'), ('"problem": ""', '"problem": "bad sum"')]
 )
-def test_mismatched_or_failed_audit_is_a_divergence(folder: Path, change: tuple[str, str]) -> None:
+def test_mismatched_or_failed_ledger_audit_is_reported_as_replica_divergence(
+    folder: Path, change: tuple[str, str]
+) -> None:
     path = folder / bundle.REPLICAS
     path.write_text(path.read_text().replace(*change, 1))
     assert failed_checkers(bundle.read(folder)) == {"divergence"}
@@ -459,7 +469,7 @@ def prune(folder: Path, node: str, upto: int) -> None:
     rewrite(folder / f"ledger-{node}.ndjson", dropped)
 
 
-def test_pruned_logs_pass_with_a_note_on_the_unchecked_entries(folder: Path) -> None:
+def test_checkers_pass_pruned_logs_with_a_note_on_the_unchecked_entries(folder: Path) -> None:
     for node, upto in zip(NODES, (300, 200, 250), strict=True):
         prune(folder, node, upto)
     findings = findings_by_checker(bundle.read(folder))
@@ -479,7 +489,7 @@ def test_divergence_in_pruned_entries_is_detected_by_the_final_chain_hash(folder
     assert [words for words in found.problems if "a1 and a2 differ at index" in words]
 
 
-def test_divergence_is_unknown_when_logs_do_not_overlap(folder: Path) -> None:
+def test_divergence_checker_returns_unknown_if_replica_logs_do_not_overlap(folder: Path) -> None:
     """a3's log ends where those of the others begin, and its ledger is of another index."""
     for node in ("a1", "a2"):
         prune(folder, node, 400)
@@ -520,7 +530,7 @@ def make_lagging(folder: Path, node: str, index: int) -> None:
     rewrite(folder / name, cut)
 
 
-def test_lagging_out_of_sync_replica_passes_with_a_note(folder: Path) -> None:
+def test_divergence_checker_passes_and_notes_a_lagging_out_of_sync_replica(folder: Path) -> None:
     make_lagging(folder, "a3", 100)
     mark_out_of_sync(folder, "a3")
     findings = findings_by_checker(bundle.read(folder))
@@ -626,7 +636,9 @@ def test_points_awarded_twice_for_one_receipt_fail_conservation(tmp_path, monkey
     assert "points for receipt" in conservation_after(tmp_path / "mutant", sale, *earns).problems[0]
 
 
-def test_closing_another_merchants_sales_fails_conservation(tmp_path, monkeypatch):
+def test_conservation_checker_fails_if_closed_totals_hold_another_merchants_sales(
+    tmp_path, monkeypatch
+):
     requests = payment(1, Service.CREDIT, Type.SALE), Request("M43", "T7", 20261123, 2, Call.CLOSE)
     assert conservation_after(tmp_path / "correct", *requests).verdict is Verdict.PASS
     monkeypatch.setattr("node.ledger.tables.WorkingSet.is_foreign", lambda *_: False)

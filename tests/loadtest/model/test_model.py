@@ -42,7 +42,9 @@ def rivals(spin: Path) -> SpinResult:
 
 
 @pytest.mark.soak
-def test_quick_model_instance_has_no_violation_in_an_exhaustive_search(rivals: SpinResult) -> None:
+def test_exhaustive_spin_search_of_a_small_protocol_model_finds_no_violation(
+    rivals: SpinResult,
+) -> None:
     assert verdict(RIVALS, rivals) == "holds"
     assert rivals.states > 10_000
     assert rivals.complete
@@ -53,7 +55,9 @@ def test_quick_model_instance_has_no_violation_in_an_exhaustive_search(rivals: S
 @pytest.mark.parametrize(
     "bug", [each for each in MODEL_MUTANTS if each.quick], ids=lambda bug: bug.macro
 )
-def test_model_checker_detects_each_quick_mutant(bug: ModelMutant, spin: Path) -> None:
+def test_spin_reports_the_expected_violation_for_bugs_injected_into_the_model(
+    bug: ModelMutant, spin: Path
+) -> None:
     found = explore(bug.instance, spin, bug.macro)
     assert found.violated == bug.caught_by
     assert found.trail[0] == "R0 wins epoch 1 in configuration 0 and promises it"
@@ -102,12 +106,12 @@ def test_unparsable_spin_output_raises_spin_failed(said: str, words: str) -> Non
         parse(said, 0.0)
 
 
-def test_model_check_is_vacuous_if_a_required_milestone_is_never_reached() -> None:
+def test_model_check_is_reported_as_vacuous_if_a_required_state_is_never_reached() -> None:
     wanted = Instance("small", "", {}, witnesses=("a second leader commits", "a read is answered"))
     assert verdict(wanted, parse(CLEAN, 0.0)) == "proves nothing, never seen: a read is answered"
 
 
-def test_mutant_macros_and_milestones_match_the_promela_source() -> None:
+def test_mutant_macros_and_required_states_match_the_promela_source() -> None:
     text = MODEL.read_text()
     assert set(re.findall(r"\bBUG_[A-Z0-9_]+", text)) == {each.macro for each in MODEL_MUTANTS}
     wanted = {witness for instance in INSTANCES for witness in instance.witnesses}

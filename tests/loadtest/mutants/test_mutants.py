@@ -115,7 +115,7 @@ def test_mutant_counts_as_detected_only_by_its_expected_checker() -> None:
     assert row.words == "too slow"
 
 
-def test_trial_without_a_mutant_succeeds_only_if_the_drill_passes() -> None:
+def test_mutation_testing_control_run_succeeds_only_if_its_drill_passes() -> None:
     assert PASSED_CONTROL.as_expected
     assert not replace(PASSED_CONTROL, ruling=Ruling.INCONCLUSIVE).as_expected
     found = (finding("stale_read", "denied"),)

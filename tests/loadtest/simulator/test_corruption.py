@@ -32,7 +32,7 @@ def test_damaged_leader_halts_and_is_replaced(what):
     assert result.counts[EventKind.DISK_CORRUPTED] == result.counts[EventKind.DISK_LOST] == 1
 
 
-def test_mutant_that_sends_unverified_entries_is_detected():
+def test_replicating_a_corrupt_log_entry_violates_the_integrity_invariant():
     with applied(catalogue.find("log-sent-unverified")):
         result = run_plan(catch_up_from_damaged_leader(FaultKind.CORRUPT_LOG))
     assert result.violation.invariant == "integrity"

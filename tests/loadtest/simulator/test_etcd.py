@@ -211,7 +211,7 @@ def test_lease_ttl_is_reset_after_an_etcd_outage(harness: EtcdHarness, host: Cli
 # --- watches --------------------------------------------------------------------------------------
 
 
-def test_watcher_receives_all_changes_in_order_despite_loss_and_reordering(
+def test_etcd_watch_delivers_all_changes_in_order_despite_loss_and_reordering(
     harness: EtcdHarness, host: ClientHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(harness.etcd.keyspace, "compact", lambda: None)  # it may force a relist

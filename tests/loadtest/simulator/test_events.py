@@ -108,7 +108,7 @@ def with_move(move: ProtocolPoint) -> ReplicaSummary:
         (SimEvent(1.0, EventKind.INSTALLED, "a1"), ProtocolPoint.SNAPSHOT_INSTALLED),
     ],
 )
-def test_each_protocol_point_is_detected_from_a_single_step_or_event(
+def test_each_fault_injection_point_is_recognised_from_one_replica_step_or_event(
     observed: Step | SimEvent, point: ProtocolPoint
 ) -> None:
     assert points_reached(observed) == (point,)

@@ -36,7 +36,7 @@ def test_S5_payments_resume_on_the_standby_site_within_the_time_limit(cluster, f
     assert cluster.world.etcd.configuration.active_site == "b"
 
 
-def test_site_failover_completes_soon_after_etcd_elects_a_leader(cluster):
+def test_payments_resume_within_1050_ms_of_losing_the_active_site_and_an_etcd_member(cluster):
     cluster.kill((*SITE_A, "e1"))
     assert 700 < longest_gap_ms(cluster, 1.5) < 1_050
 

@@ -97,7 +97,7 @@ def test_record_missing_from_one_replica_fails_checkers_and_audit(world: World) 
     )
 
 
-def test_verdicts_are_unknown_when_an_in_sync_replica_is_down(world: World) -> None:
+def test_checkers_return_unknown_when_an_in_sync_replica_is_down(world: World) -> None:
     world.nodes["a2"].crash()
     assert final_checks.why_not_converged(world) == "a2 does not run"
     assert set(verdicts(world).values()) == {Verdict.UNKNOWN}
@@ -107,7 +107,7 @@ def test_verdicts_are_unknown_when_an_in_sync_replica_is_down(world: World) -> N
 # --- promotions with loss -------------------------------------------------------------------------
 
 
-def test_only_responses_discarded_by_a_forced_failover_are_excluded_from_checks(
+def test_history_checks_skip_only_responses_discarded_by_a_forced_failover(
     world: World,
 ) -> None:
     """An entry that another site had at the same index, with the commands of one that is kept."""

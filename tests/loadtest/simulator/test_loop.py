@@ -42,7 +42,7 @@ def test_timeline_runs_events_in_time_order_with_fifo_ties() -> None:
     assert (sim.timeline.now, len(sim.seen)) == (17, 3)
 
 
-def test_trace_hash_depends_on_event_times_and_notes() -> None:
+def test_simulation_trace_hash_differs_if_an_event_time_or_annotation_differs() -> None:
     traces = set()
     for at, note in ((5.0, ""), (6.0, ""), (5.0, "noted")):
         timeline = Timeline()

@@ -181,7 +181,7 @@ def test_cluster_is_unavailable_without_a_takeover_quorum_or_enough_copies(
     assert (why in found) if why else found == ""
 
 
-def test_disk_loss_is_skipped_if_the_cluster_could_not_recover() -> None:
+def test_simulator_skips_a_disk_loss_fault_that_would_be_unrecoverable() -> None:
     simulation = TwoSiteSimulation(
         Fault(At(2_010), FaultKind.LIE, Target.FOLLOWER, 1_000),
         Fault(At(2_020), FaultKind.LOSE_DISK, Target.LEADER, 10),

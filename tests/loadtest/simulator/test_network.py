@@ -81,7 +81,7 @@ def test_network_duplicates_messages_but_not_stream_data() -> None:
     assert sorted(hosts.after(1_000.0)) == ["call", "message", "message"]
 
 
-def test_one_way_cut_delivers_some_buffered_messages_when_restored() -> None:
+def test_one_way_partition_delivers_some_buffered_messages_when_healed() -> None:
     hosts = TwoHosts()
     hosts.send("under way")
     hosts.network.cut_links(THERE, "test")

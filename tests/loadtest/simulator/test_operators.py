@@ -97,7 +97,7 @@ def test_forced_promotion_discards_the_old_site_and_lists_lost_payments(
 
 
 @pytest.mark.soak
-def test_X4_fence_is_refused_for_an_epoch_that_no_promotion_reserved(
+def test_X4_node_refuses_fencing_at_an_epoch_that_no_site_promotion_reserved(
     simulation: OperatedSimulation,
 ) -> None:
     """A node that promised epoch 2^63 could never follow a leader again."""
@@ -116,7 +116,7 @@ def test_X4_fence_is_refused_for_an_epoch_that_no_promotion_reserved(
 
 
 @pytest.mark.soak
-def test_X4_fence_is_refused_while_etcd_is_unavailable(simulation: OperatedSimulation) -> None:
+def test_X4_node_refuses_fencing_while_etcd_is_unavailable(simulation: OperatedSimulation) -> None:
     simulation.etcd.begin_outage()
     answers = simulation.fence(2**63)
     assert all("cannot verify epoch" in str(each) for each in answers.values())

@@ -27,7 +27,7 @@ def test_follower_applies_committed_entries_within_three_heartbeats(simulation):
     assert committed > 0
 
 
-def test_pruning_is_delayed_by_the_retention_time():
+def test_log_pruning_is_delayed_by_the_retention_time():
     keep = 40
     with closing(TwoSiteSimulation(limits=Limits(log_keep_entries=keep))) as simulation:
         node = simulation.nodes["a1"]
@@ -43,7 +43,7 @@ def test_pruning_is_delayed_by_the_retention_time():
         assert node.running.store._unneeded >= released
 
 
-def test_N3_padding_entries_are_replicated_in_one_append(simulation, monkeypatch):
+def test_N3_new_leader_sends_its_no_op_log_entries_in_one_append(simulation, monkeypatch):
     sizes, send = [], Progress._send
 
     def record(peer, round_, previous, entries, *rest):

@@ -53,7 +53,9 @@ def test_simulator_exception_is_reported_as_a_violation(monkeypatch: pytest.Monk
     assert "KeyError: 'a4'" in violation.words
 
 
-def test_minimised_plan_violates_the_same_invariant(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shrunk_fault_plan_violates_the_same_invariant_as_the_original(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Without faults the plan violates another invariant, so one fault must remain."""
 
     def fake_run_plan(plan: Plan, listeners: Sequence[Listener] = ()) -> RunResult:
@@ -156,7 +158,7 @@ def test_shrinking_keeps_the_cluster_settings_needed_to_fail() -> None:
     assert small.setup.profile.loss == 0.1
 
 
-def test_shrinking_stays_within_its_run_budget() -> None:
+def test_fault_plan_shrinking_stays_within_its_simulation_budget() -> None:
     asked = []
 
     def fails(plan: Plan) -> bool:
@@ -168,7 +170,7 @@ def test_shrinking_stays_within_its_run_budget() -> None:
     assert small in asked
 
 
-def test_shrinking_keeps_enough_nodes_for_copies_min() -> None:
+def test_plan_shrinking_keeps_enough_nodes_for_the_minimum_replica_count() -> None:
     original = _plan()
     cautious = replace(original, setup=replace(original.setup, copies_min=2))
     small = shrink.shrink(cautious, lambda plan: True, 2_000)

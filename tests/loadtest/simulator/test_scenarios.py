@@ -68,7 +68,9 @@ def test_cluster_that_never_recovers_violates_liveness(
     assert "no payment was settled" in outcome.violation.words
 
 
-def test_failed_checker_is_reported_as_the_runs_violation(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulation_reports_a_failed_checker_as_a_violation(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     found = Finding("lost_approval", "?", Verdict.FAIL, 9, ("k1 is not there",))
     monkeypatch.setattr(run, "run_checkers", lambda evidence: (found,))
     violation = run_plan(generate_plan(0)).violation
@@ -130,7 +132,7 @@ def test_invariants_hold_when_an_etcd_response_is_lost_mid_operation(
 
 
 @pytest.mark.soak
-def test_X4_invariants_hold_when_etcds_response_to_a_promotion_is_lost() -> None:
+def test_X4_invariants_hold_when_etcds_response_to_a_site_promotion_is_lost() -> None:
     """The delay places the fault after the last read of etcd, as the promotion is sent."""
     unheard = Fault(
         Trigger(ProtocolPoint.FENCED, nth=6, after_ms=24), FaultKind.UNHEARD, Target.ETCD, 800

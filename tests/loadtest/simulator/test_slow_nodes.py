@@ -213,7 +213,7 @@ def test_H3_handovers_back_off_when_every_new_leader_becomes_slow():
 
 
 @soak
-def test_H3_failed_handovers_back_off():
+def test_H3_failed_leadership_handovers_are_retried_with_backoff():
     with running(rate=5) as run:
         run.world.etcd.begin_outage()
         run.slow_disk(run.first, 50)
@@ -282,7 +282,7 @@ def test_S7_slow_standby_node_is_readmitted_at_once_for_site_failover():
         assert "b1" in run.leader.in_sync_nodes
 
 
-def test_S7_only_follower_is_readmitted_though_slow_if_site_failover_is_impossible():
+def test_S7_slow_sole_follower_is_readmitted_when_the_standby_site_cannot_take_over():
     with running(TWO_PER_SITE, 5) as run:
         slow = run.followers[0]
         run.slow_disk(slow, 50)

@@ -168,7 +168,7 @@ def test_simulated_and_real_store_recover_the_same_state_after_random_writes(
 # -- in the middle of a round ----------------------------------------------------------------------
 
 
-def test_store_contents_include_replacement_entries_that_are_not_yet_synced() -> None:
+def test_copy_of_simulated_store_includes_unsynced_entries_after_log_truncation() -> None:
     harness = StoreHarness()
     entries = log(5)
     harness.settle(entries[:3])
