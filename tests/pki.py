@@ -42,9 +42,9 @@ def minimal_pair(subject, extension, *more, ca=None):
 
 
 def issue_as_a6be0eb(folder, holders, usages=BOTH_USAGES):
-    """Issue certificates for the cluster `one-site` in the layout and profile of a6be0eb.
+    """Issue TLS certificates for the cluster `one-site` as release a6be0eb did.
 
-    That commit is an earlier release.
+    They have the file layout and certificate profile of that earlier release.
     """
     cas = {}
     for name in BUNDLES:

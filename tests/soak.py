@@ -63,7 +63,7 @@ def long_tests(seed: int, *paths: str) -> Job:
 
 
 def fixed_jobs(paths: Iterable[str]) -> list[Job]:
-    """Return one job of each kind, with fixed seeds."""
+    """Return a simulator job, a property test job and a soak test job, with fixed seeds."""
     seed = FIXED_SEED
     return [next(simulations(seed)), next(property_tests(seed)), long_tests(seed, *paths)]
 
@@ -112,7 +112,7 @@ def run_jobs(jobs: Iterable[Job], *, stop_at_failure: bool) -> int:
 
 
 def main() -> int:
-    """Run the selection that the command line names."""
+    """Run the soak test jobs that the command line selects, and return the exit status."""
     parser = argparse.ArgumentParser(prog="kessai soak", description=__doc__)
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument(

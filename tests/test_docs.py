@@ -49,7 +49,7 @@ def defined_tests() -> frozenset[str]:
 
 
 def rules(text: str) -> list[tuple[str, str, str]]:
-    """The table rows that map a rule to its modules and tests."""
+    """Parse the Markdown table rows that map a protocol rule to its modules and tests."""
     return [
         (rule, where, tests)
         for rule, where, tests in ROW.findall(text)

@@ -49,7 +49,7 @@ print(json.dumps({each.checker: each.verdict for each in findings}))
 
 
 def printed(page: str, heading: str, kind: str) -> str:
-    """Return the first code block in this language below a heading."""
+    """Return the first code block in language `kind` under `heading` of a guide page."""
     section = PAGES[page].split(f"\n## {heading}\n")[1].split("\n## ")[0]
     found = re.search(rf"^```{kind}\n(.*?)^```", section, re.MULTILINE | re.DOTALL)
     assert found, f"{heading} shows no {kind}"

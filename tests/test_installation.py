@@ -99,11 +99,13 @@ def source(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def wheel(source):
+    """Build the full Kessai wheel and return its path."""
     return build(source, "wheel")
 
 
 @pytest.fixture(scope="module")
 def client_wheel(source):
+    """Build the client-only wheel and return its path."""
     return build(source / "proto", "wheel")
 
 

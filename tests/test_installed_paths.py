@@ -44,6 +44,7 @@ EXTRAS = sorted(PROJECT_SETTINGS["optional-dependencies"].keys() - {"dev"})
 
 
 def product_sources():
+    """Return the project's Python files, except for tests and the build hook."""
     return [path for path in sources() if not within(module(path), ("tests", "build_hook"))]
 
 
@@ -118,7 +119,7 @@ def test_docs_never_pip_install_kessai_by_bare_package_name():
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    """The unpacked wheel."""
+    """Build Kessai's wheel, unpack it and return the directory."""
     root = tmp_path_factory.mktemp("wheel")
     shutil.copytree(ROOT, root / "source", ignore=shutil.ignore_patterns(*LEFT_OUT))
     build = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", root]

@@ -31,7 +31,7 @@ SALE = json.loads((PROJECT / EXAMPLE / "sales.ndjson").read_text().splitlines()[
 
 @pytest.fixture(scope="module")
 def example(tmp_path_factory):
-    """The directory of an installed copy of the example, with Node.js on PATH."""
+    """Install the Node.js example in a temporary directory, and yield that directory."""
     root = tmp_path_factory.mktemp("node")
     shutil.copytree(PROJECT / EXAMPLE, root / EXAMPLE, ignore=lambda *_: ["node_modules"])
     shutil.copy(PROJECT / "proto/settlement.proto", root / "proto")
@@ -44,6 +44,7 @@ def example(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
+    """Yield a cluster of real processes on free ports, for the Node.js example."""
     root = tmp_path_factory.mktemp("cluster")
     file = root / "topology.toml"
     file.write_text(on_free_ports(PROJECT / "deploy/topologies/renewed-3node.toml"))
@@ -80,6 +81,7 @@ def send_sales(process, terminal, stans, **fields):
 
 
 def read_replies(process, count):
+    """Read `count` JSON replies from the Node.js example's standard output."""
     return [json.loads(process.stdout.readline()) for _ in range(count)]
 
 
@@ -111,7 +113,7 @@ def assert_ledger_has_exactly(cluster, terminal, replies):
 
 
 def connect(cluster):
-    """A channel that follows the leader."""
+    """Open a mutual TLS gRPC channel to the cluster that follows the leader."""
     gateway = Path(cluster.topology.certificate(Role.GATEWAY))
     files = ("cluster-ca.pem", "client-key.pem", "client-cert.pem")
     credentials = grpc.ssl_channel_credentials(*((gateway / name).read_bytes() for name in files))

@@ -16,6 +16,7 @@ BUILT_IN = {
 
 
 def parameter_types(command, path="kessai"):
+    """Yield the name and click type of each parameter of `command` and its subcommands."""
     for parameter in command.params:
         yield f"{path} {parameter.opts[0]}", type(parameter.type)
     for name, child in getattr(command, "commands", {}).items():

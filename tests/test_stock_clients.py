@@ -38,7 +38,7 @@ def code_block(heading):
 
 
 def example(heading, cluster):
-    """The first code block under a heading, with the ports of `cluster`."""
+    """Return the client guide's code block under `heading`, with the ports of `cluster`."""
     code = code_block(heading)
     for number, node in enumerate(cluster.topology.nodes, 1):
         code = code.replace(f"127.0.0.1:710{number}", node.terminals)
@@ -47,11 +47,13 @@ def example(heading, cluster):
 
 
 def output_of(*command):
+    """Run a command and return its standard output."""
     return subprocess.check_output(command, text=True, timeout=300)
 
 
 @pytest.fixture(scope="module")
 def shared_cluster(tmp_path_factory):
+    """Yield a cluster of real processes with TLS, for the stock gRPC client tests."""
     folder = tmp_path_factory.mktemp("stock")
     topology = small.topology()
     topology = replace(topology, tls=str(folder / "certificates"), etcd=topology.etcd[:1])
@@ -62,7 +64,7 @@ def shared_cluster(tmp_path_factory):
 
 @pytest.fixture
 def cluster(shared_cluster, tmp_path, monkeypatch):
-    """A healthy cluster, with the page's files in the working directory."""
+    """Return a healthy cluster, with the client guide's examples in the working directory."""
     shared_cluster.start()
     small.leading(shared_cluster, lambda leader: len(leader.in_sync) == 3)
     until(lambda: all(each and each.leader for each in shared_cluster.statuses().values()))

@@ -17,6 +17,7 @@ INCONCLUSIVE = 2
 
 @pytest.fixture
 def checkout(tmp_path):
+    """Yield a temporary checkout in which to run the tutorial's commands."""
     with closing(Checkout(tmp_path)) as copy:
         yield copy
 

@@ -281,4 +281,5 @@ def _check_coupons(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
 
 
 def _add_totals(one: _Line, other: _Line) -> _Line:
+    """Add two rows of transaction totals, column by column."""
     return (one[0] + other[0], one[1] + other[1], one[2] + other[2], one[3] + other[3])

@@ -81,7 +81,7 @@ def _check_primary(audits: Sequence[Audit]) -> CheckResult:
 
 
 def _has_whole_run(ledger: Ledger) -> bool:
-    """Whether an export covers the whole run, so that its rows can be compared at any index."""
+    """Whether a replica's ledger export reaches the log index at which the test run ended."""
     return ledger.meta.run_end_index is not None and ledger.meta.index >= ledger.meta.run_end_index
 
 
@@ -141,7 +141,7 @@ def _compare_ledgers(one: Ledger, other: Ledger) -> list[str]:
 
 
 def _compare_audits(audits: Sequence[Audit]) -> list[str]:
-    """Describe failed audits, and differences between audits at the same index."""
+    """Describe failed ledger audits, and replicas whose audits differ at one log index."""
     problems = [f"{audit.node}'s own audit: {audit.problem}" for audit in audits if audit.problem]
     for one, other in itertools.combinations(audits, 2):
         if one.index != other.index:

@@ -33,7 +33,7 @@ class Instance:
         return replace(self, constants={**self.constants, **constants})
 
     def definitions(self, *bugs: str) -> tuple[str, ...]:
-        """Return the preprocessor's -D options, with the macros in `bugs` enabled."""
+        """Return Spin's -D options for this model instance, enabling the `bugs` macros."""
         constants = (f"-D{name}={value}" for name, value in self.constants.items())
         return (*constants, *(f"-D{flag}" for flag in (*self.flags, *bugs)))
 

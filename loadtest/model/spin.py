@@ -88,7 +88,7 @@ class SpinResult:
 
 
 def explore(instance: Instance, spin: Path, *bugs: str) -> SpinResult:
-    """Search `instance` with the macros in `bugs` enabled, stopping at the first violation.
+    """Model-check `instance` with Spin and the `bugs` macros, until the first violation.
 
     Takes seconds to minutes and up to `MEMORY_MB`. Raises `SpinFailed`, `ToolMissing`.
     """

@@ -85,7 +85,7 @@ class TrialResult:
 
 
 def evaluate(trial: Trial, verdict: DrillVerdict, seconds: float) -> TrialResult:
-    """Build a trial's result from the drill's verdict."""
+    """Build a mutation trial's result: the drill's verdict, failed checkers and reason."""
     failed = {each.checker: each for each in verdict.findings if each.verdict is Verdict.FAIL}
     wanted = trial.mutant.checker if trial.mutant is not None else next(iter(failed), "")
     problems = (
@@ -136,7 +136,7 @@ class TrialSettings:
 
 
 def trials(mutants: Iterable[Mutant]) -> Iterator[Trial]:
-    """Yield one trial per mutant, then one control per drill used."""
+    """Yield one drill run per mutant, then one unmutated control run per drill used."""
     mutated = [Trial(each, each.drill) for each in mutants]
     yield from mutated
     yield from (Trial(None, drill) for drill in dict.fromkeys(each.drill for each in mutated))

@@ -326,7 +326,7 @@ class SimDisk:
             raise self._io_error()
 
     def _is_mark_current(self) -> bool:
-        """Whether the high-water record covers the whole log and the promised epoch."""
+        """Whether the disk's high-water mark has reached the log's end and the promised epoch."""
         return self.mark.index >= len(self.entries) and self.mark.promised >= self.promised
 
     def _io_error(self) -> OSError:

@@ -139,7 +139,7 @@ class SimEtcd:
         *,
         write: bool,
     ) -> None:
-        """Schedule `work` for host `who` and pass its result to `reply`.
+        """Schedule host `who`'s etcd request `work`, and pass its result to `reply`.
 
         The request or its response may be lost.
         """
@@ -187,7 +187,7 @@ class SimEtcd:
         self._timeline.after(ms, lambda: self._apply_request(request, late=late))
 
     def _apply_request(self, request: _Request, *, late: bool) -> None:
-        """Apply a request. `late` means that its client has already timed out."""
+        """Apply an etcd request and maybe reply. `late` means that its client has timed out."""
         if not self.available:
             if request.write and request.delay_draw < _STRANDED:
                 self._stranded.append(request)
@@ -231,6 +231,8 @@ class SimEtcd:
     # -- compaction --------------------------------------------------------------------------------
 
     def _schedule_compaction(self) -> None:
+        """Compact etcd's key history repeatedly, at random intervals."""
+
         def compact() -> None:
             """Compact the key history and schedule the next compaction."""
             self.keyspace.compact()

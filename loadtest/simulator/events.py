@@ -202,7 +202,7 @@ _POINT_BY_EVENT: Final = {
 
 
 def points_reached(observed: Observation) -> tuple[ProtocolPoint, ...]:
-    """Return the protocol points that a step or event reaches, usually none.
+    """Return the fault injection points that a replica step or event reaches, if any.
 
     A point is reached at the end of the step: messages are sent, but writes are not yet durable.
     """
@@ -225,7 +225,7 @@ def host_of(observed: Observation) -> str:
 def _transition_points(
     before: ReplicaSummary, after: ReplicaSummary, found: list[ProtocolPoint]
 ) -> None:
-    """Append to `found` the protocol points that a replica's state change reaches."""
+    """Append to `found` the fault injection points that a replica's state change reaches."""
     if after.phase != before.phase or after.epoch != before.epoch:
         if after.phase:
             found.append(after.phase)
@@ -247,7 +247,7 @@ def _transition_points(
 
 
 def _input_points(step: Step, found: list[ProtocolPoint]) -> None:
-    """Append to `found` the protocol points that a replica step's input reaches."""
+    """Append to `found` the fault injection points that a replica step's input reaches."""
     match step.input:
         case Proposed() if step.output.persist:
             found.append(ProtocolPoint.PLACED)
@@ -266,7 +266,7 @@ def _has_read_response(output: Output) -> bool:
 
 
 def _output_points(step: Step, found: list[ProtocolPoint]) -> None:
-    """Append to `found` the protocol points that a replica step's output reaches."""
+    """Append to `found` the fault injection points that a replica step's output reaches."""
     output = step.output
     for send in output.send:
         message = send.message

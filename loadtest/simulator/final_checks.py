@@ -128,7 +128,7 @@ def settlements(entries: Iterable[Entry]) -> frozenset[Settlement]:
 
 
 def without_settlements(history: History, lost: Collection[Settlement]) -> History:
-    """Return the history without the responses for `lost` settlements."""
+    """Return the request history without the responses to the `lost` payments."""
     return replace(
         history, heard=tuple(line for line in history.heard if _settlement_of(line) not in lost)
     )

@@ -226,7 +226,7 @@ def generate_plan(seed: int) -> Plan:
 def _scenario_faults(
     rng: random.Random, timings: Timings, point: ProtocolPoint, from_ms: float
 ) -> Iterable[Fault]:
-    """Yield faults that lead to `point`, one triggered there, and sometimes a follow-up."""
+    """Yield faults that drive the protocol to `point`, then one or two triggered faults."""
     yield from rng.choice(scenarios(point))(rng, timings, from_ms)
     yield random_fault(rng, timings, _random_trigger(rng, point, from_ms))
     if rng.random() < 0.35:
@@ -272,7 +272,7 @@ def random_fault(rng: random.Random, timings: Timings, when: When) -> Fault:
 
 
 def _service_window_faults(rng: random.Random, end_ms: float) -> Iterable[Fault]:
-    """Yield one to three service windows, which may overlap."""
+    """Yield one to three faults that suspend payment services; they may overlap."""
     for _ in range(rng.randint(1, 3)):
         at, lasts = round(rng.uniform(_FIRST_MS, end_ms)), round(rng.uniform(100, 2_500))
         yield Fault(At(at), FaultKind.WINDOW, Target.EVERYTHING, lasts)
@@ -303,7 +303,7 @@ def _corruption_before_catch_up(
 def _random_sites(
     rng: random.Random, points: Iterable[ProtocolPoint]
 ) -> Mapping[str, tuple[str, ...]]:
-    """Choose the site sizes. If a point needs two sites, both are large enough to be active."""
+    """Choose each site's nodes; two equal sites if a trigger in `points` needs them."""
     sizes: list[tuple[int, ...]] = [(3, 3), (3, 3), (3, 3), (2, 2)]
     if not {ProtocolPoint.COVERING, *_SWITCHING, *_PROMOTION} & set(points):
         sizes += [(3,), (3, 1), (2, 1)]

@@ -196,9 +196,9 @@ class _Observer:
     """A metrics observer that records nothing, and fails the run on an unexpected API error."""
 
     def settled(self, service: int, outcome: int, seconds: float) -> None:
-        """Ignore a settled payment: the simulator keeps no metrics."""
+        """Ignore the API server's report of a settled payment: the simulator has no metrics."""
 
     def refused(self, reason: str) -> None:
-        """Raises `UnhandledError` if the service could not classify the error."""
+        """Raise `UnhandledError` if the API server refused a request with an unknown error."""
         if reason == UNFORESEEN.reason:
             raise UnhandledError("the API server received an unclassified error")

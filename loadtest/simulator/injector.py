@@ -118,7 +118,7 @@ class FaultInjector:
         return advance_injections
 
     def _injections(self, fault: Fault, names: Names) -> Iterator[Injection]:
-        """Yield the apply-and-revert generators that make up a fault."""
+        """Yield a generator per effect of `fault`; each applies its effect, then reverts it."""
         world = self._world
         match fault.what:
             case FaultKind.ETCD_AWAY:
@@ -214,6 +214,7 @@ class FaultInjector:
         resume_hosts()
 
     def _find_host(self, name: str) -> SimNode | SimCoordinator:
+        """Return the simulated node or coordinator with this host name."""
         node = self._world.nodes.get(name)
         if node is not None:
             return node

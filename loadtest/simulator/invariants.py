@@ -203,7 +203,7 @@ class InvariantChecker:
     def check_change_request(
         self, leader: str, cover: int, chain: bytes, change: ChangeConfiguration, disks: Disks
     ) -> None:
-        """Check that a requested set change has entry `cover` on a new write quorum (S2).
+        """Check that a requested membership's write quorum stores log entry `cover` (S2).
 
         `chain` is that entry's hash.
         """
@@ -215,7 +215,7 @@ class InvariantChecker:
             )
 
     def check_change_author(self, held: int, revision: int, configuration: Configuration) -> None:
-        """Check that a change made during epoch `held` was requested by its leader (E4)."""
+        """Check that a membership change in epoch `held` came from that epoch's leader (E4)."""
         change = self.changes.get(held)
         if change is None or change.configuration != configuration:
             raise Violation(

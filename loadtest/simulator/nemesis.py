@@ -76,7 +76,7 @@ class FaultScheduler:
 
     @property
     def met(self) -> Counter[CoveragePair]:
-        """Counts of triggered faults that affected a host, by protocol point and kind."""
+        """Count the faults that hit a host, by triggering protocol point and fault kind."""
         return Counter(
             (each.fault.when.point, each.fault.what)
             for each in self.injected
@@ -96,6 +96,8 @@ class FaultScheduler:
                 self._schedule_fault(now + each.trigger.after_ms, each.fault, host_of(observed))
 
     def _schedule_fault(self, at_ms: float, fault: Fault, triggering: str = "") -> None:
+        """Inject `fault` at virtual time `at_ms`, unless the fault phase has ended by then."""
+
         def inject() -> None:
             """Inject the scheduled fault, unless the fault phase has ended."""
             if not self._over:

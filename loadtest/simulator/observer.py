@@ -17,7 +17,7 @@ from node.replication.log import Entry
 def check_step(
     sim: SimContext, me: ReplicaId, incarnation: int, replica: Replica, input: Input, output: Output
 ) -> None:
-    """Check the invariants after a step of replica `me` in its incarnation number `incarnation`."""
+    """Check the safety invariants after replica `me` has processed one input."""
     invariants, node, disk = sim.invariants, me.node, sim.disks[me.node][-1]
     try:
         check(replica, chain=bool(output.persist))
@@ -116,7 +116,7 @@ def _any_disk_ignored_fsync(sim: SimContext) -> bool:
 
 
 def _disks(sim: SimContext) -> dict[ReplicaId, SimDisk]:
-    """Return all disks, including replaced ones."""
+    """Return every simulated disk by replica ID, including disks that were replaced."""
     disks = [disk for used in sim.disks.values() for disk in used]
     return {ReplicaId(disk.name, disk.disk_id): disk for disk in disks}
 
@@ -127,7 +127,7 @@ def _all_logs(sim: SimContext) -> dict[ReplicaId, list[Entry]]:
 
 
 def _logs(sim: SimContext) -> dict[ReplicaId, list[Entry]]:
-    """Return the logs on the nodes' current disks."""
+    """Return the replicated log on each node's current disk, by replica ID."""
     return {
         ReplicaId(node, disks[-1].disk_id): disks[-1].entries for node, disks in sim.disks.items()
     }

@@ -267,9 +267,10 @@ class SimOperator(ExternalHost):
         return logs[majority(len(logs)) - 1]
 
     async def _check_loss_report(self, promoted: PromotionResult) -> None:
-        """Fetch the loss report from the first reachable donor.
+        """Fetch the list of payments that a forced failover lost, and check it.
 
-        If that is the best donor and the old site was fenced, it must list every lost payment.
+        The first reachable donor supplies the list. If that is the best donor and the old site
+        was fenced, the list must have every lost payment.
         """
         loss, must_be_complete = self.losses[-1], promoted.fenced
         for donor in promoted.donors:
@@ -310,6 +311,7 @@ class SimOperator(ExternalHost):
     async def _call_node(
         self, node: str, what: str, work: Callable[[NodeIncarnation], Awaitable[T]], within_s: float
     ) -> T:
+        """Run `work` on `node` through a simulated RPC that times out after `within_s`."""
         return await call(self._sim, self.name, node, what, work, within_s)
 
     def _next_event_stamp(self) -> EventStamp:
@@ -329,6 +331,7 @@ def keys_of(entries: Iterable[Entry]) -> frozenset[str]:
 
 
 async def _node_status(process: NodeIncarnation) -> NodeStatus:
+    """Return the status of a running node's engine, for use as a simulated RPC."""
     return process.engine.status()
 
 

@@ -160,6 +160,7 @@ class FollowUpProbe(Probe):
 
 
 def _to_ledger_command(request: Request) -> Command:
+    """Convert a terminal's payment request to a ledger command, as the API server does."""
     message = encode(request)
     assert isinstance(message, SettleRequest), request
     command = messages.settle_command(message)

@@ -193,7 +193,7 @@ def _expendable_groups(world: World) -> Iterator[tuple[str, ...]]:
 
 
 def _wait_for_recovery(world: World, missing: Callable[[float], str]) -> None:
-    """Advance time until `missing(start time)` returns "". Raises `Violation` on timeout."""
+    """Simulate until `missing` reports no unmet condition. Raises `Violation` on timeout."""
     began = world.timeline.now
     end = began + world.setup.liveness_ms
     while words := missing(began):

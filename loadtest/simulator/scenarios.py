@@ -55,7 +55,7 @@ def lagging_successor(rng: random.Random, timings: Timings, from_ms: float) -> l
 
 
 def site_to_drop(rng: random.Random, timings: Timings, from_ms: float) -> list[Fault]:
-    """Return faults that crash the leader and the standby site.
+    """Return faults that crash the leader and the standby site, forcing a site eviction.
 
     The successor must evict that site before it can serve (S5).
     """
@@ -203,7 +203,7 @@ def etcd_gone(rng: random.Random, timings: Timings, from_ms: float) -> list[Faul
 
 
 def scenarios(point: ProtocolPoint) -> tuple[Scenario, ...]:
-    """Return the scenarios that can reach `point`."""
+    """Return the fault scenarios that can drive the replication protocol to `point`."""
     match point:
         case ProtocolPoint.PLACED | ProtocolPoint.COMMITTED | ProtocolPoint.READING:
             return (normal_traffic,)

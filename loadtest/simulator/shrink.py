@@ -30,7 +30,7 @@ def minimise(plan: Plan, invariant: str, budget: int) -> Plan:
 
 
 def shrink(plan: Plan, fails: Callable[[Plan], bool], budget: int) -> Plan:
-    """Return the smallest failing plan found in `budget` calls of `fails`.
+    """Return the smallest failing fault plan found in `budget` calls of `fails`.
 
     Assumes that `plan` itself fails.
     """

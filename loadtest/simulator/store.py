@@ -145,7 +145,7 @@ class SimStore(Storage):
         self._next = None if seconds is None else self._loop.call_later(seconds, self._writer_tick)
 
     def _advance_writer(self) -> float | None:
-        """Finish the current sync and start the next. Return its duration, or None if idle."""
+        """Finish the disk's fsync and start the next; return its duration, or None if idle."""
         try:
             if self.disk.is_syncing:
                 self.disk.finish_sync()
@@ -205,6 +205,7 @@ class SimStore(Storage):
         return self._read_at(0, self.copy_contents, self._build_snapshot)
 
     def _build_snapshot(self, frozen: FrozenLedger) -> SnapshotFile:
+        """Build a simulated snapshot file from a frozen ledger. Fails if the disk is full."""
         self._check_open()
         self.disk.rows.verify()
         if self.disk.is_full:
@@ -231,7 +232,7 @@ class SimStore(Storage):
         return mine
 
     def keep_part(self, part: Path, file: SnapshotFile) -> None:
-        """Store a fully downloaded snapshot under the path from `snapshot_part`."""
+        """Save a downloaded snapshot on the simulated disk, under the path `part`."""
         assert isinstance(file, SimSnapshot), "made on a simulated disk"
         self.disk.parts[part] = file.contents
 

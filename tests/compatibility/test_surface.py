@@ -100,6 +100,7 @@ def test_removed_field_numbers_are_reserved(current):
 
 
 def removed_options(command):
+    """Yield the removed CLI options that `command` and its subcommands still recognise."""
     yield from (each.opts[0] for each in command.params if isinstance(each, RemovedOption))
     for child in getattr(command, "commands", {}).values():
         yield from removed_options(child)

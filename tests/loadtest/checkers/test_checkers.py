@@ -36,7 +36,7 @@ SALE, VOID, REFUND, REDEEM = 3, 4, 5, 10
 
 @pytest.fixture(scope="module")
 def generated(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Generate correct evidence, and return its folder."""
+    """Generate a correct run's request history and ledger exports; return their folder."""
     return generate_evidence(seed=9, terminals=4, actions=200).write(
         tmp_path_factory.mktemp("town")
     )
@@ -44,7 +44,7 @@ def generated(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def folder(generated: Path, tmp_path: Path) -> Path:
-    """Return a copy of the generated evidence that the test may alter."""
+    """Return a copy of the generated history and ledger exports that a test may alter."""
     return Path(shutil.copytree(generated, tmp_path / "evidence"))
 
 
@@ -512,7 +512,7 @@ def mark_out_of_sync(folder: Path, node: str, **changes: object) -> None:
 
 
 def make_lagging(folder: Path, node: str, index: int) -> None:
-    """Cut a replica's export off at `index`, keeping only its log."""
+    """Truncate a replica's ledger export at log index `index`, and drop its ledger rows."""
     name = f"ledger-{node}.ndjson"
     last = next(
         line

@@ -37,7 +37,7 @@ def spin() -> Path:
 
 @pytest.fixture(scope="module")
 def rivals(spin: Path) -> SpinResult:
-    """The result of checking the quick instance with fewer epochs."""
+    """Run Spin on the `RIVALS` model instance, limited to three epochs."""
     return explore(RIVALS.bounded(E=3), spin)
 
 

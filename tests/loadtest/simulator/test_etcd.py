@@ -115,6 +115,7 @@ class EtcdHarness:
 
 @pytest.fixture
 def harness() -> Iterator[EtcdHarness]:
+    """Yield a harness around a simulated etcd server."""
     harness = EtcdHarness()
     yield harness
     harness.close()
@@ -330,7 +331,7 @@ async def revoke(number: int, etcd_client: KeyValueStore, leases: Sequence[int])
 
 
 async def history(start: int, etcd_client: KeyValueStore, _: Sequence[int]) -> tuple[Changed, ...]:
-    """Return the test keys' changes that a watch from revision `start` delivers."""
+    """Return the key changes that an etcd watch from revision `start` delivers."""
     watching = await etcd_client.watch("/likeness/", start)
     changes: tuple[Changed, ...] = ()
     while (more := await watching.read(0.5)) is not None:

@@ -48,7 +48,7 @@ def step(
 
 
 def with_change(change: ProtocolPoint) -> ReplicaSummary:
-    """Return the summary of a serving leader whose set change is at the given point."""
+    """Return a serving leader's summary with a membership change in phase `change`."""
     return replace(SERVING, change=change)
 
 

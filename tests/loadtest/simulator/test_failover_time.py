@@ -14,6 +14,7 @@ SITE_A = ("a1", "a2", "a3", "ca")  # without its etcd member, whose election wou
 
 @pytest.fixture
 def cluster():
+    """Yield a simulated cluster that has run under load for 2.5 seconds."""
     with SimulatedCluster(find("renewed-3node"), 1, terminals=4, rate=20) as made:
         made.start()
         made.sleep(2.5)

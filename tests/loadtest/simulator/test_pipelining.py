@@ -14,6 +14,7 @@ from tests.loadtest.simulator.two_sites import TwoSiteSimulation
 
 @pytest.fixture
 def simulation():
+    """Yield a simulated two-site cluster without faults."""
     with closing(TwoSiteSimulation()) as made:
         yield made
 

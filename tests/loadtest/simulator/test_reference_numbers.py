@@ -60,6 +60,7 @@ class Cluster(TwoSiteSimulation):
 
 @pytest.fixture
 def cluster():
+    """Yield a simulated cluster for the reference number tests."""
     with closing(Cluster()) as made:
         yield made
 

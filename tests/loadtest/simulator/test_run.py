@@ -115,13 +115,14 @@ OTHER = Fault(At(5_250), FaultKind.ETCD_AWAY, Target.ETCD, 400)
 
 
 def _plan(*faults: Fault) -> Plan:
-    """Return a generated plan with `faults` inserted among its own faults."""
+    """Return the fault plan of seed 10, with `faults` inserted in the middle."""
     original = generate_plan(10)
     assert len(original.faults) > 4
     return replace(original, faults=(*original.faults[:3], *faults, *original.faults[3:]))
 
 
 def _has_fault(plan: Plan, what: FaultKind, point: ProtocolPoint | None = None) -> bool:
+    """Whether the plan has a fault of kind `what`, triggered at `point` if one is given."""
     return any(
         fault.what is what
         and (point is None or (isinstance(fault.when, Trigger) and fault.when.point is point))

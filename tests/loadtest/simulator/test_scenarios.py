@@ -181,6 +181,7 @@ def first_serving_steps(observed: list[Observation]) -> dict[int, Step]:
 
 
 def events_of(observed: list[Observation], *kinds: EventKind) -> list[SimEvent]:
+    """Return the observed simulator events of the given kinds."""
     return [each for each in observed if isinstance(each, SimEvent) and each.kind in kinds]
 
 
