@@ -83,7 +83,7 @@ def test_rule_tables_list_exactly_the_rules_of_the_protocol() -> None:
 
 
 @pytest.mark.parametrize("rule", [r for r in rules(RULE_TABLES.read_text()) if "(!)" in r[0]])
-def test_documented_protocol_rule_cites_its_module_and_test(rule: tuple[str, str, str]) -> None:
+def test_critical_protocol_rule_cites_a_module_and_test(rule: tuple[str, str, str]) -> None:
     number, where, tests = rule
     assert tests == NOT_BUILT or (quoted(where) and quoted(tests)), number
 
