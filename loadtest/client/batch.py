@@ -19,7 +19,7 @@ _CONCURRENCY: Final = 32
 
 
 def run_calls(calls: Sequence[RecordedCall], nodes: Directory, within_ms: float) -> None:
-    """Run calls concurrently, each for at most `within_ms`."""
+    """Send payment API calls concurrently, retrying each for at most `within_ms`."""
     with (
         ThreadPoolExecutor(_CONCURRENCY) as threads,
         ChannelPool(nodes.tls, timing=True) as channels,

@@ -114,7 +114,10 @@ class History:
 
 
 def gathered(lines: Sequence[Line]) -> History:
-    """Group lines into a history. Results are sorted by time, since a call can span files."""
+    """Build a `History` from request history lines, with the results sorted by time.
+
+    The sort is needed because a call can span files.
+    """
     return History(
         headers=tuple(each for each in lines if isinstance(each, Header)),
         intents=tuple(each for each in lines if isinstance(each, Intent)),

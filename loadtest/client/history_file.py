@@ -27,7 +27,7 @@ class Recorder:
         self._encode = msgspec.json.Encoder(decimal_format="number").encode
 
     def write(self, line: Line) -> None:
-        """Append one line. Raises `OSError` if it cannot be written completely."""
+        """Append one line to the request history file. Raises `OSError` if it is cut short."""
         append_line(self._file, self._encode(line))
 
     def close(self) -> None:
@@ -45,7 +45,7 @@ class Recorder:
 
 
 def read(paths: Iterable[Path]) -> History:
-    """Merge history files. Raises `HistoryError` for an invalid line.
+    """Read request history files into one `History`. Raises `HistoryError` for an invalid line.
 
     A torn last line is ignored: its writer was killed before acting on it.
     """

@@ -38,7 +38,7 @@ class Service(enum.IntEnum):
     facts: Facts
 
     def __new__(cls, facts: Any) -> Service:  # Facts; but `Service(1)` is well typed, too
-        """Create an enum member whose value is the service's number, and attach its `facts`."""
+        """Create a payment service's enum member, with its number as the value and its `facts`."""
         member = int.__new__(cls, facts.number)
         member._value_ = facts.number
         member.facts = facts
@@ -130,12 +130,12 @@ OFFERED: Final = tuple(service for service in Service if service)
 
 
 def label(request: Request) -> str:
-    """A short name for statistics, for example "CREDIT SALE"."""
+    """Return a request's name in the load statistics, for example "CREDIT SALE"."""
     kind = Type(request.type).name if request.type else request.call.value.upper()
     return f"{Service(request.service).name} {kind}"
 
 
 def brand(service: Service, token: str) -> str:
-    """Derive a stable card scheme or issuer from a token."""
+    """Derive a stable card scheme or issuer from a card token."""
     brands = service.facts.brands
     return brands[sum(token.encode()) % len(brands)]

@@ -146,7 +146,7 @@ class ShortForm(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     whole: bool = True
 
     def around(self, method: Sequence[Step | Fault]) -> tuple[Step | Fault, ...]:
-        """Return the steps in `method`, wrapped in the standard warm-up and recovery steps."""
+        """Wrap a short-form drill's own steps in the standard warm-up and recovery steps."""
         return (
             Steady(self.steady_s),
             *method,
@@ -276,7 +276,7 @@ def _read_steps(key: str, raw: object) -> tuple[Step | Fault, ...]:
 
 
 def _read_step(raw: object) -> Step | Fault:
-    """Parse one table as the step or fault that its `do` key names."""
+    """Parse a drill file's TOML table as the step or fault that its `do` key names."""
     kinds: Mapping[str, type[Step | Fault]] = {**STEPS, **FAULTS}
     if not isinstance(raw, dict) or not isinstance(raw.get("do"), str):
         raise ValueError(f"expected a step, such as {_EXAMPLE_STEP}")
@@ -433,4 +433,5 @@ def catalogue() -> tuple[Drill, ...]:
 
 
 def _catalogue_files() -> list[Path]:
+    """Return the paths of the built-in drills' files, sorted."""
     return sorted(FOLDER.glob("*.toml"))

@@ -115,13 +115,13 @@ class LoadControl:
             self._recent.append(progress)
 
     def mark_added_load_lagging(self) -> None:
-        """Record that the traffic file's generator lags, which delays the steady state."""
+        """Record that the traffic file's load is behind schedule, so the load is not yet steady."""
         self._lagged_ms = self._cluster.now_ms()
 
     # Orders -------------------------------------------------------------------------------------
 
     def change_rate(self, times: float) -> float:
-        """Set the rate to `times` the fitted rate, and return it in requests/s."""
+        """Set the request rate to `times` the drill's base rate, and return it in requests/s."""
         self._set_rate(self._fitted_rate * times)
         return self._rate
 
@@ -189,7 +189,7 @@ class LoadControl:
         return f"{last.rate:.0f} served and {last.refused} refused in the last second"
 
     def _calibrate(self) -> float:
-        """Measure capacity, ramping up to the drill's rate times its headroom at most."""
+        """Measure the cluster's capacity, up to the drill's rate times the headroom factor."""
         top = self._headroom * self.requested_rate
         times = (top / self.first) ** (1 / _RAMP_S)
         served = self._ramp_up(self.first, times, top)
@@ -242,7 +242,7 @@ class LoadControl:
     def _steady_within(
         self, within_s: float, is_steady: Callable[[Progress], bool] | None = None
     ) -> bool:
-        """Whether two consecutive seconds are steady before the timeout."""
+        """Wait for two consecutive seconds of steady load; return False after `within_s`."""
         with self._lock:
             self._recent.clear()
         until_ms = self._cluster.now_ms() + within_s * 1000
@@ -264,7 +264,7 @@ class LoadControl:
         return self._recent[-1]
 
     def _is_steady(self, progress: Progress, share: float = STEADY_SHARE) -> bool:
-        """Whether a second's throughput reached `share` of the rate without a backlog."""
+        """Whether one second's throughput reached `share` of the target rate without a backlog."""
         # With most terminals waiting the cluster is not keeping up, whatever it answers.
         # Arrivals are Poisson, so allow one standard deviation below the rate.
         # A site with limited services refuses the others by design; the verdict counts those.
@@ -281,5 +281,5 @@ class LoadControl:
 
 
 def _is_refusing(second: Progress) -> bool:
-    """Whether more requests were refused in this second than the limit allows."""
+    """Whether the cluster refused too many requests in one second of load."""
     return second.refused > max(1.0, second.rate * MAX_REFUSED_PERCENT / 100)

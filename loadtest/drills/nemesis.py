@@ -187,7 +187,7 @@ class Nemesis:
         )
 
     def _role_snapshot(self, roles: Sequence[str]) -> RoleSnapshot:
-        """Read the current leader, active site and etcd leader, for resolving `roles`."""
+        """Read the current leader, active site and etcd leader, for resolving fault targets."""
         topology, leader = self._cluster.topology, self._observer.leader()
         if leader is not None and leader.active_site:
             self._active = leader.active_site

@@ -111,7 +111,7 @@ def _observation(what: str, detail: str) -> AnyEvent:
 
 
 def merge_summary(sealed: RunSummary, from_events: RunSummary) -> RunSummary:
-    """Combine the sealed verdict's run summary with the one derived from the event log.
+    """Combine the run summary stored in a drill's verdict with the one from its event log.
 
     Leaders and measurement intervals are only in the sealed verdict. A failure counts if either
     source has it.

@@ -91,7 +91,7 @@ class ScriptedOperator:
         self._allow_data_loss = allow_data_loss
 
     def act(self, within_s: float, done: Sequence[Fault]) -> None:
-        """Take any action that the runbooks require after the faults in `done`.
+        """Take any recovery action that the runbooks require after the injected faults `done`.
 
         Raises `ClusterError`, or the cluster's own error if a process cannot be restarted.
         """
@@ -203,6 +203,7 @@ class ScriptedOperator:
                 self._note(f"{name} is not in sync after {_RESYNC_TIMEOUT_S:.0f} s; continuing")
 
     def _is_in_sync(self, name: str) -> bool:
+        """Whether the node `name` is currently an in-sync replica."""
         return is_in_sync(self._observer.statuses(), name)
 
 
@@ -229,7 +230,7 @@ class CutoverRehearsal:
         cluster.become(old_system_within(self._new, old))
 
     def plan(self, window: Window) -> None:
-        """Plan the next cutover attempt in a service window. Raises `ClusterError`."""
+        """Plan the next cutover attempt in a maintenance window. Raises `ClusterError`."""
         self._cutover_runner(_ONE).plan(self._new, window, way_back_ms=1, trial_ms=0)
         self._planned = True
 
@@ -262,7 +263,7 @@ class CutoverRehearsal:
 
 
 def _window() -> Window:
-    """Build a service window that starts now and stops all terminals except the load's.
+    """Build a maintenance window that starts now and stops all terminals except the load's.
 
     It is active on its fallback date too.
     """

@@ -153,7 +153,7 @@ def copy_log(folder: Path, cluster: Cluster, name: str, from_byte: int = 0) -> N
 def evaluate_folder(
     folder: Path, thresholds: Thresholds, evidence_format: int = bundle.FORMAT
 ) -> DrillVerdict:
-    """Compute the verdict from a folder's files alone, by the rules of `evidence_format`."""
+    """Compute a drill's verdict from its evidence folder, by the rules of `evidence_format`."""
     logged = read_events(folder)
     summary = summarise_events(logged)
     if old_layout.is_first_release(folder):
@@ -183,7 +183,7 @@ def evaluate_evidence(
     evidence: Evidence,
     evidence_format: int = bundle.FORMAT,
 ) -> DrillVerdict:
-    """Compute the verdict from evidence in memory. Raises `NothingMeasured`."""
+    """Compute a drill's verdict from evidence in memory. Raises `NothingMeasured`."""
     measure = {1: format1.measure, 2: format2.measure}.get(evidence_format, metrics.measure)
     resumed = format1.resumed if evidence_format == 1 else metrics.resumed
     disturbed = summary.disturbed
@@ -225,7 +225,7 @@ class RunLock:
 
 
 def run_status(folder: Path) -> RunStatus | None:
-    """The status of the drill writing to `folder`; None if it is not running."""
+    """Return the status of the drill writing to `folder`, or None if it is not running."""
     try:
         with (folder / RUN_STATUS).open("rb") as file:
             try:
@@ -247,7 +247,7 @@ def seal(
     started_at: str,
     seed: int,
 ) -> None:
-    """Write a drill's verdict, definition and topology, then the manifest of all its evidence."""
+    """Write a drill's verdict, definition and topology, then a manifest of its files' hashes."""
     begin(folder, drill, topology)
     write_json(folder / VERDICT, evaluated)
     bundle.seal(folder, Manifest(drill.name, command, started_at, seed, versions()))

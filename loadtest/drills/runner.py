@@ -90,7 +90,7 @@ def run_steps(
     on_step: Callable[[CurrentStep], None],
     guard: Callable[[], AbstractContextManager[None]] = nullcontext,
 ) -> None:
-    """Fit the load to the machine, run the steps under one overall timeout, and heal all faults.
+    """Choose a sustainable rate, run a drill's steps under one timeout, and heal all faults.
 
     Results go to the event log, and `on_step` is called before each step. A step that fails or
     cannot run ends the drill early. Raises `GeneratorFailed` if the load generator exits. `guard`
@@ -304,7 +304,10 @@ class DrillRunner:
         sender.stop()
 
     def _begin_step(self, current: CurrentStep) -> None:
-        """Report a step. The first one that is not `steady` starts the file's traffic."""
+        """Report a drill step, and start the traffic file's load at the first step after warm-up.
+
+        Warm-up means the leading `steady` steps.
+        """
         step = self._drill.steps[current.number - 1] if current.number <= current.of else None
         if self._file_sender and step and not isinstance(step, Steady):
             self._file_sender.start()

@@ -141,6 +141,7 @@ class AwaitInSync(Step, frozen=True, tag="whole"):
     all_nodes: bool = False
 
     def __call__(self, context: StepContext) -> None:
+        """Wait until the replicas are in sync, ignoring faulted nodes unless `all_nodes`."""
         topology = context.cluster.topology
         down = () if self.all_nodes else context.nemesis.down()
 
@@ -212,7 +213,7 @@ class Rate(Step, frozen=True, tag="rate"):
     times: float
 
     def __call__(self, context: StepContext) -> None:
-        """Set the load to `times` its fitted rate, and log the new rate."""
+        """Set the request rate to `times` the drill's base rate, and log the new rate."""
         context.log.add(RateChanged(context.load.change_rate(self.times)))
 
 
@@ -235,6 +236,7 @@ class MeasureCapacity(Step, frozen=True, tag="carries"):
     within_s: float = 90.0
 
     def __call__(self, context: StepContext) -> None:
+        """Measure and log the cluster's highest throughput, then wait for the load to be steady."""
         rate, peak = context.load.measure_capacity(), context.load.requested_rate
         labels = self.state, self.state_ja or self.state
         context.log.add(CapacityMeasured(*labels, rate, peak, context.load.terminals_exhausted))
@@ -350,6 +352,7 @@ class ExpectSwitchoverRefused(Step, frozen=True, tag="refused"):
     contains: str
 
     def __call__(self, context: StepContext) -> None:
+        """Request a switchover to the standby site, and require a refusal for the given reason."""
         leader, site = context.nemesis.find(["leader", "standby-site"])
         to = site.removeprefix(SITE)
         response = context.cluster.switch_site(leader, to)
@@ -446,7 +449,7 @@ def last_snapshot_index(log: bytes) -> int:
 
 
 def _if_required(required: bool, context: StepContext, wait: Callable[[], None]) -> None:
-    """Call `wait`; unless it is `required`, log a timeout instead of raising it."""
+    """Run a drill step's `wait`. A timeout is raised if `required`, and otherwise only logged."""
     try:
         wait()
     except WaitTimeout as problem:

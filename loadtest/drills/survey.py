@@ -55,7 +55,10 @@ SendRequests = Callable[[Sequence[Request], Path, float], None]
 def probe_services(
     requests: Sequence[Request], history: Path, send: SendRequests, within_s: float
 ) -> ServicesProbed:
-    """Send the probes and report which were approved. Raises `DrillFailed` if none was sent."""
+    """Send a test payment per service, and report which were approved.
+
+    Raises `DrillFailed` if none was sent.
+    """
     send(requests, history, within_s)
     if not history.exists():
         raise DrillFailed(f"the service probes were not sent within {within_s:.0f} s")
@@ -92,7 +95,7 @@ def min_services_available(folder: Path) -> int | None:
 def summarise_probes(
     requests: Iterable[Request], records: Iterable[ResultRecord]
 ) -> ServicesProbed:
-    """Summarise the final result of each probe."""
+    """List the services whose test payment was approved, and describe the other results."""
     last = {line.key: line for line in records}
     results = [(request, last.get(request.key)) for request in requests]
     return ServicesProbed(
@@ -106,11 +109,12 @@ def summarise_probes(
 
 
 def _is_approved(last: ResultRecord | None) -> bool:
+    """Whether a test payment's last result is an approval."""
     return last is not None and last.result is Result.OK
 
 
 def _describe_result(last: ResultRecord | None) -> str:
-    """Describe a probe's final result and its reason."""
+    """Describe a test payment's final result, with the reason if there is one."""
     if last is None:
         return "no response"
     reason = last.reply.reason if last.reply is not None else last.detail

@@ -100,7 +100,10 @@ def find(roles: Iterable[str], snapshot: RoleSnapshot) -> tuple[str, ...]:
 
 
 def missing(roles: Iterable[str], topology: Topology, active: str) -> str:
-    """Return why a role has no target in a healthy cluster with this active site, or ""."""
+    """Return why a fault target would not exist in a healthy cluster, or "" if all would.
+
+    `active` names the cluster's active site.
+    """
     try:
         find(roles, _healthy_snapshot(topology, active))
     except NoTarget as problem:
@@ -109,7 +112,7 @@ def missing(roles: Iterable[str], topology: Topology, active: str) -> str:
 
 
 def kind_of(role: str, topology: Topology) -> TargetKind | None:
-    """What a role or name refers to; None if the topology has no such target."""
+    """Return a fault target's kind, such as node or etcd; None if the topology lacks it."""
     active = next((s.name for s in topology.sites if not missing([role], topology, s.name)), None)
     if active is None:
         return None
@@ -127,19 +130,19 @@ def kind_of(role: str, topology: Topology) -> TargetKind | None:
 
 
 def _healthy_snapshot(topology: Topology, active: str) -> RoleSnapshot:
-    """Return the roles of a healthy cluster with this active site."""
+    """Return the leader and etcd leader that a healthy cluster with this active site could have."""
     etcd_leader = topology.etcd[0].name if topology.etcd else ""
     return RoleSnapshot(topology, topology.site(active).nodes[0].name, active, etcd_leader)
 
 
 def within(name: str, topology: Topology) -> frozenset[str]:
-    """Return a target's name and, if it is a site, the names of all its processes."""
+    """Return a fault target's name and, for a site, the names of all the site's processes."""
     place = name.removeprefix(SITE)
     return frozenset((name, *(topology.at(place) if place != name else ())))
 
 
 def _resolve_role(role: str, snapshot: RoleSnapshot) -> tuple[str, ...]:
-    """Resolve one role or literal name to target names. Raises `NoTarget`."""
+    """Resolve a fault target, such as `leader` or `a1`, to concrete names. Raises `NoTarget`."""
     topology = snapshot.topology
     if role in _literal_names(topology):
         return (role,)
@@ -192,7 +195,7 @@ def _resolve_role(role: str, snapshot: RoleSnapshot) -> tuple[str, ...]:
 
 
 def _literal_names(topology: Topology) -> tuple[str, ...]:
-    """All literal target names except network switches."""
+    """Return the processes, sites and links that a fault can target by name, without switches."""
     places = topology.places()
     sites = [site.name for site in topology.sites]
     return (

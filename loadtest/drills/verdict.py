@@ -75,12 +75,12 @@ class Row:
 
     @property
     def label(self) -> str:
-        """The row's English name for display."""
+        """The verdict row's English name for display."""
         return row_label(self.what)
 
 
 def row_label(what: str) -> str:
-    """The English display name for a row's identifier."""
+    """Return the English display name for a verdict row's identifier."""
     metric, comma, state = what.partition(", ")
     return _LABELS.get(metric, metric) + comma + state
 
@@ -117,7 +117,7 @@ class RunSummary:
 
     @property
     def disturbed(self) -> tuple[float, float]:
-        """The interval from the first fault to the last steady state; infinity if missing."""
+        """The times of the first fault and the last steady state; infinity for a missing one."""
         first_ms, last_ms = self.disturbed_from_ms, self.disturbed_to_ms
         return (
             math.inf if first_ms is None else first_ms,
@@ -126,7 +126,10 @@ class RunSummary:
 
 
 def summarise_events(events: Sequence[AnyEvent]) -> RunSummary:
-    """Summarise the events. Fields that need the histories keep their defaults."""
+    """Summarise a drill's event log: when faults began and healed, leaders and failed checks.
+
+    Fields that need the request histories keep their defaults.
+    """
     faults = [event.at_ms for event in events if isinstance(event, Injected)]
     steady = [event.at_ms for event in events if isinstance(event, Steady)]
     healed = [event.at_ms for event in events if isinstance(event, Healed)]
@@ -194,7 +197,7 @@ def compute_verdict(
     findings: tuple[Finding, ...],
     evidence_format: int = FORMAT,
 ) -> DrillVerdict:
-    """Compute a drill's verdict by the rules of `evidence_format`. No figures means no pass."""
+    """Compute a drill's verdict by the rules of `evidence_format`. It needs metrics to pass."""
     rows = _rows(thresholds, figures, summary, findings, evidence_format > 1) if figures else ()
     proven = combine_verdicts(findings)
     # A cluster cannot be blamed for not reacting to a fault that had no effect.
@@ -217,10 +220,13 @@ def _rows(
     findings: tuple[Finding, ...],
     strict: bool,
 ) -> tuple[Row, ...]:
-    """Build a verdict's rows. Format 1 is not `strict`: it ignored refusals and missing data."""
+    """Build a drill verdict's rows, which compare each measurement with its threshold.
+
+    Evidence format 1 is not `strict`: it ignored refusals and missing data.
+    """
 
     def require_data(row: Row, has_data: bool) -> Row:
-        """Return `row`, or without data a "no data" verdict row that fails any threshold."""
+        """Return the verdict row, marked "no data" and failing any threshold if data is missing."""
         if has_data or not strict:
             return row
         return replace(row, value="no data", good=None if row.good is None else False)
@@ -309,7 +315,10 @@ def _rows(
 def with_fault_medians(
     summary: RunSummary, payments: Sequence[Payment], after_ms: float, stopped_ms: float
 ) -> RunSummary:
-    """Add the median latency before the first fault, and from `after_ms` after it to the repair."""
+    """Return the drill's summary with the median latencies before and during its faults.
+
+    The second median covers the time from `after_ms` after the first fault to the repair.
+    """
     if summary.steady_ms is None or summary.disturbed_from_ms is None:
         return summary
     from_ms = summary.disturbed_from_ms + _ON_THE_WAY_MS + after_ms
@@ -324,7 +333,7 @@ def with_fault_medians(
 
 
 def _p50_rows(thresholds: Thresholds, summary: RunSummary) -> Iterator[Row]:
-    """Yield the row that compares median latency during the fault with that before it."""
+    """Yield the verdict row that compares median latency during and before the fault."""
     ratio, steady_ms, fault_ms = thresholds.p50_ratio, summary.steady_p50_ms, summary.fault_p50_ms
     if ratio is None:
         return
@@ -348,7 +357,7 @@ def _downtime_row(figures: Figures, limit_ms: float | None) -> Row:
 
 
 def _payment_rows(thresholds: Thresholds, figures: Figures) -> Iterator[Row]:
-    """Yield the rows for approvals and for requests refused for an unexpected reason."""
+    """Yield the drill verdict's rows for approvals and for unexpected refusals."""
     approved = figures.payments_approved
     yield Row(
         "payment throughput",
@@ -372,7 +381,7 @@ def _payment_rows(thresholds: Thresholds, figures: Figures) -> Iterator[Row]:
 
 
 def _fault_rows(observed: Sequence[Observed]) -> Iterator[Row]:
-    """Yield the row that counts the faults whose effect was observed."""
+    """Yield the drill verdict's row that counts the faults whose effect was observed."""
     if observed:
         others = [each for each in observed if not each.took_effect]
         count = f"{len(observed) - len(others)} of {len(observed)}"
@@ -380,7 +389,7 @@ def _fault_rows(observed: Sequence[Observed]) -> Iterator[Row]:
 
 
 def _overload_rows(thresholds: Thresholds, overloads: Sequence[OverloadResult]) -> Iterator[Row]:
-    """Yield the goodput, leader change and recovery rows of each overload step."""
+    """Yield the drill verdict's goodput, leader change and recovery rows for each overload."""
     minimum = thresholds.goodput_percent
     if not overloads and {minimum, thresholds.recovery_ms, thresholds.leader_changes} != {None}:
         yield Row("overload", "過負荷", "no data", "an overload step", False)
@@ -414,7 +423,7 @@ def _overload_rows(thresholds: Thresholds, overloads: Sequence[OverloadResult]) 
 
 
 def _capacity_rows(summary: RunSummary) -> Iterator[Row]:
-    """Yield the verdict rows for the fitted load and the measured capacities."""
+    """Yield the drill verdict's rows for the chosen request rate and the measured capacities."""
     if summary.fit:
         yield Row("load", "負荷", sentence(summary.fit).removeprefix("load: "))
     for each in summary.carried:
@@ -448,7 +457,7 @@ def _service_rows(thresholds: Thresholds, summary: RunSummary) -> list[Row]:
 
 
 def _duration_row(what: str, what_ja: str, value_ms: float, limit_ms: float | None) -> Row:
-    """Build a row for a duration in milliseconds with an optional upper limit."""
+    """Build a verdict row for a duration in milliseconds with an optional upper limit."""
     return Row(what, what_ja, f"{value_ms:,.0f} ms", *_check_limit(value_ms, limit_ms, " ms"))
 
 
@@ -462,7 +471,7 @@ def _check_limit(
 
 
 def _finding_row(what: str, what_ja: str, finding: Finding | None) -> Row:
-    """Build the row for a checker's number of violations, which must be 0."""
+    """Build the verdict row for an invariant checker's violation count, which must be 0."""
     if finding is None or finding.verdict is Verdict.UNKNOWN:
         return Row(what, what_ja, "unknown", "0")
     return Row(what, what_ja, str(finding.affected), "0", finding.affected == 0)

@@ -51,7 +51,7 @@ def verify(folder: Path) -> VerificationResult:
 
 
 def _without_commentary(verdict: DrillVerdict) -> DrillVerdict:
-    """Strip the release-specific wording from a format 1 verdict, for comparison.
+    """Strip release-specific wording from an old (format 1) drill verdict, for comparison.
 
     Rows without a threshold, questions and notes are dropped. Of each problem, the words with a
     digit remain: its keys, nodes, indexes and amounts.
@@ -77,13 +77,13 @@ def _without_commentary(verdict: DrillVerdict) -> DrillVerdict:
 
 
 def _extract_numbers_and_ids(problem: str) -> str:
-    """Keep only the words of a finding that contain a digit, so that wording is ignored."""
+    """Keep only the words with a digit in a checker's message, so that wording is ignored."""
     words = re.findall(r"[\w.-]+", problem)
     return " ".join(word for word in words if any(map(str.isdigit, word)))
 
 
 def _differences(sealed: DrillVerdict, again: DrillVerdict) -> Iterator[Difference]:
-    """Yield each value that differs between the sealed and the recomputed verdict."""
+    """Yield each value that differs between a drill's stored and recomputed verdicts."""
     pairs: tuple[tuple[Mapping[str, object], Mapping[str, object]], ...] = (
         ({"the verdict": sealed.ruling}, {"the verdict": again.ruling}),
         (_by_checker(sealed.findings), _by_checker(again.findings)),
@@ -107,7 +107,7 @@ def _by_checker(findings: Iterable[Finding]) -> dict[str, Finding]:
 
 
 def _format_value(value: object) -> str:
-    """Format a verdict's row or other value for a `Difference`."""
+    """Format a drill verdict's row or other value for the evidence verification report."""
     if isinstance(value, Row):
         return f"{value.value} (threshold {value.limit})" if value.limit else value.value
     return describe_value(value)

@@ -128,7 +128,7 @@ def compare(
 
 
 def _not_lower(name: str, value: float, before: float, share: float) -> Check:
-    """Check that a rate is at most `share` below the baseline's."""
+    """Check that a load test's rate is at most the fraction `share` below the baseline run's."""
     minimum = max(0, before * (1 - share))
     return Check(
         Ruling.PASS if is_at_least(value or None, minimum) else Ruling.FAIL,

@@ -74,7 +74,7 @@ class SaturationDetector:
 def measure_steps(
     history: History, figures: Figures, profile: Profile, limits: LoadThresholds
 ) -> Iterator[RampStep]:
-    """Yield the measurements of each ramp step that began.
+    """Yield the measurements of each rate step that a ramp load test began.
 
     A step that was cut short is not sustained.
     """
@@ -113,7 +113,7 @@ def measure_steps(
 
 
 def _falls_behind(latencies_ms: list[float], step_s: float) -> bool:
-    """Whether latency grows during a ramp step.
+    """Whether latency grows during one rate step of a ramp load test.
 
     A short step can end before latency reaches its limit.
     """
@@ -123,14 +123,17 @@ def _falls_behind(latencies_ms: list[float], step_s: float) -> bool:
 
 
 def sustained_rate(steps: Sequence[RampStep]) -> float:
-    """The highest sustained rate; 0 if there is none."""
+    """Return the highest request rate that any ramp step sustained, or 0."""
     return max((each.rate for each in steps if each.sustained), default=0.0)
 
 
 def check_ramp(
     steps: Sequence[RampStep], figures: Figures, limits: LoadThresholds
 ) -> Iterator[Check]:
-    """Return a ramp's checks. Errors beyond saturation fail no default threshold."""
+    """Yield the pass/fail checks of a load test that raises its rate until saturation.
+
+    Errors beyond saturation fail no default threshold.
+    """
     rate = sustained_rate(steps) if figures.payments_approved else 0.0
     saturated = not (rate and steps[-1].sustained)
     text = f"highest sustained rate: {rate:,.0f} requests/s"

@@ -173,7 +173,7 @@ def _check_totals(approved: Totals, expected: Totals) -> Iterator[Check]:
 
 
 def seal(folder: Path, criteria: Criteria, result: LoadResult, manifest: Manifest) -> None:
-    """Write a load test's criteria and result, then the manifest of all its evidence."""
+    """Write a load test's criteria and result, then a manifest of its files' hashes."""
     for name, content in ((CRITERIA, criteria), (VERDICT, result)):
         write_json(folder / name, content)
     bundle.seal(folder, manifest)
@@ -206,7 +206,7 @@ def recheck(folder: Path) -> VerificationResult:
 
 
 def _values(result: LoadResult) -> dict[str, object]:
-    """Flatten a result into named values, for comparison with the sealed one."""
+    """Flatten a load test's result into named values, to compare it with the stored result."""
     # The breakdown is a diagnosis, which decides nothing and may improve between releases.
     values = asdict(replace(result, checks=(), findings=(), latency_breakdown=None))
     figures = values.pop("figures")

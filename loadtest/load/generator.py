@@ -61,7 +61,7 @@ def worker_command(workers: Workers) -> list[str]:
 
 
 def _master_options(workers: Workers) -> list[str]:
-    """Return the Locust options that make it the master of these workers."""
+    """Return the command-line options that run Locust as the master of `workers`."""
     return [
         *("--master", f"--master-bind-host={workers.host}", f"--master-bind-port={workers.port}"),
         *(f"--expect-workers={workers.count}", f"--expect-workers-max-wait={WORKER_WAIT_S}"),

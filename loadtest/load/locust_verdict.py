@@ -48,7 +48,7 @@ class LocustVerdict:
             self._latencies_ms[math.ceil(response_time)] += 1
 
     def _reset(self, **_: Any) -> None:
-        """Clear the counts for a new test or reporting interval."""
+        """Clear the approval count and latencies for a new test or reporting interval."""
         self._latencies_ms.clear()
         self._approved, self._logged = 0, False
 
@@ -58,7 +58,7 @@ class LocustVerdict:
         self._reset()
 
     def _merge(self, data: dict[str, Any], **_: Any) -> None:
-        """Add the counts from a worker's report."""
+        """Add a Locust worker's approval count and latencies to the master's totals."""
         approved, latencies_ms = data.get(_REPORT_KEY, (0, ()))
         self._approved += approved
         self._latencies_ms.update(dict(latencies_ms))

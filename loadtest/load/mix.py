@@ -50,6 +50,7 @@ class MixedTraffic(TrafficGenerator):
         return super()._amounts(service, kind)
 
     def _top_up_amount(self, service: Service, kind: Type) -> int:
+        """Draw a top-up amount from the traffic mix's distribution for the service."""
         return self._amount(service, kind)
 
     def _refill(self, service: Service, token: str, needed: int) -> Request | None:

@@ -116,7 +116,7 @@ class _LogNormalFit:
         self.maximum = max(self.maximum, amount)
 
     def share(self, service: Service, kind: Type) -> Share:
-        """Return the fitted frequency and amount distribution as a `Share`."""
+        """Return the traffic mix entry with the count and amount distribution fitted so far."""
         mean = self.log_sum / self.count
         spread = round(math.sqrt(max(0.0, self.log_square_sum / self.count - mean**2)), 3)
         return Share(service, kind, self.count, round(math.exp(mean)), self.maximum, spread)

@@ -106,7 +106,7 @@ class Progress(msgspec.Struct, frozen=True):
 
 
 def load_plan(path: Path) -> LoadPlan:
-    """Read a plan. Raises `msgspec.MsgspecError` and `OSError`."""
+    """Read a load plan from a JSON file. Raises `msgspec.MsgspecError` and `OSError`."""
     return msgspec.json.decode(path.read_bytes(), type=LoadPlan)
 
 

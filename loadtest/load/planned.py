@@ -36,7 +36,7 @@ class Terminal(User):
 
     @task
     def day(self) -> None:
-        """Run this terminal until the load ends."""
+        """Send this simulated terminal's requests until the load ends."""
         self.environment.pool.get().work()
         raise StopUser
 

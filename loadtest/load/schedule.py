@@ -58,7 +58,7 @@ class ScheduleClock:
         self._stretches.append(_Segment(at_ms, there, times))
 
     def when(self, scheduled_ms: float) -> float:
-        """The elapsed time that corresponds to a scheduled time."""
+        """Convert a request's scheduled time to its actual send time, allowing for rate changes."""
         after = bisect.bisect(self._stretches, scheduled_ms, key=lambda each: each.scheduled_ms)
         found = self._stretches[after - 1]
         return found.at_ms + (scheduled_ms - found.scheduled_ms) / found.times

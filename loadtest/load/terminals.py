@@ -55,7 +55,7 @@ class RequestFailed(Exception):
 
 
 def count(environment: Any, request: Request, heard: ResultRecord) -> None:
-    """Adds a result to Locust's statistics, timed from the scheduled start."""
+    """Add a request's result to Locust's statistics, timed from its scheduled start."""
     bad = heard.result in (Result.REFUSED, Result.UNKNOWN)
     environment.events.request.fire(
         request_type=request.call.value,
@@ -93,7 +93,7 @@ Begin = Callable[[RecordedCall, Callable[[RecordedCall], None]], object]
 
 
 def serve(asking: RecordedCall, till: TrafficGenerator, begin: Begin) -> ResultRecord:
-    """Send a request and return its first result, which may be a timeout.
+    """Send a terminal's request, and return the first result, which may be a timeout.
 
     After a timeout, retries continue in the background, or the payment is reversed if the customer
     paid by another method.
@@ -240,7 +240,7 @@ class TerminalPool:
     # --- one terminal ----------------------------------------------------------------------------
 
     def work(self) -> None:
-        """Run one terminal in the current greenlet until the load ends."""
+        """Send one simulated terminal's requests in the current greenlet until the load ends."""
         number = next(self._numbers, None)
         if number is None:
             return
@@ -334,7 +334,7 @@ class TerminalPool:
             self._recorder.write(Unsent(terminal, unsent))
 
     def _slots(self, number: int) -> Iterator[float]:
-        """A terminal's scheduled starts in milliseconds, before rate changes."""
+        """Return a terminal's scheduled request times in milliseconds, before rate changes."""
         plan = self.plan
         if self._script:
             return (step.at_ms for step in self._script.steps(number))

@@ -30,7 +30,7 @@ class BareNumbers:
         self._least = self._most = 0.0
 
     def add(self, row: Row, number: float) -> None:
-        """Record a row's number for the check of the whole column."""
+        """Record a unitless number from a traffic file's time column, to check it is in seconds."""
         if self._first is None:
             self._first, self._least = row, number
         self._least, self._most = min(self._least, number), max(self._most, number)
@@ -38,7 +38,7 @@ class BareNumbers:
             self._sample.add(number)
 
     def check(self, table: CsvTable, *, intervals: bool) -> None:
-        """Raise `InputError` if the time column's plain numbers may be times of day.
+        """Raise `InputError` if a traffic file's unitless times may be times of day, not seconds.
 
         `intervals` is true for a rate table.
         """
@@ -57,7 +57,7 @@ class BareNumbers:
             )
 
     def _other_reading(self, intervals: bool, heading: str) -> str:
-        """Describe what the numbers probably mean if they are not seconds, or return ""."""
+        """Name the likely unit of a time column's plain numbers, or return "" for seconds."""
         numbers = sorted(self._sample)
         steps = {later - earlier for earlier, later in itertools.pairwise(numbers)}
         if not all(each.is_integer() for each in numbers):
@@ -89,7 +89,7 @@ class MidnightCheck:
         self._jumps: dict[bool, int] = {}  # the first line with one, likewise
 
     def add(self, line: int, at_s: float, day: date | None) -> None:
-        """Record the time step from the previous row, for a row whose time has no date."""
+        """Count whether a traffic file's time rose, fell or jumped since the previous row."""
         if self._previous and self._previous[1] == day and (step_s := at_s - self._previous[0]):
             if abs(step_s) > _HALF_DAY_S:
                 self._jumps.setdefault(step_s > 0, line)
@@ -118,7 +118,7 @@ class IgnoredDates:
         self._first: dict[int, str] | None = None  # the first row's text in each such column
 
     def add(self, row: Row) -> None:
-        """Warn if an ignored column that may hold the date changes its value in this row."""
+        """Warn if a traffic file's ignored column looks like a date and changes in this row."""
         headings = self._table.headings
         if self._first is None:
             self._first = {

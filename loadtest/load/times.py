@@ -107,7 +107,7 @@ class TimeReader:
         self._late_row: Row | None = None
 
     def read(self, row: Row) -> float:
-        """Return a row's time in seconds.
+        """Parse a traffic file row's time, and return it in seconds.
 
         Raises `InputError` if it is invalid, or not in the first row's form.
         """
@@ -136,7 +136,7 @@ class TimeReader:
         return found.at_s if self._kind in (None, found.kind) else None
 
     def finish(self) -> None:
-        """Check the time column as a whole. Raises `InputError`, or adds table warnings."""
+        """Validate a traffic file's whole time column. Adds warnings, or raises `InputError`."""
         self._bare.check(self._table, intervals=self._intervals)
         self._midnight.check(self._table)
         if self._late_row and self._last_s - self._first_s > _DAY_S:
@@ -269,7 +269,7 @@ class TimeReader:
         return len(starts) > 1
 
     def _order(self, text: str) -> values.DateOrder | None:
-        """Return the column's day and month order for a date whose year comes last."""
+        """Return the date column's day and month order; None unless the year comes last."""
         if not _YEAR_LAST.match(text):
             return None
         if self._column_order and values.date_order(text) not in (None, self._column_order):

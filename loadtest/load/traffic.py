@@ -77,7 +77,7 @@ class RequestBuilder:
         )
 
     def inquiry(self, target: str) -> Request:
-        """An inquiry about the outcome of a key."""
+        """Build a request that asks for the outcome of the transaction whose key is `target`."""
         return Request(self.merchant, self.terminal, self._date, call=Call.INQUIRE, target=target)
 
     def interim(self) -> Request:
@@ -96,7 +96,7 @@ class RequestBuilder:
         )
 
     def _take_stan(self) -> int:
-        """Return the next STAN, wrapping around after `STAN_MAX`."""
+        """Return the terminal's next sequence number (STAN), wrapping around after `STAN_MAX`."""
         self._stan = self._stan % STAN_MAX + 1
         return self._stan
 
@@ -156,7 +156,7 @@ class _Payment:
 
     @property
     def is_untouched(self) -> bool:
-        """Whether no follow-up has used any of the payment's amount."""
+        """Whether no refund or other follow-up has used any of the payment's amount."""
         return self.left_minor == self.request.amount_minor
 
 
@@ -289,7 +289,7 @@ class TrafficGenerator(RequestBuilder):
     # --- after a fault slip ----------------------------------------------------------------------
 
     def after_slip(self, request: Request) -> Request | None:
-        """Return the reversal to send after a timeout, or None to keep retrying.
+        """Return the reversal for a timed-out payment, or None if the terminal keeps retrying.
 
         Half of the customers pay by another method (別手段で支払済), which requires the reversal.
         """
@@ -324,7 +324,7 @@ class TrafficGenerator(RequestBuilder):
         return self._random.choice(service.facts.top_ups)
 
     def _refill(self, service: Service, token: str, needed: int) -> Request | None:
-        """Build a top-up for a customer who lacks `needed`; None for the few who pay anyway."""
+        """Build a top-up for a customer whose balance is too low; None if the top-up is skipped."""
         return self._top_up(service, token) if self._random.random() < 0.97 else None
 
     def _spend(self, service: Service, kind: Type) -> Request:

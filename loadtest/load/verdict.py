@@ -94,7 +94,10 @@ def served_share(history: History, figures: Figures, profile: Profile) -> float:
 
 
 def _busiest(times_ms: Sequence[float], span_ms: float) -> tuple[float, float]:
-    """Return the start and end of the first `span_ms` period with the most sorted `times_ms`."""
+    """Return the start and end of the earliest `span_ms` period with the most requests due.
+
+    `times_ms` must be sorted.
+    """
     last = max(range(len(times_ms)), key=lambda n: n - bisect_left(times_ms, times_ms[n] - span_ms))
     return times_ms[last] - span_ms, times_ms[last]
 

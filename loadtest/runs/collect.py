@@ -51,7 +51,7 @@ def resolve(folder: Path, topology: Topology, seed: int) -> int:
     with Recorder(folder / "history-resolved.ndjson") as recorder:
 
         def record(line: Line) -> None:
-            """Append a resolved result to the history, marked as resolved after the load."""
+            """Write a retried request's outcome to the history, marked as found after the load."""
             # The intent and its unknown result are already in the original history.
             if isinstance(line, ResultRecord) and line.result is not Result.UNKNOWN:
                 detail = line.resolved or describe_resolution(line.result, line.reply)
@@ -75,7 +75,10 @@ def resolve(folder: Path, topology: Topology, seed: int) -> int:
 
 
 def attach(cluster: Cluster) -> int:
-    """Return the log index at which a run on a running cluster starts. Raises `ClusterError`."""
+    """Return the leader's applied log index, where a test of a running cluster starts.
+
+    Raises `ClusterError` if no leader responds.
+    """
     leader = cluster.wait(lambda: leader_of(cluster.statuses()), _ATTACH_S, 0.1)
     if leader is None:
         raise ClusterError(
@@ -103,7 +106,7 @@ def gather(
 def take_ledgers(
     folder: Path, cluster: Cluster, log: EventLog, start_index: int | None = None
 ) -> None:
-    """Export every reachable replica, and audit the in-sync ones at a common index.
+    """Export each reachable replica's ledger, and audit the in-sync ones at one log index.
 
     Other replicas are exported as they are. With `start_index`, other traffic may continue, and
     only the rows of the folder's histories are kept. Raises `DrillFailed` if the in-sync replicas
@@ -189,6 +192,7 @@ def audit_all(endpoints: Mapping[str, Endpoint], log: EventLog) -> ClusterAudit:
 
 
 def _out_of_sync_reason(status: NodeStatus, leader: NodeStatus) -> str:
+    """Describe why a replica is not in sync: it was discarded, or is catching up."""
     if status.replica in leader.given_up:
         return "discarded by a forced failover"
     behind = leader.applied_index - status.applied_index

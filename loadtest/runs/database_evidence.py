@@ -76,7 +76,7 @@ def _export_servers(
 
 
 def _labelled(lines: Iterable[str], source: ExportSource) -> Iterator[str]:
-    """Yield an export's lines, with its source added to the header line."""
+    """Yield a ledger export's lines, with the source added to the header line."""
     for number, line in enumerate(lines):
         if number:
             yield line

@@ -51,13 +51,13 @@ class VerificationResult:
 
     @property
     def holds(self) -> bool:
-        """Whether all files are intact and all recomputed results match."""
+        """Whether the evidence is intact and the recomputed results match the stored ones."""
         same = self.sealed is not None and self.sealed is self.now
         return same and not self.altered and not self.differences
 
 
 def check_seal(folder: Path) -> VerificationResult:
-    """Compare the files with the manifest. Raises `EvidenceError`."""
+    """Compare the evidence files with their manifest's hashes. Raises `EvidenceError`."""
     files = len(bundle.read_manifest(folder).files)
     seal = bundle.digest(folder / bundle.MANIFEST)
     return VerificationResult(str(folder), seal, files, bundle.altered(folder))
@@ -79,7 +79,7 @@ def versions() -> dict[str, str]:
 
 
 def describe_value(value: object) -> str:
-    """Format a sealed or recomputed value for a `Difference`."""
+    """Format a stored or recomputed result value for the evidence verification report."""
     if isinstance(value, Finding):
         return "; ".join((f"{value.verdict}, {value.looked_at:,} compared", *value.problems[:1]))
     return "missing" if value is None else str(value)
@@ -90,7 +90,7 @@ def differing(
     recomputed: Mapping[str, object],
     describe: Callable[[object], str] = describe_value,
 ) -> Iterator[Difference]:
-    """Yield a `Difference` for each sealed value that differs from the recomputed one."""
+    """Yield a `Difference` for each stored result value that differs from the recomputed one."""
     for name in {**sealed, **recomputed}:
         was, now = sealed.get(name), recomputed.get(name)
         if not _is_close(was, now):

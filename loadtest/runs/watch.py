@@ -46,7 +46,7 @@ class ClusterObserver:
         return found
 
     def _log_admitted(self, leader: NodeStatus) -> None:
-        """Log each new in-sync replica with its lag."""
+        """Log each replica that joined the in-sync set since the last poll, with its lag."""
         counted, before = frozenset(leader.counted), self._counted
         self._counted = counted
         if before is not None:

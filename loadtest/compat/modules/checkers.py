@@ -26,10 +26,10 @@ PANEL: Final = {name: (_CURRENT[name].question[0], _CURRENT[name].check) for nam
 
 
 def ask(name: str, question: str, checker: Checker, evidence: Evidence) -> Finding:
-    """Run one checker on the evidence, and return its finding."""
+    """Run one invariant checker on a run's evidence, and return the finding."""
     return checkers.ask(checkers.Checker(name, (question, question), ("", ""), checker), evidence)
 
 
 def ask_all(checkers: Mapping[str, tuple[str, Checker]], evidence: Evidence) -> tuple[Finding, ...]:
-    """Runs the given checkers, in order."""
+    """Run the given invariant checkers on a run's evidence in order, and return the findings."""
     return tuple(ask(name, *entry, evidence) for name, entry in checkers.items())

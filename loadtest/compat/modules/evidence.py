@@ -76,11 +76,11 @@ class Manifest(msgspec.Struct, frozen=True):
 def seal(
     folder: Path, *, name: str, command: str, started_at: str, seed: int, versions: dict[str, str]
 ) -> Path:
-    """Writes a format 1 manifest over all files in the folder, and returns its path."""
+    """Write a format 1 manifest of the evidence folder's files, and return its path."""
     bundle.seal(folder, bundle.Manifest(name, command, started_at, seed, versions, format=1))
     return folder / MANIFEST
 
 
 def altered(folder: Path) -> list[str]:
-    """Names the files that are missing, changed or added since `seal`."""
+    """Name the evidence files that are missing, changed or added since the manifest was written."""
     return list(bundle.altered(folder))

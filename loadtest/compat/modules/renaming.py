@@ -70,7 +70,7 @@ def old_class(current: Any, /, **new_names: str) -> Any:
 
 
 def name_classes(namespace: dict[str, Any]) -> None:
-    """Name a module's `old_class` results after their variables, for pickle and repr."""
+    """Name each compatibility alias class after its module variable, for pickle and repr."""
     for name, value in namespace.items():
         if type(value).__module__ == __name__:
             value.__name__ = value.__qualname__ = name

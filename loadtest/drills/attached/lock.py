@@ -87,7 +87,7 @@ class DrillLock:
             self._lease = 0
 
     def force_release(self) -> str | None:
-        """Delete the lock, and return its owner if it had one."""
+        """Delete the drill lock from etcd, and return its owner, or None if it was free."""
         operations = (Get(self._key), Delete(self._key))
         found = with_etcd(self._topology, lambda etcd: etcd.transact((), operations)).found
         return _owner(found[self._key]) if found else None

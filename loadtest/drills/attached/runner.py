@@ -128,7 +128,7 @@ class AttachedDrillRunner(DrillRunner):
 
 
 def stop_drill(cluster: SshCluster) -> tuple[str | None, dict[str, list[str]]]:
-    """Break the lock and repair all hosts. Returns the lock's owner, and the faults by host.
+    """Break the drill lock and repair all hosts. Return the lock's owner and the faults by host.
 
     The repair does not depend on etcd, which may be the drill's target. Raises `ClusterError`.
     """

@@ -25,6 +25,7 @@ class SlowDisk(Fault, frozen=True, tag="slow-disk"):
             cluster.set_disk(name, DiskFault(slow_sync_ms=self.delay_ms))
 
     def heal(self, cluster: Cluster, names: Sequence[str]) -> None:
+        """Remove the target nodes' disk delay, and restart any that exited."""
         _clear_disk_faults(cluster, names)
 
     def took_effect(self, cluster: Cluster, name: str) -> bool | None:
@@ -45,6 +46,7 @@ class FullDisk(Fault, frozen=True, tag="full-disk"):
             cluster.set_disk(name, DiskFault(full=True))
 
     def heal(self, cluster: Cluster, names: Sequence[str]) -> None:
+        """Let the target nodes write to disk again, and restart any that exited."""
         _clear_disk_faults(cluster, names)
 
     def took_effect(self, cluster: Cluster, name: str) -> bool | None:

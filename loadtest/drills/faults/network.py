@@ -194,7 +194,7 @@ def _ends(topology: Topology, links: Iterable[str]) -> Iterator[tuple[str, str]]
 
 
 def _cut(here: str, there: str, way: Way) -> Iterator[Impairment]:
-    """Yield the one-way cuts between two places for the direction `way`."""
+    """Yield a one-way network cut for each direction between two places that `way` selects."""
     if way != "from":
         yield interface.Cut(here, there)
     if way != "to":

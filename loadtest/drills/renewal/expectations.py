@@ -34,7 +34,7 @@ def sample(registry: Registry) -> dict[str, Merchant]:
 
 
 def compress(window: Window, start_ms: int, phase_ms: int) -> Window:
-    """Return a shortened copy of a service window that begins at `start_ms`.
+    """Return a shortened copy of a maintenance window, beginning at `start_ms`.
 
     Its stops are `phase_ms` apart, and it ends an hour after the last one.
     The drill's own load is exempt, and no other terminal is.
@@ -62,7 +62,7 @@ def is_stopped(stops: Sequence[Stop], act: Act, services: Collection[int]) -> bo
 def missing_notices(
     received: Sequence[Received], merchants: Mapping[str, Merchant], window: str, kinds: list[Kind]
 ) -> Iterator[str]:
-    """Describe each contact that did not receive exactly the notices `kinds`, in order.
+    """Describe each merchant contact that did not get exactly the notices `kinds`, in order.
 
     Duplicates are ignored.
     """

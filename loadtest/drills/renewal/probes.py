@@ -41,7 +41,10 @@ class TerminalProbe:
     _numbers: Iterator[int] = field(default_factory=lambda: itertools.count(1))
 
     def check(self, stops: Sequence[Stop]) -> Iterator[str]:
-        """Describe each response that differs from what the contracts and `stops` require."""
+        """Send test requests, and describe each one that is wrongly accepted or refused.
+
+        The merchants' contracts and the service stops in `stops` decide what is expected.
+        """
         expected = dict(each for name in self.merchants for each in self._requests(name, stops))
         history = self.folder / f"probes-{next(self._numbers)}.ndjson"
         send_batch(directory(self.cluster.topology), list(expected), history, TIMEOUT_S)
@@ -71,7 +74,7 @@ class TerminalProbe:
 
 
 def check_status_page(page: httpx.Client, stops: Sequence[Stop]) -> Iterator[str]:
-    """Describe each service whose published state is wrong."""
+    """Describe each payment service whose state on the status page is wrong."""
     page.get("/").raise_for_status()
     shown = page.get("/status.json").raise_for_status().json()["services"]
     stopped = {each.name: is_stopped(stops, Act.PAY, [each]) for each in Service}

@@ -112,6 +112,7 @@ class LocalReceiver:
         return Response(status_code=204)
 
     async def _serve_smtp(self, listener: socket) -> None:
+        """Accept mail over SMTP with STARTTLS on `listener` until cancelled."""
         server = await asyncio.get_running_loop().create_server(
             lambda: SMTP(self, hostname="localhost", tls_context=self.tls, require_starttls=True),
             sock=listener,

@@ -67,7 +67,7 @@ class RenewalRehearsal:
         self._await("before the first window", partial(self._check_pages, ()))
 
     def run_night(self, planned: Window, phase_ms: int, *, cut_over: bool) -> None:
-        """Announce, start, extend and end a service window.
+        """Rehearse one maintenance window: announce, start, extend and end it.
 
         With `cut_over`, end it by rolling back.
         """
@@ -92,7 +92,7 @@ class RenewalRehearsal:
         self._check_notices(window.id, kinds)
 
     def _announce(self, planned: Window, phase_ms: int, cut_over: bool) -> Window:
-        """Schedule a shortened copy of the window, and return it once it is announced."""
+        """Schedule a shortened copy of a maintenance window, and return it once announced."""
         if cut_over:
             Cutover(cutover.Step.DRY_RUN)(self._context)
         window = expectations.compress(planned, wall_ms() + phase_ms // 2, phase_ms)
@@ -125,7 +125,7 @@ class RenewalRehearsal:
             return [f"{problem.request.url}: {problem}"]
 
     def _check_notices(self, window: str, kinds: list[Kind]) -> None:
-        """Wait until every contact has received the notices `kinds` for the window."""
+        """Wait until every merchant contact has received the maintenance notices `kinds`."""
         received, label = self._receiver.received, f"notices of {window}"
         check = partial(expectations.missing_notices, received, self._merchants, window, kinds)
         self._await(label, check)
@@ -144,7 +144,7 @@ class RenewalRehearsal:
         _require(label, problems)
 
     def _schedule(self, window: Window) -> None:
-        """Make `window` the cluster's only service window."""
+        """Make `window` the cluster's only scheduled maintenance window."""
         self._leader.call(lambda control: service_windows.order(control, lambda *_: (window,)))
 
     def _connect(self) -> LeaderConnection:
@@ -162,7 +162,7 @@ class RenewalRehearsal:
         self._context.log.note("registry imported", counts)
 
     async def _send_notices(self) -> None:
-        """Run the notice sender, delivering to the local receiver."""
+        """Send the merchants' maintenance notices, delivering them to the local test receiver."""
         name = self._cluster.topology.cluster
         with (
             closing(self._connect()) as leader,
@@ -178,7 +178,7 @@ class RenewalRehearsal:
         return partial(probes.check_status_page, self._stack.enter_context(client))
 
     def _start_sales_site(self) -> Callable[[Sequence[Stop]], Iterable[str]]:
-        """Start the sales site, and return the function that checks it."""
+        """Start the merchants' sales website, and return a function that checks its pages."""
         merchant, key = next(iter(self._terminals.approved.items()))
         url = self._stack.enter_context(sales_site.serving(lambda: self._cluster.topology))
         tls = certificates.client_context(self._cluster.topology, merchant)
@@ -187,6 +187,6 @@ class RenewalRehearsal:
 
 
 def _require(label: str, problems: Iterable[str]) -> None:
-    """Raise `StepCheckFailed` if there are any problems."""
+    """Fail the drill step with `StepCheckFailed`, listing `problems`, if there are any."""
     if found := list(problems):
         raise StepCheckFailed(f"{label}: {'; '.join(found[:_PROBLEMS_SHOWN])}")

@@ -52,7 +52,7 @@ class Master:
         gevent.spawn(self._supervise)
 
     def obey(self, order: Order) -> None:
-        """Forward a command to the workers."""
+        """Forward a load command, such as a rate change or a stop, to the Locust workers."""
         if len(self._ready) < self._expected:
             self._fail("stopped before all workers were ready")
         self._runner.send_message(messages.ORDER, msgspec.json.encode(order))

@@ -73,7 +73,7 @@ Totals = dict[str, tuple[int, int]]
 
 
 def add_to(totals: Totals, service: int, kind: int, amount: int) -> None:
-    """Add one transaction's count and amount to the totals."""
+    """Add a transaction to the count and amount kept for its service and type."""
     label = f"{Service(service).name} {Type(kind).name}"
     count, total = totals.get(label, (0, 0))
     totals[label] = count + 1, total + amount
@@ -134,7 +134,10 @@ def compile_replay(
 def _in_time_order(
     database: apsw.Connection, resolution_s: float
 ) -> Iterator[tuple[float, Transaction]]:
-    """Yield the rows in time order, spreading equal times over their minute or second."""
+    """Yield a replay's transactions in time order, spreading out those with equal timestamps.
+
+    They are spread evenly over their minute or second.
+    """
     start_s = database.execute("SELECT min(at_s) FROM input").get
     rows = database.execute(f"SELECT * FROM input ORDER BY {_ORDER}")
     for at_s, group in itertools.groupby(rows, key=lambda row: row[1]):
@@ -156,7 +159,7 @@ class _Scheduler:
         self._totals: Totals = {}
 
     def add(self, each: Transaction, at_ms: float) -> None:
-        """Schedule the next transaction. Raises `InputError` if the ledger would refuse it."""
+        """Add a transaction to the replay. Raises `InputError` if the ledger would refuse it."""
         service, kind, amount = each.service, each.type, each.amount
         if kind in FOLLOWS:
             payment = _follow(self._original(each, at_ms), each)
@@ -180,7 +183,7 @@ class _Scheduler:
         add_to(self._totals, service, kind, amount)
 
     def finish(self, file: ReplayFile) -> Replay:
-        """Finish the replay script, setting each top-up to the amount that its account spends."""
+        """Finish the replay script, setting each top-up to the total spent from that account."""
         for step, amount in self._spent.items():
             update = "UPDATE steps SET amount = ? WHERE terminal = ? AND stan = ?"
             self._execute(update, (amount, step.terminal, step.stan))
@@ -199,7 +202,7 @@ class _Scheduler:
         )
 
     def _summarise(self, file: ReplayFile, rows: int) -> TrafficSummary:
-        """Warn of doubtful rows, and return the file's duration, peak rate and totals."""
+        """Warn of doubtful rows in a replay file, and return its duration, peak rate and totals."""
         for warning, query in _DOUBTS.items():
             for (line,) in self._execute(query):
                 file.table.warn(line, warning)

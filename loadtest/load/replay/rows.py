@@ -92,6 +92,7 @@ class ReplayFile:
                 self._screened[at] = heading
 
     def __iter__(self) -> Iterator[Transaction]:
+        """Yield the file's transactions, skipping total rows. Raises `InputError`."""
         rows, is_empty = iter(self.table), True
         for row in rows:
             try:
@@ -115,7 +116,7 @@ class ReplayFile:
         return self._subtotals.is_total(row, at_s, row.parse("amount", _parse_signed_amount))
 
     def _parse(self, row: Row) -> Transaction:
-        """Parse a CSV row as a transaction. Raises `InputError`."""
+        """Parse a replay file's row as a transaction. Raises `InputError`."""
         self._screen(row)
         named = "service" in self.table.found
         service = row.parse("service", parse_payment_service) if named else Service.CREDIT
@@ -167,7 +168,7 @@ class ReplayFile:
 
 
 def _unknown_values(row: Row) -> Iterator[str]:
-    """Yield a description of the row's service or type, if it is not recognised."""
+    """Describe a replay row's payment service or transaction type if it is not recognised."""
     column = "service"
     try:
         service = parse_payment_service(row.cells.get(column, "credit"))

@@ -22,7 +22,7 @@ class _Sum:
         self.rows, self.written, self.net = self.rows + 1, self.written + written, self.net + net
 
     def equals(self, amount: int) -> bool:
-        """Whether `amount` equals the written or the net sum of at least one row."""
+        """Whether there are rows and their sum, as written or net of refunds, is `amount`."""
         return self.rows > 0 and amount in (self.written, self.net)
 
 
@@ -40,7 +40,7 @@ class SubtotalFinder:
         """The columns in which a label was part of a transaction, such as a name."""
 
     def add(self, at_s: float, written: int, net: int) -> None:
-        """Add a transaction to the running sums."""
+        """Add a transaction's amount to the running sums that identify subtotal rows."""
         # The table skips the totals that have no time by itself.
         if (count := self._table.count_skipped(TOTAL)) != self._totals_above:
             self._group, self._totals_above = _Sum(), count
