@@ -161,7 +161,7 @@ def test_encoded_inquiry_includes_the_merchant_id():
         ([OutcomeUnknown("a2"), NotLeader("a1")], True),
     ],
 )
-def test_C7_only_an_attempt_of_unknown_outcome_causes_a_reversal(failures, reverses):
+def test_C7_terminal_reverses_a_refused_payment_only_after_an_unknown_outcome(failures, reverses):
     stopped = errors.of_refusal(Refusal(RefusalKind.SERVICE_RESTRICTED, "", "stopped"))
     exchange = RetryState(EndpointSelector.create(("a1", "a2")), RetryPolicy())
     exchange.step(Begin(), 0, lambda: 0.5)

@@ -88,7 +88,7 @@ def test_guard_aborts_drill_on_an_outage_but_not_on_idle_time(waiting, refused):
         guard.check()
 
 
-def test_guard_aborts_drill_if_the_host_repaired_a_fault_first():
+def test_guard_aborts_drill_if_a_fault_outlasts_the_hosts_automatic_repair_time():
     cluster, log, guard = guarded()
     log.add(Healed(0, "a1"))
     cluster.sleep(60)
@@ -143,7 +143,7 @@ def test_service_probes_of_two_runs_share_no_key_or_card():
     assert len({each.key for each in probes}) == len({each.card_token for each in probes}) == 14
 
 
-def test_logs_are_corrected_by_their_hosts_clock_offsets(drill_evidence, tmp_path):
+def test_drill_log_timestamps_are_corrected_by_each_hosts_clock_offset(drill_evidence, tmp_path):
     folder = shutil.copytree(drill_evidence, tmp_path / "copy")
     entry = record.read(folder).process_logs[0]
     (folder / record.CLOCK_OFFSETS).write_text(json.dumps({entry.who: 5000}))

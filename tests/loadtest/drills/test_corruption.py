@@ -52,7 +52,7 @@ def test_bit_flip_changes_exactly_one_bit_chosen_by_the_seed(tmp_path, seed):
     assert (int.from_bytes(content) ^ int.from_bytes(CONTENT)).bit_count() == 1
 
 
-def test_flipped_bit_is_tracked_until_its_database_file_is_archived(tmp_path):
+def test_injected_bit_flip_is_reported_as_present_then_overwritten_then_archived(tmp_path):
     flip = flip_random_bit(data_directory(tmp_path), random.Random(1))
     assert flip.state() is Corruption.PRESENT
     (tmp_path / "disk/settlement.db").write_bytes(CONTENT)
@@ -76,12 +76,12 @@ def test_drill_fails_if_disk_corruption_is_not_detected(name):
     assert "no alarm" in verdict.course.broken
 
 
-def test_drill_is_inconclusive_if_every_flipped_bit_is_overwritten():
+def test_corruption_drill_is_inconclusive_if_every_flipped_bit_is_overwritten():
     _, verdict = run([CorruptDisk("leader")], [Corruption.OVERWRITTEN])
     assert verdict.ruling is Ruling.INCONCLUSIVE
 
 
-def test_overwritten_bit_flip_is_repeated_and_recorded():
+def test_corruption_fault_flips_another_bit_if_the_first_is_overwritten():
     states = [Corruption.OVERWRITTEN, Corruption.PRESENT]
     harness, verdict = run([CorruptDisk("leader", seed=7)], states)
     assert verdict.ruling is Ruling.PASS

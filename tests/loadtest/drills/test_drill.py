@@ -135,7 +135,7 @@ def test_invalid_drill_is_rejected_with_its_file_name_and_the_cause(
     assert str(drill_file) in str(refusal.value)
 
 
-def test_short_form_drill_is_wrapped_in_the_standard_steps(drill_file: Path) -> None:
+def test_short_form_drill_gets_the_standard_warm_up_and_recovery_steps(drill_file: Path) -> None:
     """One language is enough for the title."""
     drill_file.write_text('title = "t"\nmethod = [{ do = "cut", target = "between-sites" }]\n')
     drill = load(drill_file)
@@ -146,7 +146,7 @@ def test_short_form_drill_is_wrapped_in_the_standard_steps(drill_file: Path) -> 
     assert (drill.title, drill.title_ja) == ("t", "t")
 
 
-def test_find_loads_a_drill_by_path_and_suggests_drills_for_an_unknown_name(
+def test_drill_lookup_accepts_a_path_and_suggests_drills_for_an_unknown_name(
     drill_file: Path,
 ) -> None:
     with pytest.raises(DrillError, match="cannot be read"):

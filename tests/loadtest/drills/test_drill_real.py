@@ -97,7 +97,7 @@ def test_leader_kill_drill_passes_and_reports_its_progress(
         assert any(message in each for each in messages), message
 
 
-def test_report_derives_the_leader_change_from_events_and_node_logs(
+def test_drill_report_derives_the_leader_change_from_events_and_node_logs(
     leader_kill: tuple[DrillResult, list[str]],
 ) -> None:
     report = build(record.read(leader_kill[0].folder))

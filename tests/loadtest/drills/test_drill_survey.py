@@ -55,7 +55,7 @@ def test_all_seven_service_probes_are_sent_and_recorded_in_the_history(
     assert history.unresolved() == ()
 
 
-def test_sell_and_reverse_reverses_every_test_payment(
+def test_cutover_payment_check_reverses_every_test_payment(
     fake_api: FakeSettlementApi, tmp_path: Path
 ) -> None:
     send = partial(send_batch, Directory(fake_api.endpoints))

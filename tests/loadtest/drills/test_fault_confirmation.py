@@ -82,14 +82,14 @@ def test_stopping_a_process_that_is_already_down_is_inconclusive():
     assert run(Stop("a2"), running=lambda: ("a1",)).ruling is Ruling.INCONCLUSIVE
 
 
-def test_fault_is_not_confirmed_if_its_probe_raises():
+def test_fault_is_not_confirmed_if_checking_its_effect_raises():
     def broken(name):
         raise ClusterError("no access")
 
     assert run(Pause("leader"), is_paused=broken).ruling is Ruling.INCONCLUSIVE
 
 
-def test_faults_and_clusters_without_probes_still_run_and_are_reported_as_not_checked():
+def test_fault_that_cannot_be_confirmed_is_reported_as_not_checked_and_the_drill_passes():
     class Own(Fault, frozen=True, tag="own"):
         pass
 

@@ -78,7 +78,7 @@ def test_drill_kills_the_leader_during_a_replay(tmp_path, monkeypatch):
     assert not list(tmp_path.glob("kessai-drill-*"))
 
 
-def test_rehearsal_service_windows_exempt_the_terminals_of_a_replay(tmp_path):
+def test_rehearsed_maintenance_windows_do_not_block_terminals_that_replay_traffic(tmp_path):
     (tmp_path / "in.csv").write_text("time,amount,service\n0,5,E_MONEY\n")
     TimedFile.of_replay(tmp_path / "in.csv", 1, tmp_path / "script")
     terminal = ReplayedTraffic(

@@ -54,7 +54,7 @@ class LimitedCluster(FakeCluster):
         (1000, 4.0, 152, "152 requests/s, reduced from 300 (capacity 606)"),  # for its burst
     ],
 )
-def test_rate_is_fitted_to_the_machines_capacity_with_headroom(
+def test_drill_rate_is_set_below_the_machines_capacity_to_leave_headroom(
     capacity: float, greatest: float, fitted_rate: float, message: str
 ) -> None:
     cluster = LimitedCluster(capacity, greatest=greatest)
@@ -65,7 +65,7 @@ def test_rate_is_fitted_to_the_machines_capacity_with_headroom(
     assert max(cluster.due) <= max(3.0, greatest) * 300
 
 
-def test_rate_already_fitted_to_the_machine_is_used_without_a_ramp() -> None:
+def test_load_control_skips_calibration_if_the_rate_was_already_chosen_for_the_machine() -> None:
     cluster = LimitedCluster(310, fitted=True)
     cluster.control.fit()
     assert set(cluster.due) == {300}
@@ -98,7 +98,7 @@ def test_demo_drill_lowers_its_rate_to_fit_a_very_slow_machine():
 
 
 @pytest.mark.parametrize("rate", [1, 9, 10, 20])
-def test_load_fitting_leaves_an_already_low_request_rate_unchanged(rate):
+def test_drill_rate_is_not_lowered_if_it_is_already_low(rate):
     cluster = LimitedCluster(24, rate)
     cluster.control.fit()
     assert set(cluster.due) == {rate}
@@ -120,7 +120,7 @@ def test_refused_requests_count_towards_neither_capacity_nor_a_steady_state(rate
     assert LimitedCluster(2000, refusing=0.5).control.measure_capacity() == 0
 
 
-def test_a_standby_with_limited_services_can_be_steady_unless_it_refuses_everything():
+def test_load_on_a_site_with_limited_services_is_steady_unless_every_request_is_refused():
     cluster = LimitedCluster(2000, refusing=0.55)
     cluster.control.change_rate(1.0)
     with pytest.raises(DrillFailed):

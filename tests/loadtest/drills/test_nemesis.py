@@ -233,7 +233,7 @@ def test_cleanup_heals_the_remaining_faults_if_one_cannot_be_healed(
     assert "-- could not heal b1: b1 is not there" in harness.notes
 
 
-def test_interrupted_injection_or_healing_is_undone_by_the_next_cleanup(
+def test_nemesis_cleanup_heals_faults_whose_injection_or_healing_was_interrupted(
     harness: NemesisHarness,
 ) -> None:
     harness.inject(Kill("standby-node"))
@@ -249,7 +249,7 @@ def test_interrupted_injection_or_healing_is_undone_by_the_next_cleanup(
     assert harness.heal_all_ignoring_errors() == ["set-clock a1 0", "start b1"]
 
 
-def test_nonexistent_target_and_unknown_leader_raise_different_errors(
+def test_nemesis_raises_different_errors_for_a_missing_target_and_an_unknown_leader(
     harness: NemesisHarness,
 ) -> None:
     for fault in (network.SwitchDown("switch-3"), network.PortDown("leader", 3), Kill("a9")):

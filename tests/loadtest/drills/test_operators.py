@@ -80,7 +80,7 @@ def settled(*counts: int) -> list[NodeStatus]:
         (find("one-site-3node"), NODES, RecoveryPath.ONE_SITE),
     ],
 )
-def test_recovery_path_depends_on_the_topology_and_the_faults(
+def test_operators_recovery_action_is_chosen_from_the_topology_and_injected_faults(
     topology: Topology, done: Sequence[Fault], way: RecoveryPath
 ) -> None:
     assert recovery_path(topology, done) is way
@@ -91,7 +91,7 @@ def test_scripted_operator_takes_no_action_while_payments_settle() -> None:
 
 
 @pytest.mark.parametrize("counts", [(10,), (10, 20, 20), (20, 10, 30, 30)])
-def test_operator_fails_over_if_the_settled_count_stops_rising(counts: tuple[int, ...]) -> None:
+def test_operator_fails_over_if_payments_stop_settling(counts: tuple[int, ...]) -> None:
     assert TAKEOVER in run_operator(*settled(*counts))[1]
 
 

@@ -45,7 +45,9 @@ COPED = OverloadResult(
         ("retry-storm-at-failover", {"leader_changes": 1, "goodput": 100}, Ruling.FAIL),
     ],
 )
-def test_overload_drill_verdict_follows_from_the_recorded_overload_result(drill, changes, ruling):
+def test_overload_drill_passes_only_if_the_overload_result_is_within_its_thresholds(
+    drill, changes, ruling
+):
     thresholds = msgspec.structs.replace(find(drill).thresholds, new_leader=None, services=None)
     line = msgspec.json.encode(Overloaded(replace(COPED, **changes)))
     course = summarise_events([msgspec.json.decode(line, type=AnyEvent)])

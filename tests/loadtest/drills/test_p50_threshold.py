@@ -21,7 +21,9 @@ from tests.loadtest.drills.test_verdict import PASSED, figures
         (None, None, Ruling.FAIL),
     ],
 )
-def test_p50_ratio_threshold_needs_both_medians_and_a_ratio_in_range(steady_ms, fault_ms, ruling):
+def test_p50_ratio_threshold_fails_if_a_median_is_missing_or_the_ratio_is_too_high(
+    steady_ms, fault_ms, ruling
+):
     course = RunSummary(steady_p50_ms=steady_ms, fault_p50_ms=fault_ms)
     assert compute_verdict(Thresholds(p50_ratio=2), figures(), course, PASSED).ruling is ruling
 

@@ -43,7 +43,7 @@ def exported(source, *audits):
     return Evidence(None, (Ledger(meta, (), (), (), (), ()),), audits)
 
 
-def test_divergence_checker_uses_an_external_databases_audit_and_notes_unchecked_standbys():
+def test_divergence_checker_reports_problems_from_an_external_databases_audit():
     audit = Audit("a1", 5, "", "", "{}", records=3, problem="")
     result = divergence.check(exported("database", audit))
     assert not result.problems

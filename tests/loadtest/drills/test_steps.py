@@ -114,7 +114,9 @@ def harness() -> StepHarness:
     return StepHarness()
 
 
-def test_steps_run_in_order_and_all_faults_are_healed_at_the_end(harness: StepHarness) -> None:
+def test_drill_steps_run_in_order_and_all_faults_are_healed_at_the_end(
+    harness: StepHarness,
+) -> None:
     steps = (Steady(1), Rate(3.0), Kill("leader"), Operators(), Services(), RollOver(), Heal())
     summary = harness.run(*steps, AwaitInSync(), Kill("follower"))
     assert harness.cluster.actions == [
@@ -255,7 +257,7 @@ def test_replication_gaps_lists_replicas_that_the_topology_needs_in_sync(
     assert re.fullmatch(f"{missing}.*" if missing else "", found)
 
 
-def test_replication_gaps_requires_a_down_node_to_leave_the_in_sync_set() -> None:
+def test_down_node_still_in_the_in_sync_set_is_reported_as_a_replication_gap() -> None:
     assert replication_gaps(HEALTHY, two_sites(), {"b2"}) == "b2 taken out of the in-sync sets"
 
 

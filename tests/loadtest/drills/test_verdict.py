@@ -200,7 +200,7 @@ def test_approval_lost_on_several_replicas_is_counted_once() -> None:
     assert (row.what, row.value) == ("approvals lost", "1")
 
 
-def test_worst_ruling_ranks_fail_above_inconclusive_above_pass() -> None:
+def test_combined_verdict_ranks_fail_above_inconclusive_above_pass() -> None:
     assert worst([Ruling.PASS, Ruling.INCONCLUSIVE]) is Ruling.INCONCLUSIVE
     assert worst([Ruling.INCONCLUSIVE, Ruling.FAIL, Ruling.PASS]) is Ruling.FAIL
     assert worst([Ruling.PASS]) is Ruling.PASS
@@ -225,7 +225,7 @@ NEVER = float("inf")
         ([FAULT, *HEALED, steady(3_000)], None, 2_000, (800, 3_000)),
     ],
 )
-def test_fault_interval_ends_at_the_last_steady_state(
+def test_drill_summary_ends_the_fault_interval_at_the_last_steady_state(
     events: list[AnyEvent],
     steady_ms: float | None,
     healed_ms: float | None,
@@ -269,7 +269,7 @@ def test_drill_thresholds_fail_if_there_are_no_results_or_only_errors(result, th
     assert row in bad_rows(verdict)
 
 
-def test_a_run_in_which_every_payment_is_declined_fails():
+def test_drill_fails_if_every_payment_is_declined():
     declined = measure(history_of(result_at(0, 1_010, Result.DECLINED)))
     assert bad_rows(ruling(Thresholds(), measured=declined)) == ["payment throughput"]
 

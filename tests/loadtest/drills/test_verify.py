@@ -54,7 +54,7 @@ def differing_names(verified: VerificationResult) -> set[str]:
     return {each.what for each in verified.differences}
 
 
-def test_verify_reproduces_the_verdict_of_untouched_evidence(drill_evidence: Path) -> None:
+def test_drill_verify_reproduces_the_verdict_of_untouched_evidence(drill_evidence: Path) -> None:
     verified = verify(drill_evidence)
     assert verified.holds
     assert verified.sealed is verified.now is Ruling.PASS
@@ -63,7 +63,7 @@ def test_verify_reproduces_the_verdict_of_untouched_evidence(drill_evidence: Pat
     assert not verified.notes
 
 
-def test_verify_detects_changed_added_and_missing_files(folder: Path) -> None:
+def test_drill_verify_detects_changed_added_and_missing_evidence_files(folder: Path) -> None:
     for name in ("history-0.ndjson", "ledger-a2.ndjson"):
         with (folder / name).open("ab") as file:
             file.write(b"\n")
@@ -79,7 +79,9 @@ def test_verify_detects_changed_added_and_missing_files(folder: Path) -> None:
     assert not verified.holds
 
 
-def test_verify_detects_a_sale_removed_from_every_ledger_even_if_resealed(folder: Path) -> None:
+def test_drill_verify_detects_a_sale_removed_from_every_ledger_despite_a_new_manifest(
+    folder: Path,
+) -> None:
     sale = re.compile(r'^.*"kind":"record".*"outcome":1[,}].*\n', re.MULTILINE)
     for path in folder.glob("ledger-*.ndjson"):
         path.write_text(sale.sub("", path.read_text(), count=1))
@@ -92,13 +94,13 @@ def test_verify_detects_a_sale_removed_from_every_ledger_even_if_resealed(folder
 
 
 @pytest.mark.parametrize("figure", ["longest_gap_ms", "longest_wait_ms"])
-def test_verify_detects_a_forged_metric_in_the_verdict(folder: Path, figure: str) -> None:
+def test_drill_verify_detects_a_forged_metric_in_the_verdict(folder: Path, figure: str) -> None:
     verified = forge(folder, {f"figures.{figure}": 7.0})
     assert figure in differing_names(verified)
     assert not verified.holds
 
 
-def test_verify_recounts_operator_commands_from_the_event_log(folder: Path) -> None:
+def test_drill_verify_recounts_operator_commands_from_the_event_log(folder: Path) -> None:
     add_events(
         folder, OperatorCommand("kessai site switch --to b --allow-data-loss", at_ms=9_000.0)
     )
@@ -109,7 +111,7 @@ def test_verify_recounts_operator_commands_from_the_event_log(folder: Path) -> N
     assert (difference.sealed, difference.now) == ("0", "1")
 
 
-def test_verify_recounts_available_services_from_the_histories(folder: Path) -> None:
+def test_drill_verify_recounts_available_services_from_the_request_histories(folder: Path) -> None:
     path = folder / "history-services-1.ndjson"
     with Recorder(path) as recorder:
         for number, result in enumerate((Result.OK, Result.OK, Result.UNKNOWN)):
@@ -127,7 +129,7 @@ def test_verify_recounts_available_services_from_the_histories(folder: Path) -> 
     assert not forge(folder, {"course.services": 7, "rows": [*rows, claimed]}).holds
 
 
-def test_verify_detects_a_failure_edited_into_a_pass(folder: Path) -> None:
+def test_drill_verify_detects_a_failed_verdict_edited_into_a_pass(folder: Path) -> None:
     strict = msgspec.structs.replace(
         DRILL, thresholds=msgspec.structs.replace(DRILL.thresholds, longest_gap_ms=500.0)
     )
@@ -147,7 +149,7 @@ def test_verify_detects_a_failure_edited_into_a_pass(folder: Path) -> None:
         (Admitted("a3/d", 70), Ruling.FAIL),  # counted before it had caught up
     ],
 )
-def test_verify_recomputes_the_verdict_from_events_added_after_sealing(
+def test_drill_verify_recomputes_the_verdict_from_an_edited_event_log(
     folder: Path, event: AnyEvent, now: Ruling
 ) -> None:
     add_events(folder, msgspec.structs.replace(event, at_ms=9_000.0))

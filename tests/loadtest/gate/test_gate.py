@@ -60,7 +60,7 @@ def run(tmp_path):
     return run
 
 
-def test_a_ramp_reports_the_highest_rate_within_the_limits(run):
+def test_load_ramp_reports_the_highest_rate_within_the_limits(run):
     saturating = {"profile": RAMP, "latency": lambda rate: 50 if rate <= 20 else 900}
     assert run(**saturating).sustained_rate == 20
     assert run(**saturating, limits={"min_rate": 20}).ruling is Ruling.PASS
@@ -76,7 +76,7 @@ def test_ramp_step_that_builds_a_backlog_is_not_counted_as_sustained():
     assert [round(each.served_per_s) for each in steps] == [10, 18, 18]
 
 
-def test_a_ramp_stops_on_lasting_saturation_but_not_on_a_spike():
+def test_load_ramp_stops_on_lasting_saturation_but_not_on_a_spike():
     detector = ramp.SaturationDetector(LoadThresholds())
     seconds = [Progress(n, 9, 1, 1 if n == 6 else 900, 0, 0, 0) for n in range(1, 11)]
     assert [each.at_s for each in seconds if detector.is_saturated(each)] == [10]
@@ -84,7 +84,7 @@ def test_a_ramp_stops_on_lasting_saturation_but_not_on_a_spike():
 
 @pytest.mark.parametrize("result", [None, Result.REFUSED, Result.UNKNOWN, Result.DECLINED])
 @pytest.mark.parametrize("profile", [STEADY, RAMP])
-def test_run_without_approvals_fails_and_is_refused_as_a_baseline(run, tmp_path, profile, result):
+def test_load_test_without_approvals_is_refused_as_a_baseline(run, tmp_path, profile, result):
     assert run(profile, result, limits={"max_error_percent": 100}).ruling is Ruling.FAIL
     with pytest.raises(InputError, match="served no load"):
         read_baseline(tmp_path, WORKLOAD)
@@ -104,7 +104,7 @@ def test_load_test_fails_if_latency_or_rate_is_worse_than_the_baseline(run, tmp_
         read_baseline(tmp_path, replace(WORKLOAD, traffic="other"))
 
 
-def test_baseline_is_refused_if_its_run_failed(run, tmp_path):
+def test_load_baseline_is_refused_if_its_run_failed(run, tmp_path):
     assert run(limits={"max_p99_ms": 1}).ruling is Ruling.FAIL
     with pytest.raises(InputError, match="FAIL"):
         read_baseline(tmp_path, WORKLOAD)
@@ -118,7 +118,7 @@ def test_baseline_error_suggests_the_speed_option_if_replay_durations_differ(run
         read_baseline(tmp_path / "before.json", slower)
 
 
-def test_more_declines_than_the_baseline_are_a_regression(run, tmp_path):
+def test_load_test_fails_if_it_has_more_declines_than_the_baseline_run(run, tmp_path):
     declining = replace(run().figures, payments_approved=1)
     checks = compare(read_baseline(tmp_path, WORKLOAD), declining, None, None)
     assert [c.name for c in checks if c.ruling is Ruling.FAIL] == ["declined against the baseline"]
@@ -152,7 +152,7 @@ def test_stored_load_test_evidence_of_each_format_passes_verification(tmp_path, 
     assert (verified.holds, verified.now, len(verified.findings)) == (True, Ruling.PASS, 6)
 
 
-def test_a_replay_writes_json_junit_and_evidence(cli_harness):
+def test_load_replay_writes_json_junit_and_verifiable_evidence(cli_harness):
     junit = cli_harness.home / "junit.xml"
     replay = ("--replay", str(EXAMPLES / "sales.csv"), "--speed", "100")
     done = cli_harness.run("load", *replay, "--max-p50-ms", "0", "--json", "--junit", str(junit))

@@ -66,7 +66,7 @@ def read(plan: LoadPlan) -> History:
     return history_file.read([Path(plan.history)])
 
 
-def test_generator_measures_an_outage_and_accounts_for_every_request(
+def test_load_generator_measures_an_outage_and_accounts_for_every_request(
     fake_api: FakeSettlementApi, plan: LoadPlan, tmp_path: Path
 ) -> None:
     listener = Listener()
@@ -96,7 +96,7 @@ def test_generator_measures_an_outage_and_accounts_for_every_request(
     assert [mark.name for mark in history.marks] == ["load began", "arrivals stopped", "drained"]
 
 
-def test_generator_that_cannot_start_reports_the_cause(plan: LoadPlan, tmp_path: Path) -> None:
+def test_load_generator_that_cannot_start_reports_the_cause(plan: LoadPlan, tmp_path: Path) -> None:
     Path(plan.history).mkdir()
     with (
         pytest.raises(GeneratorFailed, match="Is a directory"),
@@ -120,7 +120,9 @@ os.kill(os.getpid(), signal.SIGKILL)
 """
 
 
-def test_generator_exits_when_its_parent_process_is_killed(plan: LoadPlan, tmp_path: Path) -> None:
+def test_load_generator_exits_when_its_parent_process_is_killed(
+    plan: LoadPlan, tmp_path: Path
+) -> None:
     """The generator sees EOF on its standard input, drains its requests and exits."""
     file, mine = tmp_path / "plan.json", str(tmp_path / "load-plan.json")
     file.write_bytes(msgspec.json.encode(msgspec.structs.replace(plan, drain_s=1.0)))

@@ -70,7 +70,7 @@ def test_load_test_allows_at_most_one_percent_refusals_by_default():
     assert ruling(results, max_refused=2) is ruling(results, max_refused_percent=2) is Ruling.PASS
 
 
-def test_the_error_rate_counts_every_kind_of_failure():
+def test_load_error_rate_counts_refused_timed_out_and_unsent_requests():
     results = 97 * OK + REFUSED + [Result.UNKNOWN]
     assert ruling(results, unsent=1, max_error_percent=3) is Ruling.PASS
     assert ruling(results, unsent=1, max_error_percent=2.9) is Ruling.FAIL
@@ -92,7 +92,7 @@ def test_load_test_is_inconclusive_if_the_requested_rate_is_not_reached():
     assert ruling(**slow, profile="steady", max_p99_ms=500) is Ruling.FAIL
 
 
-def test_neither_refusals_nor_a_backlog_served_after_the_peak_count_towards_the_rate():
+def test_load_test_is_inconclusive_if_refusals_or_late_responses_make_up_its_rate():
     assert ruling(50 * (OK + REFUSED), profile="steady", max_refused=50) is Ruling.INCONCLUSIVE
     late = ruling(90 * OK, profile="burst", heard=lambda due: due if due < 4000 else max(due, 8000))
     assert late is Ruling.INCONCLUSIVE
@@ -125,7 +125,7 @@ def test_traffic_files_rate_counts_as_reached_only_if_its_peak_is_served(
     assert (served_share(history, measure(history), profile) >= 0.9) is reached
 
 
-def test_rate_table_row_too_short_for_a_request_is_not_a_missed_peak():
+def test_rate_table_peak_too_short_to_hold_a_request_does_not_count_as_missed():
     profile = Profile("table", "", 2, 10, 1, (0.5, 1, 0.5), (0, 0.51, 0.52))
     busy, idle = (gathered(queued(10 * [rate], 100)) for rate in (1, 0))
     assert [served_share(each, measure(each), profile) for each in (busy, idle)] == [1, 0]
@@ -324,7 +324,7 @@ def test_locusts_outputs_include_the_requests_in_flight_at_the_end(
 
 
 @pytest.mark.soak
-def test_requests_cut_off_by_the_stop_timeout_are_failures(fake_api, tmp_path):
+def test_requests_cut_off_by_locusts_stop_timeout_count_as_failures(fake_api, tmp_path):
     fake_api.leader = None
     with locust(fake_api, tmp_path, 0, "-t", "2", "--stop-timeout", "1", *FILES) as process:
         assert process.wait(LIMIT_S) == 1

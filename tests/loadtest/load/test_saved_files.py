@@ -205,7 +205,7 @@ def test_rate_table_reads_ranges_dates_and_units(write, text, span_s, requests):
         ("0 30 100 130", "times of day without colons"),
     ],
 )
-def test_rate_table_is_refused_if_its_seconds_may_be_times_of_day(write, times, reading):
+def test_rate_table_is_refused_if_its_unitless_times_may_be_times_of_day(write, times, reading):
     rows = "".join(f" / {each},5" for each in times.split())
     with pytest.raises(InputError, match=reading):
         load_rate_table(write(f"time,rate{rows}"))
@@ -218,12 +218,12 @@ def test_rate_table_refuses_a_range_that_may_use_the_12_hour_clock(write, hours)
         load_rate_table(write(f"time,rate / {hours},5"))
 
 
-def test_rate_table_refuses_bare_numbers_under_a_heading_that_also_means_hours(write):
+def test_rate_table_refuses_unitless_times_under_the_japanese_heading_for_time_or_hours(write):
     with pytest.raises(InputError, match="hours of the day"):
         load_rate_table(write("時間,TPS / 0,5 / 6,20 / 12,30 / 18,10"))
 
 
-def test_mix_refuses_a_dot_as_thousands_separator_only_in_integer_fields(write):
+def test_traffic_mix_refuses_an_amount_with_a_dot_as_thousands_separator(write):
     text = "[[payment]] / service = '交通系IC' / weight = 1.000 / amount = "
     assert read_mix(write(f"{text}1200.0", "mix.toml")).payments[0].amount == 1200
     with pytest.raises(InputError, match=r"3\.000 may be 3 or 3000"):
@@ -268,7 +268,7 @@ def test_random_sales_export_has_the_same_summary_in_every_file_format(tmp_path)
         assert (summary.rows, amount_of(summary), summary.warnings) == (6, sum(amounts), [])
 
 
-def test_validate_prints_a_summary_of_the_traffic_file(write):
+def test_validate_command_prints_a_summary_of_the_traffic_file(write):
     path = write("売上 / 時刻,金額,店舗 / 9:00:00,70,A / 9:00:00,20,A / 9:01:00,5,A / 合計,95,")
     [result] = json.loads(kessai("validate", path, "--json").stdout)
     assert result["warnings"] == ["ignored columns: '店舗'"]
@@ -313,7 +313,7 @@ def test_load_command_prints_a_summary_of_the_traffic_file(cli_harness, write, o
     ],
     ids=["headings", "wide", "inline-table", "no-services"],
 )
-def test_validate_names_the_cause_of_an_invalid_file(write, text, name, message):
+def test_validate_command_names_the_error_in_an_invalid_file(write, text, name, message):
     done = kessai("validate", write(text, name))
     assert done.exit_code == 1
     assert message in done.stdout

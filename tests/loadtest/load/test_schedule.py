@@ -30,7 +30,7 @@ def test_arrival_counts_match_the_rate_in_every_interval_of_a_profile(name: str)
     assert len(starts) == pytest.approx(profile.requests, rel=0.05)
 
 
-def test_arrival_times_are_determined_by_seed_and_terminal() -> None:
+def test_request_arrival_times_are_determined_by_seed_and_terminal() -> None:
     def times(seed: int, terminal: int) -> list[float]:
         return list(islice(arrivals(seed=seed, terminal=terminal, terminals=10, rate=100), 50))
 
@@ -39,7 +39,7 @@ def test_arrival_times_are_determined_by_seed_and_terminal() -> None:
     assert times(4, 2) != times(5, 2)
 
 
-def test_rate_change_rescales_only_future_arrivals() -> None:
+def test_load_rate_change_rescales_only_future_arrivals() -> None:
     tempo = ScheduleClock()
     tempo.change(1_000.0, 3.0)
     tempo.change(2_000.0, 1.0)
@@ -54,7 +54,7 @@ def test_rate_change_rescales_only_future_arrivals() -> None:
     st.dictionaries(st.floats(0, 1e5), st.floats(0.1, 10), max_size=6),
     st.lists(st.floats(0, 1e6), min_size=2, max_size=20),
 )
-def test_arrivals_keep_their_order_under_any_rate_changes(
+def test_request_arrivals_keep_their_order_under_any_rate_changes(
     changes: dict[float, float], moments: list[float]
 ) -> None:
     tempo = ScheduleClock()

@@ -162,7 +162,7 @@ def test_replay_file_with_a_card_number_is_refused_under_any_likely_heading(writ
         compile_replay(write(f"{header}0,5,,,,4111111111111111"), None)
 
 
-def test_terminal_ids_that_excel_rounded_are_not_merged(write):
+def test_replay_file_is_refused_if_excel_rounded_its_terminal_ids(write):
     with pytest.raises(InputError, match="line 2: terminal: Excel has rounded"):
         compile_replay(write("time,amount,端末番号\n0,5,4.97E+12\n1,5,4.97E+12"), None)
 
@@ -182,7 +182,7 @@ def test_replay_prefers_full_timestamps_to_a_separate_date_column(write):
     assert compile_replay(write(text), None).duration_s == 120
 
 
-def test_the_peak_of_a_replay_is_its_busiest_second(write):
+def test_peak_rate_of_a_traffic_replay_is_its_busiest_second(write):
     path = write("time,amount\n9:00,1\n" + 90 * "9:05,1\n" + 100 * "9:09,1\n")
     replay = compile_replay(path, None, speed=6)
     assert (replay.peak_rate, replay.peak_at_s) == (10, 50)
@@ -292,7 +292,9 @@ def test_replay_of_a_million_rows_uses_at_most_20_percent_more_memory_than_100_0
 @pytest.mark.parametrize(
     ("name", "kind"), [("mix.toml", "mix"), ("rates.csv", "rate-table"), ("sales.csv", "replay")]
 )
-def test_validate_accepts_the_example_files_and_never_crashes_on_damaged_ones(write, name, kind):
+def test_validate_command_accepts_example_files_and_never_crashes_on_damaged_ones(
+    write, name, kind
+):
     def run(text):
         return CliRunner().invoke(validate, [str(write(text, name))], catch_exceptions=False)
 
