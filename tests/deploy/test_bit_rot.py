@@ -243,7 +243,7 @@ def test_flipped_bit_on_one_disk_causes_no_wrong_response_and_reaches_no_other_n
     assert any(result == "rebuilt" for _, _, result in outcomes)
 
 
-def test_node_that_starts_damaged_is_rebuilt_only_once_two_copies_are_intact(cluster, terminal):
+def test_damaged_node_is_rebuilt_only_once_two_intact_replicas_are_running(cluster, terminal):
     draw = random.Random(FIRST_SEED)
     before = until(lambda: is_healthy(statuses := cluster.statuses()) and statuses)
     cluster.stop(["a2", "a3"])

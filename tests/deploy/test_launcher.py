@@ -144,7 +144,7 @@ def test_launcher_skips_installation_on_later_runs(installed: Checkout) -> None:
 def test_launcher_rebuilds_only_the_parts_whose_inputs_changed(
     installed: Checkout, changed: str, everything: bool
 ) -> None:
-    """Packages and stubs, or the stubs alone."""
+    """The launcher reinstalls both the packages and the stubs, or only the stubs."""
     if changed == "a new Python":
         (installed.fake / "version").write_text("3.11.9")
     elif changed == "its place":
@@ -174,7 +174,7 @@ def test_failed_install_step_shows_its_output_and_is_retried_on_the_next_run(
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
-def test_interrupted_install_is_repeated_on_the_next_run(
+def test_launcher_repeats_an_interrupted_install_on_the_next_run(
     checkout: Checkout, number: signal.Signals
 ) -> None:
     hold = checkout.hold()
@@ -209,7 +209,7 @@ def test_launcher_needs_neither_root_nor_sudo_for_a_python_without_ensurepip(che
     assert "python3-pip-whl" in calls
 
 
-def test_changing_the_python_override_rebuilds_the_virtualenv_once(installed):
+def test_launcher_rebuilds_the_virtualenv_once_when_kessai_python_changes(installed):
     installed.program("other python", PYTHON + "# another build\n")
     installed.env["KESSAI_PYTHON"] = str(installed.fake / "bin" / "other python")
     assert installed.run()[0] == installed.run()[0] == 0
@@ -217,7 +217,7 @@ def test_changing_the_python_override_rebuilds_the_virtualenv_once(installed):
     assert "another build" in (installed.root / ".venv" / "bin" / "python").read_text()
 
 
-def test_invalid_python_override_is_refused_and_keeps_the_virtualenv(installed):
+def test_launcher_rejects_an_invalid_kessai_python_and_keeps_the_virtualenv(installed):
     installed.env["KESSAI_PYTHON"] = "pyhton"
     status, _, err = installed.run()
     assert (status, err) == (1, "kessai: KESSAI_PYTHON=pyhton is not Python 3.11, 3.12 or 3.13\n")
@@ -238,7 +238,7 @@ def test_launcher_reports_missing_flock_or_a_non_linux_system(checkout):
     assert "needs Linux, not Darwin" in checkout.run()[2]
 
 
-def test_the_chromium_snap_is_not_installed_on_ubuntu(installed):
+def test_launcher_advises_google_chrome_on_ubuntu_instead_of_installing_chromium(installed):
     installed.program("grep", '#!/bin/sh\ntest "$2" = ^ID=ubuntu\n')
     assert "install Google Chrome" in installed.run("test")[2]
     assert "pytest" in installed.calls()
@@ -253,7 +253,7 @@ def test_launcher_lists_the_supported_pythons_when_none_is_found(checkout: Check
     )
 
 
-def test_check_runs_every_linter_and_fails_if_any_fails(installed: Checkout) -> None:
+def test_check_command_runs_every_linter_and_fails_if_any_fails(installed: Checkout) -> None:
     for tool in ("ruff", "mypy", "lint-imports"):
         path = installed.root / ".venv" / "bin" / tool
         path.write_text(f'#!/bin/sh\necho "{tool} $*"\ntest "$1" != format\n')

@@ -41,7 +41,7 @@ FAULTS = {Ability.DISK_FAULTS}
 
 @pytest.mark.parametrize("log", ["/dev/stderr", "/dev/full"])
 def test_standby_with_a_full_disk_rejoins_when_space_is_freed(tmp_path: Path, log: str) -> None:
-    """Also where its log has no room either, in a partition of its own or on the same disk."""
+    """This also holds if the disk of the process log is full too."""
 
     def command(settings: Path) -> Sequence[str]:
         return ["sh", "-c", f'exec "$@" 2>>{log}', "sh", *node_command(settings)]

@@ -50,7 +50,7 @@ def test_every_runbook_command_block_has_a_test():
     assert blocks == {page: set() for page in blocks} | COVERED
 
 
-def test_indented_and_unlabelled_command_blocks_are_found():
+def test_runbook_parser_finds_indented_and_unlabelled_command_blocks():
     page = "1. Step\n\n   ```sh\n   ls\n   ```\n\n```\n./kessai up\n```\n\n```\noutput\n```\n"
     assert command_blocks(page) == ["ls\n", "./kessai up\n"]
 
@@ -251,7 +251,7 @@ def test_runbook_moves_leadership_away_from_a_node_with_clock_skew(book, cluster
 
 
 @covers("rolling-restart", 1, 2, 3, 4)
-def test_a_rolling_restart_replaces_every_process(book, cluster):
+def test_rolling_restart_runbook_restarts_every_process(book, cluster):
     before = {name: cluster.pid(name) for name in cluster.running()}
     for block in (1, 2, 3):
         book.run(block)

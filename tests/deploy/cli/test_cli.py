@@ -176,7 +176,7 @@ def test_logs_prints_the_requested_lines_and_rejects_an_unknown_process(shell: S
 
 
 @pytest.mark.soak
-def test_a_rolling_restart_replaces_every_process(shell):
+def test_rolling_restart_command_restarts_every_process(shell):
     cluster = ProcessCluster(Folder(shell.root).topology(), shell.root)
     before = {name: cluster.pid(name) for name in cluster.running()}
     assert shell.run("status", "--wait").exit_code == 0

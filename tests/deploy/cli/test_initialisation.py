@@ -82,7 +82,7 @@ def test_up_after_total_data_loss_needs_the_new_ledger_option(cluster):
     assert "changed nothing" in cluster.run("up", "--new-ledger")
 
 
-def test_cluster_id_of_an_earlier_release_is_recorded_on_first_contact(cluster):
+def test_unrecorded_cluster_id_is_saved_by_the_status_up_init_and_down_commands(cluster):
     cluster_id = cluster.record.read()
     for command in ("status", "up", "init", "down"):
         cluster.record.delete()
@@ -123,7 +123,7 @@ def test_compose_cluster_is_not_mistaken_for_the_local_one_of_its_name(clusters,
     assert not (clusters / "one-site").exists()
 
 
-def test_compose_is_refused_after_total_data_loss(clusters):
+def test_docker_compose_cluster_needs_the_new_ledger_option_after_total_data_loss(clusters):
     command = ("compose", "-t", "one-site-3node", "--image", "kessai:1")
     init = json.loads(kessai(*command).stdout)["services"]["init"]
     folder = Folder(clusters / "one-site-compose")

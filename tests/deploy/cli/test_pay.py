@@ -31,8 +31,10 @@ def test_approved_payment_prints_a_receipt_and_is_journaled(cli_harness: CliHarn
     assert list(cli_harness.api.ledger) == [told.intents[0].key]
 
 
-def test_each_payment_gets_an_unused_stan_unless_one_is_given(cli_harness: CliHarness) -> None:
-    """After the highest number come those that are free on that date."""
+def test_each_payment_gets_an_unused_trace_number_unless_one_is_given(
+    cli_harness: CliHarness,
+) -> None:
+    """After 999999, the trace numbers (STANs) still free on that date are used."""
 
     def pays_anew(date: str, *stan: str) -> bool:
         options = ("--date", date, *(("--stan", *stan) if stan else ()))
@@ -90,7 +92,7 @@ def test_each_payment_outcome_has_its_own_exit_code(
     assert words in done.output
 
 
-def test_timeout_prints_a_fault_slip_with_retry_instructions(cli_harness: CliHarness) -> None:
+def test_payment_timeout_prints_a_slip_with_retry_instructions(cli_harness: CliHarness) -> None:
     cli_harness.api.leader = None
     done = cli_harness.run("pay", "--deadline", "0.3")
     assert done.exit_code == 3
@@ -119,7 +121,7 @@ def test_reversing_a_timed_out_payment_charges_nothing_and_is_idempotent(
         assert "is not a reversible payment in" in cli_harness.run("reverse", no_payment).output
 
 
-def test_an_inquiry_in_japanese_has_no_english(cli_harness: CliHarness) -> None:
+def test_payment_inquiry_output_in_japanese_contains_no_english(cli_harness: CliHarness) -> None:
     key = json.loads(cli_harness.run("pay", "--json").output)["key"]
     found = cli_harness.run("inquire", key, "--lang=ja").output
     absent = cli_harness.run("inquire", "T9.20261123.000001.0200", "--lang=ja").output
@@ -176,7 +178,7 @@ def test_payment_retry_after_midnight_uses_the_original_idempotency_key(
     assert list(cli_harness.api.ledger) == ["T0001.20261123.000001.0200"]
 
 
-def test_pay_with_the_same_stan_on_the_next_day_creates_a_new_payment(cli_harness, clock):
+def test_pay_with_the_same_trace_number_on_the_next_day_creates_a_new_payment(cli_harness, clock):
     for _ in range(2):
         cli_harness.run("pay", "--stan", "1")
         clock.now += datetime.timedelta(days=1)
@@ -189,7 +191,7 @@ def time_out(cli_harness):
     cli_harness.api.drop_responses = 0
 
 
-def test_the_stan_of_a_reversed_payment_is_a_new_sale_on_the_next_day(cli_harness, clock):
+def test_trace_number_of_a_reversed_payment_starts_a_new_sale_on_the_next_day(cli_harness, clock):
     time_out(cli_harness)
     assert cli_harness.run("reverse", "T0001.20261123.000001.0200").exit_code == 0
     clock.now += datetime.timedelta(days=1)
@@ -198,7 +200,7 @@ def test_the_stan_of_a_reversed_payment_is_a_new_sale_on_the_next_day(cli_harnes
 
 
 @pytest.mark.parametrize(("resolved", "days"), [(True, 1), (False, 3)])
-def test_reused_stan_that_may_be_a_new_sale_does_not_replay_an_earlier_approval(
+def test_pay_asks_for_a_date_if_a_reused_trace_number_may_be_a_retry_or_a_new_sale(
     cli_harness, clock, resolved, days
 ):
     time_out(cli_harness)
@@ -236,7 +238,7 @@ def test_reverse_command_skips_a_rejected_request_with_the_same_idempotency_key(
 
 
 @pytest.mark.parametrize("number", ["4111111111111111", "４１１１ー１１１１ー１１１１ー１１１１"])
-def test_a_card_number_is_not_stored_sent_or_printed(cli_harness, number):
+def test_payment_commands_reject_a_card_number_without_storing_or_printing_it(cli_harness, number):
     options = ("card", "memo", "brand", "last4", "original", "merchant", "terminal", "dcc")
     inquiry = ("inquire", "T1.20261123.000001.0200", "--merchant")
     for command in (
@@ -253,20 +255,22 @@ def test_a_card_number_is_not_stored_sent_or_printed(cli_harness, number):
 
 
 @pytest.mark.parametrize(("options", "service"), [((), 0), (("-s", "e-money"), pb.SERVICE_E_MONEY)])
-def test_daily_close_covers_the_given_service_or_all_services(cli_harness, options, service):
+def test_daily_close_request_names_the_given_payment_service_or_all_services(
+    cli_harness, options, service
+):
     cli_harness.run("pay", "--close", *options)
     (sent,) = cli_harness.api.contents.values()
     assert pb.CloseRequest.FromString(sent).service == service
 
 
-def test_points_earned_on_a_receipt_get_their_own_idempotency_key(cli_harness, clock):
+def test_loyalty_points_request_for_a_payment_gets_its_own_idempotency_key(cli_harness, clock):
     receipt = json.loads(cli_harness.run("pay", "--json").output)["key"]
     assert cli_harness.run("pay", "-s", "point", "-y", "earn", "--original", receipt).exit_code == 0
     sent = cli_harness.api.contents["T0001.20261123.000002.0200"]
     assert pb.SettleRequest.FromString(sent).original_key == receipt
 
 
-def test_json_output_has_enum_names_beside_their_numbers(cli_harness):
+def test_pay_json_output_has_enum_names_beside_their_numbers(cli_harness):
     reply = json.loads(cli_harness.run("pay", "--json").output)["reply"]
     assert (reply["outcome"], reply["outcome_name"]) == (1, "APPROVED")
     assert (reply["state"], reply["state_name"]) == (2, "CAPTURED")
@@ -281,7 +285,9 @@ def test_payment_is_not_sent_if_the_journal_cannot_be_written(cli_harness):
     assert "T0001.ndjson: Is a directory" in done.output
 
 
-def test_an_approval_is_shown_even_if_it_cannot_be_journaled(cli_harness, monkeypatch):
+def test_approved_payment_is_shown_even_if_the_terminal_journal_write_fails(
+    cli_harness, monkeypatch
+):
     def fail(journal, line):
         raise JournalError("disk full")
 

@@ -39,36 +39,36 @@ def wait(clock, is_ready=lambda: False, **changed):
 
 
 @pytest.mark.parametrize("ready_at_s", [0, 3, 10])
-def test_wait_returns_at_the_first_successful_poll(clock, ready_at_s):
+def test_wait_for_process_returns_at_the_first_successful_poll(clock, ready_at_s):
     wait(clock, lambda: clock.now_s >= ready_at_s)
     assert clock.now_s == ready_at_s
 
 
-def test_ready_process_needs_no_liveness_check_even_with_a_zero_timeout(clock):
+def test_wait_for_process_skips_the_exit_check_if_the_process_is_already_ready(clock):
     describe_exit = Mock(return_value="exited")
     wait(clock, lambda: True, describe_exit=describe_exit, timeout_s=0)
     describe_exit.assert_not_called()
 
 
 @pytest.mark.parametrize("timeout_s", [0, 10])
-def test_timeout_raises_the_given_error_with_the_timeout_message(clock, timeout_s):
+def test_wait_for_process_raises_the_given_error_type_on_timeout(clock, timeout_s):
     with pytest.raises(ProgramFailed, match=r"^timed out$"):
         wait(clock, timeout_s=timeout_s, error=ProgramFailed)
     assert clock.now_s == timeout_s
 
 
-def test_callable_timeout_message_is_evaluated_at_the_timeout(clock):
+def test_wait_for_process_builds_a_callable_timeout_message_at_the_timeout(clock):
     with pytest.raises(ClusterError, match=r"^after 10 s$"):
         wait(clock, timeout_message=lambda: f"after {clock.now_s} s")
 
 
-def test_process_exit_ends_the_wait_before_the_timeout(clock):
+def test_wait_for_process_fails_before_the_timeout_if_the_process_exits(clock):
     with pytest.raises(ProgramFailed, match=r"^exited$"):
         wait(clock, describe_exit=lambda: "exited" if clock.now_s >= 2 else "", error=ProgramFailed)
     assert clock.now_s == 2
 
 
-def test_liveness_is_checked_once_per_interval_and_at_the_timeout(clock):
+def test_wait_for_process_checks_for_an_exit_once_per_interval_and_at_the_timeout(clock):
     checked_at_s = []
 
     def describe_exit():
@@ -80,7 +80,7 @@ def test_liveness_is_checked_once_per_interval_and_at_the_timeout(clock):
     assert checked_at_s == [4, 8, 10]
 
 
-def test_exit_of_a_real_process_is_reported_with_the_default_clock():
+def test_wait_for_process_reports_the_exit_status_of_a_real_subprocess():
     with subprocess.Popen(["false"]) as process, pytest.raises(ClusterError, match="status 1"):
         wait(
             None,

@@ -30,7 +30,7 @@ def test_csv_export_with_title_and_total_rows_is_read(tmp_path, encoding, separa
     assert read(tmp_path, data) == [(4, "髙\n表", 1080), (7, "01", 5)]
 
 
-def test_cp932_is_detected_after_a_long_ascii_start(tmp_path):
+def test_cp932_encoding_is_detected_in_a_file_with_a_long_ascii_prefix(tmp_path):
     data = b"name,amount\n" + (b"a" * 1000 + b",1\n") * 99 + "店,2".encode("cp932")
     assert read(tmp_path, data)[-1] == (101, "店", 2)
 

@@ -58,19 +58,19 @@ def test_value_parsers_accept_valid_spellings_and_give_an_example_for_invalid_on
 
 @seed(1)
 @given(st.integers(-values.INT64_MAX, values.INT64_MAX))
-def test_a_printed_amount_parses_exactly(amount):
+def test_yen_amount_with_symbol_and_thousands_commas_parses_exactly(amount):
     assert values.parse_amount(f"¥{amount:,}") == amount
 
 
 @seed(1)
 @given(st.integers(0, 10**9))
-def test_fractional_seconds_are_exact_in_milliseconds(ms):
+def test_duration_in_fractional_seconds_parses_to_exact_milliseconds(ms):
     assert values.parse_duration(f"{ms // 1000}.{ms % 1000:03d}s", "ms") == ms
 
 
 @seed(1)
 @given(st.datetimes(datetime(1970, 1, 1), datetime(9998, 12, 31)), st.integers(-1439, 1439))
-def test_iso_timestamps_keep_their_instant(naive, minutes):
+def test_iso_timestamps_parse_to_the_same_instant(naive, minutes):
     moment = naive.replace(tzinfo=timezone(timedelta(minutes=minutes)))
     assert values.parse_datetime(moment.isoformat()) == moment
 
@@ -95,7 +95,7 @@ def test_value_parsers_return_a_value_or_raise_an_input_error_for_any_text(text)
         (params.TEXT, " メモ１ ", " メモ１ ", "\udc8d"),
     ],
 )
-def test_option_types_convert_or_raise_a_usage_error(kind, text, value, invalid):
+def test_cli_option_types_parse_a_value_or_raise_a_usage_error(kind, text, value, invalid):
     assert kind(text) == kind(value) == value
     with pytest.raises(click.UsageError):
         kind(invalid)

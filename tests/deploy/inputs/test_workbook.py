@@ -83,7 +83,7 @@ def test_cell_with_a_japanese_built_in_date_format_is_read_as_a_date(save):
     assert read(path) == [("2026-12-25", "1")]
 
 
-def test_formula_is_read_from_its_saved_result(save):
+def test_excel_formula_cell_is_read_from_its_saved_result(save):
     path = save(["a", "=2*3"])
     with pytest.raises(InputError, match=r"line 2: amount: .*formula without a saved result"):
         read(path)
@@ -96,7 +96,7 @@ def test_excel_error_cell_is_refused_only_in_a_column_that_is_read(save):
         read(save(["#N/A", 1]))
 
 
-def test_merged_cell_applies_to_each_of_its_rows(save):
+def test_merged_excel_cell_applies_to_each_of_its_rows(save):
     path = save(["a", 1], [None, 2], [None, 3], edit=lambda sheet: sheet.merge_cells("A2:A3"))
     assert read(path) == [("a", "1"), ("a", "2"), ("", "3")]
 
@@ -106,14 +106,14 @@ def test_merged_cell_in_an_amount_column_is_refused(save):
         read(save(["a", 1], ["b"], edit=lambda sheet: sheet.merge_cells("B2:B3")))
 
 
-def test_hidden_row_is_read_with_a_warning(save):
+def test_hidden_worksheet_row_is_read_with_a_warning(save):
     path = save(["a", 1], ["b", 2], edit=lambda s: setattr(s.row_dimensions[3], "hidden", True))
     table = CsvTable(path, COLUMNS)
     assert len(list(table)) == 2
     assert table.summary().warnings == ["line 3: a hidden row is read like any other"]
 
 
-def test_sheet_must_be_chosen_if_several_visible_ones_have_the_table(save):
+def test_worksheet_must_be_named_if_several_visible_ones_have_the_expected_columns(save):
     def add_sheets(sheet, state):
         sheet.parent.create_sheet("Cover", 0).append(["Sales"])
         other = sheet.parent.create_sheet("12月")
@@ -130,7 +130,7 @@ def test_sheet_must_be_chosen_if_several_visible_ones_have_the_table(save):
         read(path.with_name("t.xlsx#1月"))
 
 
-def test_rows_beyond_the_declared_dimension_are_read(save):
+def test_worksheet_rows_beyond_the_declared_dimension_are_read(save):
     assert len(read(patch(save(["a", 1], ["b", 2]), b'ref="A1:B3"', b'ref="A1"'))) == 2
 
 

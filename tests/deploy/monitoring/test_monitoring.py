@@ -59,7 +59,7 @@ def test_metrics_reference_lists_exactly_the_exported_metrics():
     assert dict(re.findall(r"^\| `(kessai_\w+)\S*` \| (\w+) \|", page, re.M)) == real_metrics()
 
 
-def test_rules_and_dashboard_use_only_real_metrics_and_reasons():
+def test_alert_rules_and_dashboard_use_only_existing_metrics_and_reason_labels():
     text = RULES + (config.FILES / "dashboard.json").read_text()
     used = set(re.findall(r"(?<![:.`])\b(kessai_\w+?)(?:_bucket|_sum|_count)?\b", text))
     assert {"kessai_serving"} < used <= real_metrics().keys()

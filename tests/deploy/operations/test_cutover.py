@@ -84,7 +84,7 @@ def cutover_before(night: Window, before: Step, **changed: object) -> Cutover:
 def test_cutover_switch_and_verify_steps_are_refused_after_the_rollback_deadline(
     night: Window,
 ) -> None:
-    """It must begin by 04:10: 04:30 less twice ten minutes."""
+    """The rollback must begin by 04:10, which is 04:30 minus twice ten minutes."""
     switch, verify = cutover_before(night, Step.SWITCH), cutover_before(night, Step.VERIFY)
     assert local(switch.back_by_ms) == "2017-06-12 04:10 JST"
     assert "it begins at 2017-06-12 00:00" in switch.refusal(night.start_ms - 1)
@@ -104,7 +104,7 @@ def test_cutover_needs_a_rehearsal_to_announce_and_a_two_week_trial_to_complete(
     assert complete.refusal(night.start_ms + cutover.TRIAL_MS) == ""
 
 
-def test_window_notice_gives_merchant_instructions_in_both_languages(tmp_path: Path) -> None:
+def test_service_window_notice_instructs_merchants_in_english_and_japanese(tmp_path: Path) -> None:
     words = notice(read(written(tmp_path, EXAMPLE), 1).windows[0])
     assert (
         "2017-05-29 03:00 JST – 2017-05-29 04:40 JST  電子マネー: 決済・日計・中間計は停止します。"
@@ -159,7 +159,7 @@ class InMemoryRunner(CutoverRunner):
         self.ordered = [*change(self._clock()[1], self.now_ms)]
 
 
-def test_interrupted_step_is_resumed_by_another_operator_only_with_an_override(
+def test_interrupted_cutover_step_needs_an_override_to_be_resumed_by_another_operator(
     night: Window,
 ) -> None:
     records = [cutover_before(night, Step.COPY)]
@@ -183,7 +183,9 @@ def test_completing_a_cutover_needs_a_second_operator(night: Window) -> None:
         InMemoryRunner(records, "mori", night.end_ms).back()
 
 
-def test_rollback_ends_the_window_and_reschedules_to_the_reserve_date(night: Window) -> None:
+def test_cutover_rollback_ends_the_service_window_and_moves_to_the_fallback_date(
+    night: Window,
+) -> None:
     records = [cutover_before(night, Step.VERIFY)]
     runner = InMemoryRunner(records, "mori", night.end_ms - 19 * MINUTE)
     assert runner.back() == "site a settles; rescheduled for 2017-06-26 00:00 JST"
@@ -193,7 +195,9 @@ def test_rollback_ends_the_window_and_reschedules_to_the_reserve_date(night: Win
     assert records[-1].next is Step.COMPARE
 
 
-def test_extending_the_window_postpones_the_rollback_deadline(night: Window) -> None:
+def test_extending_the_service_window_postpones_the_cutover_rollback_deadline(
+    night: Window,
+) -> None:
     runner = InMemoryRunner(
         [cutover_before(night, Step.VERIFY)], "mori", night.end_ms - 19 * MINUTE
     )

@@ -12,7 +12,9 @@ from deploy.operations.audit import ClusterAudit
 @pytest.mark.parametrize(
     ("problems", "message"), [((), "could not be compared"), (("digest differs",), "do not match")]
 )
-def test_cutover_reports_a_mismatch_only_if_the_audit_found_one(problems, message, monkeypatch):
+def test_cutover_reports_a_replica_mismatch_only_if_the_audit_found_one(
+    problems, message, monkeypatch
+):
     result = ClusterAudit(7, (), problems, {"a1": "stopped answering"})
     monkeypatch.setattr(cutover_steps, "audit", lambda *_, **__: result)
     with pytest.raises(ClusterError, match=f"{message}: .*a1"):

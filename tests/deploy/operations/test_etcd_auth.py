@@ -96,7 +96,7 @@ def test_each_etcd_role_can_read_the_configuration_and_write_only_its_own_keys(
     assert allowed(topology, holder, Delete(KEYS.leader)) == bool(writable)
 
 
-def test_init_warns_if_the_running_etcd_is_affected_by_an_advisory(topology, monkeypatch, capsys):
+def test_init_warns_if_the_running_etcd_has_a_known_vulnerability(topology, monkeypatch, capsys):
     monkeypatch.setattr(cluster_commands, "cluster_with_record", lambda *_: None)
     monkeypatch.setattr(cluster_commands, "_init_etcd", lambda _: ({}, ""))
     cluster_commands.init.callback(topology, auth=True, new_ledger=False, as_json=False)
@@ -120,7 +120,7 @@ def test_new_certificate_has_etcd_access_from_user_creation_until_revocation(top
     assert not allowed(topology, "watcher/noc", Get(KEYS.leader))
 
 
-def test_a_restore_takes_etcd_access_from_a_revoked_operator(topology):
+def test_backup_restore_removes_etcd_access_from_a_revoked_operator(topology):
     certificates.issue(Path(topology.tls), "small", Role.OPERATOR, "former")
     etcd_auth.add_users(topology)  # as at the first start, from an older copy of the directory
     revoked = dict.fromkeys(("operator/former", "terminal/M1/T1"), datetime.now(UTC))
@@ -135,7 +135,7 @@ def test_default_operator_cannot_be_locked_out_of_etcd(topology):
     assert allowed(topology, "operator", Put("/other", b""))
 
 
-def test_a_common_name_shared_by_two_roles_is_refused(tmp_path):
+def test_certificate_common_name_shared_by_two_roles_is_refused(tmp_path):
     made = replace(small.topology(), tls=str(tmp_path))
     certificates.create(tmp_path, made)
     (tmp_path / "watcher" / CERTIFICATE).write_bytes((tmp_path / "a1" / CERTIFICATE).read_bytes())

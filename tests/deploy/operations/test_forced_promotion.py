@@ -105,7 +105,9 @@ def test_forced_promotion_previews_the_loss_confirms_fences_and_promotes(
         assert found.leader is None
 
 
-def test_promotion_retries_after_a_concurrent_election(etcd: EtcdCluster, tmp_path: Path) -> None:
+def test_forced_site_promotion_retries_after_a_concurrent_leader_election(
+    etcd: EtcdCluster, tmp_path: Path
+) -> None:
     with two_sites(etcd, node, standby=()) as two:
 
         def elected_again(count: int) -> None:
@@ -123,7 +125,7 @@ def test_promotion_retries_after_a_concurrent_election(etcd: EtcdCluster, tmp_pa
         assert [event.kind for event in two.events()] == ["promotion-with-loss", "given-up"]
 
 
-def test_loss_report_skips_a_node_whose_disk_changed_after_fencing(
+def test_failover_loss_report_is_not_read_from_a_node_whose_disk_was_replaced(
     etcd: EtcdCluster, tmp_path: Path
 ) -> None:
     with two_sites(etcd, node, standby=()) as two:
@@ -142,7 +144,9 @@ def test_loss_report_skips_a_node_whose_disk_changed_after_fencing(
         )
 
 
-def test_loss_preview_is_not_used_as_the_final_report(etcd: EtcdCluster, tmp_path: Path) -> None:
+def test_forced_failover_does_not_reuse_its_data_loss_preview_as_the_final_report(
+    etcd: EtcdCluster, tmp_path: Path
+) -> None:
     with two_sites(etcd, node, standby=()) as two:
 
         def back_with_new_disks(count: int) -> None:
@@ -157,7 +161,7 @@ def test_loss_preview_is_not_used_as_the_final_report(etcd: EtcdCluster, tmp_pat
     assert len(keys(shown)) == 5
 
 
-def test_promotion_completes_when_the_loss_report_cannot_be_written(
+def test_forced_failover_completes_when_the_loss_report_cannot_be_written(
     etcd: EtcdCluster, tmp_path: Path
 ) -> None:
     with two_sites(etcd, node, standby=()) as two:
@@ -175,7 +179,7 @@ def test_promotion_completes_when_the_loss_report_cannot_be_written(
         assert "gave no report" in two.events()[1].why
 
 
-def test_promotion_needs_confirmation_that_the_unreachable_site_is_off(
+def test_forced_failover_needs_confirmation_that_the_unreachable_site_is_off(
     etcd: EtcdCluster, tmp_path: Path
 ) -> None:
     with two_sites(etcd, node, standby=(), silent=OLD) as two:
@@ -200,7 +204,7 @@ def test_promotion_needs_confirmation_that_the_unreachable_site_is_off(
 # --- the list, kept for the books -----------------------------------------------------------------
 
 
-def test_loss_report_is_totalled_and_saved_with_its_checksum(tmp_path: Path) -> None:
+def test_failover_loss_report_is_saved_with_its_totals_and_checksum(tmp_path: Path) -> None:
     lines = [record(1), record(2), record(3, outcome=2), record(4, currency="USD")]
     path = tmp_path / "given-up" / "a-to-b.jsonl"
     found = forced_promotion.write(7, iter(lines), path)
@@ -214,7 +218,7 @@ def test_loss_report_is_totalled_and_saved_with_its_checksum(tmp_path: Path) -> 
     )
 
 
-def test_interrupted_loss_report_leaves_the_previous_file_intact(tmp_path: Path) -> None:
+def test_interrupted_failover_loss_report_leaves_the_previous_file_intact(tmp_path: Path) -> None:
     def breaks() -> Iterator[str]:
         yield record(1)
         raise RuntimeError("gone")
@@ -256,13 +260,13 @@ def test_old_site_is_fenced_once_two_of_its_three_replicas_accept(names: str, ho
     assert not split_by_site(found, SITES, "b").holds(DEGRADED)
 
 
-def test_refused_fence_is_reported_as_a_concurrent_election() -> None:
+def test_forced_failover_treats_a_refused_fence_request_as_a_concurrent_election() -> None:
     later = FenceReply(promised=False)
     with pytest.raises(ConcurrentChange, match="a later epoch"):
         split_by_site({"a1": promise("a1"), "a2": later}, SITES, "b")
 
 
-def test_loss_report_sources_are_ordered_by_most_recent_log() -> None:
+def test_failover_loss_report_prefers_the_replica_with_the_most_recent_log() -> None:
     found = {
         "a1": promise("a1", 5, 40, 39),
         "a2": promise("a2", 6, 12, 8),
@@ -327,7 +331,7 @@ def test_promotion_selects_surviving_replicas_and_their_log_index_from_fence_rep
     assert found.index == index
 
 
-def test_common_log_prefix_of_both_sites_follows_from_the_fence_replies() -> None:
+def test_forced_failover_derives_the_sites_common_log_prefix_from_fence_replies() -> None:
     ends = choose_survivors(
         {"b1": promise("b1", 5, 10, 8), "b2": promise("b2", 5, 10, 8)}, frozenset()
     )

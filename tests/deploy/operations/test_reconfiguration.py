@@ -123,7 +123,7 @@ def test_replacement_node_and_replaced_node_both_keep_their_hosts_during_the_cha
     assert [both.host_of(name).name for name in ("a3", "a4")] == ["ha3", "ha4"]
 
 
-def test_changed_ssh_login_is_not_treated_as_a_new_machine():
+def test_reconfiguration_does_not_treat_a_changed_ssh_login_as_a_new_machine():
     old, new = (topology(hosts=(Host("h", ssh, ("a3",)),)) for ssh in ("me@h", "you@h"))
     with pytest.raises(ClusterError, match="`ssh` of h differs"):
         make_plan(status(old), new, "me")

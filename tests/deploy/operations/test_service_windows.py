@@ -73,7 +73,9 @@ def test_equivalent_spellings_in_a_window_file_parse_to_the_same_service_window(
         ("[[window]]", f"{TEXT}[[window]]", "night: two windows have this id"),
     ],
 )
-def test_invalid_window_file_is_refused_when_read(file, old, new, message):
+def test_invalid_service_window_file_is_refused_with_its_name_and_the_cause(
+    file, old, new, message
+):
     file.write_text(TEXT.replace(old, new))
     with pytest.raises(ClusterError, match=rf"windows\.toml: .*{re.escape(message)}"):
         read(file, 1)
@@ -100,7 +102,7 @@ def leader(monkeypatch):
     return fake
 
 
-def test_only_an_explicit_empty_list_removes_all_windows(file, leader, capsys):
+def test_only_an_explicit_empty_list_removes_all_service_windows(file, leader, capsys):
     file.write_text("# nothing\n")
     with pytest.raises(click.ClickException, match=r"window = \[\]"):
         cli.apply.callback(None, file)
@@ -111,7 +113,7 @@ def test_only_an_explicit_empty_list_removes_all_windows(file, leader, capsys):
     assert "remove night: scheduled, 2017-05-29 03:00" in capsys.readouterr().err
 
 
-def test_an_open_window_that_an_earlier_release_accepted_can_be_extended(file, leader):
+def test_open_service_window_that_fails_newer_validation_can_still_be_extended(file, leader):
     leader.stored, leader.now_ms = Windows(1, (replace(NIGHT, reserve_ms=START - DAY),)), START
     file.write_text(TEXT.replace("06-10", "05-28").replace("04:40", "05:00"))
     cli.apply.callback(None, file)
@@ -148,7 +150,7 @@ def test_window_end_fails_if_another_operator_changes_windows_during_the_prompt(
         cli.end.callback(None, "night")
 
 
-def test_window_end_closes_an_active_window_immediately(leader):
+def test_window_end_command_closes_an_active_service_window_immediately(leader):
     leader.now_ms = START + MINUTE
     cli.end.callback(None, "night")
     assert leader.stored.windows == (replace(NIGHT, end_ms=START + MINUTE),)

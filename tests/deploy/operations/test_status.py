@@ -384,7 +384,7 @@ def test_alarms_have_codes_and_a_japanese_summary(run_status):
 @pytest.mark.parametrize(
     ("reach", "code"), [(Reach.SILENT, "standby-down"), (Reach.ANSWERS, "standby-out-of-sync")]
 )
-def test_lost_standby_site_is_distinguished_from_a_lost_link(reach, code):
+def test_alarms_distinguish_a_lost_standby_site_from_a_lost_link(reach, code):
     statuses = both() | dict.fromkeys(("b1", "b2", "b3"))
     statuses["a1"] = replace(statuses["a1"], standby_in_sync=(), mode="degraded")
     witness = report("witness", nodes=(NodeObservation("b1", "b", reach, 9000),))

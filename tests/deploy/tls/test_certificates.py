@@ -43,7 +43,9 @@ def run(*arguments: str) -> Result:
     return CliRunner().invoke(main, ["certificates", *arguments])
 
 
-def test_check_accepts_new_certificates_and_reports_swapped_or_missing_ones(tmp_path: Path) -> None:
+def test_certificate_check_passes_new_files_and_reports_swapped_or_missing_ones(
+    tmp_path: Path,
+) -> None:
     options = ("-t", "one-site-3node", "--folder", str(tmp_path))
     assert run("create", *options).exit_code == 0
     assert run("check", *options).exit_code == 0
@@ -76,12 +78,12 @@ def test_issuing_a_certificate_never_overwrites_that_of_another_holder(tmp_path:
 
 
 def test_revoke_rejects_a_malformed_holder_name() -> None:
-    """Else it would be said that a terminal is shut out which is not."""
+    """Otherwise the command would report a terminal as revoked that is not."""
     for holder in ("terminal/M42", "terminal/T7/M42/", "till/M42/T7", "node"):
         assert run("revoke", holder, "-t", "one-site-3node").exit_code == 2
 
 
-def test_documented_permission_table_matches_the_code() -> None:
+def test_documented_certificate_role_permissions_match_the_code() -> None:
     page = (ROOT / "docs" / "operations" / "certificates.md").read_text()
     assert table() in page
 
@@ -112,7 +114,7 @@ def test_a_terminal_id_belongs_to_one_merchant(cli, tmp_path):
     assert "belongs to merchant M42" in cli("check", status=1)
 
 
-def test_clients_also_get_separate_key_and_certificate_files(cli):
+def test_client_certificate_is_also_written_as_separate_key_and_certificate_files(cli):
     own = Path(cli("issue", "terminal/M42/T7").strip())
     certificate, key = own / "client-cert.pem", own / "client-key.pem"
     ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(certificate, key)
@@ -131,7 +133,9 @@ def test_expiring_client_certificate_is_reported_until_it_is_renewed(cli, monkey
     assert f"{holder} ok" in cli("check")
 
 
-def test_check_fails_on_an_empty_directory_and_on_an_expiring_ca(cli, tmp_path, monkeypatch):
+def test_certificate_check_fails_on_an_empty_directory_and_on_an_expiring_ca(
+    cli, tmp_path, monkeypatch
+):
     shutil.rmtree(tmp_path / "tls")
     assert "No such file" in cli("check", status=1)
     monkeypatch.setattr("deploy.tls.authority.CA_DAYS", 3)
@@ -181,7 +185,7 @@ def test_tls_setting_off_and_tilde_are_not_taken_as_literal_directory_names(tmp_
 
 
 @given(st.sampled_from(Role), st.text("aZ7-/.*# ", max_size=8))
-def test_accepted_holder_name_round_trips_and_cannot_escape_the_directory(role, name):
+def test_accepted_certificate_holder_name_round_trips_without_path_traversal(role, name):
     with suppress(InputError):
         holder = parse_holder(f"{role.upper()}/{name}")
         assert parse_holder(str(holder)) == holder

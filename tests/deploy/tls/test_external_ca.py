@@ -49,9 +49,7 @@ def prepare(folder):
 
 
 @pytest.mark.soak
-def test_cluster_settles_with_external_rsa_intermediates_and_writes_no_certificate(
-    company, tmp_path
-):
+def test_cluster_approves_payments_with_external_ca_certificates_left_unchanged(company, tmp_path):
     before = pki.snapshot(company)
     topology = replace(small.topology("one-site"), tls=str(company))
     topology = replace(topology, etcd=topology.etcd[:1])
@@ -159,7 +157,7 @@ def test_up_creates_certificates_in_a_new_directory_but_does_not_replace_lost_on
     assert not folder.exists()
 
 
-def test_a_new_server_gets_a_certificate_and_no_file_is_replaced(tmp_path):
+def test_added_node_gets_a_certificate_without_changing_existing_certificates(tmp_path):
     folder = tmp_path / "tls"
     folder.mkdir()
     pki.issue_as_a6be0eb(folder, [e for e in certificates.holders(ONE_SITE) if e.name != "a3"])
@@ -192,7 +190,7 @@ def test_up_leaves_a_complete_certificate_directory_unchanged_with_or_without_ca
     assert pki.snapshot(tmp_path / "tls") == before
 
 
-def test_create_and_issue_do_not_replace_another_cas_certificates(company):
+def test_certificates_from_an_external_ca_are_not_overwritten_by_create_or_issue(company):
     before = pki.snapshot(company)
     with pytest.raises(CertificateError, match="left unchanged"):
         certificates.create(company, ONE_SITE)
@@ -201,7 +199,7 @@ def test_create_and_issue_do_not_replace_another_cas_certificates(company):
     assert pki.snapshot(company) == before
 
 
-def test_kessai_can_issue_with_an_rsa_intermediates_key(issued, company):
+def test_certificate_can_be_issued_with_the_key_of_an_rsa_intermediate_ca(issued, company):
     for path in issued.glob("pki/*-ca.*"):
         shutil.copy(path, company)
     own = Credentials(certificates.issue(company, "one-site", Role.OPERATOR, "night"))
@@ -235,7 +233,7 @@ kessai.main()
 
 @pytest.mark.soak
 def test_certificate_runbook_works_as_written(tmp_path):
-    """Only the ports and the state directory differ."""
+    """The runbook's commands are run with only the ports and state directory changed."""
     sample = "deploy/topologies/one-site-3node.toml"
     topology = small.on_free_ports(pki.ROOT / sample)
     (tmp_path / sample).parent.mkdir(parents=True)
