@@ -106,6 +106,7 @@ def _progress_printer() -> ShowProgress:
 
 
 def _format_postgres_audit(found: ClusterAudit) -> str:
+    """Formats one audit of a PostgreSQL ledger as a line of text."""
     words = [local(wall_ms(), "%H:%M:%S JST"), f"index {found.index}"]
     words += [f"digest {a.ledger_digest[:16]}  {a.records} records" for a in found.replicas]
     if found.problems:

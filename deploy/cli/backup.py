@@ -62,6 +62,7 @@ def parse_retention(text: str, warn: Callable[[str], None] = lambda message: Non
 
 
 def _warn(message: str) -> None:
+    """Prints a backup command's warning to standard error."""
     click.echo(f"Warning: {message}", err=True)
 
 
@@ -210,7 +211,7 @@ def _print_event(kind: str, detail: str) -> None:
 
 
 def _endpoints(topology: Topology) -> dict[str, Endpoint]:
-    """The nodes' control endpoints.
+    """Returns each node's control endpoint, for the backup commands to connect to.
 
     With the backup certificate, unless there is only the operator's.
     """

@@ -44,6 +44,7 @@ scratch_option: Final = click.option(
 
 
 def _parse_recipient_option(text: str) -> str:
+    """Parses a backup encryption public key, after checking that the backup extra is installed."""
     extras.require("backup")
     return parse_recipient(text)
 

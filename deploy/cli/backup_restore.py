@@ -146,7 +146,7 @@ def restore(
 
 
 def _check(destination: install.Destination, dry_run: bool) -> str:
-    """Checks that the restore's destination is unused.
+    """Checks that the destination of a backup restore is not in use.
 
     Raises for a destination in use. A preview goes on, and gets the reason.
     """
@@ -173,7 +173,7 @@ def _list_path(folder: Path, dry_run: bool) -> Path:
 def _list_left_out(
     left_out: LeftOut, destination: install.Destination, path: Path, report: Callable[[str], None]
 ) -> LossReport:
-    """Writes the list of payments that the restore omits."""
+    """Writes a file that lists the payments made after the point that a backup is restored to."""
     report("looking for later payments")
     disks = destination.replaced_disks()
     if disks is None:
@@ -188,7 +188,7 @@ def _list_left_out(
 def _destination(
     topology: Topology, out: Path | None, replace: bool, as_json: bool
 ) -> install.Destination:
-    """Selects where to restore to: directories, local nodes or hosts."""
+    """Selects where a backup is restored to: directories, local nodes or remote hosts."""
     report = progress_printer(as_json)
     if out is not None:
         return install.Directories(topology, out, report)
@@ -237,6 +237,7 @@ def _warn_of_damage(damage: ObjectDamaged) -> None:
 
 
 def _format_restore_summary(restored: Restored, verb: str = "Restored") -> str:
+    """Summarises how many records a backup restore recovered, and up to what time."""
     until = f" up to {format_time(restored.last_entry_ms)}" if restored.last_entry_ms else ""
     return (
         f"{verb} {restored.records:,} records{until} (entry {restored.index}), and "

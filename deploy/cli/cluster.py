@@ -338,6 +338,7 @@ def events(topology: Topology, as_json: bool, lines: int, follow: bool) -> None:
 
 
 def _read_events(topology: Topology) -> list[EventRecord]:
+    """Reads the cluster's event log from etcd."""
     return with_etcd(topology, lambda etcd: recorded(etcd, topology.cluster))
 
 
@@ -362,6 +363,7 @@ def _new_events(topology: Topology, known: list[EventRecord]) -> Iterator[EventR
 
 
 def _format_event(event: EventRecord) -> str:
+    """Formats a cluster event as one line for `kessai events`."""
     at = local(event.at_ms, f"%Y-%m-%d %H:%M:%S.{event.at_ms % 1000:03d} JST")
     where = f" at {event.site}" if event.site else ""
     facts = [f"epoch {event.epoch}"] if event.epoch else []

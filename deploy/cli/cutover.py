@@ -152,6 +152,7 @@ def _step_json(step: StepRecord) -> dict[str, object]:
 
 
 def _print_cutover_status(cutover: Cutover, as_json: bool) -> None:
+    """Prints a cutover's service window, completed steps and next step, as text or JSON."""
     window = cutover.window
     if as_json:
         print_json(
@@ -203,6 +204,7 @@ def _current(topology: Topology) -> Topology:
 
 
 def _make_cutover_runner(topology: Topology, as_json: bool) -> CutoverRunner:
+    """Creates the `CutoverRunner` for a `kessai cutover` command, as the current operator."""
     pay: TestPayments = click.get_current_context().meta[_TEST_PAYMENTS]
     return CutoverRunner(
         cluster_of(topology, as_json),

@@ -26,7 +26,7 @@ class RemovedOption(click.Option):
 
 
 def alias_option(old: str, parameter: str, **attributes: Any) -> Callable[[_Command], _Command]:
-    """Accepts `old` as another name of the option that fills `parameter`.
+    """Adds a hidden command-line option `old` as an alias of the option for `parameter`.
 
     That option converts and validates the value. Repeat its `is_flag` or `multiple` here.
     """
@@ -36,7 +36,7 @@ def alias_option(old: str, parameter: str, **attributes: Any) -> Callable[[_Comm
 def removed_option(
     old: str, replacement: str, *, is_flag: bool = False
 ) -> Callable[[_Command], _Command]:
-    """Rejects `old` with exit status 2, before any other option is processed."""
+    """Adds a hidden option that rejects the removed option `old` early, with exit status 2."""
 
     def reject(context: click.Context, _: click.Parameter, value: object) -> None:
         """Raises `RemovedError` if the removed option was given."""

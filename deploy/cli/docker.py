@@ -55,4 +55,5 @@ def compose(topology: Topology, name: str, new_ledger: bool) -> None:
 
 
 def _print_progress(line: str) -> None:
+    """Prints a Docker command's progress line to standard error."""
     click.echo(line, err=True)

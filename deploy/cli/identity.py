@@ -46,6 +46,7 @@ def record_observed_id(topology: Topology, leader: NodeStatus | None) -> str:
 
 
 def _cluster_directory(topology: Topology) -> Path:
+    """Returns a cluster's local state directory, which is separate for Docker Compose."""
     suffix = "-compose" if _is_compose(topology) else ""
     return options.CLUSTERS / f"{topology.cluster}{suffix}"
 

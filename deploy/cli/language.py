@@ -31,6 +31,7 @@ def _language_code(locale: str) -> str:
 
 
 def _store_language_option(context: click.Context, _: click.Parameter, value: str | None) -> None:
+    """Validates the language option (en or ja), and saves it in the click context."""
     if value is not None:
         if _language_code(value) not in ("en", "ja"):
             raise click.BadParameter(f"expected en or ja, not {value!r}")

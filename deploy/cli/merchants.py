@@ -105,11 +105,13 @@ def export(topology: Topology) -> None:
 
 @contextmanager
 def _connect_to_leader(topology: Topology) -> Iterator[LeaderConnection]:
+    """Opens a connection to the cluster's leader for a merchant registry command."""
     with cli_errors(), closing(LeaderConnection(lambda: topology.control_endpoints)) as leader:
         yield leader
 
 
 def _download_registry(leader: LeaderConnection) -> tuple[Head, Registry]:
+    """Downloads the merchant registry from the leader."""
     return leader.call(lambda control: registry.download(control.read_rows), _READ_TIMEOUT_S)
 
 

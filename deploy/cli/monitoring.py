@@ -21,6 +21,7 @@ from deploy.topology.values import Address
 
 
 def _parse_address(text: str) -> str:
+    """Parses a monitoring command's `host:port` option, and rejects port 0."""
     with files.naming("address"):
         address = schema.convert(text, Address)
         if not split_address(address)[1]:

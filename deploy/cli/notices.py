@@ -158,11 +158,12 @@ def status_page(
 
 
 def _outbox_folder(topology: Topology, state: Path | None) -> Path:
+    """Returns the directory of the merchant notice outbox: `state`, or the cluster's default."""
     return state or CLUSTERS / topology.cluster / "notices"
 
 
 def _broadcasts(outbox: Outbox, window: str, *, delivered: bool = False) -> list[Broadcast]:
-    """The notices in the outbox, for one window or all. Raises if `window` has none."""
+    """Returns the outbox's notices for one service window or all. Raises if `window` has none."""
     found = outbox.broadcasts(window, delivered=delivered)
     if window and not found:
         raise ClusterError(f"there are no notices for window {window!r}")

@@ -88,6 +88,7 @@ def _option(
 
 
 def _require_running_topology() -> Topology:
+    """Returns the topology of the cluster that is up. Raises `NotRunningError` if none is."""
     found = started.default_topology(CLUSTERS)
     if found is None:
         raise NotRunningError("no cluster is up: `kessai up` starts one")

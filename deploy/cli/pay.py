@@ -420,7 +420,7 @@ def _send(
 
 
 def _may_still_settle(journal: TerminalJournal, intent: Intent, call: RecordedCall) -> bool:
-    """Whether the call was refused for its original's state, but a delayed attempt may succeed."""
+    """Whether a payment refused for its original transaction's state may yet settle late."""
     if not call.attempt.depends_on_state:
         return False
     earlier_unknown = journal.requests().count((intent.request, Result.UNKNOWN)) > 1

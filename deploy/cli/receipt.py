@@ -72,7 +72,7 @@ def receipt(request: Request, heard: ResultRecord, tr: Translate = _bilingual) -
 
 
 def fault_slip(request: Request, tr: Translate = _bilingual) -> tuple[str, ...]:
-    """Format the slip for a request whose deadline passed without a response."""
+    """Format the printed slip for a payment whose deadline passed without a response."""
     advice = (
         tr(
             "The request timed out: its outcome is unknown.",
@@ -113,7 +113,7 @@ def money(amount_minor: int, currency: str) -> str:
 
 
 def _request_lines(request: Request, tr: Translate) -> list[str]:
-    """The receipt lines that describe the request."""
+    """Returns the lines of a payment receipt that describe the request."""
     service = WORDINGS[Service(request.service)] if request.service else None
     if request.call is Call.CLOSE:
         act, act_ja = "daily close", "日計"

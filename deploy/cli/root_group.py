@@ -77,6 +77,7 @@ def _print_json_error(message: str, exit_code: int) -> None:
 
 
 def _add_language_option(command: click.Command) -> None:
+    """Adds the language option to a command, or to each subcommand of a group."""
     if isinstance(command, click.Group):
         for child in command.commands.values():
             _add_language_option(child)

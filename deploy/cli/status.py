@@ -88,6 +88,7 @@ def _fetch_active_windows(cluster: ClusterStatus) -> list[Window]:
 
 
 def _print_status(cluster: ClusterStatus, windows: Sequence[Window]) -> None:
+    """Prints the headline, tables and alarms of `kessai status` as text."""
     console = plain_console(width=None if sys.stdout.isatty() else 160)
     console.print(view.headline(cluster, windows), soft_wrap=True)
     for table in view.tables(cluster):

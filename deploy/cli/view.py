@@ -253,6 +253,7 @@ def coordinators(cluster: ClusterStatus) -> Table:
 
 
 def _describe_site_availability(active_site: str, unserved_ms: int) -> str:
+    """Says that the active site is serving, or for how long it has been unavailable."""
     if unserved_ms:
         return f"site {active_site} has been unavailable for {unserved_ms} ms"
     return f"site {active_site} serves"

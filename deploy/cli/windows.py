@@ -117,6 +117,7 @@ def _submit(
 
 
 def _describe_window_changes(before: Windows, after: Windows, now_ms: int) -> Iterator[str]:
+    """Yields a line for each service window that is added, changed or removed."""
     old = {each.id: each for each in before.windows}
     for each in after.windows:
         if (previous := old.pop(each.id, None)) != each:
@@ -127,6 +128,7 @@ def _describe_window_changes(before: Windows, after: Windows, now_ms: int) -> It
 
 
 def _print_windows(windows: Windows, now_ms: int, as_json: bool, **extra: object) -> None:
+    """Prints the service windows with their states, as text or JSON."""
     listed = [
         {
             **asdict(each),

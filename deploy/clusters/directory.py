@@ -9,7 +9,7 @@ from kessai_client.endpoints import Directory
 
 
 def directory(topology: Topology) -> Directory:
-    """Build a client's directory of all node addresses, with the certificate for all terminals.
+    """Build a payment client's list of node addresses and sites, with its TLS certificate.
 
     The nodes are in topology order, and the certificate is the default gateway's.
     """

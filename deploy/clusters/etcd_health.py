@@ -31,7 +31,7 @@ class Health:
 
     @property
     def alarm(self) -> str:
-        """NOSPACE or CORRUPT if the member is running but rejects writes; otherwise empty."""
+        """The etcd member's NOSPACE or CORRUPT alarm if it runs but rejects writes; else empty."""
         return self.problem.removeprefix("ALARM ") if self.problem.startswith("ALARM ") else ""
 
 
@@ -42,7 +42,7 @@ def health(client: str, tls: Credentials | None = None, timeout_s: float = 1.0) 
 
 
 def healthy(client: str, tls: Credentials | None = None, timeout_s: float = 1.0) -> bool:
-    """Whether the member at `client` passes its health check."""
+    """Whether the etcd member at the address `client` passes its health check."""
     return health(client, tls, timeout_s).ok
 
 

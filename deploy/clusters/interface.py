@@ -237,7 +237,7 @@ class Cluster(ABC):
         self._lacks(Ability.NEW_DISK)
 
     def become(self, topology: Topology) -> None:
-        """Changes the topology, and stops the processes that it no longer contains.
+        """Switches the cluster to a new topology, and stops the processes that it omits.
 
         The other processes keep their old settings until restarted.
         """

@@ -62,6 +62,7 @@ class LiveCluster(Cluster):
     def _poll_statuses(
         self, timeout_s: float, names: Iterable[str] = ()
     ) -> dict[str, NodeStatus | None]:
+        """Requests the status of the named nodes (default: all); None for unreachable ones."""
         return self._status_poll().ask(timeout_s, names)
 
     def _status_poll(self) -> StatusPoll:

@@ -316,7 +316,7 @@ class Control:
         return self._stub.Audit.future(request, timeout=timeout_s)
 
     def audited(self, call: Any) -> NodeAudit:
-        """Waits for the result of `begin_audit`."""
+        """Waits for the ledger audit that `begin_audit` started, and returns its result."""
         with _rpc_errors(self.endpoint):
             return NodeAudit(**_field_values(NodeAudit, call.result()))
 
@@ -343,7 +343,7 @@ class StatusPoll:
         self._open: dict[str, Control] = {}
 
     def ask(self, timeout_s: float, names: Iterable[str] = ()) -> dict[str, NodeStatus | None]:
-        """Queries the named nodes (default: all) concurrently; None for unreachable ones."""
+        """Requests the status of the named nodes (default: all); None for unreachable ones."""
         calls, sent_ms = {}, wall_ms()
         for name in names or self._endpoints:
             if name not in self._open:

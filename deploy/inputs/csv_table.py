@@ -379,7 +379,7 @@ def _split_sheet(path: Path) -> tuple[Path, str]:
 
 
 def _signature(path: Path) -> bytes:
-    """The first bytes of a regular file, which identify its format."""
+    """Read the first bytes of a regular file, to tell an Excel workbook from CSV text."""
     if not stat.S_ISREG(path.stat().st_mode):
         raise InputError("is not a regular file")
     with path.open("rb") as file:
@@ -392,7 +392,7 @@ def _looks_split(cells: Sequence[str], at: int) -> bool:
 
 
 def _has_later_group(cells: Sequence[str], at: int) -> bool:
-    """Whether the next cell looks like the digit group after a thousands comma."""
+    """Whether the next CSV cell looks like the digits after a thousands comma in a number."""
     return at + 1 < len(cells) and bool(_LATER_GROUP.fullmatch(to_ascii(cells[at + 1])))
 
 

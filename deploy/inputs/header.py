@@ -99,7 +99,7 @@ class HeaderFinder:
         return {name: sorted(each, key=lambda m: m.rank) for name, each in matches.items()}
 
     def _readings(self, heading: str) -> Iterator[tuple[Column, int, str]]:
-        """Yields each known column that a heading may name, with the match's rank and unit."""
+        """Yields each known column that a table heading may name, with match rank and unit."""
         if heading in self._spellings:
             yield *self._spellings[heading], ""
         elif (parts := _WITH_UNIT.fullmatch(heading)) and parts[1] in self._spellings:

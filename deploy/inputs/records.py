@@ -126,7 +126,7 @@ def _lines(file: TextIO) -> Iterator[str]:
 
 
 def _unwrap(cell: str) -> str:
-    """Strips Excel's text formula from a cell.
+    """Strips the `="..."` wrapper with which Excel keeps a CSV cell as text.
 
     Exports write `="0012"` so that Excel keeps the leading zeros.
     """

@@ -200,6 +200,7 @@ def _choices(shape: inspect.EnumType | inspect.LiteralType) -> dict[str, object]
 
 
 def _describe_expected_type(shape: inspect.Type, key: str) -> str:
+    """Describes in words the type that a TOML key expects, for an error message."""
     match shape:
         case inspect.Metadata():
             described = (shape.extra_json_schema or {}).get("description")
@@ -220,14 +221,16 @@ def _describe_expected_type(shape: inspect.Type, key: str) -> str:
 
 
 def _describe_type_mismatch(raw: object, shape: inspect.Type, key: str) -> str:
+    """Formats "expected X, not Y" for a TOML value of the wrong type."""
     found = "a table" if isinstance(raw, dict) else "a list" if isinstance(raw, list) else ""
     return f"expected {_describe_expected_type(shape, key)}, not {found or quote(raw)}"
 
 
 def _join_key_path(key: str, name: str) -> str:
+    """Appends `name` to a dotted TOML key path."""
     return f"{key}.{name}" if key else name
 
 
 def _error(key: str, reason: str) -> InputError:
-    """An `InputError` that starts with the key, if there is one."""
+    """Builds an `InputError` whose message starts with the TOML key, if there is one."""
     return InputError(f"{key}: {reason}" if key else reason)

@@ -32,7 +32,7 @@ def find_labels(cells: Sequence[str]) -> list[int]:
 
 
 def is_certain(label: str) -> bool:
-    """Whether a cell's label certainly marks a total row, and cannot be a name.
+    """Whether a spreadsheet cell's label certainly marks a total row, and cannot be a name.
 
     `Total` and `山田会計` are plausible names, so they are not certain.
     """
@@ -40,7 +40,7 @@ def is_certain(label: str) -> bool:
 
 
 def is_sum(label: str) -> bool:
-    """Whether a label commonly marks a total row, even if it could also be a name."""
+    """Whether a spreadsheet label commonly marks a total row, even if it could be a name."""
     return is_certain(label) or bool(re.fullmatch(r"(.* )?totals?|sum", _normalise_label(label)))
 
 

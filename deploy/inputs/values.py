@@ -336,6 +336,7 @@ def _date_readings(found: re.Match[str]) -> dict[DateOrder, date]:
 
 
 def _parse_time_zone(name: str | None) -> timezone:
+    """Parse `jst`, `utc`, `z` or a UTC offset into a time zone; the default is JST."""
     if name in (None, "jst"):
         return JST
     offset = "+00" if name in ("z", "utc") else name
@@ -355,7 +356,7 @@ def _decimal(digits: str) -> Decimal:
 
 
 def _match(pattern: str, text: str) -> re.Match[str] | None:
-    """Matches a pattern against the whole normalised, lower-case text; None for overlong text."""
+    """Matches a pattern against a whole normalised, lower-case input value; None if overlong."""
     text = clean(text).lower()
     return re.fullmatch(pattern, text, re.ASCII) if len(text) <= _LONGEST else None
 

@@ -65,7 +65,7 @@ def write(
 
 
 def _services(topology: Topology, command: str, option: str) -> Iterator[str]:
-    """Yield the address that each host service running `command` is given with `option`."""
+    """Yield the address in `option` of each host service that runs the subcommand `command`."""
     for host in topology.hosts:
         for service in (each for each in host.services if each.command[0] == command):
             words = [part for word in service.command for part in word.split("=", 1)]
@@ -78,7 +78,7 @@ def _services(topology: Topology, command: str, option: str) -> Iterator[str]:
 
 
 def _name(topology: Topology, host: Host) -> str:
-    """The host's name or IP address on the cluster's network; failing that, its SSH name."""
+    """Return a host's address for the monitoring configuration, or else its SSH host name."""
     addresses = [each.metrics for each in topology.nodes if each.name in host.programs]
     addresses += [each.client for each in topology.etcd if each.name in host.programs]
     return split_address(addresses[0])[0] if addresses else host.ssh.rpartition("@")[2]

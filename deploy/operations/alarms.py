@@ -175,6 +175,7 @@ def alarms(cluster: ClusterStatus) -> list[Alarm]:
 
 
 def _postgres_alarms(cluster: ClusterStatus, database: DatabaseStatus) -> Iterator[Alarm]:
+    """Yields the alarms of a cluster whose ledger is in PostgreSQL."""
     yield from starmap(Alarm, outage_conditions(cluster))
     yield from _cluster_id_mismatch_alarms(cluster)
     if cluster.topology.patroni:  # its failover depends on this etcd
@@ -188,7 +189,7 @@ def _postgres_alarms(cluster: ClusterStatus, database: DatabaseStatus) -> Iterat
 
 
 def fresh(cluster: ClusterStatus) -> list[ReportRecord]:
-    """The coordinators' recent reports."""
+    """Return the coordinators' status reports that are recent enough to be trusted."""
     reports = cluster.records.reports if cluster.records else ()
     return [report for report in reports if cluster.at_ms - report.at_ms <= QUIET_ALARM_MS]
 
@@ -305,6 +306,7 @@ def _asynchronous_standby(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _failover_proposal_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
+    """Yields an alarm for each site failover that a coordinator has proposed."""
     for proposal in sorted({report.proposal for report in fresh(cluster)} - {""}):
         yield Alarm("failover-proposed", f"proposed: {proposal}")
 
@@ -351,7 +353,7 @@ def _slow_node_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _catch_up(status: NodeStatus, leader: NodeStatus) -> str:
-    """The progress of a node that is catching up."""
+    """Describes a lagging node's catch-up progress, as a suffix for its alarm message."""
     if status.snapshot:
         return f": {status.snapshot}"
     feed = next((peer.feed for peer in leader.peers if peer.node == status.node), "")

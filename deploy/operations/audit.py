@@ -104,7 +104,7 @@ def _audit_database(
 
 
 def compare(found: Mapping[str, NodeAudit]) -> tuple[str, ...]:
-    """Describe each inconsistency and difference in audits taken at the same index."""
+    """Describe each inconsistency and difference in replica audits at the same log index."""
     problems = [f"{name}: {audit.problem}" for name, audit in found.items() if audit.problem]
     for what in ("index", "chain_hash", "ledger_digest", "totals_json", "records"):
         nodes_by_value: dict[str, list[str]] = {}
@@ -120,7 +120,7 @@ def compare(found: Mapping[str, NodeAudit]) -> tuple[str, ...]:
 
 
 def _statuses(controls: Mapping[str, Control], silent: dict[str, str]) -> dict[str, NodeStatus]:
-    """Each node's status; unresponsive nodes are added to `silent`."""
+    """Fetch each node's status for an audit, and add unresponsive nodes to `silent`."""
     statuses = {}
     for name, control in controls.items():
         try:
@@ -131,11 +131,12 @@ def _statuses(controls: Mapping[str, Control], silent: dict[str, str]) -> dict[s
 
 
 def _highest_applied_index(controls: Mapping[str, Control]) -> int:
+    """Return the highest log index that any reachable node has applied."""
     return max((each.applied_index for each in _statuses(controls, {}).values()), default=0)
 
 
 def _choose_index(controls: Mapping[str, Control], ahead: int) -> int:
-    """Pick an index that no replica has passed yet. `ahead` scales the margin on retries."""
+    """Pick a log index to audit that no replica has passed; `ahead` scales the margin."""
     before = _highest_applied_index(controls)
     time.sleep(_POLL_INTERVAL_S)
     after = _highest_applied_index(controls)

@@ -100,7 +100,7 @@ class Cutover(msgspec.Struct, frozen=True):
         return self.window.end_ms - 2 * (self.way_back_ms + audits_ms // COMPARE_ROUNDS)
 
     def refusal(self, now_ms: int) -> str:
-        """Why the next step cannot run at `now_ms`; empty if it can."""
+        """Return why the next cutover step cannot run at `now_ms`; empty if it can."""
         window = self.window
         match self.next:
             case None:
@@ -146,7 +146,7 @@ def old_system_within(new: Topology, old: Topology) -> Topology:
 
 
 def check(now: Topology, new: Topology, active: str) -> None:
-    """Raise `ClusterError` if a cutover from `now` to `new` is impossible."""
+    """Raise `ClusterError` if a cutover from the running topology to `new` is impossible."""
     if now.etcd != new.etcd:
         raise ClusterError("the new system has other etcd members: a cutover cannot change them")
     if _external_etcd_location(now) != _external_etcd_location(new):
@@ -178,6 +178,7 @@ def check(now: Topology, new: Topology, active: str) -> None:
 
 
 def _external_etcd_location(topology: Topology) -> tuple[set[str], str] | None:
+    """Return the endpoints and key prefix of the topology's external etcd, if it has one."""
     external = topology.external_etcd
     return (set(external.endpoints), external.prefix) if external else None
 
@@ -193,6 +194,7 @@ def _check_hosts(now: Topology, new: Topology, active: str) -> None:
 
 
 def _offered_services(topology: Topology, site: str) -> set[str]:
+    """Return the names of the payment services that a site offers; by default, all."""
     return set(topology.site(site).services or Service.__members__)
 
 
@@ -207,7 +209,7 @@ def check_window(window: Window) -> None:
 
 
 def carry_over(now: Topology, new: Topology) -> Topology:
-    """Return `new` with the running cluster's name, certificates and any gateways it omits."""
+    """Return a cutover's `new` topology with the running name, certificates and gateways added."""
     gateways = {each.name: each for each in (*now.gateways, *new.gateways)}
     return msgspec.structs.replace(
         new,

@@ -238,7 +238,7 @@ class CutoverRunner:
         return f"site {to} could take over now"
 
     def _compare(self, cutover: Cutover, rounds: int) -> str:
-        """Audit the new site's nodes and the originally active ones, `rounds` times."""
+        """Audit the new site's and the originally active nodes for agreement, `rounds` times."""
         found: ClusterAudit | None = None
         names = [node.name for node in cutover.topology.site(cutover.new_site).nodes]
         names += _nodes(cutover.old_disks)
@@ -337,6 +337,7 @@ class CutoverRunner:
         return any(each.end_ms > now_ms for each in _scheduled(windows, cutover.window))
 
     def _is_reconfiguring(self) -> bool:
+        """Whether etcd holds the progress record of an unfinished reconfiguration."""
         topology = self.cluster.topology
         get = Get(Keys(topology.cluster).reconfiguration)
         return bool(cluster_status.with_etcd(topology, lambda etcd: etcd.transact((), [get])).found)
@@ -379,10 +380,11 @@ class CutoverRunner:
             raise ClusterError(f"timed out after {_WAIT_S:.0f} s waiting for {what}")
 
     def _await_in_sync(self, name: str) -> None:
+        """Wait until the named node is in the leader's in-sync set."""
         self._await(f"{name} to be in sync", lambda _: is_in_sync(self.cluster.statuses(), name))
 
     def _clock(self) -> tuple[int, Windows]:
-        """The leader's time and the scheduled service windows."""
+        """Fetch the leader's current time and the scheduled service windows."""
         with self._connect_to_leader() as control:
             reply = control.windows()
         return reply.now_ms, decode_windows(reply.windows)
@@ -398,7 +400,7 @@ class CutoverRunner:
             service_windows.order(control, change, rolled_back if notifies else None)
 
     def _withdraw(self, window: Window, *, rolling_back: bool = False) -> None:
-        """End the window if it is open, or cancel it if it has not started."""
+        """End the cutover's service window if it is open, or cancel it if it has not started."""
         now_ms, windows = self._clock()
         due = [each for each in _scheduled(windows, window) if each.end_ms > now_ms]
         if not due:
@@ -413,7 +415,7 @@ class CutoverRunner:
         self._update_windows(change, due[0] if rolling_back else None)
 
     def _read(self) -> tuple[Cutover | None, int]:
-        """The stored cutover, if any, and its etcd revision."""
+        """Read the cutover record from etcd, and return it (or None) with its revision."""
         key = Keys(self.cluster.topology.cluster).cutover
 
         async def read(etcd: KeyValueStore) -> tuple[Cutover | None, int]:
@@ -426,7 +428,7 @@ class CutoverRunner:
         return cluster_status.with_etcd(self.cluster.topology, read)
 
     def _write(self, cutover: Cutover, revision: int) -> int:
-        """Compare-and-swap at `revision` and return the new revision. Raises `ClusterError`."""
+        """Compare-and-swap the cutover in etcd; return the revision or raise `ClusterError`."""
         key = Keys(self.cluster.topology.cluster).cutover
         put = Put(key, msgspec.json.encode(cutover))
         outcome = cluster_status.with_etcd(
@@ -452,7 +454,7 @@ def _nodes(replicas: Iterable[str]) -> list[str]:
 
 
 def _scheduled(windows: Windows, window: Window) -> list[Window]:
-    """Return a list of the scheduled window that has the id of `window`; empty if none has."""
+    """Return the scheduled service windows that have the id of `window`: one or none."""
     return [each for each in windows.windows if each.id == window.id]
 
 

@@ -127,6 +127,7 @@ def _uses_etcd(holder: Holder) -> bool:
 
 
 def _is_revoked(file: Path, revoked: RevocationList) -> bool:
+    """Whether the certificate in `file` is on the revocation list."""
     return is_revoked(read_identity(read_certificates(file)[0]), revoked)
 
 
@@ -155,6 +156,7 @@ def _grants(keys: Keys) -> dict[str, list[Grant]]:
 
 
 def _common_name(file: Path) -> str:
+    """Return the common name (CN) in a certificate file, which etcd uses as the user name."""
     names = read_certificates(file)[0].subject.get_attributes_for_oid(NameOID.COMMON_NAME)
     if not names:
         raise CertificateError(f"{file} has no common name (CN), which etcd needs as the user name")

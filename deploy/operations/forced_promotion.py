@@ -56,7 +56,7 @@ class LossReport:
     sha256: str = ""
 
     def words(self) -> str:
-        """A one-line summary for the operator and the event log."""
+        """Summarise the payments lost by a forced failover in one line."""
         sums = ", ".join(f"{name} {total:,}" for name, total in sorted(self.amounts_minor.items()))
         uncertain = (
             f", and {self.possible} more requests that may have been settled"
@@ -71,7 +71,7 @@ class LossReport:
 
 
 def write(after_index: int, lines: Iterable[str], path: Path) -> LossReport:
-    """Write the lost ledger records durably to `path` for reconciliation, and return their totals.
+    """Write the ledger records lost by a forced failover durably to `path`; return their totals.
 
     Raises `OSError` or any error from `lines`, in which case `path` is not created.
     """
@@ -151,7 +151,7 @@ async def promote(
     stamp: Callable[[], EventStamp],
     report: Callable[[str], None] = lambda line: None,
 ) -> PromotionResult:
-    """Make `to` the active site, even if it lacks committed entries.
+    """Force site `to` to become the active site, even if it lacks committed log entries.
 
     `sites` maps nodes to sites. `off` means that an operator confirmed the old site is powered off;
     without it, failed fencing raises `NotFenced`. Also raises `SwitchRefused`, `EtcdRequestError`.
@@ -297,7 +297,7 @@ class Promotion:
         return {name: each for name, each in zip(endpoints, answers, strict=True) if each}
 
     def _preview(self, old: str) -> int:
-        """Print what would be lost now, according to the old site's reachable replicas.
+        """Print what a forced failover would lose now, by the old site's reachable replicas.
 
         Returns the number of log entries, or 0 if it is unknown.
         """
@@ -353,6 +353,7 @@ class Promotion:
         return found
 
     def _loss_report_path(self, old: str, which: str = "") -> Path:
+        """Return the path of the file that lists the payments lost by this forced failover."""
         return self.keep / f"{old}-to-{self.to}-{self.began}{which}.jsonl"
 
     def _fetch_report(

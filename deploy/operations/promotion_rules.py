@@ -36,7 +36,7 @@ class Survivors:
     commit_index: int
 
     def shared_with(self, other: FenceReply) -> int:
-        """The last index at which the survivors' logs are known to match that of `other`.
+        """Return the last log index at which the promoted site's replicas surely match `other`.
 
         Logs that end in the same epoch differ only in length. Otherwise only committed entries are
         known to match.
@@ -90,7 +90,7 @@ class FenceReplies:
     new: Mapping[str, FenceReply]
 
     def holds(self, configuration: Configuration) -> bool:
-        """Whether enough replicas of the active site are fenced that it cannot commit."""
+        """Whether enough replicas of the active site are fenced that the site cannot commit."""
         fenced = {ReplicaId(node, each.disk_id) for node, each in self.old.items()}
         return is_takeover_quorum(configuration, configuration.active_site, fenced)
 
@@ -107,7 +107,7 @@ class FenceReplies:
 
 
 def check_loss(configuration: Configuration | None, to: str) -> Configuration:
-    """Return the configuration if promoting `to` is allowed and would lose data.
+    """Return the cluster configuration if site `to` can be promoted, but only with data loss.
 
     Raises `SwitchRefused` if it is not allowed, or if a lossless switchover is possible.
     """
@@ -126,7 +126,7 @@ def check_loss(configuration: Configuration | None, to: str) -> Configuration:
 
 
 def reference_warning(configuration: Configuration, lost_entries: int) -> str:
-    """Why a promotion may issue the lost payments' reference numbers again (N2), or ""."""
+    """Return a warning if a failover may reuse lost payments' reference numbers (N2), or ""."""
     skipped = failover_offset(len(configuration.active_set), configuration.log_format)
     if not skipped:
         reason = "`kessai upgrade finish` has not been run"

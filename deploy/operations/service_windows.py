@@ -57,7 +57,7 @@ class WindowFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def read(path: Path, revision: int, in_force: Collection[Window] = ()) -> Windows:
-    """Read and check a window file, as the next `revision`. Raises `ClusterError`.
+    """Read and check a service window file, as the next `revision`. Raises `ClusterError`.
 
     A window that differs from one `in_force` only in its end is not checked again: an earlier
     release may have accepted it, and while it is open nothing else about it can be changed.
@@ -158,7 +158,7 @@ ACT_NAMES: Final = {
 
 
 def notice(window: Window) -> str:
-    """The merchant notice (お知らせ) for a window, in Japanese and English."""
+    """Build the notice to merchants (お知らせ) of a service window, in Japanese and English."""
     japanese, english = ["【サービス利用制限のお知らせ】"], ["Services will be restricted"]
     for stop in window.stops:
         hours = f"{local(stop.start_ms)} – {local(window.end_ms)}"
@@ -178,7 +178,7 @@ def notice(window: Window) -> str:
 
 
 def postponed(window: Window) -> Window:
-    """The window moved to its reserve date. Raises `ClusterError` if it has none."""
+    """Return the service window moved to its fallback date. Raises `ClusterError` without one."""
     if not window.reserve_ms:
         raise ClusterError(f"{window.id} has no reserve date")
     later_ms = window.reserve_ms - window.start_ms

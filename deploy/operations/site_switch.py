@@ -139,6 +139,7 @@ def _switch_directly_in_etcd(
     began: float,
     wait_s: float,
 ) -> SwitchoverResult:
+    """Write a site switchover directly to etcd, because no leader is reachable."""
     report("no leader is reachable: writing the switchover to etcd directly")
     why = f"{by} asked for it, and no leader answered"
     try:
@@ -160,7 +161,7 @@ def _switch_directly_in_etcd(
 
 
 def _leader(topology: Topology) -> NodeStatus | None:
-    """The leader. Retries briefly, because there is none during a handover."""
+    """Returns the cluster's leader. Retries briefly, because there is none during a handover."""
     began = time.monotonic()
     while True:
         leader = leader_of(_statuses(topology))
@@ -175,4 +176,5 @@ def _statuses(topology: Topology) -> dict[str, NodeStatus | None]:
 
 
 def _elapsed_ms(began: float) -> int:
+    """Return the milliseconds since the monotonic time `began`."""
     return int((time.monotonic() - began) * 1000)

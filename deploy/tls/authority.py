@@ -132,6 +132,7 @@ def _self_sign(subject: x509.Name, key: PrivateKey, start: datetime, end: dateti
 def _certificate_builder(
     subject: x509.Name, key: PrivateKey, start: datetime, end: datetime, *, ca: bool
 ) -> x509.CertificateBuilder:
+    """Start an X.509 certificate with its subject, key, validity period and key usage."""
     usage = x509.KeyUsage(
         digital_signature=not ca,
         key_cert_sign=ca,
@@ -162,6 +163,7 @@ def _subject(common_name: str, *more: x509.NameAttribute[str]) -> x509.Name:
 
 
 def _key_identifier(certificate: x509.Certificate) -> x509.SubjectKeyIdentifier | None:
+    """Return the certificate's subject key identifier extension, or None if it has none."""
     try:
         return certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
     except x509.ExtensionNotFound:

@@ -151,7 +151,7 @@ def create(folder: Path, topology: Topology) -> None:
 
 
 def new_servers(folder: Path, topology: Topology) -> list[Holder]:
-    """List the servers that have no certificate directory in `folder`, if their CA key is there."""
+    """List the servers that have no certificate yet and whose CA key is in `folder`."""
     return [
         each
         for each in holders(topology)
@@ -245,6 +245,7 @@ def _refuse_foreign(folder: Path, holder: Holder) -> None:
 
 
 def _load_or_create_ca(bundle: Path, cluster: str) -> KeyPair:
+    """Load a CA from its PEM bundle and key file, or generate it if neither file exists."""
     name, key_file = f"{cluster} {bundle.stem}", bundle.with_suffix(".key")
     if not bundle.exists():
         if key_file.exists():

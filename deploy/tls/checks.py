@@ -95,6 +95,7 @@ def _check_hosts(certificate: x509.Certificate, holder: Holder) -> None:
 
 
 def _check_extended_key_usage(certificate: x509.Certificate, holder: Holder) -> None:
+    """Raise `CertificateError` unless clientAuth, and serverAuth where needed, is allowed."""
     try:
         usages = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
     except x509.ExtensionNotFound:

@@ -80,7 +80,7 @@ class DatabaseServer:
 
     @classmethod
     def beside(cls, node: str, peers: str) -> DatabaseServer:
-        """The database server on a node's host, with ports derived from its `peers` address."""
+        """Build the PostgreSQL server for a node's host, with ports offset from `peers`."""
         host, port = split_address(peers)
         above = (_POSTGRES_ABOVE, _PATRONI_ABOVE)
         return cls(node, *(join_address(host, port + each) for each in above))

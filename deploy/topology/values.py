@@ -26,6 +26,7 @@ def is_host_name(host: str) -> bool:
 
 
 def _parse_ip(text: str) -> str:
+    """Parse an IPv4 or IPv6 address into its canonical spelling. Raises `InputError`."""
     if "%" not in text:  # an IPv6 zone is meaningful on one host only
         with suppress(ValueError):
             return str(ipaddress.ip_address(clean(text).removeprefix("[").removesuffix("]")))

@@ -92,7 +92,7 @@ class Difference:
 def make_steps(
     change: Difference, ready: Collection[str], order: Iterable[str], *, restart_all: bool = False
 ) -> Iterator[Step]:
-    """Plan the steps that turn the old topology into the new one.
+    """Plan the reconfiguration steps that turn the old topology into the new one.
 
     `ready` names the healthy processes, and `order` the old nodes in restart order.
     """
@@ -125,7 +125,7 @@ def make_steps(
 
 
 def _configure(change: Difference) -> Iterator[Step]:
-    """The steps that distribute the new topology and add the new etcd members.
+    """Yield the reconfiguration steps that distribute the new topology and add etcd members.
 
     A joining etcd member must be given exactly the current members, so they join in turn.
     """

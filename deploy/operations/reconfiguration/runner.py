@@ -119,7 +119,7 @@ class Reconfiguration:
         return with_etcd(self._patient, lambda etcd: etcd.transact((), [Get(key)])).found.get(key)
 
     def _write(self, write: Put | Delete) -> None:
-        """Compare-and-swap the progress record. Fails if another command has taken over."""
+        """Compare-and-swap the progress record in etcd. Fails if another command took over."""
         guard = Unchanged(write.key, self._revision)
         outcome = with_etcd(self._patient, lambda etcd: etcd.transact([guard], [write]))
         if not outcome.succeeded:
@@ -128,7 +128,7 @@ class Reconfiguration:
 
     @property
     def _patient(self) -> Topology:
-        """The topology with a longer etcd timeout.
+        """Return the topology with an etcd timeout of at least 10 s, for reconfiguration records.
 
         The nodes' etcd deadline is tuned for failover; a progress record can wait longer.
         """
@@ -138,7 +138,7 @@ class Reconfiguration:
 
 
 def _with_local_paths(plan: Plan, own: Topology) -> Plan:
-    """The plan, with this operator's certificate and SSH paths.
+    """Return the reconfiguration plan with this operator's certificate and SSH paths.
 
     Whoever resumes a plan may keep certificates and SSH settings in other places.
     """

@@ -80,7 +80,7 @@ def mismatches(status: ClusterStatus) -> Iterator[str]:
 
 
 def hazards(steps: Iterable[Step], status: ClusterStatus, *, allow_downtime: bool) -> Iterator[str]:
-    """Simulates `steps` from the current state, and reports those that would stop payments."""
+    """Simulates reconfiguration steps, and yields each way in which they would stop payments."""
     topology, up = status.topology, ready(status)
     for step in steps:
         if step.topology:
@@ -125,6 +125,6 @@ def _shortage(step: Step, topology: Topology, active: str, up: Collection[str]) 
 
 
 def _position(topology: Topology, name: str) -> tuple[str, bool, bool]:
-    """A process's site if it is a node, whether it is an etcd member, and whether it exists."""
+    """Return a process's site (nodes only), whether it is an etcd member, and whether it exists."""
     site = topology.site_of(name) if name in topology.terminal_endpoints else ""
     return site, any(member.name == name for member in topology.etcd), name in topology.programs

@@ -55,7 +55,7 @@ class StepRunner:
                 self._start(step.name)
 
     def _hazard(self, step: Step) -> str:
-        """Why the step would stop payments now; empty if it is safe.
+        """Return why a reconfiguration step would stop payments now; empty if it is safe.
 
         Checked again before each stop, because something may have failed since planning.
         """
@@ -143,7 +143,7 @@ class StepRunner:
             self._await(obstacle, needed=name)
 
     def _await(self, obstacle: Callable[[], str], needed: str = "") -> None:
-        """Wait until `obstacle()` gives no reason to wait. Fail if the process `needed` exits."""
+        """Poll until `obstacle()` returns an empty string. Fail if the process `needed` exits."""
         why = reported = ""
 
         def is_clear() -> bool:
