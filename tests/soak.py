@@ -30,6 +30,7 @@ FIXED_SEED: Final = 1
 CI_PATHS: Final = (
     "tests/compatibility",
     "tests/coordinator",
+    "tests/loadtest/simulator",
     "tests/node",
 )
 """The soak tests that CI runs. They need no container, no package download and no idle machine."""
