@@ -9,12 +9,11 @@ from __future__ import annotations
 import datetime
 import random
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
 import click
-import msgspec
 from click.core import ParameterSource
 from msgspec.structs import replace
 
@@ -23,12 +22,12 @@ from deploy.cli.errors import Interrupted
 from deploy.cli.json_output import json_option
 from deploy.cli.language import tr
 from deploy.cli.options import no_hedge_option, require_reachable, topology_option
-from deploy.cli.receipt import inquiry_headline, money, receipt
+from deploy.cli.pay_output import ALL_SERVICES, format_totals, print_inquiry, print_json, print_slip
+from deploy.cli.receipt import receipt
 from deploy.clusters.directory import directory
 from deploy.inputs import values
 from deploy.state import STATE
 from deploy.topology import Topology
-from kessai_client import wire
 from kessai_client.call import CallContext, RecordedCall
 from kessai_client.discovery import detect_proxy
 from kessai_client.exceptions import JournalError
@@ -42,7 +41,6 @@ from kessai_client.request import (
     CardWrite,
     Dcc,
     Request,
-    Total,
     Type,
     date_of,
 )
@@ -63,7 +61,6 @@ _EXIT: Final = {
     Result.REFUSED: 2,
     Result.UNKNOWN: 3,
 }
-_ALL_SERVICES: Final = 0
 _DEADLINE_S: Final = 10.0
 _REVERSAL_DEADLINE_S: Final = 24 * 3600.0
 _PAYMENT_ONLY: Final = frozenset(
@@ -87,18 +84,17 @@ class _ServiceChoice(click.Choice[Any]):
     """`params.SERVICE`, with the names listed for `--help` and shell completion."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        """Parse a service's name, in any of its accepted spellings."""
         return params.SERVICE.convert(value, param, ctx)
 
 
 def _option_names(kind: type[Service | Type | CardWrite]) -> list[str]:
+    """List an enum's non-zero members as they are spelled on the command line."""
     return [each.name.lower().replace("_", "-") for each in kind if each]
 
 
-def _service_name(number: int) -> str:
-    return "ALL" if number == _ALL_SERVICES else Service(number).name
-
-
 def _parse_dcc(text: str) -> Dcc | None:
+    """Parse `--dcc`, the amount in the card's currency. Raises `InputError`."""
     if not text:
         return None
     parts = [part.strip() for part in values.clean(text).rsplit(",", 2)]
@@ -206,7 +202,7 @@ def pay(
     request = Request(merchant, terminal, date_of(day), stan or 0)
     if close:
         _reject_payment_options()
-        request = replace(request, call=Call.CLOSE, service=int(service or _ALL_SERVICES))
+        request = replace(request, call=Call.CLOSE, service=int(service or ALL_SERVICES))
     else:
         if amount is None:
             amount = 0 if kind in ("balance", "advice") else 1000
@@ -237,9 +233,9 @@ def pay(
             f"Interrupted: the outcome is unknown.\n{_retry_advice(request)}"
         ) from None
     if as_json:
-        _print_json(result, call.attempt.response)
+        print_json(result, call.attempt.response)
     else:
-        _print_slip([*receipt(request, result, tr), *_format_totals(call.attempt.response)])
+        print_slip([*receipt(request, result, tr), *format_totals(call.attempt.response)])
         if result.result is Result.UNKNOWN:
             click.echo(_retry_advice(request))
         if request.type in REVERSIBLE and (result.result is Result.UNKNOWN or call.needs_reversal):
@@ -277,9 +273,9 @@ def reverse(topology: Topology, key: str, as_json: bool) -> None:
             if result.result in (Result.OK, Result.UNKNOWN):
                 break
     if as_json:
-        _print_json(result)
+        print_json(result)
     else:
-        _print_slip(receipt(intent.request, result, tr))
+        print_slip(receipt(intent.request, result, tr))
     sys.exit(_EXIT[result.result])
 
 
@@ -307,16 +303,17 @@ def inquire(topology: Topology, key: str, merchant: str, as_json: bool) -> None:
     result, call = _send(topology, journal, intent, _DEADLINE_S)
     answer = call.attempt.response
     if as_json:
-        _print_json(result, answer)
+        print_json(result, answer)
     if not isinstance(answer, pb.InquireReply):
         click.echo(f"Error: {result.result}: {result.code} {result.detail}".rstrip(), err=True)
         sys.exit(_EXIT[result.result])
     if not as_json:
-        _print_inquiry(key, answer)
+        print_inquiry(key, answer)
     sys.exit(0 if answer.found else 1)
 
 
 def _reject_payment_options() -> None:
+    """Raise a usage error if `--close` was combined with an option that describes a payment."""
     context = click.get_current_context()
     given = [
         option.opts[0]
@@ -335,16 +332,17 @@ def _exit_if_invalid(problems: list[FieldProblem], as_json: bool) -> None:
     rejection = errors.of_fields(problems)
     code, detail = rejection.code.name, rejection.message
     if as_json:
-        _print_json(
+        print_json(
             ResultRecord("", "", Result.REFUSED, 0.0, 0.0, 0.0, 0, "", code=code, detail=detail)
         )
     else:
-        _print_slip([tr("REFUSED", "エラー"), f"{code}: {detail}"])
+        print_slip([tr("REFUSED", "エラー"), f"{code}: {detail}"])
     sys.exit(_EXIT[Result.REFUSED])
 
 
 @contextmanager
 def _open_journal(name: str) -> Iterator[TerminalJournal]:
+    """Open a terminal's journal. A journal error in the block means that nothing was sent."""
     try:
         yield TerminalJournal(STATE / "terminals" / f"{name}.ndjson")
     except JournalError as problem:
@@ -396,6 +394,7 @@ def _send(
     results: list[ResultRecord] = []
 
     def record(line: Intent | ResultRecord) -> None:
+        """Journal an intent or result, and only warn if the journal cannot be written."""
         try:
             if isinstance(line, ResultRecord):
                 results.append(line)
@@ -428,73 +427,9 @@ def _may_still_settle(journal: TerminalJournal, intent: Intent, call: RecordedCa
 
 
 def _retry_advice(request: Request) -> str:
+    """Return the commands that look up or retry a request whose outcome is unknown."""
     return (
         f"Check the outcome: kessai inquire {request.key}\n"
         "Retry under the same key: the same command with "
         f"--date {request.business_date} --stan {request.stan}"
     )
-
-
-def _format_totals(answer: wire.Response | None) -> list[str]:
-    return [
-        f"{_service_name(total.service)}  count {total.count}  "
-        f"captured {money(total.captured_minor, 'JPY')}  "
-        f"voided {money(total.voided_minor, 'JPY')}  "
-        f"refunded {money(total.refunded_minor, 'JPY')}"
-        for total in (answer.totals if isinstance(answer, pb.CloseReply) else ())
-    ]
-
-
-def _print_inquiry(key: str, answer: pb.InquireReply) -> None:
-    as_of = tr(f", as of entry {answer.commit_index}", f"（確定位置 {answer.commit_index} 時点）")
-    if not answer.found:
-        click.echo(f"{key} {tr('is not in the ledger', 'は元帳にありません')}{as_of}")
-        return
-    reply = answer.reply
-    outcome, state = _outcome_name(reply.outcome), _state_name(answer.state_now)
-    lines = [
-        inquiry_headline(outcome, state, tr) + as_of,
-        f"{tr('response', '応答コード')} {reply.response_code}",
-        f"{tr('reference', '照会番号')} {reply.rrn}  "
-        f"{tr('approval', '承認番号')} {reply.approval_code or '-'}",
-        f"{tr('captured', '売上')} {money(answer.captured_minor, 'JPY')}"
-        f"  {tr('refunded', '返品')} {money(answer.refunded_minor, 'JPY')}",
-        f"{tr('key', '取引キー')} {key}",
-    ]
-    _print_slip(lines)
-
-
-def _print_slip(lines: Iterable[str]) -> None:
-    click.echo("-" * 48)
-    for line in lines:
-        click.echo(f"  {line}")
-    click.echo("-" * 48)
-
-
-def _print_json(result: ResultRecord, answer: wire.Response | None = None) -> None:
-    document: dict[str, Any] = msgspec.to_builtins(result)
-    if result.reply is not None:
-        document["reply"]["outcome_name"] = _outcome_name(result.reply.outcome)
-        document["reply"]["state_name"] = _state_name(result.reply.state)
-    if isinstance(answer, pb.CloseReply):
-        document["totals"] = [
-            {name: getattr(total, name) for name in Total.__struct_fields__}
-            | {"service_name": _service_name(total.service)}
-            for total in answer.totals
-        ]
-    elif isinstance(answer, pb.InquireReply):
-        document["found"] = answer.found
-        if answer.found:
-            document["state_now"] = answer.state_now
-            document["state_now_name"] = _state_name(answer.state_now)
-            document["captured_minor"] = answer.captured_minor
-            document["refunded_minor"] = answer.refunded_minor
-    click.echo(msgspec.json.format(msgspec.json.encode(document), indent=2).decode())
-
-
-def _outcome_name(outcome: int) -> str:
-    return pb.Outcome.Name(outcome).removeprefix("OUTCOME_")
-
-
-def _state_name(state: int) -> str:
-    return pb.TransactionState.Name(state).removeprefix("TRANSACTION_STATE_")
