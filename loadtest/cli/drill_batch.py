@@ -78,7 +78,7 @@ def run_batch(
     as_json: bool,
     fail_fast: bool = False,
 ) -> int:
-    """Runs `drills` (names, keyed by command-line argument) and returns the exit status.
+    """Run each drill in a child process, print a summary, and return the exit status.
 
     `junit` is rewritten before each drill, so it is complete even if the batch is killed.
     """

@@ -92,7 +92,7 @@ class HostDrills:
         }
 
     def built_in(self, log: Callable[[str], None]) -> list[str]:
-        """The built-in drills that can run on this cluster."""
+        """Return the built-in drills that can run on this SSH cluster."""
         names = []
         for each in catalogue():
             try:
@@ -141,7 +141,7 @@ class HostDrills:
         self._confirm()
 
     def run(self, drill: Drill, options: RunOptions, reporter: ProgressReporter) -> DrillResult:
-        """Run one approved drill."""
+        """Run one drill on the live SSH cluster, after the user has approved it."""
         os.environ.pop("KESSAI_TLS", None)  # load and probes both use the topology's certificate
         record_action(self._topology, "drill-requested", drill.name)
         with _hosts_of(self._topology) as hosts:

@@ -43,7 +43,7 @@ class TrafficFiles:
 
         By default, the first fault is at the file's peak.
         """
-        file, mix = self._timed(rate), read_mix(self.mix, warn) if self.mix else None
+        file, mix = self._read_timed_traffic(rate), read_mix(self.mix, warn) if self.mix else None
         if file is None:
             return mix, None
         print_understood(file.path, file.summary)
@@ -62,7 +62,7 @@ class TrafficFiles:
         """
         if self.rate_table:
             refuse_options({"speed"}, "does not change the peak of a rate table")
-        if file := self._timed(None):
+        if file := self._read_timed_traffic(None):
             refuse_options({"peak"}, "is taken from the file; to set it, use only --mix")
             print_understood(file.path, file.summary)
             peak = file.peak_rate
@@ -71,7 +71,7 @@ class TrafficFiles:
             return read_mix(self.replay, replay=True), peak
         return read_mix(self.mix, warn) if self.mix else None, peak
 
-    def _timed(self, rate: float | None) -> TimedFile | None:
+    def _read_timed_traffic(self, rate: float | None) -> TimedFile | None:
         """Read the replay file or rate table, if one was given, and reject conflicting options."""
         if self.replay:
             refuse_options({"mix", "rate", "rate_table"}, "cannot be used with --replay")

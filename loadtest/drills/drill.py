@@ -146,7 +146,7 @@ class ShortForm(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     whole: bool = True
 
     def around(self, method: Sequence[Step | Fault]) -> tuple[Step | Fault, ...]:
-        """Wrap a short-form drill's own steps in the standard warm-up and recovery steps."""
+        """Return the steps in `method` between the standard warm-up and recovery steps."""
         return (
             Steady(self.steady_s),
             *method,
@@ -190,11 +190,11 @@ class Drill(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def max_rate_multiple(self) -> float:
-        """The highest multiple of the base rate that any step sets."""
+        """Return the highest multiple of the base request rate that any drill step sets."""
         return max((step.times for step in self.steps if isinstance(step, Rate)), default=1.0)
 
     def changed(self, topology: Topology) -> Topology:
-        """Return the topology with this drill's overrides applied."""
+        """Return a copy of the cluster topology with this drill's setting overrides applied."""
         copies = topology.copies_min if self.copies_min is None else self.copies_min
         timings = msgspec.structs.replace(topology.timings, **self.overrides.timings)
         return msgspec.structs.replace(
@@ -236,7 +236,7 @@ def _include_mix(table: object, folder: Path) -> None:
 
 
 def from_plain(raw: dict[str, Any]) -> Drill:
-    """Converts a parsed drill file or `drill.json`. Raises `ValueError`.
+    """Build a `Drill` from a parsed drill file or `drill.json`. Raises `ValueError`.
 
     Value checks belong in `load`: sealed evidence must stay readable when they get stricter.
     """
@@ -343,6 +343,7 @@ def likely_mistakes(drill: Drill) -> Iterator[str]:
 
 
 def _check_non_negative(table: msgspec.Struct, keys: Sequence[str]) -> None:
+    """Raise `ValueError` if one of the drill settings named in `keys` is negative."""
     for key in keys:
         value = getattr(table, key, None)
         if isinstance(value, int | float) and value < 0:
@@ -350,6 +351,7 @@ def _check_non_negative(table: msgspec.Struct, keys: Sequence[str]) -> None:
 
 
 def _check_choice(key: str, value: str, choices: Sequence[str]) -> None:
+    """Raise `ValueError` if a drill setting's value is not one of `choices`."""
     if value not in choices:
         raise ValueError(
             f"{key}: expected one of {', '.join(choices)}{did_you_mean(value, choices)}"
@@ -428,7 +430,7 @@ def path_of(name: str) -> Path:
 
 
 def catalogue() -> tuple[Drill, ...]:
-    """All drills of the catalogue, by name."""
+    """Load all built-in drills, keyed by name."""
     return tuple(load(path) for path in _catalogue_files())
 
 

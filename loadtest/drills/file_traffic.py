@@ -44,7 +44,7 @@ class FileTraffic:
         )
 
     def adapt(self, drill: Drill) -> Drill:
-        """Return the drill at its minimum rate, with its timeout extended for the traffic file.
+        """Adapt a drill to replay a traffic file: minimum own load and a longer timeout.
 
         Raises `DrillError` if one of its steps controls the load.
         """
@@ -114,7 +114,7 @@ class FileTrafficSender:
         self._log.note(f"{self._fault_at_s:,g} s into {self._file.path.name}")
 
     def finish(self, thresholds: Thresholds) -> None:
-        """Send the rest of the file. Raises as `check_traffic` does, and `GeneratorFailed`."""
+        """Wait until the whole traffic file is sent, then check it with `check_traffic`."""
         self.start()
         self._log.note(f"waiting for the end of {self._file.path.name}")
         self._hold_until(self._plan.duration_s)
@@ -160,7 +160,7 @@ class FileTrafficSender:
 def check_traffic(
     history: History, faults_ms: list[float], thresholds: Thresholds, *, replay: bool
 ) -> None:
-    """Raise `DrillFailed` unless the file's traffic was present for every fault, at its rate.
+    """Raise `DrillFailed` if a traffic file ended before the last fault or missed its rate.
 
     Raises `StepCheckFailed` for too many errors, which the drill's own load would dilute.
     """

@@ -46,7 +46,7 @@ _TO_SETTLE_S: Final = 10.0
 
 
 def terminals_for_capacity(peak: float) -> int:
-    """The number of terminals with which a ramp can reach twice `peak` at its latency limit.
+    """Return how many simulated terminals a capacity test needs to send twice the `peak` rate.
 
     A terminal has one request in flight, and a ramp ends when half of the terminals are waiting.
     """
@@ -61,10 +61,10 @@ class Load(Protocol):
         """Raise `GeneratorFailed` if the load generator has exited."""
 
     def change_rate(self, times: float) -> None:
-        """Set the rate to `times` the initial rate."""
+        """Set the load generator's request rate to `times` its initial rate."""
 
     def roll_over(self) -> None:
-        """End the business date."""
+        """Make the load generator close the business date and move to the next."""
 
 
 class LoadControl:
@@ -132,7 +132,7 @@ class LoadControl:
         return self.business_date
 
     def fit(self) -> None:
-        """Reach the drill's rate, or a lower one that leaves this machine enough headroom.
+        """Ramp the load to the drill's request rate, or lower if this machine is too slow.
 
         Raises `DrillFailed` if an exact rate, or the minimum rate, is not sustained.
         """
@@ -163,12 +163,12 @@ class LoadControl:
     def _reach_exactly(self) -> None:
         """Set the requested rate. Raises `DrillFailed` if the cluster does not sustain it."""
 
-        def reached(second: Progress) -> bool:
+        def is_rate_reached(second: Progress) -> bool:
             """Whether this second sustained the requested rate with normal latency."""
             return self._is_steady(second, _EXACT_SHARE) and second.p50_ms <= SLOW_MS
 
         self.change_rate(1.0)
-        if not self._steady_within(_TO_BEGIN_S, reached):
+        if not self._steady_within(_TO_BEGIN_S, is_rate_reached):
             raise DrillFailed(
                 f"the requested {self.requested_rate:g} requests/s were not reached "
                 f"({self._describe_last_second()}); "
@@ -220,6 +220,7 @@ class LoadControl:
         return best
 
     def _set_rate(self, rate: float) -> None:
+        """Set the load generator's target to `rate` requests per second."""
         self._rate = rate
         self.generator.change_rate(rate / self.requested_rate)
 
@@ -233,7 +234,7 @@ class LoadControl:
             self._cluster.sleep(min(_POLL_INTERVAL_S, left_ms / 1000))
 
     def await_steady(self, within_s: float) -> None:
-        """Wait for a steady state. Raises `WaitTimeout` if none comes."""
+        """Wait until throughput is steady at the target rate. Raises `WaitTimeout`."""
         if not self._steady_within(within_s):
             rate = f"{self._rate:.0f} requests/s" + (f", plus {self.added}," if self.added else "")
             raise WaitTimeout(f"throughput did not reach {rate} within {within_s:.0f} s")

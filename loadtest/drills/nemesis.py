@@ -88,18 +88,18 @@ class Nemesis:
     def _confirm(self, due: Sequence[tuple[Fault, str]]) -> None:
         """Wait briefly for the faults in `due` to take effect, and log any that do not."""
 
-        def confirmed() -> bool:
+        def have_all_taken_effect() -> bool:
             """Probe once, and return whether all of the awaited faults have taken effect."""
             self._observe()
             return not any(each in due for each in self._unconfirmed)
 
-        self._cluster.wait(confirmed, _CONFIRM_WITHIN_S, POLL_INTERVAL_S)
+        self._cluster.wait(have_all_taken_effect, _CONFIRM_WITHIN_S, POLL_INTERVAL_S)
         for fault, name in due:
             if (fault, name) in self._unconfirmed:
                 self._record_observation(fault, name, False)
 
     def _observe(self) -> None:
-        """Check every unconfirmed fault once, without waiting."""
+        """Check once, without waiting, whether each unconfirmed fault has taken effect."""
         for fault, name in tuple(self._unconfirmed):
             try:
                 took_effect = fault.took_effect(self._cluster, name)
@@ -142,7 +142,7 @@ class Nemesis:
                 self._active_faults.pop()
 
     def find(self, roles: Sequence[str]) -> tuple[str, ...]:
-        """Resolve roles to names, waiting briefly if needed. Raises `NoTarget`, `DrillFailed`."""
+        """Resolve fault targets such as `leader` to names. Raises `NoTarget`, `DrillFailed`."""
         absent = targets.missing(roles, self._cluster.topology, self._active)
         if absent:
             raise NoTarget(absent)
@@ -180,7 +180,7 @@ class Nemesis:
             self._log.add(Healed(active.number, name))
 
     def _set_network(self, active: Iterable[_ActiveFault]) -> None:
-        """Apply the full set of impairments, so that overlapping faults heal independently."""
+        """Set the cluster's network cuts, delays and loss to those of the `active` faults."""
         topology = self._cluster.topology
         self._cluster.set_network(
             [wrong for each in active for wrong in each.fault.impairments(topology, each.names)]

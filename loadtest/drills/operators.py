@@ -91,7 +91,7 @@ class ScriptedOperator:
         self._allow_data_loss = allow_data_loss
 
     def act(self, within_s: float, done: Sequence[Fault]) -> None:
-        """Take any recovery action that the runbooks require after the injected faults `done`.
+        """Run any manual recovery that the runbooks require after the injected faults `done`.
 
         Raises `ClusterError`, or the cluster's own error if a process cannot be restarted.
         """
@@ -130,7 +130,7 @@ class ScriptedOperator:
         if self._makes_progress(decided_ms):
             self._note("payments resumed before the manual failover")
             return
-        to = self._standby()
+        to = self._find_standby_site()
         try:
             loss = self.needs_forced_failover(to)
             if loss and not self._allow_data_loss:
@@ -158,7 +158,7 @@ class ScriptedOperator:
         """Force a failover, accepting data loss, and return a log message."""
 
         def confirmed(question: str, site: str) -> bool:
-            """Confirm the promotion, but confirm that the old site is off only if it is."""
+            """Answer a failover prompt: yes to promoting, yes to "site is off" only if true."""
             return site == to or self.is_off(site)
 
         promotion = Promotion(
@@ -174,7 +174,7 @@ class ScriptedOperator:
         running = self._cluster.running()
         return not any(node.name in running for node in self._topology.site(site).nodes)
 
-    def _standby(self) -> str:
+    def _find_standby_site(self) -> str:
         """The standby site, according to the reachable node with the highest epoch."""
         statuses = [
             each for each in self._observer.statuses().values() if each and each.active_site
@@ -235,9 +235,9 @@ class CutoverRehearsal:
         self._planned = True
 
     def go(self, to: str) -> None:
-        """Run the cutover up to the step `to`, or roll it back. Raises `ClusterError`."""
+        """Run the migration cutover up to step `to`, or roll it back. Raises `ClusterError`."""
         if not self._planned:
-            self.plan(_window())
+            self.plan(_build_cutover_window())
         if to == BACK:
             self._log.add(OperatorCommand("kessai cutover back"))
             began = time.monotonic()
@@ -262,7 +262,7 @@ class CutoverRehearsal:
         return CutoverRunner(self._cluster, by=who, sell=self._sell)
 
 
-def _window() -> Window:
+def _build_cutover_window() -> Window:
     """Build a maintenance window that starts now and stops all terminals except the load's.
 
     It is active on its fallback date too.

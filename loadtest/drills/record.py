@@ -214,7 +214,7 @@ class RunLock:
         self.at(0)
 
     def at(self, step: int) -> None:
-        """Write the number of the running drill step to the lock file."""
+        """Record in the lock file which drill step is running, for status queries."""
         self._file.seek(0)
         self._file.write(msgspec.json.encode(RunStatus(os.getpid(), step)) + b"\n")
 

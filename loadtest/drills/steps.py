@@ -410,7 +410,7 @@ class AwaitPruned(Step, frozen=True, tag="pruned"):
         last = context.nemesis.absent_index
 
         def unmet_condition(leader: NodeStatus) -> str:
-            """Describe the pruning that has yet to happen, or return ""."""
+            """Return "" once the leader has pruned its log far enough, else what is awaited."""
             begins = f"the log of {leader.node}, which begins after {leader.prune_index},"
             return "" if leader.prune_index > last else f"{begins} to begin after {last}"
 

@@ -117,7 +117,7 @@ class RunSummary:
 
     @property
     def disturbed(self) -> tuple[float, float]:
-        """The times of the first fault and the last steady state; infinity for a missing one."""
+        """Return the period from first fault to final recovery, in ms; infinity if unknown."""
         first_ms, last_ms = self.disturbed_from_ms, self.disturbed_to_ms
         return (
             math.inf if first_ms is None else first_ms,

@@ -102,7 +102,7 @@ def _figures(verdict: DrillVerdict) -> dict[str, object]:
 
 
 def _by_checker(findings: Iterable[Finding]) -> dict[str, Finding]:
-    """Index the findings by their checker's name."""
+    """Return the invariant checkers' findings, keyed by checker name."""
     return {finding.checker: finding for finding in findings}
 
 

@@ -37,7 +37,7 @@ class AbortGuard:
         self._served_at_s = self._outage_s = 0.0
 
     def observe(self, second: Progress) -> None:
-        """Record one second of load. Called on the generator's thread."""
+        """Track outage length from one second of load statistics, on the generator's thread."""
         idle = not (second.waiting or second.refused or self._outage_s)
         if second.rate or idle:
             self._served_at_s = second.at_s
@@ -45,7 +45,7 @@ class AbortGuard:
 
     @contextmanager
     def armed(self) -> Iterator[None]:
-        """Run `check` during every cluster sleep inside the block, and once at its end."""
+        """Check the drill's abort conditions during each wait in the block, and at its end."""
         self._cluster.before_sleep = self.check
         try:
             yield

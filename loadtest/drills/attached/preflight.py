@@ -23,7 +23,7 @@ _ALARMS_CLEAR_WITHIN_S: Final = 20.0  # those of the previous drill
 
 
 def require_supported(drill: Drill, topology: Topology) -> None:
-    """Raise `NotAble` if the drill needs more than faults that the hosts undo themselves."""
+    """Raise `NotAble` if the drill cannot run safely on a live cluster over SSH."""
     needs = sorted(map(str, drill.needs - _SELF_REPAIRING))
     if drill.begins_as or drill.changed(topology) != topology:
         needs.append("other cluster settings")
@@ -37,12 +37,12 @@ def require_ready(drill: Drill, cluster: Cluster) -> None:
     """Raise `ClusterError` if the cluster has an alarm or the wrong site is active."""
     active: list[str] = []
 
-    def healthy() -> bool:
+    def has_no_alarms() -> bool:
         """Whether the cluster has no alarm. Keeps the current alarms for the error message."""
         active[:] = [each.sentence for each in alarms(cluster.view())]
         return not active
 
-    if not cluster.wait(healthy, _ALARMS_CLEAR_WITHIN_S, 1.0):
+    if not cluster.wait(has_no_alarms, _ALARMS_CLEAR_WITHIN_S, 1.0):
         raise ClusterError(f"a drill needs a cluster without alarms: {'; '.join(active)}")
     names_site = any(
         isinstance(step, ExpectNoCommits) or (isinstance(step, Await) and step.active)

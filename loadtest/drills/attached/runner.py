@@ -105,7 +105,7 @@ class AttachedDrillRunner(DrillRunner):
                 self._log.note(f"no log of {name}", str(problem))
 
     def _repair_hosts(self) -> None:
-        """Confirm with every host that no fault is left."""
+        """Have every host undo its injected faults, and confirm that none is left."""
         if self._unrepaired:
             try:
                 self._hosts.repair()
@@ -116,14 +116,14 @@ class AttachedDrillRunner(DrillRunner):
     def _unlock(self) -> None:
         """Release the drill lock, unless a host may still have a fault."""
 
-        def released() -> bool:
+        def try_release() -> bool:
             """Try once to release the drill lock, and return whether that succeeded."""
             with suppress(EtcdRequestError):
                 self._lock.release()
                 return True
             return False
 
-        if self._unrepaired or not self._hosts.wait(released, _ETCD_RETURNS_WITHIN_S, 1.0):
+        if self._unrepaired or not self._hosts.wait(try_release, _ETCD_RETURNS_WITHIN_S, 1.0):
             self._reporter.log("the drill lock stays until it expires, or `kessai drill stop`")
 
 
@@ -134,7 +134,7 @@ def stop_drill(cluster: SshCluster) -> tuple[str | None, dict[str, list[str]]]:
     """
     lock, owner, error = DrillLock(cluster.topology), None, ""
 
-    def unlocked() -> bool:
+    def try_unlock() -> bool:
         """Try once to break the drill lock, and return whether that succeeded."""
         nonlocal owner, error
         try:
@@ -143,12 +143,12 @@ def stop_drill(cluster: SshCluster) -> tuple[str | None, dict[str, list[str]]]:
             error = f"the hosts are repaired, but a drill may still hold the lock: {problem}"
         return not error
 
-    unlocked()
+    try_unlock()
     try:
         repaired = cluster.repair()
     finally:
         if error:
-            cluster.wait(unlocked, _ETCD_RETURNS_WITHIN_S, 1.0)
+            cluster.wait(try_unlock, _ETCD_RETURNS_WITHIN_S, 1.0)
     if error:
         raise ClusterError(error)
     return owner, repaired

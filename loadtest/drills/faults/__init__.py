@@ -41,7 +41,7 @@ class Fault(msgspec.Struct, frozen=True, tag_field="do", forbid_unknown_fields=T
         return (self.target,)
 
     def missing(self, topology: Topology) -> str:
-        """Describe required equipment, other than targets, that the topology lacks; else empty."""
+        """Return an error message if the topology lacks a component this fault needs, or ""."""
         return ""
 
     def unsupported(self, topology: Topology) -> str:
@@ -77,7 +77,7 @@ class Fault(msgspec.Struct, frozen=True, tag_field="do", forbid_unknown_fields=T
         """Undo the fault on some or all of its targets. Raises `ClusterError`."""
 
     def impairments(self, topology: Topology, names: Sequence[str]) -> Iterable[Impairment]:
-        """The network impairments in force while the fault is active."""
+        """Return the network cuts, delays and packet loss that this fault applies, if any."""
         return ()
 
 

@@ -25,6 +25,7 @@ class KillPatroni(Fault, frozen=True, tag="kill-patroni"):
         return "" if topology.postgres else "the cluster has no Patroni"
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
+        """Kill each target node's Patroni process, leaving PostgreSQL running."""
         for name in names:
             _server(cluster, name).patroni.kill()
 

@@ -28,6 +28,7 @@ class Kill(Fault, frozen=True, tag="kill"):
         return (self.target, *self.also)
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
+        """Kill the target processes, as in a crash."""
         cluster.kill(names)
 
     def heal(self, cluster: Cluster, names: Sequence[str]) -> None:
@@ -47,6 +48,7 @@ class Pause(Fault, frozen=True, tag="pause"):
     words = ("{} paused", "{} 一時停止（応答なし）")
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
+        """Suspend the target processes, so that they hang until the fault is healed."""
         cluster.pause(names)
 
     def heal(self, cluster: Cluster, names: Sequence[str]) -> None:
