@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import math
 import tarfile
 import tempfile
-import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import IO, Any, ClassVar, Final
+from typing import ClassVar, Final
 
 import msgspec
 
@@ -18,18 +16,15 @@ from coordinator.bootstrap import InitialiseError
 from coordinator.configuration import majority
 from coordinator.installation import doc_path
 from deploy.clusters import ClusterError, cluster_status, etcd_health
-from deploy.clusters.interface import Ability, Cut, Impairment, Loss
-from deploy.clusters.live import LiveCluster
+from deploy.clusters.interface import Ability
 from deploy.clusters.node_client import leader_of
 from deploy.clusters.waiting import wait_for_process
-from deploy.hosts.agent.fault import NETWORK
-from deploy.hosts.agent.firewall import DropRule
-from deploy.hosts.agent.system import BIN, DATA, unit_name
+from deploy.hosts.agent.system import DATA
 from deploy.hosts.archive import host_archive, kind_of
 from deploy.hosts.bundle import host_archives
-from deploy.hosts.network import by_host, drop_rules
-from deploy.hosts.probes import clock_offset_ms, ip_addresses
-from deploy.hosts.ssh import HostUnreachable, Ssh, by_machine, on_each
+from deploy.hosts.fault_injector import FaultInjector
+from deploy.hosts.network import by_host
+from deploy.hosts.ssh import by_machine, on_each
 from deploy.local import etcd
 from deploy.local.folder import Folder
 from deploy.operations import etcd_auth
@@ -44,10 +39,9 @@ from deploy.topology import Host, Topology
 _POLL_INTERVAL_S: Final = 0.1
 _CRASH_CHECK_INTERVAL_S: Final = 3.0
 _SERVICE_WATCH_S: Final = 5.0
-_RECONNECT_AFTER_S: Final = 60.0
 
 
-class SshCluster(LiveCluster):
+class SshCluster(FaultInjector):
     """A cluster under systemd, reached over SSH. `root` is its local state directory.
 
     The cluster outlives this object: leaving the `with` block only repairs the faults that it
@@ -66,23 +60,15 @@ class SshCluster(LiveCluster):
         repair_after_s: float = 120.0,
         report: Callable[[str], None] = lambda line: None,
     ) -> None:
-        self.topology, self.root, self.abilities = topology, root, self.ABLE
-        self.repair_after_s, self._report = repair_after_s, report
-        self._ssh = Ssh(topology.ssh_config)
-        self._drilling = False
-        self._unreachable: dict[str, tuple[float, str]] = {}  # by host: when, and why
-        self._unobserved: dict[Host, str] = {}  # why a host did not report its processes
+        super().__init__(topology, repair_after_s)
+        self.root, self.abilities, self._report = root, self.ABLE, report
         self._failures: list[str] = []  # those that a full start or stop reports at its end
-        self._faulted: set[Host] = set()
-        self._addresses: dict[Host, list[str]] = {}
-        self._counters: dict[Impairment, int] = {}
-        self._rules: dict[Host, list[DropRule]] = {}
-        self._logs: dict[str, tuple[bytes, str]] = {}  # by process: text, and next cursor
 
     def __exit__(self, *problem: object) -> None:
         self.take_away()
 
     def take_away(self) -> None:
+        """Repairs the faults that this object injected, and closes its connections."""
         try:
             self._repair_faults(self._faulted)
         finally:
@@ -96,9 +82,10 @@ class SshCluster(LiveCluster):
         self._identify_machines(self.topology.hosts)
 
     def _identify_machines(self, hosts: Iterable[Host]) -> dict[str, Host]:
+        """Maps machine ids to hosts. Raises `ClusterError` if two hosts are one machine."""
         return by_machine(on_each(hosts, lambda host: self._call(host, "admin", "identify")))
 
-    # Starting and stopping ----------------------------------------------------------------------
+    # Starting and stopping ------------------------------------------------------------------------
 
     def start(self, names: Sequence[str] = (), *, wait_s: float = 60.0) -> None:
         """Starts processes and enables them at boot. With names, `wait_s=0` does not wait."""
@@ -159,9 +146,11 @@ class SshCluster(LiveCluster):
         machines = self._identify_machines(topology.hosts)
 
         def configure(host: Host, archive: bytes) -> None:
+            """Installs a host's settings and keys from its archive."""
             self._call(host, "admin", "configure", "--force", stdin=archive)
 
         def retire(host: Host) -> None:
+            """Removes a departing host's processes, or warns if it cannot be reached."""
             try:
                 if self._call(host, "admin", "identify") not in machines:
                     configure(host, host_archive(topology, Host(host.name, host.ssh)))
@@ -174,6 +163,7 @@ class SshCluster(LiveCluster):
         self._close_poll()
 
     def _start(self, names: Sequence[str], wait_s: float) -> None:
+        """Starts the named processes, and waits up to `wait_s` for each node to respond."""
         if self._drilling:
             self._for_names("fault", ["repair"], names)
         else:
@@ -204,6 +194,7 @@ class SshCluster(LiveCluster):
             initialise_etcd(self)
 
     def _node_responds(self, node: str) -> bool:
+        """Whether a node responds to a status request."""
         return self._poll_statuses(2.0, [node])[node] is not None
 
     def _start_etcd(self, names: Sequence[str], nodes: Sequence[str], wait_s: float) -> str:
@@ -215,6 +206,7 @@ class SshCluster(LiveCluster):
         checks: list[etcd_health.Health] = []
 
         def has_quorum() -> bool:
+            """Whether a majority of the etcd members is healthy or reports an alarm."""
             checks[:] = [etcd_health.health(each.client, tls) for each in self.topology.etcd]
             return sum(check.ok or bool(check.alarm) for check in checks) >= quorum
 
@@ -235,7 +227,10 @@ class SshCluster(LiveCluster):
         return max(check.alarm for check in checks)
 
     def _await_coordinators(self, names: Sequence[str], wait_s: float) -> None:
+        """Waits until each named coordinator has written a recent report to etcd."""
+
         def all_have_reported() -> bool:
+            """Whether etcd has a recent report from every named coordinator."""
             return {report.source for report in fresh(self.view())}.issuperset(names)
 
         self._await(f"reports from {', '.join(names)}", names, wait_s, all_have_reported)
@@ -264,6 +259,7 @@ class SshCluster(LiveCluster):
         )
 
     def _describe_crash(self, names: Sequence[str]) -> str:
+        """Describes the first named process that has crashed, with its last log lines, or ""."""
         for name, state in self._states(by_host(self.topology, names)).items():
             if name in names and state == "crashed":
                 tail = b"\n".join(self.read_log(name).splitlines()[-5:]).decode(errors="replace")
@@ -277,6 +273,7 @@ class SshCluster(LiveCluster):
         self._failures = list(self._unobserved.values())
 
         def failure(last: str) -> ClusterError:
+            """Combines the hosts' earlier errors and the message `last` into one error."""
             new = [line for line in last.splitlines() if line not in self._failures]
             return ClusterError("\n".join([*dict.fromkeys(self._failures), *new]))
 
@@ -294,54 +291,7 @@ class SshCluster(LiveCluster):
         except ClusterError as problem:
             self._failures += str(problem).splitlines()
 
-    # Status -------------------------------------------------------------------------------------
-
-    def running(self) -> tuple[str, ...]:
-        """The running processes. Outside a drill, those of a broken host do not count."""
-        states = self._states(self.topology.hosts)
-        return tuple(name for name, state in states.items() if state in ("running", "paused"))
-
-    def is_paused(self, name: str) -> bool:
-        return self._states([self._host(name)]).get(name) == "paused"
-
-    def read_log(self, name: str, from_byte: int = 0) -> bytes:
-        """A process's log. Offsets count from the first line that this object fetched."""
-        text, cursor = self._logs.get(name, (b"", ""))
-        more = self._call(self._host(name), self._status_program, "journal", name, cursor)
-        text += str(more["text"]).encode()
-        self._logs[name] = text, more["cursor"]
-        return text[from_byte:]
-
-    def log_command(self, name: str, lines: int, *, follow: bool) -> list[str]:
-        """A local command that prints the end of a process's log."""
-        host, unit = self._host(name), unit_name(kind_of(self.topology, name), name)
-        self._call(host, "admin", "status")  # fails with a better message than the command would
-        words = ["journalctl", "--quiet", "--output=cat", f"--lines={lines}", f"--unit={unit}"]
-        return self._ssh.command(host, words + ["--follow"] * follow, root=True)
-
-    def clock_offsets_ms(self) -> dict[str, int]:
-        """Returns each program's host clock minus ours, to within one SSH round trip."""
-        offsets = on_each(self.topology.hosts, partial(clock_offset_ms, self._ssh))
-        return {name: offset for host, offset in offsets.items() for name in host.programs}
-
-    def _states(self, hosts: Iterable[Host]) -> dict[str, str]:
-        def fetch(host: Host) -> dict[str, str]:
-            try:
-                found = self._call(host, self._status_program, "status")
-            except ClusterError as problem:
-                if self._drilling:
-                    raise
-                self._unobserved[host] = str(problem)
-                return {}
-            self._unobserved.pop(host, None)
-            return {name: found.get(name, "stopped") for name in host.processes}
-
-        results = on_each(hosts, fetch)
-        if all(host in self._unobserved for host in self.topology.hosts):
-            raise ClusterError("\n".join(sorted(self._unobserved.values())))
-        return {name: state for each in results.values() for name, state in each.items()}
-
-    # Identity -----------------------------------------------------------------------------------
+    # Identity -------------------------------------------------------------------------------------
 
     def recorded_id(self) -> str:
         """The id of the ledger that the cluster should have; empty if it may create one.
@@ -365,6 +315,7 @@ class SshCluster(LiveCluster):
         """Runs an admin agent command on every reachable host whose release supports it."""
 
         def call(host: Host) -> str:
+            """Returns one host's response, or an empty string if it fails."""
             try:
                 return str(self._call(host, "admin", *words) or "")
             except ClusterError as problem:
@@ -374,9 +325,10 @@ class SshCluster(LiveCluster):
 
         return list(on_each(self.topology.hosts, call).values())
 
-    # Data ---------------------------------------------------------------------------------------
+    # Data -----------------------------------------------------------------------------------------
 
     def has_empty_disk(self, node: str) -> bool:
+        """Whether a node or etcd member has no data on its host."""
         return not self._call(self._host(node), "admin", "has-data", node)
 
     def replace_disk(self, node: str) -> None:
@@ -397,104 +349,3 @@ class SshCluster(LiveCluster):
                 tar.add(folder, ".")
             archive.seek(0)
             self._call(self._host(node), "admin", "put-data", node, stdin=archive)
-
-    # Fault injection ----------------------------------------------------------------------------
-
-    def require_drills_allowed(self) -> None:
-        """Raises `ClusterError` naming each host that is unreachable or forbids drills.
-
-        From then on, only the `fault` program needs sudo, and a stop repairs itself too.
-        """
-        self._drilling = True
-        self._states(self.topology.hosts)
-
-    def kill(self, names: Iterable[str]) -> None:
-        self._inject_fault("kill", list(names))
-
-    def pause(self, names: Iterable[str]) -> None:
-        self._inject_fault("pause", list(names))
-
-    def resume(self, names: Iterable[str]) -> None:
-        self._for_names("fault", ["repair"], list(names))
-
-    def set_network(self, wrong: Collection[Impairment]) -> None:
-        rules: dict[Host, list[DropRule]] = {}
-        for each in wrong:
-            if not isinstance(each, Cut | Loss):
-                self._lacks(each.needs)
-            probe = partial(ip_addresses, self._ssh, self.topology)
-            self._addresses = self._addresses or on_each(self.topology.hosts, probe)
-            counter = self._counters.setdefault(each, len(self._counters))
-            for host, rule in drop_rules(self.topology, self._addresses, each, counter):
-                rules.setdefault(host, []).append(rule)
-
-        def apply(host: Host) -> None:
-            self._rules[host] = []  # unknown, so that a failed call is repeated or repaired
-            if host in rules:
-                request = msgspec.json.encode(rules[host])
-                self._call(host, "fault", "network", self._fault_ttl, stdin=request)
-                self._rules[host] = rules[host]
-            else:
-                self._call(host, "fault", "repair", NETWORK)
-                del self._rules[host]
-
-        self._faulted.update(rules)
-        on_each((h for h in self.topology.hosts if rules.get(h) != self._rules.get(h)), apply)
-
-    def impairment_hit(self, impairment: Impairment) -> bool:
-        counter = self._counters.get(impairment)
-        return any(
-            counter in self._call(host, "fault", "dropped")
-            for host, rules in self._rules.items()
-            if any(rule.counter == counter for rule in rules)
-        )
-
-    def repair(self) -> dict[str, list[str]]:
-        """Ends all faults, whoever injected them. Returns them by host."""
-        return self._repair_faults(self.topology.hosts)
-
-    def _repair_faults(self, hosts: Iterable[Host]) -> dict[str, list[str]]:
-        repaired = on_each(hosts, lambda host: self._call(host, "fault", "repair"))
-        self._faulted, self._rules = set(), {}
-        return {host.name: list(map(str.lower, each)) for host, each in repaired.items() if each}
-
-    def _inject_fault(self, action: str, names: Sequence[str]) -> None:
-        self._faulted.update(by_host(self.topology, names))
-        if not any(self._for_names("fault", [action, self._fault_ttl], names)) and action != "stop":
-            raise ClusterError(f"not running: {', '.join(names)}")
-
-    # Calling the programs in deploy/hosts/agent -------------------------------------------------
-
-    @property
-    def _fault_ttl(self) -> str:
-        return str(math.ceil(self.repair_after_s))
-
-    @property
-    def _status_program(self) -> str:
-        return "fault" if self._drilling else "admin"
-
-    def _host(self, name: str) -> Host:
-        return self.topology.host_of(self._resolve([name])[0])
-
-    def _for_names(self, program: str, words: Sequence[str], names: Sequence[str]) -> list[Any]:
-        """Calls `program` on the hosts of `names` in parallel, each with its own names."""
-        grouped = by_host(self.topology, names)
-        results = on_each(grouped, lambda host: self._call(host, program, *words, *grouped[host]))
-        return list(results.values())
-
-    def _call(self, host: Host, program: str, *words: str, stdin: bytes | IO[bytes] = b"") -> Any:
-        failed_at, why = self._unreachable.get(host.ssh, (-math.inf, ""))
-        # A dead host would cost every call a connection timeout. Repairs are always attempted.
-        if program == "admin" and time.monotonic() < failed_at + _RECONNECT_AFTER_S:
-            raise HostUnreachable(why)
-        command = [str(BIN / program), self.topology.cluster, *words]
-        try:
-            output = self._ssh.run(host, command, stdin, root=True)
-        except HostUnreachable as problem:
-            self._unreachable[host.ssh] = time.monotonic(), str(problem)
-            raise
-        self._unreachable.pop(host.ssh, None)
-        try:  # the user's shell may have printed a greeting first
-            return msgspec.json.decode(output.strip().rpartition(b"\n")[2])
-        except msgspec.DecodeError:
-            raise ClusterError(f"{host.name}: unexpected response {output[-200:]!r}") from None
