@@ -38,13 +38,13 @@ SECTIONS: Final = {
         ),
         Entry(
             "events",
-            "deploy.cli.cluster",
+            "deploy.cli.logs",
             "List failovers and operator actions.",
             "障害切替と操作の履歴を表示します。",
         ),
         Entry(
             "logs",
-            "deploy.cli.cluster",
+            "deploy.cli.logs",
             "Show the log of one process.",
             "プロセスのログを表示します。",
         ),
@@ -74,7 +74,7 @@ SECTIONS: Final = {
         ),
         Entry(
             "handover",
-            "deploy.cli.cluster",
+            "deploy.cli.handover",
             "Transfer leadership within the active site.",
             "サイト内でリーダーを交代します。",
         ),
@@ -118,7 +118,7 @@ SECTIONS: Final = {
         ),
         Entry(
             "new-disk",
-            "deploy.cli.cluster",
+            "deploy.cli.new_disk",
             "Reinitialise a node's data directory.",
             "ノードのデータを再初期化します。",
         ),
@@ -136,7 +136,7 @@ SECTIONS: Final = {
         ),
         Entry(
             "upgrade",
-            "deploy.cli.cluster",
+            "deploy.cli.upgrade",
             "Finish an upgrade to a new release.",
             "新リリースへの更新を完了します。",
         ),

@@ -83,8 +83,8 @@ def test_events_follow_prints_each_event_once_across_an_outage(monkeypatch):
     a, b, c = (EventRecord(1000, "a1", "a", "evicted", 5, 40, why) for why in "abc")
     outage = EtcdRequestError("timeout")
     polls = Mock(side_effect=[[a, b], outage, outage, [a, b, c], [b, c], KeyboardInterrupt])
-    monkeypatch.setattr("deploy.cli.cluster.with_etcd", polls)
-    monkeypatch.setattr("deploy.cli.cluster._FOLLOW_INTERVAL_S", 0)
+    monkeypatch.setattr("deploy.cli.logs.with_etcd", polls)
+    monkeypatch.setattr("deploy.cli.logs._FOLLOW_INTERVAL_S", 0)
     with known(TWO) as option:
         result = kessai("events", *option, "-f", "-n", 1, "--json")
     assert [json.loads(line)["why"] for line in result.stdout.splitlines()] == ["b", "c"]

@@ -8,8 +8,8 @@ import sys
 import pytest
 from msgspec.structs import replace
 
-import deploy.cli.cluster
 import deploy.cli.docker
+import deploy.cli.new_disk
 import deploy.cli.options
 from coordinator.bootstrap import EXIT_LEDGER_LOST, BootstrapRequest
 from coordinator.settings import dump
@@ -101,7 +101,7 @@ def test_up_is_refused_when_nodes_lost_their_data_but_etcd_is_intact(cluster):
 
 
 def test_new_disk_command_needs_force_for_an_in_sync_node_during_an_outage(cluster, monkeypatch):
-    monkeypatch.setattr(deploy.cli.cluster, "_ELECTION_WAIT_S", 0)
+    monkeypatch.setattr(deploy.cli.new_disk, "_ELECTION_WAIT_S", 0)
     cluster.run("stop", "a1")
     assert "--force" in cluster.run("new-disk", "a1", status=1)
     assert not (cluster.root / "data/a1/aside-1").exists()
