@@ -21,8 +21,9 @@ from deploy.clusters.directory import directory
 from deploy.operations.cutover import Step
 from deploy.state import STATE
 from deploy.topology import Topology, find
-from loadtest.cli.drill import EXIT, DrillCommand, run_and_print, runs_as_json
 from loadtest.cli.drill_batch import junit_option, write_junit
+from loadtest.cli.drill_execution import run_and_print, runs_as_json
+from loadtest.cli.drill_exit import EXIT, DrillCommand
 from loadtest.cli.drill_options import rate_option, seed_option
 from loadtest.cli.drill_traffic import TrafficFiles, fault_at_option, file_options
 from loadtest.client.batch import send_batch

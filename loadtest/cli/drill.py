@@ -1,163 +1,39 @@
-"""`kessai demo`, `kessai capacity` and `kessai drill`: list, inspect and run drills."""
+"""`kessai demo`, `kessai capacity` and `kessai drill`: the commands that run drills."""
 
 from __future__ import annotations
 
-import inspect
-import shlex
-import statistics
 import sys
-import textwrap
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Final
 
 import click
 import msgspec
-from rich.console import Console
-from rich.text import Text
 
 from deploy.cli import params
-from deploy.cli.errors import Interrupted
-from deploy.cli.json_output import json_option, print_json, progress_printer
-from deploy.cli.language import tr
-from deploy.cli.options import cli_errors
+from deploy.cli.json_output import json_option, progress_printer
 from deploy.cli.terminal import plain_console
-from deploy.clusters import ClusterError
-from deploy.clusters.interface import NETWORK
-from deploy.inputs.files import read_text
-from deploy.inputs.values import InputError
 from deploy.local.open import Kind, choose, enter
 from deploy.state import STATE
-from deploy.topology import TopologyError
 from deploy.topology import find as find_topology
 from loadtest.cli.console import keep_open, start_live_page, watch_option
 from loadtest.cli.deprecated import planted_drills
 from loadtest.cli.drill_batch import junit_option, run_batch, runnable_drills
+from loadtest.cli.drill_execution import localize_title, run_and_print, runs_as_json, with_load
+from loadtest.cli.drill_exit import EXIT, DrillCommand
 from loadtest.cli.drill_hosts import HostDrills, HostOptions, host_options, stop
 from loadtest.cli.drill_options import PagePath, find_drill, rate_option, repeat_option, seed_option
+from loadtest.cli.drill_reference import check, list_, new, show_, steps_
 from loadtest.cli.drill_traffic import TrafficFiles, adapt_drills, fault_at_option, file_options
-from loadtest.cli.output import print_summary, show
-from loadtest.drills import record, targets
-from loadtest.drills.drill import FOLDER, STEPS, Drill, DrillError, catalogue, find, path_of
-from loadtest.drills.faults import FAULTS
+from loadtest.cli.output import print_summary
+from loadtest.drills import record
+from loadtest.drills.drill import find
 from loadtest.drills.faults.process import Kill
-from loadtest.drills.file_traffic import FileTraffic
 from loadtest.drills.load_control import terminals_for_capacity
-from loadtest.drills.runner import DrillResult, RunOptions, run_drill
+from loadtest.drills.runner import DrillResult
 from loadtest.drills.series import DrillNotRun, run_series
 from loadtest.evidence.ruling import Ruling, worst
-from loadtest.load.generator import GeneratorFailed
-from loadtest.load.plan import Progress
 from loadtest.reports import page
 from loadtest.reports.build import build
 from loadtest.reports.compare import compare
-from loadtest.runs.progress import CurrentStep, ProgressReporter
-
-
-def runs_as_json(drill: Drill, results: Sequence[DrillResult], ruling: Ruling) -> str:
-    """The JSON document of a drill's runs. `ruling` is the worst of them."""
-    figures = [each.verdict.figures for each in results if each.verdict.figures]
-    document = {
-        "drill": drill.name,
-        "title": drill.title,
-        "topology": drill.topology,
-        "ruling": ruling,
-        "runs": [
-            {
-                **msgspec.to_builtins(each.verdict),
-                "broken": each.verdict.course.broken,
-                "unplayed": each.verdict.course.unplayed,
-                "evidence": str(each.folder.resolve()),
-            }
-            for each in results
-        ],
-        "longest_gap_ms": _spread([each.longest_gap_ms for each in figures]),
-        "longest_wait_ms": _spread([each.longest_wait_ms for each in figures]),
-    }
-    return msgspec.json.format(msgspec.json.encode(document), indent=2).decode()
-
-
-def _spread(values: Sequence[float]) -> dict[str, float] | None:
-    """Return the min, median and max of the values; None if there are none."""
-    if not values:
-        return None
-    return {"min": min(values), "median": statistics.median(values), "max": max(values)}
-
-
-@contextmanager
-def progress_display(console: Console) -> Iterator[ProgressReporter]:
-    """Prints a drill's events, and a live status line if `console` is a terminal."""
-    current_step = ""
-
-    def begin(step: CurrentStep) -> None:
-        nonlocal current_step
-        current_step = f"{min(step.number, step.of)}/{step.of} {step.description}"
-        status.update(Text(current_step))
-
-    def update(second: Progress) -> None:
-        status.update(
-            Text(
-                f"{current_step}  {second.rate:.0f}/s  p99 {second.p99_ms:,.0f} ms  "
-                f"waiting {second.waiting:,}  unknown {second.unknown:,}"
-            )
-        )
-
-    def log(message: str) -> None:
-        console.print(Text(message), soft_wrap=True)
-
-    with console.status("") as status:
-        yield ProgressReporter(log, update, begin)
-
-
-EXIT: Final = {Ruling.PASS: 0, Ruling.FAIL: 1, Ruling.INCONCLUSIVE: 2}
-_ROOT: Final = STATE / "runs" / "drill"
-_KINDS: Final = {
-    Kind.PROCESSES: "processes on loopback",
-    Kind.NETNS: "each host in a network namespace (netns)",
-    Kind.DOCKER: "each process in a container (docker)",
-}
-
-
-class NotRunError(click.UsageError):
-    """The drill did not run, so there is no verdict."""
-
-    exit_code = 3
-
-
-class DrillCommand(click.Command):
-    """A command whose exit status is a verdict. Errors exit with 3, since 2 is inconclusive."""
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        with _as_not_run():
-            return super().parse_args(ctx, args)
-
-    def invoke(self, ctx: click.Context) -> Any:
-        try:
-            with _as_not_run():
-                return super().invoke(ctx)
-        except KeyboardInterrupt:
-            raise Interrupted("interrupted; healed and stopped") from None
-
-
-@contextmanager
-def _as_not_run() -> Iterator[None]:
-    """Convert usage, input and cluster errors to `NotRunError`, which exits with 3."""
-    try:
-        with cli_errors():
-            yield
-    except click.ClickException as problem:
-        at = problem.ctx if isinstance(problem, click.UsageError) else None
-        raise NotRunError(problem.format_message(), at) from problem
-    except (
-        ClusterError,
-        DrillError,
-        GeneratorFailed,
-        InputError,
-        OSError,
-        TopologyError,
-    ) as problem:
-        raise NotRunError(str(problem)) from problem
 
 
 @click.command(cls=DrillCommand)
@@ -173,7 +49,7 @@ def demo(rate: float | None, seed: int, as_json: bool) -> None:
     """
     drill = find("demo")
     console = plain_console(stderr=as_json)
-    console.print(f"{_title(drill)}\n{drill.about}\n", soft_wrap=True)
+    console.print(f"{localize_title(drill)}\n{drill.about}\n", soft_wrap=True)
     result = run_and_print(drill, console, rate=rate, seed=seed, root=STATE / "runs" / "demo")
     if as_json:
         click.echo(runs_as_json(drill, [result], result.verdict.ruling))
@@ -213,7 +89,7 @@ def capacity(
     mix, peak = files.for_capacity(peak)
     # Not an exact rate: a system that cannot carry the peak is measured, and fails.
     terminals = terminals_for_capacity(peak)
-    planned = _with_load(find("capacity", topology), rate=peak, terminals=terminals, mix=mix)
+    planned = with_load(find("capacity", topology), rate=peak, terminals=terminals, mix=mix)
     if len(find_topology(planned.topology).sites) == 1:
         console.print(f"{planned.topology} has one site, so the loss of a site is not measured.")
         before_site_loss = planned.steps[: planned.steps.index(Kill("active-site"))]
@@ -231,113 +107,8 @@ def drill() -> None:
     """Inject faults under load and check the result."""
 
 
-drill.add_command(stop)
-
-
-@drill.command("list")
-@json_option
-def list_(as_json: bool) -> None:
-    """List the built-in drills."""
-    if as_json:
-        print_json([_describe(each) for each in catalogue()])
-        return
-    for each in catalogue():
-        click.echo(
-            f"{each.name:24} {_title(each)}\n"
-            f"{'':24} {each.about}\n"
-            f"{'':24} {each.topology}, {_KINDS[choose(each.name, each.needs, each.on)]}\n"
-        )
-
-
-def _describe(drill: Drill) -> dict[str, object]:
-    """Return a drill's entry in the JSON listing."""
-    kind = choose(drill.name, drill.needs, drill.on)
-    return {
-        **msgspec.structs.asdict(drill),
-        "on": kind,
-        "needs": sorted({"network" if need in NETWORK else need for need in drill.needs}),
-        # The first release's names of `on` and `thresholds`.
-        "ground": kind,
-        "limits": drill.thresholds,
-    }
-
-
-@drill.command()
-@click.argument("file", required=False, type=click.Path(path_type=Path, dir_okay=False))
-def new(file: Path | None) -> None:
-    """Write an example drill to FILE or standard output."""
-    template = FOLDER.with_name("template.toml").read_bytes()
-    if file is None:
-        click.echo(template, nl=False)
-        return
-    if file.suffix != ".toml":
-        raise click.ClickException(f"{file}: expected a name that ends in .toml")
-    try:
-        with file.open("xb") as output:
-            output.write(template)
-    except OSError as problem:
-        raise click.ClickException(f"{file}: {problem.strerror}") from problem
-    click.echo(f"Wrote {file}. Run it with: kessai drill run {shlex.quote(str(file))}")
-
-
-@drill.command()
-@click.argument("name")
-@click.option("--json", is_flag=True, expose_value=False, help="Print errors as JSON too.")
-def check(name: str) -> None:
-    """Validate a drill and print it as JSON, with defaults."""
-    try:
-        found = find_drill(name)
-        choose(found.name, found.needs, found.on)
-    except (ClusterError, DrillError) as problem:
-        raise click.ClickException(str(problem)) from problem
-    print_json(found)
-
-
-@drill.command("show")
-@click.argument("name")
-def show_(name: str) -> None:
-    """Print the source of the drill NAME."""
-    try:
-        click.echo(read_text(path_of(name)), nl=False)
-    except (DrillError, InputError) as problem:
-        raise click.ClickException(str(problem)) from problem
-
-
-@drill.command("steps")
-@json_option
-def steps_(as_json: bool) -> None:
-    """List the steps, faults and targets of drill files."""
-    if as_json:
-        reference = {
-            section: {name: _describe_step(kind) for name, kind in kinds.items()}
-            for section, kinds in (("faults", FAULTS), ("steps", STEPS))
-        }
-        print_json({**reference, "targets": inspect.getdoc(targets)})
-        return
-    for title, kinds in (("Faults", FAULTS), ("Other steps", STEPS)):
-        click.echo(f"{title}\n")
-        for do, kind in kinds.items():
-            keys = ", ".join(map(_describe_field, msgspec.structs.fields(kind)))
-            click.echo(f"  {do}: {keys}" if keys else f"  {do}")
-            click.echo(f"{textwrap.indent(inspect.getdoc(kind) or '', ' ' * 6)}\n")
-    click.echo(f"Targets\n\n{textwrap.indent(inspect.getdoc(targets) or '', '  ')}")
-
-
-def _describe_step(kind: type[msgspec.Struct]) -> dict[str, object]:
-    """Return a step type's keys and description for the JSON listing."""
-    return {"keys": kind.__struct_fields__, "about": inspect.getdoc(kind)}
-
-
-def _title(drill: Drill) -> str:
-    """Return the drill's title in the user's language."""
-    return tr(drill.title, drill.title_ja)
-
-
-def _describe_field(field: msgspec.structs.FieldInfo) -> str:
-    """Format a drill step's key for the help listing, with its default value if it has one."""
-    if field.required or field.default is None:
-        return field.name
-    return f"{field.name} = {msgspec.json.encode(field.default).decode()}"
+for _command in (list_, new, check, show_, steps_, stop):
+    drill.add_command(_command)
 
 
 @drill.command(cls=DrillCommand)
@@ -399,7 +170,7 @@ def run(
     if not drills:
         raise click.UsageError("Missing argument 'NAME' (or --all).")
     mix, traffic = files.for_drill(rate, fault_at)
-    found = {each: _with_load(find_drill(each, topology), mix=mix) for each in drills}
+    found = {each: with_load(find_drill(each, topology), mix=mix) for each in drills}
     if traffic:
         found = adapt_drills(found, traffic, named)
     if hosts:
@@ -435,7 +206,7 @@ def run(
 
     def run_one(number: int) -> DrillResult:
         """Run one repetition of the drill with its own seed."""
-        console.print(f"{_title(wanted)}{_repeat_suffix(number, repeat)}")
+        console.print(f"{localize_title(wanted)}{_repeat_suffix(number, repeat)}")
         return run_and_print(
             wanted, console, rate=rate, seed=seed + number, hosts=hosts, traffic=traffic
         )
@@ -455,44 +226,6 @@ def run(
     if watch:
         keep_open()
     sys.exit(EXIT[ruling])
-
-
-def run_and_print(
-    drill: Drill,
-    console: Console,
-    *,
-    rate: float | None,
-    seed: int,
-    root: Path = _ROOT,
-    hosts: HostDrills | None = None,
-    traffic: FileTraffic | None = None,
-) -> DrillResult:
-    """Runs a drill on `hosts` or on a temporary cluster under `root`, and prints its verdict."""
-    exact = rate is not None and not traffic  # with a rate table, it scaled the table
-    if exact:
-        drill = _with_load(drill, rate=rate)
-    wanted = RunOptions(
-        seed,
-        STATE / "evidence",
-        shlex.join(["kessai", *sys.argv[1:]]),
-        exact=exact,
-        traffic=traffic,
-    )
-    with progress_display(console) as reporter:
-        if hosts:
-            result = hosts.run(drill, wanted, reporter)
-        else:
-            result = run_drill(
-                drill, drill.changed(find_topology(drill.topology)), root, wanted, reporter
-            )
-    show(console, result)
-    return result
-
-
-def _with_load(drill: Drill, **changes: object) -> Drill:
-    """Return the drill with the load settings that are not None replaced."""
-    given = {name: value for name, value in changes.items() if value is not None}
-    return msgspec.structs.replace(drill, load=msgspec.structs.replace(drill.load, **given))
 
 
 def _repeat_suffix(number: int, repeat: int) -> str:

@@ -27,7 +27,8 @@ from deploy.state import PROJECT
 from loadtest.availability.assumptions import Assumptions, load_assumptions
 from loadtest.availability.comparison import unused_overrides
 from loadtest.availability.measurements import SHIPPED, load_measurements, update_measurements
-from loadtest.cli.drill import DrillCommand, progress_display
+from loadtest.cli.drill_execution import progress_display
+from loadtest.cli.drill_exit import DrillCommand
 from loadtest.cli.output import show_markdown
 from loadtest.compare.tables import machine
 from loadtest.reports.markdown import Markers

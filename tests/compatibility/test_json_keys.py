@@ -6,7 +6,7 @@ from coordinator.records import EventRecord
 from deploy.cli import view
 from loadtest.bench.output import as_json
 from loadtest.bench.rounds import Results
-from loadtest.cli.drill import runs_as_json
+from loadtest.cli.drill_execution import runs_as_json
 from loadtest.drills import record
 from loadtest.drills.runner import DrillResult
 from tests.compatibility.command_line import kessai

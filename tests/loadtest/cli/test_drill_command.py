@@ -20,9 +20,8 @@ from rich.console import Console
 
 from deploy.clusters import ClusterError
 from kessai import main
-from loadtest.cli import drill as command
-from loadtest.cli import drill_batch
-from loadtest.cli.drill import progress_display
+from loadtest.cli import drill_batch, drill_execution
+from loadtest.cli.drill_execution import progress_display
 from loadtest.cli.output import show_markdown
 from loadtest.drills import record
 from loadtest.drills.drill import STEPS, find, load
@@ -98,7 +97,7 @@ class FakeDrillRunner:
 def fake_runner(drill_evidence, tmp_path, monkeypatch) -> FakeDrillRunner:
     folder = shutil.copytree(drill_evidence, tmp_path / "evidence")
     runner = FakeDrillRunner(folder, record.read_verdict(folder), [Ruling.PASS])
-    monkeypatch.setattr(command, "run_drill", runner)
+    monkeypatch.setattr(drill_execution, "run_drill", runner)
     return runner
 
 

@@ -1,0 +1,130 @@
+"""Runs one drill for a command, and prints its progress and result."""
+
+from __future__ import annotations
+
+import shlex
+import statistics
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from rich.console import Console
+from rich.text import Text
+
+from deploy.cli.language import tr
+from deploy.state import STATE
+from deploy.topology import find as find_topology
+from loadtest.cli.drill_hosts import HostDrills
+from loadtest.cli.output import show
+from loadtest.drills.drill import Drill
+from loadtest.drills.file_traffic import FileTraffic
+from loadtest.drills.runner import DrillResult, RunOptions, run_drill
+from loadtest.evidence.ruling import Ruling
+from loadtest.load.plan import Progress
+from loadtest.runs.progress import CurrentStep, ProgressReporter
+
+_ROOT: Final = STATE / "runs" / "drill"
+
+
+def runs_as_json(drill: Drill, results: Sequence[DrillResult], ruling: Ruling) -> str:
+    """The JSON document of a drill's runs. `ruling` is the worst of them."""
+    figures = [each.verdict.figures for each in results if each.verdict.figures]
+    document = {
+        "drill": drill.name,
+        "title": drill.title,
+        "topology": drill.topology,
+        "ruling": ruling,
+        "runs": [
+            {
+                **msgspec.to_builtins(each.verdict),
+                "broken": each.verdict.course.broken,
+                "unplayed": each.verdict.course.unplayed,
+                "evidence": str(each.folder.resolve()),
+            }
+            for each in results
+        ],
+        "longest_gap_ms": _spread([each.longest_gap_ms for each in figures]),
+        "longest_wait_ms": _spread([each.longest_wait_ms for each in figures]),
+    }
+    return msgspec.json.format(msgspec.json.encode(document), indent=2).decode()
+
+
+def _spread(values: Sequence[float]) -> dict[str, float] | None:
+    """Return the min, median and max of the values; None if there are none."""
+    if not values:
+        return None
+    return {"min": min(values), "median": statistics.median(values), "max": max(values)}
+
+
+@contextmanager
+def progress_display(console: Console) -> Iterator[ProgressReporter]:
+    """Prints a drill's events, and a live status line if `console` is a terminal."""
+    current_step = ""
+
+    def begin(step: CurrentStep) -> None:
+        """Show the step that starts in the status line."""
+        nonlocal current_step
+        current_step = f"{min(step.number, step.of)}/{step.of} {step.description}"
+        status.update(Text(current_step))
+
+    def update(second: Progress) -> None:
+        """Show the last second's load statistics in the status line."""
+        status.update(
+            Text(
+                f"{current_step}  {second.rate:.0f}/s  p99 {second.p99_ms:,.0f} ms  "
+                f"waiting {second.waiting:,}  unknown {second.unknown:,}"
+            )
+        )
+
+    def log(message: str) -> None:
+        """Print a message above the status line."""
+        console.print(Text(message), soft_wrap=True)
+
+    with console.status("") as status:
+        yield ProgressReporter(log, update, begin)
+
+
+def run_and_print(
+    drill: Drill,
+    console: Console,
+    *,
+    rate: float | None,
+    seed: int,
+    root: Path = _ROOT,
+    hosts: HostDrills | None = None,
+    traffic: FileTraffic | None = None,
+) -> DrillResult:
+    """Runs a drill on `hosts` or on a temporary cluster under `root`, and prints its verdict."""
+    exact = rate is not None and not traffic  # with a rate table, it scaled the table
+    if exact:
+        drill = with_load(drill, rate=rate)
+    wanted = RunOptions(
+        seed,
+        STATE / "evidence",
+        shlex.join(["kessai", *sys.argv[1:]]),
+        exact=exact,
+        traffic=traffic,
+    )
+    with progress_display(console) as reporter:
+        if hosts:
+            result = hosts.run(drill, wanted, reporter)
+        else:
+            result = run_drill(
+                drill, drill.changed(find_topology(drill.topology)), root, wanted, reporter
+            )
+    show(console, result)
+    return result
+
+
+def with_load(drill: Drill, **changes: object) -> Drill:
+    """Return the drill with the load settings that are not None replaced."""
+    given = {name: value for name, value in changes.items() if value is not None}
+    return msgspec.structs.replace(drill, load=msgspec.structs.replace(drill.load, **given))
+
+
+def localize_title(drill: Drill) -> str:
+    """Return the drill's title in the user's language."""
+    return tr(drill.title, drill.title_ja)

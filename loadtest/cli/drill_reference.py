@@ -1,0 +1,131 @@
+"""`kessai drill list`, `new`, `check`, `show` and `steps`: the commands that run nothing."""
+
+from __future__ import annotations
+
+import inspect
+import shlex
+import textwrap
+from pathlib import Path
+from typing import Final
+
+import click
+import msgspec
+
+from deploy.cli.json_output import json_option, print_json
+from deploy.clusters import ClusterError
+from deploy.clusters.interface import NETWORK
+from deploy.inputs.files import read_text
+from deploy.inputs.values import InputError
+from deploy.local.open import Kind, choose
+from loadtest.cli.drill_execution import localize_title
+from loadtest.cli.drill_options import find_drill
+from loadtest.drills import targets
+from loadtest.drills.drill import FOLDER, STEPS, Drill, DrillError, catalogue, path_of
+from loadtest.drills.faults import FAULTS
+
+_KINDS: Final = {
+    Kind.PROCESSES: "processes on loopback",
+    Kind.NETNS: "each host in a network namespace (netns)",
+    Kind.DOCKER: "each process in a container (docker)",
+}
+
+
+@click.command("list")
+@json_option
+def list_(as_json: bool) -> None:
+    """List the built-in drills."""
+    if as_json:
+        print_json([_describe(each) for each in catalogue()])
+        return
+    for each in catalogue():
+        click.echo(
+            f"{each.name:24} {localize_title(each)}\n"
+            f"{'':24} {each.about}\n"
+            f"{'':24} {each.topology}, {_KINDS[choose(each.name, each.needs, each.on)]}\n"
+        )
+
+
+def _describe(drill: Drill) -> dict[str, object]:
+    """Return a drill's entry in the JSON listing."""
+    kind = choose(drill.name, drill.needs, drill.on)
+    return {
+        **msgspec.structs.asdict(drill),
+        "on": kind,
+        "needs": sorted({"network" if need in NETWORK else need for need in drill.needs}),
+        # The first release's names of `on` and `thresholds`.
+        "ground": kind,
+        "limits": drill.thresholds,
+    }
+
+
+@click.command()
+@click.argument("file", required=False, type=click.Path(path_type=Path, dir_okay=False))
+def new(file: Path | None) -> None:
+    """Write an example drill to FILE or standard output."""
+    template = FOLDER.with_name("template.toml").read_bytes()
+    if file is None:
+        click.echo(template, nl=False)
+        return
+    if file.suffix != ".toml":
+        raise click.ClickException(f"{file}: expected a name that ends in .toml")
+    try:
+        with file.open("xb") as output:
+            output.write(template)
+    except OSError as problem:
+        raise click.ClickException(f"{file}: {problem.strerror}") from problem
+    click.echo(f"Wrote {file}. Run it with: kessai drill run {shlex.quote(str(file))}")
+
+
+@click.command()
+@click.argument("name")
+@click.option("--json", is_flag=True, expose_value=False, help="Print errors as JSON too.")
+def check(name: str) -> None:
+    """Validate a drill and print it as JSON, with defaults."""
+    try:
+        found = find_drill(name)
+        choose(found.name, found.needs, found.on)
+    except (ClusterError, DrillError) as problem:
+        raise click.ClickException(str(problem)) from problem
+    print_json(found)
+
+
+@click.command("show")
+@click.argument("name")
+def show_(name: str) -> None:
+    """Print the source of the drill NAME."""
+    try:
+        click.echo(read_text(path_of(name)), nl=False)
+    except (DrillError, InputError) as problem:
+        raise click.ClickException(str(problem)) from problem
+
+
+@click.command("steps")
+@json_option
+def steps_(as_json: bool) -> None:
+    """List the steps, faults and targets of drill files."""
+    if as_json:
+        reference = {
+            section: {name: _describe_step(kind) for name, kind in kinds.items()}
+            for section, kinds in (("faults", FAULTS), ("steps", STEPS))
+        }
+        print_json({**reference, "targets": inspect.getdoc(targets)})
+        return
+    for title, kinds in (("Faults", FAULTS), ("Other steps", STEPS)):
+        click.echo(f"{title}\n")
+        for do, kind in kinds.items():
+            keys = ", ".join(map(_describe_field, msgspec.structs.fields(kind)))
+            click.echo(f"  {do}: {keys}" if keys else f"  {do}")
+            click.echo(f"{textwrap.indent(inspect.getdoc(kind) or '', ' ' * 6)}\n")
+    click.echo(f"Targets\n\n{textwrap.indent(inspect.getdoc(targets) or '', '  ')}")
+
+
+def _describe_step(kind: type[msgspec.Struct]) -> dict[str, object]:
+    """Return a step type's keys and description for the JSON listing."""
+    return {"keys": kind.__struct_fields__, "about": inspect.getdoc(kind)}
+
+
+def _describe_field(field: msgspec.structs.FieldInfo) -> str:
+    """Format a drill step's key for the help listing, with its default value if it has one."""
+    if field.required or field.default is None:
+        return field.name
+    return f"{field.name} = {msgspec.json.encode(field.default).decode()}"
