@@ -86,7 +86,7 @@ def test_rehearsed_maintenance_windows_do_not_block_terminals_that_replay_traffi
     )
     top_up, sale = terminal.next().request, terminal.next().request
     assert top_up.type is Type.TOP_UP
-    cutover_window = operators._window()
+    cutover_window = operators._build_cutover_window()
     for window in (cutover_window, compress(cutover_window, 0, 1000)):
         assert top_up.terminal.startswith(window.passes)
         assert sale.terminal.startswith(window.passes)
