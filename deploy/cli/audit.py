@@ -91,7 +91,7 @@ def audit(
 
 
 def _progress_printer() -> ShowProgress:
-    """Prints progress on standard error when it changes, at most every `PROGRESS_EVERY_S`."""
+    """Returns a function that prints audit progress to standard error, at a limited rate."""
     printed, printed_at = "", time.monotonic()
 
     def show(progress: Mapping[str, str]) -> None:
@@ -117,7 +117,7 @@ def _format_postgres_audit(found: ClusterAudit) -> str:
 
 
 def line(found: ClusterAudit, replicas: int) -> str:
-    """Formats one audit round as a line. It passes only if every replica was compared."""
+    """Formats the result of one audit of the replicas as a line of text."""
     words = [local(wall_ms(), "%H:%M:%S JST"), f"index {found.index}"]
     if found.replicas:
         first = found.replicas[0]

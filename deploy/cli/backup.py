@@ -168,7 +168,7 @@ def run(
             service.run()
 
         def report_stop() -> int:
-            """Reports that the service has stopped, and returns exit status 0."""
+            """Reports that the backup service has stopped, and returns exit status 0."""
             log("stopped", "")
             print_result(as_json, {"target": repository.url})
             return 0

@@ -160,7 +160,7 @@ def _check(destination: install.Destination, dry_run: bool) -> str:
 
 
 def _list_path(folder: Path, dry_run: bool) -> Path:
-    """Returns the path of the file that lists the payments that a restore omits.
+    """Returns the path of the file that lists the payments that a backup restore loses.
 
     A new file name, so that an earlier list is never overwritten.
     """
@@ -199,7 +199,7 @@ def _destination(
 
 
 def _replaced_serial(topology: Topology) -> int:
-    """Returns the highest reference number serial on the local disks that `--replace` archives.
+    """Returns the highest payment reference serial on the disks that a restore would replace.
 
     Returns 0 for installed hosts.
     """
@@ -217,7 +217,7 @@ def _restore_revocations(
     dry_run: bool,
     as_json: bool,
 ) -> None:
-    """Publishes the retained and backed-up certificate revocations to etcd, unless in a dry run."""
+    """Writes the certificate revocations from the backup and the old cluster to etcd."""
     if reader is not None:
         state.add_revocations(reader.revocations_since(reader.choose(timeline, None)[0].timeline))
     if not dry_run:
@@ -248,6 +248,7 @@ def _format_restore_summary(restored: Restored, verb: str = "Restored") -> str:
 def _restore_result_json(
     restored: Restored, topology: Topology, loss: LossReport, gaps: list[str]
 ) -> dict[str, object]:
+    """Builds the JSON result of `kessai backup restore`, including the payments left out."""
     return {
         "cluster": topology.cluster,
         "cluster_id": restored.cluster_id,
@@ -263,7 +264,7 @@ def _restore_result_json(
 def _report_preview(
     restored: Restored, result: dict[str, object], refusal: str, as_json: bool
 ) -> None:
-    """Prints the result of a dry run. Exits with 1 if the restore would be refused."""
+    """Prints the result of a backup restore's dry run. Exits with 1 if it would be refused."""
     print_result(
         as_json,
         result | {"cluster_id": None, "dry_run": True, "refusal": refusal},

@@ -28,7 +28,7 @@ _SCREENSHOT_DELAY_S: Final = 30.0  # lets the charts fill
 
 
 def console_command(make_drill_tab: Callable[[], Tab]) -> click.Command:
-    """Build the `console` command. `loadtest` supplies the tab that shows drills."""
+    """Build the `kessai console` command, which serves the web console with a tab for drills."""
 
     @click.command()
     @topology_or_none

@@ -129,7 +129,7 @@ def status(topology: Topology, as_json: bool) -> None:
 
 
 def cutover_group(pay: TestPayments) -> click.Group:
-    """Build the `cutover` command group. Its verify step calls `pay`."""
+    """Build the `cutover` command group. `pay` sends the test payments on the new system."""
 
     @click.group(commands=[plan, next_, back, status])
     @click.pass_context

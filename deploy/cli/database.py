@@ -147,7 +147,7 @@ def _database_errors() -> Iterator[None]:
 
 
 def _stop(cluster: Cluster, *, keep_etcd: bool) -> Configuration:
-    """Stop the cluster, and return the configuration that it had when its last node stopped.
+    """Stop the embedded cluster for an import, and return its final configuration from etcd.
 
     `keep_etcd` is for a cluster that has gained Patroni, whose primary depends on that etcd.
     """

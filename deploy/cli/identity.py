@@ -24,7 +24,7 @@ new_ledger_option: Final = click.option(
 
 
 def cluster_with_record(topology: Topology, as_json: bool) -> ProcessCluster | SshCluster:
-    """Returns the topology's cluster, using a separate folder for a Docker Compose cluster."""
+    """Returns the cluster object that stores this machine's record of the cluster id."""
     if _is_compose(topology):
         return ProcessCluster(topology, _cluster_directory(topology))
     return options.cluster_of(topology, as_json)

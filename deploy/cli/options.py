@@ -41,7 +41,7 @@ class TopologyFile(click.ParamType[Topology]):
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> Topology:
-        """Loads the topology that a built-in name, a path or a local cluster's name gives."""
+        """Loads the `--topology` value: a built-in name, a file path or a local cluster's name."""
         try:
             return find(str(value))
         except TopologyError as problem:
@@ -151,7 +151,7 @@ def cli_errors() -> Iterator[None]:
 
 
 def cluster_of(topology: Topology, as_json: bool = False) -> ProcessCluster | SshCluster:
-    """Returns the cluster object that `kessai up` starts for a topology."""
+    """Returns the object that starts and stops a topology's cluster, locally or over SSH."""
     if topology.hosts:
         return SshCluster(topology, CLUSTERS / topology.cluster, report=progress_printer(as_json))
     backend: type[ProcessCluster] = ProcessCluster

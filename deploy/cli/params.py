@@ -42,6 +42,7 @@ class Number(click.FloatRange):
     name = "number"
 
     def parse(self, text: str) -> float:
+        """Parses an option's text as a finite number."""
         return values.parse_number(text)
 
     def convert(
@@ -67,6 +68,7 @@ class Duration(Number):
         self._unit = unit
 
     def parse(self, text: str) -> float:
+        """Parses an option's text, such as `30s`, as a duration in the option's unit."""
         return values.parse_duration(text, self._unit)
 
 
@@ -94,7 +96,7 @@ def _parse_or_usage_error(
 
 
 def _text(text: str) -> str:
-    """Refuse an argument with bytes that Python could not decode in the locale's encoding."""
+    """Returns an argument as text. Refuses bytes that are invalid in the locale's encoding."""
     try:
         text.encode()
     except UnicodeEncodeError:

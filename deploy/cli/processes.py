@@ -94,7 +94,7 @@ def restart(
 
 
 def _when_safe(topology: Topology, names: Sequence[str]) -> Iterator[str]:
-    """Yields the next process to restart each time that the cluster is healthy.
+    """Yields the processes of a rolling restart one by one, each once the cluster is healthy.
 
     The order is recomputed each time, as the leader may move.
     """

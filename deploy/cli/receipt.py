@@ -43,7 +43,7 @@ def _bilingual(english: str, japanese: str) -> str:
 
 
 def receipt(request: Request, heard: ResultRecord, tr: Translate = _bilingual) -> tuple[str, ...]:
-    """Format a receipt, or a fault slip if the result is UNKNOWN."""
+    """Format a payment's receipt, or a failure slip if its result is UNKNOWN."""
     result = heard  # the keyword is released, in loadtest.client.receipt
     if result.result is Result.UNKNOWN:
         return fault_slip(request, tr)

@@ -27,6 +27,7 @@ class LazyCommands(UserDict[str, Any]):
     """Commands by name. A module name is replaced by its command on first use."""
 
     def __getitem__(self, name: str) -> Any:
+        """Returns the named command, importing its module on first use."""
         if isinstance(module := self.data[name], str):
             self.data[name] = getattr(import_module(module), name.replace("-", "_"))
             _add_language_option(self.data[name])

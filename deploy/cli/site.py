@@ -119,7 +119,7 @@ def _force_failover(
     report = progress_printer(as_json)
 
     def confirmed(question: str, site: str) -> bool:
-        """Whether the operator confirmed `site` by name, in an option or at the prompt."""
+        """Whether the operator accepted data loss by typing the site's name or passing it."""
         if dry_run:  # the loss has been printed, and nothing changes before the first question
             print_result(as_json, {"changed": False, "to_site": to}, "dry run: nothing changed")
             click.get_current_context().exit()

@@ -142,7 +142,7 @@ def _database_nodes(cluster: ClusterStatus, database: DatabaseStatus) -> Table:
 
 
 def sites(cluster: ClusterStatus) -> Table:
-    """The status table of the sites."""
+    """Builds the table of sites that `kessai status` prints."""
     result = _empty_table("site", "role", "replication", "in sync", "replicas")
     for site in cluster.sites():
         result.add_row(
@@ -183,7 +183,7 @@ def _replication_state_cell(cluster: ClusterStatus, site: SiteStatus) -> str | T
 
 
 def table(cluster: ClusterStatus) -> Table:
-    """The status table of the nodes."""
+    """Builds the table of nodes that `kessai status` prints."""
     leader = cluster.leader
     peers = {peer.node: peer for peer in leader.peers} if leader else {}
     synced = {replica for site in cluster.sites() for replica in site.in_sync}
@@ -215,7 +215,7 @@ def table(cluster: ClusterStatus) -> Table:
 
 
 def _in_sync_cell(cluster: ClusterStatus, status: NodeStatus, synced: Container[str]) -> str | Text:
-    """The text of a node's "in sync" column."""
+    """Formats whether a node is an in-sync replica, for the `kessai status` table."""
     if status.replica in synced:
         return _translate_term("yes")
     return (
@@ -226,7 +226,7 @@ def _in_sync_cell(cluster: ClusterStatus, status: NodeStatus, synced: Container[
 
 
 def _role_cell(status: NodeStatus, leader: NodeStatus | None) -> str | Text:
-    """The text of a node's "role" column."""
+    """Formats a node's role, such as leader or follower, for the `kessai status` table."""
     if status is leader:
         return Text(_translate_term("leader"), "bold")
     return "leader, not serving" if status.role == "leader" else _translate_term(status.role)

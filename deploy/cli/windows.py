@@ -51,7 +51,7 @@ def apply(topology: Topology, file: Path, **options: bool) -> None:
 
     @cache  # apply what was confirmed, even if the file changes meanwhile
     def read(current: Windows) -> tuple[Window, ...]:
-        """Reads the window file as the next revision of the schedule."""
+        """Reads the service window file as the next revision of the maintenance schedule."""
         return service_windows.read(file, current.revision + 1, current.windows).windows
 
     _submit(topology, lambda current, _: read(current), **options)
@@ -67,7 +67,7 @@ def end(topology: Topology, name: str, **options: bool) -> None:
     """End an active window now, or cancel a scheduled one."""
 
     def change(current: Windows, now_ms: int) -> tuple[Window, ...]:
-        """Returns the windows with the named one ended now, or cancelled."""
+        """Returns the service windows with the named one ended now, or cancelled if not begun."""
         by_id = {each.id: each for each in current.windows}
         if (found := by_id.get(name)) is None:
             raise ClusterError(f"no window {name!r}; windows: {', '.join(by_id) or 'none'}")

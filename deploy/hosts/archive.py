@@ -28,7 +28,7 @@ Files = Iterator[tuple[str, bytes]]
 
 
 def kind_of(topology: Topology, name: str) -> str:
-    """The unit template that runs a program or service."""
+    """Returns a process's systemd unit template: node, etcd, coordinator or service."""
     kinds = {each.name: "node" for each in topology.nodes}
     kinds |= {each.name: "etcd" for each in topology.etcd}
     kinds |= {each.name: "coordinator" for each in topology.coordinators}
@@ -41,7 +41,7 @@ def ports_of(server: Node | EtcdMember) -> list[int]:
 
 
 def topology_toml(topology: Topology) -> bytes:
-    """A topology file that loads as `topology`."""
+    """Serialises `topology` as the text of a TOML topology file."""
     tables = json.loads(
         dump(topology),
         object_hook=lambda table: {key: each for key, each in table.items() if each is not None},
@@ -99,7 +99,7 @@ def _program_files(topology: Topology, name: str) -> Files:
 
 
 def _relocate(topology: Topology, name: str) -> Generator[tuple[str, bytes], None, Topology]:
-    """Yields an external etcd's credential files, and returns a topology that uses the copies.
+    """Yields an external etcd's credential files for a host, and returns a topology using them.
 
     The paths are those that process `name` uses on its host.
     """

@@ -118,6 +118,7 @@ def write_bundle(
 def _ansible_inventory(
     topology: Topology, bundle: Bundle, archives: Mapping[str, bytes]
 ) -> dict[str, object]:
+    """Builds the Ansible inventory of the topology's hosts, with the playbooks' variables."""
     hosts: dict[str, dict[str, object]] = {}
     for host in topology.hosts:
         user, _, address = host.ssh.rpartition("@")

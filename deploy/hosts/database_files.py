@@ -16,7 +16,7 @@ _FILE_OPTIONS: Final = ("passfile", "sslrootcert", "sslcert", "sslkey", "sslcrl"
 
 
 def relocate_dsn(topology: Topology, folder: Path) -> Generator[tuple[str, bytes], None, Topology]:
-    """Yields the files that the PostgreSQL DSN names, and returns a topology that uses copies.
+    """Yields the PostgreSQL DSN's files for copying to a host; returns a topology using them.
 
     The yielded paths of the copies are relative to `folder`.
     """

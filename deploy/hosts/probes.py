@@ -16,7 +16,7 @@ _CLOCK_SAMPLES: Final = 3
 
 
 def clock_offset_ms(ssh: Ssh, host: Host) -> int:
-    """The host's wall clock minus ours, to within one SSH round trip."""
+    """Measures the host's wall clock minus ours, to within one SSH round trip."""
     lowest, highest = -math.inf, math.inf
     for _ in range(_CLOCK_SAMPLES):
         sent = time.time()
@@ -27,7 +27,7 @@ def clock_offset_ms(ssh: Ssh, host: Host) -> int:
 
 
 def ip_addresses(ssh: Ssh, topology: Topology, host: Host) -> list[str]:
-    """The addresses of the host's interfaces, and the advertised ones, which differ behind NAT."""
+    """Lists a host's IP addresses: those of its interfaces, and any advertised through NAT."""
     found = set(ssh.run(host, ["hostname", "-I"]).decode().splitlines()[-1].split())
     servers: tuple[Node | EtcdMember, ...] = (*topology.nodes, *topology.etcd)
     for server in (each for each in servers if each.name in host.programs):

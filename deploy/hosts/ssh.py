@@ -109,7 +109,7 @@ def on_each(hosts: Iterable[Host], action: Callable[[Host], T]) -> dict[Host, T]
 
 
 def by_machine(machine_ids: dict[Host, str]) -> dict[str, Host]:
-    """The hosts by machine id. Raises `ClusterError` if two of them are the same machine."""
+    """Indexes the hosts by machine id. Raises `ClusterError` if two are the same machine."""
     found: dict[str, Host] = {}
     for host, machine in machine_ids.items():
         if (other := found.setdefault(machine, host)) != host:
@@ -130,6 +130,7 @@ def _error_for_failed_command(host: Host, status: int, stderr: str) -> ClusterEr
 
 
 def _close_control_sockets(sockets: Path) -> None:
+    """Ends the shared SSH master connections whose sockets are in the directory `sockets`."""
     for socket in sockets.glob("*"):
         stop = ["ssh", "-F", "none", "-S", str(socket), "-O", "exit", "localhost"]
         subprocess.run(stop, stdin=subprocess.DEVNULL, capture_output=True, check=False)

@@ -40,7 +40,7 @@ class LeaderConnection:
         self._control: Control | None = None
 
     def connect(self) -> tuple[Control, NodeStatus]:
-        """The leader's connection and its current status. Raises `NoLeaderError`."""
+        """Connects to the leader; returns the connection and its status. Raises `NoLeaderError`."""
         if self._control is not None:
             try:
                 if (status := self._control.status()).serving:

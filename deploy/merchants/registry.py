@@ -37,7 +37,7 @@ class Registry:
     terminals: dict[str, str] = field(default_factory=dict)
 
     def terminals_by_merchant(self) -> dict[str, list[str]]:
-        """Each merchant's terminals, with both in order of id."""
+        """Group the terminal ids by merchant, with both in order of id."""
         found: dict[str, list[str]] = {merchant: [] for merchant in sorted(self.merchants)}
         for terminal, merchant in sorted(self.terminals.items()):
             found.setdefault(merchant, []).append(terminal)
@@ -95,6 +95,7 @@ def _compare(
 
 
 def _changed_keys(old: Mapping[str, T], new: Mapping[str, T]) -> list[str]:
+    """List the keys that were added, removed or changed between two mappings."""
     return [name for name in old.keys() | new.keys() if old.get(name) != new.get(name)]
 
 
@@ -144,7 +145,7 @@ def split(old: Registry, new: Registry, base: int, message_bytes: int = _PART_BY
 def _changed_shards(
     old: Mapping[str, T], new: Mapping[str, T], shard_of: Callable[[str], int]
 ) -> dict[int, dict[str, T]]:
-    """The new content of each registry shard that has a changed entry."""
+    """Return the new content of each shard (hash bucket of the registry) with a changed entry."""
     contents: dict[int, dict[str, T]] = defaultdict(dict)
     for name, value in new.items():
         contents[shard_of(name)][name] = value

@@ -145,7 +145,7 @@ def read_with_summary(
 
 
 def _similar_ids(ids: Iterable[str], kind: str) -> Iterator[tuple[str, str]]:
-    """Yield a warning for each id that matches an earlier one but for case or leading zeros."""
+    """Yield a warning for ids in a merchant file that differ only in case or leading zeros."""
     spellings: dict[str, str] = {}
     for name in ids:
         if (other := spellings.setdefault(name.upper().lstrip("0"), name)) != name:
@@ -154,7 +154,7 @@ def _similar_ids(ids: Iterable[str], kind: str) -> Iterator[tuple[str, str]]:
 
 
 def _likely_mistakes(drafts: Mapping[str, _Draft], *, is_table: bool) -> Iterator[str]:
-    """Yield a warning for each value that is valid but probably wrong."""
+    """Yield a warning for each value in a merchant file that is valid but probably wrong."""
     for draft in drafts.values():
         name = draft.values.get("name", "")
         if "\ufffd" in name and not is_table:  # a table checks all its cells
@@ -219,7 +219,7 @@ def _table_rows(table: CsvTable, warn: Callable[[str], None]) -> _Rows:
 
     @cache
     def with_contracts() -> set[str]:
-        """The merchants that have contracts listed in some row."""
+        """Return the merchants for which some row of the file lists a payment service contract."""
         return {row["merchant"] for row in table.scan() if not _COUNT.fullmatch(row["contracts"])}
 
     for row in table:
@@ -231,7 +231,7 @@ def _table_rows(table: CsvTable, warn: Callable[[str], None]) -> _Rows:
 
 
 def _has_total_label(table: CsvTable, row: Row) -> bool:
-    """Whether a row is a spreadsheet's totals row: labelled so, with a count as contracts."""
+    """Whether a row of a merchant file is a spreadsheet's totals row, not a merchant."""
     if row["merchant"]:
         is_labelled = table.found["merchant"] in row.labels
     else:
@@ -253,7 +253,7 @@ def _toml_rows(path: Path) -> _Rows:
 
 
 def write_csv(registry: Registry, file: TextIO) -> None:
-    """Write a row per terminal, which `read` accepts and a spreadsheet does not alter.
+    """Export the merchant registry as CSV, a row per terminal, safe to edit in a spreadsheet.
 
     Only a merchant's first row has its details, so that one edit changes them.
     """

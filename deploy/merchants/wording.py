@@ -43,7 +43,7 @@ def stopped(stop: Stop) -> Text:
 
 
 def instructions(stop: Stop) -> list[Text]:
-    """What merchants should do during a stop, with one line for services that share a fallback."""
+    """Tell merchants how to take payments while these services are stopped for maintenance."""
     by_fallback: dict[Text, list[Service]] = defaultdict(list)
     for service in (stop.services or Service) if Act.PAY in stop.acts else ():
         by_fallback[fallback(service)].append(service)
@@ -58,7 +58,7 @@ def instructions(stop: Stop) -> list[Text]:
 
 
 def _close_of_all(stop: Stop) -> Text:
-    """Describe when a service window blocks the combined daily close of all services."""
+    """Describe when maintenance blocks the end-of-day settlement of all services at once."""
     e_money = Service.E_MONEY in stop.services
     exempt = Text(", other than transit IC", "（交通系ICを除く）") if e_money else Text("", "")
     return Text(
@@ -69,7 +69,7 @@ def _close_of_all(stop: Stop) -> Text:
 
 
 def fallback(service: Service) -> Text:
-    """What a merchant does while a service takes no payments."""
+    """Return the advice to merchants, in both languages, for while `service` is stopped."""
     return Text(WORDINGS[service].fallback, WORDINGS[service].fallback_ja)
 
 

@@ -137,7 +137,7 @@ class Alarm:
 
 
 def faults(cluster: ClusterStatus) -> list[Alarm]:
-    """The active alarms, except advisory ones that can occur with every process up and in sync."""
+    """Return the active alarms that indicate a failure, leaving out the advisory ones."""
     return [alarm for alarm in alarms(cluster) if alarm.kind not in _ADVISORY]
 
 
@@ -209,6 +209,7 @@ def _availability_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _cluster_id_mismatch_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
+    """Yields an alarm if the nodes' data belongs to different clusters."""
     statuses = cluster.statuses
     identities = {each.cluster_id for each in statuses.values() if each and each.cluster_id}
     if len(identities) > 1:
@@ -217,6 +218,7 @@ def _cluster_id_mismatch_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _overload_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
+    """Yields an alarm for each node that is shedding load."""
     for name, status in cluster.statuses.items():
         if status is not None and status.overloaded:
             yield Alarm("overloaded", f"{name} is overloaded and is shedding load", name)
@@ -247,6 +249,7 @@ def _reference_number_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _failover_paused_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
+    """Yields an alarm if an operator has paused automatic site failover."""
     if pause := cluster.pause:
         text = f"automatic site failover was paused by {pause.by} at {local(pause.at_ms)}"
         yield Alarm(
@@ -274,6 +277,7 @@ def _standby_down(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _standby_out_of_sync_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
+    """Yields an alarm if payments are committed without the standby site."""
     if cluster.mode != "degraded":
         return
     for site in cluster.sites():
@@ -347,6 +351,7 @@ def _nodes(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _slow_node_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
+    """Yields an alarm for each node that reports itself as slow."""
     for name, status in cluster.statuses.items():
         if status is not None and status.slow_cause:
             yield Alarm("slow-node", f"{name} is slow: {status.slow_detail}", name)
@@ -399,6 +404,7 @@ def _etcd_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _etcd_member_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
+    """Yields an alarm if etcd is unreachable or some of its members are down."""
     if cluster.records is None and not cluster.etcd_alarms:
         if cluster.etcd_problem:
             text = "etcd is unreachable, so failover is impossible now"
@@ -434,6 +440,7 @@ def _coordinator_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _clock_skew_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
+    """Yields an alarm for each node whose wall clock is too far off."""
     for name, status in cluster.statuses.items():
         if status and abs(skew_ms := status.clock_skew_ms) > SKEW_ALARM_MS:
             offset = f"{abs(skew_ms) / 1000:.1f} s {'ahead of' if skew_ms > 0 else 'behind'}"
@@ -449,6 +456,7 @@ def _page_checksum_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _certificate_expiry_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
+    """Yields alarms for node, CA and client certificates that expire soon."""
     soon_ms = cluster.at_ms + EXPIRY_WARNING.total_seconds() * 1000
     nodes = [each for each in cluster.statuses.values() if each]
     for what, expiries in (

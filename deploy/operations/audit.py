@@ -43,7 +43,7 @@ class ClusterAudit:
 
     @property
     def ok(self) -> bool:
-        """Whether every node was compared and no problem was found."""
+        """Whether the audit compared every node's ledger and found no problem."""
         return bool(self.replicas) and not self.problems and not self.silent
 
 
@@ -53,7 +53,7 @@ def audit(
     full: bool = True,
     show_progress: ShowProgress = lambda progress: None,
 ) -> ClusterAudit:
-    """Runs a full or routine audit of the nodes (name to control endpoint) and compares them.
+    """Checks and compares the ledgers of the nodes, given as name to control endpoint.
 
     There is no timeout while a node responds to status requests; one that does not is listed in
     `silent`. An exception, such as `KeyboardInterrupt`, cancels the audit on every node.

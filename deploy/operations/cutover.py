@@ -87,12 +87,12 @@ class Cutover(msgspec.Struct, frozen=True):
 
     @property
     def next(self) -> Step | None:
-        """The next step to run; None after the last."""
+        """The next step of the migration to the new system; None after the last."""
         return STEPS[len(self.taken)] if len(self.taken) < len(STEPS) else None
 
     @property
     def back_by_ms(self) -> int:
-        """The latest time at which a rollback can start and still finish within the window.
+        """The latest time at which a rollback can start and end within the maintenance window.
 
         It allows twice the duration of the rehearsed rollback plus one audit of the real ledger.
         """
@@ -120,7 +120,7 @@ class Cutover(msgspec.Struct, frozen=True):
 
 
 def old_system_within(new: Topology, old: Topology) -> Topology:
-    """Shrink the `new` topology to the size and settings of `old`, for a cutover rehearsal.
+    """Build a stand-in for the old system on the `new` topology's nodes, to rehearse a cutover.
 
     Sites correspond by role, and nodes by name or else by position. Raises `ClusterError`.
     """
@@ -128,8 +128,8 @@ def old_system_within(new: Topology, old: Topology) -> Topology:
         raise ClusterError("the old and new systems must both have two sites")
     by_role = {site.name == old.active_site: site for site in old.sites}
 
-    def as_before(site: Site) -> Site:
-        """A new site, reduced to the size and settings of its old counterpart."""
+    def shrink_to_old_site(site: Site) -> Site:
+        """Copy a site of the new topology, with the node count and settings of the old one."""
         model = by_role[site.name == new.active_site]
         names = {node.name for node in model.nodes}
         nodes = sorted(site.nodes, key=lambda node: node.name not in names)[: len(names)]
@@ -137,7 +137,7 @@ def old_system_within(new: Topology, old: Topology) -> Topology:
 
     return msgspec.structs.replace(
         new,
-        sites=tuple(map(as_before, new.sites)),
+        sites=tuple(map(shrink_to_old_site, new.sites)),
         copies_min=old.copies_min,
         coordinators=(),
         switching=old.switching,
@@ -199,7 +199,7 @@ def _offered_services(topology: Topology, site: str) -> set[str]:
 
 
 def check_window(window: Window) -> None:
-    """Raises `ClusterError` if `window` would refuse the payments of the verify step."""
+    """Raises `ClusterError` if the maintenance `window` would block the cutover's test payments."""
     # Every stop lasts until the end of its window.
     if window.blocks(Act.PAY, (), VERIFY_TERMINALS, window.end_ms - 1):
         raise ClusterError(

@@ -103,13 +103,13 @@ class CutoverRunner:
         return cutover
 
     def read(self) -> Cutover:
-        """The stored cutover. Raises `ClusterError` if none is planned."""
+        """Read the cutover plan and progress from etcd. Raises `ClusterError` if there is none."""
         return self._planned()[0]
 
     # Steps --------------------------------------------------------------------------------------
 
     def next(self, *, instead: bool = False) -> StepRecord:
-        """Run or resume the next step. Raises `ClusterError` if it is not allowed or fails.
+        """Run or resume the next cutover step. Raises `ClusterError` if it is refused or fails.
 
         `instead` takes over a step from another operator whose command has exited.
         """
@@ -218,7 +218,7 @@ class CutoverRunner:
         return f"{', '.join(new_nodes)} started with empty disks"
 
     def _follow(self, cutover: Cutover) -> str:
-        """The follow step: wait until the new site is in sync, and restart its clients."""
+        """Wait until the new site is in sync, then restart the coordinators and host services."""
         site = cutover.topology.site(cutover.new_site)
         self._await(f"site {site.name} to be in sync", lambda leader: _caught_up(leader, site.name))
         clients = [each.name for each in cutover.topology.coordinators]
@@ -286,7 +286,7 @@ class CutoverRunner:
     # Rollback -----------------------------------------------------------------------------------
 
     def back(self, *, instead: bool = False) -> str:
-        """Roll back: activate the old site, end the window and move the plan to its reserve date.
+        """Roll a cutover back: activate the old site, end maintenance, and reschedule the plan.
 
         See `next` for `instead`. Raises `ClusterError` if a rollback is not possible now.
         """
@@ -317,7 +317,7 @@ class CutoverRunner:
     # Internals ----------------------------------------------------------------------------------
 
     def _planned(self) -> tuple[Cutover, int]:
-        """Read the stored cutover and its etcd revision, with its window as now scheduled."""
+        """Read the cutover plan and its etcd revision, with its service window's current times."""
         cutover, revision = self._read()
         if cutover is None:
             raise ClusterError("no cutover is planned: `kessai cutover plan`")
@@ -407,7 +407,7 @@ class CutoverRunner:
             return
 
         def change(now: Windows, now_ms: int) -> tuple[Window, ...]:
-            """The windows, with the cutover's window ended or removed."""
+            """Return the service windows, with the cutover's own window ended or removed."""
             if due[0].is_open(now_ms):
                 return _with_window(now, msgspec.structs.replace(due[0], end_ms=now_ms))
             return _without_window(now, window)
@@ -449,7 +449,7 @@ def _has_registry(control: Control) -> bool:
 
 
 def _nodes(replicas: Iterable[str]) -> list[str]:
-    """The node names of replicas given as node/disk."""
+    """Extract the node names from replica ids of the form `node/disk`."""
     return [replica.partition("/")[0] for replica in replicas]
 
 

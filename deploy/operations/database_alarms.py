@@ -28,7 +28,7 @@ Condition = tuple[str, str, str]
 
 
 def outage_conditions(cluster: ClusterStatus) -> Iterator[Condition]:
-    """The alarm conditions for an outage of a PostgreSQL cluster.
+    """Yield the alarms that explain why a PostgreSQL-backed cluster cannot take payments.
 
     The nodes share one database, so one of their reasons stands for all.
     """
@@ -39,7 +39,7 @@ def outage_conditions(cluster: ClusterStatus) -> Iterator[Condition]:
 
 
 def database_conditions(cluster: ClusterStatus, database: DatabaseStatus) -> Iterator[Condition]:
-    """The alarm conditions of the PostgreSQL database.
+    """Yield the alarms about the state of the PostgreSQL servers.
 
     Most urgent first. The nodes share one database, so each code is reported once.
     """
@@ -64,7 +64,7 @@ def database_conditions(cluster: ClusterStatus, database: DatabaseStatus) -> Ite
 
 
 def revocation_conditions(cluster: ClusterStatus) -> Iterator[Condition]:
-    """The alarm conditions for etcd problems that affect revocations.
+    """Yield the alarms for etcd failures that could prevent certificate revocation.
 
     With the user's database, etcd holds only revocations and events.
     """

@@ -99,7 +99,7 @@ def remove_revoked_users(topology: Topology) -> None:
 def users(
     topology: Topology, revoked: RevocationList, without: Holder | None = None
 ) -> dict[str, str]:
-    """The etcd role of each user, from the unrevoked certificates in the cluster's directory.
+    """Map each etcd user to its role, from the cluster's unrevoked certificates.
 
     The default operator is always included: without it, nobody could administer etcd.
     """
@@ -132,7 +132,7 @@ def _is_revoked(file: Path, revoked: RevocationList) -> bool:
 
 
 def _revoked(topology: Topology) -> RevocationList:
-    """The revocation list, merged from etcd and the certificate directory.
+    """Read the certificate revocation list, merged from etcd and the certificate directory.
 
     The directory has a copy only if Kessai is the CA, and a restored etcd may lack entries.
     """

@@ -285,7 +285,7 @@ class Promotion:
         """Ask all nodes to reject leaders below `epoch`, and return their replies."""
 
         def fence_node(endpoint: Endpoint) -> FenceReply | None:
-            """One node's reply to the fence; None if it is unreachable."""
+            """Ask one node to reject the old leader; return its reply, or None if unreachable."""
             with suppress(ControlError), Control(endpoint) as control:
                 return control.fence(epoch, timeout_s=2.0)
             return None
@@ -297,7 +297,7 @@ class Promotion:
         return {name: each for name, each in zip(endpoints, answers, strict=True) if each}
 
     def _preview(self, old: str) -> int:
-        """Print what a forced failover would lose now, by the old site's reachable replicas.
+        """Print the payments that a forced failover would lose, as far as the old site responds.
 
         Returns the number of log entries, or 0 if it is unknown.
         """
@@ -359,7 +359,7 @@ class Promotion:
     def _fetch_report(
         self, node: str, after_index: int, path: Path, disk_id: str = ""
     ) -> LossReport:
-        """Fetch the loss report from `node`, which must still have `disk_id` if that is given."""
+        """Fetch from `node`, on `disk_id` if given, the payments lost by a forced failover."""
         with Control(self.topology.control_endpoints[node]) as control:
             if disk_id and control.status().disk_id != disk_id:
                 raise ClusterError("its disk was replaced")

@@ -41,7 +41,7 @@ class Initialised(NamedTuple):
 
 
 def plan_of(topology: Topology) -> BootstrapPlan:
-    """Build the bootstrap plan for a topology's first configuration (E1), with a new cluster id."""
+    """Build the initial configuration that a new cluster writes to etcd (E1), with a new id."""
     return BootstrapPlan(
         sites={site.name: [node.name for node in site.nodes] for site in topology.sites},
         active_site=topology.active_site,

@@ -90,12 +90,12 @@ class FenceReplies:
     new: Mapping[str, FenceReply]
 
     def holds(self, configuration: Configuration) -> bool:
-        """Whether enough replicas of the active site are fenced that the site cannot commit."""
+        """Whether enough of the active site's replicas reject its leader that it cannot commit."""
         fenced = {ReplicaId(node, each.disk_id) for node, each in self.old.items()}
         return is_takeover_quorum(configuration, configuration.active_site, fenced)
 
     def donors(self) -> list[tuple[str, FenceReply]]:
-        """The old site's replicas, most up-to-date log first, as a takeover ranks them (T5).
+        """List the old site's replicas, most complete log first, as a takeover would (T5).
 
         If the fence holds, the first one has every entry that the old site committed.
         """

@@ -129,7 +129,7 @@ def order(
     change: Callable[[Windows, int], tuple[Window, ...]],
     rolled_back: Window | None = None,
 ) -> control_pb2.WindowsReply:
-    """Ask the leader to replace the service windows with those that `change` returns.
+    """Ask the leader to replace the maintenance schedule with what `change` returns.
 
     `change` gets the current windows and the leader's time in ms.
 

@@ -51,7 +51,7 @@ def switch(
     report: Callable[[str], None] = lambda line: None,
     wait_s: float = WAIT_S,
 ) -> SwitchoverResult:
-    """Make `to` the active site and wait until a leader serves there.
+    """Switch over to site `to` without data loss, and wait until a leader serves there.
 
     Raises `SwitchRefused` with the reason, `ControlError` or `EtcdRequestError`.
     """
@@ -90,7 +90,7 @@ def preview(status: cluster_status.ClusterStatus, to: str) -> str:
 
 
 def check_site(topology: Topology, to: str) -> None:
-    """Raises `SwitchRefused` for a site that the topology does not have, or the only one."""
+    """Raises `SwitchRefused` if the switchover target is unknown or is the only site."""
     names = [site.name for site in topology.sites]
     if to not in names:
         raise SwitchRefused(f"no site {to!r} here; expected one of {', '.join(names)}")

@@ -75,7 +75,7 @@ class SalesSite:
             shared[name] = {value: shared["t"](pair) for value, pair in labels.items()}
 
     def application(self) -> Starlette:
-        """The ASGI application."""
+        """Build the ASGI application of the merchants' sales site."""
         return Starlette(
             routes=[
                 Route("/", self._day),
@@ -155,7 +155,7 @@ class SalesSite:
         request.state.expires_ms = round(client.until.timestamp() * 1000)
 
         def checked(day: Day) -> T:
-            """Call `consume`, unless the certificate is revoked or a window stops the site."""
+            """Call `consume`, unless the certificate is revoked or the site is in maintenance."""
             if is_revoked(client, day.revoked):
                 raise CertificateError(f"the certificate of {client} has been revoked")
             self._windows = day.windows
@@ -169,7 +169,7 @@ class SalesSite:
             raise
 
     def _check_windows(self) -> None:
-        """Raise `_Stopped` if a service window stops the sales site now."""
+        """Raise `_Stopped` if a maintenance window has closed the sales site."""
         if stopped := self._windows.find(Act.WEB, (), "", self._now_ms()):
             raise _Stopped(stopped[1])
 

@@ -42,7 +42,7 @@ def client_context(topology: Topology, merchant: str) -> ssl.SSLContext:
 
 
 def browser_bundle(directory: Path, password: str) -> bytes:
-    """A directory's key and certificate as PKCS #12, which browsers import."""
+    """Pack a merchant's key and certificate as a PKCS #12 file, which browsers import."""
     key = load_pem_private_key(read_pem(directory / CERTIFICATE), None)
     assert isinstance(key, PrivateKey)
     return pkcs12.serialize_key_and_certificates(

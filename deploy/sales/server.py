@@ -46,7 +46,7 @@ class _Protocol(H11Protocol):
 
 
 def _tls_context(certificate: Path, merchant_ca: Path) -> ssl.SSLContext:
-    """A server context that reloads the two files when they change. Raises `OSError`."""
+    """Build a TLS server context that reloads its certificate and CA files when they change."""
 
     def load() -> ssl.SSLContext:
         """Build a TLS server context from the current files."""
@@ -57,13 +57,13 @@ def _tls_context(certificate: Path, merchant_ca: Path) -> ssl.SSLContext:
         return context
 
     def version() -> tuple[int, int]:
-        """The change times of the certificate and the CA bundle."""
+        """Return the change times of the certificate and CA files, to detect a renewal."""
         return certificate.stat().st_ctime_ns, merchant_ca.stat().st_ctime_ns
 
     loaded, current = version(), load()
 
     def renew(connection: ssl.SSLObject, *_: object) -> None:
-        """Give a new connection the current context, reloaded if the files changed."""
+        """Give a new connection the current TLS context, reloaded if the files changed."""
         nonlocal loaded, current
         with suppress(OSError):  # a half-written file
             if (found := version()) != loaded:

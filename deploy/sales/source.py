@@ -54,7 +54,7 @@ class Day:
         self._chunks = chunks
 
     def transactions(self) -> Iterator[Transaction]:
-        """Stream the merchant's transactions and closes, once."""
+        """Stream the merchant's transactions and end-of-day closes. Can be iterated only once."""
         totals: dict[str, TerminalTotals] = {}
 
         def records() -> Iterator[Record]:
@@ -71,7 +71,7 @@ class Day:
 
 
 def rank_nodes(statuses: Mapping[str, NodeStatus | None]) -> list[str]:
-    """The nodes in order of preference: in-sync standbys, in-sync followers, then the leader.
+    """Order the nodes to read sales from: in-sync standbys, in-sync followers, then the leader.
 
     The order is stable, so one replica takes the load and the quorum need not wait for it. The
     remaining replicas follow, the most current first; one that has halted is never read.
@@ -85,7 +85,7 @@ def rank_nodes(statuses: Mapping[str, NodeStatus | None]) -> list[str]:
     }
 
     def preference(name: str) -> tuple[int, int]:
-        """A node's sort key; lower is preferred."""
+        """Return a node's rank as a source of sales data; lower is preferred."""
         if usable[name].replica in in_sync:
             return int(usable[name] is leader), in_sync.index(usable[name].replica)
         return 2, -usable[name].applied_index
@@ -154,7 +154,7 @@ class SalesSource:
                     cleanup.pop_all()
 
     def _endpoints(self) -> list[Endpoint]:
-        """The nodes' endpoints in order of preference, cached briefly."""
+        """Return the node endpoints to read sales from, best first, cached briefly."""
         with self._lock:
             if time.monotonic() >= self._expires:
                 nodes = {n.name: Endpoint(n.peers, self._tls) for n in self._topology().nodes}
@@ -168,7 +168,7 @@ class SalesSource:
             return self._ranked
 
     def _rank(self, timeout_s: float) -> list[str]:
-        """Poll the nodes, and return their names in order of preference."""
+        """Poll the nodes, and return their names with the best source of sales data first."""
         statuses = self._poll.ask(timeout_s)
         if not all(statuses.values()):
             self._poll.close()  # else gRPC keeps redialling between requests

@@ -51,7 +51,7 @@ def to_transactions(
     """
 
     def booked(record: Record, key: str) -> Transaction:
-        """Convert a record to a transaction of the terminal in `key`, with its net amount."""
+        """Convert a ledger record to a sales row, with the signed amount that it adds to totals."""
         terminal = terminal_of(key)
         if not record.close_number:
             return Transaction(record, terminal)
@@ -60,7 +60,7 @@ def to_transactions(
         return Transaction(record, terminal, net_minor, closed)
 
     def unpaired(record: Record, amount_minor: int) -> Transaction:
-        """Convert a record to a transaction of `amount_minor` that counts towards no total."""
+        """Convert a record whose counterpart is missing to a sales row that totals exclude."""
         record = msgspec.structs.replace(record, amount_minor=amount_minor, close_number=0)
         return booked(record, record.receipt.key)
 
@@ -91,7 +91,7 @@ class Total:
     closed_minor: int = 0
 
     def add(self, net_minor: int, closed: bool) -> None:
-        """Count one transaction."""
+        """Add one transaction's amount to this sales total."""
         self.count += 1
         self.gross_minor += net_minor if net_minor > 0 else 0
         self.net_minor += net_minor
@@ -149,7 +149,7 @@ class Summary:
     has_more: bool = False
 
     def add(self, transaction: Transaction) -> None:
-        """Count a transaction or close."""
+        """Add a transaction to the day's sales totals, or note a terminal's end-of-day close."""
         record, terminal = transaction.record, self.by_terminal[transaction.terminal]
         self.unconfirmed += record.state == _UNKNOWN
         if record.type == _CLOSE:
@@ -162,7 +162,7 @@ class Summary:
 
 
 def summarise(transactions: Iterable[Transaction], wanted: Filter, before: str = "") -> Summary:
-    """Summarise a day in one pass, keeping only one page of transactions in memory.
+    """Total a day's sales in one pass, keeping only one page of transactions in memory.
 
     The page starts below the reference `before`. References are unique and never change, so new
     sales cannot shift a transaction onto another page.

@@ -104,7 +104,7 @@ def _dispatch(arguments: argparse.Namespace) -> object:
 
 
 def _identify(cluster: str) -> str:
-    """This host's machine id and name. Fails if it belongs to another cluster."""
+    """Returns this host's machine id and name. Fails if the host belongs to another cluster."""
     if (CONFIG / MANIFEST).exists():
         Manifest.installed(cluster)
     # Machines that were cloned from one image may share the ID.
@@ -112,6 +112,7 @@ def _identify(cluster: str) -> str:
 
 
 def _cluster_id_file() -> ClusterIdFile:
+    """Returns the file that records which cluster's ledger this host belongs to."""
     return ClusterIdFile(CONFIG / "cluster.id")
 
 
@@ -168,7 +169,7 @@ def _archive_data(manifest: Manifest, name: str) -> None:
 
 
 def _put_data(manifest: Manifest, name: str) -> None:
-    """Installs uploaded data on a stopped, empty node.
+    """Installs an uploaded data directory for a stopped node that has no data.
 
     The data directory appears last, so an interrupted transfer leaves the node empty.
     """

@@ -78,6 +78,7 @@ def _locked() -> Iterator[None]:
 
 
 def _require_drills_allowed(cluster: str) -> None:
+    """Raises `AgentError` unless this host has opted in to fault injection for `cluster`."""
     if not _ALLOWED.exists() or cluster.encode() not in _ALLOWED.read_bytes().split():
         raise AgentError(
             f"drills are not allowed: {_ALLOWED} does not name {cluster}; "
@@ -136,7 +137,7 @@ def _schedule_repair(manifest: Manifest, name: str, seconds: int) -> None:
 
 @_locked()
 def repair(manifest: Manifest, names: Sequence[str]) -> list[str]:
-    """Ends the named faults, or all of them, and returns those that were active."""
+    """Undoes the named injected faults, or all of them, and returns those that were active."""
     active = _active(each for each in (NETWORK, *manifest.kinds) if not names or each in names)
     if NETWORK in active:
         run("nft", "--file", "-", stdin=firewall.DELETE_TABLE)
@@ -167,10 +168,11 @@ def release(names: Iterable[str]) -> None:
 
 
 def _active(names: Iterable[str]) -> dict[str, str]:
-    """Maps each of the named faults that is active to the name of its repair timer."""
+    """Maps each named injected fault that is active to the systemd timer that will undo it."""
     return {name: (_ACTIVE / name).read_text() for name in names if (_ACTIVE / name).exists()}
 
 
 def _cancel_repair_timers(active: dict[str, str]) -> None:
+    """Stops the systemd timers that would have undone these injected faults."""
     # Unlike a unit's name, a pattern may match nothing, as when the timer has elapsed.
     systemctl("stop", (f"{timer}*.timer" for timer in active.values() if timer))

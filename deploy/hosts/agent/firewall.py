@@ -33,7 +33,7 @@ class DropRule:
 
 
 def ruleset(request: bytes, allowed_ports: Collection[int]) -> str:
-    """An nft script that replaces the table with the `DropRule`s in the JSON list `request`.
+    """Builds an nftables script that installs the packet drop rules in the JSON list `request`.
 
     The caller is less privileged than this program, so none of its text reaches the script.
     Raises `AgentError`.
@@ -50,7 +50,7 @@ def ruleset(request: bytes, allowed_ports: Collection[int]) -> str:
 
 
 def counters_hit(listing: str) -> list[int]:
-    """The counters of the rules that have dropped a packet, from `nft --json list table`."""
+    """Lists the counters of rules that have dropped a packet, from `nft --json list table`."""
     rules = [each["rule"] for each in json.loads(listing)["nftables"] if "rule" in each]
     return [
         int(rule["comment"])

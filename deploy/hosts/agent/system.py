@@ -42,7 +42,7 @@ class Manifest:
 
     @classmethod
     def decode(cls, data: bytes) -> Manifest:
-        """Decodes a host's manifest.
+        """Parses the file that lists a host's cluster and processes.
 
         Raises `AgentError` unless `data` is a manifest in a known format.
         """
@@ -61,7 +61,7 @@ class Manifest:
 
     @classmethod
     def installed(cls, cluster: str) -> Manifest:
-        """This host's manifest. Raises `AgentError` unless the host belongs to `cluster`."""
+        """Reads this host's manifest. Raises `AgentError` unless the host belongs to `cluster`."""
         if not (CONFIG / MANIFEST).exists():
             raise AgentError("this host is not configured: run the bundle's install.yml")
         found = cls.decode((CONFIG / MANIFEST).read_bytes())
@@ -70,14 +70,14 @@ class Manifest:
         return found
 
     def unit(self, name: str) -> str:
-        """A process's systemd unit. Raises `AgentError` for any other name."""
+        """Returns a process's systemd unit. Raises `AgentError` if this host lacks the process."""
         if name not in self.kinds:
             raise AgentError(f"{name!r} is not configured on this host: run install.yml")
         return unit_name(self.kinds[name], name)
 
 
 def unit_name(kind: str, name: str) -> str:
-    """The instance `name` of the unit template for `kind`."""
+    """Returns the systemd unit name of the process `name`, whose type is `kind`."""
     return f"kessai-{kind}@{name}.service"
 
 
@@ -92,7 +92,7 @@ def run(*command: str | Path, stdin: str = "") -> str:
 
 
 def systemctl(action: str, units: Iterable[str]) -> None:
-    """Applies `action`, which may include options, to the units if there are any."""
+    """Runs `systemctl` with `action`, which may include options, on the units if there are any."""
     if units := list(units):
         run("systemctl", *action.split(), *units)
 

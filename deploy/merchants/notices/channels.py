@@ -57,12 +57,12 @@ class Channels:
         self._http_tls = _tls_context(settings.ca_file)
 
     def connections(self, channel: Channel) -> int:
-        """Return a channel's connection limit, which applies to first attempts and retries each."""
+        """Return how many first attempts, and as many retries, a channel may send at once."""
         table = self.settings.webhooks if channel is Channel.WEBHOOK else self.settings.smtp
         return table.connections if table else 1
 
     async def send(self, message: Message) -> None:
-        """Return once the relay or webhook has accepted the message. Raises `DeliveryError`."""
+        """Deliver a merchant notice by mail, fax or webhook. Raises `DeliveryError`."""
         timeout_s = self.settings.retry.timeout_s
         send = (
             self._post_webhook
@@ -83,6 +83,7 @@ class Channels:
             raise DeliveryError(f"{type(problem).__name__}: {problem}") from problem
 
     async def _send_mail_or_fax(self, message: Message) -> None:
+        """Send a notice through the SMTP relay, addressing a fax to the mail-to-fax gateway."""
         smtp, to = self.settings.smtp, message.contact.address
         if smtp is None:
             raise DeliveryError("the settings have no [smtp]")
@@ -122,6 +123,7 @@ class Channels:
         return mail.as_bytes()
 
     async def _post_webhook(self, message: Message) -> None:
+        """POST a signed notice to the merchant's webhook URL."""
         if self.settings.webhooks is None:
             raise DeliveryError("the settings have no [webhooks]")
         body, timestamp = self._webhook_payload(message), str(int(time.time()))
@@ -143,6 +145,7 @@ class Channels:
                 raise DeliveryError(f"HTTP {response.status_code}", permanent=gone)
 
     def _webhook_payload(self, message: Message) -> bytes:
+        """Encode a notice as the JSON body of a webhook request."""
         event = message.event
         return msgspec.json.encode(
             {
@@ -160,7 +163,7 @@ class Channels:
 
 
 def _mailbox(name: str, address: str) -> str:
-    """An encoded From header. `EmailMessage` would drop the quotes when it folds a long name."""
+    """Encode a mail's From header. `EmailMessage` would drop quotes when it folds a long name."""
     if name.isascii():
         return str(Address(name, addr_spec=address))
     return f"{Header(name, 'utf-8', header_name='From').encode()} <{address}>"

@@ -86,7 +86,7 @@ def _schedule_change_events(before: Windows, revision: Revision, at_ms: int) -> 
 
 
 def _classify(old: Window | None, new: Window | None, at_ms: int) -> Kind | None:
-    """Name the change of one window. None stands for a window that is absent or over."""
+    """Return the kind of event for a change to a service window. None means absent or ended."""
     was_open = old is not None and old.is_open(at_ms)
     if new is None:
         return Kind.ENDED if was_open else Kind.CANCELLED if old else None

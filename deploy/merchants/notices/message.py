@@ -54,7 +54,7 @@ _OPENINGS: Final = {
 
 
 def message_id(cluster: str, event: Event, merchant: str, contact: Contact) -> str:
-    """The id that every copy of a notice carries, even one from another outbox."""
+    """Derive a notice's id, the same for every sender, so recipients can drop duplicates."""
     parts = (cluster, event.key, merchant, contact.channel, contact.address)
     return hashlib.sha256("\n".join(parts).encode()).hexdigest()[:32]
 
@@ -74,12 +74,12 @@ class Message:
 
     @property
     def subject(self) -> str:
-        """The subject line, which holds no text from the registry."""
+        """The notice's subject line. It holds no merchant-supplied text."""
         subjects = self._in_recipient_languages(SUBJECTS[self.event.kind])
         return f"{' / '.join(subjects)} ({self.event.window.id})"
 
     def body(self, status_url: str = "") -> str:
-        """The plain text. It repeats the id, because a fax has no headers."""
+        """The notice's plain text. It repeats the message id, because a fax has no headers."""
         name, at = self.name or self.merchant, local(self.event.at_ms)
         lines = [
             Text(f"To {name} ({self.merchant})\n{at}\n", f"{name} 御中（{self.merchant}）\n{at}\n"),

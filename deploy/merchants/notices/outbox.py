@@ -132,7 +132,7 @@ class Outbox:
         merchants: Mapping[str, Merchant],
         now_ms: int,
     ) -> None:
-        """Atomically queue a message per event and contact, and store the cursor."""
+        """Queue a notice per service window event and merchant contact, and save the cursor."""
         insert = "INSERT OR IGNORE INTO events (key, event) VALUES (?, ?) RETURNING number"
         with self._connection:
             self._execute_sql("UPDATE meta SET cursor = ?", msgspec.json.encode(cursor))
@@ -154,7 +154,7 @@ class Outbox:
                 self._execute_sql(_INSERT, key, number, *who, *where, now_ms)
 
     def update_contacts(self, merchants: Mapping[str, Merchant], now_ms: int) -> None:
-        """Drop removed contacts, and send new ones the latest notice of each unfinished window.
+        """Drop notices to removed merchant contacts; tell new contacts of unfinished windows.
 
         That of a recent window goes only to the merchants with a removed contact that missed it.
         """
@@ -215,7 +215,7 @@ class Outbox:
         error: str = "",
         due_ms: int | None = None,
     ) -> None:
-        """Record an attempt. A message that stays pending needs `due_ms`."""
+        """Record a delivery attempt's outcome. A message that stays pending needs `due_ms`."""
         update = """UPDATE messages SET state = ?, attempts = attempts + 1, attempted_ms = ?,
         error = ?, due_ms = ? WHERE id = ? AND state = 'pending'"""
         with self._connection:

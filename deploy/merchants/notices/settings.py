@@ -69,7 +69,7 @@ class Retry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     give_up_s: Seconds = 3 * 86_400.0
 
     def delay_s(self, failures: int) -> float:
-        """The delay after this many failed attempts, before jitter."""
+        """Return the wait before the next delivery attempt after this many failures, unjittered."""
         return min(self.first_delay_s * 2.0 ** min(failures - 1, 64), self.max_delay_s)
 
 
@@ -98,14 +98,14 @@ def load(path: Path, warn: Callable[[str], None] = lambda warning: None) -> Sett
 
 
 def smtp_password() -> str:
-    """The relay's password. Raises `InputError`."""
+    """Read the SMTP relay's password. Raises `InputError`."""
     if not (password := os.environ.get(SMTP_PASSWORD)):
         raise InputError(f"smtp.username needs a password in {SMTP_PASSWORD}")
     return password
 
 
 def webhook_key() -> bytes:
-    """The key from which each merchant's signing secret is derived. Raises `InputError`."""
+    """Read the key from which merchants' webhook secrets are derived. Raises `InputError`."""
     if len(key := os.environ.get(WEBHOOK_KEY, "").strip()) < _MIN_KEY_CHARS:
         raise InputError(
             f"webhooks need at least {_MIN_KEY_CHARS} characters in {WEBHOOK_KEY}; "

@@ -15,7 +15,7 @@ def merchant_secret(key: bytes, merchant: str) -> str:
 
 
 def signature(secret: str, message_id: str, timestamp: str, body: bytes) -> str:
-    """The value of the `webhook-signature` header."""
+    """Sign a webhook request, and return the value of its `webhook-signature` header."""
     signed = f"{message_id}.{timestamp}.".encode() + body
     digest = hmac.digest(b64decode(secret.removeprefix(_PREFIX)), signed, "sha256")
     return f"v1,{b64encode(digest).decode()}"

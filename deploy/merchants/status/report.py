@@ -51,7 +51,7 @@ class Report:
 
     @property
     def state(self) -> State:
-        """The worst state of any component."""
+        """The overall state on the public status page: the worst of its services' states."""
         return max((each.state for each in self.components), key=list(State).index)
 
     @property
@@ -89,7 +89,7 @@ def build_report(snapshot: Snapshot, now_ms: int) -> Report:
         usual = State.UNAVAILABLE if now_ms - snapshot.outage_ms <= STALE_MS else State.UNKNOWN
 
     def component(key: str, name: Text, instead: Text, act: Act, *services: Service) -> Component:
-        """The current state of one service on the status page."""
+        """Build the status page's entry for one payment service, with its current state."""
         if found := snapshot.schedule.find(act, services, "", now_ms):
             return Component(key, name, State.MAINTENANCE, found[1], instead)
         state = usual

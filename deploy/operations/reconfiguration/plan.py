@@ -60,7 +60,7 @@ class Plan(msgspec.Struct, frozen=True):
 
     @property
     def current(self) -> Topology:
-        """The topology that the completed steps last distributed, or the old one if none did."""
+        """The topology in effect after the reconfiguration steps that have completed so far."""
         distributed = [step.topology for step in self.steps[: self.done] if step.topology]
         return distributed[-1] if distributed else self.old
 
@@ -81,7 +81,7 @@ class Difference:
         self.kept = [name for name in both if name not in self.moved]
 
     def summary(self) -> list[str]:
-        """One line per changed process."""
+        """Describe each process that a topology change adds, removes or moves, one per line."""
         return [
             *(f"add {name}{_describe_location(self.new, name, 'at')}" for name in self.added),
             *(f"move {name}{_describe_location(self.new, name, 'to')}" for name in self.moved),

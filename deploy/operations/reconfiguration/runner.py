@@ -29,7 +29,7 @@ def make_plan(
     allow_downtime: bool = False,
     abandoned: Plan | None = None,
 ) -> Plan:
-    """Plan the steps from the running topology to `new`.
+    """Plan the reconfiguration steps from the running topology to `new`.
 
     Raises `ClusterError` if they are unsafe.
 
@@ -84,7 +84,7 @@ class Reconfiguration:
             self.unfinished = _with_local_paths(self.unfinished, topology)
 
     def check(self, plan: Plan) -> None:
-        """Check a new plan against etcd and the certificates, such as for a cutover in progress.
+        """Refuse a reconfiguration that etcd's state or the certificates rule out.
 
         Raises `ClusterError` or `CertificateError`.
         """
@@ -107,7 +107,7 @@ class Reconfiguration:
     def run(
         self, plan: Plan, run_step: Callable[[Step], None], report: Callable[[str], None]
     ) -> None:
-        """Run the plan's remaining steps, then delete its progress record from etcd."""
+        """Run the remaining reconfiguration steps, then delete the progress record from etcd."""
         for number, step in enumerate(plan.steps[plan.done :], plan.done + 1):
             self._write(Put(self._keys.reconfiguration, msgspec.json.encode(plan)))
             report(f"[{number}/{len(plan.steps)}] {step}")
@@ -144,7 +144,7 @@ def _with_local_paths(plan: Plan, own: Topology) -> Plan:
     """
 
     def local(topology: Topology) -> Topology:
-        """A copy of `topology` with this operator's paths."""
+        """Copy `topology` with this operator's certificate and SSH configuration paths."""
         return replace(
             topology, tls=own.tls, ssh_config=own.ssh_config, external_etcd=own.external_etcd
         )

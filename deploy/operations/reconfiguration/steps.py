@@ -134,7 +134,7 @@ class StepRunner:
         cluster.start([name], wait_s=self.timeout_s)
 
         def obstacle() -> str:
-            """A message while the process is not ready; otherwise empty."""
+            """Return why the started process is not ready yet; empty once it is."""
             status = cluster.view()
             stale = any(report in earlier for report in fresh(status))
             return "" if name in safety.ready(status) and not stale else f"{name} is not ready"
