@@ -51,7 +51,7 @@ class Destination(Protocol):
     """Where a ledger is restored. Methods raise `ClusterError`, `StoreRefused` or `OSError`."""
 
     def check(self) -> None:
-        """Refuses a destination that is in use, before anything is downloaded."""
+        """Refuses to restore a backup over a cluster or data that is in use."""
 
     def retained_state(self, on_damage: OnDamage, *, start_etcd: bool) -> RetainedState:
         """Reads the revocations and etcd settings that must survive the restore.
@@ -60,10 +60,10 @@ class Destination(Protocol):
         """
 
     def replaced_disks(self) -> list[Path] | None:
-        """The databases that `install` would archive; None if they cannot be read from here."""
+        """Lists the node databases that a restore would archive; None if they are unreadable."""
 
     def install(self, image: Path, state: RetainedState) -> None:
-        """Copies the restored ledger file `image`, a forked `LedgerImage`, to every node."""
+        """Copies the restored ledger file `image` to every node."""
 
 
 class Directories:
@@ -188,7 +188,7 @@ class HostNodes:
         return read_revocation_lists(topology, copies, on_damage, self._report)
 
     def replaced_disks(self) -> list[Path] | None:
-        """None if remote disks would be archived, as they cannot be read here; else empty."""
+        """Returns None if a restore would archive remote (unreadable) disks; else empty."""
         return None if self._replace and self._processes_with_data() else []
 
     def install(self, image: Path, state: RetainedState) -> None:
@@ -206,6 +206,7 @@ class HostNodes:
         _start(cluster, state, self._report)
 
     def _processes_with_data(self) -> list[str]:
+        """Lists the nodes and etcd members whose data directory is not empty."""
         topology = self._cluster.topology
         names = [each.name for each in topology.nodes] + [each.name for each in topology.etcd]
         return [name for name in names if not self._cluster.has_empty_disk(name)]
@@ -267,7 +268,7 @@ def publish_revocations(topology: Topology, revoked: RevocationList) -> None:
     prefix = Keys(topology.cluster).revoked
 
     async def merge(etcd_store: KeyValueStore) -> None:
-        """Writes each revocation that etcd lacks or has with an earlier cutoff."""
+        """Writes to etcd each certificate revocation that it lacks or has with an older date."""
         known = {each.key: parse_time(each.value) for each in (await etcd_store.list(prefix)).pairs}
         for name, cutoff in revoked.items():
             key = prefix + name

@@ -33,7 +33,7 @@ def generate(path: Path) -> str:
 
 
 def parse_recipient(text: str) -> str:
-    """Validates a public key. Raises `InputError`."""
+    """Validates an age public key for backup encryption. Raises `InputError`."""
     from pyrage import RecipientError, x25519
 
     if "AGE-SECRET-KEY" in clean(text).upper():
@@ -57,6 +57,7 @@ class Encryptor:
         self._keys = [x25519.Recipient.from_str(each) for each in self.recipients]
 
     def encrypt(self, content: bytes) -> bytes:
+        """Compresses a backup object, and encrypts it with age for every recipient."""
         import pyrage
 
         return bytes(pyrage.encrypt(gzip.compress(content, 1), self._keys))

@@ -40,7 +40,7 @@ class Timeline(NamedTuple):
 
     @classmethod
     def parse(cls, name: str) -> Timeline | None:
-        """The timeline with this folder name; None if the name is not a timeline's."""
+        """Parses a backup folder name as a timeline (one unbroken log history), or returns None."""
         found = re.fullmatch(r"(\d{6})-(\d{12})-([\w-]+)-(\d{1,9})-([\da-f]{8})", name, re.ASCII)
         if found is None:
             return None
@@ -48,13 +48,13 @@ class Timeline(NamedTuple):
 
     @property
     def path(self) -> str:
-        """The timeline's folder in the backup target."""
+        """The folder that holds this unbroken run of log history in the backup."""
         position = f"{self.number:06d}-{self.start_index:012d}"
         return f"{TIMELINES}/{position}-{self.cluster_id}-{self.discarded}-{self.keys}"
 
     @property
     def head(self) -> str:
-        """The path of the object that records how far the log was uploaded."""
+        """The path of the backup object that records how far the log was uploaded."""
         return f"{self.path}/head.json"
 
 
@@ -115,7 +115,7 @@ class Snapshot(NamedTuple):
 
     @property
     def incomplete(self) -> str:
-        """The path of the marker for an incomplete snapshot.
+        """The path of the backup object that marks this snapshot as partly uploaded or deleted.
 
         Exists during an upload or a deletion, when missing parts are not damage.
         """

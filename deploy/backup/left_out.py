@@ -38,7 +38,7 @@ class LeftOut:
         self._possible: dict[str, str] = {}
 
     def write(self, disks: Sequence[Path], path: Path) -> LossReport:
-        """Writes the payments that the restore omits to `path`, unless there are none.
+        """Writes the payments that a backup restore would lose to `path`, if there are any.
 
         `disks` are stopped nodes' databases.
         """
@@ -67,7 +67,7 @@ class LeftOut:
     def _from_timeline(
         self, kept: LedgerFile, repository: Repository, keys: Decryptor, timeline: Timeline
     ) -> Iterator[str]:
-        """Yields one timeline's payments that the restored ledger lacks."""
+        """Yields the payments in one of the backup's log histories that the restore lacks."""
         reader = BackupReader(repository, keys, self._add_gap, lambda line: None)
         segments, snapshots = repository.segments(timeline), repository.snapshots(timeline)
         end = max([0, *(s.last for s in segments), *(s.last_index for s in snapshots)])
@@ -89,7 +89,7 @@ class LeftOut:
                     self._add_possible(kept, (each for each in entries if each.index > compared))
 
     def _from_disks(self, kept: LedgerFile, disks: Sequence[Path]) -> Iterator[str]:
-        """Yields the payments that only the replaced disks have.
+        """Yields the payments that exist only on the node disks that the restore replaces.
 
         Reads the disk with the newest log, or else the next one.
         """
@@ -114,14 +114,14 @@ class LeftOut:
             self._add_possible(kept, ledger.unapplied_entries())
 
     def _add_possible(self, kept: LedgerFile, entries: Iterable[Entry]) -> None:
-        """Notes logged requests with an unknown outcome that the restored ledger lacks."""
+        """Notes backed-up payment requests that may have settled but are not in the restore."""
         for entry in entries:
             lines = {msgspec.json.decode(line)["key"]: line for line in possible_lines(entry)}
             known = kept.known_keys(lines)
             self._possible.update((key, line) for key, line in lines.items() if key not in known)
 
     def _uncertain(self) -> Iterator[str]:
-        """Yields the requests that may have been settled and are not already listed."""
+        """Yields the payment requests that may have settled and are not yet listed as lost."""
         yield from (line for key, line in self._possible.items() if key not in self._listed)
 
     def _add_gap(self, problem: object) -> None:
@@ -131,7 +131,7 @@ class LeftOut:
 
     @contextmanager
     def _noting_gaps(self, source: str) -> Iterator[None]:
-        """Records a read failure within the block as a gap, instead of raising it."""
+        """Catches a read failure in the block, and notes that the lost payments list is partial."""
         try:
             yield
         except (BackupError, StoreRefused, OSError) as problem:

@@ -51,7 +51,7 @@ class Repository:
         return ObjectDamaged(f"{self.url}/{name} is missing")
 
     def timelines(self) -> list[Timeline]:
-        """The backup's timelines, oldest first."""
+        """Lists the backup's timelines (unbroken runs of log history), oldest first."""
         return sorted(filter(None, map(Timeline.parse, self.target.children(layout.TIMELINES))))
 
     def head(self, timeline: Timeline) -> Head:
@@ -104,7 +104,7 @@ class Repository:
             return layout.decode_record(content, Manifest)
 
     def complete_ms(self, snapshot: Snapshot) -> int:
-        """The time up to which the snapshot has every payment.
+        """Returns the time up to which a backup snapshot contains every payment.
 
         If the manifest does not say, the snapshot's own time counts as far as the head confirms it.
         """
@@ -171,6 +171,7 @@ class Repository:
             return keys.decrypt(content)
 
     def delete_snapshot(self, snapshot: Snapshot) -> None:
+        """Deletes a snapshot from the backup, marking it incomplete first in case of a crash."""
         with suppress(BackupError):  # a full target must not prevent a deletion
             self.target.put(snapshot.incomplete, b"")
         self.target.delete([snapshot.manifest])
@@ -193,6 +194,7 @@ class Repository:
         return name
 
     def read_revocations(self, name: str, keys: Decryptor) -> dict[str, datetime]:
+        """Downloads and decrypts a certificate revocation list from the backup."""
         with self._reading(name) as content:
             return msgspec.json.decode(keys.decrypt(content), type=dict[str, datetime])
 

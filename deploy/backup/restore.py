@@ -55,14 +55,16 @@ def from_snapshot_file(file: Path, folder: Path, used_serial: int = 0) -> Restor
     """
     try:
         with closing(LedgerImage(shutil.copyfile(file, folder / "ledger.db"))) as image:
-            return _fork(image, used_serial, image.meta.prune_stamp_ms, {})
+            return _assign_new_identity(image, used_serial, image.meta.prune_stamp_ms, {})
     except StoreFull:
         raise
     except StoreRefused as problem:
         raise StoreRefused(file, problem.problem) from problem
 
 
-def _fork(image: LedgerImage, used_serial: int, end_ms: int, revoked: RevocationList) -> Restored:
+def _assign_new_identity(
+    image: LedgerImage, used_serial: int, end_ms: int, revoked: RevocationList
+) -> Restored:
     """Gives a restored ledger a new cluster id and an unused range of reference numbers.
 
     `end_ms` is the newest time that the restore's source knows, or 0.
@@ -114,7 +116,7 @@ class BackupReader:
         revoked = self.revocations_since(snapshots[0].timeline)
         with self.rebuild(snapshots, until_ms, folder) as image:
             serial, end_ms = self._high_water()
-            restored = _fork(image, max(serial, used_serial), end_ms, revoked)
+            restored = _assign_new_identity(image, max(serial, used_serial), end_ms, revoked)
         try:
             if record:
                 self.repository.record_restore(restored.cluster_id, image.meta.applied_index)
@@ -123,7 +125,7 @@ class BackupReader:
         return replace(restored, timeline=snapshots[0].timeline)
 
     def choose(self, number: int | None, until_ms: int | None) -> list[Snapshot]:
-        """Returns the snapshots to restore from, newest first.
+        """Lists the backup snapshots from which a restore could start, newest first.
 
         They are those up to `until_ms` in the newest timeline that has any.
         """
@@ -144,7 +146,7 @@ class BackupReader:
         )
 
     def check_no_later_log(self, chosen: Timeline) -> None:
-        """Reports as damage each timeline after `chosen` that has log segments.
+        """Reports damage if the backup has newer log history that no snapshot makes restorable.
 
         Without a snapshot, their payments cannot be restored.
         """
@@ -154,7 +156,7 @@ class BackupReader:
                 self._on_damage(ObjectDamaged(f"{url} has a later log, but no complete snapshot"))
 
     def head(self, timeline: Timeline) -> Head | None:
-        """Reads a timeline's head record.
+        """Reads the record of how far the log of one backup timeline was uploaded.
 
         The head, unless it is damaged. Raises `BackupError` if the keys are the wrong ones.
         """
@@ -190,7 +192,7 @@ class BackupReader:
             yield image
 
     def revocations_since(self, first: Timeline) -> dict[str, datetime]:
-        """Merges the revocation lists of timeline `first` and all later timelines.
+        """Merges the certificate revocation lists backed up in timeline `first` and later ones.
 
         Restoring to an earlier time must not readmit a stolen terminal.
         """
@@ -227,7 +229,7 @@ class BackupReader:
         return ""
 
     def _high_water(self) -> tuple[int, int]:
-        """Returns the backup's highest reference number serial and its newest timestamp.
+        """Returns the highest payment reference serial and the newest timestamp in the backup.
 
         The serial covers every timeline and every recorded restore.
         """
@@ -260,6 +262,7 @@ class BackupReader:
     def _download_first_intact_snapshot(
         self, snapshots: list[Snapshot], until_ms: int | None, file: Path
     ) -> LedgerImage:
+        """Downloads the first of `snapshots` that is undamaged, and warns of those it skips."""
         for snapshot in snapshots[:-1]:
             try:
                 return self.download(snapshot, until_ms, file)

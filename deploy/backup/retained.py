@@ -36,7 +36,7 @@ class RetainedState:
     pause: bytes | None = None
 
     def add_revocations(self, more: RevocationList) -> None:
-        """Merges a revocation list. The later cutoff of a name wins."""
+        """Merges certificate revocations to keep across a restore. The later date wins."""
         for key, cutoff in more.items():
             self.revoked[key] = max(cutoff, self.revoked.get(key, cutoff))
 
@@ -47,7 +47,7 @@ def read_revocation_lists(
     on_damage: Callable[[ObjectDamaged], None],
     report: Callable[[str], None],
 ) -> RetainedState:
-    """Merges the nodes' `copies`, by location, and the list in the certificate directory.
+    """Merges the certificate revocation lists of the nodes and of the certificate directory.
 
     A copy is None if it could not be read. `on_damage` is called only if no copy is intact.
     """
@@ -72,7 +72,7 @@ def read_revocation_lists(
 
 
 def read_local_copies(data: Path) -> dict[str, bytes | None]:
-    """The revocation list of each node directory in `data`, for `read_revocation_lists`."""
+    """Reads the certificate revocation list in each node directory below `data`."""
     copies: dict[str, bytes | None] = {}
     for file in sorted(data.glob(f"*/{REVOKED_FILE}")):
         try:
@@ -85,7 +85,7 @@ def read_local_copies(data: Path) -> dict[str, bytes | None]:
 def read_stopped_etcd(
     cluster: ProcessCluster, state: RetainedState, report: Callable[[str], None]
 ) -> None:
-    """Starts a stopped cluster's etcd just long enough to add its state. A failure only warns."""
+    """Briefly starts a stopped cluster's etcd to read the settings that a restore must keep."""
     topology, folder, keys = cluster.topology, Folder(cluster.root), Keys(cluster.topology.cluster)
     members = [each for each in topology.etcd if etcd.has_data(folder.data(each.name))]
     if not members:

@@ -50,6 +50,7 @@ class S3Target:
         options = _client_options()
 
         def open_store(config: S3Config) -> S3Store:
+            """Creates an S3 client for the backup bucket, with the extra settings in `config`."""
             with self._translating_errors("open", ""):
                 return S3Store(
                     bucket,

@@ -106,7 +106,7 @@ class BackupService:
                 self.cancel()
 
     def cancel(self) -> None:
-        """Ends `run` or `run_once` from another thread. A call to the target is not cancelled."""
+        """Stops the backup service from another thread. A storage call in progress completes."""
         self._stop.set()
         for source in self._sources.copy():
             source.close()
@@ -155,6 +155,7 @@ class BackupService:
                 self._prune()
 
     def _is_snapshot_due(self, timeline: Timeline) -> bool:
+        """Whether the backup lacks a recent intact snapshot, and no peer is uploading one."""
         repository, known = self._repository, self._snapshot
         due_ms = wall_ms() - self._schedule.snapshot_every_s * 1000
         is_recent = known is not None and known.timeline == timeline and known.at_ms > due_ms

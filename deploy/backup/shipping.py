@@ -34,7 +34,7 @@ class LogShipper:
         """Whether the last `ship` found this cluster's backup there. If not, nothing may expire."""
 
     def ship(self, source: ClusterSource) -> tuple[Timeline, Head]:
-        """Uploads everything that is committed now. Raises `BackupError`."""
+        """Uploads all committed log entries that the backup lacks. Raises `BackupError`."""
         repository, self.owns_target = self._repository, False
         if not self._has_uploaded:  # if the label disappears later, the target was unmounted
             repository.create(self._cluster)
@@ -62,7 +62,7 @@ class LogShipper:
         return timeline, head
 
     def _reason_to_fork(self, newest: Timeline, source: ClusterSource) -> str:
-        """Returns the reason why the backup must start a new timeline; empty if it need not."""
+        """Returns why the backup must start a separate log history; empty if it can append."""
         url, (cluster_id, discarded) = self._repository.url, source.lineage
         if cluster_id != newest.cluster_id:
             # Otherwise a cluster that was wiped and started empty would supersede its own backup.
@@ -93,7 +93,7 @@ class LogShipper:
     def _upload(
         self, timeline: Timeline, batch: LogBatch, source: ClusterSource, at_ms: int
     ) -> Head:
-        """Uploads one log batch with its revocation list, and returns the new head."""
+        """Uploads one log batch with its revocation list, and returns the new upload position."""
         repository, keys, last = self._repository, self._keys, batch.entries[-1]
         if len(batch.entries) > 1:
             repository.put_segment(timeline, batch.entries, keys)

@@ -49,7 +49,7 @@ class SnapshotCheck:
             self._give_up(problem.strerror)
 
     def copying(self, parts: Iterable[bytes]) -> Iterator[bytes]:
-        """Yields the snapshot's parts, and appends each to the scratch copy."""
+        """Passes a snapshot's parts through, saving a temporary copy to verify afterwards."""
         for part in parts:
             try:
                 if not self.problem:
@@ -95,7 +95,7 @@ class SnapshotCheck:
             return image.meta
 
     def _give_up(self, reason: str | None) -> None:
-        """Abandons the verification because the scratch directory is unusable."""
+        """Skips the snapshot's verification because the temporary directory is unusable."""
         self.problem = f"cannot use {self._scratch}: {reason}"
         self.close()
 

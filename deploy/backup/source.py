@@ -59,7 +59,7 @@ class LogBatch(NamedTuple):
 
 
 def lineage_of(status: pb.NodeStatus) -> tuple[str, int]:
-    """Returns the cluster id and discarded replica count, which identify a node's history.
+    """Returns the values that change when a restore or forced failover rewrites the log.
 
     See `Timeline`.
     """
@@ -146,7 +146,7 @@ class ClusterSource:
             after = msgspec.structs.replace(after, index=entries[-1].index, hash=entries[-1].hash)
 
     def damaged(self, node: str, what: str, problem: Exception) -> NodeDamaged:
-        """The error for data from `node` that failed verification."""
+        """Builds the error for backup data from `node` that failed verification."""
         return NodeDamaged(f"{node} at {self._endpoints[node]} sent a damaged {what}: {problem}")
 
     def read_snapshot(self, node: str, min_index: int) -> tuple[pb.BackupChunk, Iterator[bytes]]:

@@ -43,7 +43,7 @@ class Verifier:
         self._result = Verification()
 
     def run(self, number: int | None, folder: Path) -> Verification:
-        """Verifies one timeline or all. Raises `BackupError` if there is nothing to restore."""
+        """Checks the backup for damage. Raises `BackupError` if there is nothing to restore."""
         for _ in range(_ATTEMPTS - 1):
             oldest = self._oldest_objects()
             result = self._attempt(number, folder)

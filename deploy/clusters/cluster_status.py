@@ -221,12 +221,12 @@ class ClusterStatus:
         return tuple(found)
 
     def report_of(self, place: str) -> ReportRecord | None:
-        """The last report of the coordinator in the failure domain `place`."""
+        """Returns the latest health report of the coordinator at the site or witness `place`."""
         reports = self.records.reports if self.records else ()
         return next((report for report in reports if report.place == place), None)
 
     def given_up(self) -> frozenset[str]:
-        """The disks, as node/disk, that a forced failover discarded."""
+        """The replicas, as `node/disk`, whose data a forced failover discarded."""
         configuration = self.records.configuration if self.records else None
         if configuration is not None:
             return frozenset(map(str, configuration.given_up))
@@ -234,7 +234,7 @@ class ClusterStatus:
 
     @property
     def written(self) -> EtcdRecords | None:
-        """The former name of `records`, for released callers of `Cluster.view`."""
+        """The cluster's records in etcd. An alias of `records`, kept for compatibility."""
         return self.records
 
 

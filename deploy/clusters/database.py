@@ -73,7 +73,7 @@ class DatabaseStatus:
 
     @classmethod
     def of(cls, topology: Topology, node: NodeStatus | None, members: Members) -> DatabaseStatus:
-        """Combines the status of a serving node with that of the Patroni members."""
+        """Builds the PostgreSQL status from a serving node's status and Patroni's members."""
         address = node.database_primary if node else ""
         standbys = node.database_standbys if node else ()
         primary = next((s.name for s in topology.database_servers if s.postgres == address), "")
@@ -115,7 +115,7 @@ def member_status(server: DatabaseServer, timeout_s: float = 1.0) -> PatroniMemb
 
 
 def switchover(primary: DatabaseServer, candidate: str, password: str) -> str:
-    """Makes `candidate` the primary. Returns the reason for a failure, or an empty string."""
+    """Asks Patroni to make `candidate` the primary. Returns why it failed, or ""."""
     body = msgspec.json.encode({"leader": primary.name, "candidate": candidate})
     token = base64.b64encode(f"{API_USER}:{password}".encode()).decode()
     connection = http.client.HTTPConnection(primary.api, timeout=_SWITCHOVER_TIMEOUT_S)

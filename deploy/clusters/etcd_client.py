@@ -24,5 +24,5 @@ def connect(topology: Topology, role: Role = Role.OPERATOR) -> EtcdClient:
 
 
 def admin(topology: Topology) -> EtcdAdmin:
-    """Creates an admin client for the topology's own etcd members, never for an external etcd."""
+    """Creates an etcd client with admin rights, only for members that Kessai itself runs."""
     return EtcdAdmin([member.client for member in topology.etcd], topology.credentials())

@@ -144,6 +144,7 @@ class Cluster(ABC):
         return self
 
     def __exit__(self, *problem: object) -> None:
+        """Stops the cluster's processes, and releases its resources."""
         try:
             self.stop()
         finally:
@@ -212,7 +213,7 @@ class Cluster(ABC):
         time.sleep(seconds)
 
     def wait(self, look: Callable[[], T], within_s: float, every_s: float) -> T:
-        """Polls `look` until it is truthy or `within_s` has passed. Returns the last result."""
+        """Polls the function `look` until it is truthy or `within_s` passes; returns its result."""
         until_ms = self.now_ms() + within_s * 1000
         while not (seen := look()) and self.now_ms() < until_ms:
             self.sleep(every_s)
@@ -271,11 +272,11 @@ class Cluster(ABC):
         return None
 
     def disk_fault_hit(self, node: str) -> bool | None:
-        """Whether the current `set_disk` fault has delayed or failed any of the node's I/O."""
+        """Whether the injected disk fault has delayed or failed any of the node's I/O."""
         return None
 
     def corruption(self, node: str) -> Corruption | None:
-        """Returns the state of the bit that `corrupt_disk` last flipped in a node's database."""
+        """Reports whether the bit error injected into a node's database is still present."""
         return None
 
     def clock_is_offset(self, node: str, offset_s: int) -> bool | None:
@@ -287,5 +288,5 @@ class Cluster(ABC):
         return None
 
     def _lacks(self, ability: Ability) -> NoReturn:
-        """Raises `NotAble` for an ability that this backend does not support."""
+        """Raises `NotAble` because this kind of cluster cannot inject the requested fault."""
         raise NotAble(f"the backend of {self.topology.cluster} does not support {ability}")

@@ -105,7 +105,7 @@ class NodeStatus:
 
     @property
     def counted(self) -> tuple[str, ...]:
-        """The in-sync replicas of both sites, as `node/disk`."""
+        """The replicas, as `node/disk`, that are in sync in either site and so vote on commits."""
         return (*self.in_sync, *self.standby_in_sync)
 
     @property
@@ -237,7 +237,7 @@ class Control:
         return reply
 
     def switch_site(self, site: str) -> MoveReply:
-        """Ask this node, the leader, to drain and to switch the active site to `site` (H2)."""
+        """Ask the leader to finish pending payments and make `site` the active site (H2)."""
         request = control_pb2.SwitchSiteRequest(site=site)
         with _rpc_errors(self.endpoint):
             reply: MoveReply = self._stub.SwitchSite(request, timeout=5.0)
@@ -266,7 +266,7 @@ class Control:
         return reply
 
     def order_windows(self, windows: bytes) -> control_pb2.WindowsReply:
-        """Ask the leader to commit a new schedule of service windows."""
+        """Ask the leader to commit a new schedule of service (maintenance) windows."""
         request = control_pb2.OrderWindowsRequest(windows=windows)
         with _rpc_errors(self.endpoint):
             reply: control_pb2.WindowsReply = self._stub.OrderWindows(request, timeout=10.0)
@@ -365,7 +365,7 @@ class StatusPoll:
             return None
 
     def _result(self, name: str, call: Any, sent_ms: int) -> NodeStatus | None:
-        """A finished Status call's reply with the node's clock skew; None if it failed."""
+        """Returns a finished status RPC's reply with the node's clock skew; None if it failed."""
         try:
             reply = call.result()
         except grpc.RpcError:

@@ -108,6 +108,7 @@ class CsvTable:
         return [each for at, each in enumerate(self.headings) if each and at not in used]
 
     def __iter__(self) -> Iterator[Row]:
+        """Yield the validated data rows, and count the rows that are skipped."""
         self._rows = 0
         self._skipped.clear()
         self._warnings.clear()
@@ -150,7 +151,7 @@ class CsvTable:
         self._columns = [each for each in self._columns if each.name != column]
 
     def is_fallback(self, column: str) -> bool:
-        """Whether a column was matched by a fallback heading instead of a preferred one."""
+        """Whether a column was found only under one of its less specific alternative headings."""
         return column in self.found and self._header.matches[column][0].rank > 0
 
     def heading(self, column: str) -> str:
@@ -180,7 +181,7 @@ class CsvTable:
         return {name: each[0].position for name, each in self._header.matches.items()}
 
     def _read_units(self) -> int:
-        """Adopt the units in the row below the header, and return its line; 0 without one."""
+        """Read an optional row of units below the header; return its line, or 0 without one."""
         for record in self._source.head():
             if record.line > self._header.record.line and any(record.cells):
                 cells = self._row(record, ()).cells
@@ -306,7 +307,7 @@ class CsvTable:
             raise InputError(f"line {line}: {problem}put quotes around a value that contains ','")
 
     def _shape(self, at: int | None) -> _Shape:
-        """Profiles the values in column `at`, to detect numbers split at a thousands comma."""
+        """Collects statistics on column `at`, to detect a number like 12,800 split in two."""
         if at not in self._shapes:
             usual, whole, widths = set(), set(), set()
             ids = [self.found[each.name] for each in self._columns if each.free_text]

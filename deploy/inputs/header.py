@@ -75,7 +75,7 @@ class HeaderFinder:
                 self._spellings[fold(spelling)] = column, rank
 
     def find(self, sources: Sequence[Source]) -> list[Header]:
-        """The first header in each source that has one, best first. Raises `InputError`."""
+        """Find the header row in each sheet or CSV dialect, best first. Raises `InputError`."""
         rows = [Header(s, each, self._match(each.cells)) for s in sources for each in s.head()]
         complete = [
             each for each in rows if each.matches and not self._missing_required_columns(each)
@@ -114,7 +114,7 @@ class HeaderFinder:
         """The error for a missing header, based on the row that resembles one most."""
 
         def closeness(row: Header) -> tuple[int, int]:
-            """Ranks a row by its matched columns, then by its filled cells."""
+            """Scores how much a row resembles a header: matched columns, then filled cells."""
             return len(row.matches), sum(map(bool, row.record.cells))
 
         closest = max(rows, key=closeness, default=None)

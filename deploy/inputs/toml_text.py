@@ -70,7 +70,7 @@ def _normalise(text: str) -> str:
     """Replaces typographic quotes and full-width syntax in TOML text with their ASCII forms."""
 
     def replace(token: re.Match[str]) -> str:
-        """The normalised text of one token."""
+        """Converts one TOML token's typographic quotes or full-width characters to ASCII."""
         kind = token.lastgroup or ""
         if mark := _QUOTES.get(kind):
             return mark + token[f"{kind}_text"] + (mark if token[f"{kind}_end"] else "")

@@ -21,7 +21,7 @@ _MAX_CHARS: Final = 60
 
 
 def find_labels(cells: Sequence[str]) -> list[int]:
-    """The positions of the cells that could label a total: `Total`, `【合　計】` or `T1 小計`."""
+    """Finds the cells in a spreadsheet row that may label a total, such as `Total` or `小計`."""
     if not _ANY.search(unicodedata.normalize("NFKC", "\n".join(cells))):
         return []
     return [

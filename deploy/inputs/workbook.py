@@ -98,6 +98,7 @@ def read_sheets(path: Path, name: str = "") -> list[Sheet]:
 
 @contextmanager
 def _open_workbook(path: Path) -> Iterator[Any]:
+    """Opens an Excel file read-only for the block, after checking its decompressed size."""
     with path.open("rb") as file:
         try:
             _check_size(file)

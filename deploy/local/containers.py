@@ -127,7 +127,7 @@ class DockerCluster(ProcessCluster):
             self._apply_drop_rules(name)
 
     def restore_faults(self, name: str) -> None:
-        """Apply the current network faults to a new container. Only that needs root."""
+        """Reapply the injected network faults to a restarted container. Needs root if any apply."""
         if any(self._drop_rules_of(name, self._impairments)):
             self._apply_drop_rules(name)
 
@@ -147,7 +147,7 @@ class DockerCluster(ProcessCluster):
             raise ClusterError(f"the network of {name} cannot be changed: {done.stderr}")
 
     def impairment_hit(self, impairment: Impairment) -> bool:
-        """Whether the impairment's rules have dropped a packet in any container."""
+        """Whether an injected network fault has dropped a packet in any container."""
         return any(
             has_dropped(
                 where,
@@ -159,7 +159,7 @@ class DockerCluster(ProcessCluster):
         )
 
     def _enter(self, host: str) -> list[str] | None:
-        """The command prefix that enters a host's network namespace; None if it is not running."""
+        """Returns the command prefix that enters a container's network; None if it is stopped."""
         if host == TERMINALS:
             return []
         pid = self.pid(host)
@@ -178,7 +178,7 @@ class DockerCluster(ProcessCluster):
         return self._hosts(wrong.dst) if isinstance(wrong, Cut | Loss) else ()
 
     def _hosts(self, name: str) -> tuple[str, ...]:
-        """The hosts that a process name or a selector such as "site:a" means."""
+        """Resolves a process name, or a selector such as "site:a", to container names."""
         if name.startswith(SITE):
             return self.topology.at(name.removeprefix(SITE))
         if name not in self.addresses:
@@ -195,11 +195,11 @@ class DockerCluster(ProcessCluster):
         return ETCD
 
     def _addresses(self, running: Collection[str]) -> Iterator[tuple[str, str]]:
-        """Yields no address to check: containers use no ports of this machine."""
+        """Yields no listen address to check for conflicts: containers use no ports of this host."""
         yield from ()  # ports cannot conflict on a dedicated network
 
     def _make_network(self, root: Path) -> str:
-        """Creates the network on a free /24 and returns its first three octets."""
+        """Creates the Docker network on a free /24, and returns its first three octets."""
         for third in range(128, 256):
             subnet = f"198.18.{third}"
             pool = IPAMPool(subnet=f"{subnet}.0/24", gateway=f"{subnet}.1")

@@ -54,7 +54,7 @@ find: Final = Tool(
 
 
 def admin_tool(name: str) -> Tool:
-    """The locator of `etcdctl` or `etcdutl`."""
+    """Returns the `Tool` that finds or downloads the `etcdctl` or `etcdutl` binary."""
     return Tool(
         packages=("etcd-client" if name == "etcdctl" else "etcd-server",),
         inside=f"usr/bin/{name}",
@@ -113,18 +113,18 @@ def command(
 
 
 def has_data(data: Path) -> bool:
-    """Whether a member has a write-ahead log in `data`, and so ignores its bootstrap options."""
+    """Whether an etcd member has a write-ahead log in `data`, and so needs no bootstrap."""
     return (data / "member" / "wal").exists()
 
 
 def archive_data(data: Path) -> None:
-    """Rename a stopped member's files within `data`, so that it starts empty."""
+    """Rename a stopped etcd member's files within `data`, so that it starts empty."""
     if (data / "member").exists():
         (data / "member").rename(data / f"member.{time.time_ns()}")
 
 
 def awaits_join(topology: Topology, member: EtcdMember) -> bool:
-    """Whether the other members list `member` as added but never started.
+    """Whether the other etcd members list `member` as added but never started.
 
     A member that lost its data and was not re-added must not join: it has forgotten its votes.
     """

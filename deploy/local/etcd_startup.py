@@ -83,7 +83,7 @@ class EtcdStartup:
             return len(checks) - len(problems) >= count
 
         def describe_exits() -> str:
-            """The logs of the members that exited, if too few remain; otherwise empty."""
+            """Returns the logs of exited etcd members if too few still run; otherwise empty."""
             exited = [program for program in self._members.values() if not program.running()]
             if len(self._members) - len(exited) >= count:
                 return ""

@@ -66,11 +66,11 @@ class Folder:
             raise ClusterError(f"cannot write {file.path}: {problem.strerror}") from problem
 
     def disk_fault(self, node: str) -> Path:
-        """The file that holds a node's injected disk fault."""
+        """Returns the path of the file through which tests inject a disk fault into a node."""
         return self.root / "harm" / f"{node}.disk"
 
     def clock(self, node: str) -> Path:
-        """The file that holds a node's injected clock offset."""
+        """Returns the path of the file through which tests shift a node's clock."""
         return self.root / "harm" / f"{node}.clock"
 
     def topology(self) -> Topology:
@@ -143,7 +143,7 @@ class Folder:
         )
 
     def check_owner(self, topology: Topology) -> None:
-        """Raise `ClusterError` if acting on `topology` here would change another cluster."""
+        """Raise `ClusterError` if `topology` is a Docker Compose cluster that shares this name."""
         if self.is_compose_twin(topology):
             raise ClusterError(
                 f"{self.root.name}-compose runs in containers: start and stop its processes with "
@@ -174,6 +174,7 @@ class Folder:
             return isinstance(problem, FileNotFoundError)
 
     def _stored_topology(self) -> Topology | None:
+        """Reads the topology saved in the cluster's folder; None if it is missing or unreadable."""
         try:
             return self.topology()
         except ClusterError:
@@ -187,7 +188,7 @@ class Folder:
         incomplete.rename(path)
 
     def clear(self) -> None:
-        """Deletes everything but the certificates. Stop all processes first."""
+        """Deletes the cluster's files, except its certificates. Stop all processes first."""
         for name in ("data", "identity", "log", "settings", "run", "harm"):
             shutil.rmtree(self.root / name, ignore_errors=True)
         (self.root / "topology.json").unlink(missing_ok=True)

@@ -64,7 +64,7 @@ def move_legacy_folder(root: Path, report: Callable[[str], None]) -> None:
 
 
 def registered_scheme(data: Path, member: EtcdMember) -> str | None:
-    """The scheme of the peer URL stored in a member's data folder; None if it is unknown.
+    """Reads whether an etcd member's stored peer URL is http or https; None if unknown.
 
     etcd serves no request without a quorum, so this searches its files for the latest membership
     change. Its database is no guide: it can keep the first URL there after an update.
@@ -152,7 +152,7 @@ class EtcdPeerMigration:
         self._backup.rmdir()
 
     def _update_urls(self, member: EtcdMember) -> bool:
-        """Updates the outdated URLs that `member` lists; True if there were none."""
+        """Updates outdated peer URLs through the etcd `member`; True if none was outdated."""
         listed = self._call_member_api(member, "list").get("members", [])
         done = bool(listed)
         for each in listed:
@@ -163,12 +163,13 @@ class EtcdPeerMigration:
         return done
 
     def _call_member_api(self, member: EtcdMember, method: str, **body: object) -> dict[str, Any]:
+        """Calls a method of etcd's HTTP membership API on `member`, and returns the response."""
         tls, path = self._topology.credentials(), f"/v3/cluster/member/{method}"
         return etcd_health.request(member.client, tls, 5.0, "POST", path, json.dumps(body))
 
     @contextmanager
     def _running(self, members: Sequence[EtcdMember], scheme: str) -> Iterator[None]:
-        """Runs the members with peer listeners of this scheme."""
+        """Runs the etcd members during the block, with http or https peer listeners as given."""
         environment = child_environment()
         for member in members:
             command = self._command(member, scheme)
@@ -183,7 +184,7 @@ class EtcdPeerMigration:
             program.kill()
 
     def _command(self, member: EtcdMember, scheme: str) -> list[str]:
-        """A member's command line, with peer URLs of this scheme."""
+        """Builds an etcd member's command line, with http or https peer URLs as given."""
         data = self._folder.data(member.name)
         command = [
             word.replace(f"{self._new}://", f"{scheme}://")

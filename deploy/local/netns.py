@@ -46,5 +46,5 @@ class NetnsCluster(ProcessCluster):
         self._network.set(wrong)
 
     def impairment_hit(self, impairment: Impairment) -> bool:
-        """Whether the kernel shows that the impairment has had an effect."""
+        """Whether an injected network fault has dropped or delayed packets, or holds links down."""
         return self._network.hit(impairment)

@@ -21,7 +21,7 @@ def is_suspended(pid: int) -> bool:
 
 
 def disk_fault_hit(fault_file: Path, log: bytes) -> bool:
-    """Whether a node's log reports I/O affected by the current content of its fault file."""
+    """Whether a node's log shows that the currently injected disk fault has affected its I/O."""
     return fault_file.exists() and hit_marker(fault_file.stat().st_mtime_ns).encode() in log
 
 

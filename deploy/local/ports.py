@@ -64,7 +64,7 @@ def _bind_error(host: str, port: int) -> OSError | None:
 
 
 def without_hosts(topology: Topology) -> Topology:
-    """A copy of an installed cluster for this machine, with none of the real one's addresses."""
+    """Converts a topology of remote hosts into one that runs on this machine's loopback."""
     if not topology.hosts:
         return topology
     replace, numbers = msgspec.structs.replace, itertools.count(1)

@@ -22,7 +22,7 @@ _EXIT_TIMEOUT_S: Final = 10.0
 
 
 def find(folder: Path) -> list[psutil.Process]:
-    """The postmasters whose data directory is below `folder`."""
+    """Finds the PostgreSQL main processes whose data directory is below `folder`."""
     found = []
     for process in psutil.process_iter(["cmdline"]):
         match process.info["cmdline"]:
@@ -48,7 +48,7 @@ def descendants(process: psutil.Process) -> list[psutil.Process]:
 
 
 def kill(folder: Path) -> None:
-    """Crashes the servers below `folder`: there is no checkpoint, and clients get no notice.
+    """Crashes the PostgreSQL servers below `folder`, with no checkpoint or notice to clients.
 
     The postmaster itself gets SIGQUIT, so that it releases its System V shared memory.
     """

@@ -305,7 +305,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
         return str(flip)
 
     def set_clock(self, node: str, offset_s: int) -> None:
-        """Writes libfaketime's offset file. Takes effect within two seconds."""
+        """Shifts a node's wall clock through libfaketime. Takes effect within two seconds."""
         if Ability.CLOCK not in self.abilities:
             self._lacks(Ability.CLOCK)
         self._folder.write(self._folder.clock(self._node(node)), faketime.moved_by(offset_s))
@@ -323,10 +323,11 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
         return observe.disk_fault_hit(self._folder.disk_fault(node), self.read_log(node))
 
     def corruption(self, node: str) -> Corruption | None:
-        """Reports whether the bit that `corrupt_disk` last flipped on a node is still present."""
+        """Reports whether the bit error injected into a node's database is still present."""
         return self._flips[node].state() if node in self._flips else None
 
     def clock_is_offset(self, node: str, offset_s: int) -> bool:
+        """Whether the node reports a wall clock that is `offset_s` off ours, as injected."""
         return observe.clock_is_offset(self._status_poll(), node, offset_s)
 
     # Internals ----------------------------------------------------------------------------------
@@ -338,6 +339,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
 
     @cached_property
     def _faketime_library(self) -> Path:
+        """Returns the path of libfaketime, which shifts a node's clock in drills."""
         return faketime.find(report=self._report)
 
     def _program_of(self, name: str) -> Program:
@@ -349,7 +351,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
         return self._programs[self._resolve([name])[0]]
 
     def _node(self, name: str) -> str:
-        """Returns `name`. Raises `ClusterError` unless it is a node's."""
+        """Returns `name` after checking that it names a node. Raises `ClusterError`."""
         if name not in self._nodes:
             raise ClusterError(f"{name!r} is not a node; expected one of {', '.join(self._nodes)}")
         return name
@@ -414,7 +416,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
         self._launch_all("the coordinators", self._coordinators)
 
     def _start_storage(self, wait_s: float) -> None:
-        """Hook: prepares whatever holds the ledger outside the nodes."""
+        """Starts an external database, if the engine has one. Subclasses override this."""
 
     def _await_serving(self, wait_s: float) -> None:
         """Initialises the cluster if necessary, and waits for a leader."""
@@ -475,7 +477,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
 
     @contextmanager
     def _locked(self, why: str) -> Iterator[None]:
-        """Holds the cluster's lock. An owned cluster keeps it until stopped."""
+        """Holds the file lock that keeps two commands from changing the cluster at once."""
         if self._lock is not None:
             yield
             return

@@ -210,11 +210,12 @@ class ClusterWatchdog:
         )
 
     def dismiss(self) -> None:
-        """Closes the pipe and waits until the remaining processes have been killed."""
+        """Tells the watchdog to kill the cluster's remaining processes, and waits until it has."""
         self._process.communicate()
 
 
 def _boot_id() -> str:
+    """Returns the kernel's boot id, which tells a pid file from before a reboot apart."""
     return _BOOT.read_text().strip()
 
 

@@ -56,7 +56,7 @@ class Holder(NamedTuple):
 
     @property
     def required(self) -> bool:
-        """Whether the cluster needs this holder's certificate in order to start."""
+        """Whether the cluster cannot start without this process's or client's certificate."""
         return self.role in SERVER_ROLES or (self.role, self.name) == (Role.OPERATOR, ALL)
 
     def file(self, folder: Path) -> Path:
@@ -110,7 +110,7 @@ def folder_of(folder: Path, role: Role, name: str = ALL) -> Path:
 
 
 def _belongs_to_server(directory: Path) -> bool:
-    """Whether `directory` holds the certificate of a server that has the directory's name."""
+    """Whether `directory` holds the TLS certificate of the server after which it is named."""
     try:
         identity = read_identity(read_certificates(directory / CERTIFICATE)[0])
     except CertificateError:
@@ -227,7 +227,7 @@ def _host(address: str) -> str:
 
 
 def _refuse_foreign(folder: Path, holder: Holder) -> None:
-    """Raise `CertificateError` if another CA issued the holder's existing certificate."""
+    """Raise `CertificateError` rather than replace a certificate that another CA issued."""
     path, bundle = holder.file(folder), folder / bundle_for(holder.role)
     if not path.exists():
         return

@@ -86,7 +86,7 @@ def _verify(folder: Path, cluster: str, holder: Holder) -> Credentials:
 
 
 def _check_hosts(certificate: x509.Certificate, holder: Holder) -> None:
-    """Check that the certificate names every host of its holder."""
+    """Check that a server's TLS certificate lists every address at which it is reached."""
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     for host in holder.hosts:
         wildcard = x509.DNSName(f"*.{host.partition('.')[2]}")

@@ -47,6 +47,7 @@ class Host(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     services: tuple[HostService, ...] = ()
 
     def __post_init__(self) -> None:
+        """Default the SSH destination to the host's name."""
         if not self.ssh:
             msgspec.structs.force_setattr(self, "ssh", self.name)
 

@@ -59,6 +59,7 @@ class Node(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     listen: IpAddress = ""
 
     def __post_init__(self) -> None:
+        """Default the replication address to a fixed port offset from the `peers` address."""
         if not self.replication:
             with suppress(ValueError):  # `check` reports an invalid `peers`
                 host, port = split_address(self.peers)
@@ -266,7 +267,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return tuple(dict.fromkeys(found))
 
     def at(self, place: str) -> tuple[str, ...]:
-        """The nodes, etcd members and coordinators in a failure domain. Raises `KeyError`."""
+        """Names the nodes, etcd members and coordinators at a site or the witness, or raises."""
         if place not in self.places():
             raise KeyError(place)
         found = [node.name for site in self.sites if site.name == place for node in site.nodes]
@@ -361,7 +362,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         )
 
     def _etcd_near(self, place: str) -> tuple[str, ...]:
-        """The etcd addresses to try, in order: all main addresses, then the alternative paths.
+        """Lists the etcd addresses for a process at `place` to try, nearest member first.
 
         The member at `place` comes first, because it survives the loss of any other failure domain.
         """

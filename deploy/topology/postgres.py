@@ -52,6 +52,7 @@ class Patroni(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     passfile: str = ""
 
     def __post_init__(self) -> None:
+        """Reject timeouts under which Patroni's leader lease could expire between renewals."""
         if self.loop_wait_s + 2 * self.retry_timeout_s > self.ttl_s:
             raise ValueError("expected ttl_s of at least loop_wait_s + 2 * retry_timeout_s")
 

@@ -185,7 +185,7 @@ def wildcards(topology: Topology) -> Iterator[str]:
 
 
 def _check_address(address: str, topology: Topology) -> None:
-    """Without TLS, allow only loopback and network namespace addresses."""
+    """Validate a listen address. Without TLS it must be on loopback or the test network."""
     host, port = split_address(address)
     if not (topology.hosts and port):  # systemd lets an installed server bind a privileged port
         split(address)

@@ -39,7 +39,7 @@ class TrafficHistory:
         self._counts: dict[str, Sequence[int]] = {}
 
     def add_entries(self, entries: Iterable[tuple[int, int, int]], source: str = "") -> None:
-        """Adds one source's log entries, in order, as (index, timestamp, request count)."""
+        """Adds a node's log entries to the throughput chart, as (index, time, request count)."""
         for index, stamp_ms, settled in entries:
             if index > self.last_index.get(source, 0):
                 self.last_index[source] = index
@@ -79,11 +79,12 @@ class TrafficHistory:
     def longest_outage(
         self, now_ms: int, *, serving: bool, takeovers_ms: Iterable[int] = ()
     ) -> Outage | None:
-        """The longest downtime, if any. `takeovers_ms`: when leaders began to serve."""
+        """Returns the longest recent downtime, if any, given the times when leaders took over."""
         commits = [each for each in self._entries if each[1]]
         return self.outages.longest(commits, now_ms, serving=serving, takeovers_ms=takeovers_ms)
 
     def _requests_per_second(self, now_ms: int) -> list[int]:
+        """Counts the committed requests in each second of the chart's time span."""
         counts = [0] * SECONDS
         first = now_ms // 1000 - SECONDS
         for stamp_ms, settled in self._entries:
@@ -94,7 +95,7 @@ class TrafficHistory:
     # Charts ------ ------------------------------------------------------------------------------
 
     def plots(self, now_ms: int, pause: Outage | None) -> dict[str, Any]:
-        """Chart data for templates/console.html, with `pause` highlighted."""
+        """Builds the console's throughput and latency charts, with the outage `pause` marked."""
         seconds = self._requests_per_second(now_ms)
         most = top_of(seconds, 100)
         first = now_ms // 1000 - SECONDS

@@ -20,7 +20,7 @@ from deploy.web.redundancy import (
     NONE,
     ReplicaCounts,
     can_elect_leader,
-    next_failures,
+    forecast_failure_impact,
     tolerates_site_loss,
 )
 from node.ledger.windows import Act
@@ -44,7 +44,7 @@ def page(snapshot: ConsoleSnapshot, history: TrafficHistory) -> dict[str, Any]:
         "link": _link(cluster),
         "third": _witness(cluster),
         "alarms": sorted(map(_alarm, alarms(cluster)), key=lambda each: each["level"] != "bad"),
-        "next": [] if cluster.database else list(next_failures(cluster, snapshot.events)),
+        "next": [] if cluster.database else list(forecast_failure_impact(cluster, snapshot.events)),
         "course": history.plots(now_ms, outage),
         "events": [_event(each) for each in reversed(snapshot.events[-_MAX_EVENTS:])],
         "planned": list(_upcoming_window_rows(snapshot)),
@@ -179,7 +179,7 @@ _LEFT: Final = ("tolerates the loss of", "失っても継続できる範囲")
 def _figures(
     cluster: ClusterStatus, history: TrafficHistory, outage: Outage | None
 ) -> list[tuple[Pair, str, str, str]]:
-    """The headline figures, such as throughput, latency and longest downtime."""
+    """Builds the console's headline figures, such as throughput, latency and longest downtime."""
     latency = history.latency(cluster.at_ms)
     long = outage is not None and 1000 * outage.seconds >= OUTAGE_MS
     rate = history.rate(cluster.at_ms)
@@ -273,7 +273,7 @@ def _control_plane(cluster: ClusterStatus, places: set[str]) -> list[tuple[Pair,
 
 
 def _link(cluster: ClusterStatus) -> tuple[str, Pair] | None:
-    """CSS class and label of the inter-site link; None with one site."""
+    """Returns the CSS class and label that the console shows for the link between two sites."""
     if len(cluster.topology.sites) < 2:
         return None
     if cluster.database and not cluster.mode:

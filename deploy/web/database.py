@@ -23,7 +23,7 @@ _SERVER_ROLES: Final = {
 
 
 def banner(cluster: ClusterStatus, database: DatabaseStatus) -> dict[str, Any]:
-    """The banner while at least one node serves."""
+    """Builds the console's status banner for a PostgreSQL cluster that is serving payments."""
     serving, total = len(cluster.serving), len(cluster.statuses)
     standbys = ", ".join(database.synchronous)
     healthy = not faults(cluster)

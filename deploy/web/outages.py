@@ -70,7 +70,7 @@ class OutageFinder:
         self._leader = leader
 
     def record_slowest(self, from_ms: int, to_ms: int, least_ms: float, most_ms: float) -> None:
-        """Record the histogram bucket of the slowest request that completed between two polls."""
+        """Record the latency of the slowest request between two polls, which may reveal a stall."""
         if least_ms >= _MIN_SLOW_REQUEST_MS:
             self._slow_requests.append((from_ms, to_ms, least_ms, most_ms))
 
@@ -82,7 +82,7 @@ class OutageFinder:
     def longest(
         self, commits: Commits, now_ms: int, *, serving: bool, takeovers_ms: Iterable[int]
     ) -> Outage | None:
-        """The longest downtime. `takeovers_ms` reveal failovers from before the first poll."""
+        """Return the longest payment downtime, given the times at which leaders took over."""
         found = [
             *self._during_slow_requests(commits),
             *(_during_interruption(commits, *each) for each in self._interruptions),

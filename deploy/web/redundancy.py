@@ -46,7 +46,7 @@ class ReplicaCounts:
 
     @property
     def can_switch(self) -> bool:
-        """Whether the standby can take over alone without data loss."""
+        """Whether the standby site could take over alone without data loss."""
         return self.standby > 0 and majority(self.standby) >= self.least
 
 
@@ -73,8 +73,10 @@ def tolerates_site_loss(cluster: ClusterStatus, counts: ReplicaCounts) -> bool:
     )
 
 
-def next_failures(cluster: ClusterStatus, events: Sequence[EventRecord] = ()) -> Iterator[Row]:
-    """Yields a console row with the effect of each possible failure; none without a leader."""
+def forecast_failure_impact(
+    cluster: ClusterStatus, events: Sequence[EventRecord] = ()
+) -> Iterator[Row]:
+    """Yields a console row per possible failure, with the downtime that it would cause now."""
     counts, leader = ReplicaCounts(cluster), cluster.leader
     if leader is None:
         return

@@ -179,7 +179,7 @@ def _exit_on_failure(work: asyncio.Future[None]) -> None:
 
 
 def server_of(app: Starlette, port: int) -> uvicorn.Server:
-    """A server for `app`. It binds to loopback only, because the console has no authentication."""
+    """Builds the console's HTTP server, on loopback only because it has no authentication."""
     settings = uvicorn.Config(
         app, host=HOST, port=port, log_level="warning", timeout_graceful_shutdown=5
     )

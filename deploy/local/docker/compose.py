@@ -67,7 +67,7 @@ def require_supported(topology: Topology) -> None:
 def document(
     topology: Topology, root: Path, image: str, *, new_ledger: bool = False
 ) -> dict[str, Any]:
-    """Prepares settings, certificates and data directories, and returns the Compose file.
+    """Prepares settings, certificates and data directories, and returns the Docker Compose file.
 
     Raises `LedgerLost` if the cluster has lost all its data, unless `new_ledger` is set.
     """
@@ -167,6 +167,7 @@ def _service_definition(
 
 
 def _bind_mount_definition(path: Path, mode: str) -> str | dict[str, Any]:
+    """Formats a Compose volume entry that mounts `path` at the same path in the container."""
     name = _escape(str(path))
     if ":" in name:  # the short syntax cannot express it
         return {"type": "bind", "source": name, "target": name, "read_only": mode == "ro"}

@@ -49,7 +49,7 @@ find: Final = Tool(
 
 
 def compose_command(report: Callable[[str], None]) -> tuple[str, ...]:
-    """`docker compose` if that works, or else the plugin's path. Raises `ToolMissing`."""
+    """Finds the command that runs Docker Compose. Raises `ToolMissing`."""
     with suppress(ToolMissing):
         version_of("docker", "compose", argument="version")
         return "docker", "compose"
@@ -81,7 +81,7 @@ def check_local(client: docker.DockerClient) -> None:
 
 
 def connect(environment: Mapping[str, str] = os.environ) -> docker.DockerClient:
-    """Connects to the engine that `environment` selects. Raises `ClusterError`."""
+    """Connects to the Docker engine that `environment` selects. Raises `ClusterError`."""
     try:
         client = docker.from_env(timeout=300, environment=environment)
         client.ping()
@@ -116,7 +116,7 @@ class Engine:
 
 @contextmanager
 def running(report: Callable[[str], None]) -> Iterator[Engine]:
-    """Yields the host's engine, or the private one, started on demand. Raises `ClusterError`."""
+    """Yields the host's Docker engine, or starts a private one. Raises `ClusterError`."""
     try:
         existing = connect(os.environ)
     except ClusterError as problem:

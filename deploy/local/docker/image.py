@@ -44,7 +44,7 @@ _mmdebstrap: Final = Tool(
 
 
 def build(client: docker.DockerClient, report: Callable[[str], None]) -> str:
-    """Builds the image unless it is cached, and returns its tag. Raises `ClusterError`."""
+    """Builds Kessai's Docker image unless cached, and returns its tag. Raises `ClusterError`."""
     binary = etcd.find(report=report)
     name = f"kessai:{_digest(binary)}"
     try:
@@ -54,7 +54,7 @@ def build(client: docker.DockerClient, report: Callable[[str], None]) -> str:
         report(f"building {name}")
     FOLDER.mkdir(parents=True, exist_ok=True)
     try:
-        base = os.environ.get(BASE_IMAGE) or _debian(client, report)
+        base = os.environ.get(BASE_IMAGE) or _bootstrap_base_image(client, report)
         probe = ["python3", "-c", "import sys; print('%d.%d' % sys.version_info[:2])"]
         # The engine's default log driver may be one that cannot be read back.
         output = client.containers.run(base, probe, remove=True, log_config={"type": "json-file"})
@@ -62,7 +62,7 @@ def build(client: docker.DockerClient, report: Callable[[str], None]) -> str:
         if version not in wheels.PYTHON_VERSIONS:
             raise ClusterError(f"{base} has Python {version}: {_BASE_ADVICE}")
         with tempfile.TemporaryDirectory(dir=FOLDER) as work:
-            _fill(Path(work), version, binary)
+            _populate_build_context(Path(work), version, binary)
             client.images.build(path=work, tag=name, buildargs={"BASE": base}, forcerm=True)
     except DockerException as problem:
         raise ClusterError(f"{name} cannot be built: {problem}") from problem
@@ -75,14 +75,15 @@ def _packages() -> list[Path]:
 
 
 def _distribution_codename() -> str:
+    """Returns this machine's Debian or Ubuntu codename, on which to base the Docker image."""
     try:
         return release()[1]
     except AptFailed as problem:
         raise ClusterError(f"cannot build a base image: {problem}; {_BASE_ADVICE}") from problem
 
 
-def _fill(context: Path, python: str, etcd: Path) -> None:
-    """Populates the Docker image's build context."""
+def _populate_build_context(context: Path, python: str, etcd: Path) -> None:
+    """Copies the files that the Docker image needs into its build context."""
     library = context / "usr" / "lib" / "kessai"
     wheels.install(wheels.requirements(PACKAGES, python), python, library)
     for package in _packages():
@@ -109,8 +110,8 @@ def _digest(etcd: Path) -> str:
     return found.hexdigest()[:12]
 
 
-def _debian(client: docker.DockerClient, report: Callable[[str], None]) -> str:
-    """Bootstraps a minimal base image with Python from apt packages."""
+def _bootstrap_base_image(client: docker.DockerClient, report: Callable[[str], None]) -> str:
+    """Builds a minimal Docker base image with Python from apt packages."""
     suite = _distribution_codename()
     name = f"kessai-debian:{suite}"
     try:

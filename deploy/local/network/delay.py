@@ -40,7 +40,7 @@ def main(interface: str, delay_ms: str) -> None:
     _run_ip_command("link", "add", into, "up", "type", "veth", "peer", "name", out)
     try:
         _run_ip_command("link", "set", out, "up")
-        with _raw(out, _ALL) as source, _raw(interface, 0) as target:
+        with _open_packet_socket(out, _ALL) as source, _open_packet_socket(interface, 0) as target:
             _apply_nft_rules(
                 f"table netdev {into} {{ chain leaving {{\n"
                 f"type filter hook egress device {interface} priority 0\n"
@@ -73,8 +73,8 @@ def forward_delayed(
                 target.send(waiting.popleft()[1])
 
 
-def _raw(interface: str, protocol: int) -> socket.socket:
-    """A packet socket that also carries packets with pending segmentation or checksum offload."""
+def _open_packet_socket(interface: str, protocol: int) -> socket.socket:
+    """Opens a raw socket on `interface` that also handles packets with pending offloads."""
     made = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(protocol))
     made.bind((interface, protocol))
     made.setsockopt(_SOL_PACKET, _PACKET_VNET_HDR, 1)

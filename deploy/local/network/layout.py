@@ -35,7 +35,7 @@ class Host:
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """The main address, then the per-switch addresses."""
+        """The virtual host's IP addresses: the main one, then one for each network switch."""
         return (self.address, *self.paths)
 
 
@@ -121,7 +121,7 @@ class Layout:
     # Looking things up --------------------------------------------------------------------------
 
     def link(self, one: str, other: str) -> Link:
-        """The link between two hosts. Raises `ClusterError`."""
+        """Returns the virtual network link between two hosts. Raises `ClusterError`."""
         found = self._links.get(frozenset((one, other)))
         if found is None:
             raise ClusterError(f"there is no link between {one} and {other}")
@@ -132,7 +132,7 @@ class Layout:
         return tuple(link for link in self.links if host in link.ends)
 
     def place(self, name: str) -> str:
-        """The failure domain of a host or of a selector like "site:a". Raises `ClusterError`."""
+        """Returns the site or witness of a host or a selector like "site:a", or raises."""
         for place, names in self.places.items():
             if name == SITE + place or name in names:
                 return place
@@ -199,13 +199,13 @@ class Layout:
                 yield from (
                     Route(MANAGEMENT, f"{each}/32", link) for each in self.hosts[name].addresses
                 )
-                yield from self._from_host(name, own, router)
-            yield from self._from_router(place)
+                yield from self._routes_of_host(name, own, router)
+            yield from self._routes_of_router(place)
             for number, switch in enumerate(own, 1):
-                yield from self._from_switch(place, number, switch)
+                yield from self._routes_of_switch(place, number, switch)
 
-    def _from_host(self, name: str, own: tuple[str, ...], router: str) -> Iterator[Route]:
-        """Yields a host's routes, which prefer the first switch.
+    def _routes_of_host(self, name: str, own: tuple[str, ...], router: str) -> Iterator[Route]:
+        """Yields a virtual host's IP routes, which prefer the first network switch.
 
         Per-switch addresses have no fallback, so a connection to each reveals which switch works.
         """
@@ -215,8 +215,8 @@ class Layout:
                 yield Route(name, _net(0, 0, 18), link, metric=number)
             yield Route(name, _net(0, number, 18), link, source=source)
 
-    def _from_router(self, place: str) -> Iterator[Route]:
-        """Yields the routes of a failure domain's router."""
+    def _routes_of_router(self, place: str) -> Iterator[Route]:
+        """Yields the IP routes of the virtual router of a site or the witness."""
         router = self.routers[place]
         for number, switch in enumerate(self.switches.get(place, ()), 1):
             link = self.link(switch, router)
@@ -232,8 +232,8 @@ class Layout:
                 for path in (0, *self._paths[other]):
                     yield Route(router, self._net(other, path), self.link(router, there))
 
-    def _from_switch(self, place: str, number: int, switch: str) -> Iterator[Route]:
-        """Direct routes to each host and the router, with the other switch as fallback.
+    def _routes_of_switch(self, place: str, number: int, switch: str) -> Iterator[Route]:
+        """Yields a virtual switch's routes to each host and the router, with their fallbacks.
 
         To prevent loops, packets from the other switch are never sent back, and packets for a
         disconnected local host never go to the router.
@@ -253,10 +253,10 @@ class Layout:
         yield Route(switch, self._net(place, number), None, metric=3)
 
     def _net(self, place: str, path: int) -> str:
-        """The /24 subnet of a failure domain on this network path."""
+        """Returns the /24 subnet of a site or the witness on network switch number `path`."""
         return _net(list(self.places).index(place) + 1, path, 24)
 
 
 def _net(third: int, path: int, length: int) -> str:
-    """Returns the subnet 198.18.X.0/`length`, where X is `third` offset by the network path."""
+    """Formats a subnet of the test network, shifting the `third` octet by the switch number."""
     return f"198.18.{third + _PATHS_APART * path}.0/{length}"

@@ -93,11 +93,12 @@ class Network:
         self._stack = ExitStack()
 
     def __enter__(self) -> Network:
+        """Creates the virtual network's namespaces, links and routes."""
         if not inside():
             raise ClusterError("a network is built in a namespace of its own: call `enter` first")
         with ExitStack() as stack:
             stack.callback(self._tear_down)
-            _run([(MANAGEMENT, _IP, self._cables())])
+            _run([(MANAGEMENT, _IP, self._creation_commands())])
             _run(
                 [
                     (
@@ -116,7 +117,7 @@ class Network:
         self._stack.close()
 
     def set(self, impairments: Collection[Impairment]) -> None:
-        """Replaces the active faults. After a failure, the next call redoes all affected hosts."""
+        """Replaces the injected network faults. After an error, a retry redoes affected hosts."""
         distance = site_delays(self.layout.topology)
         wanted, before = translated(self.layout, [*distance, *impairments]), self._faults
         touched = {**before.drops, **wanted.drops}
@@ -136,7 +137,11 @@ class Network:
         for host in {host for host, _ in changed}:
             links = [link for each, link in changed if each == host]
             down = [f"link set {link.label} down" for link in links if (host, link) in wanted.down]
-            up = [self._up(host, link) for link in links if (host, link) not in wanted.down]
+            up = [
+                self._link_up_commands(host, link)
+                for link in links
+                if (host, link) not in wanted.down
+            ]
             scripts.append((host, _IP, [*down, *(line for lines in up for line in lines)]))
         _run(scripts)
         self._faults = wanted
@@ -155,7 +160,7 @@ class Network:
 
     # Internals ----------------------------------------------------------------------------------
 
-    def _cables(self) -> Iterator[str]:
+    def _creation_commands(self) -> Iterator[str]:
         """Yields the `ip` commands that create the namespaces and veth links."""
         yield from (f"netns add {name}" for name in self.layout.hosts if name != MANAGEMENT)
         for link in self.layout.links:
@@ -174,14 +179,14 @@ class Network:
                 table = _CROSSED if route.crossed else "main"
                 yield f"route add unreachable {route.to} metric {route.metric} table {table}"
         for link in self.layout.at(name):
-            yield from self._up(name, link)
+            yield from self._link_up_commands(name, link)
             if any({name, link.far(name)} <= set(own) for own in self.layout.switches.values()):
                 # What one switch sends to another one is not sent back.
                 yield f"rule add priority 110 iif {link.label} lookup {_CROSSED}"
                 yield f"rule add priority 111 iif {link.label} unreachable"
 
-    def _up(self, host: str, link: Link) -> Iterator[str]:
-        """Brings a link up and restores its routes, which the kernel deletes when it goes down."""
+    def _link_up_commands(self, host: str, link: Link) -> Iterator[str]:
+        """Yields the `ip` commands that bring a link up and restore the routes that it lost."""
         yield f"link set {link.label} up"
         via = self.layout.hosts[link.far(host)].address
         for route in self.layout.routes:
@@ -234,7 +239,7 @@ class _DelayProcess:
             raise ClusterError(f"packets cannot be delayed on {host}")
 
     def stop(self) -> None:
-        """Stops the helper after it has delivered its queued packets."""
+        """Stops the packet delay process after it has delivered its queued packets."""
         try:
             self._program.communicate(timeout=self.delay_ms / 1000 + _STOP_TIMEOUT_S)
         except subprocess.TimeoutExpired:
@@ -297,7 +302,7 @@ def _output(command: Sequence[str]) -> str:
 
 
 def site_delays(topology: Topology) -> list[Delay]:
-    """The permanent delays that emulate the topology's `rtt_ms`."""
+    """Returns the packet delays that emulate the round-trip time between the topology's sites."""
     sites = [SITE + site.name for site in topology.sites if topology.rtt_ms]
     return [Delay(src, dst, topology.rtt_ms / 2) for src, dst in permutations(sites, 2)]
 
@@ -363,5 +368,5 @@ def _match_source(layout: Layout, src: str) -> str:
 
 
 def match_fraction(share: float) -> str:
-    """An nftables match for a random fraction of packets."""
+    """Builds an nftables expression that matches a random fraction of packets, to emulate loss."""
     return f"numgen random mod 1000000 < {round(share * 1_000_000)}"

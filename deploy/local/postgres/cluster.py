@@ -85,7 +85,7 @@ class PostgresCluster(ProcessCluster):
         """Waits until every node serves payments. Raises `ProgramFailed`."""
 
         def problems() -> set[str]:
-            """The reasons why nodes do not serve."""
+            """Lists why the nodes that are not serving payments cannot do so yet."""
             return {
                 each.reason if each else f"{name} is unreachable"
                 for name, each in self._poll_statuses(1.0).items()
@@ -95,7 +95,7 @@ class PostgresCluster(ProcessCluster):
         reported: set[str] = set()
 
         def serving() -> bool:
-            """Whether every node serves. Reports each new reason for waiting."""
+            """Whether every node serves payments. Prints each new reason for waiting."""
             found = problems()
             if not self.topology.patroni:  # only the user can correct their own database
                 for reason in sorted(found - reported):
@@ -155,8 +155,8 @@ class PatroniCluster(PostgresCluster):
         """
         primary, reason, target = self.servers[leader].address, "", ""
 
-        def answered() -> bool:
-            """Attempts the switchover, and returns whether the result is final.
+        def try_switchover() -> bool:
+            """Asks Patroni to switch over, and returns False if the request should be retried.
 
             Patroni records a change of standbys at another time than PostgreSQL applies it.
             """
@@ -166,7 +166,7 @@ class PatroniCluster(PostgresCluster):
                 reason = database.switchover(primary, target, self._password())
             return "sync_standby" not in reason
 
-        self.wait(answered, _REGISTRATION_S, _POLL_INTERVAL_S)
+        self.wait(try_switchover, _REGISTRATION_S, _POLL_INTERVAL_S)
         if not target:
             reason = f"site {site} is not in sync: it has no synchronous standby"
         return MoveReply(started=not reason, reason=reason, target=target)
@@ -277,6 +277,7 @@ class PatroniCluster(PostgresCluster):
         server.patroni.start(wrapped, server.folder, child_environment())
 
     def _create_database(self) -> None:
+        """Creates the ledger's PostgreSQL database through `psql`."""
         dsn = f"{self.topology.database_dsn} dbname=postgres user={patroni.SUPERUSER}"
         done = subprocess.run(
             self._postgres.command("psql", "-Xwq", "--set=ON_ERROR_STOP=1", dsn),
@@ -338,7 +339,7 @@ class PatroniCluster(PostgresCluster):
         super()._stop(chosen, grace_s)
 
     def _servers_of(self, names: Iterable[str]) -> list[PatroniServer]:
-        """The database servers of those of `names` that are nodes."""
+        """Returns the PostgreSQL servers that belong to the nodes among `names`."""
         return [self.servers[name] for name in names if name in self.servers]
 
     def _database_status(self) -> DatabaseStatus:

@@ -74,7 +74,7 @@ def command(packages: Path, script: str, *arguments: str | Path) -> list[str]:
 
 
 def synchronous_count(topology: Topology) -> int:
-    """How many standbys a commit waits for. With two sites, more than the primary's site has."""
+    """Returns how many PostgreSQL standbys a commit awaits; enough to reach the other site."""
     to_reach_remote = max(len(site.nodes) for site in topology.sites) if topology.sites[1:] else 1
     return min(max(topology.copies_min - 1, to_reach_remote), len(topology.nodes) - 1)
 
@@ -82,7 +82,7 @@ def synchronous_count(topology: Topology) -> int:
 def configuration(
     topology: Topology, server: DatabaseServer, folder: Path, programs: Path, password: str
 ) -> dict[str, Any]:
-    """One member's configuration, with its data below `folder`."""
+    """Builds the Patroni configuration of one database server, with its data below `folder`."""
     assert topology.patroni is not None
     etcd_tls, server_tls, client_tls = _tls_options(topology, server.name)
     priority = 2 if topology.site_of(server.name) == topology.active_site else 1

@@ -95,5 +95,5 @@ POSTGRES: Final = Tool(
 
 
 def find(report: Callable[[str], None] = lambda line: None) -> PostgresPrograms:
-    """An installed PostgreSQL, or else a downloaded one. Raises `ToolMissing`."""
+    """Locates an installed PostgreSQL, or else downloads one. Raises `ToolMissing`."""
     return PostgresPrograms(POSTGRES.find(report=report).resolve().parent)

@@ -30,7 +30,7 @@ class AptFailed(RuntimeError):
 
 
 def release() -> tuple[str, str]:
-    """The distribution (`debian` or `ubuntu`, also for derivatives) and its suite's name.
+    """Returns this machine's distribution (`debian` or `ubuntu`) and its codename.
 
     Raises `AptFailed` on anything else.
     """
@@ -46,7 +46,7 @@ def release() -> tuple[str, str]:
 
 
 def mirrors(suite: str) -> tuple[str, ...]:
-    """The configured mirrors of `suite`, even if `apt-get update` has never run."""
+    """Lists the apt mirrors configured for `suite`, even if `apt-get update` has never run."""
     command = ["apt-get", "indextargets", "--no-release-info", "--format", "$(REPO_URI)"]
     command += ["Created-By: Packages", "Component: main"]
     for name in (suite, "stable", "oldstable", "testing", "unstable"):  # sources may use an alias
@@ -136,13 +136,13 @@ class _IsolatedApt:
         return ""
 
     def candidate(self, package: str) -> str | None:
-        """The version that would be downloaded, or None."""
+        """Returns the version of a package that apt would download; None if it has none."""
         text = _run(["apt-cache", *self._options, "policy", package], cwd=self._folder)
         match = re.search(r"Candidate: (\S+)", text)
         return match.group(1) if match and match.group(1) != "(none)" else None
 
     def dependencies(self, package: str, pattern: str) -> list[str]:
-        """The transitive dependencies that match `pattern`, without installed libraries."""
+        """Lists a Debian package's transitive dependencies that match `pattern` and are needed."""
         simulate = ["--simulate", "--no-install-recommends", "install", package]
         plan = _run(["apt-get", *self._options, *simulate], cwd=self._folder)
         listing = _run(["dpkg-query", "-Wf", "${db:Status-Status} ${Package}\n"], cwd=self._folder)

@@ -49,7 +49,7 @@ def check(library: Path) -> None:
 
 
 def under(library: Path, clock: Path) -> Sequence[str]:
-    """The command prefix that makes a process read its clock offset from the file `clock`.
+    """Builds the command prefix that runs a process with the clock offset in the file `clock`.
 
     The prefix execs the command, so the pid is kept. Changes take effect within two seconds.
     """

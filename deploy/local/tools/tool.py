@@ -65,7 +65,7 @@ class Tool:
         report: Callable[[str], None] = lambda line: None,
         system: Path = Path("/"),
     ) -> Path:
-        """The first usable copy on PATH, under `system` or in `tools`; otherwise downloads one.
+        """Locates a usable copy of this external program, and downloads one if there is none.
 
         `report` receives progress messages. Raises `ToolMissing`.
         """
@@ -91,6 +91,7 @@ class Tool:
         return fetched
 
     def _find_downloaded_copy(self, tools: Path) -> Path | None:
+        """Returns a usable copy of the program from an earlier download, or None."""
         for found in sorted(tools.glob(f"[!.]*/{self.inside}"), reverse=True):
             try:
                 self.check(found)

@@ -25,7 +25,7 @@ def _lock_file_entries() -> list[tuple[str, str]]:
 
 
 def with_dependencies(names: Iterable[str]) -> set[str]:
-    """`names` and all that they require, according to the lock file's "via" comments."""
+    """Returns the Python packages `names` with all their dependencies in the lock file."""
     found = set(names)
     users = [
         (name, set(entry.partition("# via")[2].split())) for name, entry in _lock_file_entries()
