@@ -44,6 +44,8 @@ def _run_command() -> None:
         sys.path.insert(0, home)
         # Nodes and other child processes inherit this variable.
         os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (home, os.getenv("PYTHONPATH"))))
+    # The availability model's matrices are small, and idle OpenBLAS threads spin on a busy machine.
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     import_module("loadtest.cli.main").main(prog_name="kessai")
 
 
