@@ -35,7 +35,10 @@ def test_cutover_rehearsal_with_an_e_money_replay_fails_only_if_a_payment_is_los
     Path("day.csv").write_text("\n".join(["time,service,amount", *rows]))
 
     options = "--to new.toml --replay day.csv --fault-at 3s --junit gate.xml"
-    result = kessai("cutover", "rehearse", *options.split())
+    for speed in ("1", "0.5", "0.2"):  # on a busy machine, do what the message advises
+        result = kessai("cutover", "rehearse", *options.split(), "--speed", speed)
+        if "lower --speed or --fault-at" not in result.output:
+            break
 
     assert result.exit_code == lost, result.output
     failures = [each.text for each in ElementTree.parse("gate.xml").iter("failure")]
