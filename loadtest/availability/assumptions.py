@@ -130,14 +130,14 @@ class Assumptions(_File, frozen=True):
         return found
 
     def for_topologies(self, *names: str) -> Assumptions:
-        """Apply the `[topology.NAME]` tables of these names in order. Raises `InputError`."""
+        """Return the assumptions with the named topologies' overrides. Raises `InputError`."""
         result = self
         for name in names:
             result = result.with_tables(self.topology.get(name, {}), f"topology.{name}.")
         return result
 
     def old_server_rate(self, old_system: Assumptions) -> Input:
-        """Return the yearly failure rate to assume for an old server.
+        """Return the yearly failure rate to assume for the legacy system's servers.
 
         That is the old system's rate if it is higher than this one, and otherwise this one times
         `old_servers.failure_ratio`.
@@ -153,7 +153,7 @@ class Assumptions(_File, frozen=True):
         return msgspec.structs.replace(self, node=node, sources=sources)
 
     def with_tables(self, tables: dict[str, Any], prefix: str = "") -> Assumptions:
-        """Override values with those in `tables`. Raises `InputError`, with `prefix` on the key."""
+        """Return the assumptions overridden by the TOML `tables`. Raises `InputError`."""
         changed, sources = {}, dict(self.sources)
         for name, given in tables.items():
             if name not in TABLES:
@@ -169,7 +169,7 @@ class Assumptions(_File, frozen=True):
 
 
 def _check_time_down(table: _AssumptionTable, key: str) -> None:
-    """Refuse a component that is down more than it is up, which the model cannot solve in time."""
+    """Raise `InputError` if a component's assumed outages add up to a year or more per year."""
     if isinstance(table, _Outage) and table.per_year * table.duration_s >= YEAR_S:
         days = table.per_year * table.duration_s / 86_400
         raise InputError(

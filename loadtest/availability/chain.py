@@ -75,7 +75,7 @@ class Chain:
         return sources
 
     def solve(self, values: Values) -> tuple[Vector, Vector]:
-        """The long-run share of time in each state, and each transition's count per year."""
+        """Solve the Markov chain for each state's share of time and each transition's rate."""
         if not self.transitions:
             return np.ones(1), np.zeros(0)
         per_year = np.array([_yearly_rate(key, values) for key in self._drivers])
@@ -92,7 +92,7 @@ class Chain:
         return shares, shares[self._sources] * rates
 
     def omitted(self, shares: Vector) -> float:
-        """Estimate, to first order, the share of time in the states that the chain leaves out."""
+        """Estimate the share of time in the rare states that the Markov chain leaves out."""
         return min(1.0, float(sum(shares[index] * odds for index, odds in self._omitted.items())))
 
     def _stationary_distribution(self, probabilities: Vector) -> Vector:
@@ -132,22 +132,22 @@ class Chain:
 
 
 def _group_by_longest_fault(states: list[State], values: Values) -> list[int]:
-    """Number the groups of states that the chain seldom leaves, such as during a site's rebuild."""
+    """Group Markov states that share a long-lasting fault, to speed up the solver."""
     kinds = sorted({fault.kind for state in states for fault in state.faults})
     longest = max(kinds, key=lambda kind: values[f"{kind}.duration_s"], default="")
 
-    def key(state: State) -> Hashable:
+    def group_key(state: State) -> Hashable:
         """Return a state's group: its longest-lasting faults, active site and awaited servers."""
         faults = tuple(each for each in state.faults if each.kind == longest)
         awaited = () if state.serving else tuple(s.site for s in state.servers if s.in_sync)
         return faults and (faults, state.active, awaited)
 
     numbers: dict[Hashable, int] = {}
-    return [numbers.setdefault(key(state), len(numbers)) for state in states]
+    return [numbers.setdefault(group_key(state), len(numbers)) for state in states]
 
 
 def _yearly_rate(driver: str, values: Values) -> float:
-    """Convert a model input to events per year spent in a state where they can occur."""
+    """Convert a model input (a frequency or a mean duration) to a transition rate per year."""
     if driver == "planned_stop.per_year":  # a calendar: all of them start between the stops
         between = 1 - values[driver] * values["planned_stop.duration_s"] / YEAR_S
         return values[driver] / max(between, _NEGLIGIBLE)
@@ -155,7 +155,7 @@ def _yearly_rate(driver: str, values: Values) -> float:
 
 
 def _failure_odds(failure: Failure, values: Values) -> float:
-    """Return the ratio of the time spent with one more failure to the time spent without it."""
+    """Return a failure's odds of being in effect: its rate times its repair time."""
     repair = "node" if failure.kind == "rack" else failure.kind
     per_year = failure.weight * _yearly_rate(f"{failure.kind}.per_year", values)
     return per_year * values[f"{repair}.duration_s"] / YEAR_S

@@ -14,7 +14,7 @@ from loadtest.availability.measurements import MeasuredTopology
 def majority_alternative(
     name: str, layout: Topology, stored: Sequence[MeasuredTopology]
 ) -> MeasuredTopology:
-    """A majority layout with the failure rates and failover times of the reviewed design.
+    """Return a majority-quorum topology to compare with, using the design's measured figures.
 
     Patroni's times are not lent to it, because they are those of a lease and not of an election.
     """

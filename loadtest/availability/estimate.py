@@ -60,12 +60,12 @@ class Estimate(msgspec.Struct, frozen=True):
 
     @property
     def usable(self) -> bool:
-        """Whether the time in states that the model omits is at most the estimated downtime."""
+        """Whether the estimate is reliable: unmodelled time does not exceed its downtime."""
         return self.omitted_s <= self.downtime_s
 
     @property
     def silent_unknown(self) -> list[str]:
-        """Return the kinds of failover that have no figure for a silent failure, such as a hang.
+        """Return the failover kinds whose duration after a hang is neither measured nor assumed.
 
         The model counts their silent failures as crashes.
         """
@@ -175,15 +175,15 @@ class Model:
 
     def lost_payments(self, counts: Vector, values: Values) -> float:
         """Approved payments per year that forced failovers and restores discard."""
-        losses, lags_s = self._losses(counts, values)
+        losses, lags_s = self._losses_per_transition(counts, values)
         return float(losses @ lags_s) * values["traffic.payments_per_s"]
 
     def loss_events(self, counts: Vector, values: Values) -> float:
         """Incidents per year that lose any approved payment."""
-        losses, lags_s = self._losses(counts, values)
+        losses, lags_s = self._losses_per_transition(counts, values)
         return float(losses[lags_s > 0].sum())
 
-    def _losses(self, counts: Vector, values: Values) -> tuple[Vector, Vector]:
+    def _losses_per_transition(self, counts: Vector, values: Values) -> tuple[Vector, Vector]:
         """Return each transition's data losses per year, and the seconds of payments in each."""
         lags_s = [
             each.lag_s + (values[f"{each.stale}.duration_s"] if each.stale else 0)

@@ -23,7 +23,7 @@ _MAX_SERVERS: Final = 5
 
 
 def parse_layout(name: str) -> Topology | None:
-    """The layout that a name such as `majority-2+2+1` or `2+2+1` describes; None for other names.
+    """Parse a name such as `majority-2+2+1` as a majority-quorum topology; else None.
 
     Raises `InputError` for unsupported numbers.
     """

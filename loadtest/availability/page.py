@@ -16,7 +16,7 @@ from loadtest.reports.words import BilingualText
 
 
 def html_section(estimates: Sequence[Estimate], assumptions: Assumptions) -> Markup:
-    """A `<section id="availability">` for a page that has the report's style sheet."""
+    """Render the availability estimates as an HTML section of a report."""
     environment = jinja2.Environment(
         loader=jinja2.FileSystemLoader(Path(__file__).parent),
         autoescape=True,

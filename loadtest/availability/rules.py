@@ -58,7 +58,7 @@ class Rules(ABC):
         return self._normalise(switched, network) if switched and switched.serving else None
 
     def timeouts_s(self) -> dict[str, float]:
-        """Return the timeouts that are lower bounds on assumed failover times, by failover kind."""
+        """Return the shortest possible failover time of each kind, as set by timeouts."""
         return {}
 
     def adjust_failover_times(self, inputs: dict[str, Input]) -> None:
@@ -77,12 +77,12 @@ class Rules(ABC):
         """Move the leader to the standby site, with `force` even if that loses payments."""
 
     def _normalise(self, state: State, network: Connectivity) -> State:
-        """Sort the servers, and record which fault, if any, leaves the standby stale."""
+        """Return a model state in canonical form, so that equivalent states compare equal."""
         stale = self._standby_outage(state, network) if state.serving else state.stale
         return state._replace(servers=tuple(sorted(state.servers)), stale=stale)
 
     def _standby_outage(self, state: State, network: Connectivity) -> str:
-        """The kind of fault that keeps payments from the standby site, or ""."""
+        """Return the kind of fault that stops replication to the standby site, or ""."""
         standby = self.standby(state)
         reached = (state.servers[index].site for index in network.visible(state.active))
         if not standby or standby in reached:
@@ -159,7 +159,7 @@ class QuorumLogRules(Rules):
     def _lead(
         self, state: State, network: Connectivity, current: Configuration, leader: int | None
     ) -> State | None:
-        """Elect a leader if needed (T4), which then maintains the in-sync sets (S6)."""
+        """Return the model state after electing a leader (T4) and updating in-sync sets (S6)."""
         site = current.active_site
         live = {self._ids[index]: state.servers[index].site for index in network.visible(site)}
         has_etcd = network.has_etcd(site)
@@ -175,7 +175,7 @@ class QuorumLogRules(Rules):
     def _next_set_change(
         self, current: Configuration, live: Mapping[ReplicaId, str]
     ) -> Configuration | None:
-        """Return the configuration after the next possible eviction or admission, if any."""
+        """Return the configuration after the next replica eviction or admission, if any."""
         members = current.members
         batched = {
             replica
@@ -248,7 +248,7 @@ class PatroniRules(Rules):
 
 
 def rules_for(topology: Topology) -> Rules:
-    """The rules of the topology's engine. Raises `InputError` for a user's own database."""
+    """Return the failover model for the topology's storage engine. Raises `InputError`."""
     if topology.patroni:
         return PatroniRules(topology)
     if topology.postgres:

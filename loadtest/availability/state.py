@@ -55,7 +55,7 @@ class State(NamedTuple):
         return self._replace(faults=self.faults[:index] + self.faults[index + 1 :])
 
     def with_down(self, chosen: Iterable[Server], down: str) -> State:
-        """This state after the chosen servers have gone down, or come back if `down` is empty."""
+        """Return this state with the chosen servers down, or up again if `down` is empty."""
         servers = list(self.servers)
         for each in chosen:
             servers[servers.index(each)] = each._replace(down=down, leader=False)

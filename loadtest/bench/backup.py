@@ -75,18 +75,18 @@ class BackupBenchmark:
     def run(self, records: int, rounds: int, seconds: float, *, verify: bool) -> BackupResult:
         """Backs up, measures throughput, then wipes the cluster and restores the first backup."""
         cluster, target = self._cluster, self._folder / "backup"
-        commands = {"backup": self._time(*self._service(target), "--once")[0]}
-        snapshot = _newest(target)[0].snapshots[0]
+        commands = {"backup": self._time_command(*self._service_arguments(target), "--once")[0]}
+        snapshot = _newest_timeline(target)[0].snapshots[0]
         pids = (cluster.pid(node.name) for node in cluster.topology.nodes)
         node_peak_mib = peak_memory_mib(filter(None, pids)) or 0.0
-        throughput = self._throughput(rounds, seconds) if rounds else {}
+        throughput = self._measure_throughput(rounds, seconds) if rounds else {}
         cluster.stop()
         cluster.clear()
         reading = (target, "--identity", self._key, "--scratch", self._folder)
         if verify:
-            commands["verify"] = self._time("verify", *reading)[0]
+            commands["verify"] = self._time_command("verify", *reading)[0]
         where = ("--topology", self._topology, "--out", cluster.root / "data")
-        commands["restore"], output = self._time("restore", *reading, *where)
+        commands["restore"], output = self._time_command("restore", *reading, *where)
         if (restored := json.loads(output)["records"]) != records:
             raise BenchError(f"{restored:,} of {records:,} records were restored")
         started = time.perf_counter()
@@ -95,19 +95,19 @@ class BackupBenchmark:
         sizes = snapshot.size_bytes, snapshot.stored_bytes
         return BackupResult(records, *sizes, node_peak_mib, commands, throughput, self._repeated)
 
-    def _throughput(self, rounds: int, seconds: float) -> dict[str, list[float]]:
+    def _measure_throughput(self, rounds: int, seconds: float) -> dict[str, list[float]]:
         """Measure requests/s with and without a running backup, in interleaved rounds."""
         rates: dict[str, list[float]] = {mode: [] for mode in _MODES}
-        self._rate("warm-up", min(seconds, 3.0))
+        self._measure_rate("warm-up", min(seconds, 3.0))
         for number, order in interleave(list(_MODES), rounds):
             self._log(f"round {number} of {rounds}")
             for mode in order:
                 with nullcontext() if mode == NO_BACKUP else self._backing_up(*_MODES[mode]):
-                    rates[mode].append(self._rate(mode, seconds))
+                    rates[mode].append(self._measure_rate(mode, seconds))
                     self._log(f"  {mode}: {rates[mode][-1]:,.0f} requests/s")
         return rates
 
-    def _rate(self, mode: str, seconds: float) -> float:
+    def _measure_rate(self, mode: str, seconds: float) -> float:
         """Measure requests/s, repeating the measurement if a leader change fails it."""
         while True:
             server = self._ready()
@@ -131,38 +131,42 @@ class BackupBenchmark:
             def is_current() -> bool:
                 """Whether the backup has caught up. Raises `BenchError` if the service exited."""
                 if service.poll() is not None:
-                    raise BenchError(f"the backup service exited: {self._errors()}")
-                return any((each.until_ms or 0) >= now_ms for each in _newest(target))
+                    raise BenchError(f"the backup service exited: {self._stderr_tail()}")
+                return any((each.until_ms or 0) >= now_ms for each in _newest_timeline(target))
 
             if not self._cluster.wait(is_current, _CATCH_UP_TIMEOUT_S, 0.2):
-                raise BenchError(f"the backup service did not catch up: {self._errors()}")
+                raise BenchError(f"the backup service did not catch up: {self._stderr_tail()}")
 
-        with self._process(*self._service(target), "--keep", "1m", *options) as service:
+        with self._backup_process(
+            *self._service_arguments(target), "--keep", "1m", *options
+        ) as service:
             catch_up()
             yield
             catch_up()
 
-    def _service(self, target: Path) -> tuple[str | Path, ...]:
+    def _service_arguments(self, target: Path) -> tuple[str | Path, ...]:
         """Return the `kessai backup` arguments that run the backup service."""
         return "run", "--topology", self._topology, "--to", target, "--recipient", self._recipient
 
-    def _time(self, *arguments: str | Path) -> tuple[Usage, bytes]:
+    def _time_command(self, *arguments: str | Path) -> tuple[Usage, bytes]:
         """Run a `kessai backup` command, and return its time, peak memory and output."""
         self._log(f"kessai backup {arguments[0]}")
         started, peak_mib = time.perf_counter(), 0.0
-        with self._process(*arguments, "--json") as process:
+        with self._backup_process(*arguments, "--json") as process:
             while process.poll() is None:
                 peak_mib = max(peak_mib, peak_memory_mib([process.pid]) or 0.0)
                 time.sleep(0.02)
             output = process.communicate()[0]
         if process.returncode:
-            raise BenchError(f"backup {arguments[0]} failed: {output.decode()}{self._errors()}")
+            raise BenchError(
+                f"backup {arguments[0]} failed: {output.decode()}{self._stderr_tail()}"
+            )
         seconds = time.perf_counter() - started
         self._log(f"  {seconds:.1f} s, peak {peak_mib:.0f} MiB")
         return Usage(seconds, peak_mib), output
 
     @contextmanager
-    def _process(self, *arguments: str | Path) -> Iterator[subprocess.Popen[bytes]]:
+    def _backup_process(self, *arguments: str | Path) -> Iterator[subprocess.Popen[bytes]]:
         """Run `kessai backup` as a child process for the duration of the block."""
         command = [sys.executable, "-m", "kessai", "backup", *map(str, arguments)]
         with (
@@ -177,12 +181,12 @@ class BackupBenchmark:
                 process.terminate()
                 process.wait()
 
-    def _errors(self) -> str:
+    def _stderr_tail(self) -> str:
         """Return the end of the last backup command's standard error."""
         return (self._folder / "stderr").read_text()[-1000:]
 
 
-def _newest(target: Path) -> list[TimelineSummary]:
+def _newest_timeline(target: Path) -> list[TimelineSummary]:
     """Return the summary of the target's latest backup timeline, as a list of at most one."""
     repository = Repository(DirectoryTarget(target))
     return [summarise(repository, each) for each in repository.timelines()[-1:]]

@@ -46,7 +46,7 @@ def echo_target() -> Target:
     def start() -> Iterator[Ready]:
         """Run the no-op server in a child process for the duration of the block."""
         command = [sys.executable, "-m", "loadtest.bench.servers", "127.0.0.1:0"]
-        with _child("the echo server", command) as (pid, port):
+        with _child_process("the echo server", command) as (pid, port):
             yield lambda: Server(f"127.0.0.1:{port}", {"server": (pid,)})
 
     return Target(ECHO, start)
@@ -78,7 +78,7 @@ def cluster_target(
                 cluster.stop()
                 ledger.fill([root / "data" / node.name / DISK for node in topology.nodes], payments)
                 cluster.start()
-            yield lambda: _ready(cluster)
+            yield lambda: _await_ready(cluster)
 
     return Target(name, start)
 
@@ -93,7 +93,7 @@ def etcd_target(
 
     @contextmanager
     def start() -> Iterator[Ready]:
-        """Run only the topology's etcd members for the duration of the block."""
+        """Run an etcd cluster without Kessai nodes for the duration of the block."""
         with _folder() as root, opened(kind, topology, root, report=log) as cluster:
             cluster.start()
             yield etcd_peer.keep_only_etcd(cluster)
@@ -119,20 +119,20 @@ def baseline_target(
 
     @contextmanager
     def start() -> Iterator[Ready]:
-        """Run the other checkout's cluster for the duration of the block."""
+        """Run a cluster from another Kessai checkout for the duration of the block."""
         with (
             _folder() as root,
-            _child(name, [*command, str(root), str(payments), *delay]) as (_, started_s),
+            _child_process(name, [*command, str(root), str(payments), *delay]) as (_, started_s),
         ):
             cluster = ProcessCluster(Folder(root).topology(), root)
             cluster.served_after_s = float(started_s)
-            yield lambda: _ready(cluster)
+            yield lambda: _await_ready(cluster)
 
     return Target(name, start)
 
 
 @contextmanager
-def _child(name: str, command: Sequence[str]) -> Iterator[tuple[int, str]]:
+def _child_process(name: str, command: Sequence[str]) -> Iterator[tuple[int, str]]:
     """Run a child process during the block, and yield its pid and first output line.
 
     The process must exit when its standard input closes.
@@ -168,12 +168,14 @@ def _folder() -> Iterator[Path]:
         yield Path(folder)
 
 
-def _ready(cluster: ProcessCluster) -> Server:
+def _await_ready(cluster: ProcessCluster) -> Server:
     """Wait until the cluster is fully replicated, and return its leader as a `Server`."""
     try:
         leader = ClusterObserver(cluster, EventLog()).await_leader(
             _READY_TIMEOUT_S,
-            lambda leader: replication_gaps(leader, cluster.topology) or _starting(cluster),
+            lambda leader: (
+                replication_gaps(leader, cluster.topology) or _starting_coordinators(cluster)
+            ),
         )
     except WaitTimeout as problem:
         raise BenchError(str(problem)) from problem
@@ -203,11 +205,11 @@ def parts(cluster: ProcessCluster, leader: str) -> Mapping[str, Sequence[int]]:
     for name in cluster.running():
         pid = cluster.pid(name)
         if pid is not None:
-            found.setdefault(_part(cluster.topology, name, leader), []).append(pid)
+            found.setdefault(_cpu_group_name(cluster.topology, name, leader), []).append(pid)
     return found
 
 
-def _part(topology: Topology, name: str, leader: str) -> str:
+def _cpu_group_name(topology: Topology, name: str, leader: str) -> str:
     """Return the group under which a process's CPU time is reported, such as "leader"."""
     if topology.postgres and name in topology.terminal_endpoints:
         return "nodes"
@@ -218,7 +220,7 @@ def _part(topology: Topology, name: str, leader: str) -> str:
     return "etcd" if any(member.name == name for member in topology.etcd) else "coordinators"
 
 
-def _starting(cluster: ProcessCluster) -> str:
+def _starting_coordinators(cluster: ProcessCluster) -> str:
     """Return the names of the coordinators that have no recent report, so are still starting.
 
     Their start-up would compete for the CPU.
@@ -235,7 +237,7 @@ def _starting(cluster: ProcessCluster) -> str:
 
 
 def named(topologies: Sequence[Topology]) -> dict[str, Topology]:
-    """Map a unique label for the output, such as "3 replicas", to each topology."""
+    """Return the topologies keyed by a unique display label, such as "3 replicas"."""
     found: dict[str, Topology] = {}
     for topology in topologies:
         name = f"{len(topology.nodes)} {'nodes on PostgreSQL' if topology.postgres else 'replicas'}"

@@ -65,7 +65,7 @@ def keep_only_etcd(cluster: ProcessCluster) -> Callable[[], Server]:
     if delays := witness_delays(topology):
         cluster.set_network(delays)
 
-    def ready() -> Server:
+    def await_etcd_leader() -> Server:
         """Wait for etcd's leader, delete earlier sales, and return it as a `Server`."""
         leader = cluster.wait(cluster.etcd_leader, _TIMEOUT_S, 0.1)
         if not leader:
@@ -85,7 +85,7 @@ def keep_only_etcd(cluster: ProcessCluster) -> Callable[[], Server]:
         uvloop.run(_delete_sales(server))
         return server
 
-    return ready
+    return await_etcd_leader
 
 
 def witness_delays(topology: Topology) -> list[Delay]:

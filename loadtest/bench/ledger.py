@@ -29,7 +29,7 @@ _CACHE_KIB: Final = 262_144
 
 
 def log(payments: int) -> Iterator[Entry]:
-    """Yield log entries, from index 1, with card sales spread evenly over the terminals."""
+    """Yield generated log entries with `payments` card sales, to preload a ledger."""
     chain = GENESIS_HASH
     for index, first in enumerate(range(0, payments, _BATCH), 1):
         sales = tuple(map(sale, range(first, min(first + _BATCH, payments))))
@@ -60,7 +60,7 @@ def sale(number: int) -> Command:
 
 
 def fill(disks: Sequence[Path], payments: int) -> None:
-    """Preload disks that no store has open with a ledger of `payments` sales (at least one).
+    """Write a ledger of `payments` generated sales (at least one) to stopped nodes' disks.
 
     The log is pruned. Each disk keeps its identity and promised epoch.
     """
@@ -70,7 +70,7 @@ def fill(disks: Sequence[Path], payments: int) -> None:
         before.append(database.meta)
         database.close(tidy=True)
     filled = disks[0] / DATABASE
-    last, tallies = _settle(filled, payments)
+    last, tallies = _create_ledger_database(filled, payments)
     for disk, meta in zip(disks, before, strict=True):
         if disk != disks[0]:
             shutil.copyfile(filled, disk / DATABASE)
@@ -86,7 +86,7 @@ def fill(disks: Sequence[Path], payments: int) -> None:
         database.close(tidy=True)
 
 
-def _settle(file: Path, payments: int) -> tuple[Entry, dict[str, Tally]]:
+def _create_ledger_database(file: Path, payments: int) -> tuple[Entry, dict[str, Tally]]:
     """Create a ledger database of `payments` sales; return its last log entry and table tallies."""
     file.unlink()
     schema.create(file, disk_id="")

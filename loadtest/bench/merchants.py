@@ -48,7 +48,7 @@ class Round(msgspec.Struct, frozen=True):
     after: Phase
 
     def ratio(self, phase: Phase) -> float:
-        """Return a phase's throughput relative to the mean before the import and after removal.
+        """Return throughput in one import phase, relative to throughput without the registry.
 
         The merchant registry is empty in those two phases.
         """
@@ -56,7 +56,7 @@ class Round(msgspec.Struct, frozen=True):
 
 
 def generate(terminals: int) -> Registry:
-    """A registry of merchants with a name, three contracts and two contacts each."""
+    """Generate a merchant registry for `terminals` terminals, for the import benchmark."""
     owners = {f"R{n:08d}": f"M{n // TERMINALS_PER_MERCHANT:07d}" for n in range(terminals)}
     contracts = (Contract.CREDIT, Contract.E_MONEY, Contract.TRANSIT_IC)
     fax = Contact(Channel.FAX, "0300000000")
@@ -90,20 +90,20 @@ class ImportBenchmark:
             before = self._measure()
             for number in range(rounds):
                 importing = self._measure_import(
-                    self._parts(Registry(), self._registry, 2 * number)
+                    self._split_upload(Registry(), self._registry, 2 * number)
                 )
                 head = self._leader.call(lambda control: read_head(control.read_rows))
                 if head.terminals != len(self._registry.terminals):
                     raise BenchError(f"the import registered {head.terminals:,} terminals")
                 registered = self._measure()
                 registry.upload(
-                    self._leader, self._parts(self._registry, Registry(), head.revision)
+                    self._leader, self._split_upload(self._registry, Registry(), head.revision)
                 )
                 after = self._measure()
                 yield Round(before, importing, registered, after)
                 before = after
 
-    def _parts(self, old: Registry, new: Registry, base: int) -> list[bytes]:
+    def _split_upload(self, old: Registry, new: Registry, base: int) -> list[bytes]:
         """Split a registry change into parts that fit the message size limit."""
         return registry.split(old, new, base, self._topology.limits.message_bytes)
 
@@ -116,13 +116,13 @@ class ImportBenchmark:
         """Measure payment throughput while a registry upload runs."""
         stopped = threading.Event()
 
-        def check(sent: int) -> None:
+        def abort_if_load_stopped(sent: int) -> None:
             """Abort the upload if the load has stopped."""
             if stopped.is_set():
                 raise BenchError("the load has stopped")
 
         with ThreadPoolExecutor(1) as thread:
-            upload = thread.submit(registry.upload, self._leader, parts, check)
+            upload = thread.submit(registry.upload, self._leader, parts, abort_if_load_stopped)
             try:
                 phase = uvloop.run(self._load(upload.done))
             finally:

@@ -36,9 +36,9 @@ def as_text(results: Results) -> Iterator[str]:
     if results.rtt_ms:
         yield f"Round trip between the sites: {results.rtt_ms:g} ms."
     for comparison in results.comparisons:
-        yield from _comparison(comparison)
+        yield from _comparison_lines(comparison)
     for name, rounds in results.overload.items():
-        yield from _overload(name, rounds)
+        yield from _overload_lines(name, rounds)
     for title, measured in (
         ("idle CPU use, cores", results.idle_cores),
         ("time from node start to serving, s", results.served_after_s),
@@ -79,7 +79,7 @@ def as_json(results: Results) -> dict[str, Any]:
     return document | {"rates": rates, "catch_up": None}  # the first release's layout
 
 
-def _comparison(found: Comparison) -> Iterator[str]:
+def _comparison_lines(found: Comparison) -> Iterator[str]:
     """Yield the text table of one benchmark case, with the ratios between its targets."""
     yield f"\n{found.case}"
     rows = [["", "requests/s", "p50 ms", "p99 ms", "failed"]]
@@ -101,7 +101,7 @@ def _comparison(found: Comparison) -> Iterator[str]:
             yield f"  peak memory of a node, {name}: {peak_mib:.0f} MiB"
 
 
-def _overload(name: str, rounds: Sequence[OverloadResult]) -> Iterator[str]:
+def _overload_lines(name: str, rounds: Sequence[OverloadResult]) -> Iterator[str]:
     """Yield the text table of one target's overload experiment."""
     yield f"\noverload, {name}"
     rows = []
@@ -116,7 +116,7 @@ def _overload(name: str, rounds: Sequence[OverloadResult]) -> Iterator[str]:
 
 
 def _spread(spread: Spread) -> dict[str, float]:
-    """Convert a spread to its JSON form: min, median and max."""
+    """Convert a metric's min, median and max to a JSON object."""
     return {"min": spread.least, "median": spread.median, "max": spread.greatest}
 
 

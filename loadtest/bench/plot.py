@@ -32,7 +32,11 @@ def as_svg(comparisons: Sequence[Comparison]) -> str:
     rows = [
         [_panel(found, names, percentile) for percentile in ("p50", "p99")]
         for mode in Mode
-        if (found := sorted((each for each in comparisons if each.case.mode is mode), key=_load))
+        if (
+            found := sorted(
+                (each for each in comparisons if each.case.mode is mode), key=_offered_load
+            )
+        )
     ]
     template = jinja2.Template(
         Path(__file__).with_name("plot.svg.jinja").read_text(encoding="utf-8"),
@@ -43,7 +47,7 @@ def as_svg(comparisons: Sequence[Comparison]) -> str:
     return str(template.render(rows=rows, colours=colours, width=_WIDTH, height=_HEIGHT))
 
 
-def _load(comparison: Comparison) -> float:
+def _offered_load(comparison: Comparison) -> float:
     """Return a benchmark case's offered load: requests in flight, or the arrival rate."""
     return comparison.case.in_flight or comparison.case.arrival_rate
 
@@ -52,7 +56,11 @@ def _panel(found: Sequence[Comparison], names: Sequence[str], percentile: str) -
     """Compute the axes and points of one latency percentile's panel."""
     series = {
         name: [
-            (_load(each), each.spread(name, "rate"), each.spread(name, f"{percentile}_ms").median)
+            (
+                _offered_load(each),
+                each.spread(name, "rate"),
+                each.spread(name, f"{percentile}_ms").median,
+            )
             for each in found
         ]
         for name in names

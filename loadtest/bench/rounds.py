@@ -136,7 +136,7 @@ class Comparison:
         return Spread.of([getattr(each, metric) for each in self.rounds[name]])
 
     def ratio(self, name: str, to: str, metric: str) -> Spread:
-        """Return the spread of the per-round ratios of a metric, target `name` over target `to`."""
+        """Return the min, median and max of a metric's ratio between targets `name` and `to`."""
         pairs = zip(self.rounds[name], self.rounds[to], strict=True)
         return Spread.of([getattr(ours, metric) / getattr(other, metric) for ours, other in pairs])
 
@@ -228,17 +228,17 @@ class Benchmark:
         """Measure every case on one target, and add the results to their comparisons."""
         ready, done = self._start(target), dict[Case, Measurement]()
 
-        def once(case: Case) -> Measurement:
-            """Measure a case, or return its result if this round already has one."""
+        def measure_once(case: Case) -> Measurement:
+            """Measure a benchmark case, reusing the result if this round already measured it."""
             if case not in done:
                 found = done[case] = self._measure(ready(), case, self._schedule.seconds)
                 self._log(f"{label}, {case}: {found.rate:,.0f}/s, p50 {found.p50_ms:.1f} ms")
             return done[case]
 
         for each in self._results.comparisons:
-            each.rounds[target.name].append(once(each.case))
+            each.rounds[target.name].append(measure_once(each.case))
             if target.name == ECHO and UNARY_ECHO in each.rounds:
-                each.rounds[UNARY_ECHO].append(once(Case(Mode.UNARY, each.case.in_flight)))
+                each.rounds[UNARY_ECHO].append(measure_once(Case(Mode.UNARY, each.case.in_flight)))
 
     def _measure(self, server: Server, case: Case, seconds: float) -> Measurement:
         """Run one benchmark measurement on a new event loop."""
@@ -256,7 +256,7 @@ class Benchmark:
             self._stop(target)
 
     def _start(self, target: Target) -> Ready:
-        """Start and warm up a target unless it is running, and return its `Ready` function."""
+        """Start and warm up a benchmark target if needed; return a function giving its server."""
         name, schedule = target.name, self._schedule
         if name not in self._running:
             self._running[name] = self._stacks[name].enter_context(target.start())
@@ -272,7 +272,7 @@ class Benchmark:
         return self._running[name]
 
     def _stop(self, target: Target) -> None:
-        """Stop a target if it is running."""
+        """Stop a benchmark target's processes if they are running."""
         self._running.pop(target.name, None)
         self._stacks[target.name].close()
 

@@ -12,10 +12,10 @@ from loadtest.bench.rounds import Ready, Server, Target
 
 
 def scaled_targets(target: Target, topology: Topology, node_cpu: float) -> list[Target]:
-    """Return one benchmark target per number of loaded nodes, all sharing one cluster."""
+    """Return benchmark targets that spread load over 1, 2, ... nodes of one shared cluster."""
     running: list[Ready] = []
 
-    def limited(count: int) -> Server:
+    def server_with_nodes(count: int) -> Server:
         """Return the server that spreads load over `count` CPU-limited nodes."""
         server = running[0]()
         assert server.cluster is not None
@@ -27,12 +27,12 @@ def scaled_targets(target: Target, topology: Topology, node_cpu: float) -> list[
     def start(count: int) -> Iterator[Ready]:
         """Start the shared cluster, or reuse it if another target has started it."""
         if running:
-            yield partial(limited, count)
+            yield partial(server_with_nodes, count)
             return
         with target.start() as ready:
             running.append(ready)
             try:
-                yield partial(limited, count)
+                yield partial(server_with_nodes, count)
             finally:
                 running.clear()
 

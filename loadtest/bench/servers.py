@@ -36,12 +36,12 @@ Context = grpc.aio.ServicerContext[Any, Any]
 
 
 async def settle(request: pb.SettleRequest, context: Context) -> pb.SettleReply:
-    """Return the prepared approval without doing any work."""
+    """Answer a Settle call with a fixed approval, as the benchmark's no-op baseline."""
     return REPLY
 
 
 async def settle_stream(requests: object, context: Context) -> None:
-    """Return the prepared approval for each request of a stream."""
+    """Answer each streamed request with a fixed approval, as the no-op baseline."""
     while isinstance(request := await context.read(), pb.SettleStreamRequest):
         await context.write(pb.SettleStreamReply(request_id=request.request_id, reply=REPLY))
 

@@ -35,15 +35,15 @@ def timing_targets(
 ) -> Iterator[Target]:
     """Yield three benchmark targets: stage timing off, on, and requested by every unary call."""
 
-    def variant(label: str, *, enabled: bool) -> Target:
+    def build_target(label: str, *, enabled: bool) -> Target:
         """Return a cluster target with stage timing enabled or disabled."""
         limits = replace(topology.limits, stage_timing=enabled)
         changed = replace(topology, cluster=f"{topology.cluster}-{label}", limits=limits)
         return target_of(f"{name}, timing {label}", changed)
 
-    yield variant("off", enabled=False)
-    yield variant("on", enabled=True)
-    requested = variant("requested", enabled=True)
+    yield build_target("off", enabled=False)
+    yield build_target("on", enabled=True)
+    requested = build_target("requested", enabled=True)
 
     @contextmanager
     def start() -> Iterator[Ready]:

@@ -64,7 +64,7 @@ class Checker:
 
 
 def checkers() -> dict[str, Checker]:
-    """Discover all checkers, by name."""
+    """Import every invariant checker in this package, and return them by name."""
     found = {}
     for each in pkgutil.iter_modules(__path__):
         module = importlib.import_module(f"{__name__}.{each.name}")

@@ -39,7 +39,7 @@ def check(evidence: Evidence) -> CheckResult:
     """Check that no payment took effect twice, or without a terminal's request."""
     intended = {intent.key for intent in evidence.history.intents if intent.key}
     terminals = {intent.request.terminal for intent in evidence.history.intents}
-    refused = _only_refused(evidence.history)
+    refused = _keys_only_refused(evidence.history)
     problems: list[str] = []
     distinct: set[str] = set()
     looked_at = 0
@@ -81,8 +81,8 @@ def reissued_references(history: History, ledgers: Iterable[Ledger]) -> list[str
     ]
 
 
-def _only_refused(history: History) -> set[str]:
-    """Return the keys whose every request was refused and that have no reversal in flight."""
+def _keys_only_refused(history: History) -> set[str]:
+    """Return the idempotency keys that must have no effect, as every request was refused."""
     final = history.final()
     refused, others = set(), set()
     for intent in history.intents:

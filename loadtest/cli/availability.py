@@ -84,13 +84,13 @@ def availability(
 
 
 def _reviewed_names(stored: Sequence[MeasuredTopology]) -> list[str]:
-    """Return the reviewed topologies' names, plus the majority layout if one is a design."""
+    """Return the default topologies to estimate: those reviewed, and a majority quorum."""
     alternatives = [majority.DEFAULT_NAME] if any(each.design for each in stored) else []
     return [*(each.name for each in stored), *alternatives]
 
 
 def _select(name: str, stored: Sequence[MeasuredTopology]) -> MeasuredTopology:
-    """Select the topologies to estimate. One that the review did not run has no measurements."""
+    """Return the named topology with its measured failover times, if a review has any."""
     for each in stored:
         if each.name == name:
             return each

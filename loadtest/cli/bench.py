@@ -215,7 +215,7 @@ def bench(
             clusters.enter_namespace(loaded, _log)
         targets = [clusters.echo_target()] if cases else []
         if etcd:
-            targets += _etcd_targets(_with_plain(loaded) if plain else loaded, kind)
+            targets += _etcd_targets(_add_plaintext_copies(loaded) if plain else loaded, kind)
         if stage_timing:
             target_of = partial(clusters.cluster_target, log=_log, kind=kind)
             for name, topology in clusters.named(loaded).items():
@@ -267,7 +267,7 @@ def _with_round_trip(topologies: list[Topology], rtt_ms: float) -> list[Topology
     return [replace(each, rtt_ms=rtt_ms) if len(each.sites) > 1 else each for each in topologies]
 
 
-def _with_plain(topologies: list[Topology]) -> list[Topology]:
+def _add_plaintext_copies(topologies: list[Topology]) -> list[Topology]:
     """Add a copy of each topology without TLS."""
     return topologies + [replace(t, cluster=f"{t.cluster}-plain", tls=PLAIN) for t in topologies]
 
@@ -305,7 +305,7 @@ def _cluster_targets(
                 label = f"{name}, baseline, {settled:,} payments"
                 yield clusters.baseline_target(label, baseline, source, rtt_ms, settled)
     if plain:
-        topologies = _with_plain(topologies)
+        topologies = _add_plaintext_copies(topologies)
     for name, topology in clusters.named(topologies).items():
         for payments in (0, settled) if settled else (0,):
             label = f"{name}, {payments:,} payments" if payments else name

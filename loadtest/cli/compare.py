@@ -165,7 +165,7 @@ def compare(
 
 
 def _take_lock() -> None:
-    """Lock the shared run directory until the process exits, so that one comparison runs."""
+    """Take a lock for this process's lifetime, so that only one `kessai compare` runs."""
     STATE.mkdir(exist_ok=True)
     lock = os.open(STATE / "compare.lock", os.O_CREAT | os.O_RDWR)
     try:
@@ -192,7 +192,7 @@ def _plan(
     repeat: int,
     rate: float | None,
 ) -> ComparisonPlan:
-    """Build the comparison plan from the command's options."""
+    """Build the plan of drills to run on the old and new topology from the CLI options."""
     if before == after:
         raise click.UsageError("--before and --after are the same topology")
     # A name may be a file, as for `kessai drill run`.

@@ -84,7 +84,7 @@ class TrafficOptions:
 
     @property
     def exact_rate(self) -> bool:
-        """Whether the user chose the rate, so that it must be reached."""
+        """Whether the user set the request rate explicitly, so the test must reach it."""
         return bool(self.rate or self.peak or self.rate_table or self.replay)
 
     def read(self, script: Path) -> Traffic:

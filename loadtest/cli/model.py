@@ -59,7 +59,7 @@ def model(quick: bool, planted: bool, names: Sequence[str], as_json: bool) -> No
 
 
 def verdict(instance: Instance, found: SpinResult) -> str:
-    """Describe the result of model-checking one instance. Only `holds` is a pass."""
+    """Describe the result of model-checking one cluster configuration with Spin."""
     if found.violated:
         return f"violated: {found.violated}"
     if not found.complete:

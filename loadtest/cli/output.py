@@ -48,7 +48,7 @@ def progress_line(progress: Progress) -> str:
 
 
 def show(console: Console, result: DrillResult) -> None:
-    """Prints the verdict, its reasons and the evidence directory."""
+    """Print a drill's verdict, its reasons and the evidence directory."""
     verdict, summary = result.verdict, result.verdict.course
     table = Table(show_edge=False, pad_edge=False)
     table.add_column(tr("metric", "項目"), no_wrap=True)

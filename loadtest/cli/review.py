@@ -138,7 +138,7 @@ def review(
         assumed, store = load_assumptions(assumptions), ReviewStore(out)
         if no_run and not store.runs:
             raise ReviewError(f"{out} holds no results; run the review without --no-run")
-        store.plan = _updated(store.plan, **settings)
+        store.plan = _apply_options_to_plan(store.plan, **settings)
         _check_selection(store.plan, write)
         interrupted = not no_run and not _run(store, as_json)
         results = summarise(store.plan, store.runs)
@@ -152,7 +152,7 @@ def review(
     sys.exit(1 if results.check_failed else 2 if results.missing else 0)
 
 
-def _updated(
+def _apply_options_to_plan(
     plan: Plan,
     topologies: Sequence[str],
     design: str | None,
@@ -170,7 +170,7 @@ def _updated(
 
 
 def _check_selection(plan: Plan, write: bool) -> None:
-    """Raise `ReviewError` if `--scenario` leaves nothing to run, or narrows a `--write` run."""
+    """Raise `ReviewError` if `--scenario` matches nothing, or is combined with `--write`."""
     if write and plan.chosen_scenarios:
         raise ReviewError("--write publishes the worst case, so it needs --scenario all")
     if not any(plan.missing([])):

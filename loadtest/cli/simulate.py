@@ -104,7 +104,7 @@ def _run_many(
             reported_s = now_s
             line = f"{now_s - began_s:6.0f} s  {runs:6,} runs  {len(bad):3} violated"
             click.echo(line, err=True)
-    by_phase = _by_phase(injected)
+    by_phase = _group_faults_by_phase(injected)
     if as_json:
         unreached = [phase for phase, faults in by_phase.items() if not faults]
         print_json(
@@ -134,7 +134,7 @@ def _run_many(
     return 1 if bad else 0
 
 
-def _by_phase(injected: Counter[CoveragePair]) -> dict[str, Counter[str]]:
+def _group_faults_by_phase(injected: Counter[CoveragePair]) -> dict[str, Counter[str]]:
     """Group the counts of injected faults by protocol phase."""
     phases: dict[str, Counter[str]] = {point.name.lower(): Counter() for point in ProtocolPoint}
     for (point, fault), count in injected.items():

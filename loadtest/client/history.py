@@ -105,11 +105,11 @@ class History:
         )
 
     def customers(self) -> tuple[Intent, ...]:
-        """Return the requests that customers intended, excluding automatic reversals."""
+        """Return the requests made for customers, leaving out terminals' automatic reversals."""
         return tuple(intent for intent in self.intents if not intent.instead_of)
 
     def _reversals(self) -> Iterator[Intent]:
-        """Yield the intents of all reversals."""
+        """Yield the recorded requests that reverse an earlier payment."""
         return (intent for intent in self.intents if intent.request.type == Type.REVERSAL)
 
 

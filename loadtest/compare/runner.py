@@ -62,7 +62,7 @@ class ComparisonPlan:
     exact: bool = False
 
     def runs(self) -> list[tuple[Drill, int]]:
-        """Every run with its seed, alternating between the old and the new system."""
+        """Return each drill to run with its seed, alternating between old and new topology."""
         lacking = self.lacking()
         return [
             (self.on(system, drill), self.seed + again)
@@ -73,12 +73,12 @@ class ComparisonPlan:
         ]
 
     def on(self, system: str, drill: Drill) -> Drill:
-        """Return the drill set to run on topology `system`, in namespaces, at the plan's rate."""
+        """Return a copy of the drill configured for topology `system` and the shared rate."""
         load = replace(drill.load, rate=self.rate)
         return replace(drill, on=Kind.NETNS, topology=system, load=load)
 
     def lacking(self) -> dict[tuple[str, str], str]:
-        """Return the missing equipment for each drill and topology that cannot run together."""
+        """Return why a drill cannot run on a topology, keyed by (drill, topology) name."""
         return {
             (drill.name, system): absent
             for drill in self.drills
@@ -106,7 +106,7 @@ class ComparisonPlan:
 
 
 def comparable(drills: Sequence[Drill]) -> tuple[Drill, ...]:
-    """Select the drills that also work without automatic failover, through an `operators` step."""
+    """Select the drills that include manual recovery, so that they suit the legacy system too."""
     return tuple(each for each in drills if any(isinstance(step, Operators) for step in each.steps))
 
 
@@ -210,7 +210,7 @@ class ComparisonRun:
             self.unplayed += [(each, "interrupted") for each in names[finished:]]
 
     def comparison(self) -> Comparison:
-        """The comparison of the runs completed so far."""
+        """Build the old-versus-new topology report from the drills completed so far."""
         plan, lacking = self.plan, self.plan.lacking()
         nowhere = [
             (f"{drill.name} on {plan.after}", lacking[drill.name, plan.after])

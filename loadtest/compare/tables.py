@@ -31,13 +31,13 @@ _HEADS: Final = (
 
 
 def sentence(comparison: Comparison) -> str:
-    """Summarise the comparison's result in one line."""
+    """Summarise in one line how the old and the new topology did in the drills."""
     assert comparison.renewal is not None, "a comparison of before and after"
     return f"**{comparison.renewal.sentence.en}**"
 
 
 def lines(comparison: Comparison, played: datetime.date) -> list[str]:
-    """The comparison as Markdown, for the terminal and docs/comparison.md."""
+    """Format the old and new topology's drill results as Markdown lines."""
     renewal = comparison.renewal
     assert renewal is not None, "a comparison of before and after"
     unplayed = [escape_markdown(f"- {name}: not run: {why}") for name, why in renewal.unplayed]

@@ -86,7 +86,7 @@ class _Terminal:
     service: Causes = field(default_factory=dict)
 
     def attribute_wait(self, record: ResultRecord) -> Causes:
-        """Explain the time between a request's scheduled start and its first attempt.
+        """Split by cause the time that a request queued at its terminal before being sent.
 
         A backlog keeps the causes that built it. Only its growth is charged to the last request.
         """
@@ -134,7 +134,7 @@ class _Attributor:
         return _attributed_request(record, wait, stages, service)
 
     def _terminal_state(self, record: ResultRecord) -> _Terminal:
-        """Return the attribution state of the terminal that sent a request."""
+        """Return the latency bookkeeping for the terminal that sent a request."""
         name = record.ask.partition("/")[0]
         return self._terminals.get(name) or self._terminals.setdefault(name, _Terminal())
 

@@ -182,6 +182,7 @@ class _Totals:
         """Return the mean time per stage over the requests in this group."""
 
         def mean(total_ms: float | None) -> float | None:
+            """Convert a total time to the mean per request."""
             return None if total_ms is None else round(total_ms / self.requests, 2)
 
         totals = {Stage.UNREPORTED: 0.0, **self.stages}
@@ -197,7 +198,7 @@ class _Totals:
 def break_down(
     history: History, began_ms: float, from_ms: float | None = None
 ) -> LatencyBreakdown | None:
-    """Summarise by stage and cause the latency from `from_ms` (default: `began_ms`) on.
+    """Summarise a run's request latency by processing stage and by cause.
 
     Inquiries and refusals have no stages, so they can be among the slowest requests but are not in
     the means. Returns None if there is no other request.
@@ -241,7 +242,7 @@ def break_down(
 def _dominant_stage_and_cause(
     stages: Mapping[Stage, float], causes: Mapping[Cause, float]
 ) -> tuple[Stage, Cause]:
-    """Return the stage that the largest cause of latency delays directly, and that cause."""
+    """Return the processing stage and the cause that contribute most to latency."""
     cause = max(causes, key=causes.__getitem__)
     longer = max(Stage.COMMIT, Stage.APPLY, key=lambda stage: stages.get(stage, 0.0))
     return _STAGE_OF.get(cause, longer), cause

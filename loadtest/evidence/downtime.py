@@ -30,7 +30,7 @@ class DowntimeEnd(enum.StrEnum):
 def longest_downtime(
     payments: Iterable[Payment], from_ms: float, to_ms: float
 ) -> tuple[float, float]:
-    """The duration and start of the longest downtime between two moments (`deploy.downtime`)."""
+    """Return the duration and start of the longest payment outage in a time interval."""
     waits = (Wait(each.ended_ms, each.completed, each.due_ms) for each in payments)
     return longest_stall(waits, from_ms, to_ms)
 
@@ -65,7 +65,7 @@ def downtime_horizon(history: History, payments: Sequence[Payment], stopped_ms: 
 
 
 def _latest_completed(payments: Sequence[Payment]) -> list[Payment]:
-    """The completed payments that were scheduled last.
+    """Return the completed payments that were scheduled in the last moments of the load.
 
     An older one that is only resolved after the load shows no outage: later payments overtook it.
     """

@@ -132,7 +132,7 @@ class CapacityMeasured(Event, frozen=True, tag="carried"):
 
     @property
     def inconclusive(self) -> bool:
-        """Whether the measurement does not show if the cluster sustains the peak."""
+        """Whether the load generator hit its own limit before reaching the required peak rate."""
         return self.lower_bound and self.rate < self.peak
 
 

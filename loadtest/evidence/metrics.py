@@ -43,7 +43,7 @@ class Spread:
 
     @classmethod
     def of_known(cls, values: Iterable[float | None]) -> Spread | None:
-        """The spread of the values that are not None, if there are any."""
+        """Return the median, min and max of the values that are not None; None if none are."""
         known = [value for value in values if value is not None]
         return cls.of(known) if known else None
 
@@ -142,7 +142,7 @@ class Figures:
 
 
 def longest_wait(history: History, from_ms: float, to_ms: float) -> float:
-    """The longest wait of a payment scheduled in a closed interval; 0.0 if there is none.
+    """Return the longest latency in ms of a payment scheduled in an interval, or 0.0.
 
     A payment whose outcome is unknown has waited until its terminal gave up. Refusals are left out.
     """
@@ -242,7 +242,7 @@ def acknowledgements(history: History) -> list[float]:
 
 
 def quantile(values: list[float], share: float) -> float:
-    """The value at `share` (0 to 1) of the sorted values; 0.0 where there is none."""
+    """Return the quantile `share` (0 to 1) of the values, or 0.0 if there are none."""
     if not values:
         return 0.0
     ordered = sorted(values)

@@ -30,7 +30,7 @@ class RunScope:
 
     @classmethod
     def of(cls, history: History, start_index: int, end_index: int) -> RunScope:
-        """Build the scope that selects a history's terminals and accounts from a ledger."""
+        """Build a filter for the ledger rows that belong to one test run's request history."""
         requests = [intent.request for intent in history.intents]
         return cls(
             frozenset(each.terminal for each in requests),

@@ -104,9 +104,11 @@ def compare(
     share = (DEFAULT_REGRESSION_PERCENT if percent is None else percent) / 100
     then = baseline.figures
     if baseline.sustained_rate is not None:
-        yield _not_lower("sustained rate", sustained_rate or 0, baseline.sustained_rate, share)
+        yield _check_rate_not_lower(
+            "sustained rate", sustained_rate or 0, baseline.sustained_rate, share
+        )
         return
-    yield _not_lower("throughput", figures.payments_per_s, then.payments_per_s, share)
+    yield _check_rate_not_lower("throughput", figures.payments_per_s, then.payments_per_s, share)
     if not figures.payments:
         return
     for name, value, before, noise, unit in (
@@ -127,7 +129,7 @@ def compare(
         yield Check(checked.ruling, f"{checked.text} (was {before:,.2f}{unit})")
 
 
-def _not_lower(name: str, value: float, before: float, share: float) -> Check:
+def _check_rate_not_lower(name: str, value: float, before: float, share: float) -> Check:
     """Check that a load test's rate is at most the fraction `share` below the baseline run's."""
     minimum = max(0, before * (1 - share))
     return Check(

@@ -162,7 +162,7 @@ def _approved_totals(history: History) -> Totals:
 
 
 def _check_totals(approved: Totals, expected: Totals) -> Iterator[Check]:
-    """Yield a check that each approved total equals the replay file's."""
+    """Yield checks that the approved counts and amounts match the replayed traffic file."""
     for label in expected | approved:
         got, wanted = approved.get(label, (0, 0)), expected.get(label, (0, 0))
         yield Check(
@@ -201,11 +201,11 @@ def recheck(folder: Path) -> VerificationResult:
         sealed=sealed.ruling,
         now=again.ruling,
         findings=again.findings,
-        differences=tuple(differing(_values(sealed), _values(again))),
+        differences=tuple(differing(_flatten_result(sealed), _flatten_result(again))),
     )
 
 
-def _values(result: LoadResult) -> dict[str, object]:
+def _flatten_result(result: LoadResult) -> dict[str, object]:
     """Flatten a load test's result into named values, to compare it with the stored result."""
     # The breakdown is a diagnosis, which decides nothing and may improve between releases.
     values = asdict(replace(result, checks=(), findings=(), latency_breakdown=None))

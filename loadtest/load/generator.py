@@ -49,7 +49,7 @@ def environment(folder: Path) -> dict[str, str]:
 
 
 def web_page(endpoints: Sequence[str], port: int, arguments: Sequence[str]) -> list[str]:
-    """The command that starts Locust's web UI, without a load plan."""
+    """Return the command line that starts Locust's interactive web UI against `endpoints`."""
     page = ("--web-host", "127.0.0.1", "--web-port", str(port))
     return [*_locust_command("locustfile.py"), "--host", ",".join(endpoints), *page, *arguments]
 
@@ -157,11 +157,11 @@ class Generator:
             raise GeneratorFailed(f"locust exited early with status {code}:\n{self._log_tail()}")
 
     def change_rate(self, times: float) -> None:
-        """Set the rate to a multiple of the plan's rate."""
+        """Set the request rate to `times` the load plan's base rate."""
         self._send_command(ChangeRate(times))
 
     def roll_over(self) -> None:
-        """End the business date: every terminal closes its day and goes on with the next one."""
+        """Make every simulated terminal close its business date and start the next."""
         self._send_command(RollOver())
 
     def ask(self, requests: Sequence[Request], history: Path, within_s: float) -> None:

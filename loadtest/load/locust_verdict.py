@@ -63,7 +63,7 @@ class LocustVerdict:
         self._approved += approved
         self._latencies_ms.update(dict(latencies_ms))
 
-    def _p99(self) -> tuple[bool, str]:
+    def _check_p99(self) -> tuple[bool, str]:
         """Return whether p99 latency meets its threshold, and a description."""
         limit_ms = self._environment.parsed_options.max_p99_ms
         latencies = self._latencies_ms
@@ -73,13 +73,13 @@ class LocustVerdict:
         return is_at_most(p99_ms, limit_ms), f"p99 {p99_ms} ms, limit {limit_ms:g} ms"
 
     def _check(self) -> tuple[bool, str]:
-        """Return whether the run passed, and the reason."""
+        """Return whether the Locust test met its pass criteria, and the reason."""
         if self._shutdown.unreported:
             return False, f"statistics are missing from {len(self._shutdown.unreported)} worker(s)"
-        return self._p99() if self._approved else (False, "no payment was approved")
+        return self._check_p99() if self._approved else (False, "no payment was approved")
 
     def _log(self, **_: Any) -> None:
-        """Log the run's verdict, once."""
+        """Log the load test's pass or fail result, unless it was already logged."""
         if self._logged:
             return
         self._logged = True

@@ -92,14 +92,14 @@ class Profile:
 
     @property
     def intervals(self) -> list[tuple[float, float, float]]:
-        """The start and end in seconds, and the fraction of the peak rate, of each interval."""
+        """Return the load profile's steps as (start_s, end_s, fraction of the peak rate)."""
         starts = self.starts or [number / len(self.shape) for number in range(len(self.shape))]
         times = [self.duration_s * each for each in (*starts, 1.0)]
         return list(zip(times, times[1:], self.shape, strict=False))
 
     @property
     def requests(self) -> float:
-        """The expected number of requests."""
+        """Return the number of requests that this load profile is expected to send."""
         return self.rate * sum((end - start) * share for start, end, share in self.intervals)
 
     @property

@@ -44,7 +44,7 @@ class OrderlyShutdown:
             return
         if isinstance(self._runner, MasterRunner):
             self._runner.register_message(_DRAINED, self._on_drained)
-            events.test_start.add_listener(self._on_start)
+            events.test_start.add_listener(self._expect_worker_reports)
             events.test_stopping.add_listener(self._await_workers)
         events.quitting.add_listener(self._write_reports)
 
@@ -58,12 +58,12 @@ class OrderlyShutdown:
             self._runner.send_message("stats", data)
             self._runner.send_message(_DRAINED)
 
-    def _on_start(self, **_: Any) -> None:
-        """Mark every worker's final statistics as outstanding."""
+    def _expect_worker_reports(self, **_: Any) -> None:
+        """At test start, note which Locust workers must send final statistics before exit."""
         self.unreported = set(self._runner.clients)
 
     def _on_drained(self, msg: Any, **_: Any) -> None:
-        """Record that a worker has sent its final statistics."""
+        """Record that a Locust worker has stopped and sent its final statistics."""
         self.unreported.discard(msg.node_id)
 
     def _await_workers(self, **_: Any) -> None:

@@ -189,19 +189,19 @@ class TerminalPool:
         self._recorder.write(Mark(str(order), monotonic_ms()))
 
     def stop(self) -> None:
-        """Stop new arrivals."""
+        """Stop starting new requests; those in flight continue."""
         if not self._stopping.is_set():
             self._stop_ms = min(self._stop_ms, monotonic_ms())
             self._stopping.set()
             self._wake()
 
     def _wake(self) -> None:
-        """Make sleeping terminals recompute their next start."""
+        """Wake the waiting terminals, so that they notice a rate change or a stop."""
         previous, self._changed = self._changed, gevent.event.Event()
         previous.set()
 
     def abandon(self) -> None:
-        """Stop without draining, because the parent process is gone."""
+        """Stop the load without waiting for requests in flight, as the parent has exited."""
         self._drain_s = 0.0
         self.stop()
 
@@ -229,7 +229,7 @@ class TerminalPool:
         self._recorder.close()
 
     def _record_stalls(self) -> None:
-        """Record this process's own stalls, which occur on a busy machine."""
+        """Record in the history whenever the load generator itself is starved of CPU."""
         while not self._stopping.is_set():
             before_ms = monotonic_ms()
             gevent.sleep(_STALL_CHECK_MS / 1000.0)
@@ -257,7 +257,7 @@ class TerminalPool:
         self._active_terminals += 1
         sent, dates = 0, 0
         try:
-            for slot in self._slots(number):
+            for slot in self._scheduled_times_ms(number):
                 if not self._wait_for(begin_ms, slot):
                     break
                 while dates < self._dates:
@@ -291,7 +291,7 @@ class TerminalPool:
         return create(seed=plan.seed, number=number, tag=plan.tag, business_date=plan.business_date)
 
     def _wait_for(self, begin_ms: float, slot: float) -> bool:
-        """Sleep until a scheduled start; False if the load ended first."""
+        """Sleep until a request is due to be sent; return False if the load ended first."""
         while (intended_ms := begin_ms + self._clock.when(slot)) <= self._stop_ms:
             left_ms = intended_ms - monotonic_ms()
             if left_ms <= 0:
@@ -326,14 +326,14 @@ class TerminalPool:
     def _count_unsent(self, terminal: str, number: int, begin_ms: float, sent: int) -> None:
         """Record how many of a terminal's requests were due but never sent."""
         end_ms = min(self._stop_ms, monotonic_ms())
-        left = itertools.islice(self._slots(number), sent, None)
+        left = itertools.islice(self._scheduled_times_ms(number), sent, None)
         due_ms = (begin_ms + self._clock.when(slot) for slot in left)
         unsent = sum(1 for _ in itertools.takewhile(lambda at_ms: at_ms <= end_ms, due_ms))
         if unsent:
             self.unsent += unsent
             self._recorder.write(Unsent(terminal, unsent))
 
-    def _slots(self, number: int) -> Iterator[float]:
+    def _scheduled_times_ms(self, number: int) -> Iterator[float]:
         """Return a terminal's scheduled request times in milliseconds, before rate changes."""
         plan = self.plan
         if self._script:

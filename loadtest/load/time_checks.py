@@ -44,7 +44,7 @@ class BareNumbers:
         """
         if self._first is None:
             return
-        if reading := self._other_reading(intervals, table.heading("time")):
+        if reading := self._guess_unit(intervals, table.heading("time")):
             raise self._first.error(
                 f"time: {quote(self._first['time'])} and the following may be seconds, or {reading}"
                 "; write times with colons, such as 9:00, or name the column 'seconds'"
@@ -56,7 +56,7 @@ class BareNumbers:
                 "name the column 'seconds' to confirm it",
             )
 
-    def _other_reading(self, intervals: bool, heading: str) -> str:
+    def _guess_unit(self, intervals: bool, heading: str) -> str:
         """Name the likely unit of a time column's plain numbers, or return "" for seconds."""
         numbers = sorted(self._sample)
         steps = {later - earlier for earlier, later in itertools.pairwise(numbers)}
@@ -89,7 +89,7 @@ class MidnightCheck:
         self._jumps: dict[bool, int] = {}  # the first line with one, likewise
 
     def add(self, line: int, at_s: float, day: date | None) -> None:
-        """Count whether a traffic file's time rose, fell or jumped since the previous row."""
+        """Record a traffic file row's time, to detect times that wrap around at midnight."""
         if self._previous and self._previous[1] == day and (step_s := at_s - self._previous[0]):
             if abs(step_s) > _HALF_DAY_S:
                 self._jumps.setdefault(step_s > 0, line)

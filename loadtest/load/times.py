@@ -128,7 +128,7 @@ class TimeReader:
         return self._last[1].at_s
 
     def peek(self, row: Row) -> float | None:
-        """Return a row's time without recording it; None if invalid or in another format."""
+        """Parse a traffic file row's time without side effects; None if it is not usable."""
         try:
             found = self._parse(row, observe=False)
         except InputError:
@@ -181,11 +181,11 @@ class TimeReader:
             if day_text or re.search(r"\d[-/年]\d", text):
                 raise InputError(f"{_EXAMPLE}, not {quote(f'{day_text} {text}'.strip())}")
             return self._elapsed(row, text, observe)
-        day, text = values.split_date(text, self._order(text))
+        day, text = values.split_date(text, self._date_order(text))
         dated = day is not None
         if day in (None, _EPOCH) and day_text:
-            day = values.parse_date(day_text, self._order(day_text))
-        clock, length_s = self._clock(text, dated)
+            day = values.parse_date(day_text, self._date_order(day_text))
+        clock, length_s = self._parse_time_of_day(text, dated)
         at_s = clock.on(day or _ANY_DAY).timestamp()
         if day is None and clock.resolution_s == 60:
             if self._elapsed_only:
@@ -200,8 +200,8 @@ class TimeReader:
         kind: _Kind = "a date and time" if day else "a time of day"
         return _Time(kind, at_s, clock.resolution_s, length_s)
 
-    def _clock(self, text: str, dated: bool) -> tuple[values.Clock, float | None]:
-        """Parse a time of day or a range, and return it with the range's length."""
+    def _parse_time_of_day(self, text: str, dated: bool) -> tuple[values.Clock, float | None]:
+        """Parse a time such as `9:00` or `9:00-9:30`; return its start and any length in s."""
         ends = values.split_time_range(text) if self._intervals or "-" in text else None
         offset = bool(ends) and self._has_offsets
         length_s = None
@@ -268,8 +268,8 @@ class TimeReader:
                     return False
         return len(starts) > 1
 
-    def _order(self, text: str) -> values.DateOrder | None:
-        """Return the date column's day and month order; None unless the year comes last."""
+    def _date_order(self, text: str) -> values.DateOrder | None:
+        """Return whether day or month comes first in a date like `03/04/2026`; else None."""
         if not _YEAR_LAST.match(text):
             return None
         if self._column_order and values.date_order(text) not in (None, self._column_order):

@@ -47,7 +47,7 @@ class Check:
 
     @property
     def name(self) -> str:
-        """What was checked, without the measured value."""
+        """Return the check's label, such as "p99", without the measured value."""
         return self.text.partition(": ")[0]
 
 

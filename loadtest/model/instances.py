@@ -29,7 +29,7 @@ class Instance:
     quick: bool = False
 
     def bounded(self, **constants: int) -> Instance:
-        """Return a copy with different bounds."""
+        """Return a copy of this Spin model instance with the given size limits replaced."""
         return replace(self, constants={**self.constants, **constants})
 
     def definitions(self, *bugs: str) -> tuple[str, ...]:

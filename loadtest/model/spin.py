@@ -37,6 +37,7 @@ def version(spin: Path) -> str | None:
 
 
 def _require_working_spin(spin: Path) -> None:
+    """Raise `ToolMissing` unless the Spin model checker at this path runs."""
     if version(spin) is None:
         raise ToolMissing(f"{spin} is not a working Spin binary")
 

@@ -28,7 +28,7 @@ DROPPED: Final = 16
 
 @mutant("D3", "send_promise", takeover)
 def promise_before_fsync(state: State, leader: str) -> None:
-    """A replica sends its promise before the promise is on disk."""
+    """Mutant: a replica sends its promise before the promise is on disk."""
     if state.promised > state.writes_promised:
         state.write()
     log = state.log
@@ -38,7 +38,7 @@ def promise_before_fsync(state: State, leader: str) -> None:
 
 @mutant("D2", "send_when_durable", State)
 def ack_before_fsync(state: State, node: str, message: Promise | Ack | Mismatch) -> None:
-    """A follower acknowledges entries before they are on disk."""
+    """Mutant: a follower acknowledges entries before they are on disk."""
     if isinstance(message, Ack):
         state.send(node, message)
     else:
@@ -47,7 +47,7 @@ def ack_before_fsync(state: State, node: str, message: Promise | Ack | Mismatch)
 
 @mutant("M1", "send_when_durable", State)
 def ack_of_the_last_index(state: State, node: str, message: Promise | Ack | Mismatch) -> None:
-    """A follower acknowledges its last index instead of the matched index."""
+    """Mutant: a follower acknowledges its last index instead of the matched index."""
     if isinstance(message, Ack):
         message = replace(message, index=state.log.last_index)
     _vow(state, node, message)
@@ -55,7 +55,7 @@ def ack_of_the_last_index(state: State, node: str, message: Promise | Ack | Mism
 
 @mutant("M2", "handle_append", follower)
 def truncation_below_commit(state: State, leader: str, append: Append) -> None:
-    """An Append truncates all later entries on the follower, even committed ones."""
+    """Mutant: an Append truncates all later entries on the follower, even committed ones."""
     log = state.log
     end = append.prev_index + len(append.entries)
     if log.matches(append.prev_index, append.prev_epoch, append.prev_hash) and end < log.last_index:
@@ -66,7 +66,7 @@ def truncation_below_commit(state: State, leader: str, append: Append) -> None:
 
 @mutant("X4", "on_fence_asked", takeover)
 def fence_in_words(state: State, asked: FenceRequested) -> None:
-    """A replica confirms a fence without recording the promise."""
+    """Mutant: a replica confirms a fence without recording the promise."""
     log = state.log
     promise = Promise(asked.epoch, log.last.epoch, log.last_index, state.commit, state.pruned)
     state.respond_when_durable(Fenced(asked.ticket, promise))
@@ -74,14 +74,14 @@ def fence_in_words(state: State, asked: FenceRequested) -> None:
 
 @mutant("M4", "install", State)
 def promise_out_of_a_snapshot(state: State, offer: Offer) -> None:
-    """Installing a snapshot overwrites the promised epoch with the snapshot's epoch."""
+    """Mutant: installing a snapshot overwrites the promised epoch with the snapshot's epoch."""
     state.promised = offer.entry_epoch
     _install(state, offer)
 
 
 @mutant("M5", "prune", State)
 def pruned_by_the_own_view(state: State, floor: int) -> None:
-    """A replica prunes applied entries that other replicas still need."""
+    """Mutant: a replica prunes applied entries that other replicas still need."""
     upto = state.applied - state.timings.log_keep_entries
     if upto > state.pruned:
         state.pruned = upto
@@ -92,7 +92,7 @@ def pruned_by_the_own_view(state: State, floor: int) -> None:
 def log_sent_unverified(
     entries: Iterable[Entry], before: Entry, max_bytes: int
 ) -> tuple[Entry, ...]:
-    """A replica sends entries from its disk without verifying their hash chain."""
+    """Mutant: a replica sends entries from its disk without verifying their hash chain."""
     return log_table.take_within_bytes(entries, before.index + 1, max_bytes)
 
 
@@ -100,7 +100,7 @@ def log_sent_unverified(
     "D5", "verify", recovery, drill="power-lost-early", checker="lost_approval", simulated=False
 )
 def loses_its_tail(database: Database, in_memory: int, *notes: str) -> Recovered:
-    """A restart drops the log's last entries and rewinds the high-water record to match."""
+    """Mutant: a restart drops the log's last entries and rewinds the high-water record to match."""
     meta, high_water = database.meta, database.high_water
     last = high_water.mark.index
     kept = max(meta.prune_index, meta.applied_index, last - DROPPED)

@@ -36,14 +36,14 @@ _send: Final = site_switch._send
 def change_not_covered(
     change: membership.Change, durable: Mapping[ReplicaId, int], cover: int, now: float
 ) -> None:
-    """An eviction or admission is sent before the new set stores all committed entries."""
+    """Mutant: an eviction or admission is sent before the new set stores all committed entries."""
     if change.sent_at is None:
         change._send(now)
 
 
 @mutant("E4", "transaction", transactions, profiles=("handovers", "etcd"))
 def change_not_guarded(keys: Keys, request: Request) -> Transaction:
-    """An eviction or admission compares only the revision, not the leader's epoch."""
+    """Mutant: an eviction or admission compares only the revision, not the leader's epoch."""
     guards, then, otherwise = _transaction(keys, request)
     if isinstance(request, ChangeConfiguration):
         guards = tuple(guard for guard in guards if guard.key != keys.leader)
@@ -54,7 +54,7 @@ def change_not_guarded(keys: Keys, request: Request) -> Transaction:
 def standby_back_too_early(
     state: State, seen: membership.MembershipView, peer: Progress, now: float
 ) -> Configuration | None:
-    """A standby is readmitted as soon as it responds, before it has caught up."""
+    """Mutant: a standby is readmitted as soon as it responds, before it has caught up."""
     if peer.replica is None or peer.is_unresponsive(peer.replica, now):
         return None
     former = [m for m in seen.configuration.members if m.node == peer.node]
@@ -77,7 +77,7 @@ def _cover_the_active_site(
 
 @mutant("S4", "_on_etcd", Replica)
 def unknown_taken_for_failure(replica: Replica, input: Input, now: float) -> None:
-    """A set change with an unknown outcome is treated as failed."""
+    """Mutant: a set change with an unknown outcome is treated as failed."""
     role = replica.role
     if isinstance(input, GuardUnknown) and isinstance(role, Leader) and role.change is not None:
         role.change = None
@@ -87,7 +87,7 @@ def unknown_taken_for_failure(replica: Replica, input: Input, now: float) -> Non
 
 @mutant("T8", "_on_etcd", Replica)
 def epoch_resumed(replica: Replica, input: Input, now: float) -> None:
-    """A restarted node that finds its name in the leader key resumes that epoch."""
+    """Mutant: a restarted node that finds its name in the leader key resumes that epoch."""
     _hear(replica, input, now)
     state, role = replica.state, replica.role
     if (

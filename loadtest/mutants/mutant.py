@@ -57,13 +57,14 @@ def mutant(
 ) -> Callable[[object], Mutant]:
     """Turn the decorated function into a mutant that replaces `name` on each of `owners`.
 
-    The function's name and docstring become the mutant's name and description.
+    The function's name and docstring become the mutant's name and description. The docstring's
+    prefix "Mutant: ", which tells readers that the code is wrong on purpose, is left out.
     """
 
     def make_mutant(into: object) -> Mutant:
         """Build a `Mutant` that takes its name and description from the decorated function."""
         called = getattr(into, "__name__", "").replace("_", "-")
-        wrong = " ".join((inspect.getdoc(into) or "").split()).rstrip(".")
+        wrong = " ".join((inspect.getdoc(into) or "").split()).removeprefix("Mutant: ").rstrip(".")
         wrong = wrong[:1].lower() + wrong[1:]
         made = Mutant(called, rule, wrong, [], profiles, drill, checker, simulated)
         made.also(name, *owners)(into)

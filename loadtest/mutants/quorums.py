@@ -30,7 +30,7 @@ _hear: Final = Replica._on_etcd
 
 @mutant("T7", "advance_commit", Leader)
 def older_epoch_counts(role: Leader, now: float) -> None:
-    """An entry of an older epoch is committed by counting its copies."""
+    """Mutant: an entry of an older epoch is committed by counting its copies."""
     durable = role.durable_indexes()
     role.state.advance_commit(min(quorum_index(c, durable) for c in role._configurations()))
     if role.change is not None:
@@ -41,26 +41,26 @@ def older_epoch_counts(role: Leader, now: float) -> None:
 
 @mutant("D4", "durable_indexes", Leader)
 def own_fsync_not_waited_for(role: Leader) -> dict[ReplicaId, int]:
-    """The leader counts itself before its own fsync."""
+    """Mutant: the leader counts itself before its own fsync."""
     return _durable(role) | {role.state.me: role.state.log.last_index}
 
 
 @mutant("X1", "quorum_index", leader, drill="site-lost-unheard", checker="lost_approval")
 def standby_not_counted(configuration: Configuration, durable: Mapping[ReplicaId, int]) -> int:
-    """A commit requires a majority of the active site only."""
+    """Mutant: a commit requires a majority of the active site only."""
     ranked = sorted((durable.get(each, 0) for each in configuration.active_set), reverse=True)
     return ranked[majority(len(ranked)) - 1]
 
 
 @mutant("T7", "quorum_index", leader, drill="leader-lost-unheard", checker="lost_approval")
 def answers_before_quorum(configuration: Configuration, durable: Mapping[ReplicaId, int]) -> int:
-    """A payment is acknowledged as soon as one disk stores it."""
+    """Mutant: a payment is acknowledged as soon as one disk stores it."""
     return max(durable.values(), default=0)
 
 
 @mutant("D3", "_on_message", Replica, drill="two-leaders-paused", checker="lost_approval")
 def ignores_fences(replica: Replica, sender: ReplicaId, message: Message, now: float) -> None:
-    """A deposed leader keeps leading, and replicas acknowledge it despite their promise."""
+    """Mutant: a deposed leader keeps leading, and replicas acknowledge it despite their promise."""
     state = replica.state
     if isinstance(replica.role, Leader) and isinstance(message, Append | Fence | Refuse):
         return  # ignore the new leader
@@ -83,7 +83,7 @@ def _ignore_deposition(replica: Replica, input: Input, now: float) -> None:
 def takeover_quorum_too_small(
     configuration: Configuration, site: str, replicas: Collection[ReplicaId]
 ) -> bool:
-    """A takeover proceeds with one promise too few."""
+    """Mutant: a takeover proceeds with one promise too few."""
     members = configuration.in_sync[site]
     needed = takeover_size(len(members)) or 1
     return len(members & frozenset(replicas)) >= max(1, needed - 1)
@@ -91,7 +91,7 @@ def takeover_quorum_too_small(
 
 @mutant("T5", "_choose_log", Takeover)
 def own_log_kept(role: Takeover, now: float) -> None:
-    """A new leader keeps its own log even if another replica's is newer."""
+    """Mutant: a new leader keeps its own log even if another replica's is newer."""
     site = role.state.identity.site
     if role.state.me in role.promises:
         role.ready = is_takeover_quorum(role.configuration, site, role.promises)
@@ -99,13 +99,13 @@ def own_log_kept(role: Takeover, now: float) -> None:
 
 @mutant("S1", "_configurations", Leader)
 def new_set_counts_early(role: Leader) -> Iterable[Configuration]:
-    """A new in-sync set takes effect before etcd has stored it."""
+    """Mutant: a new in-sync set takes effect before etcd has stored it."""
     return (role.configuration if role.change is None else role.change.target,)
 
 
 @mutant("D6", "_record_contact", Progress)
 def lost_disk_counted(peer: Progress, sender: ReplicaId, now: float) -> None:
-    """A node that returns with a new disk is credited with the old disk's entries."""
+    """Mutant: a node that returns with a new disk is credited with the old disk's entries."""
     peer.last_contact_at = now
     if peer.replica is None:
         peer.replica, peer.replica_since = sender, now

@@ -47,14 +47,14 @@ _answer_again: Final = replay_receipt
 
 @mutant("D1", "write", WorkingSet)
 def key_without_effect(sheet: WorkingSet, storage: LedgerStorage) -> None:
-    """A payment updates the totals, but its idempotency key is not stored."""
+    """Mutant: a payment updates the totals, but its idempotency key is not stored."""
     sheet._changed_records.clear()
     _write(sheet, storage)
 
 
 @mutant("C1", "_admit", admission, drill="leader-replaced", checker="double_effect")
 def replay_applied_twice(command: Command, records: dict[str, bytes]) -> Receipt | Refusal | None:
-    """Only in-flight commands are deduplicated, so a later retry is applied twice."""
+    """Mutant: only in-flight commands are deduplicated, so a later retry is applied twice."""
     return _admit(command, {key: row for key, row in records.items() if key != command.key})
 
 
@@ -66,7 +66,7 @@ def _settle_again(sheet: WorkingSet, command: Command, known: Record) -> Receipt
 
 @mutant("C1", "replay_receipt", admission, apply, drill="business", checker="wrong_replay")
 def replays_in_other_words(record: Record, fingerprint: bytes) -> Receipt | None:
-    """A retry returns a different approval code from the first response."""
+    """Mutant: a retry returns a different approval code from the first response."""
     first = _answer_again(record, fingerprint)
     if first is None or not first.approval_code:
         return first
@@ -75,7 +75,7 @@ def replays_in_other_words(record: Record, fingerprint: bytes) -> Receipt | None
 
 @mutant("C1", "submit", ReplicatedLedger)
 def repeat_answered_early(engine: ReplicatedLedger, command: Command) -> asyncio.Future[Answer]:
-    """A retry is answered from an uncommitted entry on the leader."""
+    """Mutant: a retry is answered from an uncommitted entry on the leader."""
     answer = _submit(engine, command)
     for index, batch in engine.batcher._placed.items():
         keys = [pending.command.key for pending in batch.pending]
@@ -87,13 +87,13 @@ def repeat_answered_early(engine: ReplicatedLedger, command: Command) -> asyncio
 
 @mutant("C5", "_may_change", Batcher)
 def void_refused_too_soon(batcher: Batcher, pending: Pending, answer: Refusal) -> bool:
-    """A void is rejected as having no sale while that sale is in flight."""
+    """Mutant: a void is rejected as having no sale while that sale is in flight."""
     return False
 
 
 @mutant("C6", "_must_batch_alone", CommandQueue)
 def orders_not_waited_for(queue: CommandQueue) -> bool:
-    """Payments are checked against the old service windows while a change is in flight."""
+    """Mutant: payments are checked against the old service windows while a change is in flight."""
     return False
 
 
@@ -107,7 +107,7 @@ any_clock_believed: Final = Mutant(
 
 @mutant("M4", "install", SimDisk)
 def snapshot_without_totals(disk: SimDisk, install: Install, file: Path) -> None:
-    """An installed snapshot lacks the terminals' open totals."""
+    """Mutant: an installed snapshot lacks the terminals' open totals."""
     contents, rows = disk.parts[file], MemoryStorage()
     for table in Table:
         if table is not Table.TOTAL:
@@ -118,7 +118,7 @@ def snapshot_without_totals(disk: SimDisk, install: Install, file: Path) -> None
 
 @mutant("R1", "inquire", Leader)
 def read_without_proof(role: Leader, read: int, now: float) -> None:
-    """A leader serves a read without confirming its leadership with a quorum."""
+    """Mutant: a leader serves a read without confirming its leadership with a quorum."""
     if role.serving:
         role.reads.append(Read(read, 0, role.state.commit))
         role._release_reads()
@@ -128,21 +128,21 @@ def read_without_proof(role: Leader, read: int, now: float) -> None:
 
 @mutant("T6", "begin", Leader)
 def served_too_soon(leader: Leader, now: float) -> None:
-    """A new leader serves before its EpochStart is committed and applied."""
+    """Mutant: a new leader serves before its EpochStart is committed and applied."""
     _begin(leader, now)
     leader.serving = True
 
 
 @mutant("R1", "inquire", Storage, drill="business", checker="stale_read", simulated=False)
 def reads_the_disk_alone(store: Store, key: str) -> Record | None:
-    """An inquiry ignores records that are applied but not yet flushed."""
+    """Mutant: an inquiry ignores records that are applied but not yet flushed."""
     with store._readers.borrow() as connection:
         return inquire(ReadRows(connection), key)
 
 
 @mutant("5", "put_open_total", WorkingSet, drill="business", checker="conservation")
 def voids_not_summed(sheet: WorkingSet, terminal: str, line: OpenTotal) -> None:
-    """A void is counted in its terminal's totals, but its amount is not added."""
+    """Mutant: a void is counted in its terminal's totals, but its amount is not added."""
     former = sheet.terminal_totals(terminal).get(line.service)
     if former is not None and line.voided_minor > former.voided_minor:
         line = msgspec.structs.replace(line, voided_minor=former.voided_minor)
@@ -151,5 +151,5 @@ def voids_not_summed(sheet: WorkingSet, terminal: str, line: OpenTotal) -> None:
 
 @mutant("C3", "decode_batch", apply, drill="business", checker="divergence")
 def own_clock(payload: bytes) -> Batch:
-    """Each replica applies an entry with its own timestamp instead of the leader's."""
+    """Mutant: each replica applies an entry with its own timestamp instead of the leader's."""
     return msgspec.structs.replace(decode_batch(payload), stamp_ms=wall_ms())

@@ -44,7 +44,7 @@ HEALTHY: Final = "healthy"
 
 
 def drill_of(name: str) -> Drill:
-    """Load a mutant drill; these are not in `kessai drill list`. Raises `DrillError`."""
+    """Load a drill that exists only to detect mutants (known bugs). Raises `DrillError`."""
     return drills.load(Path(__file__).parent / "drills" / f"{name}.toml")
 
 
@@ -57,7 +57,7 @@ class Trial:
 
     @property
     def name(self) -> str:
-        """The mutant's name, or `HEALTHY` for a control."""
+        """Return the name of the mutant under test, or `HEALTHY` for an unmutated control run."""
         return self.mutant.name if self.mutant is not None else HEALTHY
 
 

@@ -48,7 +48,7 @@ TERMINATING_FAULTS: Final = frozenset({"kill", "stop", "lose-disk"})
 
 
 def faults(events: Iterable[AnyEvent]) -> tuple[Span, ...]:
-    """Each fault's span from injection to healing, in milliseconds on the event clock."""
+    """Return each injected fault's time span, from injection to healing, in milliseconds."""
     found: list[Span] = []
     lasting: dict[tuple[int, str], int] = {}
     for event in events:
@@ -69,7 +69,7 @@ def faults(events: Iterable[AnyEvent]) -> tuple[Span, ...]:
 
 
 def gap_ended(figures: Figures, events: Sequence[AnyEvent]) -> DowntimeEnd:
-    """What ended the longest downtime of a drill."""
+    """Return what ended a drill's longest downtime: the cluster, an operator or a repair."""
     from_ms = figures.longest_gap_at_ms
     until_ms = from_ms + figures.longest_gap_ms
     lasting = [each.at_ms for each in events if isinstance(each, Injected) and each.lasts]
@@ -206,7 +206,7 @@ def _build_outcome(evidence: DrillEvidence) -> Outcome:
     figures, summary = evidence.verdict.figures, evidence.verdict.course
     found = {finding.checker: finding for finding in evidence.verdict.findings}
 
-    def affected(checker: str) -> int | None:
+    def count_affected(checker: str) -> int | None:
         """Return how many payments a checker found affected; None if it has no verdict."""
         finding = found.get(checker)
         known = finding is not None and finding.verdict is not Verdict.UNKNOWN
@@ -214,8 +214,8 @@ def _build_outcome(evidence: DrillEvidence) -> Outcome:
 
     return Outcome(
         gap_ms=figures.longest_gap_ms if figures else None,
-        lost=affected("lost_approval"),
-        doubled=affected("double_effect"),
+        lost=count_affected("lost_approval"),
+        doubled=count_affected("double_effect"),
         unknown=figures.unknown_at_end if figures else None,
         p99_ms=figures.p99_ms if figures else None,
         services=summary.services,
@@ -262,6 +262,7 @@ def _verdict_sentence(verdict: DrillVerdict, outcome: Outcome) -> BilingualText:
 
 
 def _seconds_since_load_start(at_ms: float, figures: Figures | None) -> float:
+    """Convert a timestamp to seconds since the load began; 0.0 without metrics."""
     return (at_ms - figures.began_ms) / 1000.0 if figures else 0.0
 
 
@@ -272,6 +273,7 @@ def _build_timeline(
     length_s = _seconds_since_load_start(figures.stopped_ms, figures)
 
     def clamp_to_load(at_ms: float | None) -> float | None:
+        """Convert a timestamp to seconds since the load began, clamped to the load period."""
         if at_ms is None:
             return None
         return min(max(0.0, _seconds_since_load_start(at_ms, figures)), length_s)
@@ -283,6 +285,7 @@ def _build_timeline(
         )
 
     def overlaps_load(span: Span | LeaderTerm) -> bool:
+        """Whether a time span overlaps the period in which the load ran."""
         ended = span.until_s is not None and span.until_s <= 0.0
         return not ended and span.from_s < length_s
 

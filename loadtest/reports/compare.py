@@ -36,7 +36,7 @@ def gap_ended(cell: ComparisonCell) -> BilingualText | None:
 
 
 def verdict(cell: ComparisonCell) -> BilingualText:
-    """A cell's verdict, with the number of passes if the drill was repeated."""
+    """Format a drill's verdict on one topology, with the pass count if it was repeated."""
     ruling, passed, of = word(cell.ruling.value), cell.passed, len(cell.reports)
     if of == 1:
         return ruling

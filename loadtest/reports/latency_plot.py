@@ -41,7 +41,7 @@ class LatencyPlot:
     rows: tuple[str, ...]
 
     def path(self, mark: str) -> str:
-        """Return the SVG path that draws all plot cells with this mark, in units of one cell."""
+        """Return the SVG path for the latency scatter plot's points of the kind `mark`."""
         return "".join(
             f"M{run.start()} {number}h{len(run[0]) - 1}"
             for number, row in enumerate(self.rows)
@@ -67,7 +67,7 @@ class LatencyPlot:
         return numbers
 
     def decades(self) -> Iterator[tuple[float, str]]:
-        """The vertical position, in percent, and the label of each power of ten."""
+        """Return the latency axis ticks: the position in percent and label of each power of 10."""
         for exponent in range(self.min_exponent, self.max_exponent + 1):
             share = (self.max_exponent - exponent) / (self.max_exponent - self.min_exponent)
             label = f"{10 ** (exponent - 3):,} s" if exponent >= 3 else f"{10**exponent} ms"

@@ -128,7 +128,7 @@ class Recording:
         return next((each.at_ms for each in self.events if isinstance(each, Injected)), None)
 
     def now_ms(self) -> float:
-        """The recording's current time, which stops when the load ends."""
+        """Return the current time for the live page, frozen once the drill has ended."""
         ended = next((each.at_ms for each in self.events if _is_final_event(each)), None)
         if ended is None and self.playing is not None:
             return time.monotonic() * 1000
@@ -157,7 +157,7 @@ class RecordingFinder:
         self._open: dict[Path, Recording] = {}
 
     def look(self) -> tuple[Recording, ...]:
-        """Return the latest drill's recording and any counterpart on the other system, refreshed.
+        """Reload and return the latest drill, plus its run on the old or new system, if any.
 
         The old system comes first. The result is empty if no drill has run.
         """
@@ -221,7 +221,7 @@ def page(found: Sequence[Recording]) -> dict[str, Any]:
 
 
 def _seconds_since_fault(each: Recording, at_ms: float) -> float:
-    """Seconds since the first fault; a negative placeholder before there is one."""
+    """Convert a timestamp to seconds since a drill's first fault; negative if none yet."""
     return (at_ms - each.fault_ms) / 1000 if each.fault_ms is not None else _BEFORE_S / 2
 
 

@@ -109,7 +109,7 @@ class Run(msgspec.Struct, frozen=True):
 
 
 def observe(evidence: DrillEvidence, batch: Sequence[Scenario]) -> dict[str, Observation]:
-    """Measures each scenario that ran to its end, or failed a check after a confirmed fault.
+    """Extract each scenario's downtime, latency or capacity from a review drill's evidence.
 
     A success does not count without the checkers' verdicts. A failure does, because a cluster that
     never recovers may have no ledger to read.

@@ -79,7 +79,7 @@ class Plan(msgspec.Struct, frozen=True):
         return plan
 
     def command(self) -> str:
-        """The command that reproduces the review in a new directory."""
+        """Return the `kessai review` command line that reproduces this design review."""
         words = ["kessai", "review", *self.sources.values(), "--design", self.design]
         words += ["--quick"] * self.quick + ["--no-attribution"] * (not self.attribution)
         words += ["--crashes-only"] * self.crashes_only
@@ -92,7 +92,7 @@ class Plan(msgspec.Struct, frozen=True):
         return shlex.join([*words, "--repeat", str(self.repeat), "--rate", f"{self.rate:g}"])
 
     def columns(self) -> dict[str, Topology]:
-        """Return the topologies that the review compares side by side, by name."""
+        """Return the topologies that the design review compares, one per table column."""
         columns: dict[str, Topology] = {}
         for name, given in self.topologies.items():
             keep = self.rtt_ms is None or len(given.sites) == 1
@@ -104,26 +104,26 @@ class Plan(msgspec.Struct, frozen=True):
         return columns
 
     def variants(self) -> tuple[Variant, ...]:
-        """Return the design's variants, each with one of its improvements removed."""
+        """Return copies of the reviewed topology that each lack one improvement, to rate it."""
         found = variants(self.design, self.columns()[self.design]) if self.attribution else ()
         return tuple(each for each in found if any(map(self._includes_scenario, each.scenarios)))
 
     def all_topologies(self) -> dict[str, Topology]:
-        """Return every topology to run: the compared ones, then the design's variants."""
+        """Return every topology that the design review runs drills on, by name."""
         topologies = self.columns()
         for variant in self.variants():
             _add_topology(topologies, variant.name, variant.topology)
         return topologies
 
     def scenarios(self, name: str) -> tuple[Scenario, ...]:
-        """Return the review scenarios selected for a topology, including inapplicable ones."""
+        """Return the failure and load scenarios selected for the topology `name`."""
         wanted = tuple(SCENARIOS.values())
         if name not in self.columns():
             wanted = next(each.scenarios for each in self.variants() if each.name == name)
         return tuple(filter(self._includes_scenario, wanted))
 
     def _includes_scenario(self, scenario: Scenario) -> bool:
-        """Whether the review's scenario filter, or else its scope options, select this scenario."""
+        """Whether the user's options, such as `--scenario`, select this review scenario."""
         if self.chosen_scenarios:
             return scenario.name in self.chosen_scenarios
         return (scenario.quick or not self.quick) and (scenario.basic or not self.crashes_only)

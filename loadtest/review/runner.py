@@ -124,7 +124,7 @@ def _complete_run(job: Job, run: Run, evidence: DrillEvidence | DrillNotRun) -> 
 
 
 def _retry_jobs(job: Job, run: Run) -> Iterator[Job]:
-    """Split a failed review job, so that the suspect scenario cannot block the others again.
+    """Split a failed batch of scenarios in two for retry, isolating the one that likely failed.
 
     That is the first one without a result, or the last one if no ledger could be checked.
     """

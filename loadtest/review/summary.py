@@ -40,7 +40,7 @@ class Outcome:
 
     @classmethod
     def of(cls, impacts: Sequence[Impact]) -> Outcome:
-        """Aggregate the impacts of one failure over at least one run."""
+        """Aggregate one failure scenario's downtime and losses over its repeated runs."""
         return cls(
             runs=len(impacts),
             downtime_ms=Spread.of([each.downtime_ms for each in impacts]),
@@ -56,13 +56,13 @@ class Outcome:
 
     @property
     def safe(self) -> bool:
-        """Whether the cluster recovered at the latest after the repair, with its ledger intact."""
+        """Whether the cluster eventually recovered, with no payment lost or duplicated."""
         recovered = self.ended_by is not DowntimeEnd.NEVER and not self.failed_check
         return recovered and not (self.lost.greatest or self.duplicates)
 
     @property
     def tolerated(self) -> bool:
-        """Whether payments resumed unaided, with none lost or duplicated."""
+        """Whether payments resumed without operator or repair, with none lost or duplicated."""
         return self.safe and self.ended_by is DowntimeEnd.ITSELF and self.services > 0
 
 
@@ -92,7 +92,7 @@ class System:
         return len(self.failures) + len(self.not_measured)
 
     def longest_tolerated(self, *, wait: bool) -> tuple[float, str] | None:
-        """The longest downtime, or wait of a payment, in any run of a tolerated failure.
+        """Return the worst downtime (or latency, if `wait`) among the tolerated failures.
 
         Returns milliseconds and the scenario's name, or None if nothing was measured.
         """
@@ -130,7 +130,7 @@ class Attribution:
 
     @property
     def decisive(self) -> str:
-        """The failure in which the design change has the greatest benefit."""
+        """Return the name of the failure scenario in which this design change helps most."""
         return min(self.benefits, key=lambda name: list(Benefit).index(self.benefits[name]))
 
 
@@ -169,7 +169,7 @@ class Review:
 
     @property
     def ruling(self) -> Ruling:
-        """Whether the design tolerated every failure that applies to it, and no check failed.
+        """Return PASS if the reviewed topology survived every applicable failure as required.
 
         Where an outage is expected, it is enough that the design stopped safely.
         """

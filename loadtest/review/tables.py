@@ -105,7 +105,7 @@ def failures(review: Review) -> Iterator[Row]:
 def attribution(
     review: Review, change: Attribution, estimates: Mapping[str, Estimate]
 ) -> Iterator[Row]:
-    """Build the table that compares the design without and with one change."""
+    """Yield table rows that compare the reviewed topology without and with one improvement."""
     old_and_new_estimates = review.systems[change.without], review.systems[review.design]
     for name, benefit in change.benefits.items():
         yield Row(
@@ -198,7 +198,7 @@ def as_markdown(review: Review, estimates: Mapping[str, Estimate]) -> list[str]:
 
 
 def reliable_servers_position(review: Review) -> int:
-    """Return the index of the design change that the server reliability table follows.
+    """Return after which design change's table the server reliability table is shown.
 
     That change is the third node.
     """

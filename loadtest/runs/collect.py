@@ -75,7 +75,7 @@ def resolve(folder: Path, topology: Topology, seed: int) -> int:
 
 
 def attach(cluster: Cluster) -> int:
-    """Return the leader's applied log index, where a test of a running cluster starts.
+    """Return the leader's applied log index, to mark where this test's ledger entries begin.
 
     Raises `ClusterError` if no leader responds.
     """
@@ -130,11 +130,11 @@ def _export_database(
 ) -> Replicas:
     """Export and audit the ledger of the PostgreSQL engine."""
 
-    def serving() -> NodeStatus | None:
+    def find_serving_node() -> NodeStatus | None:
         """Return the status of any node that serves payments, or None."""
         return next((each for each in cluster.statuses().values() if each and each.serving), None)
 
-    node = cluster.wait(serving, _DATABASE_FAILOVER_S, 0.25)
+    node = cluster.wait(find_serving_node, _DATABASE_FAILOVER_S, 0.25)
     if node is None:
         raise DrillFailed("no node can commit to the database")
     select = _run_filter(folder, start_index, node.applied_index)

@@ -41,7 +41,9 @@ def export_database(
             raise DrillFailed(str(problem)) from problem
         return names
     endpoints = {node.node: topology.control_endpoints[node.node]}
-    errors = export_ledgers(folder, endpoints, lambda lines: _labelled(select(lines), "database"))
+    errors = export_ledgers(
+        folder, endpoints, lambda lines: _add_source_to_header(select(lines), "database")
+    )
     if errors:
         raise DrillFailed(errors[node.node])
     return (node.node,)
@@ -63,19 +65,19 @@ def _export_servers(
 
     end = query(names[0], b"SELECT pg_current_wal_flush_lsn()")
 
-    def replayed() -> bool:
+    def have_standbys_replayed() -> bool:
         """Whether every standby has replayed the primary's WAL up to the export position."""
         return all(query(name, b"SELECT pg_last_wal_replay_lsn() >= %s", end) for name in names[1:])
 
-    if not cluster.wait(replayed, _REPLAY_TIMEOUT_S, POLL_INTERVAL_S):
+    if not cluster.wait(have_standbys_replayed, _REPLAY_TIMEOUT_S, POLL_INTERVAL_S):
         raise DrillFailed(f"the synchronous standbys did not replay the WAL up to {end}")
     for name in names:
-        lines = _labelled(select(snapshot.export(dsns[name], name)), "database-server")
+        lines = _add_source_to_header(select(snapshot.export(dsns[name], name)), "database-server")
         with (folder / f"ledger-{name}.ndjson").open("w", encoding="utf-8") as file:
             file.writelines(f"{line}\n" for line in lines)
 
 
-def _labelled(lines: Iterable[str], source: ExportSource) -> Iterator[str]:
+def _add_source_to_header(lines: Iterable[str], source: ExportSource) -> Iterator[str]:
     """Yield a ledger export's lines, with the source added to the header line."""
     for number, line in enumerate(lines):
         if number:

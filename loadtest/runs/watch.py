@@ -74,7 +74,7 @@ class ClusterObserver:
         return max((each.epoch for each in self.statuses().values() if each), default=0)
 
     def reasons(self) -> dict[str, str]:
-        """The reason that each reachable node gives for not serving."""
+        """Return each reachable node's reason for not serving payments."""
         return {
             each.node: each.reason
             for each in self.statuses().values()
@@ -97,7 +97,7 @@ class ClusterObserver:
         raise WaitTimeout(f"waited {within_s:.0f} s for {missing}; last seen: {seen}")
 
     def committed(self, nodes: Sequence[str], within_s: float) -> dict[str, int]:
-        """The first commit index that each node reports, omitting unreachable nodes."""
+        """Poll the nodes for their commit indexes, omitting any that do not respond in time."""
         found: dict[str, int] = {}
 
         def all_reported() -> bool:

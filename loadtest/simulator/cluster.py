@@ -130,6 +130,7 @@ class SimulatedCluster(Cluster):
         self._kill_processes(self._resolve_running(names))
 
     def _kill_processes(self, names: Collection[str]) -> None:
+        """Crash the named nodes, coordinators and etcd members."""
         for name in sorted(names):
             if name in self._programs:
                 self._programs[name].crash()
@@ -207,9 +208,11 @@ class SimulatedCluster(Cluster):
         return ClusterStatus(self.topology, self.statuses(), written, healthy, problem, at_ms)
 
     def etcd_leader(self) -> str:
+        """Return the name of the simulated etcd member that is the leader."""
         return self._etcd_leader
 
     def read_log(self, name: str, from_byte: int = 0) -> bytes:
+        """Return a simulated node's events as JSON log lines, from offset `from_byte`."""
         node = self.world.nodes.get(name)
         entries = (
             Entry(at_ms, event.kind, event.detail, dict(event.facts), node=name)
@@ -238,11 +241,11 @@ class SimulatedCluster(Cluster):
         """Run `work` on a process's loop and advance time until it returns."""
         tasks: list[asyncio.Task[T]] = []
 
-        async def run() -> T:
+        async def await_work() -> T:
             """Await `work` inside a coroutine, so that it can run as a task."""
             return await work()
 
-        loop.enter(lambda: tasks.append(loop.create_task(run())))
+        loop.enter(lambda: tasks.append(loop.create_task(await_work())))
         self._wait_for("a response", lambda: tasks and tasks[0].done(), _RESPONSE_TIMEOUT_S)
         return tasks[0].result()
 
@@ -277,6 +280,7 @@ class SimulatedCluster(Cluster):
         return loop is not None and loop.paused
 
     def has_empty_disk(self, node: str) -> bool:
+        """Whether the node's disk holds no log entries."""
         return not self.world.nodes[node].disk.entries
 
     def disk_fault_hit(self, node: str) -> bool:

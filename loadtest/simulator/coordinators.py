@@ -126,6 +126,7 @@ class SimProbeChannel:
                 response.set_result(UNREACHABLE)
 
     async def close(self) -> None:
+        """End every pending health probe as unreachable."""
         await self.reconnect()
 
 

@@ -121,11 +121,12 @@ class SimDisk:
 
     @property
     def promised(self) -> int:
-        """The highest durably promised epoch."""
+        """Return the highest leader epoch that this disk records a promise for."""
         return self.meta.promised
 
     @property
     def last_index(self) -> int:
+        """Return the index of the last log entry on this disk."""
         return len(self.entries)
 
     def entry_at(self, index: int) -> Entry:
@@ -276,7 +277,7 @@ class SimDisk:
         self.flipped = {at: entry for at, entry in self.flipped.items() if at <= index}
 
     def fill(self, full: bool) -> None:
-        """Set whether the disk is full."""
+        """Turn the disk-full fault on or off."""
         self.is_full = full
         if full:
             self._emit(EventKind.DISK_FULL, self.name, "")
@@ -288,7 +289,7 @@ class SimDisk:
             self._emit(EventKind.DISK_SLOW, self.name, f"{ms:.0f} ms")
 
     def hang(self, hanging: bool) -> None:
-        """Set whether syncs block indefinitely."""
+        """Turn on or off the fault that makes every fsync block indefinitely."""
         self._hanging = hanging
         if hanging:
             self._emit(EventKind.DISK_SLOW, self.name, "it hangs")
@@ -304,7 +305,7 @@ class SimDisk:
         return self._hanging and self.is_syncing
 
     def ignore_fsync(self) -> None:
-        """Ignore fsync until the next crash, except for the high-water record."""
+        """Make fsync lie: the next crash loses later writes, except the high-water record."""
         if self._before is None:
             self.ignored_fsync = True
             rows = PagedRows(self.rows)

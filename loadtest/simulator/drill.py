@@ -114,6 +114,7 @@ class SimLoadGenerator:
         self._world.lines.append(Mark(name, self._cluster.now_ms()))
 
     def _schedule_progress_report(self) -> None:
+        """Schedule the next load statistics report in one second of virtual time."""
         self._world.timeline.after(1_000.0, self._report_progress)
 
     def _report_progress(self) -> None:

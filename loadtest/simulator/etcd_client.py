@@ -88,6 +88,7 @@ class SimWatchStream:
         self._client.drop_connection()
 
     def close(self) -> None:
+        """Close the watch, and cancel it on the simulated etcd server."""
         if not self._closed:
             self._closed = True
             self._ended()

@@ -110,7 +110,7 @@ class SimEtcd:
         self._emit(EventKind.ETCD_AWAY, ETCD, "silent" if self.loop else "refuses connections")
 
     def end_outage(self) -> None:
-        """End the outage: reset every lease's TTL and apply some delayed writes."""
+        """Make etcd available again, renew all leases, and apply the writes left pending."""
         if self.available:
             return
         self.available = True
@@ -147,7 +147,7 @@ class SimEtcd:
         profile = self.profile
         soon = rng.uniform(profile.min_ms, profile.max_ms)
 
-        def perform() -> Callable[[], None]:
+        def execute_request() -> Callable[[], None]:
             """Execute the request, and return a callback that sends its result or error."""
             try:
                 result: T | EtcdRequestError = work()
@@ -155,7 +155,7 @@ class SimEtcd:
                 result = problem
             return lambda: reply(result)
 
-        request = _Request(who, what, write, perform, rng.random(), rng.random())
+        request = _Request(who, what, write, execute_request, rng.random(), rng.random())
         late = write and request.outcome_draw < profile.late
         if late:
             soon += request.delay_draw * profile.late_ms
@@ -187,7 +187,7 @@ class SimEtcd:
         self._timeline.after(ms, lambda: self._apply_request(request, late=late))
 
     def _apply_request(self, request: _Request, *, late: bool) -> None:
-        """Apply an etcd request and maybe reply. `late` means that its client has timed out."""
+        """Execute an etcd request, and reply unless it is `late` or the reply is to be lost."""
         if not self.available:
             if request.write and request.delay_draw < _STRANDED:
                 self._stranded.append(request)

@@ -173,7 +173,7 @@ class Lessor:
                 self._expire_lease(number)
 
     def suspend(self) -> None:
-        """Suspend expiry during an outage."""
+        """Stop etcd leases from expiring during an etcd outage."""
         for lease in self._leases.values():
             self._cancel_expiry(lease)
 
@@ -189,12 +189,14 @@ class Lessor:
         lease.end = self._timeline.after(lasts, lambda: self._expire_lease(number))
 
     def _expire_lease(self, number: int) -> None:
+        """Remove an etcd lease, and call the expiry callback."""
         lease = self._leases.pop(number)
         self._cancel_expiry(lease)
         self._ended(number, lease)
 
     @staticmethod
     def _cancel_expiry(lease: Lease) -> None:
+        """Cancel an etcd lease's expiry timer."""
         if lease.end is not None:
             lease.end.cancel()
 
@@ -268,7 +270,7 @@ class Watches:
         self._watches.pop(watch, None)
 
     def changed(self, changes: tuple[Changed, ...]) -> None:
-        """Schedule delivery to every watch whose prefix matches a change."""
+        """Schedule delivery of changed etcd keys to every watch on a matching prefix."""
         for watch in self._watches:
             if not watch.due and any(change.key.startswith(watch.prefix) for change in changes):
                 watch.due = True

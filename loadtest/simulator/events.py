@@ -262,6 +262,7 @@ def _input_points(step: Step, found: list[ProtocolPoint]) -> None:
 
 
 def _has_read_response(output: Output) -> bool:
+    """Whether a replica step's output allows a pending read to be answered."""
     return any(isinstance(answer, ReadReady) for answer in output.responses)
 
 

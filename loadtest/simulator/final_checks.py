@@ -112,9 +112,9 @@ def why_not_converged(world: World) -> str:
 
 
 def settlements(entries: Iterable[Entry]) -> frozenset[Settlement]:
-    """Return the key, index and timestamp of every payment that `entries` may hold."""
+    """Return the idempotency key, index and timestamp of each payment in the log `entries`."""
 
-    def found() -> Iterator[Settlement]:
+    def yield_settlements() -> Iterator[Settlement]:
         """Yield each command's key and original key, with its log index and timestamp."""
         for entry in entries:
             if entry.payload:
@@ -124,7 +124,7 @@ def settlements(entries: Iterable[Entry]) -> frozenset[Settlement]:
                     # A reversal that arrives first is recorded under the original's key.
                     yield command.original_key, entry.index, batch.stamp_ms
 
-    return frozenset(found())
+    return frozenset(yield_settlements())
 
 
 def without_settlements(history: History, lost: Collection[Settlement]) -> History:

@@ -189,12 +189,12 @@ _MAGNITUDES: Final[Mapping[FaultKind, tuple[float, ...]]] = {
 
 
 def profile_of(seed: int) -> FaultProfile:
-    """Return the fault profile that `seed` uses."""
+    """Return the fault profile (the mix of faults) that the simulation of `seed` uses."""
     return PROFILES[seed % len(PROFILES)]
 
 
 def generate_plan(seed: int) -> Plan:
-    """Generate the plan for a run. It depends only on `seed`."""
+    """Generate a simulation's cluster setup and fault schedule from `seed` alone."""
     profile, rng = profile_of(seed), random.Random(seed)
     points = rng.choices(profile.points, k=_SCENARIOS) if profile.points else []
     # Stressing more subsystems at once stops all progress, which tests little.
@@ -226,7 +226,7 @@ def generate_plan(seed: int) -> Plan:
 def _scenario_faults(
     rng: random.Random, timings: Timings, point: ProtocolPoint, from_ms: float
 ) -> Iterable[Fault]:
-    """Yield faults that drive the protocol to `point`, then one or two triggered faults."""
+    """Yield faults that steer the cluster to the protocol step `point`, and then strike there."""
     yield from rng.choice(scenarios(point))(rng, timings, from_ms)
     yield random_fault(rng, timings, _random_trigger(rng, point, from_ms))
     if rng.random() < 0.35:
@@ -303,7 +303,7 @@ def _corruption_before_catch_up(
 def _random_sites(
     rng: random.Random, points: Iterable[ProtocolPoint]
 ) -> Mapping[str, tuple[str, ...]]:
-    """Choose each site's nodes; two equal sites if a trigger in `points` needs them."""
+    """Choose a random layout of sites and nodes in which the protocol steps `points` can occur."""
     sizes: list[tuple[int, ...]] = [(3, 3), (3, 3), (3, 3), (2, 2)]
     if not {ProtocolPoint.COVERING, *_SWITCHING, *_PROMOTION} & set(points):
         sizes += [(3,), (3, 1), (2, 1)]

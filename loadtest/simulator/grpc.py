@@ -75,15 +75,15 @@ class Attempt(Generic[P]):
 
 
 def settlement(path: str, data: bytes) -> Callable[[SettlementProcess, _Context], Awaitable[bytes]]:
-    """Return the server-side work for a serialised request to the settlement service."""
+    """Return a coroutine function that handles one serialised settlement RPC on a node."""
 
-    async def work(process: SettlementProcess, context: _Context) -> bytes:
+    async def handle_request(process: SettlementProcess, context: _Context) -> bytes:
         """Decode the request, run the node's real gRPC handler and return the encoded reply."""
         method = cast("Any", process.service.service(_CallDetails(path)))
         reply = await method.unary_unary(method.request_deserializer(data), context)
         return cast("bytes", method.response_serializer(reply))
 
-    return work
+    return handle_request
 
 
 def service(engine: Engine) -> grpc.GenericRpcHandler:

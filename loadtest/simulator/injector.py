@@ -23,7 +23,7 @@ Names = tuple[str, ...]
 
 
 def resolve_target(world: World, target: Target, pick: int, triggering: str = "") -> Names:
-    """Return the hosts that currently have the role `target`.
+    """Resolve a fault's target role, such as leader or standby site, to host names.
 
     `pick` chooses among several candidates. `triggering` is the host that fired the trigger.
     """
@@ -67,7 +67,7 @@ def sites(world: World) -> tuple[str, str]:
 
 
 def _first_node(world: World, *names: str) -> Names:
-    """Return the first name that is a node; the others may be etcd or the operator."""
+    """Return the first of `names` that is a settlement node, as a tuple; empty if none is."""
     return tuple(name for name in names if name in world.nodes)[:1]
 
 
@@ -296,7 +296,7 @@ class FaultInjector:
     # -- links -----------------------------------------------------------------------------------
 
     def links(self, what: FaultKind, mine: Names) -> Links:
-        """Return the links that this kind of fault cuts, if any."""
+        """Return the network links that a fault of kind `what` on the hosts `mine` cuts."""
         world, between = self._world, self._world.network.between
         nodes = [name for name in world.nodes if name not in mine]
         outside = [coordinator.name for coordinator in world.coordinators.values()]

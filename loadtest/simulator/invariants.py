@@ -91,7 +91,7 @@ class DurableState(Protocol):
 
     @property
     def promised(self) -> int:
-        """The highest durably promised epoch."""
+        """Return the highest leader epoch that the replica has promised on disk."""
         ...
 
 
@@ -123,7 +123,7 @@ class InvariantChecker:
         return max(self.committed, default=0)
 
     def record_read(self, name: str, incarnation: int, read: int) -> None:
-        """Record a read. It must see all earlier commits and wait for later Acks (R1)."""
+        """Note the commit index when a read starts, to check later that it is not stale (R1)."""
         self.reads[name, incarnation, read] = self.last_committed
         self.read_numbers[name, incarnation, read] = len(self.read_numbers) + 1
 
@@ -167,7 +167,7 @@ class InvariantChecker:
     def check_fence(
         self, sender: ReplicaId, fenced: Fenced, promised: int, entries: Sequence[Entry]
     ) -> None:
-        """Check a promotion's fence response like any other promise (X4)."""
+        """Check that a replica fenced for a forced failover has its promise on disk (X4)."""
         if isinstance(fenced.promise, Promise):
             self._check_promised_log(sender, fenced.promise, promised, entries)
 
@@ -203,7 +203,7 @@ class InvariantChecker:
     def check_change_request(
         self, leader: str, cover: int, chain: bytes, change: ChangeConfiguration, disks: Disks
     ) -> None:
-        """Check that a requested membership's write quorum stores log entry `cover` (S2).
+        """Check that a proposed in-sync set has a write quorum holding log index `cover` (S2).
 
         `chain` is that entry's hash.
         """
@@ -351,7 +351,7 @@ class InvariantChecker:
                 raise Violation("durability", f"{name} leads epoch {role.epoch} without {index}")
 
     def _check_pending_change(self, name: str, role: Leader) -> None:
-        """Check that a leader keeps a sent set change until etcd's outcome is known (S4)."""
+        """Check that a leader does not drop a membership change before etcd answers (S4)."""
         sent, change = self.changes.get(role.epoch), role.change
         if sent is None or role.revision != sent.revision:
             return
@@ -398,4 +398,5 @@ def _holders(index: int, chain: bytes, disks: Disks) -> list[ReplicaId]:
 
 
 def _format_replicas(replicas: Iterable[ReplicaId]) -> str:
+    """Format replica IDs as a sorted list for a violation message."""
     return " ".join(sorted(map(str, replicas))) or "no disk"

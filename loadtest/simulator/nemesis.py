@@ -76,7 +76,7 @@ class FaultScheduler:
 
     @property
     def met(self) -> Counter[CoveragePair]:
-        """Count the faults that hit a host, by triggering protocol point and fault kind."""
+        """Count the injected faults by protocol step and fault kind, for the coverage report."""
         return Counter(
             (each.fault.when.point, each.fault.what)
             for each in self.injected
@@ -84,7 +84,7 @@ class FaultScheduler:
         )
 
     def on_observation(self, observed: Observation) -> None:
-        """Fire matching triggers, or stop injecting when the liveness phase starts."""
+        """Schedule the faults that this simulation event triggers, until the fault phase ends."""
         if isinstance(observed, SimEvent) and observed.kind is EventKind.PHASE:
             self._over = self._injector.over = True
             self._waiting.clear()

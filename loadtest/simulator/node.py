@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 from coordinator.configuration import ReplicaId
 from coordinator.election_messages import ElectionEvent
@@ -15,7 +15,7 @@ from coordinator.records import NodeRecord
 from coordinator.session import Session
 from loadtest.simulator.context import SimContext
 from loadtest.simulator.disk import SimDisk
-from loadtest.simulator.events import EventKind, ReplicaSummary, Step, summarise
+from loadtest.simulator.events import EventKind, ReplicaSummary, Step
 from loadtest.simulator.grpc import (
     Attempt,
     CallFailed,
@@ -25,7 +25,7 @@ from loadtest.simulator.grpc import (
     service,
 )
 from loadtest.simulator.loop import VirtualLoop
-from loadtest.simulator.observer import check_step
+from loadtest.simulator.observer import ObservedReplica, check_step
 from loadtest.simulator.plan import CLUSTER
 from loadtest.simulator.processor import SimProcessor
 from loadtest.simulator.store import SimStore
@@ -33,14 +33,12 @@ from node.driver import Progress
 from node.group_commit import FixedPacer
 from node.ledger.commands import newest_format
 from node.process import RECORDED
-from node.replication import Replica
 from node.replication.interface import Event, Input, Output, PeerRefused
 from node.replication.messages import Offer, PeerMessage
 from node.storage import DAMAGED, FULL, SnapshotFile, StoreFull, StoreRefused
 from node.wiring import hand_over, make_engine, make_replica
 
 T = TypeVar("T")
-OnStep = Callable[["ObservedReplica", Input, ReplicaSummary, ReplicaSummary, Output], None]
 
 
 @dataclass(slots=True)
@@ -48,23 +46,6 @@ class ClusterContext(SimContext):
     """A simulation's shared environment together with its settlement nodes."""
 
     nodes: dict[str, SimNode] = field(default_factory=dict)
-
-
-class ObservedReplica(Replica):
-    """The real replica state machine, with an `on_step` callback after every step."""
-
-    def __init__(self, *parts: Any, on_step: OnStep, **more: Any) -> None:
-        super().__init__(*parts, **more)
-        self._on_step = on_step
-        self._seen = summarise(self)  # nothing changes between steps
-
-    def step(self, input: Input, now: float) -> Output:
-        """Step the replica, and report its input, output and state change to the observer."""
-        before = self._seen
-        output = super().step(input, now)
-        after = self._seen = summarise(self)
-        self._on_step(self, input, before, after, output)
-        return output
 
 
 class RestartableHost:
@@ -226,11 +207,13 @@ class NodeIncarnation:
         wanted: asyncio.Future[SnapshotFile | None] = self._loop.create_future()
 
         def serve_snapshot() -> None:
+            """On the source node, send the offered snapshot file, or None if it is gone."""
             peer = self._sim.nodes[source].running
             file = peer.store.snapshot_file(offer.index, offer.hash) if peer else None
             network.send(source, me, lambda: receive_snapshot(file), "snapshot", stream=True)
 
         def receive_snapshot(file: SnapshotFile | None) -> None:
+            """Complete the pending download with the snapshot file that arrived."""
             if not wanted.done():
                 wanted.set_result(file)
 
@@ -257,7 +240,7 @@ class NodeIncarnation:
         }
 
     def _on_election(self, event: ElectionEvent) -> None:
-        """Pass an election event to the engine. A store that refuses it violates E1."""
+        """Pass a leader election event to the engine; report a violation if its store refuses."""
         try:
             self.engine.on_election(event)
         except StoreRefused as problem:
@@ -355,6 +338,7 @@ class SimNode(RestartableHost):
         self.disk = self._new_disk()
 
     def _new_disk(self) -> SimDisk:
+        """Create an empty simulated disk with a new ID for this node."""
         sim = self._sim
         disk = SimDisk(
             self.name,
@@ -392,6 +376,7 @@ class SimNode(RestartableHost):
         self.running = NodeIncarnation(self, self._sim, self.loop, store)
 
     def _open_store(self) -> SimStore:
+        """Open the simulated log and ledger store on this node's disk."""
         assert self.loop is not None
         setup, rng = self._sim.setup, self._sim.rngs.of(f"store {self.name}")
         return SimStore(self.disk, self.loop, rng, setup.disk, setup.limits.entries_in_memory)
@@ -444,6 +429,7 @@ class SimNode(RestartableHost):
                 self.start()
 
         def exit_process() -> None:
+            """End the process whose disk is full, and start polling for free space."""
             if self.incarnation == number:
                 self.crash("disk full")
                 restart_if_space()

@@ -2,16 +2,39 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Any
+
 from coordinator.configuration import ReplicaId
 from coordinator.election_messages import ChangeConfiguration, ConfigurationSeen, GuardPassed
 from loadtest.client.history import ResultRecord
 from loadtest.simulator.context import SimContext
 from loadtest.simulator.disk import SimDisk
+from loadtest.simulator.events import ReplicaSummary, summarise
 from loadtest.simulator.invariants import Violation, check, check_integrity
 from node.replication import Replica
 from node.replication.interface import Input, Inquired, Install, Output
 from node.replication.leader import Leader
 from node.replication.log import Entry
+
+OnStep = Callable[["ObservedReplica", Input, ReplicaSummary, ReplicaSummary, Output], None]
+
+
+class ObservedReplica(Replica):
+    """The real replica state machine, with an `on_step` callback after every step."""
+
+    def __init__(self, *parts: Any, on_step: OnStep, **more: Any) -> None:
+        super().__init__(*parts, **more)
+        self._on_step = on_step
+        self._seen = summarise(self)  # nothing changes between steps
+
+    def step(self, input: Input, now: float) -> Output:
+        """Step the replica, and report its input, output and state change to the observer."""
+        before = self._seen
+        output = super().step(input, now)
+        after = self._seen = summarise(self)
+        self._on_step(self, input, before, after, output)
+        return output
 
 
 def check_step(
@@ -65,7 +88,7 @@ def _check_pruning(sim: SimContext, me: ReplicaId, index: int) -> None:
 def _check_leader(
     sim: SimContext, node: str, replica: Replica, leader: Leader, output: Output
 ) -> None:
-    """Check the quorums behind a new leadership or a requested set change."""
+    """Check that a new leader, or a membership change it requests, has the required quorum."""
     invariants = sim.invariants
     if leader.epoch not in invariants.leaders and not _any_disk_ignored_fsync(sim):
         promised = {replica: disk.promised for replica, disk in _disks(sim).items()}
@@ -74,7 +97,7 @@ def _check_leader(
         if (
             isinstance(request, ChangeConfiguration)
             and not request.switches
-            and _holds_the_key(sim, leader)
+            and _quorum_checks_apply(sim, leader)
         ):
             cover = max(replica.state.commit, leader.start_index)
             chain = replica.state.log.at(cover).hash
@@ -84,12 +107,12 @@ def _check_leader(
 def _check_commit(sim: SimContext, node: str, leader: Leader, index: int) -> None:
     """Check that the entry that a leader just committed is on a write quorum."""
     configuration = sim.etcd.configuration
-    if configuration is not None and _holds_the_key(sim, leader):
+    if configuration is not None and _quorum_checks_apply(sim, leader):
         sim.invariants.check_commit_quorum(node, index, configuration, _all_logs(sim))
 
 
 def _check_configuration(sim: SimContext) -> None:
-    """Check a new configuration when the first replica learns of it."""
+    """Check that a new cluster membership in etcd is authorised and loses no committed entry."""
     invariants = sim.invariants
     configuration, revision = sim.etcd.configuration, sim.etcd.revision
     if configuration is None or revision <= invariants.configured_at:
@@ -102,7 +125,7 @@ def _check_configuration(sim: SimContext) -> None:
         invariants.check_configuration(configuration, _all_logs(sim))
 
 
-def _holds_the_key(sim: SimContext, leader: Leader) -> bool:
+def _quorum_checks_apply(sim: SimContext, leader: Leader) -> bool:
     """Whether `leader` holds etcd's leader key and no disk has ignored fsync.
 
     The quorum checks apply only then.
@@ -112,6 +135,7 @@ def _holds_the_key(sim: SimContext, leader: Leader) -> bool:
 
 
 def _any_disk_ignored_fsync(sim: SimContext) -> bool:
+    """Whether any simulated disk had the fault that acknowledges fsync without writing."""
     return any(disk.ignored_fsync for used in sim.disks.values() for disk in used)
 
 

@@ -81,7 +81,7 @@ class SimOperator(ExternalHost):
         setup = self._sim.setup
         plan = BootstrapPlan(setup.sites, next(iter(setup.sites)), setup.copies_min, _CLUSTER_ID)
 
-        async def work() -> None:
+        async def retry_initialise() -> None:
             """Retry the cluster's initialisation until it succeeds."""
             while True:  # retrying with the same cluster ID is idempotent
                 with suppress(InitialiseError, EtcdRequestError):
@@ -89,10 +89,10 @@ class SimOperator(ExternalHost):
                     return
                 await asyncio.sleep(_RETRY_DELAY_S)
 
-        self._start_command("the first configuration", work)
+        self._start_command("the first configuration", retry_initialise)
 
     def handover(self) -> None:
-        """Ask the leader to hand over (H1)."""
+        """Ask the leader to hand its leadership over to another node (H1)."""
         self._start_command("handover", self._handover)
 
     def switch(self, to: str) -> None:
@@ -238,7 +238,7 @@ class SimOperator(ExternalHost):
         return await self._call_all_nodes("fence", fence_node, _FENCE_S)
 
     def _check_promotion(self, observed: Observation) -> None:
-        """Check a promotion when etcd applies it, since the response may be late or lost."""
+        """When etcd applies a forced failover, record the lost payments and check them (X4)."""
         if not isinstance(observed, SimEvent) or observed.kind is not EventKind.PROMOTED:
             return
         configuration, revision = self._sim.etcd.configuration, self._sim.etcd.revision
@@ -261,7 +261,7 @@ class SimOperator(ExternalHost):
             self._sim.report_violation(violation.invariant, violation.words)
 
     def _surviving_log(self, configuration: Configuration) -> Sequence[Entry]:
-        """Return the log that every takeover quorum of the survivors is sure to recover."""
+        """Return the log that any new leader is sure to recover after a forced failover."""
         logs = [self._logs.get(each, ()) for each in configuration.active_set]
         logs.sort(key=lambda log: (log[-1].epoch, len(log)) if log else (0, 0), reverse=True)
         return logs[majority(len(logs)) - 1]

@@ -47,6 +47,7 @@ class Probe(ExternalHost, ABC):
         self.loop.enter(self._schedule_request)
 
     def _schedule_request(self) -> None:
+        """Schedule the probe's next request after a random interval."""
         self.loop.call_later(self._rng.uniform(*self._every_s), self._send_request)
 
     def _send_request(self) -> None:
@@ -59,6 +60,7 @@ class Probe(ExternalHost, ABC):
             )
 
     async def _ignore_call_failure(self, request: Awaitable[object]) -> None:
+        """Await a probe request, ignoring RPC failures, which faults are expected to cause."""
         with suppress(CallFailed):
             await request
 
@@ -67,6 +69,7 @@ class Probe(ExternalHost, ABC):
         """Return an awaitable that sends and checks one request, or None to skip this turn."""
 
     def _random_node(self) -> str:
+        """Return the name of a randomly chosen node."""
         return self._rng.choice(sorted(self._sim.setup.nodes))
 
 
@@ -99,11 +102,11 @@ class StaleReadProbe(Probe):
         After a promotion with loss, which may have discarded the payment, nothing is reported.
         """
 
-        def work(process: NodeIncarnation) -> Awaitable[InquiryResult]:
+        def look_up_payment(process: NodeIncarnation) -> Awaitable[InquiryResult]:
             """Look up the payment's key in the node's engine."""
             return process.engine.inquire(key)
 
-        current = await call(self._sim, self.name, node, "inquiry", work, 0.5)
+        current = await call(self._sim, self.name, node, "inquiry", look_up_payment, 0.5)
         if current.record is None and self._sim.promoted_ms < 0:
             self._sim.report_violation("R1", f"{node} cannot find acknowledged payment {key}")
 
@@ -150,13 +153,13 @@ class FollowUpProbe(Probe):
     async def _settle(self, node: str, *requests: Request) -> list[Receipt | Refusal]:
         """Submit requests together, in order, and return their responses."""
 
-        async def work(process: NodeIncarnation) -> list[Receipt | Refusal]:
+        async def submit_all(process: NodeIncarnation) -> list[Receipt | Refusal]:
             """Submit all the requests to the node's engine at once, and await their responses."""
             return await asyncio.gather(
                 *[process.engine.submit(_to_ledger_command(each)) for each in requests]
             )
 
-        return await call(self._sim, self.name, node, "settle", work, 2.0)
+        return await call(self._sim, self.name, node, "settle", submit_all, 2.0)
 
 
 def _to_ledger_command(request: Request) -> Command:

@@ -80,7 +80,7 @@ class RunResult:
 
 
 def run_plan(plan: Plan, listeners: Sequence[Listener] = ()) -> RunResult:
-    """Run one plan. A violation is returned in the result, not raised."""
+    """Simulate one cluster setup and fault schedule; return any violation in the result."""
     counts: Counter[str] = Counter()
     world = World(plan.seed, plan.setup, (*listeners, lambda observed: _count(observed, counts)))
     scheduler = FaultScheduler(world, plan.faults)
@@ -134,7 +134,7 @@ def _count(observed: Observation, counts: Counter[str]) -> None:
 
 
 def _check_liveness(world: World, excused: str) -> None:
-    """Run the liveness phase. Raises `Violation` if the cluster does not recover in time.
+    """Heal all faults, and raise `Violation` unless the cluster recovers in time.
 
     Some runs also require progress with only a quorum available.
     """
@@ -234,7 +234,7 @@ def _raise_on_findings(findings: Sequence[Finding], excused: str) -> None:
 
 
 def run_seed(seed: int) -> RunResult:
-    """Run one seed. An exception in the simulator itself is also reported as a violation."""
+    """Generate and run the simulation for `seed`, reporting any exception as a violation."""
     plan = generate_plan(seed)
     try:
         return run_plan(plan)

@@ -21,7 +21,7 @@ def duration_near(rng: random.Random, ms: float) -> float:
 
 
 def normal_traffic(rng: random.Random, timings: Timings, from_ms: float) -> list[Fault]:
-    """Return a fault that may slow the leader's disk, so that followers sync first (D4)."""
+    """Return the mildest fault scenario: at most a slow disk on the leader (D4)."""
     magnitude = rng.choice((0.0, 0.0, 60.0, 700.0))
     return [Fault(At(from_ms), FaultKind.DISK_SLOW, Target.LEADER, 3_000.0, magnitude=magnitude)]
 
@@ -161,7 +161,7 @@ def site_gone(rng: random.Random, timings: Timings, from_ms: float) -> list[Faul
 
 
 def overtaken(rng: random.Random, timings: Timings, from_ms: float) -> list[Fault]:
-    """Return faults that make a partitioned election winner miss a site switchover.
+    """Return faults that cut off a newly elected leader while the active site is switched.
 
     When it reconnects, its peers know the new configuration but not the new leader (W2).
     """

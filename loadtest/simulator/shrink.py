@@ -18,7 +18,7 @@ _BRIEFEST_MS: Final = 20.0
 def minimise(plan: Plan, invariant: str, budget: int) -> Plan:
     """Return a smaller plan that violates the same invariant, using at most `budget` runs."""
 
-    def fails(smaller: Plan) -> bool:
+    def violates_same_invariant(smaller: Plan) -> bool:
         """Whether the smaller plan violates the same invariant as the original plan."""
         try:
             found = run_plan(smaller).violation
@@ -26,7 +26,7 @@ def minimise(plan: Plan, invariant: str, budget: int) -> Plan:
             return False
         return found is not None and found.invariant == invariant
 
-    return shrink(plan, fails, budget)
+    return shrink(plan, violates_same_invariant, budget)
 
 
 def shrink(plan: Plan, fails: Callable[[Plan], bool], budget: int) -> Plan:

@@ -111,7 +111,7 @@ class SimStore(Storage):
         self.schedule_scan()
 
     def schedule_scan(self) -> None:
-        """Let the background scan find the disk's damage. Intact data is not scanned."""
+        """Schedule a background integrity scan if the simulated disk is damaged."""
         if self.disk.is_damaged:
             self._loop.call_later(self._rng.uniform(*_SCAN_S), self._scan)
 
@@ -186,6 +186,7 @@ class SimStore(Storage):
         self._rounds.listener.failed(reason)
 
     def _fail_pending_requests(self) -> None:
+        """Fail the queued and in-progress store requests, because the store has stopped."""
         fail_pending_reads([*self._rounds.abandon(), *self._queue], self._stopped_error())
         self._queue.clear()
 

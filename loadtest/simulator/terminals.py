@@ -173,8 +173,8 @@ class SimTerminal(ExternalHost):
         self._open[call.call_id] = call
         self._perform_action(call, call.begin())
 
-    def _decide(self, call: RecordedCall) -> None:
-        """Keep or reverse a payment of unknown outcome, as the customer decides.
+    def _keep_or_reverse(self, call: RecordedCall) -> None:
+        """After a payment times out, keep or reverse it as the simulated customer chooses.
 
         The decision follows a fault slip, and applies even if a response has arrived since.
         """
@@ -210,11 +210,12 @@ class SimTerminal(ExternalHost):
             self._perform_action(call, call.on_timer())
 
     def _send(self, call: RecordedCall, send: Send) -> None:
-        """Send one attempt and its hedges. The losers are not cancelled, and may still settle."""
+        """Send one attempt of a payment call, plus hedged duplicates if the response is slow."""
         timeline, hedged = self._sim.timeline, call.hedge(send)
         decided = False
 
         def schedule_hedge() -> None:
+            """Schedule the next hedged (duplicate) request, if one is due."""
             if (due_ms := hedged.due_ms) < math.inf:
                 timeline.at(due_ms, lambda: send_hedge(due_ms))
 
@@ -264,7 +265,7 @@ class SimTerminal(ExternalHost):
     # -- results -----------------------------------------------------------------------------------
 
     def _on_call_progress(self, call: RecordedCall) -> None:
-        """Process a call's new result, if any: free the terminal or await the customer."""
+        """Check and log a call's new result, and free the terminal once the call has ended."""
         last = call.last
         if call.done:
             self._open.pop(call.call_id, None)
@@ -280,7 +281,7 @@ class SimTerminal(ExternalHost):
                 decision_ms = (
                     self._call_context.clock() + self._call_context.random() * _MAX_DECISION_MS
                 )
-                self._sim.timeline.at(decision_ms, lambda: self._decide(call))
+                self._sim.timeline.at(decision_ms, lambda: self._keep_or_reverse(call))
             else:
                 self._foreground_call = ""
         observer.check_response(self._sim, self.name, last)

@@ -11,7 +11,7 @@ from typing import Any
 
 
 def old_function(function: Callable[..., Any], /, **new_names: str) -> Any:
-    """Wrap `function` to accept the keyword arguments given as old="new"."""
+    """Wrap `function` so that it also accepts its former keyword names (old="new")."""
 
     @functools.wraps(function)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
@@ -28,7 +28,7 @@ def old_function(function: Callable[..., Any], /, **new_names: str) -> Any:
 
 
 def old_class(current: Any, /, **new_names: str) -> Any:
-    """Return a subclass whose constructor and methods accept the names given as old="new".
+    """Return a compatibility subclass that also accepts former member names (old="new").
 
     `current` gains the old attributes too, and its instances count as instances of the subclass,
     because old programs also receive objects that current code has created.

@@ -58,7 +58,7 @@ class Master:
         self._runner.send_message(messages.ORDER, msgspec.json.encode(order))
 
     def abandon(self) -> None:
-        """Stop at once, because the parent process is gone."""
+        """Abort the distributed load test, because the parent process has exited."""
         self._fail("the parent process exited")
 
     def _receive(self, msg: Any, **_: Any) -> None:
@@ -99,7 +99,7 @@ class Master:
                 self._failure = f"worker {worker} failed: {data}"
 
     def _supervise(self) -> None:
-        """Quit when all workers are done, or fail the run at the first problem."""
+        """Watch the Locust workers: quit when all are done, or fail at the first problem."""
         while not (problem := self._failure or self._membership_problem()):
             if len(self._done) == self._expected:
                 self._environment.process_exit_code = 0
@@ -109,7 +109,7 @@ class Master:
         self._fail(problem)
 
     def _membership_problem(self) -> str:
-        """Describe a surplus, exited or lost worker, or return ""."""
+        """Return an error message if a Locust worker is unexpected, exited or lost; else ""."""
         clients = self._runner.clients
         if len(clients) > self._expected:
             return f"{len(clients)} workers connected, but {self._expected} were expected"

@@ -162,7 +162,7 @@ class _Scheduler:
         """Add a transaction to the replay. Raises `InputError` if the ledger would refuse it."""
         service, kind, amount = each.service, each.type, each.amount
         if kind in FOLLOWS:
-            payment = _follow(self._original(each, at_ms), each)
+            payment = _apply_follow_up(self._original(each, at_ms), each)
             self._append(payment.terminal, at_ms, service, kind, amount, original=payment.stan)
             self._execute(
                 "UPDATE originals SET state = ?, amount = ? WHERE terminal = ? AND stan = ?",
@@ -183,7 +183,7 @@ class _Scheduler:
         add_to(self._totals, service, kind, amount)
 
     def finish(self, file: ReplayFile) -> Replay:
-        """Finish the replay script, setting each top-up to the total spent from that account."""
+        """Size each account's top-up to cover its spending, and return the replay's summary."""
         for step, amount in self._spent.items():
             update = "UPDATE steps SET amount = ? WHERE terminal = ? AND stan = ?"
             self._execute(update, (amount, step.terminal, step.stan))
@@ -219,7 +219,7 @@ class _Scheduler:
         )
 
     def _terminal(self, name: str) -> int:
-        """Return the load terminal's number for a terminal id; rows without one take turns."""
+        """Map a file's terminal id to a simulated terminal; round-robin if the id is empty."""
         if not name:
             return next(self._numbers)
         number = self._execute("SELECT number FROM terminals WHERE name = ?", (name,)).get
@@ -229,7 +229,7 @@ class _Scheduler:
         return int(number)
 
     def _original(self, each: Transaction, at_ms: float) -> _Original:
-        """Return the payment that a follow-up refers to, scheduling one if the file lacks it."""
+        """Return the payment that a refund or void refers to, adding one if the file lacks it."""
         if each.original:
             key = (each.original,)
             if found := self._execute("SELECT * FROM originals WHERE id = ?", key).get:
@@ -271,7 +271,7 @@ class _Scheduler:
         return step
 
 
-def _follow(original: _Original, each: Transaction) -> _Original:
+def _apply_follow_up(original: _Original, each: Transaction) -> _Original:
     """Return a payment's state and remaining amount after a follow-up, such as a refund."""
     if original.service != each.service:
         raise InputError(f"service: the original is {Service(original.service).name}")

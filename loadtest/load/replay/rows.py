@@ -117,7 +117,7 @@ class ReplayFile:
 
     def _parse(self, row: Row) -> Transaction:
         """Parse a replay file's row as a transaction. Raises `InputError`."""
-        self._screen(row)
+        self._reject_card_numbers(row)
         named = "service" in self.table.found
         service = row.parse("service", parse_payment_service) if named else Service.CREDIT
         written = amount = row.parse("amount", _parse_signed_amount)
@@ -133,7 +133,7 @@ class ReplayFile:
         self._subtotals.add(at_s, written, -abs(amount) if kind in _CREDITS else amount)
         return Transaction(row.line, at_s, service, kind, abs(amount), *ids)
 
-    def _screen(self, row: Row) -> None:
+    def _reject_card_numbers(self, row: Row) -> None:
         """Raise `InputError` if a cell of the row appears to hold a card number."""
         for at, name in self._screened.items():
             text = row.values[at] if at < len(row.values) else ""

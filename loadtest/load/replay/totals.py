@@ -18,11 +18,11 @@ class _Sum:
         self.rows = self.written = self.net = 0
 
     def add(self, written: int, net: int) -> None:
-        """Add one row's amount, as written and net of refunds."""
+        """Add a transaction's amount to the running sums, both gross and net of refunds."""
         self.rows, self.written, self.net = self.rows + 1, self.written + written, self.net + net
 
     def equals(self, amount: int) -> bool:
-        """Whether there are rows and their sum, as written or net of refunds, is `amount`."""
+        """Whether `amount` equals the gross or net sum of the rows added, if there are any."""
         return self.rows > 0 and amount in (self.written, self.net)
 
 
@@ -49,7 +49,7 @@ class SubtotalFinder:
         self._last_s = at_s
 
     def is_total(self, row: Row, at_s: float, amount: int) -> bool:
-        """Whether a labelled row is a total. Raises `InputError` if that is ambiguous."""
+        """Whether a spreadsheet row is a subtotal, not a payment. Raises `InputError` if unsure."""
         at = max(row.labels, key=lambda each: totals.is_certain(row.values[each]))
         label = row.values[at]
         is_certain = totals.is_certain(label)

@@ -18,7 +18,7 @@ def test_backup_benchmark_reports_a_failed_measurement_and_limits_its_retries(
     monkeypatch.setattr(backup, "measure", measure)
     server = Mock(cluster=Mock(ProcessCluster, topology=find("one-site-3node")))
     benchmark = backup.BackupBenchmark(lambda: server, tmp_path, said.append)
-    assert benchmark._rate("log uploads", 1) == 7.0
+    assert benchmark._measure_rate("log uploads", 1) == 7.0
     assert said == ["  repeating log uploads: not the leader"]
     with pytest.raises(BenchError, match="not the leader"):
-        benchmark._rate("log uploads", 1)
+        benchmark._measure_rate("log uploads", 1)
