@@ -117,6 +117,7 @@ async def test_client_fails_over_to_nodes_discovered_from_one_address(connect, f
 
 
 async def test_hedge_settles_at_the_new_leader_while_the_first_attempt_hangs(connect, fake_api):
+    """A duplicate request sent to another node completes a payment that is stuck on a hung one."""
     settle, released = fake_api.settle, threading.Event()
 
     def hang_at_first_node(node_index, *rest):
@@ -138,6 +139,7 @@ async def test_hedge_settles_at_the_new_leader_while_the_first_attempt_hangs(con
 async def test_closing_the_client_interrupts_a_hedged_payment_and_leaves_it_pending(
     connect, fake_api
 ):
+    """Closing the client ends a stuck payment's parallel attempts, and keeps it resumable."""
     fake_api.silent = {0, 1, 2}
     client = connect(retry=RetryPolicy(600_000, 600_000, hedge_after_ms=20))
     key = await interrupted_sale(client, fake_api)
@@ -147,6 +149,7 @@ async def test_closing_the_client_interrupts_a_hedged_payment_and_leaves_it_pend
 async def test_discovery_tolerates_a_node_without_list_nodes_and_retries_later(
     connect, fake_api, caplog, monkeypatch
 ):
+    """The client can pay through a node that lacks the ListNodes RPC, and asks again later."""
     monkeypatch.setattr(cluster, "REFRESH_INTERVAL_MS", 0)
     fake_api.lists_nodes, fake_api.leader = False, 1
     client = connect()
@@ -187,6 +190,7 @@ async def test_restarted_client_resumes_a_payment_of_unknown_outcome(connect, fa
 
 
 async def test_offline_reversal_replaces_its_payment_in_the_pending_list(connect, fake_api):
+    """A reversal made while the cluster is unreachable is retried instead of its payment."""
     fake_api.leader = None
     key = await interrupted_sale(connect(), fake_api)
     offline = connect(free_addresses(1), retry=RetryPolicy(20, 20))
@@ -205,6 +209,7 @@ async def test_offline_reversal_replaces_its_payment_in_the_pending_list(connect
 async def test_refused_retry_raises_outcome_unknown_if_an_earlier_attempt_may_have_settled(
     connect, fake_api, code
 ):
+    """A refusal proves nothing if an earlier attempt lost its response and may have charged."""
     refuse(fake_api, refusal(code), ConnectionResetError(), refusal(code), refusal(code))
     client = connect()
     with pytest.raises(kessai.RejectedError) as rejected:
@@ -281,6 +286,7 @@ def failing_disk(*_):
 async def test_sale_that_reuses_a_key_after_journal_loss_is_rejected_as_key_reused(
     connect, tmp_path
 ):
+    """With a fresh journal, a sale that repeats an old idempotency key gets KEY_REUSED."""
     date = datetime.date(2026, 11, 23)
     old = await connect().sale(500, CARD, business_date=date)
     client = connect(journal=tmp_path / "new")
@@ -303,6 +309,7 @@ async def test_a_sale_that_a_proxy_sent_twice_is_approved(connect, fake_api):
 
 
 async def test_resuming_a_key_missing_from_the_journal_is_not_reported_as_rejected(connect):
+    """A key that the local journal lacks may still have been charged, so the error says so."""
     with pytest.raises(kessai.JournalError, match="inquire"):
         await connect().resume("T1.20261123.000001.0200")
 
@@ -310,6 +317,8 @@ async def test_resuming_a_key_missing_from_the_journal_is_not_reported_as_reject
 async def test_refusal_is_not_final_if_another_process_resumed_the_payment(
     connect, fake_api, tmp_path
 ):
+    """Another process may have settled the same journaled payment, so the outcome is unknown."""
+
     def settle(*_):
         other = TerminalJournal(tmp_path / "T1.ndjson")
         other.begin(*other.pending())
@@ -321,6 +330,7 @@ async def test_refusal_is_not_final_if_another_process_resumed_the_payment(
 
 
 async def test_resume_does_not_settle_a_rejected_payment(connect, fake_api):
+    """Resuming a payment that was definitely rejected does not send it again."""
     client = connect()
     refuse(fake_api, refusal("FAILED_PRECONDITION"))
     with pytest.raises(kessai.RejectedError):
@@ -334,6 +344,8 @@ async def test_resume_does_not_settle_a_rejected_payment(connect, fake_api):
 async def test_refusal_that_cannot_be_journaled_is_not_reported_as_rejected(
     connect, fake_api, monkeypatch
 ):
+    """If a refusal cannot be written to disk, a restart may resend, so the outcome is unknown."""
+
     def settle(*_):
         monkeypatch.setattr("kessai_client.journal.append_line", failing_disk)
         raise refusal("FAILED_PRECONDITION")
@@ -355,6 +367,7 @@ async def test_failed_journal_fsync_leaves_no_payment_pending(connect, monkeypat
 async def test_resume_raises_outcome_unknown_while_the_payments_reversal_is_pending(
     connect, fake_api
 ):
+    """A payment is not reported as approved while an unconfirmed reversal may have undone it."""
     client = connect()
     key = (await client.sale(500, CARD)).key
     offline = connect(free_addresses(1), retry=RetryPolicy(20, 20))
@@ -376,6 +389,7 @@ async def test_reversal_with_unknown_outcome_is_retried_with_the_key_in_its_exce
 
 
 async def test_a_refund_in_doubt_is_not_rejected_while_its_sale_is_pending(connect, fake_api):
+    """ "Not found" is not final for a retried refund while its sale may still settle."""
     fake_api.leader = None
     key = await interrupted_sale(connect(), fake_api)
     refuse(fake_api, *[ConnectionResetError(), ConnectionResetError(), refusal("NOT_FOUND")] * 2)
@@ -386,6 +400,7 @@ async def test_a_refund_in_doubt_is_not_rejected_while_its_sale_is_pending(conne
 
 
 async def test_refund_in_doubt_stays_unknown_until_its_capture_is_resolved(connect, fake_api):
+    """A refused retry of a refund is not final while the capture that it refunds is pending."""
     client = connect()
     key = (await client.authorise(500, CARD)).key
     lost, wrong_state = ConnectionResetError(), refusal("INVALID_ARGUMENT", "WRONG_STATE")

@@ -36,6 +36,7 @@ async def discovered(seed):
 
 
 async def test_discovery_returns_sites_and_alternative_addresses_and_keeps_the_seed(serve):
+    """Node discovery returns each node's site and addresses, after the one the user gave."""
     seed, a1, b1 = free_addresses(3)
     nodes = [Peer("b1", "b", "", b1), Peer("a1", "a", "", a1, paths=("127.0.0.2", "::1"))]
     for address in (seed, a1):
@@ -46,6 +47,7 @@ async def test_discovery_returns_sites_and_alternative_addresses_and_keeps_the_s
 
 
 async def test_discovery_keeps_only_the_seed_if_the_listed_nodes_are_unreachable(serve):
+    """If the nodes' own addresses are unreachable, the given address is treated as a proxy."""
     seed, a1 = free_addresses(2)
     await serve(seed, [Peer("a1", "a", "", a1)])
     assert await discovered(seed) == Directory((seed,), proxied=True)
@@ -62,6 +64,7 @@ async def test_discovery_keeps_only_the_seed_if_the_listed_nodes_are_unreachable
     ],
 )
 async def test_cluster_is_identified_by_its_id_or_else_its_nodes(serve, name, ids, proxied):
+    """Discovery detects a node address that leads to another cluster, by id or by node list."""
     seed, node = free_addresses(2)
     await serve(seed, [Peer("a1", "a", "", node)], ids[0])
     await serve(node, [Peer(f"{name}1", name, "", node)], ids[1])

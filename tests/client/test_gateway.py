@@ -73,6 +73,7 @@ async def captured(gateway, terminal):
 
 
 async def test_gateway_runs_a_business_day_without_files(gateway, terminal, tmp_path, monkeypatch):
+    """The stateless gateway client takes payments and closes the day without writing to disk."""
     monkeypatch.chdir(tmp_path)
     hold = await gateway.send(build(Type.AUTHORISE, 900, 1, terminal))
     assert hold.key == f"{terminal}.20261123.000001.0100"
@@ -112,6 +113,7 @@ async def test_reversed_payment_is_never_reported_as_approved(gateway, terminal,
 
 @pytest.mark.parametrize("change", [{"amount": 501}, {"token": "tok-other"}])
 async def test_reused_stan_cannot_affect_the_earlier_payment(gateway, terminal, change):
+    """A different payment with the same trace number (STAN) cannot alter or reverse the first."""
     key = (await gateway.send(build(terminal=terminal))).key
     other = build(terminal=terminal, **change)
     for method in (gateway.send, gateway.resume):
@@ -132,11 +134,13 @@ async def test_gateway_returns_the_earlier_receipt_for_a_duplicate_payment(
 
 
 async def test_gateway_reversal_uses_the_stan_that_the_caller_passes(gateway, terminal):
+    """A reversal's idempotency key contains the trace number (STAN) that the caller chose."""
     sale = build(terminal=terminal)
     assert (await gateway.reverse(sale, stan=7)).key == f"{terminal}.20261123.000007.0400"
 
 
 async def test_resumed_refund_of_a_missing_sale_is_unknown_unless_marked_final(gateway, terminal):
+    """ "Sale not found" rejects a retried refund only if the caller says no sale is in flight."""
     refund = build(Type.REFUND, 500, 2, terminal, original_key=build(terminal=terminal).key)
     with pytest.raises(kessai.OutcomeUnknownError, match="NOT_FOUND"):
         await gateway.resume(refund)
@@ -224,6 +228,7 @@ async def test_gateway_shares_channels_and_keeps_no_state_per_terminal(connect, 
 async def test_temporary_refusal_is_a_rejection_on_the_first_attempt_but_unknown_on_a_retry(
     connect, fake
 ):
+    """A refusal is final only if no earlier attempt can have charged the customer."""
     stopped, gateway = refusal("FAILED_PRECONDITION"), connect(fake.endpoints[0])
     refuse(fake, stopped, stopped, ConnectionResetError(), stopped)
     with pytest.raises(kessai.RejectedError):
@@ -234,6 +239,7 @@ async def test_temporary_refusal_is_a_rejection_on_the_first_attempt_but_unknown
 
 
 async def test_unreachable_cluster_makes_send_unavailable_but_resume_and_reverse_unknown(connect):
+    """Offline, a first send is known not to have charged, but a retry's outcome is unknown."""
     gateway, sale = connect(free_addresses(1), retry=RetryPolicy(20, 20)), build()
     with pytest.raises(kessai.UnavailableError):
         await gateway.send(sale)
@@ -246,6 +252,8 @@ async def test_unreachable_cluster_makes_send_unavailable_but_resume_and_reverse
 async def test_resume_raises_outcome_unknown_if_the_reversal_check_fails(
     connect, fake, monkeypatch
 ):
+    """A retried payment is not reported as approved unless the gateway saw it is not reversed."""
+
     def unavailable(*_):
         raise kessai.UnavailableError("no leader")
 

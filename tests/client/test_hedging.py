@@ -115,6 +115,7 @@ def slow_leader(ms, result=APPROVED):
 @pytest.mark.parametrize("election_ms", [120, 250, 340, 500])
 @pytest.mark.parametrize("leader", ["a2", "a3"])
 def test_hedged_payment_settles_soon_after_a_hung_leader_is_replaced(leader, election_ms, rtt_ms):
+    """Duplicate (hedged) requests find the new leader without waiting for the attempt timeout."""
     terminal = Terminal()
     call = terminal.call(failover(election_ms, leader, rtt_ms=rtt_ms))
     assert (call.last.result, call.last.endpoint, call.last.attempts) == (Result.OK, leader, 1)
@@ -125,11 +126,13 @@ def test_hedged_payment_settles_soon_after_a_hung_leader_is_replaced(leader, ele
 
 
 def test_hedges_reach_the_other_site_when_a_whole_site_hangs():
+    """If every node of a site hangs, a duplicate (hedged) request reaches the other site."""
     call = Terminal().call(failover(400, "b2", hung=("a1", "a2", "a3")))
     assert (call.last.endpoint, call.last.attempts) == ("b2", 1)
 
 
 def test_hedged_requests_skip_a_slow_leader_and_never_ask_for_relaying():
+    """Duplicate (hedged) requests add no load to a slow leader, directly or by forwarding."""
     terminal = Terminal()
     call = terminal.call(slow_leader(500))
     assert call.last.hedges > 5
@@ -154,12 +157,14 @@ def test_policy_refuses_a_hedge_setting_that_is_not_positive(name, value):
 
 
 def test_policy_refuses_a_burst_too_small_for_one_hedge():
+    """The rate limit on duplicate (hedged) requests must allow at least one."""
     with pytest.raises(ValueError, match="hedge_burst"):
         RetryPolicy(hedge_burst=0.5)
     assert Terminal(RetryPolicy(hedge_burst=1)).call(slow_leader(500)).last.hedges > 0
 
 
 def test_refusal_stays_final_if_the_hedges_never_connected():
+    """Duplicate requests that never connected cannot have charged, so a refusal is certain."""
     with (
         grpc.insecure_channel(*free_addresses(1), wire.CHANNEL_OPTIONS) as channel,
         pytest.raises(grpc.RpcError) as raised,
@@ -172,12 +177,14 @@ def test_refusal_stays_final_if_the_hedges_never_connected():
 
 
 def test_refusal_is_not_final_if_a_hedged_request_lost_its_connection():
+    """A duplicate request that was cut off may have charged, so the outcome stays unknown."""
     lost = wire.decode_status(grpc.StatusCode.UNAVAILABLE, "Socket closed", b"")
     call = Terminal().call(lambda node, _: (150, STOPPED) if node == "a1" else (1, lost))
     assert call.in_doubt
 
 
 def test_hedges_between_proxies_ignore_leader_hints():
+    """Behind proxies, duplicate requests go to other proxies and never to a node's address."""
     terminal = Terminal()
     terminal.selector = Directory(("p1", "p2"), proxied=True).selector()
     terminal.call(lambda node, _: (500, APPROVED) if node == "p1" else (2, redirect("a1")))
@@ -186,6 +193,7 @@ def test_hedges_between_proxies_ignore_leader_hints():
 
 @pytest.mark.parametrize(("policy", "hedged"), [(HEDGING, True), (NO_HEDGING, False)])
 def test_simulated_terminal_beats_a_hung_leaders_timeout_only_with_hedging(policy, hedged):
+    """Only with duplicate (hedged) requests does a payment finish before its attempt times out."""
     cluster = TerminalHarness()
     cluster.terminal.policy = policy
     cluster.nodes["a1"].engine.hold = True
@@ -204,6 +212,7 @@ def test_simulated_terminal_beats_a_hung_leaders_timeout_only_with_hedging(polic
     ("latencies", "first_hedge_ms"), [([], 100), ([80] * 7, 240), ([10, 10, 500], 100)]
 )
 def test_delay_before_the_first_hedge_depends_on_the_median_latency(latencies, first_hedge_ms):
+    """The wait before sending a duplicate request adapts to recent response times."""
     terminal = Terminal()
     for ms in latencies:
         terminal.selector.record_latency(ms)
@@ -212,6 +221,7 @@ def test_delay_before_the_first_hedge_depends_on_the_median_latency(latencies, f
 
 
 def test_hedges_stay_within_the_budget_during_a_long_outage():
+    """Duplicate (hedged) requests obey their rate limit even if no node ever responds."""
     terminal = Terminal(RetryPolicy(hedge_after_ms=100, hedges_per_s=1, hedge_burst=5))
     call = terminal.call(failover(math.inf, ""))
     assert 5 < call.last.hedges <= 5 + call.last.heard_ms / 1000
@@ -219,12 +229,14 @@ def test_hedges_stay_within_the_budget_during_a_long_outage():
 
 
 def test_hedge_budget_refills_only_up_to_its_burst_size():
+    """The token bucket that limits duplicate (hedged) requests saves up at most one burst."""
     budget = HedgeBudget()
     for now_ms, expected in ((0, 4), (1_000, 2), (60_000, 4)):
         assert sum(budget.spend(now_ms, 2, 4) for _ in range(10)) == expected
 
 
 def test_overload_pauses_the_hedges_of_later_calls():
+    """After an overload error, the client briefly stops sending duplicate (hedged) requests."""
     terminal = Terminal()
     terminal.call(lambda _, now_ms: (1, APPROVED if now_ms else SHED))
     assert terminal.call(slow_leader(500)).last.hedges == 0
@@ -233,11 +245,13 @@ def test_overload_pauses_the_hedges_of_later_calls():
 
 
 def test_call_stops_hedging_after_an_overloaded_node_sheds_a_hedge():
+    """A payment sends no more duplicate requests once a node rejects one as overloaded."""
     call = Terminal().call(lambda node, _: (500, APPROVED) if node == "a1" else (1, SHED))
     assert call.last.hedges == 1
 
 
 def test_hedges_honour_each_nodes_retry_delay():
+    """Duplicate (hedged) requests to a node are spaced by the retry delay that it asked for."""
     terminal = Terminal()
     terminal.call(lambda node, _: (590, APPROVED) if node == "a1" else (1, redirect("", 200)))
     times = terminal.times_sent_to("a2")
@@ -245,6 +259,7 @@ def test_hedges_honour_each_nodes_retry_delay():
 
 
 def test_concurrent_calls_share_one_search_for_the_leader():
+    """Of many stuck payments, one tries other nodes, and the rest use the leader that it finds."""
     terminal = Terminal()
     calls = [terminal.new_call() for _ in range(50)]
     attempts = [call.hedge(call.begin()) for call in calls]
@@ -260,6 +275,7 @@ def attempts_of_terminals(count, budget):
 
 
 def test_many_terminals_stay_within_one_hedge_budget_under_a_slow_leader():
+    """Terminals in one process share one rate limit on duplicate (hedged) requests."""
     attempts, hedges = attempts_of_terminals(200, HedgeBudget()), 0
     for now_ms in range(0, 9_000, 25):
         for each in attempts:
@@ -270,6 +286,7 @@ def test_many_terminals_stay_within_one_hedge_budget_under_a_slow_leader():
 
 
 def test_terminals_avoid_nodes_that_left_another_terminals_hedge_unanswered():
+    """Terminals in one process send duplicate requests to different nodes until one responds."""
     attempts = attempts_of_terminals(5, HedgeBudget())
     hedges = [each.next_hedge(100 + 25 * turn) for turn, each in enumerate(attempts[:3])]
     assert [hedge.endpoint for hedge in hedges] == ["a2", "a3", "b1"]
@@ -278,6 +295,8 @@ def test_terminals_avoid_nodes_that_left_another_terminals_hedge_unanswered():
 
 
 def test_channel_pools_of_one_process_share_a_hedge_budget_per_cluster():
+    """The rate limit on duplicate (hedged) requests is per cluster, not per connection pool."""
+
     def hedge_of_new_terminal(nodes):
         terminal = Terminal()
         terminal.selector = EndpointSelector.create(nodes)
@@ -290,6 +309,7 @@ def test_channel_pools_of_one_process_share_a_hedge_budget_per_cluster():
 
 
 def test_call_that_was_given_up_sends_no_hedge():
+    """An abandoned payment sends no further duplicate (hedged) requests."""
     call = Terminal().new_call()
     hedged = call.hedge(call.begin())
     call.give_up()
@@ -305,16 +325,19 @@ def test_call_that_was_given_up_sends_no_hedge():
     ],
 )
 def test_call_waits_for_its_first_attempt_if_a_hedge_is_refused(first, result, needs_reversal):
+    """A refused duplicate request does not end a payment whose first attempt may still succeed."""
     call = Terminal().call(lambda node, _: first if node == "a1" else (2, STOPPED))
     assert (call.last.result, call.needs_reversal) == (result, needs_reversal)
 
 
 def test_refusal_by_a_slow_leader_stays_final_despite_hedged_requests():
+    """A slow leader's refusal is certain if duplicate requests were only redirected."""
     call = Terminal().call(slow_leader(101, STOPPED))
     assert (call.last.result, call.last.hedges, call.in_doubt) == (Result.REFUSED, 1, False)
 
 
 def test_hedge_to_the_new_leader_stays_open_after_the_first_attempt_times_out():
+    """The first attempt's timeout does not cancel a duplicate request that is about to succeed."""
     nodes = {"a1": HANGS, "a2": (2, redirect("a3")), "a3": (550, APPROVED)}
     call = Terminal().call(lambda node, _: nodes.get(node, HANGS))
     assert (call.last.heard_ms > 600, call.last.attempts) == (True, 1)
@@ -322,6 +345,7 @@ def test_hedge_to_the_new_leader_stays_open_after_the_first_attempt_times_out():
 
 @pytest.mark.parametrize("seed", range(5))
 def test_hedged_call_refusal_is_final_only_if_no_other_attempt_can_settle(seed):
+    """In random runs, a refusal is certain only if no parallel attempt could have charged."""
     rng, certain = random.Random(seed), 0
     may_settle = [APPROVED, AttemptResult(AttemptFailed(disconnected=True))]
     results = [*may_settle, STOPPED, SHED, *map(redirect, ("", *NODES))]

@@ -32,6 +32,7 @@ def stans_on_disk(journal):
 
 @pytest.mark.parametrize("shared", [True, False])
 def test_concurrent_writers_never_share_a_stan(journal, shared):
+    """Threads that write one terminal journal always get distinct trace numbers (STANs)."""
     start = threading.Barrier(8)
 
     def allocate(_):
@@ -89,6 +90,7 @@ def test_damaged_journal_line_raises_an_error_instead_of_being_skipped(journal):
 
 
 def test_journal_ranks_payments_to_reverse_as_settled_then_unknown_then_refused(journal):
+    """If several journaled payments share a key, a reversal targets the one that may have paid."""
     refused, unknown, settled = (replace(SALE, stan=7, amount_minor=each) for each in (1, 2, 3))
     finish(journal, journal.begin(refused), Result.REFUSED)
     journal.begin(unknown)
@@ -113,6 +115,7 @@ def fill(journal, monkeypatch):
 
 
 def test_journal_rotation_bounds_the_file_and_keeps_stans_and_pending_requests(journal, fill):
+    """Archiving old journal lines keeps the used trace numbers and the unresolved payments."""
     journal.begin(replace(SALE, stan=204, business_date=20261124))
     unknown = journal.begin(replace(SALE, stan=1)).request
     reversal = journal.begin_reversal(journal.begin_new(SALE).request).request
@@ -138,6 +141,7 @@ def test_archived_payments_can_be_found_and_reversed(journal, fill):
 def test_interrupted_journal_rotation_keeps_the_requests_and_next_stan(
     journal, fill, monkeypatch, step
 ):
+    """A failure while archiving the journal loses no request and repeats no trace number."""
     fill(10)
     with monkeypatch.context() as patch:
         patch.setattr(f"pathlib.Path.{step}", lambda *_: os.close(-1))
@@ -148,6 +152,7 @@ def test_interrupted_journal_rotation_keeps_the_requests_and_next_stan(
 
 
 def test_a_journal_deleted_while_in_use_does_not_restart_its_stans(journal, fill):
+    """A deleted journal raises an error, because trace numbers must not start again from 1."""
     fill(1)
     journal.path.unlink()
     with pytest.raises(JournalError, match="deleted"):
@@ -214,6 +219,7 @@ def test_journal_overwritten_with_an_old_archive_is_reported_as_replaced(journal
 
 
 def test_rotated_journal_that_lacks_used_stans_is_refused(journal, fill, tmp_path):
+    """A replacement journal file that would reissue used trace numbers (STANs) is refused."""
     fill(11)
     other = TerminalJournal(tmp_path / "other.ndjson")
     other.begin(replace(SALE, stan=500))
@@ -244,11 +250,13 @@ def follow_up(kind):
 def test_refused_request_can_still_settle_only_if_its_prerequisite_is_pending(
     journal, pending, refused, expected
 ):
+    """A refused follow-up, such as a refund, may yet settle only if what it needs is pending."""
     journal.begin_new(pending)
     assert journal.may_become_valid(journal.begin_new(follow_up(refused))) is expected
 
 
 def test_refused_refund_may_become_valid_if_the_capture_settled_during_the_call(journal):
+    """A refund's refusal is not final if its capture completed while the refund was in flight."""
     capture, refund = (journal.begin_new(follow_up(each)) for each in (Type.CAPTURE, Type.REFUND))
     finish(journal, capture, Result.OK)
     assert journal.may_become_valid(refund)

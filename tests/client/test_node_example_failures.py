@@ -72,6 +72,7 @@ def test_nodejs_example_reports_a_transport_error_as_an_unknown_outcome(node):
 
 
 def test_retry_keeps_its_stan_if_the_caller_changes_the_request(node):
+    """The Node.js example retries the original request even if the caller mutates its object."""
     node.failures.append(grpc.StatusCode.UNAVAILABLE)
     assert node.settle(amount_minor="980") == "OUTCOME_APPROVED"
     assert {(each.stan, each.amount_minor) for each in node.received} == {(SALE["stan"], 980)}

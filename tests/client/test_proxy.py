@@ -222,6 +222,7 @@ def old_node(tmp_path):
 
 
 async def test_node_certificate_that_names_only_its_own_address_is_accepted(connect, old_node):
+    """A node certificate without the shared server name works if the client names its address."""
     address, tls = old_node
     assert (await connect(address, tls=tls).sale(1, CARD)).approved
     with tunnel(address) as local:
@@ -249,6 +250,7 @@ async def test_node_certificate_from_another_ca_is_refused_through_a_tunnel(
 
 
 async def test_certificate_removed_after_construction_is_still_used(connect, old_node):
+    """The client reads its TLS files once, so deleting them later does not break payments."""
     address, tls = old_node
     client = connect(address, tls=tls)
     (tls / "certificate.pem").unlink()

@@ -39,6 +39,7 @@ def sale(client, amount=1):
 
 @pytest.mark.parametrize("resumes", [False, True])
 def test_restarted_client_finds_other_nodes_while_its_seed_is_down(connect, fake, resumes):
+    """A restarted client uses its cached node list if its one configured address is down."""
     key = sale(connect()).key
     fake.stop(0)
     fake.leader = 2
@@ -48,6 +49,7 @@ def test_restarted_client_finds_other_nodes_while_its_seed_is_down(connect, fake
 
 
 def test_cached_nodes_are_not_used_if_the_client_has_a_different_seed_address(connect):
+    """A cached node list is ignored once the client is configured with another address."""
     sale(connect())
     with pytest.raises(kessai.UnavailableError):
         sale(connect(address=free_addresses(1), retry=BRIEF))
@@ -87,6 +89,7 @@ def test_async_client_can_be_reused_across_successive_event_loops(connect, fake)
 
 
 def test_async_client_refuses_a_second_open_loop_before_journaling(connect):
+    """Using an async client from two live event loops fails before any payment is recorded."""
     client = connect(AsyncClient)
     with asyncio.Runner() as first:
         first.run(client.sale(1, CARD))

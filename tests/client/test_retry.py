@@ -99,6 +99,7 @@ def test_attempt_timeout_doubles_after_repeated_timeouts_up_to_the_deadline() ->
 
 
 def test_a_leader_hint_is_followed_at_once_and_remembered() -> None:
+    """When a node names the leader, the client goes there at once and for later requests."""
     harness = RetryHarness(random=max_jitter)
     assert harness.step(AttemptFailed(leader_endpoint=C)) == Send(C, 2, 500)
     harness.step(Responded())
@@ -106,6 +107,7 @@ def test_a_leader_hint_is_followed_at_once_and_remembered() -> None:
 
 
 def test_second_consecutive_leader_hint_is_followed_after_a_backoff() -> None:
+    """Two nodes that name each other as leader cannot send the client into a tight loop."""
     harness = RetryHarness(random=max_jitter)
     harness.step(AttemptFailed(leader_endpoint=B))
     wait = harness.step(AttemptFailed(leader_endpoint=A))
@@ -115,6 +117,7 @@ def test_second_consecutive_leader_hint_is_followed_after_a_backoff() -> None:
 
 
 def test_leader_hint_to_a_node_that_just_timed_out_is_not_followed() -> None:
+    """The client avoids a node that just timed out, even if others still name it as leader."""
     harness = RetryHarness()
     assert harness.next_send(AttemptFailed(timed_out=True), after_ms=500).endpoint == B
     # B still believes in A, which is paused: B is to ask it, instead of losing another 500 ms at A.
@@ -172,6 +175,7 @@ def test_connection_failure_backs_off_when_there_is_no_other_node() -> None:
 
 
 def test_request_becomes_overdue_at_the_deadline_and_retries_continue() -> None:
+    """Past its deadline, a payment is marked overdue but is still retried until it is answered."""
     harness = RetryHarness()
     assert isinstance(harness.step(AttemptFailed(timed_out=True), after_ms=2_000), WaitUntil)
     assert harness.state.overdue
@@ -189,6 +193,7 @@ def test_retry_timeouts_and_backoffs_end_by_the_request_deadline() -> None:
 
 
 def test_request_becomes_overdue_when_a_backoff_ends_at_the_deadline() -> None:
+    """A payment is marked overdue even if its deadline falls during a wait between retries."""
     harness = RetryHarness()
     harness.step(AttemptFailed(retry_after_ms=10_000), after_ms=100)
     harness.now_ms = 1_000.0 + POLICY.deadline_ms
@@ -212,6 +217,7 @@ def both_sites(first: int = 0, responder: str = "") -> EndpointSelector:
 
 
 def test_first_endpoints_of_terminals_are_spread_over_both_sites_and_all_nodes() -> None:
+    """Terminals start at different nodes, so that one failure does not affect them all."""
     firsts = [both_sites(number).preferred for number in range(6)]
     assert firsts == [A1, B1, A2, B2, A3, B3]
     rings = {both_sites(number).endpoints for number in range(6)}
@@ -220,7 +226,10 @@ def test_first_endpoints_of_terminals_are_spread_over_both_sites_and_all_nodes()
 
 @pytest.mark.parametrize("leader", [A1, A2, A3, B1, B2, B3])
 def test_timeout_at_one_node_makes_the_client_avoid_its_whole_site(leader: str) -> None:
-    """The site gets no further attempt while it is suspect, whatever the other site's hints say."""
+    """After one node times out, the client retries only in the other site for a while.
+
+    The site gets no further attempt while it is suspect, whatever the other site's hints say.
+    """
     harness = RetryHarness(both_sites(responder=leader))
     assert harness.first == Send(leader, 1, 500)
     lost = SITES[leader]
@@ -239,13 +248,17 @@ def test_timeout_at_one_node_makes_the_client_avoid_its_whole_site(leader: str) 
 def test_hint_to_a_new_leader_is_followed_at_once_in_either_site_after_a_timeout(
     successor: str,
 ) -> None:
+    """A redirect to a newly elected leader overrides the avoidance of a site that timed out."""
     harness = RetryHarness(both_sites(responder=A1), random=max_jitter)
     assert harness.next_send(AttemptFailed(timed_out=True), after_ms=500).endpoint == B1
     assert harness.step(AttemptFailed(leader_endpoint=successor)) == Send(successor, 3, 500)
 
 
 def test_client_without_a_known_leader_ignores_a_hint_into_a_suspect_site() -> None:
-    """The client knows of no leader at that site, so the hint may predate the outage."""
+    """The client does not follow a redirect into a site where a node has just timed out.
+
+    The client knows of no leader at that site, so the hint may predate the outage.
+    """
     harness = RetryHarness(both_sites(first=2))
     assert harness.first == Send(A2, 1, 500)
     assert harness.next_send(AttemptFailed(timed_out=True), after_ms=500).endpoint == B2
@@ -255,6 +268,7 @@ def test_client_without_a_known_leader_ignores_a_hint_into_a_suspect_site() -> N
 
 
 def test_site_is_no_longer_suspect_once_one_of_its_nodes_responds() -> None:
+    """The client stops avoiding a site after a timeout once any node there responds."""
     harness = RetryHarness(both_sites(responder=A1))
     harness.next_send(AttemptFailed(timed_out=True), after_ms=500)
     assert harness.selector.is_site_suspect(A2, harness.now_ms)
@@ -294,18 +308,21 @@ def next_request(harness: RetryHarness, after_ms: float) -> RetryHarness:
 def test_C4_node_that_hints_at_an_unreachable_leader_is_asked_to_relay_at_once(
     lost: AttemptFailed,
 ) -> None:
+    """If the client cannot reach the leader, it asks another node to forward the payment."""
     harness = RetryHarness(both_sites(responder=A1), random=max_jitter)
     other = harness.next_send(lost, after_ms=500).endpoint
     assert harness.step(AttemptFailed(leader_endpoint=A1)) == Send(other, 3, 500, relay=True)
 
 
 def test_C4_client_returns_to_the_leader_if_the_relayed_response_is_slow_too() -> None:
+    """If a forwarded payment is slow too, the leader is at fault, so forwarding stops."""
     first = next_request(relayed(took_ms=300), 0).first
     assert isinstance(first, Send)
     assert (first.endpoint, first.relay) == (A1, False)
 
 
 def test_C4_failed_relay_moves_to_the_next_node_unless_the_relay_is_now_leader() -> None:
+    """If forwarding through a node fails, the client tries another, unless that node now leads."""
     for leads, after in (("", B2), (B1, B1)):
         harness = RetryHarness(both_sites(responder=A1))
         harness.next_send(AttemptFailed(timed_out=True), after_ms=500)
@@ -316,6 +333,7 @@ def test_C4_failed_relay_moves_to_the_next_node_unless_the_relay_is_now_leader()
 
 
 def test_C4_later_requests_start_at_the_relay_that_succeeded() -> None:
+    """The client keeps sending payments through the node that forwarded one successfully."""
     harness = relayed()
     for after_ms in (0, 1_500, 1_490):
         harness = next_request(harness, after_ms)
@@ -324,6 +342,7 @@ def test_C4_later_requests_start_at_the_relay_that_succeeded() -> None:
 
 
 def test_C4_leader_is_tried_directly_again_after_the_relay_period() -> None:
+    """After a period of forwarding through another node, the client tries the leader directly."""
     healed = next_request(relayed(), POLICY.relay_ms)
     assert healed.first == Send(B1, 1, 500)
     assert healed.step(AttemptFailed(leader_endpoint=A1)) == Send(A1, 2, 500)
@@ -332,6 +351,7 @@ def test_C4_leader_is_tried_directly_again_after_the_relay_period() -> None:
 
 
 def test_C4_relaying_resumes_if_the_leader_is_still_unreachable() -> None:
+    """The client goes back to forwarding through another node if the leader is still cut off."""
     still = next_request(relayed(), POLICY.relay_ms)
     still.step(AttemptFailed(leader_endpoint=A1))
     other = still.next_send(AttemptFailed(timed_out=True), after_ms=500)
@@ -343,6 +363,7 @@ def test_C4_relaying_resumes_if_the_leader_is_still_unreachable() -> None:
 
 
 def test_C4_client_stops_relaying_when_it_learns_of_a_new_leader() -> None:
+    """The client stops forwarding through another node once a different leader is named."""
     harness = next_request(relayed(), 100)
     assert harness.step(AttemptFailed(leader_endpoint=B2)) == Send(B2, 2, 500)
     harness.step(Responded())
@@ -363,6 +384,7 @@ def with_paths(responder: str = A1) -> EndpointSelector:
 
 
 def test_timeout_on_one_path_switches_to_another_path_to_the_same_node() -> None:
+    """If one of a node's addresses times out, the client tries its other address."""
     harness = RetryHarness(with_paths(), random=max_jitter)
     assert harness.first == Send(A1, 1, 500)
     # The other site is asked first: it would know of a new leader. It names the same one.
@@ -375,6 +397,7 @@ def test_timeout_on_one_path_switches_to_another_path_to_the_same_node() -> None
 
 
 def test_path_that_works_for_one_node_is_preferred_for_its_whole_site() -> None:
+    """After a network switch fails, the client uses the working switch for every node there."""
     selector = with_paths()
     selector.record_path_failure(A1, A1)
     assert (selector.address(A1), selector.address(A2)) == (A1_SECOND, A2)
@@ -384,6 +407,7 @@ def test_path_that_works_for_one_node_is_preferred_for_its_whole_site() -> None:
 
 
 def test_all_paths_of_a_node_are_tried_in_turn() -> None:
+    """Repeated failures make the client cycle through all of a node's addresses."""
     selector = with_paths()
     tried = []
     for _ in range(4):
@@ -394,6 +418,7 @@ def test_all_paths_of_a_node_are_tried_in_turn() -> None:
 
 
 def test_C4_several_paths_are_tried_before_another_node_is_asked_to_relay() -> None:
+    """The client tries the leader's other address before asking another node to forward."""
     harness = RetryHarness(with_paths(), random=max_jitter)
     harness.next_send(AttemptFailed(disconnected=True))
     assert harness.step(AttemptFailed(leader_endpoint=A1)) == Send(A1, 3, 500, A1_SECOND)
@@ -403,6 +428,7 @@ def test_C4_several_paths_are_tried_before_another_node_is_asked_to_relay() -> N
 
 
 def test_timeouts_on_two_paths_make_the_node_and_its_site_suspect() -> None:
+    """The client avoids a node and its site only after two of the node's addresses time out."""
     harness = RetryHarness(with_paths(), random=max_jitter)
     harness.next_send(AttemptFailed(timed_out=True), after_ms=500)
     assert not harness.selector.is_site_suspect(A2, harness.now_ms)
@@ -413,6 +439,7 @@ def test_timeouts_on_two_paths_make_the_node_and_its_site_suspect() -> None:
 
 
 def test_disconnect_switches_to_another_path_without_suspecting_the_node() -> None:
+    """A dropped connection makes the client try the node's other address, not avoid the node."""
     harness = RetryHarness(with_paths(), random=max_jitter)
     harness.next_send(AttemptFailed(disconnected=True))
     assert not harness.selector.is_suspect(A1, harness.now_ms)

@@ -59,6 +59,7 @@ def test_failed_node_discovery_keeps_the_addresses_from_a_concurrent_one(fake, c
 
 
 def test_client_uses_cached_nodes_without_another_probe_once_one_responds(fake, channels, tmp_path):
+    """Once a cached node address responds, the client trusts the cached list without rechecking."""
     cache = tmp_path / "nodes.json"
     with (
         tunnel(fake.endpoints[0]) as address,
@@ -75,6 +76,7 @@ def test_client_uses_cached_nodes_without_another_probe_once_one_responds(fake, 
 
 
 def test_probe_retries_after_a_tls_name_mismatch_while_another_address_is_down():
+    """A certificate name mismatch is retried even while the client's other address is down."""
     call, _ = next(discovery.probe(Directory(("down:1", "tunnel:1")), PATIENT))
     results = {"down:1": [DOWN] * 9, "tunnel:1": [WRONG_NAME, AttemptResult(Responded())]}
     action = call.begin()
@@ -87,17 +89,22 @@ def test_probe_retries_after_a_tls_name_mismatch_while_another_address_is_down()
 
 
 def test_detect_proxy_assumes_a_proxy_if_no_address_responds(channels):
+    """With no response from any address, the client assumes that it is behind a proxy."""
     nodes = Directory(tuple(free_addresses(1)))
     assert detect_proxy(nodes, channels, PATIENT).proxied
 
 
 def test_detect_proxy_assumes_no_proxy_if_the_node_lacks_the_list_nodes_rpc(fake, channels):
+    """A node of a release without the ListNodes RPC is assumed to be reached directly."""
     fake.lists_nodes = False
     assert not detect_proxy(Directory(fake.endpoints), channels, PATIENT).proxied
 
 
 def test_nodes_are_probed_again_if_the_seed_leads_to_another_cluster(fake, monkeypatch, caplog):
-    """The new cluster lists the old one's addresses, as a second one behind a tunnel would."""
+    """If the configured address now leads to another cluster, payments go to that cluster.
+
+    The new cluster lists the old one's addresses, as a second one behind a tunnel would.
+    """
     monkeypatch.setattr(cluster, "REFRESH_INTERVAL_MS", 0)
     with FakeSettlementApi(lists_nodes=True, relays=True, cluster_id="c1") as remote:
         seed, remote.endpoints = remote.endpoints[0], fake.endpoints
@@ -112,6 +119,7 @@ def test_nodes_are_probed_again_if_the_seed_leads_to_another_cluster(fake, monke
 
 
 def test_client_returns_to_its_seed_if_the_nodes_belong_to_another_cluster(fake, monkeypatch):
+    """If the discovered nodes change cluster id, the client uses only its configured address."""
     monkeypatch.setattr(cluster, "REFRESH_INTERVAL_MS", 0)
     with FakeSettlementApi(lists_nodes=True, relays=True, leader=1, cluster_id="c1") as remote:
         seed, remote.endpoints, fake.leader = remote.endpoints[0], fake.endpoints, 1
@@ -142,6 +150,7 @@ async def resume_until_settled(gateway):
 
 @pytest.mark.parametrize("kind", [Gateway, AsyncGateway])
 async def test_client_reconnects_if_the_load_balancer_picks_a_leaderless_node(fake, kind):
+    """The client opens a new connection if its load balancer chose a node with no leader."""
     with (
         FakeSettlementApi(leader=None) as cut_off,
         tunnel(cut_off.endpoints[0], fake.endpoints[0]) as lb,

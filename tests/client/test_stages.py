@@ -61,6 +61,7 @@ async def settle(endpoints, *, timing, hedge_after_ms=math.inf):
 
 @pytest.mark.parametrize("hedge_after_ms", [math.inf, 60_000])
 async def test_call_result_has_stage_timings_and_the_time_spent_on_a_redirect(hedge_after_ms):
+    """A payment's result has the server's latency breakdown and the time lost to a redirect."""
     leader, follower = timed_host(), FakeNode()
     async with leader.serving(), follower.serving():
         follower.follow(leader.endpoint)
@@ -72,6 +73,7 @@ async def test_call_result_has_stage_timings_and_the_time_spent_on_a_redirect(he
 
 @pytest.mark.parametrize(("host", "timing"), [(FakeNode, True), (timed_host, False)])
 async def test_result_has_no_stage_timings_unless_client_and_node_enable_them(host, timing):
+    """A latency breakdown is returned only if both the client and the node turn it on."""
     node = host()
     async with node.serving():
         assert (await settle((node.endpoint,), timing=timing)).stages is None

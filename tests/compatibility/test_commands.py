@@ -67,6 +67,7 @@ def test_confirming_data_loss_from_a_script_requires_the_right_site_name(etcd):
     ("more", "off"), [((), False), (("--confirm-off", "b"), False), (("--confirm-off", "a"), True)]
 )
 def test_confirming_data_loss_does_not_confirm_that_the_old_site_is_off(more, off, monkeypatch):
+    """`--confirm` for a forced failover does not also assert that the old site is shut down."""
     answers = []
 
     def ask_whether_off(promotion):
@@ -136,6 +137,7 @@ def test_drill_new_writes_a_valid_drill_and_overwrites_nothing(tmp_path):
     ],
 )
 def test_deprecated_planted_option_forwards_to_the_mutants_command(old, new, monkeypatch):
+    """The old `--planted` option runs the same bug injection as `kessai mutants`."""
     monkeypatch.setattr(mutants, "callback", Mock())
     kessai(*old.split())
     kessai("mutants", *new.split())

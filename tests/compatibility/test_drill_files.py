@@ -60,6 +60,7 @@ def test_heal_step_in_the_current_drill_format_heals_all_faults():
 
 
 def test_old_drill_that_overrides_one_timing_keeps_the_old_default_eviction_time():
+    """A drill file of an earlier release keeps that release's timeout for evicting a replica."""
     drill = old_drill("heal", overrides={"timings": {"suspicion_ms": 800}})
     assert drill.changed(find_topology(drill.topology)).timings.eviction_ms == 1500
 

@@ -53,5 +53,6 @@ def test_csv_load_helpers_are_still_available_from_their_released_modules():
 
 
 def test_deprecated_method_named_counting_still_returns_the_in_sync_ledgers(tmp_path):
+    """The old method `counting()` of drill evidence still lists the in-sync replicas' ledgers."""
     found = evidence.read(unpack(FIRST, "evidence", tmp_path))
     assert found.counting() == tuple(ledger for ledger in found.ledgers if ledger.in_sync)

@@ -53,6 +53,7 @@ async def test_E1_bootstrap_waits_for_all_nodes_to_register(world: SessionHarnes
 
 
 async def test_E1_bootstrap_refuses_and_names_nodes_with_log_entries(world: SessionHarness) -> None:
+    """A new cluster is not initialised over a node that already has data."""
     await publish(world, "a")
     await publish(world, "b", last_index=12)
     with pytest.raises(InitialiseError, match=r"b \(last index 12\)"):
@@ -100,6 +101,7 @@ async def test_E1_bootstrap_refuses_and_names_a_node_in_the_wrong_site(
 async def test_E1_bootstrap_waits_for_an_async_standby_but_leaves_its_in_sync_set_empty(
     world: SessionHarness,
 ) -> None:
+    """An asynchronous standby must register before initialisation, but joins no quorum."""
     legacy = BootstrapPlan(TWO.sites, "east", 1, "id-1", in_batches=frozenset({"west"}))
     await publish(world, "a1", site="east")
     with pytest.raises(InitialiseError, match=r"not registered .*: a2, a3, b1, b2, b3;"):
@@ -116,6 +118,7 @@ async def test_E1_bootstrap_waits_for_an_async_standby_but_leaves_its_in_sync_se
 async def test_E1_bootstrap_accepts_restored_disks_only_if_identical_and_unused(
     world: SessionHarness, cluster_id: str, last_index: int
 ) -> None:
+    """A cluster can be initialised from a backup only if all nodes hold the same fresh restore."""
     for node, origin, last in (("a", "restored", 70), ("b", cluster_id, last_index)):
         record = NodeRecord(node, node, SITE, "h:1", "h:2", last, "ok", restored=(origin, 70))
         await world.etcd_client.put(world.keys.node(node), record.to_json())
@@ -129,6 +132,7 @@ async def test_E1_bootstrap_accepts_restored_disks_only_if_identical_and_unused(
 async def test_E1_bootstrap_refuses_empty_nodes_if_a_ledger_existed_before(
     world: SessionHarness,
 ) -> None:
+    """If all data of an existing cluster is lost, initialisation does not start an empty ledger."""
     for node in ("a", "b"):
         await publish(world, node)
     with pytest.raises(LedgerLost, match="id-0"):
@@ -139,6 +143,7 @@ async def test_E1_bootstrap_refuses_empty_nodes_if_a_ledger_existed_before(
 async def test_E1_bootstrap_accepts_restored_nodes_if_a_ledger_existed_before(
     world: SessionHarness,
 ) -> None:
+    """After total data loss, a cluster can be initialised again from nodes restored from backup."""
     for node in ("a", "b"):
         record = NodeRecord(node, f"disk-{node}", SITE, "h:1", "h:2", 7, "ok", restored=("id-2", 7))
         await world.etcd_client.put(world.keys.node(node), record.to_json())
@@ -148,6 +153,7 @@ async def test_E1_bootstrap_accepts_restored_nodes_if_a_ledger_existed_before(
 
 @pytest.mark.parametrize("content", [b"", b"\n", b"\xff", b"\0\0"])
 def test_damaged_cluster_id_file_reads_as_unknown_rather_than_absent(tmp_path, content) -> None:
+    """A corrupt cluster id file still shows that a ledger existed, so no empty one replaces it."""
     file = ClusterIdFile(tmp_path / "identity" / "cluster-id")
     assert file.read() == ""
     file.write("id-1")

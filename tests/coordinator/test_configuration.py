@@ -33,6 +33,7 @@ def test_majority_size_for_sets_of_zero_to_five_members() -> None:
 
 
 def test_empty_in_sync_set_has_no_takeover_quorum() -> None:
+    """A site with no in-sync replicas can never elect a leader."""
     assert [takeover_size(size) for size in range(6)] == [None, 1, 1, 2, 2, 3]
     assert not is_takeover_quorum(configured(3, 0), "b", A + B)
     assert not is_takeover_quorum(configured(3, 0), "elsewhere", A + B)
@@ -41,6 +42,7 @@ def test_empty_in_sync_set_has_no_takeover_quorum() -> None:
 @pytest.mark.parametrize("a", range(1, 6))
 @pytest.mark.parametrize("b", range(6))
 def test_every_takeover_quorum_intersects_every_write_quorum(a: int, b: int) -> None:
+    """Any replicas that can elect a leader overlap any that can commit, so no commit is lost."""
     configuration = configured(a, b)
     everybody = A[:a] + B[:b]
     writes = [
@@ -59,6 +61,7 @@ def test_every_takeover_quorum_intersects_every_write_quorum(a: int, b: int) -> 
 
 
 def test_non_members_do_not_count_towards_any_quorum() -> None:
+    """Only replicas in the in-sync set, on their registered disk, count towards a quorum."""
     configuration = configured(3, 0)
     strangers = (*A[3:], *B, ReplicaId("a2", "another"), ReplicaId("a3", "another"))
     assert not is_write_quorum(configuration, (A[0], *strangers))

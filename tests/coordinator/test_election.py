@@ -126,6 +126,7 @@ def winner(epoch: int = 10) -> ElectionHarness:
 
 
 def test_E2_campaign_transaction_compares_leader_and_configuration_and_uses_the_lease() -> None:
+    """A bid for leadership is a compare-and-swap on etcd's leader key and configuration."""
     node = ElectionHarness(lease=42)
     out = node.step(Campaign("t1", 8, 5))
     request = put(suspected=8, revision=5, lease=42)
@@ -147,6 +148,7 @@ def test_E2_campaign_transaction_compares_leader_and_configuration_and_uses_the_
 def test_E2_campaign_is_lost_if_the_leader_or_configuration_has_changed(
     found: EtcdState, why: str
 ) -> None:
+    """A bid for leadership fails if etcd's leader key or configuration changed meanwhile."""
     out = campaigning().step(Answered(put(), False, found))
     assert [type(event) for event in out.events[:-1]] == [LeaderSeen, ConfigurationSeen]
     assert out.events[-1] == CampaignLost("t1", why)
@@ -154,6 +156,7 @@ def test_E2_campaign_is_lost_if_the_leader_or_configuration_has_changed(
 
 
 def test_E2_campaign_retries_against_an_absent_key_if_the_suspected_key_was_deleted() -> None:
+    """If the failed leader's key expires during an election, the candidate bids again."""
     node = ElectionHarness()
     node.step(Campaign("t1", 8, 5))
     out = node.step(Answered(put(suspected=8), False, seen(9)))
@@ -161,6 +164,7 @@ def test_E2_campaign_retries_against_an_absent_key_if_the_suspected_key_was_dele
 
 
 def test_E2_leader_rewrites_its_key_for_a_new_campaign_but_not_for_a_new_lease() -> None:
+    """A new etcd lease alone does not change the leader key; only a new election does."""
     node = winner(10)
     assert node.step(LeaseGranted(78)).requests == []
     out = node.step(Campaign("t2", 10, 5))
@@ -171,7 +175,10 @@ def test_E2_leader_rewrites_its_key_for_a_new_campaign_but_not_for_a_new_lease()
 
 
 def test_E2_campaign_waits_for_a_lease() -> None:
-    """An expired lease is not reused."""
+    """A node does not bid for leadership until it has a live etcd lease.
+
+    An expired lease is not reused.
+    """
     node = ElectionHarness(lease=0)
     assert node.step(CAMPAIGN).requests == []
     assert only(node.step(LeaseGranted(77)).requests) == put(lease=77)
@@ -186,6 +193,7 @@ def test_E2_campaign_waits_for_a_lease() -> None:
 
 
 def test_T3_win_is_reported_only_after_rereading_the_configuration() -> None:
+    """An election winner rereads the cluster configuration from etcd before it acts as leader."""
     node = campaigning()
     out = node.step(Answered(put(), True, seen(10, mine(10))))
     assert only(out.requests) == Confirm("life1.t1", 10)
@@ -196,6 +204,7 @@ def test_T3_win_is_reported_only_after_rereading_the_configuration() -> None:
 
 @pytest.mark.parametrize("member", [OTHER, ReplicaId("a", "another-disk")])
 def test_T3_winner_deletes_its_leader_key_if_it_is_not_a_member(member: ReplicaId) -> None:
+    """An election winner that is no longer an in-sync replica gives up leadership."""
     node = campaigning()
     value = configuration(member)
     node.step(Answered(put(), True, seen(10, mine(10), value=value)))
@@ -208,6 +217,7 @@ def test_T3_winner_deletes_its_leader_key_if_it_is_not_a_member(member: ReplicaI
 
 
 def test_T3_failed_confirmation_read_is_retried_until_the_winner_resigns() -> None:
+    """An election winner retries reading the configuration, and resigns if that takes too long."""
     node = campaigning()
     node.step(Answered(put(), True, seen(10, mine(10))))
     confirm = Confirm("life1.t1", 10)
@@ -223,7 +233,10 @@ def test_T3_failed_confirmation_read_is_retried_until_the_winner_resigns() -> No
 
 
 def test_E3_campaign_with_unknown_outcome_wins_if_the_leader_key_has_its_nonce() -> None:
-    """The read precedes any resend, and is retried if it fails."""
+    """If etcd's reply to a leadership bid is lost, the node reads the key to see if it won.
+
+    The read precedes any resend, and is retried if it fails.
+    """
     node = campaigning()
     assert only(node.step(Unknown(put(), "no answer")).requests) == ReadBack(put())
     node.step(NotDone(ReadBack(put()), "away"))
@@ -235,6 +248,7 @@ def test_E3_campaign_with_unknown_outcome_wins_if_the_leader_key_has_its_nonce()
 
 
 def test_E3_campaign_is_resent_if_the_read_back_shows_the_old_state() -> None:
+    """If etcd's reply is lost and the leader key is unchanged, the node repeats its bid."""
     node = ElectionHarness()
     node.step(Campaign("t1", 8, 5))
     node.step(Unknown(put(suspected=8), "no answer"))
@@ -272,7 +286,10 @@ UNKNOWN = Unknown(put(), "no answer")
 def test_E3_win_after_a_campaign_timeout_is_confirmed_and_reported(
     before: list[Input], late: Input, confirmed: bool
 ) -> None:
-    """If the confirmation fails, the node resigns without a second CampaignLost."""
+    """A leadership bid that succeeds after it timed out is still verified and announced.
+
+    If the confirmation fails, the node resigns without a second CampaignLost.
+    """
     node = timed_out_campaign(*before)
     confirm = Confirm("life1.t1", 20)
     assert only(node.step(late).requests) == confirm
@@ -293,6 +310,7 @@ def test_E3_win_after_a_campaign_timeout_is_confirmed_and_reported(
 def test_E3_leader_key_of_a_previous_incarnation_is_deleted_with_a_revision_guard(
     former: LeaderRecord,
 ) -> None:
+    """A restarted node deletes its old leader key, but only if nobody has replaced it."""
     node = ElectionHarness()
     out = node.step(seen(9, former))
     assert only(out.requests) == Resign(8)
@@ -340,6 +358,7 @@ def change_in_flight(change: ChangeConfiguration = CHANGE) -> ElectionHarness:
 
 
 def test_E5_switchover_transaction_compares_epoch_and_revision_and_deletes_the_leader_key() -> None:
+    """A site switchover is one etcd transaction that succeeds only for the current leader."""
     keys = Keys("c1")
     guards, made, _ = transaction(keys, ChangeConfiguration(3, 10, 5, NEW, switches=True))
     assert guards == (Unchanged(keys.leader, 10), Unchanged(keys.configuration, 5))
@@ -362,12 +381,16 @@ def test_E4_successful_configuration_change_is_reported_once_with_its_revision()
 def test_E4_configuration_change_fails_if_the_epoch_or_configuration_differs(
     leader: LeaderRecord | None, value: Configuration
 ) -> None:
-    """A different epoch fails the change even if etcd holds the target configuration."""
+    """A configuration change is rejected if the leader or the configuration has changed.
+
+    A different epoch fails the change even if etcd holds the target configuration.
+    """
     after = seen(12, leader, revision_of_configuration=11, value=value)
     assert change_in_flight().step(Answered(CHANGE, False, after)).events[-1] == GuardFailed(3)
 
 
 def test_S4_read_back_confirms_a_configuration_change_with_unknown_outcome() -> None:
+    """If etcd's reply to a configuration change is lost, reading the new value confirms it."""
     node = change_in_flight()
     assert only(node.step(Unknown(CHANGE, "no answer")).requests) == ReadBack(CHANGE)
     after = seen(14, mine(10), revision_of_configuration=12, value=NEW)
@@ -375,6 +398,7 @@ def test_S4_read_back_confirms_a_configuration_change_with_unknown_outcome() -> 
 
 
 def test_S4_configuration_change_stays_unknown_if_the_read_back_shows_the_old_value() -> None:
+    """Reading the old configuration proves nothing, because the write may still arrive."""
     node = change_in_flight()
     node.step(Unknown(CHANGE, "no answer"))
     out = node.step(Answered(ReadBack(CHANGE), True, seen(14, mine(10), value=OLD)))
@@ -384,6 +408,7 @@ def test_S4_configuration_change_stays_unknown_if_the_read_back_shows_the_old_va
 
 
 def test_S4_watch_event_confirms_a_configuration_change_while_the_leader_key_is_held() -> None:
+    """Seeing the new configuration in an etcd watch confirms a change, if the node still leads."""
     node = change_in_flight()
     node.step(LeaderChanged(10, 10, mine(10)))
     out = node.step(ConfigurationSeen(NEW, 12))
@@ -395,6 +420,7 @@ def test_S4_watch_event_confirms_a_configuration_change_while_the_leader_key_is_
 def test_S4_watch_event_does_not_confirm_a_change_after_the_leader_key_is_lost(
     later: tuple[int, LeaderRecord | None],
 ) -> None:
+    """A deposed leader cannot take a matching configuration as proof that its own write landed."""
     node = change_in_flight()
     node.step(LeaderChanged(10, 10, mine(10)))
     node.step(LeaderChanged(11, *later))
@@ -412,6 +438,7 @@ def test_S4_watch_event_does_not_confirm_a_change_after_the_leader_key_is_lost(
 def test_S4_resent_configuration_change_passes_if_the_first_attempt_committed(
     answers: list[Input],
 ) -> None:
+    """A retried configuration change is a success if the first, unanswered attempt was applied."""
     node = change_in_flight()
     assert [node.step(answer).events for answer in answers] == [[] for _ in answers]
     assert node.election.wake_ms == node.now_ms + RETRY_MS

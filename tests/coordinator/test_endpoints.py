@@ -122,6 +122,7 @@ async def test_slow_etcd_member_stays_in_use_if_it_responds_first(
 async def test_suspected_etcd_member_stays_in_use_if_no_other_responds(
     cluster: Cluster, selector: MemberSelector[str]
 ) -> None:
+    """After a failed request, the client keeps its etcd member if that is the only healthy one."""
     cluster.answer("a")
     selector.record_failure("a")
     left = selector.switched

@@ -229,6 +229,7 @@ async def test_stopping_an_etcd_session_flushes_queued_cluster_events(
 async def test_X4_promotion_epoch_is_zero_unless_a_forced_failover_holds_the_leader_key(
     world: SessionHarness,
 ) -> None:
+    """Nodes can tell from etcd's leader key whether a forced failover is in progress."""
     a, _ = await leader(world)
     assert await a.session.promotion_epoch() == 0
     epoch = await take_key(world.etcd_client, world.cluster, "b", by="desk", stamp=stamp())

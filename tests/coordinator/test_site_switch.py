@@ -242,6 +242,7 @@ async def test_E5_switchover_is_refused_without_a_valid_configuration(
 async def test_E5_switchover_with_a_lost_response_is_confirmed_by_its_event_key(
     world: SessionHarness,
 ) -> None:
+    """If etcd's reply is lost, the event written with a site switchover proves it committed."""
     revision = await put(world, BOTH)
     async with Relay(world.etcd.endpoints[0]) as relay:
         etcd_client = EtcdClient([relay.endpoint, world.etcd.endpoints[1]], 300)

@@ -279,6 +279,7 @@ def test_reissued_certificate_is_valid_immediately_after_a_revocation(folder):
 
 @pytest.mark.parametrize("stated", ["2999-01-01T00:00:00Z", "2999-01-01", "branch 7"])
 def test_certificate_issue_time_falls_back_to_not_before_if_the_stated_one_is_implausible(stated):
+    """A certificate with a bad custom issue time is dated by its X.509 notBefore field."""
     names = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(f"spiffe://c/{TILL}")])
     certificate = pki.minimal_pair(f"2.5.4.46={stated}", names).certificate
     assert read_identity(certificate).since == certificate.not_valid_before_utc

@@ -65,6 +65,7 @@ def force_failover(checkout, cluster, pay, old, new):
 
 
 def test_N2_reference_numbers_increase_across_an_etcd_restore_and_a_forced_failback(checkout, pay):
+    """Payment reference numbers never repeat after an etcd restore and two forced failovers."""
     checkout.shell("./kessai up")
     cluster, book = checkout.cluster(), Runbook("etcd-restored", (), checkout)
     book.run(1)
@@ -83,6 +84,7 @@ def test_N2_reference_numbers_increase_across_an_etcd_restore_and_a_forced_failb
 def test_N4_reference_numbers_increase_across_restores_after_an_asynchronous_failover(
     checkout, pay
 ):
+    """Payment reference numbers never repeat after a lossy failover and repeated restores."""
     checkout.shell(
         "./kessai up -t legacy-2node && ./kessai backup keygen backup-key.txt > recipient.txt"
     )
@@ -101,6 +103,7 @@ def test_N4_reference_numbers_increase_across_restores_after_an_asynchronous_fai
 def test_N4_reference_numbers_increase_when_a_postgres_dump_is_restored_again(
     checkout, pay, tmp_path
 ):
+    """Restoring the same PostgreSQL dump twice does not reissue payment reference numbers."""
     one = (checkout.root / "deploy/topologies/one-site-3node.toml").read_text()
     with PostgresServer(tmp_path / "postgres") as server:
         (checkout.root / "database.toml").write_text(

@@ -152,6 +152,7 @@ TWO_SILENT = {"a1": Reach.SILENT, "a2": Reach.SILENT}
 def test_failover_needs_a_majority_of_fresh_reports_past_the_outage_timeout(
     to: str, seen: list[Any]
 ) -> None:
+    """Site failover needs most coordinators to have recently reported a long enough outage."""
     decision = decision_for(*seen)
     assert (decision.to, decision.event) == (to, "")
 
@@ -197,6 +198,7 @@ def test_missed_heartbeats_trigger_failover_only_if_no_active_site_node_responds
 
 
 def test_missed_heartbeats_cause_no_failover_if_the_active_site_has_one_member():
+    """With one in-sync node in the active site, missed heartbeats alone cause no site failover."""
     alone = BOTH.with_set("a", {ReplicaId("a1", "disk-a1")})
     assert decision_for(*with_silences(A_HUNG, [HUNG_MS] * 3), configuration=alone).to == ""
 
@@ -221,6 +223,7 @@ def test_single_site_cluster_never_fails_over() -> None:
 
 
 def test_observe_only_mode_records_a_due_failover_without_making_or_proposing_it():
+    """In observe-only mode, coordinators only log that they would have failed over."""
     observing = replace(SWITCHING, mode=Mode.OBSERVE_ONLY)
     decision = decision_for(lost("b"), lost("witness"), switching=observing)
     assert (decision.to, decision.event) == ("", "would-have-switched")

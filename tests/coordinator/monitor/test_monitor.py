@@ -132,6 +132,7 @@ def test_coordinators_record_an_etcd_outage_and_can_fail_over_afterwards(
 def test_coordinator_does_not_count_its_own_pauses_as_site_downtime(
     simulation: AutomaticFailoverCluster,
 ) -> None:
+    """Time in which a coordinator itself was frozen does not count towards a site's outage."""
     watch = simulation.coordinators["w"]
     simulation.network.cut_links({(watch.name, simulation.leader())}, "front")
     for _ in range(4):

@@ -247,6 +247,7 @@ async def test_second_network_path_is_not_probed_while_the_first_responds(
 async def test_hedged_probe_waits_for_a_response_on_either_path(
     ways: TwoPathProbe, first: ProbeResult | None, speaks: str
 ) -> None:
+    """A health probe sent to two addresses of a node uses whichever response arrives."""
     ways.first.answer, ways.second.answer = first, None
     asking = asyncio.ensure_future(ways.ask())
     await until_async(lambda: ways.second.asked)
@@ -293,6 +294,7 @@ async def test_dead_network_path_is_reconnected_even_while_another_responds(
 
 
 async def test_late_probe_response_is_reported_through_the_callback(ways: TwoPathProbe) -> None:
+    """A health probe response that arrives after the timeout is still passed on."""
     ways.first.answer, ways.second.answer = UNREACHABLE, None
     assert await ways.ask(SHORT_MS) == NO_ANSWER
     ways.second.speak(SERVES)
@@ -313,6 +315,7 @@ async def test_late_probe_response_is_ignored_after_a_newer_response(ways: TwoPa
 async def test_delay_before_a_hedged_probe_follows_the_nodes_recent_latency(
     ways: TwoPathProbe,
 ) -> None:
+    """The wait before probing a node's second address adapts to its recent response times."""
     ways.first.answer = ways.second.answer = None
     asked = asyncio.ensure_future(ways.ask())
     await until_async(lambda: ways.second.asked)  # the first one is late
@@ -327,6 +330,7 @@ async def test_delay_before_a_hedged_probe_follows_the_nodes_recent_latency(
 
 
 async def test_late_follower_response_raises_the_probes_latency_estimate_up_to_a_cap(ways):
+    """A late probe response raises a node's expected latency, but only by a bounded amount."""
     ways.first.answer, ways.second.answer = UNREACHABLE, None
     assert await ways.ask(SHORT_MS) == NO_ANSWER
     ways.second.speak(ELSEWHERE)

@@ -71,6 +71,7 @@ def test_membership_change_does_not_reset_the_active_sites_measured_downtime() -
 
 
 def test_health_view_lists_every_node_with_its_probe_result_and_duration() -> None:
+    """A coordinator's report lists each node's latest probe result and how long it has held."""
     seen = healthy_site()
     seen.record_probe("a1", SILENT, 1250.0, 1750.0)
     seen.record_probe("a2", ELSEWHERE, 1700.0, 1800.0)
@@ -152,6 +153,7 @@ def test_health_report_ages_are_tracked_per_coordinator_skipping_invalid_reports
 
 
 def test_reported_time_without_leader_heartbeats_resets_once_the_active_site_serves():
+    """A follower's report of a silent leader is dropped once a probe finds a serving leader."""
     health = SiteHealth({"a1": "a", "b1": "b"}, AGREE_MS, 0.0)
     health.record_configuration(1, "a", 0.0)
     health.record_probe("b1", ProbeResult(Reach.ANSWERS, "NOT_LEADER", 900), 0.0, 1.0)
@@ -161,6 +163,7 @@ def test_reported_time_without_leader_heartbeats_resets_once_the_active_site_ser
 
 
 def test_site_change_just_after_a_failover_vote_starts_the_failover_cooldown():
+    """If the site changes right after this coordinator's vote, it counts as a recent failover."""
     health = SiteHealth({"a1": "a", "b1": "b"}, AGREE_MS, 0.0)
     health.record_configuration(1, "a", 0.0)
     health.record_vote(10.0)

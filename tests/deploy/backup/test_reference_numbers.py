@@ -45,6 +45,7 @@ def set_clock(monkeypatch, now_ms):
 def test_N4_recorded_restores_get_separate_reference_number_ranges_when_the_clock_goes_back(
     harness, monkeypatch
 ):
+    """Restores noted in the backup never reuse payment reference numbers, whatever the clock."""
     first = restored_serial(harness)
     set_clock(monkeypatch, 1)
     assert restored_serial(harness) == first + RESTORE_GAP
@@ -55,6 +56,7 @@ def test_N4_recorded_restores_get_separate_reference_number_ranges_when_the_cloc
 def test_N4_unrecorded_restores_get_reference_number_ranges_separated_by_elapsed_time(
     harness, monkeypatch, source
 ):
+    """Two restores from a read-only backup get different payment reference numbers by time."""
     if source == "snapshot file":
         use_snapshot_file(harness)
     now_ms = wall_ms()
@@ -68,6 +70,7 @@ def test_N4_unrecorded_restores_get_reference_number_ranges_separated_by_elapsed
 def test_N4_restore_of_any_timeline_starts_above_the_reference_numbers_of_forced_failovers(
     harness, choice
 ):
+    """A restore reuses no payment reference number that was issued after a forced failover."""
     before = format_time(wall_ms())
     discarded = [f"b1/{disk}" for disk in range(20)]
     for replica in (harness.a1, harness.a2):
@@ -79,6 +82,7 @@ def test_N4_restore_of_any_timeline_starts_above_the_reference_numbers_of_forced
 
 
 def test_N4_restore_starts_above_the_given_reference_number(harness):
+    """`--after-reference` makes a restored cluster issue only higher payment reference numbers."""
     assert restored_serial(harness, "--after-reference", "500000001a00") > 0x500000001 + RESTORE_GAP
     status, result = harness.command("restore", "--after-reference", "FFFFFFFFF000")
     assert status == 1
@@ -86,6 +90,7 @@ def test_N4_restore_starts_above_the_given_reference_number(harness):
 
 
 def test_highest_reference_serial_includes_the_offset_and_ignores_unreadable_disks(tmp_path):
+    """The highest payment reference number on a disk includes the gap that a failover added."""
     replica = Replica("a1", tmp_path / "old")
     with closing(replica.store):
         replica.commit(encode_batch(1, (sale(1),), reference_offset=FAILOVER_GAP))

@@ -78,6 +78,7 @@ def test_complete_restore_writes_no_list_of_omitted_payments(harness):
 
 
 def test_restore_lists_the_payments_of_later_backup_timelines_as_omitted(harness):
+    """Restoring an earlier log history lists the payments of later ones as left out."""
     harness.a1.facts["given_up"] = harness.a2.facts["given_up"] = ["b1/d"]
     harness.pay()
     harness.service().run_once()
@@ -85,6 +86,7 @@ def test_restore_lists_the_payments_of_later_backup_timelines_as_omitted(harness
 
 
 def test_restore_lists_requests_after_a_backup_log_gap_as_possibly_omitted(harness):
+    """Payments logged after a missing backup segment are listed as possibly lost by a restore."""
     for _ in range(2):
         harness.pay()
         timeline, _ = harness.ship()
@@ -126,6 +128,7 @@ def test_restore_with_replace_keeps_the_revocations_of_every_node(harness, local
 
 
 def test_restore_that_was_interrupted_after_archiving_keeps_the_revocations(local):
+    """A repeated restore still finds the certificate revocations in the archived node data."""
     save_revocations(local.data / "a1/revoked.json", {"terminal/M1/T1": NOW})
     local.data.rename(local.data.with_name("data-aside-1"))
     assert local.restore("--replace")[1]["revocations"] == 1

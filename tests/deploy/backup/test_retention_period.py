@@ -9,6 +9,7 @@ from tests.deploy.backup.replicas import DAY_S
 
 @pytest.mark.parametrize("text", ["6M", "6 M", "\uff16\uff2d", "1M15d"])
 def test_retention_period_with_a_capital_m_is_refused_as_ambiguous(text):
+    """A backup retention period with the unit `M` is refused: it may mean months or minutes."""
     with pytest.raises(InputError, match="months or minutes"):
         parse_retention(text)
 

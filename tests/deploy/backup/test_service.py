@@ -47,6 +47,7 @@ def running(service):
 
 
 def test_a_restore_to_a_point_in_time_keeps_later_revocations(harness):
+    """Restoring to an earlier time does not make certificates revoked since then valid again."""
     at_ms = wall_ms() + 60_000
     harness.pay(at_ms=at_ms)
     then = harness.a1.digest()
@@ -78,6 +79,7 @@ def test_log_backlog_and_snapshot_are_uploaded_in_bounded_parts(harness, monkeyp
 
 
 def test_backup_timeline_continues_across_a_failover(harness):
+    """After a node fails, the backup continues the same log history from another node."""
     assert "from a2" in harness.events[-1]  # not the leader
     harness.stop("a2")
     harness.pay()
@@ -92,6 +94,7 @@ def test_a_lagging_follower_does_not_make_the_backup_look_current(harness):
 
 
 def test_backup_starts_a_new_timeline_only_when_every_node_has_pruned_the_needed_log(harness):
+    """The backup starts a separate log history only if no node still has the entries it needs."""
     for replicas, number in (([harness.a2], 1), ([harness.a1, harness.a2], 2)):
         harness.pay()
         for replica in replicas:
@@ -105,6 +108,7 @@ def test_backup_starts_a_new_timeline_only_when_every_node_has_pruned_the_needed
 
 
 def test_both_histories_of_a_forced_failover_can_be_restored(harness):
+    """After a forced failover, the backup can restore either the old or the new site's ledger."""
     harness.a1.facts["in_sync"] = harness.a2.facts["in_sync"] = ["a1/d"]
     harness.pay(on=[harness.a1])
     harness.ship()
@@ -120,6 +124,7 @@ def test_both_histories_of_a_forced_failover_can_be_restored(harness):
 
 
 def test_diverged_log_is_never_appended_to_the_backup(harness):
+    """A log that conflicts with the backed-up one is stored as a separate history."""
     harness.pay(on=[harness.a1])
     harness.pay(on=[harness.a2])
     harness.ship()
@@ -142,6 +147,7 @@ def test_overlapping_log_segments_of_two_backup_services_restore_the_exact_ledge
 
 
 def test_backup_target_refuses_another_cluster_unless_it_was_restored_from_there(harness):
+    """A backup location accepts only its own cluster, or one that was restored from it."""
     with pytest.raises(BackupError, match="holds backups of test, not other"):
         harness.service(cluster="other").run_once()
     harness.a1.facts["cluster_id"] = harness.a2.facts["cluster_id"] = "wiped"
@@ -159,6 +165,7 @@ def test_backup_target_refuses_another_cluster_unless_it_was_restored_from_there
 
 
 def test_new_backup_key_starts_a_timeline_and_uploads_with_the_old_key_fail(harness):
+    """A new encryption key starts a separate backup history, and locks out the old uploader."""
     old = LogShipper("test", harness.repository, harness.encryptor, harness.log)
     harness.ship(old)
     old_key, harness.key = harness.key, harness.root / "new.txt"
@@ -237,6 +244,7 @@ def test_retention_keeps_the_snapshots_and_segments_needed_to_restore_its_period
 
 
 def test_backup_starts_a_new_timeline_and_expires_the_old_one_if_its_head_record_is_lost(harness):
+    """If the record of upload progress is lost, the backup starts afresh and later prunes it."""
     (harness.folder / harness.ship()[0].head).unlink()
     harness.ship()
     assert retention.prune(harness.repository, 2 * wall_ms(), 1) == []
@@ -283,6 +291,7 @@ def test_merchant_registry_and_service_windows_are_restored_from_snapshot_and_lo
 def test_older_backup_timeline_is_restorable_when_the_newest_encryption_key_is_lost(
     harness, has_snapshot
 ):
+    """Losing the newest encryption key does not prevent restoring what an older key encrypted."""
     harness.encryptor = keys.Encryptor([keys.generate(harness.root / "lost.txt")])
     (harness.service().run_once if has_snapshot else harness.ship)()
     for command in ("verify", "restore"):
@@ -292,6 +301,7 @@ def test_older_backup_timeline_is_restorable_when_the_newest_encryption_key_is_l
 
 
 def test_payments_in_a_timeline_without_a_snapshot_are_not_dropped_silently(harness):
+    """Verify and restore fail if newer backed-up payments have no snapshot to restore from."""
     harness.a1.facts["given_up"] = harness.a2.facts["given_up"] = ["b1/d"]
     harness.ship()
     harness.pay()
@@ -340,6 +350,7 @@ def test_future_payment_timestamps_do_not_silence_the_stale_backup_alert(harness
 
 
 def test_full_backup_target_does_not_accumulate_empty_timelines(harness, monkeypatch):
+    """Retries against a full backup disk do not each leave an empty backup history behind."""
     harness.a1.facts["given_up"] = harness.a2.facts["given_up"] = ["b1/d"]
     with monkeypatch.context() as full:
         full.setattr(os, "fsync", no_space)

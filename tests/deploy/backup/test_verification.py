@@ -213,6 +213,7 @@ def test_snapshot_verification_deletes_abandoned_scratch_copies_but_not_one_in_u
 
 
 def test_backup_of_an_isolated_replica_has_the_time_of_its_last_entry(harness, monkeypatch):
+    """A backup from a cut-off replica is dated by its last payment, so it shows as stale."""
     last_ms = wall_ms()
     harness.pay(at_ms=last_ms)
     harness.pay(on=[harness.a1])

@@ -62,6 +62,7 @@ def cluster(tmp_path):
 
 
 def test_up_after_total_data_loss_needs_the_new_ledger_option(cluster):
+    """`kessai up` starts an empty ledger in place of a lost one only with `--new-ledger`."""
     lost_id = cluster.record.read()
     cluster.lose("a1", "e1")
     assert lost_id in cluster.run("up", status=1)
@@ -83,6 +84,7 @@ def test_up_after_total_data_loss_needs_the_new_ledger_option(cluster):
 
 
 def test_unrecorded_cluster_id_is_saved_by_the_status_up_init_and_down_commands(cluster):
+    """If the local cluster id file is missing, everyday commands write it again."""
     cluster_id = cluster.record.read()
     for command in ("status", "up", "init", "down"):
         cluster.record.delete()
@@ -101,6 +103,7 @@ def test_up_is_refused_when_nodes_lost_their_data_but_etcd_is_intact(cluster):
 
 
 def test_new_disk_command_needs_force_for_an_in_sync_node_during_an_outage(cluster, monkeypatch):
+    """`kessai new-disk` needs `--force` to wipe an in-sync node while there is no leader."""
     monkeypatch.setattr(deploy.cli.new_disk, "_ELECTION_WAIT_S", 0)
     cluster.run("stop", "a1")
     assert "--force" in cluster.run("new-disk", "a1", status=1)
@@ -110,6 +113,7 @@ def test_new_disk_command_needs_force_for_an_in_sync_node_during_an_outage(clust
 
 
 def test_edited_topology_is_refused_by_new_disk_command_but_down_stops_every_process(cluster):
+    """After a topology edit, `new-disk` refuses to act, but `down` still stops the old nodes."""
     cluster.file.write_text(cluster.file.read_text().replace('"a1"', '"a9"'))
     assert "different topology" in cluster.run("new-disk", "a9", status=1)
     assert json.loads(cluster.run("down", "--json"))["stopped"] == ["e1", "a1"]

@@ -179,6 +179,7 @@ def test_payment_retry_after_midnight_uses_the_original_idempotency_key(
 
 
 def test_pay_with_the_same_trace_number_on_the_next_day_creates_a_new_payment(cli_harness, clock):
+    """A trace number (STAN) identifies a payment only within one business date."""
     for _ in range(2):
         cli_harness.run("pay", "--stan", "1")
         clock.now += datetime.timedelta(days=1)
@@ -192,6 +193,7 @@ def time_out(cli_harness):
 
 
 def test_trace_number_of_a_reversed_payment_starts_a_new_sale_on_the_next_day(cli_harness, clock):
+    """Reusing a reversed payment's trace number (STAN) a day later makes a new sale."""
     time_out(cli_harness)
     assert cli_harness.run("reverse", "T0001.20261123.000001.0200").exit_code == 0
     clock.now += datetime.timedelta(days=1)
@@ -203,6 +205,7 @@ def test_trace_number_of_a_reversed_payment_starts_a_new_sale_on_the_next_day(cl
 def test_pay_asks_for_a_date_if_a_reused_trace_number_may_be_a_retry_or_a_new_sale(
     cli_harness, clock, resolved, days
 ):
+    """`kessai pay --stan` on a later day needs `--date`, to tell a retry from a new sale."""
     time_out(cli_harness)
     if resolved:
         assert cli_harness.run("pay", "--stan", "1").exit_code == 0
@@ -226,6 +229,7 @@ def test_an_interrupted_payment_is_unknown_and_says_how_to_retry(cli_harness, cl
 
 
 def test_reverse_command_skips_a_rejected_request_with_the_same_idempotency_key(cli_harness, clock):
+    """`kessai reverse` undoes the approved payment, not a rejected one with the same key."""
     rejected = Request(
         "SHOP-0001", "T0001", 20261123, 7, service=1, type=Type.SALE, amount_minor=-1
     )
@@ -300,6 +304,7 @@ def test_approved_payment_is_shown_even_if_the_terminal_journal_write_fails(
 def test_retried_refund_stays_unknown_if_refused_while_its_capture_is_pending(
     cli_harness: CliHarness,
 ) -> None:
+    """`kessai pay` does not call a retried refund refused while its capture may still settle."""
     hold = "T0001.20261123.000001.0100"
     journal = TerminalJournal(cli_harness.home / "terminals" / "T0001.ndjson")
     journal.begin(Request("SHOP-0001", "T0001", 20261123, 2, type=Type.CAPTURE, original_key=hold))

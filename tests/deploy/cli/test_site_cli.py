@@ -72,6 +72,7 @@ def test_E6_upgrade_finish_reports_the_new_log_format_or_the_reason_for_refusal(
 
 
 def test_E6_upgrade_is_not_finished_while_the_leader_runs_an_earlier_release(etcd, monkeypatch):
+    """`kessai upgrade finish` is refused until the leader supports the newest log format."""
     status = Control.status
     monkeypatch.setattr(
         Control,

@@ -56,12 +56,14 @@ def systemd(tmp_path, monkeypatch):
 
 
 def test_process_with_a_pending_stop_signal_is_resumed(systemd):
+    """Undoing a pause fault sends SIGCONT, even if the process does not show as stopped yet."""
     fault._interrupt(Manifest.installed("c"), "pause", ["a1"], 5)  # it may be inside fsync
     fault.repair(Manifest.installed("c"), [])
     assert systemd.ran("--signal=CONT kessai-node@a1")
 
 
 def test_failed_fault_repair_keeps_its_timer_and_can_be_repeated(systemd):
+    """If undoing an injected fault fails, its automatic undo timer stays set for another try."""
     manifest = Manifest.installed("c")
     fault._interrupt(manifest, "kill", ["a1"], 5)
     systemd.failing = "start"
@@ -99,6 +101,8 @@ def test_reconfiguring_a_host_deletes_every_copy_of_a_removed_services_key(syste
 def test_cluster_id_survives_reconfiguration_until_it_is_forgotten(
     systemd, tmp_path, monkeypatch, capsys
 ):
+    """A host keeps its record of the cluster id when reconfigured, until told to delete it."""
+
     def call(*words):
         monkeypatch.setattr(sys, "argv", ["admin", "c", *words])
         admin.main()

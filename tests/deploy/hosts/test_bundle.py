@@ -91,6 +91,7 @@ def test_host_address_is_rejected_or_normalised_idempotently(host):
 
 
 def test_listen_setting_changes_only_the_bound_address(staging, caplog):
+    """A node's `listen` setting changes the address it binds, not the one it advertises."""
     own = staging('"a1",', '"a1", listen = "198.18.0.5",').settings("a1", Path("data"))
     assert (own.terminals, own.bound(own.terminals)) == ("tokyo-1:7101", ("198.18.0.5:7101",))
     assert "is advertised" not in caplog.text
@@ -213,6 +214,7 @@ def test_upgrade_is_refused_for_an_unhealthy_cluster_or_a_newer_log_format(stagi
 
 
 def test_a_cutover_cannot_move_live_data_to_another_host(staging):
+    """A cutover plan may replace the standby's machine, but not that of the active site's node."""
     cutover.check(staging(), staging("admin@osaka-1", "admin@new"), "a")
     with pytest.raises(ClusterError, match="a1 holds live data"):
         cutover.check(staging(), staging("admin@tokyo-1", "admin@new"), "a")

@@ -110,6 +110,7 @@ def test_start_after_total_data_loss_is_refused_before_any_process_starts(hosts,
 
 
 def test_start_succeeds_on_hosts_whose_package_keeps_no_cluster_id(hosts):
+    """A cluster still starts on hosts with an older agent that cannot record the cluster id."""
     hosts.failing, messages = ["cluster-id", "record-id"], []
     hosts.errors = {host.name: "invalid choice: 'cluster-id'" for host in hosts.topology.hosts}
     hosts._report = messages.append
@@ -149,6 +150,7 @@ def test_a_broken_host_that_still_accepts_ssh_can_be_replaced(hosts):
 
 
 def test_cutover_restarts_host_services_when_the_new_site_joins(hosts):
+    """During a cutover, auxiliary services are restarted so that they learn of the new nodes."""
     CutoverRunner(hosts, "me", sell=list)._follow(Mock(topology=hosts.topology, new_site="b"))
     assert [each for each in hosts.calls if "extra" in each] == ["stop extra", "start extra"]
 
@@ -182,6 +184,7 @@ def test_drill_is_refused_unless_every_host_allows_drills(hosts):
 def test_start_failure_after_a_restore_is_not_reported_as_a_failed_restore(
     hosts, monkeypatch, etcd_error
 ):
+    """If a service fails to start after a restore, the error says not to restore again."""
     hosts.crashes["extra"] = 0
     publish = Mock(side_effect=etcd_error)
     monkeypatch.setattr("deploy.backup.install.publish_revocations", publish)

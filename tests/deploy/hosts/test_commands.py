@@ -141,6 +141,7 @@ def test_etcd_member_rejoins_with_restored_data_or_as_a_new_empty_member(lab):
 
 
 def test_changing_the_ssh_user_does_not_retire_a_host(lab):
+    """A host whose SSH user changes is recognised as the same machine, and keeps running."""
     (lab.folder / "root.toml").write_text(lab.topology_file.read_text().replace("admin@", "root@"))
     script = 'cluster.become(find("root.toml")); assert len(cluster.running()) == 7'
     control(lab, script, "topology.toml")

@@ -33,6 +33,7 @@ VALUES = st.none() | st.integers() | st.floats() | st.text("1.:/%; }\n", max_siz
     ],
 )
 def test_partition_rules_spare_the_other_servers_on_a_host(fault, expected):
+    """A simulated partition blocks only the target's ports, not other servers on its host."""
     staging = topology.load(STAGING)
     rules = drop_rules(staging, {host: [host.name] for host in staging.hosts}, fault, 0)
     assert [(host.name, rule.field, rule.ports, rule.peers) for host, rule in rules] == expected

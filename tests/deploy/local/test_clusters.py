@@ -174,6 +174,7 @@ def test_unknown_process_name_is_rejected_with_the_valid_names(cluster: ProcessC
 def test_cluster_rejects_disk_clock_and_network_faults_it_was_not_set_up_for(
     tmp_path: Path,
 ) -> None:
+    """A local cluster injects only the kinds of fault that were requested at its creation."""
     with pytest.raises(ClusterError, match="not both"):
         ProcessCluster(small.topology(), tmp_path, needs={Ability.DISK_FAULTS, Ability.CLOCK})
     plain = ProcessCluster(small.topology(), tmp_path)
@@ -276,6 +277,7 @@ def test_etcd_member_listens_for_clients_at_every_address_of_its_host() -> None:
 
 
 def test_first_cluster_backend_that_supports_all_required_faults_is_chosen() -> None:
+    """The local cluster runs on the first backend that can inject every fault a drill needs."""
     assert choose("x", {Ability.KILL, Ability.CLOCK}) is Kind.PROCESSES
     assert choose("x", {Ability.KILL, Ability.SWITCHES}) is Kind.NETNS
     assert choose("x", {Ability.KILL}, Kind.NETNS) is Kind.NETNS

@@ -112,6 +112,8 @@ def test_a_compose_file_quotes_paths_and_disables_proxies(tmp_path):
 
 
 def test_a_regenerated_compose_file_lets_a_replaced_etcd_member_join(tmp_path):
+    """In a regenerated Compose file, a wiped etcd member joins instead of bootstrapping."""
+
     def joining():
         services = compose.document(find("one-site-3node"), tmp_path, "kessai:1")["services"]
         flag = "--initial-cluster-state=existing"

@@ -73,6 +73,7 @@ def test_node_database_written_by_an_earlier_release_opens_with_its_records(tmp_
 
 @pytest.mark.parametrize(("release", "scheme"), [(FIRST, "http"), (SECOND, "https")])
 def test_the_peer_scheme_is_read_from_stopped_etcd_data(tmp_path, release, scheme):
+    """Whether an etcd member used HTTP or HTTPS for its peers is read from its data files."""
     unpack(release, tmp_path)
     member = load(tmp_path / "topology.toml").etcd[0]
     assert registered_scheme(tmp_path / "data/e1", member) == scheme

@@ -81,6 +81,7 @@ def test_cluster_must_be_selected_by_name_when_several_are_up(clusters: Path) ->
 def test_crashed_local_cluster_stays_marked_as_started_until_another_is_started(
     clusters: Path,
 ) -> None:
+    """A local cluster whose processes died stays selected until another cluster is started."""
     dead, alive = mark_cluster_up(clusters, "dead"), mark_cluster_up(clusters, "alive")
     program = Program("a1", alive)
     program.start(SLEEP, clusters, {})

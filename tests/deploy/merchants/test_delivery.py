@@ -186,6 +186,7 @@ def test_added_contact_gets_the_latest_notice_of_each_upcoming_service_window(tm
 def test_corrected_address_gets_the_last_notice_that_failed_at_the_old_address(
     tmp_path, kind, days, resent
 ):
+    """Fixing a merchant's mistyped address resends a recent notice that was undeliverable."""
     last = Event(kind, FIRST.end_ms, 2, FIRST)
     cursor = Cursor(through_ms=FIRST.end_ms + days * 24 * HOUR_MS)
     with open_outbox(tmp_path, sender_of="c") as outbox:
@@ -197,6 +198,7 @@ def test_corrected_address_gets_the_last_notice_that_failed_at_the_old_address(
 
 
 def test_window_start_notice_is_not_retried_after_the_end_notice_was_delivered(tmp_path):
+    """A merchant is not told that maintenance starts after being told that it has ended."""
     other = Event(Kind.ANNOUNCED, 0, 1, SECOND)
     with open_outbox(tmp_path, sender_of="c") as outbox:
         for events, state in (([other, EVENTS[0]], State.FAILED), (EVENTS[1:], State.DELIVERED)):
@@ -208,6 +210,7 @@ def test_window_start_notice_is_not_retried_after_the_end_notice_was_delivered(t
 
 
 def test_manual_notice_retry_also_sends_the_contacts_earlier_pending_notice(tmp_path):
+    """Retrying one notice by hand first sends the same recipient's older, queued notice."""
     events = [EVENTS[0], Event(Kind.ANNOUNCED, FIRST.end_ms, 1, SECOND)]
     with open_outbox(tmp_path, sender_of="c") as outbox:
         outbox.enqueue(Cursor(), events, {"M": merchant("a@x")}, 0)
@@ -218,6 +221,7 @@ def test_manual_notice_retry_also_sends_the_contacts_earlier_pending_notice(tmp_
 
 
 async def test_sending_mail_does_not_rescan_the_webhook_queue(tmp_path, monkeypatch):
+    """The mail and webhook senders are independent: a mail does not trigger a webhook query."""
     monkeypatch.setattr("deploy.merchants.notices.sender._IDLE_S", None)
     with open_outbox(tmp_path, sender_of="c") as outbox:
         outbox.enqueue(Cursor(), EVENTS, {"M": merchant("a@x")}, 0)

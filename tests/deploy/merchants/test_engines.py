@@ -76,6 +76,8 @@ async def test_merchant_registry_is_previewed_applied_exported_and_enforced(
 
 
 async def test_notice_sender_finds_every_event_after_downtime(harness, tmp_path):
+    """Maintenance changes made while the notice sender was down are found when it returns."""
+
     async def order(*windows):
         await harness.call(partial(service_windows.order, change=lambda *_: windows))
 
@@ -144,6 +146,7 @@ def test_mass_terminal_removal_is_split_into_bounded_parts():
 
 @pytest.mark.parametrize("terminals", [["TEST-1"], ["TEST-1", "TILL-1"]])
 def test_rehearsal_probes_a_service_window_with_a_non_exempt_terminal(terminals, tmp_path):
+    """A rehearsal tests that maintenance blocks payments with a terminal that is not exempt."""
     probe = TerminalProbe(
         None, EXAMPLE_REGISTRY.merchants, {"HOTEL": terminals}, 20170612, tmp_path
     )

@@ -36,6 +36,7 @@ MUCH_LATER = END + 1000 * HOUR_MS
 def test_service_window_events_are_the_same_whenever_the_notice_sender_polls(
     at_ms, schedule, kinds
 ):
+    """Merchants get the same maintenance notices however often or late the sender polls."""
     history = [ANNOUNCED, Revision(at_ms, schedule)]
     _, at_once = advance(Cursor(), history, MUCH_LATER)
     assert [each.kind for each in at_once] == ["announced", *kinds.split()]
@@ -79,5 +80,6 @@ def test_merchant_notice_gives_outage_hours_and_fallbacks_in_the_contacts_langua
 
 @pytest.mark.parametrize("service", [Service.E_MONEY, Service.CREDIT])
 def test_merchant_instructions_mention_transit_ic_cards_only_when_e_money_stops(service):
+    """Maintenance notices mention transit cards only if the e-money service is affected."""
     [line] = instructions(Stop(0, (Act.CLOSE,), (service,)))
     assert ("transit IC" in line.en) == ("交通系IC" in line.ja) == (service is Service.E_MONEY)

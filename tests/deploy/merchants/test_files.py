@@ -104,6 +104,7 @@ def test_an_export_keeps_a_spreadsheet_from_converting_ids_and_fax_numbers(tmp_p
 
 
 def test_one_edit_of_an_export_replaces_a_contact_of_a_merchant_with_several_terminals(tmp_path):
+    """An exported registry lists each contact once, so that editing one cell replaces it."""
     with (path := tmp_path / "m.csv").open("w", newline="") as file:
         registry_file.write_csv(EXAMPLE_REGISTRY, file)
     assert registry_file.read(path) == EXAMPLE_REGISTRY

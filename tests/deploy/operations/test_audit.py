@@ -27,6 +27,7 @@ def test_idle_cluster_is_audited_at_its_current_index() -> None:
 
 
 def test_busy_cluster_is_audited_at_a_future_index() -> None:
+    """Under load, an audit picks a log index ahead of all replicas and compares them there."""
     moving = [FakeReplica(name, applied=100, rate=300) for name in ("a1", "a2", "a3")]
     with serving(*moving) as endpoints:
         found = audit(endpoints)
@@ -36,6 +37,7 @@ def test_busy_cluster_is_audited_at_a_future_index() -> None:
 
 
 def test_audit_retries_when_the_cluster_goes_idle_before_the_chosen_index() -> None:
+    """If payments stop before the log reaches the audit's index, it picks a lower index."""
     # Moving while the index is chosen, it stops before it gets there.
     slowing = [FakeReplica(name, applied=0, rate=200, stop_at=80) for name in ("a1", "a2")]
     with serving(*slowing) as endpoints:
@@ -90,6 +92,7 @@ def test_audit_fails_and_names_a_replica_that_cannot_be_compared(
 
 @pytest.mark.parametrize("upgraded", [True, False])
 def test_a_routine_audit_becomes_a_full_one_while_a_node_runs_an_earlier_release(upgraded):
+    """The incremental audit falls back to a full one if any node is too old to support it."""
     with serving(FakeReplica("a1"), FakeReplica("a2", has_routine_audit=upgraded)) as endpoints:
         found = audit(endpoints, full=False)
     assert found.ok

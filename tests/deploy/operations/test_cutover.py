@@ -84,7 +84,10 @@ def cutover_before(night: Window, before: Step, **changed: object) -> Cutover:
 def test_cutover_switch_and_verify_steps_are_refused_after_the_rollback_deadline(
     night: Window,
 ) -> None:
-    """The rollback must begin by 04:10, which is 04:30 minus twice ten minutes."""
+    """A cutover cannot proceed once too little maintenance time remains to roll it back.
+
+    The rollback must begin by 04:10, which is 04:30 minus twice ten minutes.
+    """
     switch, verify = cutover_before(night, Step.SWITCH), cutover_before(night, Step.VERIFY)
     assert local(switch.back_by_ms) == "2017-06-12 04:10 JST"
     assert "it begins at 2017-06-12 00:00" in switch.refusal(night.start_ms - 1)
@@ -97,6 +100,7 @@ def test_cutover_switch_and_verify_steps_are_refused_after_the_rollback_deadline
 def test_cutover_needs_a_rehearsal_to_announce_and_a_two_week_trial_to_complete(
     night: Window,
 ) -> None:
+    """A migration is announced only after a rehearsal, and finalised only after two weeks."""
     announce = cutover_before(night, Step.ANNOUNCE, way_back_ms=0)
     assert "kessai cutover rehearse" in announce.refusal(night.start_ms)
     complete = cutover_before(night, Step.COMPLETE)
@@ -174,6 +178,7 @@ def test_interrupted_cutover_step_needs_an_override_to_be_resumed_by_another_ope
 
 
 def test_completing_a_cutover_needs_a_second_operator(night: Window) -> None:
+    """Finalising a migration to the new system needs another operator's involvement."""
     records = [cutover_before(night, Step.COMPLETE, trial_ms=0)]
     for _ in range(2):
         with pytest.raises(ClusterError, match="a second operator must run this step"):
@@ -291,12 +296,14 @@ EAST = Gateway("east", ("M42/EAST-*",))
 
 @pytest.mark.parametrize("added", [(), (Gateway("west", ("M42/WEST-*",)),)])
 def test_cutover_plan_keeps_existing_gateways(night, tmp_path, added):
+    """Gateways of the old system stay authorised after a migration to the new topology."""
     old = replace(find("legacy-2node"), gateways=(EAST,))
     plan = planned(old, replace(find("renewed-3node"), gateways=added), night)
     assert plan.topology.settings("a1", tmp_path).gateways == (EAST, *added)
 
 
 def test_cutover_plan_rejects_a_topology_that_restricts_gateways_or_services(night):
+    """A migration must not take terminals or call rate from a gateway, or drop a service."""
     old, new = replace(find("legacy-2node"), gateways=(EAST,)), find("renewed-3node")
     for narrower in (replace(EAST, terminals=("M42/EAST-1",)), replace(EAST, calls_s=5)):
         with pytest.raises(ClusterError, match="gateway east would be restricted"):
@@ -307,6 +314,7 @@ def test_cutover_plan_rejects_a_topology_that_restricts_gateways_or_services(nig
 
 
 def test_cutover_plan_rejects_a_service_window_that_blocks_its_test_payments(night):
+    """A migration's maintenance window must exempt the terminals that test the new system."""
     old, new = find("legacy-2node"), find("renewed-3node")
     for passes in ((), ("PHONE",), ("TEST1",)):
         with pytest.raises(ClusterError, match='add "TEST" to its `passes`'):

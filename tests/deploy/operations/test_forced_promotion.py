@@ -147,6 +147,7 @@ def test_failover_loss_report_is_not_read_from_a_node_whose_disk_was_replaced(
 def test_forced_failover_does_not_reuse_its_data_loss_preview_as_the_final_report(
     etcd: EtcdCluster, tmp_path: Path
 ) -> None:
+    """If the old site's disks are gone, the earlier estimate of lost payments is not final."""
     with two_sites(etcd, node, standby=()) as two:
 
         def back_with_new_disks(count: int) -> None:
@@ -253,6 +254,7 @@ def promise(node: str, epoch: int = 5, index: int = 10, commit: int = 9) -> Fenc
     ("names", "holds"), [("a1 a2 b1", True), ("a2 b1", False), ("b1 b2 b3", False)]
 )
 def test_old_site_is_fenced_once_two_of_its_three_replicas_accept(names: str, holds: bool) -> None:
+    """The old site can no longer commit once two of its three replicas reject its leader."""
     found = {name: promise(name) for name in names.split()}
     assert split_by_site(found, SITES, "b").holds(DEGRADED) is holds
     for each in found.values():
@@ -261,12 +263,14 @@ def test_old_site_is_fenced_once_two_of_its_three_replicas_accept(names: str, ho
 
 
 def test_forced_failover_treats_a_refused_fence_request_as_a_concurrent_election() -> None:
+    """If a replica already follows a newer leader, the forced failover sees a concurrent change."""
     later = FenceReply(promised=False)
     with pytest.raises(ConcurrentChange, match="a later epoch"):
         split_by_site({"a1": promise("a1"), "a2": later}, SITES, "b")
 
 
 def test_failover_loss_report_prefers_the_replica_with_the_most_recent_log() -> None:
+    """Lost payments are read from the old site's replica with the most complete log."""
     found = {
         "a1": promise("a1", 5, 40, 39),
         "a2": promise("a2", 6, 12, 8),
@@ -322,6 +326,7 @@ def test_forced_promotion_is_refused_when_impossible_or_unnecessary(
 def test_promotion_selects_surviving_replicas_and_their_log_index_from_fence_replies(
     ends: list[tuple[str, int, int, int]], survivors: str, index: int
 ) -> None:
+    """A forced failover keeps the standby replicas with the most complete logs."""
     found = choose_survivors({each[0]: promise(*each) for each in ends}, replicas("a3"))
     if not survivors:
         assert found is None
@@ -332,6 +337,7 @@ def test_promotion_selects_surviving_replicas_and_their_log_index_from_fence_rep
 
 
 def test_forced_failover_derives_the_sites_common_log_prefix_from_fence_replies() -> None:
+    """A forced failover works out up to which log index the two sites surely agree."""
     ends = choose_survivors(
         {"b1": promise("b1", 5, 10, 8), "b2": promise("b2", 5, 10, 8)}, frozenset()
     )
@@ -346,6 +352,7 @@ def test_forced_failover_derives_the_sites_common_log_prefix_from_fence_replies(
     [(4, 0, True), (5, FAILOVER_GAP, False), (5, FAILOVER_GAP + 1, True)],
 )
 def test_N2_promotion_warns_if_reference_numbers_may_repeat(log_format, lost_entries, warns):
+    """A forced failover warns if new payments could get lost payments' reference numbers."""
     members = {"a": frozenset({ReplicaId("a1", "d")})}
     configuration = Configuration("c", "a", members, log_format=log_format)
     assert bool(reference_warning(configuration, lost_entries)) is warns

@@ -26,6 +26,7 @@ def test_reference_number_alarm_starts_at_80_percent_on_the_leader(index_used, l
 
 
 def test_low_reference_numbers_alarm_is_not_counted_as_a_cluster_fault():
+    """The warning that payment reference numbers are running out does not mean "degraded"."""
     assert faults(cluster_with(0.9)) == faults(cluster_with(0.0))
 
 

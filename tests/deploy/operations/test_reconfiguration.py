@@ -98,6 +98,7 @@ def test_unsafe_reconfiguration_is_refused(new, down, why):
 
 
 def test_allow_downtime_permits_unsafe_restarts_but_not_fewer_nodes_than_copies_min():
+    """`--allow-downtime` accepts an outage, but never fewer nodes than the required copies."""
     assert make_plan(status(down="a3"), topology("a1 a2 a4"), "me", allow_downtime=True).steps
     with pytest.raises(ClusterError, match="copies_min"):
         make_plan(status(), topology("a1"), "me", allow_downtime=True)
@@ -115,6 +116,8 @@ def test_postgres_reconfiguration_may_stop_one_of_two_nodes():
 
 
 def test_replacement_node_and_replaced_node_both_keep_their_hosts_during_the_change():
+    """While a node is being replaced, the interim topology has both the old and the new host."""
+
     def hosted(last):
         hosts = (Host("h", "", ("a1", "a2", "e1", "e2", "e3")), Host(f"h{last}", "", (last,)))
         return topology(f"a1 a2 {last}", hosts=hosts, tls="/tls")
@@ -131,6 +134,7 @@ def test_reconfiguration_does_not_treat_a_changed_ssh_login_as_a_new_machine():
 
 @pytest.mark.parametrize("done", [1, 2])
 def test_abandoned_node_move_is_undone(done):
+    """Reconfiguring back to the old topology undoes a half-finished move of a node."""
     abandoned = replace(make_plan(status(), topology("a1 a2 a3'"), "me"), done=done)
     back = make_plan(status(abandoned.current, "a3"), topology(), "me", abandoned=abandoned)
     assert text(back) == "stop a3, configure, start a3"
@@ -145,6 +149,7 @@ def test_reconfiguration_does_not_stop_a_node_if_another_failed_since_planning(d
 
 
 def test_reconfiguration_resumes_at_the_interrupted_step_and_fences_the_earlier_run(etcd):
+    """A second `reconfigure` continues an interrupted one, which can then no longer act."""
     own = topology(cluster=f"c{secrets.token_hex(4)}", etcd=etcd.members)
     plan, first, ran = make_plan(status(), topology("a1 a2 a3'"), "me"), Reconfiguration(own), []
     with pytest.raises(KeyboardInterrupt):

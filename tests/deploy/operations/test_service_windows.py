@@ -114,6 +114,7 @@ def test_only_an_explicit_empty_list_removes_all_service_windows(file, leader, c
 
 
 def test_open_service_window_that_fails_newer_validation_can_still_be_extended(file, leader):
+    """Maintenance that has begun can be extended, even if today's checks would reject it."""
     leader.stored, leader.now_ms = Windows(1, (replace(NIGHT, reserve_ms=START - DAY),)), START
     file.write_text(TEXT.replace("06-10", "05-28").replace("04:40", "05:00"))
     cli.apply.callback(None, file)

@@ -118,6 +118,7 @@ def test_each_fault_of_a_single_site_cluster_raises_its_alarm(
 
 
 def test_replaced_disk_is_not_in_sync_while_the_old_disk_is_a_member() -> None:
+    """A node with a new disk is shown as out of sync while the in-sync set names its old disk."""
     current = seen({**cluster(), "a3": status("a3", disk_id="new")}, topology=ONE)
     assert [(each.kind, each.about) for each in faults(current)] == [("not-in-sync", "a3")]
     assert [name for name in cluster() if is_in_sync(current.statuses, name)] == ["a1", "a2"]
@@ -261,6 +262,7 @@ def test_a_full_etcd_is_not_reported_as_members_down():
 
 
 def test_discarded_disk_raises_an_alarm_that_advises_the_new_disk_command() -> None:
+    """A disk discarded by a forced failover raises an alarm that suggests `kessai new-disk`."""
     configuration = Configuration(
         "c1",
         "b",

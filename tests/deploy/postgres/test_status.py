@@ -113,6 +113,7 @@ def test_drills_treat_the_postgres_primary_with_the_newest_timeline_as_the_leade
 
 @pytest.mark.parametrize("last", ["", "Patroni: timed out"])
 def test_a_switchover_waits_until_patroni_has_registered_the_standby(monkeypatch, last):
+    """A PostgreSQL switchover retries until Patroni lists the target as a synchronous standby."""
     replies = iter(["Patroni: candidate name does not match with sync_standby", last])
     monkeypatch.setattr("deploy.clusters.database.switchover", lambda *_: next(replies))
     local = MagicMock(topology=TOPOLOGY, wait=lambda done, *_: any(done() for _ in range(5)))
@@ -132,11 +133,13 @@ def test_up_reports_once_why_it_waits_for_an_external_database(tmp_path):
 
 
 def test_postgres_standby_is_not_labelled_asynchronous_while_no_node_serves():
+    """Without a serving node, a standby's replication mode is unknown and is not shown."""
     assert cluster().database.role_of("a3") == "sync standby"
     assert UNSAFE.database.role_of("a3") == "standby"
 
 
 def test_up_leaves_patroni_running_for_the_import_of_an_embedded_ledger(tmp_path):
+    """With a ledger still to import, `kessai up` keeps PostgreSQL running and names the command."""
     said = []
     cluster = PatroniCluster(find("postgres-3node"), tmp_path, report=said.append)
     (cluster._folder.data("a2") / "disk").mkdir(parents=True)

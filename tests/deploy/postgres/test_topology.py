@@ -78,6 +78,7 @@ def test_serialised_topology_has_a_postgres_section_only_if_it_uses_postgres(tmp
 
 
 def test_two_site_postgres_requires_more_synchronous_standbys_than_one_site_has():
+    """With two sites, a PostgreSQL commit waits for enough standbys to reach the other site."""
     assert synchronous_count(find("postgres-3node")) == 1
     assert synchronous_count(find("postgres-two-sites")) == 3
 

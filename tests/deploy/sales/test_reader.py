@@ -27,6 +27,7 @@ def discovery(request, monkeypatch):
 
 
 def test_merchant_terminals_are_discovered_as_they_appear_or_change_owner(tmp_path, discovery):
+    """The sales site finds a merchant's new terminals, and follows those that change merchant."""
     with open_harness(tmp_path) as harness:
         assert harness.rows() == []
         assert harness.run(put(harness.engine)) == ""  # a record without a terminal
@@ -79,6 +80,7 @@ def test_sales_stored_by_an_earlier_release_appear_after_a_move_to_postgres(
 
 
 def test_sales_as_of_time_equals_the_snapshot_time_after_a_replica_installs_a_snapshot(tmp_path):
+    """After a replica installs a snapshot, its sales data is dated by that snapshot."""
     ahead, _, _ = settled_and_flushed(tmp_path / "ahead", 3)
     behind, listener, _ = settled_and_flushed(tmp_path / "behind", 1)
     with closing(ahead), closing(behind):

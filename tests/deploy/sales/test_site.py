@@ -42,6 +42,7 @@ def net(totals):
 
 
 def test_sales_totals_equal_the_closed_and_open_terminal_totals(harness):
+    """The sales site's totals match the terminals' own totals, before and after a daily close."""
     e_money = {"service": Service.E_MONEY}
     sale, mistake, hold = harness.pay(5000), harness.pay(700), harness.pay(900, Type.AUTHORISE)
     harness.pay(700, Type.VOID, original_key=mistake.key)
@@ -80,6 +81,7 @@ def fail_write(harness, original, **sender):
 
 @POSTGRES_IN_SOAK
 def test_top_up_not_written_to_the_card_is_reversed_at_its_original_terminal(harness):
+    """A failed e-money top-up is deducted from the sales of the terminal that made it."""
     top_up = harness.pay(600, Type.TOP_UP, service=Service.E_MONEY)
     harness.close()
     fail_write(harness, top_up, terminal_id="A1")
@@ -91,6 +93,7 @@ def test_top_up_not_written_to_the_card_is_reversed_at_its_original_terminal(har
 
 @POSTGRES_IN_SOAK
 def test_reporting_another_merchants_failed_top_up_leaves_own_sales_total_at_zero(harness):
+    """Reporting that another shop's e-money top-up failed does not change one's own sales."""
     top_up = harness.pay(4321, Type.TOP_UP, service=Service.E_MONEY)
     fail_write(harness, top_up, merchant_id="M2", terminal_id="X1")
     assert net(harness.close().totals) == 0
@@ -191,6 +194,7 @@ def test_a_merchant_is_warned_before_its_certificate_expires(tmp_path):
 
 
 def test_sales_site_omits_a_stop_scheduled_after_its_service_window_ends(tmp_path):
+    """The sales site does not announce a service stop that would start after maintenance ends."""
     with open_harness(tmp_path, now_ms=at("00:00") - 1) as harness:
         assert harness.run(put(harness.engine, replace(SECOND, end_ms=at("01:00")))) == ""
         page = harness.get("/").text
@@ -255,6 +259,7 @@ def test_sales_site_and_payments_stop_and_resume_during_a_service_window(
 def test_staged_service_window_stops_the_sales_site_before_payments(
     tmp_path, now_ms, site, payment
 ):
+    """In phased maintenance, the sales site closes first while payments are still accepted."""
     with open_harness(tmp_path, now_ms=now_ms) as harness:
         assert harness.run(put(harness.engine, SECOND)) == ""
         assert (harness.get("/").status_code, code(harness.pay(100))) == (site, payment)

@@ -87,6 +87,7 @@ def test_cluster_approves_payments_with_external_ca_certificates_left_unchanged(
 
 
 def test_replication_port_rejects_a_certificate_from_a_sibling_intermediate_ca(company):
+    """A certificate from another intermediate of the same root CA cannot pose as a node."""
     assert pki.handshake(Credentials(company / "a2"), Credentials(company / "a1")) == "node/a2"
     with pytest.raises(ssl.SSLCertVerificationError):
         pki.handshake(Credentials(company / "gateway"), Credentials(company / "a1"))
@@ -94,6 +95,7 @@ def test_replication_port_rejects_a_certificate_from_a_sibling_intermediate_ca(c
 
 @pytest.mark.parametrize("trusted", [("root",), ("cluster-ca", "root"), ("cluster-ca", "shops-ca")])
 def test_cluster_ca_bundle_that_admits_terminals_to_etcd_is_refused(issued, company, trusted):
+    """The cluster's trusted CAs must not include one that also issues terminal certificates."""
     assert all(finding.ok for finding in check_all(company, ONE_SITE))
     bundle = b"".join((issued / f"pki/{name}.pem").read_bytes() for name in trusted)
     (company / "e2/cluster-ca.pem").write_bytes(bundle)

@@ -22,6 +22,7 @@ def load(tmp_path, name, more=""):
 
 @pytest.mark.parametrize("role", [Role.BACKUP, Role.SALES, Role.MERCHANT])
 def test_node_with_the_name_of_a_client_role_keeps_its_own_certificate(tmp_path, role):
+    """A node named like a client role does not share its certificate with that role."""
     service = f'[[hosts.services]]\nname = "s"\ncommand = ["x"]\ncertificates = ["{role}"]\n'
     loaded = load(tmp_path, role, service)
     folder = Path(loaded.tls)

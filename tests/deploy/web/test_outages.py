@@ -44,6 +44,7 @@ def test_console_does_not_count_a_failover_without_traffic_as_downtime(from_ms):
 
 @pytest.mark.parametrize("downtime_ms", [300, 1300, 12_000])
 def test_failover_under_load_is_reported_instead_of_a_longer_idle_pause(downtime_ms):
+    """The console's longest downtime is a real failover, not a longer time without payments."""
     commits = traffic((0, 3000), (20_000, 30_200), (30_200 + downtime_ms, 50_000))
     assert observe(commits, failover(30_210, 30_150 + downtime_ms)) == downtime_ms / 1000
 
@@ -62,6 +63,7 @@ def test_console_counts_an_ongoing_outage_as_downtime_only_if_it_interrupted_tra
 
 @pytest.mark.parametrize("stall_ms", [400, 1700])
 def test_stall_of_a_serving_leader_is_found_from_its_latency_histogram(stall_ms):
+    """The console shows a leader's stall as downtime, inferring it from slow responses."""
     commits = traffic((0, 11_700 - stall_ms), (11_700, 20_000))
     assert observe(commits, slow={12_000: stall_ms / 1000}) == stall_ms / 1000
 

@@ -30,6 +30,7 @@ def test_assumptions_template_gives_the_same_estimate_as_the_defaults(tmp_path):
 
 
 def test_an_estimate_that_omits_most_of_the_year_is_marked_as_unusable(tmp_path):
+    """An availability estimate is marked "do not use" if its model leaves out likely states."""
     (file := tmp_path / "ours.toml").write_text('[node]\nper_year = 100\nduration_s = "3d"\n')
     output = run(file, "-t", "renewed-3node").stdout
     assert "do not use" in output
@@ -70,11 +71,13 @@ def test_availability_command_refuses_an_invalid_measurements_file(tmp_path, tex
 
 
 def test_an_assumed_patroni_failover_takes_at_least_the_ttl():
+    """Unless measured, a Patroni failover is assumed to take at least its leader lease time."""
     found = inputs("-t", "postgres-3node")["failover.leader_s"]
     assert (found["value"], found["measured"]) == (20, False)
 
 
 def test_a_failover_time_that_the_user_measured_is_not_raised_to_the_ttl(tmp_path):
+    """A measured Patroni failover time is used as given, even if shorter than the leader lease."""
     (file := tmp_path / "ours.toml").write_text('[failover]\nleader_s = 9\nmeasured = "staging"')
     found = inputs(file, "-t", "postgres-3node")
     assert found["failover.leader_s"] == {"value": 9, "measured": True, "source": "staging"}

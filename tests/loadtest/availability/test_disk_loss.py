@@ -25,6 +25,7 @@ def solve(topology, values):
 
 @pytest.mark.parametrize(("nodes", "copies", "disks"), [(1, 1, 1), (2, 1, 1), (2, 2, 2)])
 def test_modelled_data_loss_in_one_site_matches_the_closed_forms(nodes, copies, disks):
+    """The availability model's data loss for one site equals the exact formula."""
     values, q = server_failures(20, 10 * HOUR)
     # The share of time in which one running server is the last with every payment.
     last = {(1, 1): 1 - q, (2, 1): 2 * q * (1 - q) - q**2 * (1 - q), (2, 2): 2 * q * (1 - q)}
@@ -35,6 +36,7 @@ def test_modelled_data_loss_in_one_site_matches_the_closed_forms(nodes, copies, 
 
 
 def test_disk_loss_on_the_last_server_loses_all_payments_that_the_standby_lacks():
+    """In the availability model, losing the only disk loses all unreplicated payments."""
     values = only(node__per_year=4, link__per_year=3, link__duration_s=6 * HOUR)
     events, lost, alone = solve(sized("renewed-3node", 2, copies_min=1), values)
     assert events == pytest.approx(alone * 4 * SHARE, rel=0.01)
@@ -44,6 +46,7 @@ def test_disk_loss_on_the_last_server_loses_all_payments_that_the_standby_lacks(
 
 
 def test_modelled_maintenance_destroys_no_disk():
+    """The availability model never counts planned maintenance as data loss."""
     events, _, alone = solve(
         sized("one-site-3node", 2, copies_min=1), only(maintenance__per_year=9)
     )
@@ -52,6 +55,7 @@ def test_modelled_maintenance_destroys_no_disk():
 
 @pytest.mark.parametrize("copies", [1, 2])
 def test_availability_output_warns_of_a_single_disk_only_with_one_copy(tmp_path, copies):
+    """The availability estimate warns of single-disk risk only if one copy is enough to commit."""
     pair = MeasuredTopology("pair", sized("one-site-3node", 2, copies_min=copies), {})
     save_measurements(tmp_path / "measurements.json", [pair])
     output = run("--results", tmp_path, "-t", "pair").stdout

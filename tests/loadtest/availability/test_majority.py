@@ -39,17 +39,20 @@ def share_down(per_year, duration_s):
 @pytest.mark.parametrize("counts", [(1, 1, 1), (2, 2, 1)])
 @pytest.mark.parametrize("per_year", [2, 300])
 def test_modelled_server_failures_match_the_binomial_tail(untruncated, counts, per_year):
+    """For a majority quorum, modelled downtime equals the chance that most servers are down."""
     (values, q), n = server_failures(per_year, 20 * HOUR), sum(counts)
     expected = sum(comb(n, k) * q**k * (1 - q) ** (n - k) for k in range(n // 2 + 1, n + 1))
     assert unavailability(values, counts) == pytest.approx(expected, rel=1e-6)
 
 
 def test_site_outages_stop_payments_only_when_two_overlap(untruncated):
+    """In the model, a majority quorum over three locations is down only if two sites are."""
     values, s = only(site__per_year=5, site__duration_s=9 * HOUR), share_down(5, 9 * HOUR)
     assert unavailability(values) == pytest.approx(3 * s**2 - 2 * s**3, rel=1e-6)
 
 
 def test_one_server_failure_stops_a_majority_layout_during_site_maintenance():
+    """In the model, a majority quorum with one site in maintenance survives no server failure."""
     values, q = server_failures(2, 4 * HOUR)
     values |= {"standby_maintenance.per_year": 1, "standby_maintenance.duration_s": 8 * HOUR}
     # It starts on a healthy cluster, so a server is down for 8 / (8 + 4) of its usual share.
@@ -58,6 +61,7 @@ def test_one_server_failure_stops_a_majority_layout_during_site_maintenance():
 
 
 def test_link_failure_stops_a_majority_layout_only_if_the_third_location_is_down():
+    """In the model, a majority quorum survives a cut link while the third location is up."""
     values = only(link__per_year=1, site__per_year=1)
     link = site = share_down(1, 4 * HOUR)
     assert unavailability(only(link__per_year=1)) == 0
@@ -65,6 +69,7 @@ def test_link_failure_stops_a_majority_layout_only_if_the_third_location_is_down
 
 
 def test_disaster_during_a_link_failure_loses_no_payment():
+    """In the model, a majority quorum loses no data if a site is destroyed while a link is cut."""
     model = Model(
         MajorityRules(layout()), values := only(disaster__per_year=1e-3, link__per_year=9)
     )
@@ -79,6 +84,7 @@ def test_destruction_of_every_location_loses_payments_since_the_last_backup(untr
 
 
 def test_majority_layout_uses_the_election_time_measured_for_the_reviewed_design():
+    """The modelled majority-quorum alternative borrows Kessai's measured election time."""
     arguments = ("-t", "renewed-3node", "-t", "majority-2+2+1")
     design, found = json.loads(run(*arguments, "--json").stdout)["estimates"]
     assert (design["modelled_only"], found["modelled_only"]) == (False, True)

@@ -43,6 +43,7 @@ def server_failures(per_year, repair_s):
 @seeded
 @given(rates, repairs)
 def test_three_node_downtime_matches_the_closed_form_for_2_of_3(per_year, repair_s):
+    """The model's downtime for three nodes equals the exact formula for a 2-of-3 quorum."""
     values, q = server_failures(per_year, repair_s)
     found = downtime_s(find("one-site-3node"), values) / YEAR_S
     assert found == pytest.approx(3 * q**2 - 2 * q**3, rel=1e-6)
@@ -56,6 +57,7 @@ class AnyServerWillDo(QuorumLogRules):
 @seeded
 @given(rates, repairs)
 def test_two_node_downtime_matches_the_closed_forms_for_1_of_2(per_year, repair_s):
+    """The model's downtime for two nodes equals the exact formulas for needing one of them."""
     values, q = server_failures(per_year, repair_s)
     pair = sized("one-site-3node", 2, copies_min=1)
     assert downtime_s(pair, values, AnyServerWillDo) / YEAR_S == pytest.approx(q**2, rel=1e-6)
@@ -82,6 +84,7 @@ def test_iterative_solver_converges_with_a_long_rebuild_time(monkeypatch):
 
 
 def test_omitted_markov_states_account_for_the_truncation_error(monkeypatch):
+    """The availability model reports enough omitted probability to cover the states it drops."""
     values, q = server_failures(2, 4 * HOUR)
     monkeypatch.setattr(chain, "_NEGLIGIBLE", 1e-4)
     model = Model(QuorumLogRules(find("one-site-3node")), values)
@@ -91,6 +94,7 @@ def test_omitted_markov_states_account_for_the_truncation_error(monkeypatch):
 
 @pytest.mark.parametrize("per_year", [2, 8])
 def test_modelled_server_failures_do_not_cancel_planned_stops(per_year):
+    """In the availability model, planned downtime is the same however often servers fail."""
     values, _ = server_failures(per_year, 24 * HOUR)
     values |= {"planned_stop.per_year": 2, "planned_stop.duration_s": 3 * HOUR}
     assert downtime_s(find("renewed-3node"), values) == pytest.approx(6 * HOUR, rel=0.005)
@@ -117,6 +121,7 @@ def test_modelled_downtime_is_zero_without_failures():
 
 
 def test_manual_failover_downtime_and_loss_match_the_closed_forms():
+    """The model's downtime and data loss for a manual failover equal the exact formulas."""
     values = only(site__per_year=0.01, site__duration_s=3 * HOUR, operator__response_s=HOUR)
     model = Model(QuorumLogRules(find("legacy-2node")), values)
     shares, counts = model.chain.solve(values)
@@ -172,6 +177,7 @@ def test_estimate_uses_measured_failover_times_and_its_causes_sum_to_the_downtim
 
 
 def test_an_external_etcd_counts_as_one_member_in_each_failure_domain():
+    """The availability model treats an external etcd like one member at each location."""
     own, values = find("renewed-3node"), only(etcd__per_year=2, site__per_year=1)
     external = replace(own, etcd=(), external_etcd=ExternalEtcd(("127.0.0.1:2379",)))
     assert 0 < downtime_s(external, values) == pytest.approx(downtime_s(own, values))
@@ -179,6 +185,7 @@ def test_an_external_etcd_counts_as_one_member_in_each_failure_domain():
 
 @pytest.mark.parametrize(("limit", "value"), [("_NEGLIGIBLE", 1e-5), ("_MAX_STATES", 3)])
 def test_server_failure_rate_is_independent_of_which_server_leads(monkeypatch, limit, value):
+    """The modelled leader failure rate stays right when servers are not interchangeable."""
     monkeypatch.setattr(chain, limit, value)
     host = Host(name="h", ssh="h", programs=("a1", "e1"))
     values = only(node__per_year=2, software__per_year=1, software__duration_s=HOUR)

@@ -32,6 +32,7 @@ def test_assumption_override_changes_only_the_named_topology_and_key(file):
 
 
 def test_topology_variants_inherit_the_designs_failure_rates_unless_overridden(file):
+    """A topology derived from a design uses that design's failure rates, unless it has its own."""
     file.write_text(
         "[topology.renewed-3node.node]\nper_year = 1\n[topology.renewed-2node.node]\nper_year = 5"
     )

@@ -37,6 +37,7 @@ def test_patroni_model_picks_the_expected_leader_after_failures(faults, in_sync,
 
 
 def test_two_node_patroni_model_matches_the_closed_forms():
+    """The model's downtime for a two-node Patroni cluster equals the exact formulas."""
     values, q = server_failures(50, 20 * HOUR)
     for copies_min, expected in ((2, 2 * q - q**2), (1, 2 * q**2 - q**3)):
         pair = sized("postgres-3node", 2, copies_min=copies_min)

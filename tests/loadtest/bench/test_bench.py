@@ -96,6 +96,7 @@ async def test_benchmark_raises_an_error_if_no_request_is_approved(case, code):
 
 
 def test_benchmark_sales_use_terminal_ids_interleaved_with_the_preloaded_ones():
+    """Benchmark sales are inserted all over a preloaded ledger's key range, not at its end."""
     sales = [settle_command(each) for each in islice(requests(4), 8)]
     assert len({each.key for each in sales}) == 8
     assert [each.terminal for each in sales[:4]] == [each.terminal for each in sales[4:]]
@@ -111,6 +112,7 @@ async def test_benchmark_stream_requests_are_approved_by_the_api_server():
 
 
 async def test_open_loop_client_sends_without_waiting_and_times_requests_from_their_schedule():
+    """The fixed-rate benchmark client includes queueing time, avoiding coordinated omission."""
     release = asyncio.Event()
 
     async def hold(request, context):
@@ -129,6 +131,7 @@ async def test_open_loop_client_sends_without_waiting_and_times_requests_from_th
 
 
 async def test_open_loop_client_counts_refused_streams_as_shed_without_changing_node():
+    """The benchmark counts an HTTP/2 REFUSED_STREAM as load shedding, not as a node failure."""
     peers = Counter()
 
     async def refuse(request, context):
@@ -182,11 +185,13 @@ async def test_benchmark_client_retries_on_another_node_with_the_same_idempotenc
     ],
 )
 def test_overload_recovery_needs_two_seconds_of_timely_approvals(windows, expected):
+    """The benchmark calls a cluster recovered from overload after two seconds of fast approvals."""
     kinds = {"+": [Arrival(0, 1, 0.1)], "s": [Arrival(0, 1, 0.9)], "x": [Arrival(0, 1)], ".": []}
     assert recovery_time([kinds[each] for each in windows]) == expected
 
 
 def test_a_failover_is_one_leader_change_however_far_the_epoch_jumps():
+    """The benchmark counts leader changes by events, not by the difference in term numbers."""
     monitor = LeaderMonitor(SimpleNamespace(node="a1", epoch=6), {})
     changes = []
     for role, epoch in [("follower", 6), ("leader", 18), ("leader", 18), ("follower", 25)]:
@@ -220,6 +225,7 @@ def test_a_cpu_limit_pauses_a_busy_process_and_always_resumes_it():
 def test_benchmark_interleaves_rounds_and_starts_each_target_once_unless_isolated(
     isolate, expected
 ):
+    """Benchmark targets take turns in each round, so drift in the machine affects all alike."""
     said, order = [], []
 
     def target(name):
@@ -334,7 +340,10 @@ def test_bench_runs_the_overload_experiment_on_a_cluster_and_its_baseline(tmp_pa
 
 
 def test_preloaded_ledger_equals_a_settled_one_and_keeps_each_disk_id(tmp_path: Path) -> None:
-    """The ledger digest covers every row."""
+    """A benchmark's prefilled ledger is identical to one built by real payments.
+
+    The ledger digest covers every row.
+    """
     folders = [tmp_path / name for name in ("a1", "a2")]
     own = []
     for folder in folders:

@@ -37,6 +37,7 @@ def test_only_a_successful_etcd_transaction_counts_as_an_approval(succeeded):
 
 
 def test_etcd_benchmark_delays_witness_links_only_if_a_round_trip_time_is_set():
+    """The etcd benchmark adds network delay to the third location only if sites are distant."""
     assert len(etcd_peer.witness_delays(replace(find("renewed-3node"), rtt_ms=8))) == 4
     assert not etcd_peer.witness_delays(find("renewed-3node"))
 

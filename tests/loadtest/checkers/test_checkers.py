@@ -145,6 +145,7 @@ def test_sale_missing_from_one_replica_is_a_lost_approval(folder: Path) -> None:
 
 
 def test_sale_missing_from_all_replicas_is_a_lost_approval_without_divergence(folder: Path) -> None:
+    """The checkers report an approved sale that no replica has as lost, not as a mismatch."""
     lost = change_first(records(SALE, service=1), lambda line: None)
     found = findings_by_checker(alter_all_ledgers(folder, lost))
     assert found["divergence"].verdict is Verdict.PASS
@@ -190,6 +191,7 @@ def test_sale_kept_only_by_replicas_discarded_in_a_failover_is_reported_as_lost(
 def test_identical_corruption_on_all_replicas_fails_the_expected_checkers(
     folder: Path, wanted: Callable[[Json], bool], change: Change, by: str
 ) -> None:
+    """The checkers catch wrong data even if every replica has the same wrong data."""
     assert failed_checkers(alter_all_ledgers(folder, change_first(wanted, change))) == set(
         by.split()
     )
@@ -218,6 +220,7 @@ def test_idempotency_key_with_two_ledger_records_is_reported_as_a_double_effect(
 
 
 def test_reissued_reference_number_of_a_lost_payment_is_a_double_effect(folder: Path) -> None:
+    """The checkers fail a run in which two payments got the same reference number."""
     evidence = bundle.read(folder)
     assert findings_by_checker(evidence)["double_effect"].verdict is Verdict.PASS
     heard = evidence.history.heard
@@ -392,6 +395,7 @@ def test_conservation_checker_fails_if_a_ledger_total_is_off_by_one(
 def test_dcc_follow_up_outside_the_currency_offer_fails_the_conservation_checker(
     tmp_path: Path, change: Json
 ) -> None:
+    """The checkers fail a refund or capture that departs from the agreed currency conversion."""
     # This seed produces a DCC follow-up.
     folder = generate_evidence(seed=8, terminals=4, actions=200).write(tmp_path)
 
@@ -479,6 +483,7 @@ def test_checkers_pass_pruned_logs_with_a_note_on_the_unchecked_entries(folder: 
 
 
 def test_divergence_in_pruned_entries_is_detected_by_the_final_chain_hash(folder: Path) -> None:
+    """The checkers detect differing logs by their hash, even if the entries were pruned."""
     for node in NODES:
         prune(folder, node, 10_000_000)
     given = alter(
@@ -490,7 +495,10 @@ def test_divergence_in_pruned_entries_is_detected_by_the_final_chain_hash(folder
 
 
 def test_divergence_checker_returns_unknown_if_replica_logs_do_not_overlap(folder: Path) -> None:
-    """a3's log ends where those of the others begin, and its ledger is of another index."""
+    """The replica comparison is inconclusive if the replicas have no log index in common.
+
+    a3's log ends where those of the others begin, and its ledger is of another index.
+    """
     for node in ("a1", "a2"):
         prune(folder, node, 400)
     make_lagging(folder, "a3", 400)

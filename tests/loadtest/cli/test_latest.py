@@ -26,6 +26,7 @@ def state(drill_evidence, tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("command", ["report", "verify"])
 def test_latest_argument_prints_a_warning_only_if_a_newer_run_is_skipped(state, command):
+    """`latest` as a run name warns if it passes over a newer run that it cannot use."""
     result = kessai(command, "latest")
     assert (DRILL in result.stdout, result.stderr) == (True, "")
 
@@ -46,10 +47,12 @@ def failed_load_test(state):
 
 
 def test_report_of_latest_shows_a_failed_load_test_instead_of_an_older_pass(failed_load_test):
+    """`kessai report latest` shows the newest run even if it failed."""
     assert NEWER in kessai("report", "latest").stdout
 
 
 def test_verify_of_latest_warns_of_a_failed_load_test_without_ledgers(failed_load_test):
+    """`kessai verify latest` warns if it skips a newer, failed load test that has no ledgers."""
     result = kessai("verify", "latest")
     assert result.exit_code == 0
     assert NEWER in result.stderr

@@ -162,6 +162,7 @@ def test_encoded_inquiry_includes_the_merchant_id():
     ],
 )
 def test_C7_terminal_reverses_a_refused_payment_only_after_an_unknown_outcome(failures, reverses):
+    """A terminal reverses a refused payment only if an earlier attempt may have charged."""
     stopped = errors.of_refusal(Refusal(RefusalKind.SERVICE_RESTRICTED, "", "stopped"))
     exchange = RetryState(EndpointSelector.create(("a1", "a2")), RetryPolicy())
     exchange.step(Begin(), 0, lambda: 0.5)

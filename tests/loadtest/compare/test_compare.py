@@ -86,6 +86,7 @@ def run_with_fake_drills(
 
 
 def test_topology_comparison_accepts_only_drills_with_an_operators_step() -> None:
+    """`kessai compare` runs only drills in which a scripted operator can recover the cluster."""
     other = msgspec.structs.replace(CRASH, steps=(Steady(1.0), Kill("leader")), name="other")
     assert comparable((CRASH, other, LOSS)) == (CRASH, LOSS)
     assert chosen((CRASH, other, LOSS), (), quick=False) == (CRASH, LOSS)

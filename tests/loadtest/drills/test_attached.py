@@ -79,6 +79,7 @@ def guarded(lock_lost=False):
 
 @pytest.mark.parametrize(("waiting", "refused"), [(5, 0), (0, 5)])
 def test_guard_aborts_drill_on_an_outage_but_not_on_idle_time(waiting, refused):
+    """A drill on live hosts aborts when payments stall, but not when there is no traffic."""
     _, _, guard = guarded()
     guard.observe(Progress(9, 0, 0, 0, 0, 0, 0))
     guard.observe(Progress(11, 0, 0, 0, 0, 0, waiting, refused))
@@ -89,6 +90,7 @@ def test_guard_aborts_drill_on_an_outage_but_not_on_idle_time(waiting, refused):
 
 
 def test_guard_aborts_drill_if_a_fault_outlasts_the_hosts_automatic_repair_time():
+    """A drill on live hosts fails if the hosts' safety timer may have undone its fault."""
     cluster, log, guard = guarded()
     log.add(Healed(0, "a1"))
     cluster.sleep(60)
@@ -99,6 +101,7 @@ def test_guard_aborts_drill_if_a_fault_outlasts_the_hosts_automatic_repair_time(
 
 
 def test_losing_the_drill_lock_cancels_a_wait_but_faults_are_still_healed():
+    """`kessai drill stop` interrupts a drill's wait, but not the clean-up that follows."""
     cluster, _, guard = guarded(lock_lost=True)
     with pytest.raises(DrillFailed, match="drill stop"), guard.armed():
         Cluster.sleep(cluster, 10 * LIMIT_S)
@@ -139,6 +142,7 @@ def test_invalid_command_line_runs_no_drill_on_hosts(options, message):
 
 
 def test_service_probes_of_two_runs_share_no_key_or_card():
+    """The test payments of two drills never share an idempotency key or a card."""
     probes = [each for tag in ("ABCDEFGH", "BCDEFGHI") for each in service_probes(1, 20261123, tag)]
     assert len({each.key for each in probes}) == len({each.card_token for each in probes}) == 14
 

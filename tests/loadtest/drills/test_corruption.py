@@ -53,6 +53,7 @@ def test_bit_flip_changes_exactly_one_bit_chosen_by_the_seed(tmp_path, seed):
 
 
 def test_injected_bit_flip_is_reported_as_present_then_overwritten_then_archived(tmp_path):
+    """A drill can tell whether its injected disk error still exists, or how it disappeared."""
     flip = flip_random_bit(data_directory(tmp_path), random.Random(1))
     assert flip.state() is Corruption.PRESENT
     (tmp_path / "disk/settlement.db").write_bytes(CONTENT)
@@ -94,5 +95,6 @@ def test_corruption_fault_flips_another_bit_if_the_first_is_overwritten():
     ("state", "is_replaced"), [(Corruption.PRESENT, True), (Corruption.ARCHIVED, False)]
 )
 def test_heal_replaces_the_disk_unless_the_node_has_rebuilt_itself(state, is_replaced):
+    """After a disk corruption drill, the disk is replaced unless the node already did so."""
     harness, _ = run([CorruptDisk("a1"), Heal()], [state], replace(HEALTHY, damaged=True))
     assert ("replace-disk a1" in harness.cluster.actions) == is_replaced

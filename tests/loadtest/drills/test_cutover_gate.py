@@ -19,6 +19,8 @@ from tests.loadtest.drills import lossy_node
 def test_cutover_rehearsal_with_an_e_money_replay_fails_only_if_a_payment_is_lost(
     lost, tmp_path, monkeypatch
 ):
+    """A migration rehearsal with recorded e-money traffic fails exactly if a payment is lost."""
+
     def node_command(settings):
         return [sys.executable, lossy_node.__file__, str(settings)]
 

@@ -36,6 +36,7 @@ def survey(folder: Path, nodes: Directory, within_s: float = 20.0) -> ServicesPr
 
 
 def test_service_probes_cover_every_service_with_unique_keys_and_cards() -> None:
+    """A drill's test payments cover every payment service, with no repeated key or card."""
     both = (*SEVEN, *service_probes(2, 20261123))
     assert {request.service for request in SEVEN} == set(Service) - {Service.ALL}
     assert len({request.key for request in both}) == 14
@@ -80,6 +81,7 @@ def test_no_service_is_available_if_no_node_is_reachable(tmp_path: Path) -> None
 def test_service_probes_fail_if_unsent_and_count_only_recorded_approvals(
     tmp_path: Path,
 ) -> None:
+    """A service counts as available only if its test payment was sent and approved."""
     with pytest.raises(DrillFailed, match="probes were not sent"):
         probe_services(SEVEN, tmp_path / HISTORY, lambda *given: None, 1.0)
 

@@ -45,6 +45,7 @@ def test_unsupported_fault_target_is_rejected_when_the_drill_is_loaded(fault, tm
 
 
 def test_every_built_in_fault_declares_its_target_kinds_and_a_way_to_confirm_it():
+    """Each fault type says what it can target, and how to check that it took effect."""
     for kind in FAULTS.values():
         assert "target_kinds" in vars(kind), kind
         assert {"took_effect", "impairments"} & set(vars(kind)), kind
@@ -105,6 +106,7 @@ def test_a_failover_that_never_happens_fails_the_drill(wait):
 
 
 def test_timeout_before_any_fault_makes_the_drill_inconclusive():
+    """A drill that times out before injecting any fault proves nothing, so it does not fail."""
     assert run(Await(active="b"), Kill("leader")).ruling is Ruling.INCONCLUSIVE
 
 

@@ -50,6 +50,7 @@ def test_drill_cannot_pass_if_the_traffic_file_was_not_sent(rate, fault_ms, resu
 
 
 def test_steady_state_is_not_reached_while_file_traffic_has_a_backlog():
+    """A drill does not call the load steady while replayed traffic is behind schedule."""
     control = LimitedCluster(2000, fitted=True).control
     control.mark_added_load_lagging()
     with pytest.raises(WaitTimeout):
@@ -79,6 +80,7 @@ def test_drill_kills_the_leader_during_a_replay(tmp_path, monkeypatch):
 
 
 def test_rehearsed_maintenance_windows_do_not_block_terminals_that_replay_traffic(tmp_path):
+    """A rehearsal's maintenance window exempts replayed terminals, but not other test traffic."""
     (tmp_path / "in.csv").write_text("time,amount,service\n0,5,E_MONEY\n")
     TimedFile.of_replay(tmp_path / "in.csv", 1, tmp_path / "script")
     terminal = ReplayedTraffic(

@@ -115,12 +115,14 @@ def test_drill_fails_unless_an_explicitly_requested_rate_is_reached(fitted):
 
 @pytest.mark.parametrize("rate", [1, 300])
 def test_refused_requests_count_towards_neither_capacity_nor_a_steady_state(rate):
+    """Refused payments do not count as throughput when a drill measures or awaits load."""
     with pytest.raises(DrillFailed):
         LimitedCluster(2000, rate, refusing=1.0).control.await_steady(5)
     assert LimitedCluster(2000, refusing=0.5).control.measure_capacity() == 0
 
 
 def test_load_on_a_site_with_limited_services_is_steady_unless_every_request_is_refused():
+    """If a site offers only some services, refusals of the others do not fail a drill's wait."""
     cluster = LimitedCluster(2000, refusing=0.55)
     cluster.control.change_rate(1.0)
     with pytest.raises(DrillFailed):
@@ -156,6 +158,7 @@ def measure_constant_latency_cluster(peak, terminals, latency_s):
 )
 @pytest.mark.parametrize("latency_s", [0.25, 0.35])
 def test_capacity_is_a_lower_bound_if_the_ramp_runs_out_of_terminals(terminals, ruling, latency_s):
+    """If the load generator is the bottleneck, capacity is reported as "at least" its result."""
     measured = measure_constant_latency_cluster(500, terminals, latency_s)
     verdict = compute_verdict(drill.Thresholds(), figures(), summarise_events([measured]), PASSED)
     assert verdict.ruling is ruling

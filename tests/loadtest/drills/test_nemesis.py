@@ -217,6 +217,7 @@ def test_next_fault_avoids_earlier_targets_and_sites_that_are_down(harness: Neme
 def test_nemesis_records_a_killed_nodes_last_index_and_log_file_offset(
     harness: NemesisHarness,
 ) -> None:
+    """The fault injector notes where a killed node's log ended, to measure its catch-up."""
     harness.inject(Kill("standby-node"))
     assert harness.nemesis.absent_index == 70
     harness.heal()

@@ -24,12 +24,14 @@ from tests.loadtest.drills.test_verdict import PASSED, figures
 def test_p50_ratio_threshold_fails_if_a_median_is_missing_or_the_ratio_is_too_high(
     steady_ms, fault_ms, ruling
 ):
+    """A drill fails if median latency during the fault is too far above normal, or unknown."""
     course = RunSummary(steady_p50_ms=steady_ms, fault_p50_ms=fault_ms)
     assert compute_verdict(Thresholds(p50_ratio=2), figures(), course, PASSED).ruling is ruling
 
 
 @pytest.mark.soak
 def test_slow_disk_drill_fails_its_p50_threshold_if_the_slow_leader_is_not_replaced(tmp_path):
+    """With slow-node detection off, the slow disk drill fails on median latency, as it should."""
     drill = replace(find("leader-slow-disk"), overrides=Overrides(timings={"slow_node_ms": 0}))
     verdict, _ = play_drill(drill, seed=1, keep=tmp_path)
     assert verdict.course.fault_p50_ms > 10 * verdict.course.steady_p50_ms

@@ -253,11 +253,13 @@ def changed_standby(**keys: Any) -> Topology:
 def test_replication_gaps_lists_replicas_that_the_topology_needs_in_sync(
     status: NodeStatus, standby: dict[str, Any], missing: str
 ) -> None:
+    """A drill can list the replicas that it still expects to become in sync."""
     found = replication_gaps(status, changed_standby(**standby))
     assert re.fullmatch(f"{missing}.*" if missing else "", found)
 
 
 def test_down_node_still_in_the_in_sync_set_is_reported_as_a_replication_gap() -> None:
+    """A drill keeps waiting while a stopped node is still listed as in sync."""
     assert replication_gaps(HEALTHY, two_sites(), {"b2"}) == "b2 taken out of the in-sync sets"
 
 
@@ -313,6 +315,8 @@ def test_no_commits_step_requires_an_unchanged_commit_index_from_every_node(
     problem: type[DrillFailed] | None,
     message: str,
 ) -> None:
+    """The drill step that expects a site to commit nothing needs proof from each of its nodes."""
+
     def statuses(timeout_s: float) -> dict[str, NodeStatus | None]:
         poll = polls.pop(0) if len(polls) > 1 else polls[0]
         return {

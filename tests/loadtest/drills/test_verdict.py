@@ -92,6 +92,7 @@ def test_latest_result_of_a_call_is_final_regardless_of_line_order() -> None:
 
 
 def test_unanswered_and_unsent_requests_count_as_unserved() -> None:
+    """Requests that were never sent or never answered count against a drill's result."""
     measured = measure(history_of(result_at(0, 1_010), unsent=4, requests=2))
     assert (measured.slots, measured.answered) == (6, 1)
     assert (measured.failed, measured.unknown_at_end, measured.unserved) == (1, 1, 5)
@@ -115,6 +116,7 @@ def test_longest_wait_counts_only_requests_in_the_steady_state_or_fault_interval
 
 
 def test_load_generator_stalls_are_reported_without_a_threshold() -> None:
+    """A pause of the load generator itself is shown in the verdict, but does not fail it."""
     history = replace(
         history_of(result_at(0, 1_010)), stalls=(Stall(1_100.0, 700.0), Stall(1.0, 9e9))
     )
@@ -171,6 +173,7 @@ def bad_rows(verdict: DrillVerdict) -> list[str]:
 def test_missed_threshold_fails_only_its_own_verdict_row(
     limits: Thresholds, summary: dict[str, Any], row: str
 ) -> None:
+    """Each threshold that a drill misses marks only its own line of the verdict as failed."""
     verdict = ruling(limits, **summary)
     assert verdict.ruling is (Ruling.FAIL if row else Ruling.PASS)
     assert bad_rows(verdict) == ([row] if row else [])
@@ -231,6 +234,7 @@ def test_drill_summary_ends_the_fault_interval_at_the_last_steady_state(
     healed_ms: float | None,
     disturbed: tuple[float, float],
 ) -> None:
+    """A drill's fault period lasts until the load is steady again for the last time."""
     summary = summarise_events(events)
     assert (summary.steady_ms, summary.healed_ms, summary.disturbed) == (
         steady_ms,
@@ -298,6 +302,7 @@ def test_refusals_fail_a_drill_unless_it_expects_them(thresholds, code, passes):
 
 
 def test_new_leader_threshold_fails_if_the_new_epoch_has_no_leader():
+    """A drill that expects a new leader fails if no node leads at the end."""
     assert bad_rows(ruling(GENEROUS, leader_after="nobody")) == ["leader and epoch"]
 
 

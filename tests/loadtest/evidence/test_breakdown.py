@@ -38,6 +38,7 @@ def test_latency_is_attributed_to_a_slow_commit_instead_of_the_queues_it_causes(
 
 
 def test_latency_is_attributed_to_too_few_terminals_when_responses_are_quick():
+    """Latency is blamed on the load generator if requests wait for a free terminal."""
     found = explain(rate=400, terminals=2)
     assert (found.dominant_stage, found.cause) == (Stage.GENERATOR, Cause.TERMINALS)
     assert not found.is_knock_on
@@ -60,6 +61,7 @@ def test_latency_breakdown_names_the_dominant_stage(options, stage, cause):
 
 
 def test_latency_is_not_attributed_to_terminals_when_the_node_is_saturated():
+    """If the node's queue is the bottleneck, latency is not blamed on too few terminals."""
     assert explain(lambda at: changed(HEALTHY, queue_ms=70), terminals=5).cause is Cause.QUEUE
 
 
@@ -77,6 +79,7 @@ def test_latency_of_the_backlog_after_a_failover_is_attributed_to_retries():
 
 @pytest.mark.parametrize(("node", "cause"), [("a1", Cause.DISK), ("a2", Cause.RETRIES)])
 def test_retry_time_is_attributed_to_a_slow_disk_only_without_a_leader_change(node, cause):
+    """Retries are blamed on a slow disk only if no leader change explains them."""
     found = explain(
         lambda at: SLOW_DISK if at < 4500 else changed(SLOW_DISK, node=node),
         change=lambda at: {"retry_ms": 1200, "attempts": 3} if at >= 4500 else None,

@@ -54,6 +54,7 @@ def test_outage_without_recovery_fails_any_downtime_threshold(result):
 
 
 def test_outage_end_is_attributed_to_the_repair_if_payments_resume_after_the_load_stops():
+    """If payments resume only after the fault is undone, the outage is not called self-healed."""
     events = [Injected(0, "kill", ("a1",), at_ms=5_000), Healed(0, "a1", at_ms=9_900)]
     assert gap_ended(measure(gathered(run(5_000, 10_500))), events) is DowntimeEnd.REPAIR
 
@@ -65,12 +66,14 @@ def test_single_refusal_at_the_end_is_not_an_outage():
 
 @pytest.mark.parametrize("result", [Result.OK, Result.UNKNOWN])
 def test_single_payment_resolved_after_the_load_counts_as_a_wait_but_not_downtime(result):
+    """One payment that stays unresolved while others succeed is slow, but is not an outage."""
     figures = measure(gathered(run(2_000, 25_000, result, to_ms=2_050)))
     assert not figures.downtime_ongoing
     assert (figures.longest_gap_ms, figures.longest_wait_ms) == (60, 23_000)
 
 
 def test_evidence_format_2_leaves_unknown_outcomes_out_of_the_longest_wait():
+    """Old evidence (format 2) is re-evaluated by its own rule, which ignored timed-out payments."""
     assert format2.measure(gathered(run(9_000, 20_000, Result.UNKNOWN))).longest_wait_ms == 10
 
 
@@ -78,6 +81,7 @@ def test_evidence_format_2_leaves_unknown_outcomes_out_of_the_longest_wait():
 def test_load_test_recheck_uses_the_downtime_rule_of_the_recorded_format_version(
     tmp_path, number, ruling
 ):
+    """Verifying an old load test computes downtime the way its release did."""
     with Recorder(tmp_path / HISTORY) as recorder:
         for line in run(9_000, 17_000):
             recorder.write(line)

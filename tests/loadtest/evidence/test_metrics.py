@@ -58,6 +58,7 @@ def test_request_counts_by_outcome_add_up_to_the_number_of_requests():
 
 
 def test_downtime_agrees_with_a_count_of_every_millisecond():
+    """On random histories, the downtime calculation matches a brute-force count."""
     draw = random.Random(1)
     for _ in range(500):
         payments = []

@@ -143,6 +143,7 @@ def test_load_generator_exits_when_its_parent_process_is_killed(
 def test_running_generator_accepts_rate_change_roll_over_and_extra_requests(
     plan: LoadPlan, tmp_path: Path
 ) -> None:
+    """A running load generator can change rate, start a new business day and send extras."""
     listener = Listener()
     with Generator(plan, tmp_path, listener) as running:
         listener.wait_for(responses=60)

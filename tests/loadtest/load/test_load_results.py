@@ -93,6 +93,7 @@ def test_load_test_is_inconclusive_if_the_requested_rate_is_not_reached():
 
 
 def test_load_test_is_inconclusive_if_refusals_or_late_responses_make_up_its_rate():
+    """Refused and late payments do not count towards reaching a load test's target rate."""
     assert ruling(50 * (OK + REFUSED), profile="steady", max_refused=50) is Ruling.INCONCLUSIVE
     late = ruling(90 * OK, profile="burst", heard=lambda due: due if due < 4000 else max(due, 8000))
     assert late is Ruling.INCONCLUSIVE
@@ -116,6 +117,7 @@ def queued(rates, capacity):
 def test_traffic_files_rate_counts_as_reached_only_if_its_peak_is_served(
     name, peak_s, capacity, reached
 ):
+    """A load test from a traffic file must serve the file's peak, not just its average rate."""
     rates = 10 * [1] + peak_s * [20] + 90 * [1]
     shape = tuple(each / 20 for each in rates) if name == "table" else (1.0,)
     history, profile = (
@@ -126,6 +128,7 @@ def test_traffic_files_rate_counts_as_reached_only_if_its_peak_is_served(
 
 
 def test_rate_table_peak_too_short_to_hold_a_request_does_not_count_as_missed():
+    """A peak in a rate file that is too brief for even one request does not count as missed."""
     profile = Profile("table", "", 2, 10, 1, (0.5, 1, 0.5), (0, 0.51, 0.52))
     busy, idle = (gathered(queued(10 * [rate], 100)) for rate in (1, 0))
     assert [served_share(each, measure(each), profile) for each in (busy, idle)] == [1, 0]

@@ -206,6 +206,7 @@ def test_rate_table_reads_ranges_dates_and_units(write, text, span_s, requests):
     ],
 )
 def test_rate_table_is_refused_if_its_unitless_times_may_be_times_of_day(write, times, reading):
+    """A load rate file is refused if its times could be either seconds or times of day."""
     rows = "".join(f" / {each},5" for each in times.split())
     with pytest.raises(InputError, match=reading):
         load_rate_table(write(f"time,rate{rows}"))
@@ -219,6 +220,7 @@ def test_rate_table_refuses_a_range_that_may_use_the_12_hour_clock(write, hours)
 
 
 def test_rate_table_refuses_unitless_times_under_the_japanese_heading_for_time_or_hours(write):
+    """Bare numbers under the heading 時間 in a rate file are refused: they may be hours."""
     with pytest.raises(InputError, match="hours of the day"):
         load_rate_table(write("時間,TPS / 0,5 / 6,20 / 12,30 / 18,10"))
 

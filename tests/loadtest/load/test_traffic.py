@@ -22,6 +22,7 @@ def next_requests(terminal: TrafficGenerator, actions: int = 400) -> list[Reques
 
 
 def test_generated_traffic_is_determined_by_seed_terminal_and_tag() -> None:
+    """Generated payments are reproducible from the seed, and differ between terminals and runs."""
     assert next_requests(new_terminal()) == next_requests(new_terminal())
     assert next_requests(new_terminal()) != next_requests(new_terminal(seed=2))
     assert next_requests(new_terminal()) != next_requests(new_terminal(1))
@@ -77,6 +78,7 @@ def test_ledger_refuses_none_of_the_generated_traffic() -> None:
 
 
 def test_roll_over_closes_all_services_and_starts_the_next_business_date() -> None:
+    """Changing the business date makes a simulated terminal do its daily close first."""
     terminal = new_terminal()
     before = [terminal.next() for _ in range(40)]
     terminal.roll_over()

@@ -107,11 +107,13 @@ def test_unparsable_spin_output_raises_spin_failed(said: str, words: str) -> Non
 
 
 def test_model_check_is_reported_as_vacuous_if_a_required_state_is_never_reached() -> None:
+    """A model check "proves nothing" if it never reaches the situations it is meant to test."""
     wanted = Instance("small", "", {}, witnesses=("a second leader commits", "a read is answered"))
     assert verdict(wanted, parse(CLEAN, 0.0)) == "proves nothing, never seen: a read is answered"
 
 
 def test_mutant_macros_and_required_states_match_the_promela_source() -> None:
+    """The injected bugs and target states listed in Python all exist in the Spin model."""
     text = MODEL.read_text()
     assert set(re.findall(r"\bBUG_[A-Z0-9_]+", text)) == {each.macro for each in MODEL_MUTANTS}
     wanted = {witness for instance in INSTANCES for witness in instance.witnesses}

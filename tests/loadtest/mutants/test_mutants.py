@@ -29,6 +29,7 @@ ALL = pytest.mark.parametrize("mutant", catalogue.MUTANTS, ids=lambda mutant: mu
 
 
 def test_every_mutant_has_a_unique_name_and_cites_a_documented_rule() -> None:
+    """Each deliberately injected bug has its own name, and names the protocol rule it breaks."""
     assert len({each.name for each in catalogue.MUTANTS}) == len(catalogue.MUTANTS)
     protocol = Path(__file__).parents[3] / "docs" / "protocol.md"
     rules = re.findall(r"^(?:- \*\*([A-Z]\d+)\b|(\d)\. \*\*)", protocol.read_text(), re.MULTILINE)
@@ -36,6 +37,7 @@ def test_every_mutant_has_a_unique_name_and_cites_a_documented_rule() -> None:
 
 
 def test_every_mutant_is_covered_by_the_simulator_or_a_drill() -> None:
+    """Each deliberately injected bug has a simulation or a drill that is meant to catch it."""
     known = {profile.name for profile in PROFILES}
     assert all(set(each.profiles) <= known for each in catalogue.MUTANTS)
     assert all(each.simulated or each.drill for each in catalogue.MUTANTS)
@@ -101,6 +103,7 @@ def finding(checker: str, *problems: str) -> Finding:
 
 
 def test_mutant_counts_as_detected_only_by_its_expected_checker() -> None:
+    """An injected bug counts as caught only if the checker meant to catch it fails."""
     both = (finding("lost_approval", "k is not there", "more"), finding("divergence", "differ"))
     row = trials.evaluate(MUTANT_TRIAL, DrillVerdict(Ruling.FAIL, (), both), 21.4)
     assert row.as_expected
@@ -116,6 +119,7 @@ def test_mutant_counts_as_detected_only_by_its_expected_checker() -> None:
 
 
 def test_mutation_testing_control_run_succeeds_only_if_its_drill_passes() -> None:
+    """The comparison run without an injected bug must pass, or the results mean nothing."""
     assert PASSED_CONTROL.as_expected
     assert not replace(PASSED_CONTROL, ruling=Ruling.INCONCLUSIVE).as_expected
     found = (finding("stale_read", "denied"),)
@@ -148,6 +152,7 @@ def run(*arguments: str) -> Result:
 def test_mutants_command_exits_with_1_if_a_mutant_survives(
     monkeypatch: pytest.MonkeyPatch, row: seeds.SearchResult, status: int
 ) -> None:
+    """`kessai mutants` fails if a deliberately injected bug goes undetected."""
     monkeypatch.setattr(seeds, "search_seeds", lambda name, first, budget: row)
     assert run("own-log-kept", "--jobs", "1").exit_code == status
 
@@ -156,6 +161,8 @@ def test_mutants_command_exits_with_1_if_a_mutant_survives(
 def test_mutants_command_exits_with_1_if_a_control_drill_fails(
     monkeypatch: pytest.MonkeyPatch, ruling: Ruling, status: int
 ) -> None:
+    """`kessai mutants` fails if a drill fails even without an injected bug."""
+
     def fake_run_trial(each: Trial, options: TrialSettings) -> trials.TrialResult:
         if each.mutant is None:
             return trials.TrialResult(each, ruling, (), "", 1.0)

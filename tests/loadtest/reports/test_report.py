@@ -55,6 +55,7 @@ def entry(at_ms: float, who: str, event: str, **facts: int | str) -> Entry:
 
 
 def test_each_fault_target_has_a_span_from_injection_until_it_is_healed() -> None:
+    """A drill report shows, for each affected process, when its fault began and ended."""
     found = builder.faults(
         [
             Injected(0, "kill", ("a1", "a2"), "follower", at_ms=1.0),
@@ -102,6 +103,7 @@ GAP_FROM, GAP_TO = 10_000.0, 22_000.0
 def test_drill_report_infers_what_ended_downtime_from_repair_and_operator_events(
     healed_ms: float, typed_ms: float | None, stopped_ms: float, ending: DowntimeEnd
 ) -> None:
+    """A drill report says whether the cluster, a repair or an operator ended the downtime."""
     events: list[AnyEvent] = [
         Injected(0, "kill", ("a1",), at_ms=9_900.0),
         Healed(0, "a1", at_ms=healed_ms),
@@ -118,6 +120,7 @@ def test_drill_report_infers_what_ended_downtime_from_repair_and_operator_events
 
 
 def test_leader_term_ends_on_step_down_site_kill_or_next_election() -> None:
+    """A drill report ends a node's time as leader when it resigns, is killed or is replaced."""
     log_entries = [
         entry(0.0, "a1", "serving", epoch=4),
         entry(50.0, "b1", "serving", epoch=7),
@@ -133,6 +136,7 @@ def test_leader_term_ends_on_step_down_site_kill_or_next_election() -> None:
 
 
 def test_replication_modes_come_from_leader_logs_only_with_two_sites() -> None:
+    """A drill report shows in-sync and degraded periods from logs, for two-site clusters only."""
     log_entries = [
         entry(10.0, "b1", "alarm", mode="degraded"),
         entry(30.0, "b1", "in-sync", mode="in sync"),
@@ -171,6 +175,7 @@ def test_site_failover_phases_are_timed_from_the_process_logs() -> None:
 
 
 def test_planned_switchover_has_no_detection_phase() -> None:
+    """A report's timeline of a planned site switchover has no failure detection step."""
     log_entries = [
         entry(5.0, "a1", "handover"),
         entry(20.0, "a1", "switch", to="b3"),
@@ -284,6 +289,7 @@ def test_live_page_shows_the_verdict_rows_of_a_finished_drill(tmp_path: Path) ->
 def test_comparison_groups_repeats_in_a_cell_and_topologies_in_columns(
     drill_report: DrillReport,
 ) -> None:
+    """A report on several runs has a column per topology, and merges repeats of a drill."""
     comparison = compare([drill_report, drill_report])
     (line,) = comparison.lines
     (cell,) = line.cells

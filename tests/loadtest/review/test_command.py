@@ -86,6 +86,7 @@ def test_review_page_starts_with_the_test_conditions_and_lists_the_design_first(
 
 
 def test_review_page_does_not_sum_losses_across_failures(page):
+    """A design review shows the worst data loss of any one failure, not a total."""
     row = re.search(r"(?s)lost in one failure.*?</tr>", page.read_text())[0]
     assert re.findall(r"<b>(\d+)</b>", row) == ["0", "117"]
 
@@ -113,6 +114,7 @@ def test_review_json_contains_the_verdict_and_the_warnings(small):
 
 
 def test_mistyped_node_count_can_be_replaced_in_a_stored_review(small):
+    """A saved design review with a wrong `--nodes` value accepts a corrected one."""
     stored(small.folder, replace(small.plan, nodes=(9,)), small.runs)
     assert review(small.folder, "--no-run", "--nodes=3").exit_code == 0
 
@@ -142,6 +144,7 @@ def published(tmp_path, monkeypatch):
 
 
 def test_review_write_publishes_the_worst_case_and_keeps_other_topologies(tmp_path, published):
+    """Publishing a design review to the docs shows worst-case figures and keeps other columns."""
     plan = plan_of("legacy-2node", "renewed-3node", nodes=(2, 3, 5))
     runs = completed(plan)
     worst = {
@@ -213,6 +216,7 @@ def test_review_refuses_bad_input_before_writing_any_file(tmp_path, results, arg
 
 
 def test_review_in_file_format_1_is_complete_unless_all_failures_are_requested(tmp_path):
+    """An old saved design review counts as complete, unless `--all-failures` asks for more."""
     plan = plan_of("renewed-3node", attribution=False, crashes_only=True)
     stored(tmp_path, plan, completed(plan))
     document = json.loads((tmp_path / RESULTS).read_text()) | {"format": 1}

@@ -24,6 +24,7 @@ def rates(monkeypatch):
 def test_old_server_failure_rate_comes_from_the_legacy_topology_or_an_assumed_ratio(
     rates, per_year, legacy, design, old_servers
 ):
+    """A design review takes old hardware's failure rate from the old system, or assumes one."""
     found = rates({name: {"node": {"per_year": rate}} for name, rate in per_year.items()})
     assert found.pop("legacy-2node") == legacy
     assert found.pop("renewed-3node-old-servers") == old_servers
@@ -32,6 +33,7 @@ def test_old_server_failure_rate_comes_from_the_legacy_topology_or_an_assumed_ra
 
 
 def test_reviewed_design_and_majority_layout_tolerate_different_double_failures():
+    """A design review shows that Kessai and a plain majority quorum survive different faults."""
     plan = plan_of("renewed-3node", attribution=False)
     review = summarise(plan, completed(plan))
     rows = tables.against_majority(review, modelled.estimates(review, load_assumptions()))

@@ -20,6 +20,7 @@ from tests.loadtest.review.results import completed, plan_of
 
 
 def test_resized_topologies_keep_the_minimum_copy_count_of_the_reviewed_design():
+    """When a design review varies the node count, each payment still needs as many copies."""
     columns = plan_of(nodes=(2, 3, 5), rtt_ms=8).columns()
     assert [(name, len(t.nodes), t.copies_min, t.rtt_ms) for name, t in columns.items()] == [
         ("legacy-2node", 3, 1, 8),
@@ -39,6 +40,7 @@ def test_every_built_in_topology_can_be_reviewed_in_any_size(name):
 
 
 def test_each_topology_variant_differs_from_the_design_only_in_the_expected_settings():
+    """To isolate a design choice, a review's derived topology changes only that choice."""
     design = find("renewed-3node")
     changed = {
         each.change: {
@@ -57,6 +59,7 @@ def test_each_topology_variant_differs_from_the_design_only_in_the_expected_sett
 
 @pytest.mark.parametrize("by_operators", [True, False])
 def test_site_failover_is_the_last_scenario_on_its_cluster(by_operators):
+    """A design review runs a site failover last, because it changes the cluster for later tests."""
     topology = plan_of().all_topologies()["renewed-3node-one-switch"]
     operators = replace(topology.operators, network_failures=by_operators)
     topology = replace(topology, operators=operators)

@@ -73,6 +73,7 @@ def test_scenarios_that_finished_are_kept_when_a_later_one_did_not(evidence):
     ],
 )
 def test_downtime_end_is_attributed_to_cluster_repair_or_operator(evidence, events, ended_by):
+    """A design review records whether the cluster, a repair or an operator ended an outage."""
     assert observe(with_events(evidence, *events), [LEADER])["leader"].ended_by is ended_by
 
 
@@ -100,6 +101,7 @@ def test_review_discards_a_scenario_if_its_fault_had_no_effect_or_ledgers_are_un
 
 
 def test_a_request_left_over_from_an_earlier_scenario_is_not_downtime(evidence):
+    """An unanswered payment from an earlier failure test is not charged to the next one."""
     history, good = evidence.history, with_events(evidence, PROBE)
     early = msgspec.structs.replace(next(filter(is_new_payment, history.intents)), ask="unanswered")
     stale = replace(good, history=replace(history, intents=[early, *history.intents]))
@@ -107,6 +109,7 @@ def test_a_request_left_over_from_an_earlier_scenario_is_not_downtime(evidence):
 
 
 def test_a_run_with_errors_only_is_an_outage(evidence):
+    """A design review treats a run in which every payment is refused as an outage."""
     refused = [
         msgspec.structs.replace(each, result=Result.REFUSED) for each in evidence.history.heard
     ]
@@ -118,6 +121,7 @@ def test_a_run_with_errors_only_is_an_outage(evidence):
 
 
 def test_lost_payment_is_a_violation_except_after_a_forced_failover(evidence):
+    """A design review accepts lost payments only after an operator's forced failover."""
     lossy = with_finding(with_events(evidence, PROBE), "lost_approval", Verdict.FAIL)
     assert (violations(lossy), observe(lossy, [LEADER])["leader"].lost) == (("lost_approval",), 5)
     later = with_events(

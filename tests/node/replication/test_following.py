@@ -51,6 +51,7 @@ TIMINGS = Timings()
 
 
 def test_M1_follower_acknowledges_and_commits_only_up_to_the_matched_index() -> None:
+    """A follower acknowledges only entries that it has compared with the leader's log."""
     old = chain(3, 3, 3, 3)
     solo = ReplicaHarness(old, promised=3)
     out = solo.receive(A2, append(5, after=old[1], commit=4))
@@ -59,6 +60,7 @@ def test_M1_follower_acknowledges_and_commits_only_up_to_the_matched_index() -> 
 
 
 def test_M2_follower_keeps_matching_entries_beyond_the_end_of_an_append() -> None:
+    """A short or delayed replication message does not truncate a follower's valid entries."""
     entries = chain(3, 3, 3)
     solo = ReplicaHarness(entries, promised=3)
     out = solo.receive(A2, append(3, entries[:1]))
@@ -108,6 +110,7 @@ def test_M2_follower_temporarily_ignores_a_leader_that_sent_an_invalid_append() 
 
 
 def test_T8_follower_reports_a_higher_epoch_even_to_a_leader_that_sent_invalid_entries() -> None:
+    """A follower that ignores a faulty leader still tells it that a newer leader exists."""
     solo = ReplicaHarness(promised=3)
     solo.follow(3)
     solo.receive(A1, append(3, chain(3, 3)[1:]))
@@ -125,7 +128,10 @@ def test_M2_follower_halts_if_its_own_hash_chain_is_broken() -> None:
 
 
 def test_M2_non_member_halts_on_conflicting_committed_entry() -> None:
-    """A forced failover may have discarded its entries while it was offline (X4)."""
+    """An out-of-sync replica stops if its committed log conflicts with the leader's.
+
+    A forced failover may have discarded its entries while it was offline (X4).
+    """
     without = Configuration("cluster", "a", {"a": frozenset({A2, A3})}, 2)
     solo = ReplicaHarness(chain(3, 3), promised=3, applied=2, configuration=without)
     solo.receive(A2, append(5, after=chain(4, 4)[1]))
@@ -170,6 +176,7 @@ def test_M2_leader_that_sends_corrupt_entries_is_replaced(
 def test_M2_mismatch_reply_hints_at_the_last_index_where_logs_may_agree(
     own: tuple[Entry, ...], commit: int, theirs: tuple[Entry, ...], hint: int
 ) -> None:
+    """On a log mismatch, a follower tells the leader the index from which to resend."""
     solo = ReplicaHarness(own, promised=4, applied=commit)
     solo.receive(A2, append(5, after=theirs[3]))
     assert sent(solo.persist()) == [Mismatch(5, 1, hint)]
@@ -177,12 +184,14 @@ def test_M2_mismatch_reply_hints_at_the_last_index_where_logs_may_agree(
 
 
 def test_follower_hints_its_commit_index_if_an_append_precedes_its_in_memory_log() -> None:
+    """If the leader sends entries too old to compare, the follower asks for later ones."""
     entries = chain(*[3] * 6)
     solo = ReplicaHarness(entries[3:], base=entries[2], applied=5, promised=3)
     assert sent(solo.receive(A2, append(3, entries[1:], after=entries[0]))) == [Mismatch(3, 1, 5)]
 
 
 def test_M3_a_heartbeat_is_an_empty_append() -> None:
+    """A leader's heartbeat is a replication message with no entries."""
     solo = serving()
     (beat,) = sent(solo.tick(50), object, "a2")
     assert beat == append(10, after=solo.state.log.at(1), commit=1, round=solo.leader.round)
@@ -211,6 +220,7 @@ LIMIT = TIMINGS.suspicion_ms * 1.5 + 20
 
 
 def test_T1_follower_campaigns_when_a_takeover_quorum_suspects_the_leader() -> None:
+    """A follower starts an election once enough replicas agree that the leader has failed."""
     solo = following()
     campaigns_within(solo, LIMIT)
     out = solo.receive(A3, Suspicion(7, True))
@@ -221,6 +231,7 @@ def test_T1_follower_campaigns_when_a_takeover_quorum_suspects_the_leader() -> N
 
 
 def test_T1_peers_vote_to_suspect_the_leader_expires_after_one_suspicion_timeout() -> None:
+    """A peer's vote that the leader has failed counts only for a limited time."""
     solo = following()
     assert not solo.receive(A3, Suspicion(7, True)).etcd_requests
     assert not campaigns_within(solo, LIMIT)
@@ -237,6 +248,7 @@ def test_T1_peers_vote_to_suspect_the_leader_expires_after_one_suspicion_timeout
 def test_T1_negative_stale_and_non_member_votes_do_not_start_a_campaign(
     sender: ReplicaId, vote: Suspicion
 ) -> None:
+    """No election starts on "no" votes, outdated votes or votes from out-of-sync replicas."""
     solo = following()
     campaigns_within(solo, LIMIT)
     assert not solo.receive(sender, vote).etcd_requests
@@ -253,6 +265,7 @@ def test_T1_negative_stale_and_non_member_votes_do_not_start_a_campaign(
 def test_T1_only_an_active_site_member_campaigns_when_the_leader_key_is_absent(
     configuration: Configuration,
 ) -> None:
+    """With no leader, only in-sync replicas of the active site start an election."""
     solo = ReplicaHarness(configuration=configuration)
     solo.feed(LeaderSeen(0, "", "", 8))
     assert not campaigns_within(solo, 2000)
@@ -261,6 +274,7 @@ def test_T1_only_an_active_site_member_campaigns_when_the_leader_key_is_absent(
 
 
 def test_T2_suspicion_timeout_restarts_when_a_new_epoch_is_first_seen() -> None:
+    """A newly elected leader gets a full failure detection timeout before it is challenged."""
     solo = following()
     campaigns_within(solo, 500)
     solo.feed(LeaderSeen(9, "a3", "da3", 9))
@@ -284,6 +298,7 @@ def follower_after_gaps(*gaps_ms):
     [([50, 100, 50], 500), ([50, 150], 800), ([5_000], 1_500), ([150, *[100] * 100], 650)],
 )
 def test_T2_suspicion_timeout_grows_after_late_messages_from_the_leader(gaps_ms, timeout_ms):
+    """A follower lengthens its failure detection timeout after late heartbeats."""
     solo = follower_after_gaps(*gaps_ms)
     solo.tick(timeout_ms - 5)
     assert not solo.follower.suspects_leader(solo.now)
@@ -295,7 +310,10 @@ def test_T2_suspicion_timeout_grows_after_late_messages_from_the_leader(gaps_ms,
 
 
 def test_T2_follower_campaigns_for_a_deleted_leader_key_despite_a_late_append() -> None:
-    """After a restart, etcd reports no leader and then an older Append arrives."""
+    """A delayed message from a leader that is gone does not prevent an election.
+
+    After a restart, etcd reports no leader and then an older Append arrives.
+    """
     solo = ReplicaHarness(promised=9)
     solo.feed(LeaderSeen(0, "", "", 16))
     solo.receive(A2, append(15))
@@ -303,7 +321,10 @@ def test_T2_follower_campaigns_for_a_deleted_leader_key_despite_a_late_append() 
 
 
 def test_T2_append_from_an_older_epoch_is_not_a_heartbeat_of_the_new_leader() -> None:
-    """a3 wins and crashes before fencing, while a2 keeps sending. a3 must be suspected."""
+    """Messages from a deposed leader do not hide the failure of its successor.
+
+    a3 wins and crashes before fencing, while a2 keeps sending. a3 must be suspected.
+    """
     solo = following()
     solo.feed(LeaderSeen(9, "a3", "da3", 9))
     for _ in range(10):
@@ -317,6 +338,7 @@ def test_T2_append_from_an_older_epoch_is_not_a_heartbeat_of_the_new_leader() ->
 
 
 def test_T2_refused_connection_makes_the_leader_suspect_until_its_next_message() -> None:
+    """A refused connection marks the leader as failed at once, until it is heard from again."""
     solo = following()
     solo.feed(PeerRefused("a3"))
     assert not solo.follower.suspects_leader(solo.now)
@@ -335,7 +357,10 @@ PAIR = Configuration("cluster", "a", {"a": frozenset({A1, A2})}, 1)
 def test_T2_sole_follower_waits_out_the_eviction_timeout_before_campaigning(
     refused: bool,
 ) -> None:
-    """It does not wait if the leader refuses connections."""
+    """A lone follower delays an election, so that a live leader can evict it first.
+
+    It does not wait if the leader refuses connections.
+    """
     solo = following(configuration=PAIR)
     if refused:
         solo.feed(PeerRefused("a2"))
@@ -346,6 +371,7 @@ def test_T2_sole_follower_waits_out_the_eviction_timeout_before_campaigning(
 
 
 def test_T2_backoff_grows_after_each_lost_campaign() -> None:
+    """A replica waits longer before each new election attempt after losing one."""
     solo = ReplicaHarness()
     solo.feed(LeaderSeen(0, "", "", 8))
     gaps = []
@@ -359,6 +385,7 @@ def test_T2_backoff_grows_after_each_lost_campaign() -> None:
 
 
 def test_T2_follower_votes_to_suspect_only_its_current_leader_after_the_timeout() -> None:
+    """A follower agrees that the leader has failed only after its own timeout for that leader."""
     solo = following()
     assert sent(solo.receive(A3, Suspect(7))) == [Suspicion(7, False)]
     campaigns_within(solo, TIMINGS.suspicion_ms + 20)
@@ -367,7 +394,10 @@ def test_T2_follower_votes_to_suspect_only_its_current_leader_after_the_timeout(
 
 
 def test_T2_follower_learns_a_new_epoch_from_a_peers_vote_request() -> None:
-    """Older etcd events do not undo this, and the matching one supplies the leader's name."""
+    """A follower learns of a newer leadership term from a peer that asks for its vote.
+
+    Older etcd events do not undo this, and the matching one supplies the leader's name.
+    """
     solo = following()
     campaigns_within(solo, TIMINGS.suspicion_ms * 2)
     assert sent(solo.receive(A3, Suspect(9))) == [Suspicion(9, False)]
@@ -382,7 +412,10 @@ def test_T2_follower_learns_a_new_epoch_from_a_peers_vote_request() -> None:
 
 
 def test_T2_a_voter_that_is_cut_off_from_etcd_does_not_block_a_takeover() -> None:
-    """a1 wins the key but is isolated; a2 and a3 are enough to replace it."""
+    """A follower that cannot reach etcd can still vote to replace a failed leader.
+
+    a1 wins the key but is isolated; a2 and a3 are enough to replace it.
+    """
     world = SimulatedCluster({"a": ["a1", "a2", "a3"]})
     world.elect("a2")
     world.isolate("a1")
@@ -398,6 +431,7 @@ def test_T2_a_voter_that_is_cut_off_from_etcd_does_not_block_a_takeover() -> Non
 
 
 def test_H1_target_of_a_leadership_handover_campaigns_at_once() -> None:
+    """The node chosen in a leadership handover starts its election without delay."""
     solo = following()
     (campaign,) = solo.receive(A2, Handover(7)).etcd_requests
     assert isinstance(campaign, Campaign)
@@ -405,6 +439,7 @@ def test_H1_target_of_a_leadership_handover_campaigns_at_once() -> None:
 
 
 def test_H1_handover_is_ignored_for_another_epoch_or_by_a_non_member() -> None:
+    """A handover message is ignored if it is outdated, or its receiver is not in sync."""
     solo = following()
     assert not solo.receive(A2, Handover(6)).etcd_requests
     solo.receive(A3, Fence(8, REVISION))

@@ -123,6 +123,7 @@ def test_invariant_checker_detects_two_leaders_in_one_epoch() -> None:
 def test_invariant_checker_detects_a_fenced_leader_committing_an_entry_its_successor_lacks() -> (
     None
 ):
+    """The checker reports a deposed leader that commits an entry missing from the new leader."""
     checker, fenced, later = InvariantChecker(), ReplicaHarness(), ReplicaHarness()
     fenced.serve(10)
     step(checker, fenced, fenced.state.log.at(1))
@@ -135,6 +136,7 @@ def test_invariant_checker_detects_a_fenced_leader_committing_an_entry_its_succe
 
 
 def test_invariant_checker_detects_an_older_epochs_entry_committed_without_a_current_one() -> None:
+    """The checker reports a leader that commits an earlier term's entry before one of its own."""
     checker, solo = InvariantChecker(), ReplicaHarness()
     solo.receive(A2, append(9, chain(9)))
     solo.lead(10)

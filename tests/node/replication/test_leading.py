@@ -49,6 +49,7 @@ def test_D4_leader_counts_towards_the_write_quorum_only_after_its_own_fsync() ->
 
 
 def test_T7_older_epoch_entry_commits_only_with_an_entry_of_the_current_epoch() -> None:
+    """A new leader commits inherited entries only together with an entry of its own term."""
     old = chain(3, 3)
     solo = ReplicaHarness(old, promised=3)
     solo.win(10)
@@ -82,7 +83,10 @@ def test_T7_proposal_gets_a_log_index_but_does_not_commit_without_a_quorum() -> 
 def test_T8_leader_steps_down_permanently_on_evidence_of_a_higher_epoch(
     end: Input, leader: str
 ) -> None:
-    """T9: pending proposals are abandoned once, and pending reads are refused."""
+    """A leader stops leading for good when it learns of a newer leadership term.
+
+    T9: pending proposals are abandoned once, and pending reads are refused.
+    """
     solo = serving(b"x")
     solo.persist()
     solo.feed(Inquired(5))
@@ -98,6 +102,7 @@ def test_T8_leader_steps_down_permanently_on_evidence_of_a_higher_epoch(
 
 
 def test_T8_leader_keeps_serving_after_stale_refusals_and_etcd_events() -> None:
+    """Outdated rejections and etcd events do not make the current leader step down."""
     solo = serving()
     solo.receive(A2, Refuse(8, 10, REVISION))
     solo.feed(LeaderSeen(0, "", "", 9))
@@ -119,6 +124,7 @@ def drained(*payloads: bytes) -> ReplicaHarness:
 
 
 def test_H1_handover_blocks_proposals_until_all_entries_are_committed_and_on_the_target() -> None:
+    """A leader accepts no new writes during a handover, until its successor has every entry."""
     solo = drained(b"x")
     assert not sent(solo.feed(HandoverRequested("a2")), Handover)
     assert not solo.replica.accepting
@@ -162,6 +168,7 @@ def test_W1_leader_keeps_committing_during_an_etcd_outage() -> None:
 
 
 def test_W1_new_epoch_is_elected_after_the_leaders_lease_expires() -> None:
+    """When the leader's etcd lease expires, an election starts a new leadership term."""
     world = SimulatedCluster(THREE)
     world.elect("a1")
     first = world.leading("a1").epoch
@@ -204,7 +211,10 @@ def test_T10_leader_resigns_once_when_its_disk_hangs() -> None:
 
 
 def test_T10_resigning_leader_serves_until_etcd_confirms_the_key_deletion() -> None:
-    """No peer can take over during an etcd outage, and the disk may recover first (W1)."""
+    """A leader with a hung disk stays leader until etcd confirms its resignation.
+
+    No peer can take over during an etcd outage, and the disk may recover first (W1).
+    """
     solo = serving(b"x")
     assert tick_for(solo, 2 * EVICTION_MS, "a2", "a3") == [Resign(10)]
     solo.persist()
@@ -223,7 +233,10 @@ def test_T10_leader_with_hung_disk_does_not_resign_without_responsive_peers() ->
 
 
 def test_T10_leader_with_hung_disk_does_not_resign_to_a_rolled_back_peer() -> None:
-    """In a two-node set, that peer could take over alone and lose acknowledged entries."""
+    """A leader with a hung disk does not hand over to a peer that has lost acknowledged data.
+
+    In a two-node set, that peer could take over alone and lose acknowledged entries.
+    """
     world = SimulatedCluster({"a": ["a1", "a2"]})
     world.elect("a1")
     image = copy.deepcopy(world.nodes["a2"].disk)
@@ -250,6 +263,7 @@ def test_T10_leader_does_not_resign_while_its_slow_disk_makes_progress() -> None
 
 
 def test_T10_follower_does_not_campaign_while_its_disk_hangs() -> None:
+    """A follower with a hung disk does not try to become leader."""
     solo = ReplicaHarness()
     solo.follow(5)
     solo.state.write()

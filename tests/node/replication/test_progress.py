@@ -27,6 +27,7 @@ from tests.node.replication.world import SimulatedCluster, events
 
 
 def test_M1_ack_from_another_epoch_or_disk_does_not_advance_the_commit_index() -> None:
+    """An acknowledgement from another leadership term or a replaced disk commits nothing."""
     solo = ReplicaHarness()
     leader = solo.lead(10)
     solo.persist()
@@ -39,6 +40,7 @@ def test_M1_ack_from_another_epoch_or_disk_does_not_advance_the_commit_index() -
 
 
 def test_M1_match_index_resets_when_a_peer_has_a_new_disk() -> None:
+    """The leader forgets a peer's replication progress when the peer's disk is replaced."""
     solo = serving()
     assert solo.leader.peers["a2"].match == 1
     solo.receive(ReplicaId("a2", "another"), Ack(10, solo.leader.round, 0))
@@ -47,6 +49,7 @@ def test_M1_match_index_resets_when_a_peer_has_a_new_disk() -> None:
 
 
 def test_D5_rolled_back_peer_is_excluded_from_commit_and_read_quorums() -> None:
+    """A peer whose disk lost acknowledged entries no longer counts for commits or reads."""
     solo = serving()
     a2 = solo.leader.peers["a2"]
     for _ in range(4):
@@ -63,7 +66,10 @@ def test_D5_rolled_back_peer_is_excluded_from_commit_and_read_quorums() -> None:
 
 
 def test_D5_mismatch_hint_below_the_match_index_does_not_mark_a_peer_rolled_back() -> None:
-    """A Mismatch hints far below the match when the peer's old suffix shares the match's epoch."""
+    """A peer's request to resend old entries is not by itself proof that its disk lost data.
+
+    A Mismatch hints far below the match when the peer's old suffix shares the match's epoch.
+    """
     old = chain(3, 3, 3)
     solo = ReplicaHarness(old, promised=3)
     leader = solo.lead(10)
@@ -86,7 +92,9 @@ def test_D5_mismatch_hint_below_the_match_index_does_not_mark_a_peer_rolled_back
 
 @pytest.mark.parametrize("keep", [100, 2])
 def test_D5_leader_detects_a_disk_rollback_on_a_peer_that_is_far_behind(keep: int) -> None:
-    """a3 is restored from an old disk image, and must not be readmitted by snapshot.
+    """The leader notices that a peer's disk lost data, even if the peer is far behind.
+
+    a3 is restored from an old disk image, and must not be readmitted by snapshot.
 
     Its acknowledged entries have left the leader's memory and, with `keep` 2, its log too.
     """
@@ -112,7 +120,10 @@ def test_D5_leader_detects_a_disk_rollback_on_a_peer_that_is_far_behind(keep: in
 
 @pytest.mark.parametrize("keep", [100, 2])
 def test_D5_new_leader_detects_a_peers_disk_rollback_from_before_its_election(keep: int) -> None:
-    """a3 never replied to a2, but as a member it must have every entry up to the floor."""
+    """A new leader notices that a peer's disk lost data acknowledged to an earlier leader.
+
+    a3 never replied to a2, but as a member it must have every entry up to the floor.
+    """
     timings = Timings(entries_in_memory=4, log_keep_entries=keep)
     world = SimulatedCluster({"a": ["a1", "a2", "a3"]}, timings=timings)
     world.elect("a1")
@@ -189,7 +200,10 @@ def test_M3_lagging_peer_catches_up_from_the_leaders_on_disk_log(hint: int, read
 def test_M3_leader_never_sends_stale_disk_entries_while_a_truncation_is_pending(
     steps: list[str], hint: int, read: int
 ) -> None:
-    """a2 acknowledges everything and a3 lags. Disk reads complete late, with old contents."""
+    """A leader never replicates entries from disk that it has already replaced in memory.
+
+    a2 acknowledges everything and a3 lags. Disk reads complete late, with old contents.
+    """
     common = chain(*[1] * 6)
     old = common + chain(*[3] * 4, after=common[-1], mark="old")
     solo = ReplicaHarness(

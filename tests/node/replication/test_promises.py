@@ -43,6 +43,7 @@ def test_D2_an_ack_waits_for_the_fsync_of_its_entries() -> None:
 def test_D2_ack_of_an_empty_or_repeated_append_waits_for_all_earlier_disk_writes(
     repeated: bool,
 ) -> None:
+    """Even a heartbeat is acknowledged only when all earlier log writes are on disk."""
     solo = ReplicaHarness(promised=7)
     entries = chain(7, 7)
     again = append(7, entries, round=2) if repeated else append(7, after=entries[-1], round=2)
@@ -53,6 +54,7 @@ def test_D2_ack_of_an_empty_or_repeated_append_waits_for_all_earlier_disk_writes
 
 
 def test_D2_late_fsync_of_truncated_entries_releases_no_ack() -> None:
+    """The fsync of entries that were since overwritten does not acknowledge their replacements."""
     solo = ReplicaHarness(promised=3)
     old = chain(3, 3, 3)
     solo.receive(A2, append(3, old))
@@ -66,7 +68,10 @@ def test_D2_late_fsync_of_truncated_entries_releases_no_ack() -> None:
 
 
 def test_D2_leaders_late_fsync_of_truncated_entries_does_not_advance_durable_index() -> None:
-    """The takeover (T5) replaces entries whose write is still in flight."""
+    """A leader does not count new entries as durable when the ones they replaced are synced.
+
+    The takeover (T5) replaces entries whose write is still in flight.
+    """
     old = chain(3)
     solo = ReplicaHarness(old, promised=3)
     solo.receive(A2, append(3, chain(3, 3, after=old[0]), after=old[0]))
@@ -83,7 +88,10 @@ def test_D2_leaders_late_fsync_of_truncated_entries_does_not_advance_durable_ind
 
 
 def test_D3_promise_covers_all_earlier_writes_and_waits_for_their_fsync() -> None:
-    """The pending Ack to the fenced leader is dropped."""
+    """A replica pledges support to a new leader only once all of its log writes are on disk.
+
+    The pending Ack to the fenced leader is dropped.
+    """
     solo = ReplicaHarness(promised=3)
     solo.receive(A2, append(3, chain(3, 3, 3), commit=2))
     entries_write = solo.last_write
@@ -93,6 +101,7 @@ def test_D3_promise_covers_all_earlier_writes_and_waits_for_their_fsync() -> Non
 
 
 def test_D3_lower_epochs_are_refused_before_the_promise_is_durable() -> None:
+    """A replica rejects the old leader as soon as it accepts a new one, before any fsync."""
     solo = ReplicaHarness(promised=3)
     solo.receive(A3, Fence(7, REVISION))
     for message in (append(3, chain(3)), Fence(6, REVISION)):
@@ -104,6 +113,7 @@ def test_D3_lower_epochs_are_refused_before_the_promise_is_durable() -> None:
 def test_D3_reply_to_an_append_of_a_new_epoch_waits_for_the_promise_fsync(
     own: int, answer: Ack | Mismatch
 ) -> None:
+    """A replica answers a new leader only after it has recorded that leader's term on disk."""
     entries = chain(3)
     solo = ReplicaHarness(entries[:own], promised=3)
     out = solo.receive(A2, append(7, after=entries[0]))
@@ -113,6 +123,7 @@ def test_D3_reply_to_an_append_of_a_new_epoch_waits_for_the_promise_fsync(
 
 
 def test_replica_resends_its_promise_for_a_repeated_fence_of_the_same_epoch() -> None:
+    """A replica repeats its pledge of support if the new leader asks for it again."""
     solo = ReplicaHarness(promised=3)
     solo.receive(A2, Fence(7, REVISION))
     solo.persist()
@@ -120,6 +131,7 @@ def test_replica_resends_its_promise_for_a_repeated_fence_of_the_same_epoch() ->
 
 
 def test_log_fetch_returns_entries_only_for_the_promised_epoch_and_a_matching_prefix() -> None:
+    """A replica gives its log only to the leader it supports, from a point where logs match."""
     entries, others = chain(3, 3), chain(3, mark="x")
     solo = ReplicaHarness(entries, promised=7)
     for fetch, answer in (
@@ -143,6 +155,7 @@ def test_log_fetch_of_entries_no_longer_in_memory_is_read_from_disk() -> None:
 
 
 def test_W2_a_fence_below_the_highest_configuration_revision_seen_is_refused() -> None:
+    """A replica rejects a leader with an outdated configuration, as after an etcd restore."""
     solo = ReplicaHarness(promised=3)
     out = solo.receive(A2, Fence(7, REVISION - 1))
     assert sent(out) == [Refuse(7, 3, REVISION)]
@@ -162,6 +175,7 @@ def test_W2_highest_configuration_revision_survives_a_restart() -> None:
 
 
 def test_E1_replica_without_a_cluster_id_makes_no_promises() -> None:
+    """A replica that has not joined a cluster supports no leader."""
     solo = ReplicaHarness(configuration=None, revision=0)
     for message in (Fence(7, REVISION), append(7, chain(7)), Fetch(7, 0, 0, bytes(32))):
         out = solo.receive(A2, message)
@@ -202,6 +216,7 @@ def test_T9_leader_resigns_and_abandons_proposals_on_storage_failure() -> None:
 
 
 def test_D1_new_promise_and_appended_entries_are_persisted_in_one_write() -> None:
+    """A new leader's term and its first entries reach a follower's disk in one write."""
     solo = ReplicaHarness(promised=3)
     out = solo.receive(A2, append(7, chain(7, 7), commit=2))
     assert len(out.persist) == 1

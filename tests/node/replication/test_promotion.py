@@ -41,6 +41,7 @@ def fenced(output: Output) -> list[Fenced]:
 
 
 def test_X4_fence_request_is_answered_only_after_the_promise_is_durable() -> None:
+    """A replica confirms a forced failover's lockout of the old leader only after an fsync."""
     solo = ReplicaHarness(chain(5), promised=5)
     out = solo.feed(FenceRequested(1, 9))
     assert not out.responses
@@ -49,7 +50,10 @@ def test_X4_fence_request_is_answered_only_after_the_promise_is_durable() -> Non
 
 
 def test_X4_fence_at_or_below_the_promised_epoch_is_refused() -> None:
-    """The leader keeps serving."""
+    """A forced failover cannot lock out a leader whose term is as new as its own.
+
+    The leader keeps serving.
+    """
     solo = serving()
     for epoch in (8, 10):
         assert fenced(solo.feed(FenceRequested(1, epoch))) == [
@@ -59,6 +63,7 @@ def test_X4_fence_at_or_below_the_promised_epoch_is_refused() -> None:
 
 
 def test_X4_fenced_replica_refuses_messages_from_lower_epochs() -> None:
+    """Once locked by a forced failover, a replica rejects messages from earlier leaders."""
     solo = ReplicaHarness(promised=5)
     solo.feed(FenceRequested(1, 9))
     out = solo.receive(A2, append(5, chain(5)))
@@ -68,6 +73,7 @@ def test_X4_fenced_replica_refuses_messages_from_lower_epochs() -> None:
 
 
 def test_X4_fenced_leader_steps_down_and_commits_nothing() -> None:
+    """A leader that a forced failover has locked out steps down and commits nothing more."""
     solo = serving(b"x")
     assert solo.feed(FenceRequested(1, 12)).abandon
     assert solo.replica.role.role == "follower"
@@ -78,7 +84,10 @@ def test_X4_fenced_leader_steps_down_and_commits_nothing() -> None:
 
 
 def test_X4_follower_tracks_a_leader_whose_epoch_is_below_its_promised_epoch() -> None:
-    """After a restart, a fenced replica sees the leader key from before the fence."""
+    """A replica locked by a forced failover still monitors the leader that etcd names.
+
+    After a restart, a fenced replica sees the leader key from before the fence.
+    """
     solo = ReplicaHarness(promised=20)
     solo.feed(LeaderSeen(10, "a2", "da2", 10))
     assert solo.follower.leader_epoch == 10
@@ -100,6 +109,7 @@ def test_X4_replica_halts_when_a_forced_failover_discards_it() -> None:
 
 
 def test_X4_takeover_ignores_the_promise_and_log_of_a_discarded_replica() -> None:
+    """A new leader neither counts nor copies a replica that a forced failover discarded."""
     solo = ReplicaHarness.of_two_sites(chain(3), promised=3, configuration=PROMOTED)
     solo.win(10)
     solo.receive(B1, Promise(10, 9, 50, 50))
@@ -108,6 +118,7 @@ def test_X4_takeover_ignores_the_promise_and_log_of_a_discarded_replica() -> Non
 
 
 def test_X4_discarded_replica_is_never_readmitted() -> None:
+    """A disk that a forced failover discarded never returns to the in-sync set."""
     assert admitting(PROMOTED, "b", B1) is None
     assert admitting(PROMOTED, "b", ReplicaId("b1", "another")) is not None
     solo = ReplicaHarness.of_two_sites(configuration=PROMOTED)
@@ -131,6 +142,7 @@ def test_X4_leader_sends_no_entries_to_a_discarded_replica() -> None:
 
 
 def test_X4_discarded_replicas_longer_log_does_not_disrupt_replication_to_its_new_disk() -> None:
+    """A node's new disk catches up normally, although its discarded disk had a longer log."""
     solo = ReplicaHarness.of_two_sites(chain(3), promised=3, configuration=PROMOTED)
     leader = solo.serve(10, acks=False)
     solo.tick(60)
@@ -202,7 +214,10 @@ def test_X4_forced_failover_loses_only_entries_that_the_survivors_lack() -> None
 
 
 def test_X4_discarded_replica_keeps_its_log_and_halts_only_once_it_reaches_etcd() -> None:
-    """The link between the sites recovers while site a is still cut off from etcd."""
+    """A replica on a forced failover's losing side keeps its data, and stops when etcd says so.
+
+    The link between the sites recovers while site a is still cut off from etcd.
+    """
     world = degraded()
     world.etcd_cut |= set(RENEWED["a"])
     promoted(world)
@@ -234,7 +249,10 @@ def test_X4_forced_failover_excludes_standbys_that_lack_known_committed_entries(
 
 
 def test_X4_invariant_checker_detects_lost_entries_if_forced_failover_skips_fencing() -> None:
-    """Site a is cut off from etcd but keeps committing entries that are in no loss report."""
+    """If a forced failover does not lock out the old leader, the checker reports the data loss.
+
+    Site a is cut off from etcd but keeps committing entries that are in no loss report.
+    """
     world = degraded()
     world.etcd_cut |= set(RENEWED["a"])
     promotion = world.begin_promotion("b", RENEWED["b"])
@@ -275,7 +293,10 @@ def test_X4_snapshot_from_the_old_leader_is_not_installed_after_a_forced_failove
 
 
 def test_X4_checker_detects_lost_entries_if_forced_failover_skips_the_leader_key_guard() -> None:
-    """Site a is fenced, but elects a new leader and commits before the failover completes."""
+    """If a forced failover ignores a concurrent election, the checker reports the data loss.
+
+    Site a is fenced, but elects a new leader and commits before the failover completes.
+    """
     world = degraded()
     promotion = world.begin_promotion("b")
     world.settle()

@@ -9,6 +9,7 @@ from tests.node.replication.world import SimulatedCluster
 
 
 def test_R1_read_is_not_confirmed_by_an_ack_of_an_earlier_heartbeat_round() -> None:
+    """A read needs proof of leadership from a heartbeat that was sent after the read arrived."""
     solo = serving()
     solo.tick(50)
     before = solo.leader.round
@@ -22,7 +23,10 @@ def test_R1_read_is_not_confirmed_by_an_ack_of_an_earlier_heartbeat_round() -> N
 
 
 def test_R1_first_read_starts_a_heartbeat_round_and_later_reads_share_one_round() -> None:
-    """Neither an Ack of another epoch nor a Promise confirms a read."""
+    """Reads that arrive while leadership is being confirmed share the next heartbeat.
+
+    Neither an Ack of another epoch nor a Promise confirms a read.
+    """
     solo = serving()
     before = solo.leader.round
     assert len(sent(solo.feed(Inquired(1), ms=20), Append)) == 2
@@ -70,6 +74,7 @@ def test_R1_pending_read_needs_the_new_quorum_when_a_membership_change_starts() 
 
 
 def test_R1_read_waits_until_the_commit_index_at_its_arrival_is_applied() -> None:
+    """A read waits until the ledger reflects everything committed before the read arrived."""
     solo = serving()
     solo.feed(Proposed(1, b"x"))
     solo.persist()
@@ -81,6 +86,7 @@ def test_R1_read_waits_until_the_commit_index_at_its_arrival_is_applied() -> Non
 
 
 def test_R1_reads_are_refused_until_epoch_start_is_committed_and_applied() -> None:
+    """A new leader serves no read until its first log entry is committed and applied."""
     solo = ReplicaHarness()
     leader = solo.lead(10)
     assert solo.feed(Inquired(1)).responses == [ReadRefused(1, "")]

@@ -72,6 +72,7 @@ def test_S6_member_is_evicted_only_after_the_eviction_timeout() -> None:
 
 
 def test_E4_membership_change_is_guarded_by_epoch_and_configuration_revision() -> None:
+    """Only the current leader can change the in-sync set, and only from the version it knows."""
     (change,) = until_a_change(leading_without_a3(), A2)
     assert (change.epoch, change.revision) == (10, REVISION)
 
@@ -140,7 +141,10 @@ def test_S2_membership_change_waits_for_the_leaders_own_fsync() -> None:
 
 
 def test_S2_membership_change_waits_until_epoch_start_is_durable_on_the_new_quorum() -> None:
-    """Nothing is committed in this epoch yet, so EpochStart covers the older entries."""
+    """A new leader changes the in-sync set only once the new quorum has its first log entry.
+
+    Nothing is committed in this epoch yet, so EpochStart covers the older entries.
+    """
     solo = ReplicaHarness()
     solo.lead(10)
     solo.persist()
@@ -175,6 +179,7 @@ def test_S4_membership_change_with_unknown_outcome_is_resent_unchanged() -> None
 
 
 def test_S4_unsent_membership_change_is_abandoned_after_a_timeout() -> None:
+    """A change of the in-sync set that was never sent to etcd is dropped after a timeout."""
     solo = eviction_waiting_for_a2()
     for _ in range(40):
         solo.acked(A2, index=1)
@@ -211,6 +216,7 @@ def test_S4_leader_steps_down_when_another_process_changes_the_configuration(sen
 def test_S4_membership_change_ignores_a_late_etcd_response_from_an_earlier_epoch(
     late: Callable[[int], GuardPassed | GuardFailed],
 ) -> None:
+    """A late etcd reply from an earlier leadership term does not complete a membership change."""
     solo = leading_without_a3()
     (former,) = until_a_change(solo, A2)
     solo.receive(A2, Refuse(10, 11, REVISION))
@@ -227,6 +233,7 @@ def test_S4_membership_change_ignores_a_late_etcd_response_from_an_earlier_epoch
 
 
 def test_S6_eviction_that_would_violate_copies_min_is_not_made() -> None:
+    """A failed replica stays in the in-sync set if evicting it would leave too few copies."""
     world = SimulatedCluster(THREE, copies_min=2)
     world.elect("a1")
     world.crash("a2")
@@ -241,6 +248,7 @@ def test_S6_eviction_that_would_violate_copies_min_is_not_made() -> None:
 
 
 def test_S6_admission_needs_an_ack_of_epoch_start_in_the_current_epoch() -> None:
+    """A replica joins the in-sync set only after acknowledging the current leader's first entry."""
     solo = leading_a_pair()
     for _ in range(20):
         solo.tick(50)
@@ -271,7 +279,10 @@ def test_S6_lost_disk_is_evicted_and_its_replacement_admitted() -> None:
 
 
 def test_S6_eviction_respects_copies_min_and_admission_replaces_the_nodes_old_disk() -> None:
-    """Copies are counted over both sites."""
+    """Eviction keeps the minimum number of copies, and a node's new disk replaces its old one.
+
+    Copies are counted over both sites.
+    """
     assert evicting(CONFIGURATION, set()) is None
     assert evicting(CONFIGURATION, {A2, A3}) is None
     assert evicting(CONFIGURATION, {A2}) == CONFIGURATION.with_set("a", {A1, A3})
@@ -296,7 +307,10 @@ def test_S6_new_disk_is_not_admitted_before_the_nodes_old_disk_times_out() -> No
 
 
 def test_S6_leader_skips_a_replica_whose_admission_would_leave_no_live_quorum() -> None:
-    """b2, the only standby member, lost its disk. Admitting b1 first would have no quorum."""
+    """The leader does not add a replica to the in-sync set if commits would then be impossible.
+
+    b2, the only standby member, lost its disk. Admitting b1 first would have no quorum.
+    """
     old, new = ReplicaId("b2", "old"), ReplicaId("b2", "new")
     counting = Configuration("cluster", "a", {"a": frozenset({A1}), "b": frozenset({old})}, 2)
     solo = ReplicaHarness.of_two_sites(configuration=counting)

@@ -78,7 +78,10 @@ def test_M4_offered_snapshot_is_downloaded_and_installed_in_one_durable_write() 
 
 
 def test_M4_snapshot_offered_in_an_earlier_epoch_is_not_installed() -> None:
-    """It would drop newer acknowledged entries, and might restore discarded ones (X4)."""
+    """A follower does not install a snapshot from a leader that has since been replaced.
+
+    It would drop newer acknowledged entries, and might restore discarded ones (X4).
+    """
     solo = ReplicaHarness(chain(5), promised=5)
     offered(solo)
     (first,) = chain(5)
@@ -132,6 +135,7 @@ def test_M4_repeated_snapshot_download_failures_do_not_flood_the_event_log() -> 
 
 
 def test_M4_acks_and_promises_wait_until_the_installed_snapshot_is_durable() -> None:
+    """A follower confirms nothing to any leader until a snapshot it installs is on disk."""
     solo = ReplicaHarness(chain(5), promised=5)
     offered(solo)
     solo.feed(SnapshotFetched(OFFER))
@@ -170,6 +174,7 @@ def test_M4_snapshot_replaces_a_longer_uncommitted_log_of_an_older_epoch() -> No
 
 
 def test_M4_late_fsync_of_entries_replaced_by_a_snapshot_does_not_advance_durable_index() -> None:
+    """A late fsync of entries that a snapshot replaced does not mark newer ones as durable."""
     solo = ReplicaHarness(promised=3)
     stale = chain(*[3] * 14)
     solo.receive(A3, append(3, stale))
@@ -329,7 +334,10 @@ def test_M4_slow_snapshot_installation_under_load_needs_no_second_snapshot() -> 
 def test_prune_floor_is_the_lowest_index_of_all_members_in_both_sites(
     was: Configuration, target: Configuration
 ) -> None:
-    """During a membership change, members of the old and the new configuration both count."""
+    """The log may be pruned only up to the index that every in-sync replica has stored.
+
+    During a membership change, members of the old and the new configuration both count.
+    """
     solo = ReplicaHarness.of_two_sites(configuration=was, timings=SMALL)
     leader = solo.serve(10)
     if was != target:
@@ -352,7 +360,10 @@ def test_prune_floor_is_the_lowest_index_of_all_members_in_both_sites(
 def test_log_is_never_pruned_beyond_the_applied_index_or_the_leaders_prune_floor(
     applied: int, keep: int, floors: list[int], pruned: list[int]
 ) -> None:
-    """It is also skipped if it would free too few entries."""
+    """A replica never prunes entries that it has not applied or that a peer may still need.
+
+    It is also skipped if it would free too few entries.
+    """
     solo = ReplicaHarness(TEN, promised=5, applied=applied, timings=Timings(log_keep_entries=keep))
     message = append(7, after=TEN[9], commit=10)
     outs = [solo.receive(A2, with_fields(message, floor=floor)) for floor in floors]
@@ -360,6 +371,7 @@ def test_log_is_never_pruned_beyond_the_applied_index_or_the_leaders_prune_floor
 
 
 def test_peer_joins_the_in_sync_set_only_after_reaching_the_announced_log_prune_index() -> None:
+    """A replica becomes in sync only when it no longer needs entries that peers may prune."""
     solo = ReplicaHarness.of_two_sites(configuration=TWO_SITES.with_set("b", {B1}), timings=SMALL)
     leader = solo.serve(10)
     for _ in until(lambda: leader.change is not None):
@@ -388,6 +400,7 @@ def fetching_from(
 def test_T5_takeover_fetch_starts_at_the_later_of_commit_index_and_donors_prune_index(
     applied: int, pruned: int, begins: int
 ) -> None:
+    """A new leader fetches a peer's log only from where it is both needed and not yet pruned."""
     solo, out = fetching_from(Promise(10, 5, 10, 10, pruned), TEN[:6], applied)
     assert sent(out, Fetch) == [Fetch(10, begins, 5, TEN[begins - 1].hash)]
     solo.receive(A2, Entries(10, begins, True, TEN[begins:], 10))
@@ -409,7 +422,10 @@ def test_T5_election_winner_resigns_if_the_entries_it_must_fetch_were_pruned() -
 def test_T5_winner_resigns_without_halting_if_logs_diverge_at_the_donors_prune_index(
     matched: bool,
 ) -> None:
-    """Uncommitted entries may legitimately differ, so another node has to lead."""
+    """A new leader resigns, but keeps running, if it cannot join its log to a peer's pruned one.
+
+    Uncommitted entries may legitimately differ, so another node has to lead.
+    """
     stale = TEN[:2] + chain(4, 4, 4, 4, after=TEN[1])
     solo, out = fetching_from(Promise(10, 5, 10, 10, 5), stale, 2)
     assert sent(out, Fetch)

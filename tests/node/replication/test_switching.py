@@ -108,7 +108,10 @@ def test_H2_switchover_waits_for_an_ack_from_the_node_chosen_as_next_leader() ->
 
 
 def test_H2_switchover_notifies_the_target_and_sends_a_guarded_transaction() -> None:
-    """The transaction compares the epoch and revision, and changes only the active site."""
+    """A site switchover tells the next leader, then changes etcd by compare-and-swap.
+
+    The transaction compares the epoch and revision, and changes only the active site.
+    """
     out = in_two_sites().feed(SwitchRequested("b"))
     assert sent(out, Handover, "b1") == [Handover(10)]
     (ask,) = switches(out)
@@ -127,6 +130,7 @@ def test_H2_proposals_pause_during_a_switchover_and_resume_if_etcd_rejects_it() 
 
 
 def test_H2_switchover_is_aborted_if_draining_times_out() -> None:
+    """A site switchover is cancelled if pending writes do not replicate in time."""
     solo = in_two_sites(b"y")
     solo.feed(SwitchRequested("b"))
     solo.tick(solo.state.timings.handover_ms - 10)
@@ -138,7 +142,10 @@ def test_H2_switchover_is_aborted_if_draining_times_out() -> None:
 
 
 def test_H2_leader_resumes_one_etcd_deadline_after_a_switchover_with_unknown_outcome() -> None:
-    """A later response has no effect."""
+    """If etcd does not answer a switchover in time, the leader accepts payments again.
+
+    A later response has no effect.
+    """
     solo, ask = switchover_in_flight()
     solo.feed(GuardUnknown(ask.change))
     solo.tick(solo.state.timings.etcd_deadline_ms - 10)
@@ -171,6 +178,7 @@ def test_H2_switchover_is_refused_if_the_standby_site_is_not_in_sync() -> None:
 
 
 def test_H2_switchover_is_refused_during_startup_a_transfer_or_a_membership_change() -> None:
+    """No site switchover starts during leader startup, a handover or a membership change."""
     world = SimulatedCluster(RENEWED)
     world.elect("a1")
     world.etcd_down = True
@@ -208,7 +216,10 @@ def test_H2_membership_change_does_not_start_during_a_switchover() -> None:
 def test_H2_target_campaigns_only_after_the_handover_site_change_and_key_deletion(
     order: tuple[int, ...],
 ) -> None:
-    """The three notifications may arrive in any order."""
+    """The next leader starts its election only after all three signals of a site switchover.
+
+    The three notifications may arrive in any order.
+    """
     solo = ReplicaHarness.of_two_sites(me=B1)
     solo.follow(10)
     news = (
@@ -225,6 +236,7 @@ def test_H2_target_campaigns_only_after_the_handover_site_change_and_key_deletio
 
 
 def test_H2_other_standby_replicas_delay_their_campaign_during_a_switchover() -> None:
+    """During a site switchover, other replicas let the chosen successor win the election."""
     solo = ReplicaHarness.of_two_sites(me=B2)
     solo.follow(10)
     solo.feed(ConfigurationSeen(replace(TWO_SITES, active_site="b"), 11))
@@ -370,7 +382,10 @@ def test_X3_uncommitted_entry_of_a_partitioned_site_is_discarded_after_failover(
 
 
 def test_S6_leader_reports_no_quorum_if_commits_would_reach_fewer_disks_than_copies_min() -> None:
-    """This occurs after a forced failover with one survivor, until a second has caught up."""
+    """The leader reports that it cannot commit if too few disks would store each payment.
+
+    This occurs after a forced failover with one survivor, until a second has caught up.
+    """
     one = replace(TWO_SITES, in_sync={"a": frozenset({A1}), "b": frozenset()})
     solo = ReplicaHarness.of_two_sites(configuration=one)
     solo.serve(10, acks=False)

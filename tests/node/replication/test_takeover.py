@@ -60,13 +60,17 @@ FIVE = dict.fromkeys(("a2", "a3", "a4", "a5"), "a")
 
 
 def test_E2_campaign_carries_the_suspected_epoch_and_latest_configuration_revision() -> None:
+    """A bid for leadership names the term to replace and the newest known configuration."""
     solo = ReplicaHarness()
     solo.feed(ConfigurationSeen(CONFIGURATION, 9))
     assert solo.campaign() == Campaign("a1/da1/life/1", 0, 9)
 
 
 def test_E2_campaign_sent_before_a_membership_change_cannot_win() -> None:
-    """The leader changes the configuration while the campaign of a2 is in flight."""
+    """A bid for leadership fails if the in-sync set changed while it was in flight.
+
+    The leader changes the configuration while the campaign of a2 is in flight.
+    """
     world = SimulatedCluster({"a": ["a1", "a2", "a3"]})
     world.elect("a1")
     world.step("a2", PeerRefused("a1"))
@@ -101,7 +105,10 @@ def test_E2_campaign_sent_before_a_membership_change_cannot_win() -> None:
 def test_E3_replica_resigns_after_a_stale_election_win(
     meanwhile: list[Input], attempt: str, configuration: Configuration
 ) -> None:
-    """T3: it also resigns if the configuration is outdated or does not include it."""
+    """A replica gives up leadership at once if its election win is already outdated.
+
+    T3: it also resigns if the configuration is outdated or does not include it.
+    """
     solo = ReplicaHarness()
     assert solo.campaign().attempt == "a1/da1/life/1"
     for event in meanwhile:
@@ -114,6 +121,7 @@ def test_E3_replica_resigns_after_a_stale_election_win(
 
 
 def test_E3_late_win_of_an_older_campaign_does_not_depose_the_current_leader() -> None:
+    """A delayed result of an earlier election does not unseat the current leader."""
     solo = ReplicaHarness()
     first = solo.campaign().attempt
     solo.feed(CampaignLost(first, "unknown"))
@@ -137,6 +145,7 @@ def test_E3_late_win_of_an_older_campaign_does_not_depose_the_current_leader() -
 def test_T8_takeover_is_aborted_by_a_higher_epoch_or_a_configuration_change(
     event: Input, ends: bool
 ) -> None:
+    """An election winner gives up if a newer leader or configuration appears before it serves."""
     solo = ReplicaHarness()
     solo.win(10)
     out = solo.feed(event)
@@ -145,6 +154,7 @@ def test_T8_takeover_is_aborted_by_a_higher_epoch_or_a_configuration_change(
 
 
 def test_T4_winners_own_promise_counts_towards_the_takeover_quorum_once_durable() -> None:
+    """An election winner counts its own vote only after recording the new term on disk."""
     solo = ReplicaHarness()
     solo.win(10)
     solo.receive(A2, Promise(10, 0, 0, 0))
@@ -155,6 +165,7 @@ def test_T4_winners_own_promise_counts_towards_the_takeover_quorum_once_durable(
 
 
 def test_T4_promises_from_non_members_do_not_count_towards_the_takeover_quorum() -> None:
+    """Support from out-of-sync replicas does not help an election winner become leader."""
     solo = won(peers=FIVE)
     solo.receive(STRANGER, Promise(10, 0, 0, 0))
     solo.receive(ReplicaId("a2", "another"), Promise(10, 0, 0, 0))
@@ -163,6 +174,7 @@ def test_T4_promises_from_non_members_do_not_count_towards_the_takeover_quorum()
 
 
 def test_T4_standby_promises_do_not_count_towards_the_takeover_quorum() -> None:
+    """Support from the standby site does not help an election winner become leader."""
     solo = ReplicaHarness.of_two_sites(configuration=TWO_SITES.with_set("a", {A1, A2, A3}))
     assert len(sent(solo.win(10), Fence)) == 3
     solo.persist()
@@ -174,6 +186,7 @@ def test_T4_standby_promises_do_not_count_towards_the_takeover_quorum() -> None:
 
 
 def test_T2_election_winner_resends_fence_messages_during_its_takeover() -> None:
+    """An election winner keeps messaging its peers, so they do not take it for failed."""
     solo = won()
     assert not sent(solo.tick(10), Fence)
     assert len(sent(solo.tick(50), Fence)) == 2
@@ -187,12 +200,14 @@ def fetching(old_epochs: tuple[int, ...] = (3, 3)) -> tuple[ReplicaHarness, Fetc
 
 
 def test_T5_takeover_prefers_the_log_with_the_highest_last_epoch_to_a_longer_one() -> None:
+    """A new leader adopts the log whose last entry has the newest term, even if it is shorter."""
     solo, fetch = fetching((3, 3, 3, 3, 3))
     assert (fetch.prev_index, fetch.prev_hash) == (0, bytes(32))
     assert solo.replica.role.role == "takeover"
 
 
 def test_T5_takeover_prefers_the_longer_log_if_last_epochs_are_equal() -> None:
+    """A new leader adopts the longer of two logs whose last entries have the same term."""
     assert sent(won(chain(3, 3)).receive(A2, Promise(10, 3, 3, 0)), Fetch, "a2")
     shorter = won(chain(3, 3))
     shorter.receive(A2, Promise(10, 3, 1, 0))
@@ -200,6 +215,7 @@ def test_T5_takeover_prefers_the_longer_log_if_last_epochs_are_equal() -> None:
 
 
 def test_T5_takeover_never_adopts_the_log_of_a_non_member() -> None:
+    """A new leader never copies the log of a replica outside the in-sync set."""
     # Nobody knows what it is: a promotion with loss may have given it up (X4).
     solo = won(chain(3), peers=FIVE)
     solo.receive(STRANGER, Promise(10, 4, 2, 0))
@@ -208,6 +224,7 @@ def test_T5_takeover_never_adopts_the_log_of_a_non_member() -> None:
 
 
 def test_T5_takeover_may_adopt_the_log_of_a_standby_member() -> None:
+    """A new leader may copy the most complete log from an in-sync replica of the standby site."""
     solo = ReplicaHarness.of_two_sites(chain(3), promised=3)
     solo.win(10)
     solo.receive(B1, Promise(10, 4, 2, 0))
@@ -215,6 +232,7 @@ def test_T5_takeover_may_adopt_the_log_of_a_standby_member() -> None:
 
 
 def test_T5_takeover_replaces_only_the_conflicting_log_suffix_in_one_write() -> None:
+    """A new leader keeps the log prefix it shares with its peer, and atomically swaps the rest."""
     solo, _ = fetching((3, 3, 3))
     best = chain(3) + chain(4, 4, after=chain(3)[0])
     out = solo.receive(A2, Entries(10, 0, True, best, 3))
@@ -237,6 +255,7 @@ def test_T5_takeover_fetches_the_log_in_chunks_and_ignores_duplicates() -> None:
 
 
 def test_T5_takeover_ignores_empty_chunks_and_chunks_from_another_peer_or_epoch() -> None:
+    """A new leader that copies a peer's log ignores empty, outdated and unrequested parts."""
     solo, _ = fetching()
     assert not sent(solo.receive(A2, Entries(10, 0, True, (), 3)))
     solo.receive(A3, Entries(10, 0, True, chain(4, 4, 4, mark="x"), 3))
@@ -256,7 +275,10 @@ def test_T5_takeover_ignores_empty_chunks_and_chunks_from_another_peer_or_epoch(
 def test_T5_takeover_rejects_a_log_donor_that_sends_invalid_entries(
     reply: Entries, why: str
 ) -> None:
-    """The winner chooses another log, or resigns if no quorum remains without the donor."""
+    """A new leader does not copy the log of a peer that sends invalid entries.
+
+    The winner chooses another log, or resigns if no quorum remains without the donor.
+    """
     solo, _ = fetching()
     out = solo.receive(A2, reply)
     assert why in next(event.detail for event in out.events if event.kind == "breach")
@@ -269,6 +291,7 @@ def test_T5_takeover_rejects_a_log_donor_that_sends_invalid_entries(
 
 
 def test_T5_takeover_keeps_retrying_a_slow_log_donor_that_the_quorum_needs() -> None:
+    """A new leader waits for a slow peer's log if it cannot safely do without that peer."""
     solo, fetch = fetching()
     assert [m for _ in range(40) for m in sent(solo.tick(10), Fetch, "a2")] == [fetch]
     solo.tick(1600)
@@ -278,6 +301,7 @@ def test_T5_takeover_keeps_retrying_a_slow_log_donor_that_the_quorum_needs() -> 
 
 
 def test_T5_takeover_skips_an_unresponsive_log_donor_if_a_quorum_remains() -> None:
+    """A new leader copies another log if its source is silent and enough other peers respond."""
     solo, _ = fetching()
     solo.receive(A3, Promise(10, 3, 1, 0))
     for _ in range(200):
@@ -286,6 +310,7 @@ def test_T5_takeover_skips_an_unresponsive_log_donor_if_a_quorum_remains() -> No
 
 
 def test_T6_new_leader_appends_and_replicates_an_epoch_start_entry() -> None:
+    """A new leader first appends and replicates an entry that marks the start of its term."""
     solo = won(chain(3, 3))
     out = solo.receive(A2, Promise(10, 3, 2, 0))
     entry = solo.state.log.at(3)
@@ -294,6 +319,7 @@ def test_T6_new_leader_appends_and_replicates_an_epoch_start_entry() -> None:
 
 
 def test_T6_new_leader_serves_only_after_epoch_start_is_committed_and_applied() -> None:
+    """A new leader accepts payments only after its first log entry is committed and applied."""
     solo = won(chain(3, 3))
     solo.receive(A2, Promise(10, 3, 2, 0))
     solo.persist()
@@ -318,7 +344,9 @@ def test_T8_restarted_leader_does_not_resume_leading_its_old_epoch() -> None:
 
 
 def test_D5_rolled_back_replica_does_not_count_towards_a_takeover_quorum() -> None:
-    """a1 and a3 commit p31, then a1 crashes and a3 is restored from an old disk image.
+    """A replica whose disk lost acknowledged entries cannot help to elect a leader.
+
+    a1 and a3 commit p31, then a1 crashes and a3 is restored from an old disk image.
 
     Only a1 still has the entry, so no leader may be elected without it.
     """
@@ -362,7 +390,10 @@ def test_D5_leader_restored_from_an_old_disk_image_does_not_take_over_alone() ->
 
 
 def test_D5_election_winner_halts_if_its_own_disk_was_rolled_back() -> None:
-    """The promise of a2 reports a floor beyond the end of the winner's log."""
+    """An election winner stops if a peer's reply shows that its own disk lost entries.
+
+    The promise of a2 reports a floor beyond the end of the winner's log.
+    """
     solo = won(chain(3, 3))
     out = solo.receive(A2, Promise(10, 3, 6, 6, floor=4))
     assert solo.replica.role.role == "halted"
@@ -371,7 +402,10 @@ def test_D5_election_winner_halts_if_its_own_disk_was_rolled_back() -> None:
 
 
 def test_D5_takeover_accepts_a_lagging_members_promise_at_the_prune_floor() -> None:
-    """The log of a2 ends below the floor, and that of a3 exactly at it."""
+    """A replica that has exactly the entries known to be on every member may support a leader.
+
+    The log of a2 ends below the floor, and that of a3 exactly at it.
+    """
     entries = chain(3, 3, 3)
     solo = ReplicaHarness(promised=3)
     solo.receive(A2, with_fields(append(3, entries, commit=3), floor=2))
