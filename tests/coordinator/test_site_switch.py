@@ -89,7 +89,10 @@ def test_E5_refused_switchover_states_the_reason(
 
 
 def test_X4_forced_failover_discards_every_replica_of_the_old_site() -> None:
-    """This includes non-members. Replicas that were discarded earlier stay discarded."""
+    """A forced failover marks all disks of the old site as unusable for the cluster.
+
+    This includes non-members. Replicas that were discarded earlier stay discarded.
+    """
     degraded = replace(BOTH.with_set("b", ()), given_up=replicas("old"))
     planned = plan_with_loss(degraded, "b", replicas("b1"), replicas("evicted", "b1"))
     assert planned.active_site == "b"

@@ -30,6 +30,7 @@ class Machine:
 
 @pytest.mark.parametrize(("pressure", "costs"), [(0.0, 0), (0.2, 0.25), (0.5, 1), (0.9, 9)])
 def test_pause_between_batches_equals_the_expected_cpu_queueing_delay(pressure, costs):
+    """The busier the CPU, the longer the node waits to form larger payment batches."""
     assert Machine().run(pressure) == pytest.approx(costs * COST_FACTOR * COST_S)
 
 
@@ -38,6 +39,7 @@ def test_pause_between_batches_scales_with_the_cpu_cost_of_a_batch():
 
 
 def test_pause_between_batches_is_infinite_only_while_the_node_is_saturated():
+    """While saturated, the node starts no extra batch before the previous one commits."""
     machine = Machine()
     normal = machine.run(0.2)
     machine.pacer.is_saturated = lambda: True
@@ -65,6 +67,7 @@ def test_cpu_pressure_resets_after_an_idle_period():
 
 @pytest.mark.parametrize("content", [None, b"", b"1 x 3"])
 def test_runnable_time_falls_back_to_cpu_time_without_schedstat(monkeypatch, tmp_path, content):
+    """Without Linux scheduler statistics, CPU demand is measured as plain CPU time."""
     if content is not None:
         (tmp_path / "schedstat").write_bytes(content)
     monkeypatch.setattr(cpu_pressure, "_SCHEDULER_STATISTICS", tmp_path / "schedstat")
@@ -73,6 +76,7 @@ def test_runnable_time_falls_back_to_cpu_time_without_schedstat(monkeypatch, tmp
 
 
 def test_runnable_time_includes_time_spent_waiting_for_a_cpu(monkeypatch, tmp_path):
+    """The node's measure of CPU demand includes time spent waiting for a core."""
     (tmp_path / "schedstat").write_bytes(b"2000000000 500000000 17\n")
     monkeypatch.setattr(cpu_pressure, "_SCHEDULER_STATISTICS", tmp_path / "schedstat")
     monkeypatch.setattr(cpu_pressure.time, "thread_time", lambda: 2.0)

@@ -54,6 +54,7 @@ def test_stage_timing_attributes_a_slow_disk_to_fsync(leader):
 
 
 def test_stage_timer_blames_a_slow_link_on_replication_despite_later_fsyncs(leader):
+    """A payment's latency breakdown shows a slow link as replication time, not disk time."""
     leader.at(0, 0).on_proposed(1)
     leader.at(3, 2).advance(1, 0)
     leader.at(100, 80).advance(9, 1)
@@ -63,6 +64,7 @@ def test_stage_timer_blames_a_slow_link_on_replication_despite_later_fsyncs(lead
 
 
 def test_apply_time_spent_waiting_for_the_leaders_fsync_is_reported_as_fsync(leader):
+    """Waiting for the leader's own disk is shown as fsync time, even after the commit."""
     leader.at(0, 0).on_proposed(1)
     leader.at(2, 0).advance(0, 1)
     leader.at(50, 70).on_applied(1, 1)  # that fsync began before the proposal
@@ -71,6 +73,7 @@ def test_apply_time_spent_waiting_for_the_leaders_fsync_is_reported_as_fsync(lea
 
 
 def test_stage_timings_of_a_retry_in_flight_are_scaled_to_its_own_latency(leader):
+    """A retry that joins a payment in flight reports only the stage times that it waited."""
     leader.at(0, 0).on_proposed(1)
     leader.at(80, 80).advance(1, 1)
     leader.at(100, 80).on_applied(1, 1)
@@ -79,6 +82,7 @@ def test_stage_timings_of_a_retry_in_flight_are_scaled_to_its_own_latency(leader
 
 
 def test_replayed_payment_reports_zero_commit_time(leader):
+    """A retry that is answered from the stored receipt reports no commit time."""
     leader.at(0, 0).on_proposed(1)
     leader.at(100, 80).on_applied(1, 1)
     leader.at(203, 80)

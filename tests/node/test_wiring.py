@@ -33,11 +33,13 @@ def build_replica(name: str) -> Replica:
 
 
 def test_active_site_leader_replicates_to_the_standby_in_batches_and_locally_at_once() -> None:
+    """With an asynchronous standby site, only that site gets its entries periodically."""
     identity = build_replica("a1").state.identity
     assert (identity.batch_every_ms("b1"), identity.batch_every_ms("a2")) == (5000, 0)
 
 
 def test_standby_site_leader_replicates_to_every_peer_without_batching() -> None:
+    """Once an asynchronous standby site becomes active, it replicates to all peers at once."""
     identity = build_replica("b1").state.identity
     assert (identity.batch_every_ms("a1"), identity.batch_every_ms("a2")) == (0, 0)
 
@@ -57,6 +59,7 @@ def test_both_sites_report_the_same_replication_mode(name: str) -> None:
 async def test_stopping_leader_hands_over_after_the_membership_change_in_progress(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """A leader that shuts down finishes its membership change, then transfers leadership."""
     told: list[str] = []
     asked: list[ElectionRequest] = []
     async with leading(

@@ -146,6 +146,7 @@ def test_a_cluster_that_is_wiped_under_load_is_restored(checkout, book):
 
 
 def test_the_runbook_restores_the_history_after_a_forced_failover(checkout, book):
+    """After a forced failover, the runbook restores the discarded site's ledger from backup."""
     assert len(command_blocks(book.text)) == 3
     checkout.shell("./kessai up")
     cluster = checkout.cluster()

@@ -88,6 +88,7 @@ def test_backup_timeline_continues_across_a_failover(harness):
 
 
 def test_a_lagging_follower_does_not_make_the_backup_look_current(harness):
+    """Reading from a follower that is behind does not advance the backup's "up to date" time."""
     before = harness.ship()[1]
     harness.pay(on=[harness.a1])
     assert harness.ship()[1] == before
@@ -134,6 +135,7 @@ def test_diverged_log_is_never_appended_to_the_backup(harness):
 
 
 def test_overlapping_log_segments_of_two_backup_services_restore_the_exact_ledger(harness):
+    """If two backup services upload overlapping parts of the log, a restore is still exact."""
     timeline, start = harness.ship()
     harness.pay()
     slower = harness.ship()[1]

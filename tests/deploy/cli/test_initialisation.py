@@ -94,6 +94,7 @@ def test_unrecorded_cluster_id_is_saved_by_the_status_up_init_and_down_commands(
 
 @pytest.mark.soak
 def test_up_is_refused_when_nodes_lost_their_data_but_etcd_is_intact(cluster):
+    """`kessai up` does not start wiped nodes while etcd still describes their lost ledger."""
     cluster.lose("a1")
     assert "backup restore" in cluster.run("up", status=1)
     assert "etcd still has" in cluster.run("up", "--new-ledger", status=1)
@@ -121,6 +122,7 @@ def test_edited_topology_is_refused_by_new_disk_command_but_down_stops_every_pro
 
 @pytest.mark.parametrize("command", ["up", "down"])
 def test_compose_cluster_is_not_mistaken_for_the_local_one_of_its_name(clusters, command):
+    """Commands for local processes refuse a Docker Compose cluster with a matching name."""
     kessai("compose", "-t", "one-site-3node", "--image", "kessai:1")
     result = kessai(command, "-t", "one-site-compose")
     assert (result.exit_code, "docker compose" in result.stderr) == (1, True)

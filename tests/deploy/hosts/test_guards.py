@@ -20,6 +20,7 @@ def lab(tmp_path_factory):
 
 
 def test_up_and_init_are_refused_after_total_data_loss(lab):
+    """`kessai up` and `init` do not create an empty ledger on hosts that lost all their data."""
     key = lab.json("pay", "--deadline", "120")["key"]
     lab.kessai("down", "--yes")
     lab.on("h1", "rm -r /var/lib/kessai/*")

@@ -76,6 +76,7 @@ def test_every_process_starts_on_its_host_and_responds(cluster: ProcessCluster) 
 def test_locked_cluster_can_be_read_but_not_started_or_stopped_by_another_caller(
     cluster: ProcessCluster,
 ) -> None:
+    """While one command holds a local cluster's lock, others can only inspect the cluster."""
     later = ProcessCluster(Folder(cluster.root).topology(), cluster.root)
     assert later.topology == cluster.topology
     assert later.pid("a2") == cluster.pid("a2")

@@ -48,6 +48,7 @@ def test_service_window_events_are_the_same_whenever_the_notice_sender_polls(
 
 
 def test_window_extended_after_its_end_notice_gets_new_start_and_end_notices():
+    """If finished maintenance is reopened, merchants are told of its start and end again."""
     cursor, _ = advance(Cursor(), [ANNOUNCED], END)
     _, events = advance(cursor, [Revision(END - 1, Windows(2, (LONGER,)))], MUCH_LATER)
     assert [each.kind for each in events] == ["started", "ended"]

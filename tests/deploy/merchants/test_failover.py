@@ -161,6 +161,7 @@ def test_100000_terminals_are_imported_atomically_across_a_failover(
 
 
 def test_cutover_rehearsal_covers_both_maintenance_windows():
+    """A migration rehearsal exercises both of its planned maintenance windows."""
     command = [*KESSAI, "cutover", "rehearse", "--rate", "20", "--phase", "20"]
     done = subprocess.run(command, cwd=PROJECT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr

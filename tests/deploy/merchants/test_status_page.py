@@ -45,6 +45,7 @@ def monitor(tmp_path):
 def test_service_states_follow_the_schedule_and_stale_data_never_shows_as_available(
     now_ms, stopped
 ):
+    """The public status page follows planned maintenance, and never shows old data as "up"."""
     for age_ms, others in ((0, "available"), (60_000, "unknown")):
         snapshot = Snapshot(at_ms=now_ms - age_ms, schedule=SCHEDULE)
         assert having("maintenance", snapshot, now_ms) == stopped

@@ -178,7 +178,7 @@ def test_interrupted_cutover_step_needs_an_override_to_be_resumed_by_another_ope
 
 
 def test_completing_a_cutover_needs_a_second_operator(night: Window) -> None:
-    """Finalising a migration to the new system needs another operator's involvement."""
+    """One operator alone cannot run a migration's last, irreversible step."""
     records = [cutover_before(night, Step.COMPLETE, trial_ms=0)]
     for _ in range(2):
         with pytest.raises(ClusterError, match="a second operator must run this step"):
@@ -203,6 +203,7 @@ def test_cutover_rollback_ends_the_service_window_and_moves_to_the_fallback_date
 def test_extending_the_service_window_postpones_the_cutover_rollback_deadline(
     night: Window,
 ) -> None:
+    """If maintenance is extended, a migration has more time before it must roll back."""
     runner = InMemoryRunner(
         [cutover_before(night, Step.VERIFY)], "mori", night.end_ms - 19 * MINUTE
     )

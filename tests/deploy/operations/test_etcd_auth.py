@@ -223,6 +223,7 @@ def test_a_temporary_cluster_never_uses_an_external_etcd(topology, tmp_path):
 @pytest.mark.soak
 @pytest.mark.parametrize("external", [False, True])
 def test_a_site_fails_over_with_restricted_etcd_users(topology, tmp_path, external):
+    """Site failover works while each process has only its minimal etcd permissions."""
     plain = small.two_sites()
     made = replace(tenant(topology, "/live"), timings=plain.timings) if external else plain
     with ProcessCluster(replace(made, tls=""), tmp_path, owned=True) as cluster:

@@ -104,6 +104,7 @@ def test_switchover_is_written_directly_to_etcd_without_a_leader(etcd: EtcdClust
 
 
 def test_direct_switchover_is_refused_when_the_standby_is_not_in_sync(etcd: EtcdCluster) -> None:
+    """Without a leader, a site switchover is refused unless the standby has every payment."""
     with two_sites(etcd, following, silent=A_SITE, standby=("b1",)) as two:
         with pytest.raises(SwitchRefused, match="site b is not in sync"):
             site_switch.switch(two.topology, "b", by=BY)

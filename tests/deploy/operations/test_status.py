@@ -197,6 +197,7 @@ def test_out_of_sync_standby_site_raises_degraded_alarms() -> None:
 
 
 def test_redundancy_alarms_state_the_effect_of_one_more_failure() -> None:
+    """Alarms about reduced redundancy say what the next failure would cause."""
     statuses = both()
     leader = statuses["a1"]
     assert leader is not None

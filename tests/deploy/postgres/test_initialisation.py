@@ -22,6 +22,7 @@ def emptied(tmp_path, postgres, empty_database):
 
 
 def test_start_refuses_an_emptied_database_even_after_node_data_is_lost(emptied, postgres):
+    """A cluster whose PostgreSQL ledger was emptied does not start over with an empty one."""
     lost_id = emptied.record.read()
     assert lost_id in emptied.run("init", status=1)
     emptied.lose("a1", "e1")
@@ -32,6 +33,7 @@ def test_start_refuses_an_emptied_database_even_after_node_data_is_lost(emptied,
 @pytest.mark.soak
 @pytest.mark.parametrize("how", ["option", "deleted binding"])
 def test_new_ledger_option_or_deleted_id_file_lets_up_create_a_new_ledger(emptied, how):
+    """`kessai up` replaces a lost PostgreSQL ledger only on the operator's explicit request."""
     lost_id = emptied.record.read()
     if how == "option":
         emptied.run("up", "--new-ledger")

@@ -125,6 +125,7 @@ def test_new_sales_do_not_shift_the_pages_of_the_transaction_list(harness, monke
 
 
 def test_a_merchant_sees_only_its_own_data_on_a_terminal_that_changed_hands(harness):
+    """If a terminal moves to another merchant, neither merchant sees the other's sales."""
     mine = harness.pay(100)
     harness.close()
     theirs = harness.pay(4321, merchant_id="M2")

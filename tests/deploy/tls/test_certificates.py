@@ -105,6 +105,7 @@ def cli(tmp_path):
 
 
 def test_a_terminal_id_belongs_to_one_merchant(cli, tmp_path):
+    """A terminal id cannot get certificates for two different merchants."""
     cli("issue", "terminal/M42/T7")
     cli("issue", "terminal/M42/T7")
     assert "belongs to merchant M42" in cli("issue", "terminal/M43/T7", status=1)

@@ -17,6 +17,7 @@ def inputs(*arguments):
 
 
 def test_only_values_from_a_measured_table_are_labelled_as_measured(tmp_path):
+    """The availability estimate does not present assumed inputs as measurements."""
     file = tmp_path / "ours.toml"
     file.write_text('[node]\nduration_s = "２時間"\nmeasured = "障害記録"\n', encoding="cp932")
     found = inputs(file, "-t", "one-site-3node")

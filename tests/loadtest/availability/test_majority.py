@@ -99,6 +99,7 @@ def test_majority_layout_uses_the_election_time_measured_for_the_reviewed_design
 
 
 def test_error_for_a_three_site_topology_file_suggests_the_majority_layout(tmp_path):
+    """The availability command points to its majority-quorum model if given three sites."""
     node = (
         '{ name = "c1", terminals = "127.0.0.1:1", peers = "127.0.0.1:2", metrics = "127.0.0.1:3" }'
     )
@@ -110,6 +111,7 @@ def test_error_for_a_three_site_topology_file_suggests_the_majority_layout(tmp_p
 @seeded
 @given(st.lists(st.integers(0, 7), min_size=2, max_size=4), st.sampled_from(["+", "＋"]))
 def test_majority_layout_name_needs_three_server_counts_from_1_to_5(counts, plus):
+    """A majority-quorum layout such as `2+2+1` needs three server counts, each from 1 to 5."""
     name = plus.join(map(str, counts))
     if len(counts) == 3 and all(1 <= each <= 5 for each in counts):
         assert [len(site.nodes) for site in parse_layout(name).sites] == counts

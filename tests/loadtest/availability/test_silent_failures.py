@@ -60,5 +60,6 @@ def test_availability_command_warns_if_no_hang_was_measured(tmp_path, measured, 
 
 
 def test_silent_failure_share_above_one_is_refused(tmp_path):
+    """The assumed share of failures that are hangs rather than crashes cannot exceed 100%."""
     (file := tmp_path / "ours.toml").write_text("[silent]\nshare = 50")
     assert "silent.share: expected at most 1" in run(file).stderr

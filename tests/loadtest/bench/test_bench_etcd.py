@@ -44,6 +44,7 @@ def test_etcd_benchmark_delays_witness_links_only_if_a_round_trip_time_is_set():
 
 @pytest.mark.soak
 def test_real_etcd_stores_new_sales_and_rejects_a_repeated_one(tmp_path, monkeypatch):
+    """The etcd used for benchmark comparison stores each sale once, as Kessai does."""
     monkeypatch.setattr(clusters, "STATE", tmp_path)
     target = clusters.etcd_target("etcd", find("one-site-3node"), print)
     cases, schedule = [Case(Mode.UNARY, 2)], Schedule(2, 0.5, 0, idle_s=0.1)

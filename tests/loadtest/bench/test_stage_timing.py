@@ -13,6 +13,7 @@ from tests.node.api.test_timing import timed_host
 
 
 async def test_stage_timing_benchmark_reports_stages_only_when_enabled_and_requested():
+    """The benchmark shows a latency breakdown only if both server and client turn it on."""
     host, enabled, reported = timed_host(), [], []
 
     def target_of(name, variant):

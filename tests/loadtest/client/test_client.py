@@ -104,6 +104,7 @@ def test_request_is_retried_with_the_same_key_after_a_lost_response(
 def test_C4_terminal_pays_through_a_relaying_node_if_it_cannot_reach_the_leader(
     fake_api: FakeSettlementApi,
 ) -> None:
+    """A terminal that is cut off from the leader pays through a node that forwards for it."""
     fake_api.silent, fake_api.relays = {0}, True
     heard, _ = settle(fake_api, sale())
     assert (heard.result, heard.endpoint) == (Result.OK, fake_api.endpoints[1])

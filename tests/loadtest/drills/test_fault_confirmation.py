@@ -111,6 +111,8 @@ def test_timeout_before_any_fault_makes_the_drill_inconclusive():
 
 
 def test_handover_or_switchover_cannot_pass_unless_the_leader_moves():
+    """A drill's leadership handover or site switchover passes only if the leader changes."""
+
     def ignore(*_):
         return MoveReply(started=True)
 

@@ -237,6 +237,7 @@ def test_cleanup_heals_the_remaining_faults_if_one_cannot_be_healed(
 def test_nemesis_cleanup_heals_faults_whose_injection_or_healing_was_interrupted(
     harness: NemesisHarness,
 ) -> None:
+    """After a drill, faults are undone even if injecting or undoing them was interrupted."""
     harness.inject(Kill("standby-node"))
     harness.cluster.failures = {
         "set-clock a1 9": KeyboardInterrupt(),
@@ -253,6 +254,7 @@ def test_nemesis_cleanup_heals_faults_whose_injection_or_healing_was_interrupted
 def test_nemesis_raises_different_errors_for_a_missing_target_and_an_unknown_leader(
     harness: NemesisHarness,
 ) -> None:
+    """The fault injector tells "no such target" apart from "no leader is known yet"."""
     for fault in (network.SwitchDown("switch-3"), network.PortDown("leader", 3), Kill("a9")):
         with pytest.raises(NoTarget):
             harness.inject(fault)

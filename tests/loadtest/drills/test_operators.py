@@ -83,6 +83,7 @@ def settled(*counts: int) -> list[NodeStatus]:
 def test_operators_recovery_action_is_chosen_from_the_topology_and_injected_faults(
     topology: Topology, done: Sequence[Fault], way: RecoveryPath
 ) -> None:
+    """A drill's scripted operator picks its recovery action from the topology and the faults."""
     assert recovery_path(topology, done) is way
 
 
@@ -129,6 +130,7 @@ def test_operator_replaces_the_disk_of_a_discarded_node() -> None:
 def test_operator_confirms_a_site_is_off_only_if_its_nodes_have_stopped(
     running: tuple[str, ...], vouched: bool
 ) -> None:
+    """A drill's scripted operator declares a site shut down only if its nodes really are."""
     cluster = FakeCluster(topology=LEGACY)
     cluster.up = running
     operator = ScriptedOperator(

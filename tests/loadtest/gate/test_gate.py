@@ -70,6 +70,7 @@ def test_load_ramp_reports_the_highest_rate_within_the_limits(run):
 
 
 def test_ramp_step_that_builds_a_backlog_is_not_counted_as_sustained():
+    """A load level counts as sustained only if the cluster keeps up without a growing queue."""
     history = gathered(queued(3 * [10] + 3 * [20] + 3 * [30], capacity=18))
     steps = list(ramp.measure_steps(history, measure(history), RAMP, LoadThresholds()))
     assert ramp.sustained_rate(steps) == 10

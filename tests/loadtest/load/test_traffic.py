@@ -58,7 +58,10 @@ def test_repeated_requests_reuse_an_earlier_key_with_the_same_content() -> None:
 
 
 def test_ledger_refuses_none_of_the_generated_traffic() -> None:
-    """Only test cards and accounts with insufficient funds are declined."""
+    """The load generator produces only requests that the ledger accepts as valid.
+
+    Only test cards and accounts with insufficient funds are declined.
+    """
     generated = generate_evidence(seed=11, terminals=6, actions=400)
     assert generated.refused == []
     requests = {line.ask: line.request for line in generated.history if isinstance(line, Intent)}

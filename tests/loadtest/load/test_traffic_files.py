@@ -95,6 +95,7 @@ def test_replayed_excel_export_settles_exactly_its_totals(write, tmp_path):
 
 
 def test_ledger_approves_every_row_that_the_replay_compiler_accepts(write, tmp_path):
+    """Every row that a traffic replay file may contain is a payment the ledger approves."""
     draw, text, ids = random.Random(1), HEADER, {}
     for number, (service, kind) in enumerate(draw.choices(sorted(PAIRS), k=150)):
         earlier = ids.setdefault(service, [""])

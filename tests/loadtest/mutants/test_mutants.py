@@ -49,6 +49,8 @@ def test_every_mutant_is_covered_by_the_simulator_or_a_drill() -> None:
 
 @ALL
 def test_mutant_patches_are_applied_and_reverted_after_an_exception(mutant: Mutant) -> None:
+    """Deliberately injected bugs are removed again even if the run raises an exception."""
+
     def current_values() -> list[object]:
         return [vars(each.owner)[each.name] for each in mutant.changes]
 
@@ -84,7 +86,10 @@ _FEW = 6
     ],
 )
 def test_simulator_detects_mutant_within_a_few_seeds(name: str, invariant: str) -> None:
-    """Covers the mutants that are quick to detect. docs/simulator.md lists all of them."""
+    """Each deliberately injected bug is caught within a few simulation runs.
+
+    Covers the mutants that are quick to detect. docs/simulator.md lists all of them.
+    """
     assert seeds.search_seeds(name, 2, _FEW).invariant == invariant
 
 
@@ -186,6 +191,7 @@ def names(known: Iterable[Mutant]) -> set[str]:
 
 
 def test_docs_list_every_mutant_as_detected() -> None:
+    """The documentation lists every deliberately injected bug as caught."""
     found = documented(mutants.SIMULATOR, seeds.MARKERS.begin)
     assert {row[0] for row in found} == names(catalogue.SIMULATED)
     assert not any("SURVIVED" in row for row in found)

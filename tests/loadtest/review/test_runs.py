@@ -161,6 +161,7 @@ def test_review_fails_without_a_retry_if_the_cluster_never_recovers(evidence, tm
 
 
 def test_review_ignores_a_failed_check_after_a_fault_that_had_no_effect(evidence):
+    """A design review does not hold a failed check against a fault that never took effect."""
     dead = with_events(never_recovered(evidence), Observed("kill", "a1", False, at_ms=11_500))
     assert (observe(dead, [LEADER]), failed_checks(dead)) == ({}, "")
 
@@ -169,6 +170,7 @@ def test_review_ignores_a_failed_check_after_a_fault_that_had_no_effect(evidence
     "event", [Admitted("a1/d", LAG_MAX + 1, at_ms=12_500), CheckFailed("not in sync", at_ms=19_000)]
 )
 def test_failure_is_not_tolerated_when_payments_resume_but_a_check_fails(evidence, event):
+    """A design review does not count a failure as survived if any of its checks fails."""
     failed = with_events(evidence, PROBE, event)
     impact = observe(failed, [LEADER])[LEADER.name]
     assert (impact.ended_by, Outcome.of([impact]).tolerated) == (DowntimeEnd.ITSELF, False)

@@ -15,6 +15,7 @@ from tests.loadtest.review.test_command import review
 
 
 def test_scenario_filter_plans_only_the_chosen_scenarios_and_relevant_variants():
+    """`kessai review --scenario` runs only that failure, on the topologies that it concerns."""
     plan = plan_of("renewed-3node", chosen_scenarios=("switch-lossy",))  # it is not in --quick
     jobs = [(job.name, [each.name for each in job.batch]) for job in plan.missing([])]
     assert jobs == [(n, ["switch-lossy"]) for n in ("renewed-3node", "renewed-3node-one-switch")]
@@ -27,6 +28,7 @@ def test_review_without_a_failure_scenario_is_inconclusive():
 
 
 def test_review_warns_of_a_stored_scenario_filter_that_a_new_option_can_replace(tmp_path):
+    """A saved design review that covers only some failures says so, and can be widened."""
     plan = plan_of("one-site-3node", attribution=False, chosen_scenarios=("leader",))
     stored(tmp_path, plan, completed(plan))
 
@@ -65,6 +67,7 @@ def test_review_scenario_names_are_case_insensitive(names, separator):
 
 @pytest.mark.parametrize("rtt_ms", [0, 20, 150])
 def test_only_the_capacity_run_gets_extra_terminals_to_cover_the_round_trip_time(rtt_ms):
+    """On a slow link, a review adds terminals for its capacity test, but not for other runs."""
     for job in plan_of("renewed-3node", attribution=False, rtt_ms=rtt_ms).missing([]):
         terminals = drill_of(job.batch, job.name, job.topology, 50).load.terminals
         if CAPACITY in job.batch:

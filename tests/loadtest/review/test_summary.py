@@ -40,6 +40,7 @@ SLOW = replace(IMPACT, downtime_ms=700)
 def test_design_change_benefit_is_classified_from_failure_outcomes_with_and_without_it(
     present, absent, expected
 ):
+    """A review rates a design choice by comparing the same failure with and without it."""
     assert benefit(Outcome.of(present), Outcome.of(absent)) is expected
 
 
@@ -64,6 +65,7 @@ def test_review_passes_only_if_the_design_tolerates_every_failure(name, ruling):
 
 
 def test_availability_model_receives_only_the_times_of_automatic_recoveries():
+    """The yearly estimate uses measured downtime only where the cluster recovered by itself."""
     found = {m.name: m.measured for m in measurements(summarise(plan_of(), completed(plan_of())))}
     assert set(found["legacy-2node"]) == {
         "leader",
@@ -86,6 +88,7 @@ def reviewed(name, repeat=1, crashes_only=False, **first_run):
 
 
 def test_total_of_failure_scenarios_includes_those_not_measured():
+    """A review's "N of M failures tolerated" counts unmeasured failures in M, and says so."""
     plan = plan_of("renewed-3node")
     design = summarise(plan, completed(plan)[:1]).systems[plan.design]
     assert "6 of 14" in headline(design).en
@@ -95,6 +98,7 @@ def test_total_of_failure_scenarios_includes_those_not_measured():
 
 
 def test_the_worst_downtime_is_the_worst_of_all_runs():
+    """A review's headline downtime is the maximum over all failures and repeats."""
     review = reviewed("renewed-3node", repeat=3, crashes_only=True, switch=SLOW)
     cell = tables.worst_cases(review.systems[review.design])[1]
     assert (cell.value.en, cell.source) == ("0.70 s", "switch.renewed-3node")
@@ -122,6 +126,7 @@ def test_a_failure_after_which_no_service_works_is_not_tolerated():
 def test_review_accepts_an_expected_outage_only_if_the_cluster_recovers_without_loss(
     impact, ruling
 ):
+    """A failure that the design is known not to survive passes only if no payment is lost."""
     review = reviewed("renewed-3node", **{"site-during-standby-outage": impact})
     assert (review.ruling, review.systems[review.design].tolerated) == (ruling, 13)
 
@@ -139,6 +144,7 @@ def test_longest_wait_is_shown_beside_downtime():
 
 @pytest.mark.parametrize("lower_bound", [True, False])
 def test_capacity_that_the_generator_limited_is_shown_as_a_lower_bound(lower_bound):
+    """If the load generator was the bottleneck, a review shows capacity as "or more"."""
     review = reviewed("one-site-3node", capacity=Capacity(900, lower_bound))
     design = review.systems[review.design]
     estimates = {design.name: estimate(design.name, design.topology, load_assumptions(), {})}
@@ -147,6 +153,7 @@ def test_capacity_that_the_generator_limited_is_shown_as_a_lower_bound(lower_bou
 
 
 def test_consistency_violation_in_a_topology_variant_fails_the_review():
+    """A consistency error fails a design review even if it occurs in a derived topology."""
     *runs, last = completed(plan_of())
     review = summarise(plan_of(), [*runs, replace(last, violations=("divergence",))])
     assert review.ruling is Ruling.FAIL
@@ -157,6 +164,7 @@ def test_consistency_violation_in_a_topology_variant_fails_the_review():
     [("renewed-3node", OUTAGE), ("postgres-two-sites", OUTAGE), ("legacy-2node", IMPACT)],
 )
 def test_a_drill_that_contradicts_the_yearly_model_is_reported(name, switch):
+    """A review warns if a measured failure behaves unlike the availability model's assumption."""
     assert not list(warnings(reviewed(name)))
     (warning,) = warnings(reviewed(name, switch=switch))
     assert f"yearly figure of {name}" in warning.en

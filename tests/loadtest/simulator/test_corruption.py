@@ -33,6 +33,7 @@ def test_damaged_leader_halts_and_is_replaced(what):
 
 
 def test_replicating_a_corrupt_log_entry_violates_the_integrity_invariant():
+    """The simulator's checker reports a leader that sends a corrupt log entry to its peers."""
     with applied(catalogue.find("log-sent-unverified")):
         result = run_plan(catch_up_from_damaged_leader(FaultKind.CORRUPT_LOG))
     assert result.violation.invariant == "integrity"

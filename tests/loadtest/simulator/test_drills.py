@@ -33,6 +33,7 @@ from node.storage.faults import DiskFault
     ],
 )
 def test_catalogue_drill_passes_in_the_simulator(name: str, tmp_path: Path) -> None:
+    """Each built-in failure drill passes when it runs in the simulator."""
     verdict, log = play_drill(find(name), seed=1, keep=tmp_path)
     assert verdict.ruling is Ruling.PASS, "\n".join(map(sentence, log.events))
 

@@ -111,4 +111,5 @@ def with_move(move: ProtocolPoint) -> ReplicaSummary:
 def test_each_fault_injection_point_is_recognised_from_one_replica_step_or_event(
     observed: Step | SimEvent, point: ProtocolPoint
 ) -> None:
+    """The simulator recognises each protocol moment at which a fault can be triggered."""
     assert points_reached(observed) == (point,)

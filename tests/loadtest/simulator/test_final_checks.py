@@ -73,6 +73,7 @@ def test_fault_free_run_passes_all_checkers(world: World) -> None:
 
 
 def test_response_missing_from_every_ledger_is_a_lost_approval(world: World) -> None:
+    """The checkers catch an approval that a terminal received but no ledger contains."""
     reply = last_approval(world).reply
     assert reply is not None
     forged = msgspec.structs.replace(reply, index=reply.index + 1, settled_at_ms=1)
@@ -110,7 +111,10 @@ def test_checkers_return_unknown_when_an_in_sync_replica_is_down(world: World) -
 def test_history_checks_skip_only_responses_discarded_by_a_forced_failover(
     world: World,
 ) -> None:
-    """An entry that another site had at the same index, with the commands of one that is kept."""
+    """The checkers excuse a missing payment only if a forced failover discarded its entry.
+
+    An entry that another site had at the same index, with the commands of one that is kept.
+    """
     entry, held = last_approved_batch(world)
     stamp_ms = held.stamp_ms + 7
     payload = encode_batch(stamp_ms, held.commands)

@@ -103,6 +103,7 @@ def test_overlapping_etcd_and_link_faults_last_until_the_last_one_ends() -> None
 
 
 def test_faults_fire_on_their_trigger_and_stop_after_healing() -> None:
+    """Simulated faults start at their trigger event, and none starts after the final repair."""
     triggering = Fault(
         Trigger(ProtocolPoint.WOKEN, 2, 5.0, 2_100.0), FaultKind.PAUSE, Target.CUED, 10
     )
@@ -175,6 +176,7 @@ def configuration(**sets: str) -> Configuration:
 def test_cluster_is_unavailable_without_a_takeover_quorum_or_enough_copies(
     sets: dict[str, Any], there: str, why: str
 ) -> None:
+    """The simulator expects an outage only if no leader can be elected or too few disks remain."""
     left = {ReplicaId(name, "disk1") for name in there.split()}
     other_disks = {ReplicaId(name, "disk2") for name in ("a1", "a2", "a3")}  # are no members
     found = why_unavailable(configuration(**sets), left | other_disks)

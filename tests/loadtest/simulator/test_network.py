@@ -82,6 +82,7 @@ def test_network_duplicates_messages_but_not_stream_data() -> None:
 
 
 def test_one_way_partition_delivers_some_buffered_messages_when_healed() -> None:
+    """Messages sent into a simulated one-way partition may arrive late, after it is repaired."""
     hosts = TwoHosts()
     hosts.send("under way")
     hosts.network.cut_links(THERE, "test")

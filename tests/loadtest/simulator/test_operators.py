@@ -100,7 +100,10 @@ def test_forced_promotion_discards_the_old_site_and_lists_lost_payments(
 def test_X4_node_refuses_fencing_at_an_epoch_that_no_site_promotion_reserved(
     simulation: OperatedSimulation,
 ) -> None:
-    """A node that promised epoch 2^63 could never follow a leader again."""
+    """A node accepts a forced failover's lockout only if etcd shows that one is in progress.
+
+    A node that promised epoch 2^63 could never follow a leader again.
+    """
     for epoch in (2**63, simulation.etcd.epoch + 1):
         answers = simulation.fence(epoch).values()
         assert not any(isinstance(each, CallFailed) or each.promised for each in answers)
@@ -117,6 +120,7 @@ def test_X4_node_refuses_fencing_at_an_epoch_that_no_site_promotion_reserved(
 
 @pytest.mark.soak
 def test_X4_node_refuses_fencing_while_etcd_is_unavailable(simulation: OperatedSimulation) -> None:
+    """A node refuses a forced failover's lockout if it cannot verify it in etcd."""
     simulation.etcd.begin_outage()
     answers = simulation.fence(2**63)
     assert all("cannot verify epoch" in str(each) for each in answers.values())

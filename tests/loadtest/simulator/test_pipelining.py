@@ -45,6 +45,7 @@ def test_log_pruning_is_delayed_by_the_retention_time():
 
 
 def test_N3_new_leader_sends_its_no_op_log_entries_in_one_append(simulation, monkeypatch):
+    """A new leader replicates its empty padding entries in one message, to start quickly."""
     sizes, send = [], Progress._send
 
     def record(peer, round_, previous, entries, *rest):

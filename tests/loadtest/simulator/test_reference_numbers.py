@@ -67,6 +67,7 @@ def cluster():
 
 @pytest.mark.soak
 def test_N2_reference_numbers_are_unique_after_forced_failover_and_failback(cluster):
+    """No payment reference number repeats after a forced site failover and one back."""
     for site in "ba":
         cluster.degrade()
         cluster.promote(site)
@@ -78,6 +79,7 @@ def test_N2_reference_numbers_are_unique_after_forced_failover_and_failback(clus
 
 
 def test_N2_reference_numbers_are_unique_if_promoted_site_crashes_before_serving(cluster):
+    """No payment reference number repeats if a site crashes right after its forced promotion."""
     cluster.degrade()
     cluster.promote("b")
     cluster.advance_until(cluster.leader)
@@ -91,6 +93,7 @@ def test_N2_reference_numbers_are_unique_if_promoted_site_crashes_before_serving
 
 @pytest.mark.soak
 def test_N2_reference_numbers_repeat_if_the_failover_offset_is_disabled(cluster, monkeypatch):
+    """Control: without the gap that a forced failover adds, payment reference numbers repeat."""
     monkeypatch.setattr("node.wiring.failover_offset", lambda *_: 0)
     cluster.degrade()
     for _ in range(cluster.setup.limits.batches_under_way):  # more than the padding (N3) hides
@@ -104,7 +107,10 @@ def test_N2_reference_numbers_repeat_if_the_failover_offset_is_disabled(cluster,
 def test_N3_uncommitted_standby_entries_reuse_no_reference_number_of_lost_payments(
     cluster, monkeypatch, padding
 ):
-    """Only site b gets a1's last batches. Site a reuses their indexes, and is then discarded."""
+    """A new leader's empty entries keep a later forced failover from repeating references.
+
+    Only site b gets a1's last batches. Site a reuses their indexes, and is then discarded.
+    """
     if not padding:
         monkeypatch.setattr(Batcher, "pad_log", lambda self: None)
     leader = cluster.nodes["a1"].running

@@ -56,7 +56,10 @@ def test_simulator_exception_is_reported_as_a_violation(monkeypatch: pytest.Monk
 def test_shrunk_fault_plan_violates_the_same_invariant_as_the_original(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Without faults the plan violates another invariant, so one fault must remain."""
+    """Minimising a failing simulation keeps the same failure, not merely any failure.
+
+    Without faults the plan violates another invariant, so one fault must remain.
+    """
 
     def fake_run_plan(plan: Plan, listeners: Sequence[Listener] = ()) -> RunResult:
         return RunResult(
@@ -131,6 +134,8 @@ def _has_fault(plan: Plan, what: FaultKind, point: ProtocolPoint | None = None) 
 
 
 def test_shrinking_keeps_only_the_faults_needed_to_fail() -> None:
+    """Minimising a failing simulation removes every fault that the failure does not need."""
+
     def fails(plan: Plan) -> bool:
         return _has_fault(plan, FaultKind.CRASH, ProtocolPoint.WON) and _has_fault(
             plan, FaultKind.ETCD_AWAY
@@ -146,6 +151,8 @@ def test_shrinking_keeps_only_the_faults_needed_to_fail() -> None:
 
 
 def test_shrinking_keeps_the_cluster_settings_needed_to_fail() -> None:
+    """Minimising a failing simulation keeps the sites and packet loss that cause the failure."""
+
     def fails(plan: Plan) -> bool:
         return len(plan.setup.sites.get("b", ())) >= 1 and plan.setup.profile.loss > 0
 
@@ -160,6 +167,7 @@ def test_shrinking_keeps_the_cluster_settings_needed_to_fail() -> None:
 
 
 def test_fault_plan_shrinking_stays_within_its_simulation_budget() -> None:
+    """Minimising a failing simulation runs no more simulations than it is allowed."""
     asked = []
 
     def fails(plan: Plan) -> bool:
@@ -172,6 +180,7 @@ def test_fault_plan_shrinking_stays_within_its_simulation_budget() -> None:
 
 
 def test_plan_shrinking_keeps_enough_nodes_for_the_minimum_replica_count() -> None:
+    """Minimising a failing simulation never leaves fewer nodes than the required copies."""
     original = _plan()
     cautious = replace(original, setup=replace(original.setup, copies_min=2))
     small = shrink.shrink(cautious, lambda plan: True, 2_000)

@@ -219,7 +219,10 @@ def test_killed_leader_is_replaced_promptly_under_cpu_starvation(seed: int) -> N
 
 
 def test_exited_leader_process_does_not_keep_leading_after_its_node_restarts() -> None:
-    """A refused connection must not be delivered to the driver of a process that has exited."""
+    """A leader process that has exited takes no further action in the simulation.
+
+    A refused connection must not be delivered to the driver of a process that has exited.
+    """
     setup = Setup(
         {"a": ("a1", "a2")},
         copies_min=2,

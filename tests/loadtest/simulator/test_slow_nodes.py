@@ -172,6 +172,7 @@ def test_H3_single_disk_stall_causes_no_handover():
 
 @soak
 def test_H3_handover_waits_for_the_end_of_a_backup():
+    """A backup's disk load does not make the leader step down as slow until the backup ends."""
     with running() as run:
         with run.world.nodes[run.first].running.store.bulk_read():
             run.slow_disk(run.first, 60)
@@ -202,6 +203,7 @@ def test_H3_leadership_does_not_return_to_a_slow_node(how):
 
 @soak
 def test_H3_handovers_back_off_when_every_new_leader_becomes_slow():
+    """If leading makes every node slow, leadership changes become rarer instead of looping."""
     with running(rate=5) as run:
         for _ in range(120):
             if leader := run.leader:
@@ -234,6 +236,7 @@ def test_S7_slow_follower_stays_in_sync_if_needed_for_the_minimum_copies():
 
 @pytest.mark.parametrize("fsync_ms", [50, pytest.param(450, marks=soak)])
 def test_S7_evicted_slow_node_is_readmitted_when_the_quorum_needs_it(fsync_ms):
+    """A follower that was evicted as slow is taken back if commits are impossible without it."""
     with running(TWO_PER_SITE, 10) as run:
         slow = run.followers[0]
         run.slow_disk(slow, fsync_ms)
@@ -246,6 +249,7 @@ def test_S7_evicted_slow_node_is_readmitted_when_the_quorum_needs_it(fsync_ms):
 
 @soak
 def test_S7_slow_follower_outside_the_quorum_stays_a_member():
+    """A slow follower stays in sync if faster replicas can commit without waiting for it."""
     with running() as run:
         run.slow_disk(run.followers[0], 100)
         run.assert_masked_within(0)
@@ -271,6 +275,7 @@ def test_S7_site_failover_succeeds_with_slow_standby_disks(topology, slow):
 
 @soak
 def test_S7_slow_standby_node_is_readmitted_at_once_for_site_failover():
+    """A slow standby rejoins the in-sync set at once if site failover depends on it."""
     with running(TWO_PER_SITE, 5) as run:
         run.slow_disk("b1", 30)
         run.cluster.sleep(3)
@@ -283,6 +288,7 @@ def test_S7_slow_standby_node_is_readmitted_at_once_for_site_failover():
 
 
 def test_S7_slow_sole_follower_is_readmitted_when_the_standby_site_cannot_take_over():
+    """The active site's only follower is taken back, though slow, if the standby site degrades."""
     with running(TWO_PER_SITE, 5) as run:
         slow = run.followers[0]
         run.slow_disk(slow, 50)
@@ -295,6 +301,7 @@ def test_S7_slow_sole_follower_is_readmitted_when_the_standby_site_cannot_take_o
 
 @soak
 def test_S7_slow_follower_in_every_quorum_is_evicted_until_it_recovers():
+    """A slow follower that delays every commit is evicted, and returns after it recovers."""
     with running(TWO_PER_SITE, 10) as run:
         slow = run.followers[0]
         run.slow_disk(slow, 50)

@@ -169,6 +169,7 @@ def test_simulated_and_real_store_recover_the_same_state_after_random_writes(
 
 
 def test_copy_of_simulated_store_includes_unsynced_entries_after_log_truncation() -> None:
+    """Inspecting a simulated store shows its latest log, even parts not yet on its disk."""
     harness = StoreHarness()
     entries = log(5)
     harness.settle(entries[:3])
@@ -264,6 +265,7 @@ def test_downloaded_snapshot_survives_a_crash_and_is_dropped_if_invalid() -> Non
 
 @pytest.mark.parametrize("repaired", [False, True])
 def test_writes_lost_to_an_ignored_fsync_are_detected_at_startup(repaired: bool) -> None:
+    """If a simulated disk lies about fsync, the node detects the lost writes at its next start."""
     harness = StoreHarness()
     entries = log(6)
     harness.settle(entries[:3])

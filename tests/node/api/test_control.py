@@ -117,6 +117,7 @@ async def test_control_rpc_rejects_malformed_bytes_as_invalid_argument(method: s
 async def test_settlement_health_is_serving_if_the_node_leads_or_knows_the_leader(
     node_status: NodeStatus, state: str
 ) -> None:
+    """The payment service's gRPC health check passes only if the node can route a payment."""
     async with api_channel(FakeEngine(node_status=node_status)) as channel:
         check = health_pb2_grpc.HealthStub(channel).Check
         whole = await check(health_pb2.HealthCheckRequest(), timeout=5)

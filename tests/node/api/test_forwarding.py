@@ -80,6 +80,7 @@ async def pair(leader: FakeNode, follower: FakeNode) -> AsyncIterator[Settlement
 
 
 async def test_C4_follower_relays_a_payment_to_the_leader() -> None:
+    """On request, a follower forwards a payment to the leader and returns its response."""
     leader, follower = FakeNode(), FakeNode()
     async with pair(leader, follower) as stub:
         reply = await stub.Settle(sale(memo="棚卸し"), timeout=5, metadata=RELAY_REQUESTED)
@@ -120,6 +121,7 @@ async def test_C4_relayed_refusal_equals_the_direct_refusal() -> None:
 
 
 async def test_C4_relayed_request_is_not_relayed_again() -> None:
+    """A payment is forwarded between nodes at most once, so it cannot loop."""
     leader, middle, first = FakeNode(), FakeNode(), FakeNode()
     async with pair(leader, middle), first.serving() as stub:
         first.follow(middle.endpoint)

@@ -66,6 +66,7 @@ async def test_liveness_fails_while_the_event_loop_is_blocked(fetch, monkeypatch
 
 
 async def test_unknown_http_path_returns_404_unless_a_scraper_requests_it(fetch):
+    """Unknown HTTP paths return 404, but Prometheus gets metrics at any path."""
     for path in ("/health", "/primary", "/leader/a1"):
         assert (await asyncio.to_thread(fetch, path))[0] == 404
     for path, accept in (

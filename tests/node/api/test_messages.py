@@ -53,6 +53,7 @@ def test_identical_settle_requests_get_the_same_idempotency_key_and_fingerprint(
 def test_fingerprint_changes_with_each_financial_field(
     one: dict[str, object], other: dict[str, object]
 ) -> None:
+    """A request that reuses a key with other financial details is not taken for a retry."""
     first, second = command(sale(**one)), command(sale(**other))
     assert first.key == second.key
     assert first.fingerprint != second.fingerprint
@@ -60,10 +61,13 @@ def test_fingerprint_changes_with_each_financial_field(
 
 @pytest.mark.parametrize("changes", [{"memo": "again"}, {"card_last4": ""}])
 def test_fingerprint_ignores_the_memo_and_last_four_digits(changes: dict[str, object]) -> None:
+    """A retry still matches its original if only the memo or the card's last digits differ."""
     assert command(sale(**changes)).fingerprint == command(sale()).fingerprint
 
 
 def test_close_fingerprint_changes_with_its_expected_totals_and_service() -> None:
+    """A daily close with other expected totals or another service is not taken for a retry."""
+
     def close(**changes: object) -> Command:
         fields: dict[str, object] = {
             "merchant_id": "M0001",

@@ -249,6 +249,7 @@ async def test_busy_streams_do_not_starve_unary_calls(monkeypatch):
 
 
 async def test_throttled_calls_do_not_hold_up_the_shutdown():
+    """The server stops promptly even while it is holding back an overloading client's calls."""
     queue = AdmissionQueue(Limits(waiting_commands=0))
     queue.is_shedding = lambda now: True
     async with serving(queue) as (server, channel):

@@ -23,6 +23,7 @@ from tests.node.api.fake_server import KEY, api_channel, refused, sale, served
 
 
 def test_queued_call_is_shed_only_after_a_quarter_of_its_deadline():
+    """Under overload, a call is rejected only after it has waited a quarter of its deadline."""
     queue = AdmissionQueue(Limits())
     for call in range(3):
         queue.push(call, 0, 8)
@@ -39,6 +40,7 @@ def test_callers_without_a_deadline_do_not_starve_one_with_a_short_deadline():
 
 
 def test_admission_queue_is_saturated_while_calls_wait_long_or_are_shed():
+    """The server reports saturation while calls queue long or are rejected, then recovers."""
     queue = AdmissionQueue(Limits())
     queue.push("call", 0, 8)
     assert not queue.is_saturated(0.01)
@@ -57,6 +59,7 @@ def test_full_admission_queue_sheds_its_oldest_calls():
 
 @pytest.mark.parametrize("seed", range(10))
 def test_sustained_overload_uses_the_full_capacity_at_a_bounded_delay_and_then_clears(seed):
+    """Under steady overload, the server works at capacity with low delay, and then recovers."""
     draw = random.Random(seed)
     capacity, factor = draw.randint(1, 10), draw.randint(2, 5)
     queue, served, shed = AdmissionQueue(Limits()), [], []
@@ -150,6 +153,7 @@ async def test_stopping_the_rpc_server_fails_calls_in_the_admission_queue():
 
 
 def test_connection_throttle_caps_held_calls_and_releases_them_as_others_are_served():
+    """The server stalls a bounded number of an overloading client's calls, then frees them."""
     limiter, held = throttle.ConnectionThrottle(), []
     for peer in range(6):
         for _ in range(3 * throttle.MAX_CALLS):
@@ -162,6 +166,7 @@ def test_connection_throttle_caps_held_calls_and_releases_them_as_others_are_ser
 
 
 def test_throttle_delays_no_calls_if_rejections_are_spread_over_many_connections():
+    """No client is throttled if overload rejections are spread evenly over many connections."""
     limiter = throttle.ConnectionThrottle()
     for number in range(10 * throttle.WINDOW):
         limiter.record_rejection(SimpleNamespace(peer=lambda number=number: number % 20))
@@ -169,7 +174,10 @@ def test_throttle_delays_no_calls_if_rejections_are_spread_over_many_connections
 
 
 async def test_grpc_transport_refuses_calls_only_on_the_flooding_connection(monkeypatch):
-    """Fails if a new grpcio no longer counts held calls against their connection."""
+    """Throttling a client that floods the server does not affect other connections.
+
+    Fails if a new grpcio no longer counts held calls against their connection.
+    """
     monkeypatch.setattr(throttle, "WINDOW", 2)
     monkeypatch.setattr(throttle, "OPTIONS", [(name, 8) for name, _ in throttle.OPTIONS])
     engine = backlogged()
@@ -195,6 +203,7 @@ async def test_grpc_transport_refuses_calls_only_on_the_flooding_connection(monk
 
 @pytest.mark.parametrize("remaining_s", [-0.001, 0.002])
 def test_a_caller_with_a_tiny_deadline_does_not_make_an_idle_node_overloaded(remaining_s):
+    """Calls with very short deadlines cannot trick an idle node into shedding load."""
     queue = AdmissionQueue(Limits())
     for now in (0, 0.6, 1.2):
         queue.push("hasty", now, remaining_s)

@@ -22,6 +22,7 @@ from tests.node.storage.parts import log, opened, settle
 async def test_export_since_an_index_lists_unapplied_entries_as_possible_payments(
     tmp_path: Path,
 ) -> None:
+    """The list of payments after a log index marks logged but unapplied ones as "possible"."""
     store, listener, _ = opened(tmp_path)
     entries = log(5)
     settle(store, listener, entries[:3])

@@ -79,6 +79,7 @@ class BatcherHarness:
 
 
 async def test_concurrent_commands_share_a_batch_while_later_ones_wait_for_the_next() -> None:
+    """Simultaneous payments are logged together; those that arrive later form the next batch."""
     harness = BatcherHarness()
     first = [harness.batcher.submit(sale(stan)) for stan in (1, 2, 3)]
     await harness.turn()
@@ -117,6 +118,7 @@ async def test_C1_retry_of_an_uncommitted_command_waits_for_its_commit() -> None
 
 
 async def test_C1_retry_of_a_committed_command_is_replayed_without_a_proposal() -> None:
+    """A retry of a committed payment gets the stored receipt, with no new log entry."""
     harness = BatcherHarness()
     harness.ledger[sale(1).key] = approved(sale(1))
     for _ in range(2):
@@ -135,6 +137,7 @@ async def test_C1_in_flight_key_reused_with_other_content_is_refused() -> None:
 
 
 async def test_R1_refusal_is_returned_only_after_leadership_is_confirmed() -> None:
+    """A refusal based on the ledger is sent only once the node proves that it still leads."""
     harness = BatcherHarness()
     told = Refusal(RefusalKind.ORIGINAL_NOT_FOUND, "original_key", "no such transaction")
     harness.ledger[sale(1).key] = told
@@ -149,6 +152,7 @@ async def test_R1_refusal_is_returned_only_after_leadership_is_confirmed() -> No
 
 
 async def test_R1_refused_command_raises_not_proposed_if_leadership_is_unconfirmed() -> None:
+    """A leader that cannot prove it still leads asks for a retry instead of refusing a payment."""
     harness = BatcherHarness()
     harness.ledger[sale(1).key] = Refusal(RefusalKind.ORIGINAL_NOT_FOUND, "original_key", "no such")
     refused = harness.batcher.submit(sale(1))
@@ -160,6 +164,7 @@ async def test_R1_refused_command_raises_not_proposed_if_leadership_is_unconfirm
 
 
 async def test_T9_step_down_leaves_appended_commands_unknown_and_queued_ones_not_proposed() -> None:
+    """When a leader steps down, logged payments are "unknown" and queued ones "not executed"."""
     harness = BatcherHarness()
     placed = harness.batcher.submit(sale(1))
     repeat = harness.batcher.submit(sale(1))
@@ -182,6 +187,7 @@ async def test_T9_step_down_leaves_appended_commands_unknown_and_queued_ones_not
 
 
 async def test_T9_batch_rejected_by_the_replica_fails_as_not_proposed() -> None:
+    """If the replication layer rejects a batch, its payments fail as certainly not executed."""
     harness = BatcherHarness()
     future = harness.batcher.submit(sale(1))
     await harness.turn()
@@ -194,6 +200,7 @@ async def test_T9_batch_rejected_by_the_replica_fails_as_not_proposed() -> None:
 
 
 async def test_H1_commands_queued_during_a_handover_are_proposed_when_it_is_aborted() -> None:
+    """Payments held during a leadership handover proceed if the handover is cancelled."""
     harness = BatcherHarness()
     harness.accepting = False
     future = harness.batcher.submit(sale(1))
@@ -239,6 +246,7 @@ class PacedHarness(BatcherHarness):
 async def test_group_commit_starts_once_all_previous_callers_have_sent_again(
     monkeypatch, callers, gap_s
 ):
+    """A batch is written without further delay once all the usual callers have joined it."""
     harness = PacedHarness(monkeypatch, gap_s)
     await harness.send(callers)
     for _ in range(3):
@@ -250,6 +258,7 @@ async def test_group_commit_starts_once_all_previous_callers_have_sent_again(
 
 @pytest.mark.parametrize(("commit_s", "interval_s"), [(0.002, SPACING * 0.002), (0.02, 0.03)])
 def test_batch_interval_follows_the_commit_time_without_pipelining(commit_s, interval_s):
+    """With one batch in flight at a time, the wait for more payments tracks commit latency."""
     group_commit = GroupCommit(Limits())
     group_commit.start(1.0, lambda: None)
     group_commit.committed(1.0, 1.0 + commit_s, size=10, outstanding=10)
@@ -261,6 +270,7 @@ def test_batch_interval_follows_the_commit_time_without_pipelining(commit_s, int
 async def test_next_batch_starts_after_the_pacing_gap_without_waiting_for_a_commit(
     monkeypatch, gap_s, expected_s
 ):
+    """With pipelining, the next batch starts after a short pause, before the last one commits."""
     harness = PacedHarness(monkeypatch, gap_s)
     await harness.send(1)
     await harness.send(2)
@@ -271,6 +281,7 @@ async def test_next_batch_starts_after_the_pacing_gap_without_waiting_for_a_comm
 
 
 async def test_pipelined_batches_are_spread_over_the_commit_time_of_a_slow_link(monkeypatch):
+    """On a slow link, concurrent batches are spaced evenly over one commit's duration."""
     harness = PacedHarness(monkeypatch, gap_s=0.0, window=4)
     await harness.send(1)
     await harness.commit_after(0.2)
@@ -283,6 +294,7 @@ async def test_pipelined_batches_are_spread_over_the_commit_time_of_a_slow_link(
 
 
 async def test_incomplete_batch_waits_at_most_one_commit_time_for_more_commands(monkeypatch):
+    """A batch waits for expected payments no longer than one commit takes."""
     harness = PacedHarness(monkeypatch, gap_s=0.0)
     await harness.send(10)
     await harness.commit_after(0.005)
@@ -294,6 +306,7 @@ async def test_incomplete_batch_waits_at_most_one_commit_time_for_more_commands(
 
 
 async def test_single_caller_is_no_longer_delayed_after_a_burst_ends(monkeypatch):
+    """After a burst, the batcher stops making a lone payment wait for others."""
     harness = PacedHarness(monkeypatch)
     await harness.send(10)
     for _ in range(HISTORY):
@@ -313,6 +326,7 @@ async def test_a_full_batch_does_not_wait_for_the_previous_commit(monkeypatch):
 
 
 async def test_full_pipeline_queues_commands_and_reports_a_backlog(monkeypatch):
+    """At the limit of batches in flight, payments queue and the node reports a backlog."""
     harness = PacedHarness(monkeypatch)
     await harness.send(1)
     await harness.send(2)
@@ -360,6 +374,7 @@ async def test_ledger_read_error_fails_its_command_but_not_later_ones() -> None:
 
 @pytest.mark.parametrize(("window", "entries"), [(4, 7), (8, 7), (16, 15)])
 async def test_N3_log_padding_covers_at_least_the_default_pipeline_depth(window, entries):
+    """A new leader writes enough empty entries to cover its predecessor's batches in flight."""
     harness = BatcherHarness(batches_under_way=window)
     harness.batcher.pad_log()
     harness.batcher.propose_admitted()

@@ -15,6 +15,7 @@ from tests.waiting import until_async
 
 @pytest.mark.parametrize(("method", "arguments"), [("inquire", ("key",)), ("interim", ("T1", 1))])
 async def test_health_probe_overtakes_a_backlog_of_reads(tmp_path, monkeypatch, method, arguments):
+    """A health probe is served ahead of queued reads, so a busy node is not taken for dead."""
     submitted, disk_ready = [], threading.Event()
 
     def submit(pool, work, original=ThreadPoolExecutor.submit):

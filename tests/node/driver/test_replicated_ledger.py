@@ -123,6 +123,7 @@ async def test_E6_finish_upgrade_is_refused_if_the_leader_runs_an_outdated_relea
 async def test_E6_finish_upgrade_refuses_a_copies_min_above_the_current_copies(
     tmp_path: Path,
 ) -> None:
+    """The required number of copies cannot be raised above what the cluster keeps now."""
     async with leading(tmp_path, peers=("a2",)) as engine:
         assert engine.driver.session is not None
         engine.driver.session.nodes["a2"] = record(OLD)

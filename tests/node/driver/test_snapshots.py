@@ -95,6 +95,7 @@ async def test_fetched_snapshot_is_verified_then_reported_then_installed() -> No
 async def test_failed_or_damaged_snapshot_fetch_is_reported_as_missed(
     fetching: Exception | None, checking: Exception | None
 ) -> None:
+    """The replication layer is told when a snapshot download fails or is corrupt."""
     harness = SnapshotHarness()
     harness.fetch_file.side_effect, harness.store.check_snapshot.side_effect = fetching, checking
     harness.maker.fetch("a1", OFFER)

@@ -69,6 +69,7 @@ def test_first_timestamp_after_days_of_downtime_follows_the_wall_clock() -> None
 
 
 def test_C3_new_leader_with_a_fast_clock_continues_from_earlier_timestamps() -> None:
+    """A new leader whose clock is days ahead keeps payment timestamps on the cluster's time."""
     clocks = Clocks()
     right_ms = clocks.wall_ms - 8 * DAY_MS
     clocks.stamps.observe_applied(right_ms)
@@ -78,7 +79,10 @@ def test_C3_new_leader_with_a_fast_clock_continues_from_earlier_timestamps() -> 
 
 
 def test_C3_slow_clock_of_the_previous_leader_does_not_delay_new_timestamps() -> None:
-    """The slow leader keeps repeating the last timestamp of its own predecessor."""
+    """Payment timestamps catch up with real time after a leader with a slow clock is replaced.
+
+    The slow leader keeps repeating the last timestamp of its own predecessor.
+    """
     clocks = Clocks()
     last_ms = clocks.wall_ms
     clocks.stamps.observe_leader(last_ms)
@@ -120,6 +124,7 @@ async def test_C3_brief_forward_clock_jump_does_not_expire_an_authorisation(
 
 
 def test_C3_leader_without_an_earlier_timestamp_checks_its_clock_against_its_peers() -> None:
+    """After a full restart, a leader whose clock is far ahead uses its peers' time instead."""
     wrong, right = Clocks(9 * DAY_MS), Clocks(DAY_MS)
     for clocks, a1_ms in ((wrong, DAY_MS), (right, 9 * DAY_MS)):
         clocks.stamps.observe_peer_clock("a1", a1_ms)
@@ -138,6 +143,7 @@ def test_C3_earlier_clock_is_used_when_two_nodes_disagree(own_ms: int, other_ms:
 async def test_C3_promise_carries_the_peers_wall_clock_to_the_new_leader(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """A follower reports its wall clock to a new leader, which uses it to check its own."""
     promised: asyncio.Future[Promise] = asyncio.get_running_loop().create_future()
     answer = alone._answer
 

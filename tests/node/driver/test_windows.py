@@ -147,6 +147,7 @@ def close(stan: int, service: int = 0) -> Command:
 async def test_C6_started_window_stays_open_under_a_new_leader_with_a_slow_clock(
     tmp_path: Path,
 ) -> None:
+    """Maintenance that has begun stays in force under a new leader whose clock is behind."""
     async with leading(tmp_path, lambda: START - 1) as engine:
         await put(engine, RENEWAL)
         await top_up(engine)
@@ -204,6 +205,7 @@ async def test_open_service_window_can_only_be_ended_or_extended(
 async def test_C6_window_start_is_logged_later_if_the_queue_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """If overload prevents logging the start of maintenance, the leader retries."""
     marked, refused = asyncio.Event(), list[str]()
 
     def on_event(event: Event) -> None:
@@ -228,6 +230,7 @@ async def test_C6_window_start_is_logged_later_if_the_queue_is_full(
 async def test_C6_window_change_gets_its_own_batch_even_behind_a_cancelled_command(
     tmp_path: Path,
 ) -> None:
+    """A maintenance change takes effect before the next payment, even after a cancelled one."""
     async with leading(tmp_path, lambda: START + 1) as engine:
         engine.batcher.submit(e_money(1, Type.TOP_UP)).cancel()
         ordered = engine.batcher.submit(order(Windows(1, (RENEWAL,))))
@@ -264,6 +267,7 @@ async def test_malformed_service_window_is_refused_with_its_json_path(tmp_path: 
 
 
 async def test_C6_started_service_stop_still_refuses_payments_if_the_clock_is_behind(tmp_path):
+    """A service stopped for maintenance stays stopped under a leader whose clock is behind."""
     stop_ms = at(29, "03:30:00.0")
     async with leading(tmp_path, lambda: START - 1) as engine:
         await put(engine, Window("renewal-1", START, END, (Stop(stop_ms, ALL),)))
@@ -277,6 +281,7 @@ async def test_C6_started_service_stop_still_refuses_payments_if_the_clock_is_be
 
 @pytest.mark.parametrize("terminal", ["edge", "windows"])
 async def test_payment_is_approved_if_its_terminal_id_resembles_an_internal_key(tmp_path, terminal):
+    """A terminal id that looks like the key of an internal log entry causes no clash."""
     async with leading(tmp_path) as engine:
         for stan in (1, 2):
             assert code(await engine.submit(make_command(stan, terminal_id=terminal))) == "00"

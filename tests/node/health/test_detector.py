@@ -71,6 +71,7 @@ def test_H3_throttled_node_is_diagnosed_as_cpu_starved_if_its_peer_has_spare_cpu
 
 
 def test_H3_throttled_node_is_not_diagnosed_as_slow_if_its_peer_has_the_same_cpu_quota():
+    """A CPU-limited leader is not replaced as slow if its peer has the same limit."""
     pair = Pair().run(3, HEALTHY).run(120, THROTTLED, spare_cpu=0.2)
     assert not pair.causes
     assert 1 <= pair.probes <= 7
@@ -78,11 +79,13 @@ def test_H3_throttled_node_is_not_diagnosed_as_slow_if_its_peer_has_the_same_cpu
 
 @pytest.mark.parametrize("lag_ms", [3, 50])
 def test_H3_node_that_uses_a_full_cpu_core_is_not_diagnosed_as_slow(lag_ms):
+    """A node that is busy on a full core is overloaded, not faulty, and is not replaced."""
     pair = Pair().run(30, Sample(lag_ms, cpu_share=1.0, disk_ms=60))
     assert (pair.causes, pair.probes) == (set(), 0)
 
 
 def test_H3_node_is_not_diagnosed_as_slow_during_maintenance():
+    """High latency during a node's own housekeeping does not mark it as slow."""
     during = Sample(lag_ms=40, cpu_share=0.1, disk_ms=900, in_maintenance=True)
     assert not Pair().run(3, HEALTHY).run(20, during).run(3, SLOW_DISK).run(5, HEALTHY).causes
 
@@ -106,6 +109,7 @@ def test_H3_nodes_with_equal_samples_are_never_slow(phases):
 
 
 def test_health_link_accepts_a_restarted_peer_but_drops_out_of_order_reports():
+    """Health reports are ordered by sequence number, which may start again after a restart."""
     link = Link(same_site=True)
     link.receive(HealthReport(50, 1, 0, 0), 0)
     link.receive(HealthReport(1, 1, 0, 0), 10)
@@ -123,6 +127,7 @@ def test_slow_node_detection_ignores_network_delay_to_another_site(same_site, de
 
 
 def test_cpu_probe_uses_and_reports_a_share_of_one_core():
+    """The probe for spare CPU really consumes CPU, and reports the fraction of a core it got."""
     processor = HostProcessor()
     before_s = processor.used_s()
     assert 0 < asyncio.run(processor.probe()) <= 1

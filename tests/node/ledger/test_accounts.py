@@ -70,6 +70,7 @@ def test_account_credit_is_declined_above_the_maximum_balance(
 def test_account_credit_cannot_be_undone_after_part_of_it_is_spent(
     harness: LedgerHarness, service: Service, put: Type, take: Type, undo: Type
 ) -> None:
+    """A top-up or points award cannot be undone if that would make the balance negative."""
     original = approved(harness.do(service, put))
     approved(harness.do(service, take, 1))
     assert declined(harness.do(service, undo, of=original.key), "51").balance_minor == 999
@@ -79,6 +80,7 @@ def test_account_credit_cannot_be_undone_after_part_of_it_is_spent(
 def test_failed_e_money_sale_reported_by_another_merchant_is_booked_to_the_original_terminal(
     harness: LedgerHarness,
 ) -> None:
+    """A failed e-money sale is undone on its own terminal's totals, whoever reports it."""
     approved(harness.do(E_MONEY, Type.TOP_UP, 5000))
     sale = approved(harness.do(E_MONEY, Type.SALE))
     approved(harness.do(E_MONEY, Type.ADVICE, of=sale.key, write=CardWrite.UNKNOWN))
@@ -98,6 +100,7 @@ def test_failed_e_money_sale_reported_by_another_merchant_is_booked_to_the_origi
 def test_e_money_top_up_is_approved_despite_an_unknown_card_write_status(
     harness: LedgerHarness,
 ) -> None:
+    """An e-money top-up with an unrecognised card write status is approved, and resolvable."""
     strange = msgspec.structs.replace(harness.command(E_MONEY, Type.TOP_UP), card_write=99)
     approved(harness.apply(strange)[0])
     approved(harness.do(E_MONEY, Type.ADVICE, of=strange.key, write=CardWrite.WRITTEN))

@@ -23,6 +23,7 @@ def unknown_top_up(harness):
 
 @pytest.mark.parametrize("token", ["tok-one", "tok-other"])
 def test_other_merchants_transaction_is_refused_like_a_missing_one(token):
+    """Refusals do not reveal whether another merchant's transaction exists."""
     harness, tombstone = LedgerHarness(), "T1.20261123.000500.0200"
     approved(harness.do(Service.CREDIT, Type.REVERSAL, of=tombstone))
     unknown, advice = unknown_top_up(harness)
@@ -39,18 +40,21 @@ def test_other_merchants_transaction_is_refused_like_a_missing_one(token):
 
 
 def test_another_merchant_may_report_the_result_of_a_top_up_with_an_unknown_outcome():
+    """Any shop's terminal may report whether an unconfirmed e-money top-up reached the card."""
     harness = LedgerHarness()
     key, _ = unknown_top_up(harness)
     assert harness.admit(harness.command(E_MONEY, Type.ADVICE, of=key, **OUTSIDER)) is None
 
 
 def test_other_merchants_advice_on_a_credit_sale_is_declined_with_code_57_when_applied():
+    """An e-money status report about another merchant's credit sale is declined as not allowed."""
     harness = LedgerHarness()
     key = harness.do(Service.CREDIT, Type.SALE).key
     assert harness.do(E_MONEY, Type.ADVICE, of=key, **OUTSIDER).response_code == "57"
 
 
 async def test_concurrent_advices_from_another_merchant_are_all_refused_at_admission(tmp_path):
+    """Concurrent e-money status reports cannot probe for another merchant's transactions."""
     harness = LedgerHarness()
     async with leading(tmp_path) as engine:
         sale = await engine.submit(harness.command(Service.CREDIT, Type.SALE))

@@ -83,6 +83,7 @@ def test_audit_names_an_undecodable_row(populated: LedgerHarness) -> None:
 
 
 def test_ledger_digest_distinguishes_table_key_and_value_boundaries() -> None:
+    """Ledgers with the same bytes split differently into tables and keys get different hashes."""
     first, second = MemoryStorage(), MemoryStorage()
     first.put(Table.RECORD, [("ab", b"c")])
     second.put(Table.RECORD, [("a", b"bc")])

@@ -115,6 +115,7 @@ def test_a_terminal_id_changes_merchant_only_after_its_totals_are_closed(harness
 
 
 def test_terminal_in_use_by_one_merchant_can_authorise_but_not_capture_for_another(harness):
+    """A terminal with one merchant's open totals can place holds for another, but not charge."""
     approved(harness.do(CREDIT, Type.SALE, merchant="M42"))
     hold = approved(harness.do(CREDIT, Type.AUTHORISE, merchant="M43"))
     declined(harness.do(CREDIT, Type.CAPTURE, of=hold.key, merchant="M43"), "58")

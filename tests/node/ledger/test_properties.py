@@ -146,6 +146,7 @@ def test_balances_match_the_approved_transactions_and_are_never_negative(batches
 def test_merchant_can_change_another_merchants_payment_only_to_resolve_an_unknown_outcome(
     batches: Batches,
 ) -> None:
+    """A merchant can affect another's payment only by resolving an unconfirmed e-money write."""
     _, results = run(batches)
     begun: dict[str, Command] = {}
     unknown: set[str] = set()
@@ -201,6 +202,7 @@ def test_payment_results_do_not_depend_on_batch_boundaries(batches: Batches) -> 
 
 @given(days())
 def test_ledger_admission_check_agrees_with_applying_the_command(batches: Batches) -> None:
+    """The check made before logging a payment predicts the result of applying it."""
     storage = MemoryStorage()
     index = 0
     for stamp, batch in batches:

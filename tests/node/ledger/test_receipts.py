@@ -30,6 +30,7 @@ def test_a_sales_receipt_earns_points_once_from_any_terminal_of_the_merchant(har
 
 
 def test_points_can_be_claimed_for_a_receipt_whose_earn_was_reversed(harness):
+    """A purchase can still earn loyalty points if its first points request was reversed."""
     refused = harness.command(POINT, Type.EARN, 10)
     approved(harness.do(POINT, Type.REVERSAL, 10, of=refused.key))
     approved(earn(harness, refused.key))
@@ -37,6 +38,7 @@ def test_points_can_be_claimed_for_a_receipt_whose_earn_was_reversed(harness):
 
 @pytest.mark.parametrize("order", [1, -1])
 def test_delayed_and_retroactive_points_requests_for_one_receipt_award_points_once(harness, order):
+    """A delayed points request and a later claim for the same purchase award points only once."""
     delayed = harness.command(POINT, Type.EARN, 10)
     later = harness.command(POINT, Type.EARN, 10, of=delayed.key)
     assert [harness.apply(each)[0].response_code for each in (delayed, later)[::order]] == [
@@ -47,6 +49,7 @@ def test_delayed_and_retroactive_points_requests_for_one_receipt_award_points_on
 
 @pytest.mark.parametrize("undo", [Type.CANCEL, Type.REVERSAL])
 def test_receipt_can_be_claimed_again_after_a_declined_or_undone_earn(harness, undo):
+    """A purchase can earn loyalty points if the earlier attempt was declined or undone."""
     receipt = approved(harness.do(CREDIT, Type.SALE)).key
     declined(earn(harness, receipt, token="tok-LOST41"), "41")
     mistake = approved(earn(harness, receipt)).key
@@ -76,6 +79,7 @@ def test_points_cannot_be_claimed_for_a_receipt_older_than_30_days(harness):
 
 
 def test_audit_detects_a_lost_record_that_a_receipt_has_earned_points(harness):
+    """The audit notices if the marker that prevents double loyalty points is missing."""
     receipt = approved(harness.do(CREDIT, Type.SALE)).key
     approved(earn(harness, receipt))
     damaged = MemoryStorage(harness.storage)
@@ -93,6 +97,7 @@ def validated(receipt_key):
     "key", ["99", "T1.20261123.000005.0200", "T1.20261124.000001.0200", "T1.20261099.000001.0200"]
 )
 def test_earning_points_for_a_receipt_requires_an_earlier_transaction_key(key):
+    """A claim of loyalty points for a past purchase must name that purchase's key."""
     assert [problem.field for problem in validated(key)] == ["original_key"]
 
 

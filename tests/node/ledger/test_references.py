@@ -21,6 +21,7 @@ from tests.node.storage.parts import sale
 
 
 def test_N1_reference_offset_changes_rrn_and_approval_code_but_not_the_index():
+    """After a failover gap, a payment gets new reference numbers but keeps its log index."""
     (plain,) = apply_payload(MemoryStorage(), 3, encode_batch(1, (sale(1),)))
     storage, payload = MemoryStorage(), encode_batch(1, (sale(1),), reference_offset=FAILOVER_GAP)
     (shifted,) = apply_payload(storage, 3, payload)
@@ -31,6 +32,7 @@ def test_N1_reference_offset_changes_rrn_and_approval_code_but_not_the_index():
 
 
 def test_N2_log_format_4_does_not_skip_reference_numbers_after_a_failover():
+    """The older log format 4 cannot store the reference number gap of a forced failover."""
     assert failover_offset(3, log_format=4) == 0
     assert encode_batch(7, (), log_format=4) == msgspec.msgpack.encode((4, 7, ()))
     with pytest.raises(ValueError, match="format 4"):
@@ -39,6 +41,7 @@ def test_N2_log_format_4_does_not_skip_reference_numbers_after_a_failover():
 
 @pytest.mark.parametrize(("age_ms", "extra"), [(-5, 0), (5, 5), (2**50, AGE_GAP_MAX)])
 def test_N4_restore_index_skip_grows_with_backup_age_up_to_a_limit(age_ms, extra):
+    """The older a backup, the more payment reference numbers a restore skips, up to a cap."""
     assert restore_index(9, age_ms) == 9 + RESTORE_GAP + extra
 
 
@@ -65,6 +68,7 @@ def test_reference_number_ranges_never_overlap_across_random_failovers_and_resto
 
 
 def test_serial_of_accepts_only_twelve_hexadecimal_digits():
+    """A payment reference number is parsed only if it is exactly twelve hexadecimal digits."""
     rng = random.Random(1)
     for serial in (rng.randrange(16**9) for _ in range(100)):
         assert serial_of(f"{serial:09X}FFF") == serial_of(f"{serial:09x}000") == serial

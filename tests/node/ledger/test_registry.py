@@ -71,6 +71,7 @@ def test_a_sale_can_be_replayed_and_refunded_after_its_contract_ends(harness):
 
 
 def test_the_previous_merchant_can_reverse_and_close_at_a_moved_terminal(harness):
+    """After a terminal is reassigned, its old merchant can still reverse sales and close."""
     sale = harness.do(Service.CREDIT, Type.SALE, merchant="OLD", terminal="HOTEL-1")
     register(harness, SAMPLE_REGISTRY)
     assert code(harness, "HOTEL", Service.CREDIT, Type.SALE) == "58"
@@ -86,6 +87,7 @@ def test_the_previous_merchant_can_reverse_and_close_at_a_moved_terminal(harness
 def test_close_of_all_services_is_refused_only_if_a_contracted_service_is_stopped(
     harness, services, refused
 ):
+    """Maintenance blocks a merchant's full daily close only if it stops a service they use."""
     register(harness, SAMPLE_REGISTRY)
     harness.apply(windows.order(schedule(TERMINAL_ACTS, *services)))
     for name in (*MERCHANTS, "UNLISTED"):
@@ -162,6 +164,7 @@ def test_log_format_3_stores_no_merchant_registry_or_service_window_history(harn
 
 
 def test_registry_update_in_log_format_4_produces_the_pinned_ledger_digest(harness):
+    """A merchant registry update gives the same ledger bytes as in the release of log format 4."""
     text = (
         '{"upload":"a","base":0,"number":0,"last":true,"terminals":{"6752":{"T":"M"}},'
         '"merchants":{"672":{"M":["店",[1,100],[["fax","0300000000"]],"ja"]}}}'

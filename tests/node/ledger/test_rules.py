@@ -98,6 +98,7 @@ def test_follow_ups_update_the_payment_state_totals_and_balance(
     total: tuple[int, ...],
     change: int,
 ) -> None:
+    """Captures, voids, refunds and reversals update the payment, totals and balance correctly."""
     for service in services:
         record = harness.inquire(apply_history(harness, service, acts))
         open_ = ServiceTotal(service, *total)
@@ -196,6 +197,7 @@ def test_follow_up_that_conflicts_with_the_original_payment_is_refused(
     more: dict[str, Any],
     refusal: Expected,
 ) -> None:
+    """A capture, void or refund is refused if it does not fit the payment that it refers to."""
     key = apply_history(harness, service, acts)
     assert_refused(
         harness, command_for(harness, act, **{"service": service, "of": key, **more}), refusal
@@ -205,6 +207,7 @@ def test_follow_up_that_conflicts_with_the_original_payment_is_refused(
 def test_undoing_a_capture_by_its_own_key_is_refused_and_names_the_authorisation_key(
     harness: LedgerHarness,
 ) -> None:
+    """To undo a capture one must name its authorisation, and the error gives that key."""
     original = approved(harness.do(CREDIT, AUTHORISE))
     captured = approved(harness.do(CREDIT, CAPTURE, of=original.key))
     for kind in (VOID, REFUND, REVERSAL):
@@ -302,7 +305,10 @@ def test_sale_is_declined_if_its_reversal_arrived_first(harness: LedgerHarness) 
 def test_dcc_follow_up_must_use_the_currency_and_rate_of_the_offer(
     harness: LedgerHarness, kind: Type
 ) -> None:
-    """Another rate would charge an amount that the cardholder did not accept."""
+    """A later step of a currency-converted payment must keep the agreed currency and rate.
+
+    Another rate would charge an amount that the cardholder did not accept.
+    """
     original = approved(harness.do(Service.DCC, AUTHORISE if kind is CAPTURE else SALE))
     for other, field in (
         (Dcc(617, "EUR", "0.00617"), "dcc.card_currency"),
@@ -324,6 +330,7 @@ def cardholder_amount(harness: LedgerHarness, receipt: Receipt) -> int:
 def test_cardholder_amount_is_computed_from_the_dcc_offer_not_taken_from_the_terminal(
     harness: LedgerHarness,
 ) -> None:
+    """The ledger computes a converted amount from the agreed rate, not the terminal's figure."""
     original = approved(harness.do(Service.DCC, AUTHORISE))
     stated = Dcc(601, "USD", "0.00667")
     capture = harness.do(Service.DCC, CAPTURE, 900, of=original.key, dcc=stated)
@@ -340,6 +347,7 @@ def test_cardholder_amount_is_computed_from_the_dcc_offer_not_taken_from_the_ter
 def test_dcc_partial_refunds_sum_to_exactly_the_charged_amount(
     amounts: list[int], captured: int
 ) -> None:
+    """Partial refunds of a currency-converted sale leave no rounding remainder."""
     harness = LedgerHarness()
     original = approved(harness.do(Service.DCC, AUTHORISE))
     charged = cardholder_amount(

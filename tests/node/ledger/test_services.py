@@ -85,6 +85,7 @@ def test_approval_codes_are_unique_across_16_full_batches() -> None:
 def test_card_token_is_declined_with_the_response_code_in_its_suffix(
     harness: LedgerHarness, service: Service, kind: Type, ending: str
 ) -> None:
+    """A test card token that ends in a decline code is declined with that code."""
     receipt = declined(harness.do(service, kind, token=f"tok-7f-{ending}"), ending[-2:])
     assert receipt.state == State.DECLINED
     assert receipt.approval_code == ""
@@ -144,6 +145,7 @@ def test_service_not_offered_by_the_site_is_refused_with_fallback_advice(service
 
 
 def test_site_accepts_retries_reversals_and_closes_of_a_service_it_does_not_offer() -> None:
+    """A site that lacks a service still lets terminals finish or undo earlier payments of it."""
     harness = LedgerHarness()
     topped_up = harness.command(Service.E_MONEY, Type.TOP_UP)
     harness.apply(topped_up)

@@ -190,6 +190,7 @@ async def test_large_batches_commit_over_verified_tls(
 
 
 def test_hung_server_in_a_service_file_is_skipped(postgres, tmp_path, monkeypatch):
+    """A hung PostgreSQL server that is listed in a libpq service file is skipped for the next."""
     dsn = f"service=kessai passfile={postgres.passfile} load_balance_hosts=disable"
     monkeypatch.setenv("PGSERVICEFILE", str(tmp_path / "services"))
 

@@ -52,6 +52,7 @@ def test_durability_check_accepts_settings_that_wait_for_enough_standbys(names, 
     ],
 )
 def test_unsafe_postgres_setting_is_rejected_unless_durability_is_provider(server, named):
+    """PostgreSQL settings that risk data loss are refused, unless the provider ensures safety."""
     with pytest.raises(DatabaseError, match=named):
         check_durability(ServerSettings(*server), Postgres(""))
     check_durability(ServerSettings(*server), Postgres("", "provider"))
@@ -88,6 +89,7 @@ def absent_standby(postgres, database, monkeypatch):
 async def test_commit_is_in_doubt_if_a_config_reload_ends_its_wait_for_the_standby(
     postgres, database
 ):
+    """A commit is not acknowledged if turning off synchronous replication ended its wait."""
     with closing(writer(database, copies_min=2)) as node:
         commit = asyncio.create_task(node.commit(Work([SALE])))
         await until_async(lambda: postgres.execute(f"SELECT pid {WAITING}"))
@@ -117,7 +119,10 @@ async def test_abandoned_commit_keeps_waiting_for_its_standby_and_no_sessions_pi
 async def test_final_dump_fails_if_no_standby_confirms_the_ledgers_retirement(
     postgres, database, tmp_path
 ):
-    """This may be a deposed primary, whose ledger is stale while its successor takes payments."""
+    """Moving the ledger off PostgreSQL fails unless a standby confirms that it was retired.
+
+    This may be a deposed primary, whose ledger is stale while its successor takes payments.
+    """
     file, cancel = tmp_path / "dump", f"SELECT pg_cancel_backend(pid) {WAITING}"
     for _ in range(2):  # the second attempt finds the ledger retired, but only on this server
         dump = asyncio.create_task(
@@ -189,7 +194,10 @@ def commit_gate(server):
 async def test_commit_is_in_doubt_if_the_standby_setting_is_not_yet_in_effect(
     primary, standby, monkeypatch
 ):
-    """Sessions report the new setting at once, but wait only after the checkpointer has read it."""
+    """A commit is not acknowledged before PostgreSQL really enforces synchronous replication.
+
+    Sessions report the new setting at once, but wait only after the checkpointer has read it.
+    """
     monkeypatch.setattr("node.postgres.writer.CONFIRM_DELAYS_S", (0.01,))
     monkeypatch.setattr("node.postgres.writer.check_standbys", lambda *_: None)
     require_standby(primary, "")
@@ -228,6 +236,7 @@ async def test_commit_waits_for_a_standby_that_lacks_only_the_commit_record(
 async def test_standby_confirms_a_commit_without_later_wal_once_replication_is_synchronous(
     primary, standby
 ):
+    """Once replication is synchronous, the standby check needs no later WAL to pass."""
     reloaded = "SELECT now() > pg_conf_load_time() + '2 s'"
     with closing(writer(primary.dsn(), copies_min=2)) as node:
         await node.commit(Work())
@@ -291,6 +300,7 @@ async def test_node_stops_serving_until_unsafe_replication_settings_are_fixed(
 async def test_deposed_primary_acknowledges_nothing_even_if_its_commit_is_cancelled(
     primary, standby, monkeypatch
 ):
+    """A replaced PostgreSQL primary approves no payment, even if its wait for a standby ends."""
     monkeypatch.setattr("node.postgres.committer.HEARTBEAT_S", 3600)
     monkeypatch.setattr("node.postgres.writer.check_standbys", lambda *_: None)  # not yet noticed
     kept, lost = (

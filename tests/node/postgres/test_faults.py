@@ -45,7 +45,10 @@ async def pay(node, terminal):
 async def test_restarted_node_remembers_its_highest_index_after_a_pg_dump_restore(
     postgres, database, tmp_path
 ):
-    """The lost history is longer than any skip that is estimated from the backup's age."""
+    """After a database restore, a node uses its local record to avoid old reference numbers.
+
+    The lost history is longer than any skip that is estimated from the backup's age.
+    """
     with closing(writer(database, folder=tmp_path)) as node:
         kept = await pay(node, "A")
         backup = postgres.dump_schema(tmp_path / "backup.sql")
@@ -64,6 +67,7 @@ async def test_restarted_node_remembers_its_highest_index_after_a_pg_dump_restor
 async def test_missing_sequence_grant_raises_an_alarm_and_blocks_payments_only_after_a_restore(
     postgres, database, tmp_path
 ):
+    """Without the right to advance the sequence, a node warns, and stops only after a restore."""
     postgres.execute(
         f"CREATE ROLE cannot_skip LOGIN PASSWORD '{postgres.password}';"
         "GRANT USAGE ON SCHEMA kessai TO cannot_skip;"
@@ -142,6 +146,7 @@ def test_clock_jump_on_both_node_and_database_is_ignored_with_an_alarm():
 
 @pytest.mark.parametrize(("connected", "named"), [([], "not connected"), (["s2", "S2"], "fence")])
 def test_synchronous_standby_is_rejected_unless_connected_exactly_once(connected, named):
+    """Each synchronous standby name must match exactly one connected PostgreSQL server."""
     server = ServerSettings("on", "on", "s2")
     check_standbys(server, ["s2", "other", "other"], Postgres(""))
     with pytest.raises(DatabaseError, match=named):

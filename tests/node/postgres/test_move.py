@@ -102,6 +102,7 @@ async def test_postgres_import_uses_the_replica_with_the_longest_log(empty_datab
 
 
 def test_data_directory_is_bound_to_the_imported_ledger(empty_database, old):
+    """After an import, a node refuses any database that does not hold its imported ledger."""
     binding = LedgerBinding(old[0]["a1"])
     with pytest.raises(DatabaseError, match="embedded ledger"):
         binding.check(old[1].cluster_id)
@@ -206,7 +207,10 @@ async def test_a_dump_restores_as_the_same_embedded_ledger(database, old, tmp_pa
 def test_dump_that_retires_a_postgres_ledger_never_reads_a_deposed_primary(
     postgres, database, old, tmp_path, monkeypatch, stale_state
 ):
-    """Any further connection may reach a deposed primary that is still listed in the DSN."""
+    """The final dump from PostgreSQL reads only the server on which it retired the ledger.
+
+    Any further connection may reach a deposed primary that is still listed in the DSN.
+    """
     imported, deposed = move.import_ledger(*old, database, CLUSTER), postgres.create_database()
     schema.initialise(deposed, CLUSTER)
     sql(deposed, f"UPDATE kessai.meta SET state = '{stale_state}'")
@@ -216,6 +220,7 @@ def test_dump_that_retires_a_postgres_ledger_never_reads_a_deposed_primary(
 
 
 async def test_imported_ledger_issues_reference_numbers_above_a_forced_failovers_gap(database, old):
+    """A ledger moved to PostgreSQL does not reuse reference numbers lost in a forced failover."""
     folders, configuration = old
     failed_over = msgspec.structs.replace(configuration, given_up=frozenset({ReplicaId("b1", "d")}))
     move.import_ledger(folders, failed_over, database, CLUSTER)

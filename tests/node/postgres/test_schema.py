@@ -56,6 +56,7 @@ async def test_schema_migration_is_atomic_and_runs_once(database, tmp_path, monk
 
 
 async def test_idle_admin_transaction_loses_the_ledger_lock(database):
+    """A stalled admin command cannot block payments by holding the ledger lock forever."""
     timeout = "idle_in_transaction_session_timeout"
     with (  # noqa: PT012 (the commit at the end of the block fails)
         closing(writer(database)) as node,

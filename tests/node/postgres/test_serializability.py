@@ -121,6 +121,7 @@ def pause_before_commit(node):
 async def test_conflicting_batches_are_serializable_only_with_locking(
     database, monkeypatch, conflict, locking
 ):
+    """Concurrent conflicting batches match a serial order with locks, and fail to without."""
     if not locking and conflict is window_and_sale:
         monkeypatch.setattr(Writer, "_lock", lambda *_: ())
     elif not locking:

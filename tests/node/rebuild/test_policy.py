@@ -75,6 +75,7 @@ def test_blocked_rebuild_reports_its_reason(cluster, disk, named):
 
 
 def test_rebuild_always_leaves_a_write_quorum_of_two_or_more_copies():
+    """A damaged node wipes and rebuilds itself only if the others can commit without it."""
     others, allowed = ("a3", "b1", "b2", "b3"), 0
     for states in itertools.product(("intact", "down", "evicted"), repeat=len(others)):
         state = dict(zip(others, states, strict=True))
@@ -89,12 +90,14 @@ def test_rebuild_always_leaves_a_write_quorum_of_two_or_more_copies():
 
 
 def test_rebuild_lock_is_free_only_when_its_holder_is_in_sync_with_a_new_disk():
+    """The next node may rebuild only once the previous one is in sync on its new disk."""
     assert policy.is_lock_finished(view(lock=RebuildRecord("a3", "old")))
     assert not policy.is_lock_finished(view(lock=RebuildRecord("a3", "d-a3")))
     assert not policy.is_lock_finished(view(lock=RebuildRecord("a4", "old")))
 
 
 def test_asynchronous_standby_is_caught_up_at_the_leaders_published_index():
+    """A rebuilt asynchronous standby is done when it reaches the leader's last published index."""
     assert policy.is_caught_up(view(), replica("b1"), 90, asynchronous=True)
     assert not policy.is_caught_up(view(), replica("b1"), 89, asynchronous=True)
     assert not policy.is_caught_up(view(), replica("b1"), 90, asynchronous=False)

@@ -133,6 +133,7 @@ async def test_abandoned_rebuild_lock_is_taken_over_only_if_its_holder_is_down(
 
 
 async def test_repeated_damage_stops_rebuilds_until_an_archive_is_removed(harness):
+    """A node stops rebuilding itself at its limit of archived disks, until one is removed."""
     folder = harness.root / "a1"
     for _ in range(AT_ONCE.max_archives):
         await harness.damage("a1")[1]

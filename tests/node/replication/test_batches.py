@@ -69,6 +69,7 @@ def entries_for(output: Output, node: str) -> list[int]:
 
 
 def test_X6_async_standby_receives_all_committed_entries_once_per_interval() -> None:
+    """An asynchronous standby gets everything committed so far, once per configured interval."""
     solo, work = standby()
     sent_at: list[float] = []
     indexes: list[int] = []
@@ -120,6 +121,7 @@ def test_X6_async_standby_delays_neither_commits_nor_pruning() -> None:
 
 
 def test_X6_async_standby_never_campaigns_when_the_active_site_is_down() -> None:
+    """An asynchronous standby never elects a leader by itself, even if the active site is down."""
     world = legacy()
     for name in LEGACY["a"]:
         world.crash(name, refuse=True)
@@ -169,6 +171,7 @@ def test_X6_standby_returns_to_async_replication_after_failback() -> None:
 
 
 def test_X6_async_standby_replicates_synchronously_while_it_is_still_a_member() -> None:
+    """A standby set to be asynchronous is replicated to at once until it leaves the quorum."""
     solo = ReplicaHarness(
         peers={"a2": "a", "b1": "b"},
         configuration=Configuration(

@@ -449,6 +449,7 @@ def test_H1_handover_is_ignored_for_another_epoch_or_by_a_non_member() -> None:
 
 
 def test_T9_follower_rejects_proposals_and_reads_with_the_leaders_name() -> None:
+    """A follower accepts no writes or linearizable reads, and names the leader instead."""
     solo = following()
     assert solo.feed(Proposed(1, b"x")).responses == [NotProposed(1, "a2")]
     assert solo.feed(Inquired(2)).responses == [ReadRefused(2, "a2")]

@@ -63,6 +63,7 @@ def test_T7_older_epoch_entry_commits_only_with_an_entry_of_the_current_epoch() 
 
 
 def test_T7_proposal_gets_a_log_index_but_does_not_commit_without_a_quorum() -> None:
+    """A new log entry is not committed until a quorum has stored it."""
     solo = serving()
     assert solo.feed(Proposed(7, b"x")).responses == [Placed(7, 2, 10)]
     assert solo.feed(Proposed(8, b"y")).responses == [Placed(8, 3, 10)]
@@ -141,6 +142,7 @@ def test_H1_handover_blocks_proposals_until_all_entries_are_committed_and_on_the
 
 @pytest.mark.parametrize("payloads", [(), (b"x",)], ids=["called", "draining"])
 def test_H1_leader_resumes_proposals_when_a_handover_times_out(payloads: tuple[bytes, ...]) -> None:
+    """If a leadership handover times out, the old leader accepts writes again."""
     solo = drained(*payloads)
     assert bool(sent(solo.feed(HandoverRequested("a2")), Handover)) is not bool(payloads)
     solo.tick(190)

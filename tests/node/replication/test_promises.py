@@ -207,6 +207,7 @@ def test_storage_failure_halts_the_replica_permanently() -> None:
 
 
 def test_T9_leader_resigns_and_abandons_proposals_on_storage_failure() -> None:
+    """A leader whose disk fails gives up leadership, and fails its pending writes."""
     solo = serving()
     solo.feed(Inquired(5))
     out = solo.feed(StorageFailed("no space"))

@@ -264,7 +264,10 @@ def test_X4_invariant_checker_detects_lost_entries_if_forced_failover_skips_fenc
 
 
 def test_X4_snapshot_from_the_old_leader_is_not_installed_after_a_forced_failover() -> None:
-    """The downloads from site a finish after site b has committed new entries."""
+    """A snapshot from the old site cannot bring back entries that a forced failover discarded.
+
+    The downloads from site a finish after site b has committed new entries.
+    """
     world = SimulatedCluster(RENEWED, timings=Timings(log_keep_entries=2, entries_in_memory=4))
     world.elect("a1")
     cut_off(world)

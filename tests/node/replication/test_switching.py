@@ -78,6 +78,7 @@ def switchover_in_flight() -> tuple[ReplicaHarness, ChangeConfiguration]:
 
 
 def test_H2_switchover_waits_until_all_entries_are_committed_and_on_the_target() -> None:
+    """A site switchover waits until the next leader has every entry, so nothing is lost."""
     solo = in_two_sites(b"y")
     assert not switches(solo.feed(SwitchRequested("b")))
     solo.persist()
@@ -328,6 +329,7 @@ def test_S6_persistently_lagging_replica_is_not_admitted() -> None:
 
 
 def test_S6_replica_stops_being_caught_up_when_its_progress_stalls() -> None:
+    """A replica that stops making progress no longer qualifies to join the in-sync set."""
     solo = serving_without_b2()
     for _ in until(lambda: solo.leader.change is not None):
         commit_one(solo, solo.state.log.last_index)

@@ -332,6 +332,7 @@ def test_T6_new_leader_serves_only_after_epoch_start_is_committed_and_applied() 
 
 
 def test_T8_restarted_leader_does_not_resume_leading_its_old_epoch() -> None:
+    """A restarted leader must win a new election, even if etcd still names it as leader."""
     solo = ReplicaHarness(chain(10), promised=10)
     solo.feed(LeaderSeen(10, "a1", "da1", 10))
     for _ in range(300):

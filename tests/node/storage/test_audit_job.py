@@ -121,6 +121,7 @@ def test_a_full_audit_reports_rising_progress(tmp_path):
 
 
 def test_audit_checkpoints_the_wal_that_accumulated_while_it_ran(tmp_path, monkeypatch):
+    """After an audit, the write-ahead log that grew meanwhile is written to the database."""
     monkeypatch.setattr(audit_job, "WAL_BYTES_KEPT", 0)
     monkeypatch.setattr(audit_job, "MIN_FREE_BYTES", 0)
     store, listener, _ = opened(tmp_path)

@@ -142,7 +142,10 @@ def test_crash_during_log_truncation_keeps_the_original_log(tmp_path: Path) -> N
 
 
 def test_restart_raises_the_high_water_mark_to_the_end_of_the_log(stopped: Path) -> None:
-    """After a restart, the replica may acknowledge these entries without another write."""
+    """At startup, the record that guards against lost writes is extended to the whole log.
+
+    After a restart, the replica may acknowledge these entries without another write.
+    """
     entries = log(ENTRIES)
     record = HighWater(stopped / HIGH_WATER, DiskFaults(None))
     record.cover(1, 3, entries[2].hash)
@@ -250,6 +253,7 @@ def test_store_refuses_to_open_without_its_database_or_high_water_file(
 
 @pytest.mark.parametrize("content", [b"", b"\0" * 8192, bytes(range(256)) * 32])
 def test_store_refuses_a_high_water_file_with_no_valid_slot(stopped: Path, content: bytes) -> None:
+    """The store does not open if both copies of its record of acknowledged writes are corrupt."""
     (stopped / HIGH_WATER).write_bytes(content)
     problem = refused(stopped)
     assert problem.file == stopped / HIGH_WATER
@@ -258,6 +262,7 @@ def test_store_refuses_a_high_water_file_with_no_valid_slot(stopped: Path, conte
 
 @pytest.mark.parametrize("slot", [0, 1])
 def test_store_opens_with_one_torn_high_water_slot(stopped: Path, slot: int) -> None:
+    """The store opens if one of the two copies of its record of acknowledged writes is intact."""
     flip(stopped / HIGH_WATER, slot * 4096 + 30)
     recovered = reopened(stopped)
     assert len(recovered.entries) == ENTRIES
@@ -265,6 +270,7 @@ def test_store_opens_with_one_torn_high_water_slot(stopped: Path, slot: int) -> 
 
 
 def test_store_refuses_the_high_water_file_of_another_disk(stopped: Path, tmp_path: Path) -> None:
+    """The store does not open with another disk's record of acknowledged writes."""
     store, _, _ = opened(tmp_path / "other")
     store.close()
     shutil.copy(tmp_path / "other" / HIGH_WATER, stopped / HIGH_WATER)
@@ -298,7 +304,10 @@ def file(tmp_path: Path) -> Path:
 
 
 def test_high_water_write_preserves_the_previous_slot(file: Path) -> None:
-    """This also holds when the mark is lowered. An unchanged mark is not rewritten."""
+    """Updating the record of acknowledged writes leaves the older copy as a fallback.
+
+    This also holds when the mark is lowered. An unchanged mark is not rewritten.
+    """
     record = HighWater(file, DiskFaults(None))
     before = 0
     for index in (1, 2, 3, 9, 4):

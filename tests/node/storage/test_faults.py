@@ -87,7 +87,10 @@ def test_disk_failure_halts_the_store_without_acknowledging_the_write(
 
 
 def test_write_is_not_acknowledged_if_the_high_water_sync_fails(stopped: Path) -> None:
-    """D2, D5: a SQLite commit alone is not enough."""
+    """A write is acknowledged only once the separate record of acknowledged writes is synced.
+
+    D2, D5: a SQLite commit alone is not enough.
+    """
 
     class NoSync(DiskFaults):
         def before_sync(self) -> None:

@@ -21,6 +21,7 @@ def written(folder, entries):
 
 
 def test_idle_store_applies_on_the_calling_thread_without_an_fsync(tmp_path):
+    """An idle store applies committed entries directly, with no thread switch or fsync."""
     entries = log(2)
     store, listener, threads = written(tmp_path, entries)
     fsyncs = store.fsyncs
@@ -46,6 +47,7 @@ def test_busy_store_queues_the_entries_in_order(tmp_path):
 
 
 def test_audit_sees_its_requested_index_even_if_entries_are_applied_inline(tmp_path):
+    """An audit stops at its exact log index even if entries bypass the writer thread."""
     entries = log(3)
     store, listener, _ = written(tmp_path, entries)
     audit = store.audit(2)

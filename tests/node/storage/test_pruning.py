@@ -141,6 +141,7 @@ def test_large_prune_proceeds_in_chunks_while_writes_continue(tmp_path: Path) ->
 def test_store_refuses_a_prune_point_that_does_not_match_the_log(
     tmp_path: Path, fields: dict[str, object], what: str
 ) -> None:
+    """The store does not open if its record of where the log was pruned is inconsistent."""
     store, _, _ = settled_and_flushed(tmp_path, 9)
     store.prune(4)
     pruned_to(store, 4)

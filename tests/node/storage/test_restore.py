@@ -73,6 +73,7 @@ def test_a_backup_reads_no_uncommitted_entry(tmp_path):
 
 
 def test_backup_snapshot_is_unlinked_while_the_snapshot_for_peers_is_kept(tmp_path):
+    """A backup's temporary snapshot file is removed without touching the one kept for peers."""
     store, _, _ = settled_and_flushed(tmp_path, 3)
     for_peers = store.make_snapshot().result(WAIT_S)
     made, file = store.open_snapshot().result(WAIT_S)

@@ -171,6 +171,7 @@ def test_only_the_full_audit_finds_corruption_in_unchanged_rows(replica, stan, c
 
 
 def test_routine_audit_digests_stay_different_after_replicas_diverge(tmp_path, monkeypatch):
+    """The incremental audit keeps reporting diverged replicas after further, equal payments."""
     first, second, faulty = replicas = [Replica(tmp_path / name) for name in "abc"]
     first.pay(sale(1))
     second.pay(sale(1))
@@ -221,6 +222,7 @@ def test_routine_audit_rechecks_the_whole_ledger_after_a_snapshot_install(replic
 
 
 def test_audit_of_a_stale_view_fails_and_keeps_the_newer_checkpoint(replica):
+    """An audit of an outdated database view fails instead of moving audit progress backwards."""
     with closing(freeze(replica.file, None)) as view:
         replica.pay(sale(300))
         replica.audit()

@@ -82,6 +82,9 @@ def test_read_only_rows_reject_writes(connection: apsw.Connection) -> None:
 
 
 def test_tally_query_needs_no_temporary_b_tree(connection: apsw.Connection) -> None:
-    """Sorting would need temporary space in proportion to the ledger."""
+    """The query that counts and checksums ledger rows needs no sort in SQLite.
+
+    Sorting would need temporary space in proportion to the ledger.
+    """
     plan = connection.execute(f"EXPLAIN QUERY PLAN {ledger_tables._TALLIES}").fetchall()
     assert "TEMP B-TREE" not in str(plan)

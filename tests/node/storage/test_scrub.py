@@ -68,7 +68,10 @@ def opens_with_full_scan(folder: Path) -> bool:
     ],
 )
 def test_background_scrub_halts_the_store_on_damage(stopped: Path, damage: str, what: str) -> None:
-    """The next start then refuses the disk."""
+    """The background check of stored data stops the store when it finds corruption.
+
+    The next start then refuses the disk.
+    """
     connection = apsw.Connection(str(stopped / DATABASE))
     connection.execute(damage).fetchall()
     connection.close()
@@ -173,6 +176,7 @@ def test_storage_error_forces_full_scan_at_next_start(stopped: Path) -> None:
 def test_scrub_is_postponed_while_the_write_ahead_log_is_large(
     stopped: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The background data check pauses so that a large write-ahead log can be checkpointed."""
     monkeypatch.setattr(scrub, "_POLL_STEPS", 1)
     monkeypatch.setattr(scrub, "_PUT_OFF_S", 0.0)
     monkeypatch.setattr(scrub, "WAL_BYTES_KEPT", -1)

@@ -84,6 +84,7 @@ def test_intact_snapshot_passes_verification_in_a_worker_process(tmp_path, monke
 
 
 def test_checkpoint_of_a_damaged_wal_frame_halts_the_store(tmp_path):
+    """A corrupt write-ahead log frame stops the store before it is copied to the database."""
     store, listener, _ = opened(tmp_path)
     settle(store, listener, log(4))
     flip(tmp_path / WAL, 32 + 24 + 2000)
@@ -118,7 +119,10 @@ def test_wal_check_fails_only_for_frame_ranges_that_include_the_damaged_frame(tm
 
 
 def test_dropped_wal_transaction_forces_a_full_scan_at_start(tmp_path, monkeypatch):
-    """A checkpoint had copied it, so the frames before it would be laid over newer pages."""
+    """If SQLite drops a corrupt write-ahead log transaction, startup checks the whole database.
+
+    A checkpoint had copied it, so the frames before it would be laid over newer pages.
+    """
     monkeypatch.setattr(recovery, "READ_AT_ONCE_BYTES", 0)
     store, _, _ = settled_and_flushed(tmp_path, 4)
     store._failure = "killed"  # so that it closes without a checkpoint
@@ -138,6 +142,7 @@ def test_page_scan_repeats_and_halts_the_store_on_later_damage(tmp_path, monkeyp
 
 
 def test_page_scan_rechecks_ledger_pages_that_a_reader_keeps_in_the_wal(tmp_path, monkeypatch):
+    """The background check also covers data that a long read keeps in the write-ahead log."""
     monkeypatch.setattr(scrub, "PAGE_SCAN_PAUSE_S", 0.0)
     store, listener, entries = settled_and_flushed(tmp_path, 4)
     older, _ = store.open_view().result(WAIT_S)
@@ -165,6 +170,7 @@ def test_row_scan_repeats_and_halts_the_store_on_later_damage(tmp_path, monkeypa
 
 
 def test_page_scan_sleeps_in_proportion_to_the_bytes_read(stopped):
+    """The background disk check limits itself to the configured bytes per second."""
     store, _, _ = opened(stopped, scrub_bytes_s=PAGE_BYTES)
     scanner, pauses = store._scanners[1], []
     scanner._sleep = pauses.append
@@ -174,6 +180,8 @@ def test_page_scan_sleeps_in_proportion_to_the_bytes_read(stopped):
 
 
 def test_page_scan_ignores_a_read_that_overlaps_a_write(stopped):
+    """The background disk check rereads a half-written page instead of reporting corruption."""
+
     class TornOnce(PageReader):
         reads = 0
 

@@ -142,12 +142,16 @@ def test_network_path_latency_history_survives_a_reconnect_and_decays() -> None:
 
 
 def test_refused_connection_means_peer_down_if_no_path_is_connected() -> None:
+    """A peer that refuses a connection, with no other connection open, is treated as dead."""
     paths = PathSelector(3)
     assert paths.record_refusal(0.0)
 
 
 def test_refused_connection_means_peer_down_once_other_paths_miss_a_ping() -> None:
-    """A faulty network switch may have dropped the packets that closed those connections."""
+    """A refused connection marks a peer as dead once its other connections also stop answering.
+
+    A faulty network switch may have dropped the packets that closed those connections.
+    """
     peer = Peer(1, 1, 1)
     peer.run_for(3_000, sends=False)
     peer.takes = [None, None, None]
