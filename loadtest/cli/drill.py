@@ -21,6 +21,7 @@ from loadtest.cli.drill_execution import localize_title, run_and_print, runs_as_
 from loadtest.cli.drill_exit import EXIT, DrillCommand
 from loadtest.cli.drill_hosts import HostDrills, HostOptions, host_options, stop
 from loadtest.cli.drill_options import PagePath, find_drill, rate_option, repeat_option, seed_option
+from loadtest.cli.drill_random import random_
 from loadtest.cli.drill_reference import check, list_, new, show_, steps_
 from loadtest.cli.drill_traffic import TrafficFiles, adapt_drills, fault_at_option, file_options
 from loadtest.cli.output import print_summary
@@ -107,7 +108,7 @@ def drill() -> None:
     """Inject faults under load and check the result."""
 
 
-for _command in (list_, new, check, show_, steps_, stop):
+for _command in (list_, new, check, show_, steps_, random_, stop):
     drill.add_command(_command)
 
 

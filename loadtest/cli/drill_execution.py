@@ -6,7 +6,8 @@ import shlex
 import statistics
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -21,6 +22,7 @@ from loadtest.cli.drill_hosts import HostDrills
 from loadtest.cli.output import show
 from loadtest.drills.drill import Drill
 from loadtest.drills.file_traffic import FileTraffic
+from loadtest.drills.game_day.blind import withhold
 from loadtest.drills.runner import DrillResult, RunOptions, run_drill
 from loadtest.evidence.ruling import Ruling
 from loadtest.load.plan import Progress
@@ -29,8 +31,10 @@ from loadtest.runs.progress import CurrentStep, ProgressReporter
 _ROOT: Final = STATE / "runs" / "drill"
 
 
-def runs_as_json(drill: Drill, results: Sequence[DrillResult], ruling: Ruling) -> str:
-    """The JSON document of a drill's runs. `ruling` is the worst of them."""
+def runs_as_json(
+    drill: Drill, results: Sequence[DrillResult], ruling: Ruling, **extra: object
+) -> str:
+    """The JSON document of a drill's runs. `ruling` is the worst; `extra` adds keys."""
     figures = [each.verdict.figures for each in results if each.verdict.figures]
     document = {
         "drill": drill.name,
@@ -48,6 +52,7 @@ def runs_as_json(drill: Drill, results: Sequence[DrillResult], ruling: Ruling) -
         ],
         "longest_gap_ms": _spread([each.longest_gap_ms for each in figures]),
         "longest_wait_ms": _spread([each.longest_wait_ms for each in figures]),
+        **extra,
     }
     return msgspec.json.format(msgspec.json.encode(document), indent=2).decode()
 
@@ -96,8 +101,14 @@ def run_and_print(
     root: Path = _ROOT,
     hosts: HostDrills | None = None,
     traffic: FileTraffic | None = None,
+    blind: bool = False,
+    cluster_name: str = "",
 ) -> DrillResult:
-    """Runs a drill on `hosts` or on a temporary cluster under `root`, and prints its verdict."""
+    """Runs a drill on `hosts` or on a temporary cluster under `root`, and prints its verdict.
+
+    If `blind`, its steps and messages are shown only when it has ended. `cluster_name` replaces
+    the name of a temporary cluster.
+    """
     exact = rate is not None and not traffic  # with a rate table, it scaled the table
     if exact:
         drill = with_load(drill, rate=rate)
@@ -108,13 +119,18 @@ def run_and_print(
         exact=exact,
         traffic=traffic,
     )
-    with progress_display(console) as reporter:
+    evidence = wanted.evidence
+    with progress_display(console) as reporter, ExitStack() as stack:
+        if blind:
+            wanted, reporter = stack.enter_context(withhold(wanted, reporter))
         if hosts:
             result = hosts.run(drill, wanted, reporter)
         else:
-            result = run_drill(
-                drill, drill.changed(find_topology(drill.topology)), root, wanted, reporter
-            )
+            topology = drill.changed(find_topology(drill.topology))
+            topology = msgspec.structs.replace(topology, cluster=cluster_name or topology.cluster)
+            result = run_drill(drill, topology, root, wanted, reporter)
+    if blind:
+        result = replace(result, folder=evidence / result.folder.name)
     show(console, result)
     return result
 

@@ -109,6 +109,7 @@ class HostDrills:
         traffic: FileTraffic | None,
         *,
         as_json: bool,
+        hide_steps: bool = False,
     ) -> None:
         """Run the drills' preflight checks, print their plan, and get the user's confirmation.
 
@@ -124,6 +125,8 @@ class HostDrills:
             DrillLock(self._topology).require_free()
             preflight.require_ready(drills[0], cluster)
             plans = {each.name: list(preflight.preview(each, cluster)) for each in drills}
+        if hide_steps:
+            plans = {each: ["random faults, hidden until the end"] for each in plans}
         for drill in drills:
             log(f"{drill.name} on {name}, {_describe_load(drill, rate, traffic)}:")
             log("\n".join(f"  {step}" for step in plans[drill.name]))

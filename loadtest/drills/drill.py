@@ -33,6 +33,7 @@ from loadtest.drills.load_control import DEFAULT_MIN_RATE, HEADROOM
 from loadtest.drills.old_drill_files import migrate
 from loadtest.drills.operators import BACK
 from loadtest.drills.overload import Overload  # noqa: F401 (registers the step)
+from loadtest.drills.recovery import AwaitRecovery  # noqa: F401 (registers the step)
 from loadtest.drills.renewal.step import Renewal
 from loadtest.drills.steps import (
     Await,

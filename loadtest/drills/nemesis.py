@@ -8,11 +8,12 @@ from typing import Final
 
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import NETWORK, Ability, Cluster
+from deploy.local.program import ProgramFailed
 from loadtest.drills import targets
 from loadtest.drills.faults import Fault
 from loadtest.drills.targets import NoTarget, RoleSnapshot, within
 from loadtest.evidence.events import EventLog, Healed, Injected, Observed
-from loadtest.runs.watch import POLL_INTERVAL_S, ClusterObserver, DrillFailed
+from loadtest.runs.watch import POLL_INTERVAL_S, ClusterObserver, DrillFailed, StepCheckFailed
 
 _LEADER_WITHIN_MS: Final = 5_000.0  # a busy machine may not answer at the first look
 _CONFIRM_WITHIN_S: Final = 5.0
@@ -116,9 +117,24 @@ class Nemesis:
         self._log.add(Observed(str(fault.__struct_config__.tag), name, took_effect))
 
     def heal(self, target: str = "", *, everything: bool = False) -> None:
-        """Heal the latest fault, all faults, or those on `target`. Raises `ClusterError`."""
+        """Heal the latest fault, all faults, or those on `target`. Raises `ClusterError`.
+
+        Raises `StepCheckFailed` if a process does not restart.
+        """
+        try:
+            self._heal_selected(target, everything=everything)
+        except ProgramFailed as problem:
+            raise StepCheckFailed(f"a process did not recover: {problem}") from problem
+
+    def _heal_selected(self, target: str, *, everything: bool) -> None:
+        """Heal the faults that `heal` selects.
+
+        A role that an active fault was aimed at means that fault's processes, although the role
+        may have moved since.
+        """
         if target:
-            names = self.find([target])
+            aimed = [each.names for each in self._active_faults if each.fault.targets == (target,)]
+            names = aimed[-1] if aimed else self.find([target])
             for active in reversed(self._active_faults):
                 own = tuple(name for name in active.names if name in names)
                 if own:

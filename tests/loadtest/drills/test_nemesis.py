@@ -8,13 +8,14 @@ import pytest
 
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import Cut, Impairment, SwitchDown, SwitchLoss
+from deploy.local.program import ProgramFailed
 from deploy.topology import find as topology
 from loadtest.drills.faults import Fault, machine, network, planned, process
 from loadtest.drills.faults.process import Kill, Pause
 from loadtest.drills.nemesis import Nemesis
 from loadtest.drills.targets import NoTarget, RoleSnapshot, find, missing
 from loadtest.evidence.events import EventLog
-from loadtest.runs.watch import ClusterObserver, DrillFailed
+from loadtest.runs.watch import ClusterObserver, DrillFailed, StepCheckFailed
 from tests.loadtest.fake_cluster import FakeCluster
 
 TWO = RoleSnapshot(topology("renewed-3node"), leader="a2", active="a", etcd_leader="e1")
@@ -205,6 +206,20 @@ def test_targets_of_one_fault_can_be_healed_separately(harness: NemesisHarness) 
     assert harness.heal("site:witness") == ["start site:witness"]
     assert harness.heal("standby-site") == ["start site:b"]
     assert harness.heal(everything=True) == ["start site:a"]
+
+
+def test_heal_by_role_finds_the_fault_after_the_role_has_moved(harness: NemesisHarness) -> None:
+    harness.inject(Kill("leader"), Pause("standby-node"))
+    harness.cluster.leader_statuses = [None]
+    assert harness.heal("leader") == ["start a1"]
+    assert harness.heal("standby-node") == ["resume b1"]
+
+
+def test_heal_fails_the_drill_if_a_process_does_not_restart(harness: NemesisHarness) -> None:
+    harness.inject(Kill("leader"))
+    harness.cluster.failures["start a1"] = ProgramFailed("a1 exited")
+    with pytest.raises(StepCheckFailed, match="a1 exited"):
+        harness.heal()
 
 
 def test_next_fault_avoids_earlier_targets_and_sites_that_are_down(harness: NemesisHarness) -> None:

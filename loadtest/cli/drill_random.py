@@ -1,0 +1,230 @@
+"""`kessai drill random`: generate a game day from a seed, save it and run it."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import secrets
+import shlex
+import shutil
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+import click
+from msgspec.structs import replace
+from rich.console import Console
+
+from deploy.cli import params
+from deploy.cli.json_output import json_option, print_json
+from deploy.cli.terminal import plain_console
+from deploy.clusters.interface import Ability, NotAble
+from deploy.local.open import KINDS, PATRONI_KINDS, Kind, enter
+from deploy.local.started import CLUSTERS
+from deploy.state import STATE
+from deploy.topology import FOLDER as TOPOLOGIES
+from deploy.topology import Topology
+from deploy.topology import find as find_topology
+from loadtest.cli.console import keep_open, start_live_page, watch_option
+from loadtest.cli.drill_execution import localize_title, run_and_print, runs_as_json
+from loadtest.cli.drill_exit import EXIT, DrillCommand
+from loadtest.cli.drill_hosts import HostDrills, HostOptions, host_options
+from loadtest.cli.drill_options import rate_option
+from loadtest.cli.params import refuse_options
+from loadtest.drills.attached.preflight import require_supported
+from loadtest.drills.drill import Drill, Load, load
+from loadtest.drills.faults import Fault
+from loadtest.drills.faults.cpu import LimitCpu
+from loadtest.drills.faults.patroni import KillPatroni
+from loadtest.drills.game_day.drill_file import format_drill, save_drill
+from loadtest.drills.game_day.generator import GameDaySettings, generate
+from loadtest.drills.runner import DrillResult
+
+_DEFAULT_TOPOLOGY: Final = "renewed-3node"
+_DEFAULT_RATE: Final = 100.0
+_MAX_DURATION_S: Final = 4 * 3600
+_SEEDS: Final = 1_000_000
+_REPAIR_MARGIN_S: Final = 45.0  # for the gaps, the service check and the repairs of a round
+
+
+@click.command("random", cls=DrillCommand)
+@click.option(
+    "--seed",
+    type=params.Integer(0, 2**32 - 1),
+    help="The same seed and options generate the same faults. Default: a random one.",
+)
+@click.option(
+    "--duration",
+    type=params.Duration(min=1, max=_MAX_DURATION_S),
+    default="2m",
+    show_default=True,
+    help="Minimum time under load. Failovers and recoveries add to it.",
+)
+@click.option(
+    "--hold",
+    type=params.Duration(min=1, max=_MAX_DURATION_S),
+    help="How long each round's faults stay. Default: random, a few seconds to a failover or two.",
+)
+@click.option("--blind", is_flag=True, help="Hide the faults until the end.")
+@click.option(
+    "--out",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="Where to save the drill file. Default: game-days/ in the state directory.",
+)
+@rate_option
+@click.option(
+    "--topology", "-t", default="", help=f"A topology file or name. Default: {_DEFAULT_TOPOLOGY}."
+)
+@click.option(
+    "--on",
+    type=params.Choice([str(kind) for kind in (Kind.PROCESSES, Kind.NETNS, Kind.SSH)]),
+    help="Cluster backend. Default: processes, or netns if the topology sets rtt_ms.",
+)
+@host_options
+@json_option
+@watch_option
+def random_(
+    seed: int | None,
+    duration: float,
+    hold: float | None,
+    blind: bool,
+    out: Path | None,
+    rate: float | None,
+    topology: str,
+    on: str | None,
+    on_hosts: HostOptions,
+    as_json: bool,
+    watch: bool,
+) -> None:
+    """Run a game day of random, overlapping faults.
+
+    The faults stay within what the topology should tolerate. They are saved first as a drill file,
+    which `kessai drill run` replays. With --dry-run, on any backend, the file is only saved. Exit
+    status as for `kessai drill run`.
+    """
+    if blind and watch:
+        raise click.UsageError("--watch would show the faults of a --blind game day")
+    if out and out.suffix != ".toml":
+        raise click.UsageError(f"--out {out}: expected a name that ends in .toml")
+    hosts = HostDrills(topology, on_hosts) if on == Kind.SSH else None
+    source = _locate_topology(topology or _DEFAULT_TOPOLOGY)
+    cluster = find_topology(source)
+    kind = Kind(on) if on else Kind.NETNS if cluster.rtt_ms else Kind.PROCESSES
+    console = plain_console(stderr=as_json)
+    if hosts:
+        _require_hold_within_repair_time(hold, on_hosts.repair_after)
+    else:
+        refuse_options({"confirm", "abort_after", "repair_after"}, "needs --on ssh")
+    if watch and not on_hosts.dry_run:
+        start_live_page()
+    if not hosts and not on_hosts.dry_run:  # this may restart the command, so draw the seed later
+        enter(kind, _local_abilities(kind, cluster), console.print, [cluster])
+    seed = secrets.randbelow(_SEEDS) if seed is None else seed
+    generated = replace(
+        generate(GameDaySettings(cluster, seed, duration, supported_by(kind, cluster), hold)),
+        topology=source,
+        on=None if hosts else kind,
+        load=Load(rate or _DEFAULT_RATE),
+    )
+    path = out or _default_path(generated, seed)
+    save_drill(generated, path)
+    drill = load(path)  # run exactly what a replay will read
+    replay = _replay_command(path, seed, rate, source if hosts else None)
+    console.print(f"{localize_title(drill)}\nSaved. To replay it: {replay}", soft_wrap=True)
+    if hosts:
+        hosts.approve([drill], rate, None, as_json=as_json, hide_steps=blind)
+    elif on_hosts.dry_run:
+        if as_json:
+            print_json({"changed": False, "seed": seed, "file": str(path.resolve())})
+        return
+    result = _run(drill, console, rate, seed, hosts, blind=blind)
+    console.print(f"To replay it: {replay}", soft_wrap=True)
+    if as_json:
+        ruling = result.verdict.ruling
+        click.echo(runs_as_json(drill, [result], ruling, seed=seed, file=str(path.resolve())))
+    if watch:
+        keep_open()
+    sys.exit(EXIT[result.verdict.ruling])
+
+
+def _run(
+    drill: Drill,
+    console: Console,
+    rate: float | None,
+    seed: int,
+    hosts: HostDrills | None,
+    *,
+    blind: bool,
+) -> DrillResult:
+    """Run the game day. A temporary cluster gets its own name, so several can run at once."""
+    name = f"game-day-{os.getpid()}"
+    root = CLUSTERS / name  # where `--topology NAME` finds it
+    if drill.on is Kind.PROCESSES:
+        console.print(f"Inspect the cluster with: kessai status -t {name}", soft_wrap=True)
+    if blind:
+        console.print("The faults are hidden until the end. Ctrl-C heals and reveals them.")
+    try:
+        return run_and_print(
+            drill,
+            console,
+            rate=rate,
+            seed=seed,
+            root=root,
+            hosts=hosts,
+            blind=blind,
+            cluster_name=name,
+        )
+    finally:
+        shutil.rmtree(root, ignore_errors=True)
+
+
+def supported_by(kind: Kind, topology: Topology) -> Callable[[Fault], bool]:
+    """Return a function that tells whether the backend `kind` can inject a fault."""
+
+    def is_supported(fault: Fault) -> bool:
+        """Whether the backend can inject and heal this fault."""
+        if kind is not Kind.SSH:
+            return fault.needs <= _local_abilities(kind, topology)
+        try:
+            require_supported(Drill("", "", (fault,)), topology)
+        except NotAble:
+            return False
+        return not isinstance(fault, LimitCpu | KillPatroni)  # these signal local processes
+
+    return is_supported
+
+
+def _local_abilities(kind: Kind, topology: Topology) -> frozenset[Ability]:
+    """Return the abilities of a temporary cluster of the topology's engine."""
+    return (PATRONI_KINDS if topology.postgres else KINDS)[kind].ABLE
+
+
+def _require_hold_within_repair_time(hold_s: float | None, repair_after_s: float) -> None:
+    """Raise a usage error if the hosts would undo a round's faults before the drill does."""
+    if (needed_s := (hold_s or 0.0) + _REPAIR_MARGIN_S) > repair_after_s:
+        raise click.UsageError(
+            f"the hosts would undo the faults too early: set --repair-after to {needed_s:g} or more"
+        )
+
+
+def _locate_topology(name: str) -> str:
+    """Return a built-in topology's name, or else a path that is valid in any directory."""
+    is_built_in = os.path.exists(TOPOLOGIES / f"{name}.toml")
+    return os.path.abspath(name) if not is_built_in and os.path.exists(name) else name
+
+
+def _default_path(drill: Drill, seed: int) -> Path:
+    """Return a path for the drill file that tells nothing about its faults, and is its own."""
+    digest = hashlib.sha256(format_drill(drill).encode()).hexdigest()[:6]
+    return STATE / "game-days" / f"game-day-{seed}-{digest}.toml"
+
+
+def _replay_command(path: Path, seed: int, rate: float | None, hosts_topology: str | None) -> str:
+    """Return the command that runs the saved file with the same load."""
+    words = ["kessai", "drill", "run", str(path), "--seed", str(seed)]
+    if rate:
+        words += ["--rate", f"{rate:g}"]
+    if hosts_topology:
+        words += ["--on", "ssh", "--topology", hosts_topology]
+    return shlex.join(words)

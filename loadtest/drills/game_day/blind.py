@@ -1,0 +1,43 @@
+"""Withholds a drill's steps, messages and evidence from a trainee until the drill ends."""
+
+from __future__ import annotations
+
+import datetime
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+
+from loadtest.drills.runner import RunOptions
+from loadtest.runs.progress import CurrentStep, ProgressReporter
+
+
+@contextmanager
+def withhold(
+    options: RunOptions, reporter: ProgressReporter
+) -> Iterator[tuple[RunOptions, ProgressReporter]]:
+    """Yield run options and a reporter that show only the load's statistics.
+
+    The evidence is written to a hidden directory, where the live page and `latest` do not look.
+    However the block ends, the evidence then moves to its usual place and the messages are
+    reported, each with its local time.
+    """
+    messages: list[str] = []
+
+    def keep(message: str) -> None:
+        """Keep a message for the end."""
+        messages.append(f"{datetime.datetime.now():%H:%M:%S} {message}")
+
+    options.evidence.mkdir(parents=True, exist_ok=True)
+    hidden = Path(tempfile.mkdtemp(prefix=".blind-", dir=options.evidence))
+    try:
+        reporter.on_step(CurrentStep("blind", 1, 1))
+        yield replace(options, evidence=hidden), ProgressReporter(keep, reporter.progress)
+    finally:
+        for folder in hidden.iterdir():
+            folder.rename(options.evidence / folder.name)
+        with suppress(OSError):
+            hidden.rmdir()
+        for message in ("What happened:", *messages) if messages else ():
+            reporter.log(message)

@@ -1,0 +1,133 @@
+"""The failure budget: which faults a topology should tolerate at the same time."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Sequence
+from typing import Final
+
+from coordinator.monitor.settings import Mode
+from deploy.local.postgres.patroni import synchronous_count
+from deploy.topology import Site, Topology
+
+_AGREEING_COORDINATORS: Final = 2
+
+
+class Loss(enum.Enum):
+    """What a fault may take away. A part that is only slow or partly cut off counts as lost."""
+
+    LEADER = enum.auto()
+    FOLLOWER = enum.auto()
+    STANDBY_NODE = enum.auto()
+    ETCD_MEMBER = enum.auto()
+    COORDINATOR = enum.auto()
+    ACTIVE_SWITCH = enum.auto()
+    STANDBY_SWITCH = enum.auto()
+    ACTIVE_SITE = enum.auto()
+    STANDBY_SITE = enum.auto()
+
+
+_IN_ACTIVE_SITE: Final = frozenset({Loss.LEADER, Loss.FOLLOWER, Loss.ACTIVE_SWITCH})
+_IN_STANDBY_SITE: Final = frozenset({Loss.STANDBY_NODE, Loss.STANDBY_SWITCH})
+
+
+def is_tolerated(losses: Sequence[Loss], topology: Topology) -> bool:
+    """Whether the cluster should serve without an operator after these losses, in this order.
+
+    The answer holds whichever site is active, unless a site replicates asynchronously.
+    """
+    sites = topology.sites
+    if not has_synchronous_standby(topology):
+        sites = (topology.site(topology.active_site),)
+    return _has_stable_roles(losses, topology) and all(
+        _is_tolerated_with(active, losses, topology) for active in sites
+    )
+
+
+def has_synchronous_standby(topology: Topology) -> bool:
+    """Whether there are two sites, and either can replace the other without losing anything."""
+    sites = topology.sites
+    is_own_database = topology.postgres is not None and topology.patroni is None
+    is_limited = any(site.batch_every_ms or site.services for site in sites)
+    return len(sites) == 2 and not is_limited and not is_own_database
+
+
+def _has_stable_roles(losses: Sequence[Loss], topology: Topology) -> bool:
+    """Whether no fault names a role that an earlier one may have moved.
+
+    After a site failover, for example, "standby-node" would be a node of the lost site.
+    """
+    by_site = _IN_ACTIVE_SITE | _IN_STANDBY_SITE | {Loss.ACTIVE_SITE, Loss.STANDBY_SITE}
+    for position, loss in enumerate(losses):
+        later = set(losses[position + 1 :])
+        # Patroni may promote a standby in either site.
+        moves_site = loss is Loss.ACTIVE_SITE or (loss is Loss.LEADER and topology.postgres)
+        if moves_site and later & by_site:
+            return False
+        if loss in (Loss.LEADER, Loss.FOLLOWER) and Loss.LEADER in later:
+            return False
+    return True
+
+
+def _is_tolerated_with(active: Site, losses: Sequence[Loss], topology: Topology) -> bool:
+    """Whether the losses are tolerated if they begin while the site `active` is active."""
+    standby = next((site for site in topology.sites if site is not active), None)
+    if standby is None and set(losses) & {*_IN_STANDBY_SITE, Loss.STANDBY_SITE}:
+        return False
+    lost_sites = [active] * losses.count(Loss.ACTIVE_SITE)
+    nodes_lost = {active: losses.count(Loss.LEADER) + losses.count(Loss.FOLLOWER)}
+    switches_lost = {active: losses.count(Loss.ACTIVE_SWITCH)}
+    if standby is not None:
+        lost_sites += [standby] * losses.count(Loss.STANDBY_SITE)
+        nodes_lost[standby] = losses.count(Loss.STANDBY_NODE)
+        switches_lost[standby] = losses.count(Loss.STANDBY_SWITCH)
+    if len(lost_sites) > 1 or (lost_sites and not has_synchronous_standby(topology)):
+        return False
+    lost = lost_sites[0] if lost_sites else None
+    if lost is not None and (nodes_lost.pop(lost) or switches_lost[lost]):
+        return False  # a fault within a lost site could not be observed
+    return (
+        all(count < site.switches for site, count in switches_lost.items())
+        and _keeps_copies(nodes_lost, active, topology, is_site_lost=lost is not None)
+        and _keeps_etcd_quorum(losses.count(Loss.ETCD_MEMBER), lost, topology)
+        and _keeps_coordinators(losses, lost, topology)
+    )
+
+
+def _keeps_copies(
+    nodes_lost: dict[Site, int], active: Site, topology: Topology, *, is_site_lost: bool
+) -> bool:
+    """Whether the remaining sites can elect a leader and store `copies_min` copies.
+
+    `nodes_lost` has the number of faulty nodes in each site that is not lost.
+    """
+    if any(count > len(site.nodes) // 2 for site, count in nodes_lost.items()):
+        return False
+    left = [
+        len(site.nodes) - count
+        for site, count in nodes_lost.items()
+        if site is active or not site.batch_every_ms
+    ]
+    if topology.postgres is None:
+        return sum(count // 2 + 1 for count in left) >= topology.copies_min
+    # Only a synchronous standby is promoted, and the remote site may have just one.
+    spare = 0 if is_site_lost else synchronous_count(topology)
+    return sum(nodes_lost.values()) <= spare and sum(left) >= topology.copies_min
+
+
+def _keeps_etcd_quorum(members_lost: int, lost: Site | None, topology: Topology) -> bool:
+    """Whether etcd keeps a majority without `members_lost` members and those of the site `lost`."""
+    if not topology.etcd:  # the failure domains of an external etcd are unknown
+        return not members_lost and lost is None
+    left = [each for each in topology.etcd if lost is None or each.place != lost.name]
+    return len(left) - members_lost > len(topology.etcd) // 2
+
+
+def _keeps_coordinators(losses: Sequence[Loss], lost: Site | None, topology: Topology) -> bool:
+    """Whether enough coordinators remain to agree on a site failover, if one is at stake."""
+    count = losses.count(Loss.COORDINATOR)
+    needs_failover = Loss.ACTIVE_SITE in losses and topology.postgres is None
+    if needs_failover and topology.switching.mode is not Mode.AUTOMATIC:
+        return False
+    places = {each.place for each in topology.coordinators if not lost or each.place != lost.name}
+    return not (count or needs_failover) or len(places) - count >= _AGREEING_COORDINATORS

@@ -1,0 +1,209 @@
+"""Generated game days stay within the topology's failure budget, and survive being saved."""
+
+import random
+from collections import Counter
+from dataclasses import replace as with_roles
+
+import pytest
+from msgspec.structs import replace
+
+from coordinator.monitor.settings import Mode
+from deploy.clusters.interface import NETWORK, Ability
+from deploy.local.open import Kind
+from deploy.topology import Topology, find
+from loadtest.cli.drill_random import supported_by
+from loadtest.drills import targets
+from loadtest.drills.attached.preflight import require_supported
+from loadtest.drills.drill import Drill, DrillError, likely_mistakes, load
+from loadtest.drills.faults import FAULTS, Fault
+from loadtest.drills.faults.process import Kill
+from loadtest.drills.game_day.drill_file import save_drill
+from loadtest.drills.game_day.generator import GameDaySettings, generate
+from loadtest.drills.recovery import AwaitRecovery
+from loadtest.drills.steps import AwaitInSync, Heal, Hold, Steady
+
+RENEWED = find("renewed-3node")
+POSTGRES = find("postgres-two-sites")
+
+
+def resized(*sizes: int, **changes: object) -> Topology:
+    sites = tuple(
+        replace(
+            site, nodes=tuple(replace(site.nodes[0], name=f"{site.name}{n}") for n in range(size))
+        )
+        for site, size in zip(RENEWED.sites, sizes, strict=True)
+    )
+    return replace(RENEWED, sites=sites, **changes)
+
+
+TOPOLOGIES = {
+    **{name: find(name) for name in ("one-site-3node", "legacy-2node", "postgres-3node")},
+    "renewed": RENEWED,
+    "postgres-two-sites": POSTGRES,
+    "five-and-three": resized(5, 3),
+    "three-and-one": resized(3, 1),
+    "three-copies": resized(3, 3, copies_min=3),
+    "manual": replace(RENEWED, switching=replace(RENEWED.switching, mode=Mode.MANUAL)),
+    "no-witness": replace(RENEWED, etcd=(*RENEWED.etcd[:2], replace(RENEWED.etcd[2], place="a"))),
+}
+
+
+def game_day(topology=RENEWED, seed=1, duration_s=120, kind=Kind.NETNS, hold_s=None) -> Drill:
+    is_supported = supported_by(kind, topology)
+    return generate(GameDaySettings(topology, seed, duration_s, is_supported, hold_s))
+
+
+def rounds_of(drill: Drill) -> list[list[Fault]]:
+    """Group the faults by the recovery that follows them. Until then, a healed one still counts."""
+    rounds: list[list[Fault]] = [[]]
+    for step in drill.steps:
+        if isinstance(step, AwaitRecovery):
+            rounds.append([])
+        elif isinstance(step, Fault) and step.lasts:
+            rounds[-1].append(step)
+    assert rounds.pop() == []
+    return rounds
+
+
+def violations(faults: list[Fault], topology: Topology, rng: random.Random) -> set[str]:
+    """State the budget without the generator's terms: resolve names, and count what is left.
+
+    Roles start anywhere, and move whenever a failover could move them.
+    """
+    sites = {site.name: site for site in topology.sites}
+    is_asynchronous = any(site.batch_every_ms for site in topology.sites)
+    active = topology.active_site if is_asynchronous else rng.choice(list(sites))
+    roles = targets.RoleSnapshot(
+        topology, rng.choice(sites[active].nodes).name, active, rng.choice(topology.etcd).name
+    )
+    down: set[str] = set()
+    found = set()
+    for fault in faults:
+        (name,) = targets.find(fault.targets, with_roles(roles, down=frozenset(down)))
+        if name == targets.BETWEEN_SITES:
+            name = "site:" + next(each for each in sites if each != roles.active)
+        name = name.replace(targets.TERMINALS_LINK, "site:")
+        if targets.within(name, topology) & down & {n.name for n in topology.nodes}:
+            found.add("a node is hit twice")
+        down |= targets.within(name, topology)
+        if roles.leader in down:
+            moves = topology.postgres or f"site:{roles.active}" in down
+            left = [n.name for n in (topology.nodes if moves else sites[roles.active].nodes)]
+            if not (left := [each for each in left if each not in down]):
+                return {"no node can lead"}
+            leader = rng.choice(left)
+            roles = with_roles(roles, leader=leader, active=topology.site_of(leader))
+
+    up = {name: [n for n in site.nodes if n.name not in down] for name, site in sites.items()}
+    lost = [name for name in sites if f"site:{name}" in down]
+    if 2 * sum(each.name not in down for each in topology.etcd) <= len(topology.etcd):
+        found.add("etcd has no quorum")
+    for name, site in sites.items():
+        if name not in lost and 2 * len(up[name]) < len(site.nodes):
+            found.add("a site has lost most of its nodes")
+        if all(f"switch:{name}/{n + 1}" in down for n in range(site.switches)):
+            found.add("a site has no switch")
+    synchronous = [up[name] for name in sites if name == active or not sites[name].batch_every_ms]
+    copies = [
+        len(each) if topology.postgres else len(each) // 2 + 1 for each in synchronous if each
+    ]
+    if sum(copies) < topology.copies_min:
+        found.add("too few copies")
+    if active in lost and is_asynchronous:
+        found.add("the standby lacks payments")
+    if active in lost and topology.postgres:
+        if len(up[roles.active]) < len(sites[roles.active].nodes):
+            found.add("the only remote synchronous standby may be down")
+    elif active in lost:
+        voters = sum(each.name not in down for each in topology.coordinators)
+        if voters < 2 or topology.switching.mode is not Mode.AUTOMATIC:
+            found.add("no automatic site failover")
+    return found
+
+
+@pytest.mark.parametrize("name", TOPOLOGIES)
+def test_every_round_stays_within_the_failure_budget(name):
+    topology, rng = TOPOLOGIES[name], random.Random(0)
+    rounds = [each for seed in range(2) for each in rounds_of(game_day(topology, seed, 600))]
+    assert sum(len(faults) > 1 for faults in rounds) > len(rounds) / 2
+    for faults in rounds:
+        for _ in range(4):
+            assert violations(faults, topology, rng) == set(), faults
+
+
+@pytest.mark.parametrize(
+    ("name", "roles", "violation"),
+    [
+        ("renewed", ["follower", "leader"], "a site has lost most of its nodes"),
+        ("renewed", ["standby-site", "etcd-member"], "etcd has no quorum"),
+        ("renewed", ["switch-1", "switch-2"], "a site has no switch"),
+        ("renewed", ["standby-site", "active-site"], "no node can lead"),
+        ("three-copies", ["standby-site"], "too few copies"),
+        ("manual", ["active-site"], "no automatic site failover"),
+        ("legacy-2node", ["active-site"], "the standby lacks payments"),
+        (
+            "postgres-two-sites",
+            ["standby-node", "active-site"],
+            "the only remote synchronous standby may be down",
+        ),
+    ],
+)
+def test_budget_check_rejects_faults_that_are_not_tolerated(name, roles, violation):
+    faults = [Kill(role) for role in roles]
+    assert violation in violations(faults, TOPOLOGIES[name], random.Random(0))
+
+
+def test_game_days_use_every_kind_of_fault_except_corruption_and_switchover():
+    drills = [game_day(RENEWED, seed, 900) for seed in range(8)] + [game_day(POSTGRES, 1, 1500)]
+    used = {type(step) for drill in drills for step in drill.steps if isinstance(step, Fault)}
+    assert {name for name, kind in FAULTS.items() if kind not in used} == {"corrupt-disk", "switch"}
+    assert not any({Ability.CLOCK, Ability.DISK_FAULTS} <= each.needs for each in drills)
+
+
+def test_game_day_uses_only_faults_that_the_backend_supports():
+    assert not game_day(kind=Kind.PROCESSES, duration_s=600).needs & NETWORK
+    on_postgres = game_day(POSTGRES, kind=Kind.PROCESSES, duration_s=600)
+    assert on_postgres.needs <= {Ability.KILL, Ability.PAUSE, Ability.NEW_DISK}
+    on_hosts = game_day(kind=Kind.SSH, duration_s=900)
+    require_supported(on_hosts, RENEWED)
+    assert not any(isinstance(step, FAULTS["limit-cpu"]) for step in on_hosts.steps)
+
+
+def test_game_day_depends_only_on_its_seed_and_settings():
+    assert game_day(seed=7) == game_day(seed=7)
+    assert game_day(seed=7).steps != game_day(seed=8).steps
+
+
+@pytest.mark.parametrize("duration_s", [1, 120])
+def test_game_day_lasts_its_duration_and_ends_with_a_required_recovery(duration_s):
+    drill = game_day(duration_s=duration_s)
+    waits_s = sum(step.for_s for step in drill.steps if isinstance(step, Hold | Steady))
+    assert duration_s <= waits_s < duration_s + 40
+    assert not list(likely_mistakes(drill))
+    in_sync, recovery, steady = drill.steps[-3:]
+    assert (type(in_sync), type(recovery), type(steady)) == (AwaitInSync, AwaitRecovery, Steady)
+    assert in_sync.required
+    assert steady.required
+    healed = Counter(step.target for step in drill.steps if isinstance(step, Heal))
+    assert healed == Counter(fault.target for faults in rounds_of(drill) for fault in faults)
+
+
+def test_every_round_holds_its_faults_for_the_requested_time():
+    drill = game_day(duration_s=300, hold_s=61)
+    assert drill.steps.count(Hold(61)) == len(rounds_of(drill))
+
+
+def test_topology_without_redundancy_is_refused():
+    site = replace(RENEWED.sites[0], nodes=RENEWED.sites[0].nodes[:1], switches=1)
+    single = replace(RENEWED, sites=(site,), etcd=RENEWED.etcd[:1], coordinators=(), copies_min=1)
+    with pytest.raises(DrillError, match="tolerates no fault"):
+        game_day(single)
+
+
+@pytest.mark.parametrize("name", ["renewed-3node", "postgres-two-sites", "legacy-2node"])
+def test_saved_game_day_loads_as_the_same_drill(name, tmp_path):
+    for seed in range(3):
+        drill = replace(game_day(find(name), seed), topology=name, on=Kind.NETNS, name=f"s{seed}")
+        drill = replace(drill, about='"quoted" \\ and\nbroken', load=replace(drill.load, rate=20))
+        save_drill(drill, tmp_path / f"s{seed}.toml")
+        assert load(tmp_path / f"s{seed}.toml") == drill
