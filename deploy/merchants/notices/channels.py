@@ -12,6 +12,7 @@ from email import policy
 from email.header import Header
 from email.headerregistry import Address
 from email.message import EmailMessage
+from http import HTTPStatus
 
 import aiosmtplib
 import httpx
@@ -19,6 +20,12 @@ import msgspec
 
 from deploy.inputs.values import JST, InputError
 from deploy.merchants.notices.message import Message
+from deploy.merchants.notices.replies import (
+    Failure,
+    classify_http,
+    classify_smtp,
+    parse_retry_after,
+)
 from deploy.merchants.notices.settings import Settings, Smtp
 from deploy.merchants.notices.signing import merchant_secret, signature
 from deploy.merchants.wording import public_fields
@@ -26,12 +33,24 @@ from node.ledger.registry import Channel
 
 
 class DeliveryError(Exception):
-    """An attempt failed. `permanent`: the recipient was rejected, so retrying will not help."""
+    """An attempt failed. `permanent` is short for `Failure.REJECTED`.
 
-    def __init__(self, reason: str, *, permanent: bool = False) -> None:
+    `retry_after_s` is the least delay that the receiver asked for.
+    """
+
+    def __init__(
+        self,
+        reason: str,
+        failure: Failure = Failure.TEMPORARY,
+        *,
+        permanent: bool = False,
+        retry_after_s: float = 0.0,
+    ) -> None:
         # The reason may quote a remote server, and is shown on operators' terminals.
         super().__init__("".join(each if each.isprintable() else " " for each in reason[:300]))
-        self.permanent = permanent
+        self.failure = Failure.REJECTED if permanent else failure
+        self.permanent = self.failure is Failure.REJECTED
+        self.retry_after_s = retry_after_s
 
 
 class Channels:
@@ -62,28 +81,17 @@ class Channels:
         return table.connections if table else 1
 
     async def send(self, message: Message) -> None:
-        """Deliver a merchant notice by mail, fax or webhook. Raises `DeliveryError`."""
-        timeout_s = self.settings.retry.timeout_s
-        send = (
-            self._post_webhook
-            if message.contact.channel is Channel.WEBHOOK
-            else self._send_mail_or_fax
-        )
+        """Return once the relay or webhook has accepted the message. Raises `DeliveryError`."""
+        is_webhook = message.contact.channel is Channel.WEBHOOK
         try:
-            async with asyncio.timeout(timeout_s):
-                await send(message)
-        except TimeoutError as problem:
-            raise DeliveryError(f"no response within {timeout_s:g} s") from problem
-        except aiosmtplib.SMTPRecipientsRefused as problem:
-            code, text = problem.recipients[0].code, problem.recipients[0].message
-            raise DeliveryError(f"SMTP {code} {text}", permanent=code >= 500) from problem
+            await (self._post_webhook if is_webhook else self._send_mail_or_fax)(message)
         except DeliveryError:
             raise
         except Exception as problem:  # no address or response may stop the other deliveries
-            raise DeliveryError(f"{type(problem).__name__}: {problem}") from problem
+            raise DeliveryError(_describe(problem, self.settings.retry.timeout_s)) from problem
 
     async def _send_mail_or_fax(self, message: Message) -> None:
-        """Send a notice through the SMTP relay, addressing a fax to the mail-to-fax gateway."""
+        """Send a mail, or a fax through the mail gateway, in an SMTP session of its own."""
         smtp, to = self.settings.smtp, message.contact.address
         if smtp is None:
             raise DeliveryError("the settings have no [smtp]")
@@ -102,10 +110,11 @@ class Channels:
             tls_context=self._smtp_tls,
             timeout=None,
         )
+        mail, timeout_s = self._compose(message, smtp, to), self.settings.retry.timeout_s
         try:
-            await client.connect()
-            await client.sendmail(smtp.sender, [to], self._compose(message, smtp, to))
-            with suppress(aiosmtplib.SMTPException):  # the message is already accepted
+            await _send_envelope(client, smtp.sender, to, timeout_s)
+            await _send_content(client, mail, smtp.data_timeout_s)
+            with suppress(aiosmtplib.SMTPException, OSError):  # the message is already accepted
                 await client.quit(timeout=1.0)
         finally:
             client.close()
@@ -123,7 +132,7 @@ class Channels:
         return mail.as_bytes()
 
     async def _post_webhook(self, message: Message) -> None:
-        """POST a signed notice to the merchant's webhook URL."""
+        """Post a signed notice, directly or through the proxy."""
         if self.settings.webhooks is None:
             raise DeliveryError("the settings have no [webhooks]")
         body, timestamp = self._webhook_payload(message), str(int(time.time()))
@@ -134,18 +143,42 @@ class Channels:
             "webhook-timestamp": timestamp,
             "webhook-signature": signature(secret, message.id, timestamp, body),
         }
-        url, proxy = self._reroute(message.contact.address), self.settings.webhooks.proxy or None
+        url, proxy = self._reroute(message.contact.address), self._proxy()
+        timeout_s, steps = self.settings.retry.timeout_s, set[str]()
+
+        async def trace(step: str, details: object) -> None:
+            """Record how far the request got."""
+            steps.add(step)
+
         # A client per request keeps merchants' cookies apart. The response body is never read.
         client = httpx.AsyncClient(
             verify=self._http_tls, proxy=proxy, trust_env=False, timeout=None
         )
-        async with client, client.stream("POST", url, content=body, headers=headers) as response:
-            if not response.is_success:
-                gone = response.status_code == httpx.codes.GONE
-                raise DeliveryError(f"HTTP {response.status_code}", permanent=gone)
+        request = client.stream(
+            "POST", url, content=body, headers=headers, extensions={"trace": trace}
+        )
+        try:
+            async with asyncio.timeout(timeout_s), client, request as response:
+                _check_webhook_response(response)
+        except (httpx.TransportError, TimeoutError) as problem:
+            is_connected = "http11.send_request_headers.started" in steps
+            if not proxy or (is_connected and not isinstance(problem, httpx.ProxyError)):
+                raise
+            # The proxy's other refusals, such as 403 and 502, concern one destination.
+            needs_login = str(problem).startswith(str(HTTPStatus.PROXY_AUTHENTICATION_REQUIRED))
+            raise DeliveryError(
+                f"proxy {proxy.url.netloc.decode()}: {_describe(problem, timeout_s)}",
+                Failure.CHANNEL_DOWN if needs_login or not is_connected else Failure.TEMPORARY,
+            ) from problem
+
+    def _proxy(self) -> httpx.Proxy | None:
+        """Return the webhooks' proxy, if any. An HTTPS proxy is verified like a receiver."""
+        if not (url := self.settings.webhooks and self.settings.webhooks.proxy):
+            return None
+        return httpx.Proxy(url, ssl_context=self._http_tls if url.startswith("https:") else None)
 
     def _webhook_payload(self, message: Message) -> bytes:
-        """Encode a notice as the JSON body of a webhook request."""
+        """Build the JSON body of a notice's webhook."""
         event = message.event
         return msgspec.json.encode(
             {
@@ -160,6 +193,56 @@ class Channels:
                 },
             }
         )
+
+
+async def _send_envelope(client: aiosmtplib.SMTP, sender: str, to: str, timeout_s: float) -> None:
+    """Connect, log in, and name the sender and recipient. Raises `DeliveryError` or `OSError`."""
+    deadline = asyncio.get_running_loop().time() + timeout_s
+    try:
+        async with asyncio.timeout_at(deadline):
+            await client.connect()
+            await client.mail(sender)
+    except (aiosmtplib.SMTPException, OSError) as problem:
+        raise DeliveryError(_describe(problem, timeout_s), Failure.CHANNEL_DOWN) from problem
+    try:
+        async with asyncio.timeout_at(deadline):
+            await client.rcpt(to)
+    except aiosmtplib.SMTPResponseException as reply:
+        failure = classify_smtp(reply.code, reply.message, after_data=False)
+        raise DeliveryError(_describe(reply, timeout_s), failure) from reply
+
+
+async def _send_content(client: aiosmtplib.SMTP, mail: bytes, timeout_s: float) -> None:
+    """Send the mail, and wait until the relay accepts it. Raises `DeliveryError`."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            await client.data(mail)
+    except (aiosmtplib.SMTPException, OSError) as problem:
+        reason = _describe(problem, timeout_s)
+        if isinstance(problem, aiosmtplib.SMTPDataError) and problem.code >= 400:
+            failure = classify_smtp(problem.code, problem.message, after_data=True)
+            raise DeliveryError(reason, failure) from problem
+        raise DeliveryError(f"{reason}; it may have arrived", Failure.UNCONFIRMED) from problem
+
+
+def _check_webhook_response(response: httpx.Response) -> None:
+    """Raise `DeliveryError` unless the response acknowledges the webhook."""
+    if not response.is_success:
+        advice = "; redirects are not followed" if response.is_redirect else ""
+        raise DeliveryError(
+            f"HTTP {response.status_code}{advice}",
+            classify_http(response.status_code),
+            retry_after_s=parse_retry_after(response.headers.get("retry-after", ""), time.time()),
+        )
+
+
+def _describe(problem: Exception, timeout_s: float) -> str:
+    """Describe a failed attempt for the log and the outbox."""
+    if isinstance(problem, aiosmtplib.SMTPResponseException):
+        return f"SMTP {problem.code} {problem.message}"
+    if isinstance(problem, TimeoutError):
+        return f"no response within {timeout_s:g} s"
+    return f"{type(problem).__name__}: {problem}"
 
 
 def _mailbox(name: str, address: str) -> str:

@@ -53,10 +53,11 @@ DO UPDATE SET state = 'pending', queued_ms = excluded.queued_ms WHERE state = 'd
 _WINDOW_ID: Final = "CAST(events.event AS TEXT) ->> '$.window.id'"
 _LATEST: Final = f"SELECT max(number), event FROM events GROUP BY {_WINDOW_ID}"
 _DROP_SUPERSEDED: Final = f"""WITH named AS (SELECT number, {_WINDOW_ID} AS name FROM events)
-UPDATE messages SET state = 'dropped' WHERE state = 'failed' AND (+event, merchant, address) IN (
+UPDATE messages SET state = 'dropped'
+WHERE state = 'failed' AND ? IN ('', merchant) AND (+event, merchant, address) IN (
     SELECT earlier.number, merchant, address FROM named AS earlier JOIN named AS later USING (name)
-    JOIN messages ON event = later.number AND state = 'delivered'
-    WHERE earlier.number < later.number
+    JOIN messages ON event = later.number AND state != 'dropped'
+    WHERE earlier.number < later.number AND ? IN ('', earlier.name)
     AND earlier.number IN (SELECT event FROM messages WHERE state = 'failed')
 )"""
 _RELEASE: Final = """UPDATE messages AS m INDEXED BY pending SET due_ms = 0
@@ -124,6 +125,10 @@ class Outbox:
     def cursor(self) -> Cursor:
         """Return the position in the service window history up to which notices are queued."""
         return msgspec.json.decode(self._execute_sql("SELECT cursor FROM meta")[0][0], type=Cursor)
+
+    def external_version(self) -> int:
+        """Return a number that changes whenever another process writes to the outbox."""
+        return int(self._connection.pragma("data_version"))
 
     def enqueue(
         self,
@@ -224,7 +229,11 @@ class Outbox:
             self._execute_sql(release, message.merchant, message.contact.address)
 
     def retry(self, now_ms: int, window: str = "", merchant: str = "") -> int:
-        """Make failed and pending messages due now, and count them. Empty filters match all."""
+        """Make failed and pending messages due now, and count them. Empty filters match all.
+
+        A failed message is dropped instead if its contact has a later notice of the same window.
+        Even an undelivered one counts: it may be in flight, or have arrived without confirmation.
+        """
         update = f"""UPDATE messages SET state = 'pending', queued_ms = ?
         WHERE state IN ('pending', 'failed') AND ? IN ('', merchant) AND event IN (
             SELECT number FROM events WHERE ? IN ('', {_WINDOW_ID})
@@ -233,7 +242,7 @@ class Outbox:
         end_backoff = """UPDATE messages SET due_ms = NULL
         WHERE state = 'pending' AND merchant = ? AND address = ?"""
         with self._connection:
-            self._execute_sql(_DROP_SUPERSEDED)  # "started" must not arrive after "ended"
+            self._execute_sql(_DROP_SUPERSEDED, merchant, window)
             contacts = self._execute_sql(update, now_ms, merchant, window)
             self._connection.executemany(end_backoff, set(contacts))
             self._execute_sql(_RELEASE)

@@ -18,10 +18,14 @@ from deploy.merchants.notices.channels import Channels, DeliveryError
 from deploy.merchants.notices.feed import Feed
 from deploy.merchants.notices.message import Message
 from deploy.merchants.notices.outbox import Outbox, State, destination
+from deploy.merchants.notices.pause import ChannelPause
+from deploy.merchants.notices.replies import Failure
 from node.ledger.registry import Channel
 
 POLL_INTERVAL_S: Final = 1.0
 _IDLE_S: Final = 0.2
+_MAX_UNCONFIRMED: Final = 3
+"""A mail fails after this many copies without a reply, because a fax machine prints each."""
 
 Log = Callable[[str], None]
 
@@ -66,7 +70,7 @@ class Dispatcher:
     """Delivers due messages concurrently, so that a dead recipient delays no other.
 
     Each channel has one pool of connections for first attempts and another for retries, and one
-    destination can take at most a quarter of a pool.
+    destination can take at most a quarter of a pool. A channel pauses while its relay or proxy fails.
     """
 
     def __init__(self, outbox: Outbox, channels: Channels, log: Log) -> None:
@@ -74,6 +78,8 @@ class Dispatcher:
         self._channels = channels
         self._log = log
         self._finished = {channel: asyncio.Event() for channel in Channel}
+        self._pauses = {channel: ChannelPause() for channel in Channel}
+        self._unconfirmed = Counter[str]()
 
     def start(self, tasks: asyncio.TaskGroup) -> None:
         """Start a delivery task per channel in `tasks`, and replace the loop's default executor."""
@@ -87,12 +93,16 @@ class Dispatcher:
     async def _dispatch(self, channel: Channel, tasks: asyncio.TaskGroup) -> None:
         """Start deliveries on one channel as messages become due."""
         pools: dict[bool, dict[str, str]] = {False: {}, True: {}}
+        pause, version = self._pauses[channel], self._outbox.external_version()
         while True:
             self._finished[channel].clear()
+            if version != (version := self._outbox.external_version()):
+                pause.until_ms = 0  # `kessai notices retry` asks for an attempt now
             for retry, pool in pools.items():
                 while message := self._next_due_message(channel, retry, pool):
                     pool[message.id] = destination(message.contact)
-                    tasks.create_task(self._attempt_delivery(message, pool))
+                    pause.start_attempt(self._channels.settings.retry, wall_ms())
+                    tasks.create_task(self._attempt_delivery(message, pool, pause.failures))
             with suppress(TimeoutError):
                 async with asyncio.timeout(_IDLE_S):
                     await self._finished[channel].wait()
@@ -100,33 +110,61 @@ class Dispatcher:
     def _next_due_message(
         self, channel: Channel, retry: bool, pool: dict[str, str]
     ) -> Message | None:
-        """Return the next due message that the channel's connection limits allow, if any."""
+        """Return the next due message that the channel's limits and pause allow, if any."""
         limit = self._channels.connections(channel)
-        if len(pool) >= limit:
+        if len(pool) >= limit or wall_ms() < self._pauses[channel].until_ms:
             return None
         busy = [each for each, count in Counter(pool.values()).items() if count >= limit // 4]
         return self._outbox.next_due(channel, wall_ms(), retry=retry, in_flight=pool, busy=busy)
 
-    async def _attempt_delivery(self, message: Message, pool: dict[str, str]) -> None:
-        """Send one message, record the outcome in the outbox, and free its connection slot."""
+    async def _attempt_delivery(
+        self, message: Message, pool: dict[str, str], failures: int
+    ) -> None:
+        """Send one message, record the outcome in the outbox, and free its connection slot.
+
+        `failures` is the count of the channel's pause when the attempt was started.
+        """
         try:
             await self._channels.send(message)
         except DeliveryError as error:
             self._record_failure(message, error)
+            self._update_pause(message.contact.channel, error, failures)
         else:
-            self._outbox.record(message, State.DELIVERED, wall_ms())
+            self._finish(message, State.DELIVERED)
+            self._update_pause(message.contact.channel, None, failures)
         del pool[message.id]
         self._finished[message.contact.channel].set()
+
+    def _update_pause(self, channel: Channel, error: DeliveryError | None, failures: int) -> None:
+        """Pause or resume a channel after an attempt, and log a change."""
+        pause = self._pauses[channel]
+        was_paused = bool(pause.failures)
+        failure = error.failure if error else None
+        pause.record(failure, failures, self._channels.settings.retry, wall_ms())
+        if bool(pause.failures) != was_paused:
+            self._log(f"{channel}: resumed" if was_paused else f"{channel}: paused: {error}")
 
     def _record_failure(self, message: Message, error: DeliveryError) -> None:
         """Record a failed delivery, and schedule a retry or give up."""
         retry, now_ms = self._channels.settings.retry, wall_ms()
         what = f"{message.merchant} {message.contact.channel} {message.id}: {error}"
-        if error.permanent or now_ms - message.queued_ms >= retry.give_up_s * 1000:
-            self._outbox.record(message, State.FAILED, now_ms, str(error))
+        if error.failure is Failure.UNCONFIRMED:
+            self._unconfirmed[message.id] += 1
+        if (
+            error.permanent
+            or self._unconfirmed[message.id] >= _MAX_UNCONFIRMED
+            or now_ms - message.queued_ms >= retry.give_up_s * 1000
+        ):
+            self._finish(message, State.FAILED, str(error))
             self._log(f"{what}; giving up")
             return
-        delay_ms = round(1000 * retry.delay_s(message.attempts + 1) * random.uniform(0.8, 1.0))
-        self._outbox.record(message, State.PENDING, now_ms, str(error), now_ms + delay_ms)
+        backoff_s = retry.delay_s(message.attempts + 1) * random.uniform(0.8, 1.0)
+        due_ms = now_ms + round(1000 * max(backoff_s, error.retry_after_s))
+        self._outbox.record(message, State.PENDING, now_ms, str(error), due_ms)
         if not message.attempts:
             self._log(f"{what}; retrying")
+
+    def _finish(self, message: Message, state: State, error: str = "") -> None:
+        """Record that a message needs no further attempt."""
+        self._outbox.record(message, state, wall_ms(), error)
+        self._unconfirmed.pop(message.id, None)

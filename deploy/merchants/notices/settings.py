@@ -49,6 +49,7 @@ class Smtp(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     username: str = ""
     fax_gateway: Annotated[str, msgspec.Meta(extra={"parse": _parse_fax_gateway})] = ""
     connections: Connections = 4
+    data_timeout_s: Seconds = 600.0  # RFC 5321, section 4.5.3.2.6
 
 
 class Webhooks(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

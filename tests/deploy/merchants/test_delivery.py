@@ -140,7 +140,7 @@ async def test_undeliverable_notice_is_marked_failed_and_can_be_retried(tmp_path
             mistyped = notices(tmp_path, "retry", "--window", "typo")
             assert mistyped.exit_code == 1
             assert "no notices for window 'typo'" in mistyped.stderr
-            assert notices(tmp_path, "retry", "--window", FIRST.id).stdout == "queued again: 2\n"
+            assert notices(tmp_path, "retry", "--window", FIRST.id).stdout == "queued again: 1\n"
             await until_async(lambda: outbox.broadcasts()[-1].counts["delivered"])
     assert notices(tmp_path, "list", "--check").exit_code == 0
 
@@ -207,6 +207,22 @@ def test_window_start_notice_is_not_retried_after_the_end_notice_was_delivered(t
         assert outbox.retry(0) == 1
         assert list(attempt(outbox, State.DELIVERED)) == [("a@x", other)]
         assert not any(each.counts["failed"] for each in outbox.broadcasts())
+
+
+@pytest.mark.parametrize("end_state", [State.PENDING, State.FAILED])
+def test_window_start_notice_is_not_retried_while_the_end_notice_may_have_arrived(
+    tmp_path, end_state
+):
+    """A pending notice may be in flight, and a failed one may only lack its confirmation."""
+    with open_outbox(tmp_path, sender_of="c") as outbox:
+        outbox.enqueue(Cursor(), EVENTS, {"M": merchant("a@x")}, 0)
+        outbox.record(outbox.next_due(Channel.EMAIL, 0, retry=False), State.FAILED, 0)
+        if end_state is State.FAILED:
+            assert len(list(attempt(outbox, State.FAILED))) == 1
+        assert outbox.retry(0, merchant="OTHER") == outbox.retry(0, SECOND.id) == 0
+        assert outbox.broadcasts()[0].counts["failed"] == 1
+        assert outbox.retry(0) == 1
+        assert list(attempt(outbox, State.DELIVERED)) == [("a@x", EVENTS[1])]
 
 
 def test_manual_notice_retry_also_sends_the_contacts_earlier_pending_notice(tmp_path):
