@@ -54,12 +54,22 @@ def instructions(stop: Stop) -> list[Text]:
         )
         for text, services in by_fallback.items()
     ]
-    return [*lines, _close_of_all(stop)] if Act.CLOSE in stop.acts and stop.services else lines
+    is_partial = Act.CLOSE in stop.acts and stop.services
+    return [*lines, _close_of_all(stop.services)] if is_partial else lines
 
 
-def _close_of_all(stop: Stop) -> Text:
-    """Describe when maintenance blocks the end-of-day settlement of all services at once."""
-    e_money = Service.E_MONEY in stop.services
+def partial_stop(services: Collection[Service]) -> Text:
+    """Explain, without final punctuation, that closes are stopped for `services` only."""
+    names, combined = _bilingual_service_names(services), _close_of_all(services)
+    return Text(
+        f"stopped for {names.en} only. {combined.en.removesuffix('.')}",
+        f"対象サービスは{names.ja}のみです。{combined.ja.removesuffix('。')}",
+    )
+
+
+def _close_of_all(services: Collection[Service]) -> Text:
+    """Describe when a stop of `services` blocks the combined daily close of all services."""
+    e_money = Service.E_MONEY in services
     exempt = Text(", other than transit IC", "（交通系ICを除く）") if e_money else Text("", "")
     return Text(
         "A close of all services is unavailable only if you have a contract for one of these "

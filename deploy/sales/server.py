@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any, Final
 
@@ -13,12 +13,13 @@ import uvicorn
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from coordinator.clocks import wall_ms
-from coordinator.tls import CERTIFICATE, SHOPS_CA, VERIFY_FLAGS, CertificateError
+from coordinator.tls import CERTIFICATE, SHOPS_CA
 from deploy.sales.app import CLIENT_CERTIFICATE, SalesSite
 from deploy.sales.certificates import site_credentials
 from deploy.sales.source import SalesSource
 from deploy.topology import Topology
 from deploy.web.background import serve_in_thread
+from deploy.web.tls import reloading_context
 
 _POLICY: Final = "default-src 'none'; style-src 'self'; img-src data:; frame-ancestors 'none'"
 _HEADERS: Final = [
@@ -43,35 +44,6 @@ class _Protocol(H11Protocol):
             await app({**scope, CLIENT_CERTIFICATE: pem}, receive, send)
 
         self.app = with_certificate
-
-
-def _tls_context(certificate: Path, merchant_ca: Path) -> ssl.SSLContext:
-    """Build a TLS server context that reloads its certificate and CA files when they change."""
-
-    def load() -> ssl.SSLContext:
-        """Build a TLS server context from the current files."""
-        context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=merchant_ca)
-        context.verify_mode = ssl.CERT_OPTIONAL  # so that a page can say what is missing
-        context.verify_flags = VERIFY_FLAGS
-        context.load_cert_chain(certificate, password="")
-        return context
-
-    def version() -> tuple[int, int]:
-        """Return the change times of the certificate and CA files, to detect a renewal."""
-        return certificate.stat().st_ctime_ns, merchant_ca.stat().st_ctime_ns
-
-    loaded, current = version(), load()
-
-    def renew(connection: ssl.SSLObject, *_: object) -> None:
-        """Give a new connection the current TLS context, reloaded if the files changed."""
-        nonlocal loaded, current
-        with suppress(OSError):  # a half-written file
-            if (found := version()) != loaded:
-                loaded, current = found, load()
-        connection.context = current
-
-    current.sni_callback = renew
-    return current
 
 
 @contextmanager
@@ -99,11 +71,6 @@ def serving(
         timeout_graceful_shutdown=5,
     )
     config.load()
-    try:
-        config.ssl = _tls_context(certificate, tls.folder / SHOPS_CA)
-    except OSError as problem:
-        raise CertificateError(
-            f"{certificate}: expected an unencrypted key and its certificate in PEM: {problem}"
-        ) from problem
+    config.ssl = reloading_context(certificate, tls.folder / SHOPS_CA)
     with closing(source), serve_in_thread(config, address) as url:
         yield url

@@ -70,7 +70,7 @@ class Dispatcher:
     """Delivers due messages concurrently, so that a dead recipient delays no other.
 
     Each channel has one pool of connections for first attempts and another for retries, and one
-    destination can take at most a quarter of a pool. A channel pauses while its relay or proxy fails.
+    destination can take at most a quarter of a pool. A channel pauses while its relay fails.
     """
 
     def __init__(self, outbox: Outbox, channels: Channels, log: Log) -> None:

@@ -18,13 +18,13 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
 from coordinator.clocks import wall_ms
-from coordinator.tls import CertificateError
 from deploy.merchants import wording
 from deploy.merchants.status.monitor import Monitor
 from deploy.merchants.status.report import build_report
 from deploy.operations.service_windows import local
 from deploy.web import server
 from deploy.web.background import serve_in_thread
+from deploy.web.tls import reloading_context
 
 _POLL_INTERVAL_S: Final = 1.0
 _HEADERS: Final = {
@@ -46,13 +46,10 @@ def serving(
     Raises `CertificateError` or `ClusterError`.
     """
     app = _build_app(monitor, clock_ms)
-    config = uvicorn.Config(
-        app, ssl_certfile=certificate, ws="none", log_config=None, timeout_graceful_shutdown=5
-    )
-    try:
-        config.load()
-    except OSError as problem:
-        raise CertificateError(f"{certificate}: expected a key and its chain in PEM") from problem
+    config = uvicorn.Config(app, ws="none", log_config=None, timeout_graceful_shutdown=5)
+    config.load()
+    if certificate:
+        config.ssl = reloading_context(certificate)
     return serve_in_thread(config, address)
 
 

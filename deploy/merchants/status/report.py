@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from deploy.merchants.status.monitor import Snapshot
-from deploy.merchants.wording import RETRY_LATER, Text, fallback, public_fields
+from deploy.merchants.wording import RETRY_LATER, Text, fallback, partial_stop, public_fields
 from deploy.operations.service_windows import ACT_NAMES
 from node.ledger.commands import Service
 from node.ledger.services import WORDINGS
@@ -20,9 +20,10 @@ _RECENT_MS: Final = 7 * 24 * 3600 * 1000
 
 
 class State(enum.StrEnum):
-    """The state of a service, from best to worst."""
+    """The state of a service, from best to worst. LIMITED: stopped for some services only."""
 
     AVAILABLE = "available"
+    LIMITED = "limited"
     MAINTENANCE = "maintenance"
     UNKNOWN = "unknown"
     UNAVAILABLE = "unavailable"
@@ -30,13 +31,17 @@ class State(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Component:
-    """A payment service, or another operation that a window can stop."""
+    """A payment service, or another operation that a window can stop.
+
+    `stopped_for` lists the payment services for which a LIMITED operation is stopped.
+    """
 
     id: str
     name: Text
     state: State
     resumes_ms: int | None
     instead: Text
+    stopped_for: tuple[Service, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,8 +56,9 @@ class Report:
 
     @property
     def state(self) -> State:
-        """The overall state on the public status page: the worst of its services' states."""
-        return max((each.state for each in self.components), key=list(State).index)
+        """The worst state of any component. A partial stop counts as maintenance."""
+        worst = max((each.state for each in self.components), key=list(State).index)
+        return State.MAINTENANCE if worst is State.LIMITED else worst
 
     @property
     def age_s(self) -> int:
@@ -71,6 +77,7 @@ class Report:
                     "state": each.state,
                     "resumes_ms": each.resumes_ms,
                     "instead": each.instead._asdict(),
+                    "stopped_for": [service.name for service in each.stopped_for],
                 }
                 for each in self.components
             },
@@ -91,7 +98,11 @@ def build_report(snapshot: Snapshot, now_ms: int) -> Report:
     def component(key: str, name: Text, instead: Text, act: Act, *services: Service) -> Component:
         """Build the status page's entry for one payment service, with its current state."""
         if found := snapshot.schedule.find(act, services, "", now_ms):
-            return Component(key, name, State.MAINTENANCE, found[1], instead)
+            stopped = tuple(s for s in Service if snapshot.schedule.find(act, (s,), "", now_ms))
+            if services or act is Act.WEB or len(stopped) == len(Service):
+                return Component(key, name, State.MAINTENANCE, found[1], instead)
+            if not stale:
+                return Component(key, name, State.LIMITED, found[1], partial_stop(stopped), stopped)
         state = usual
         if services and snapshot.services and key not in snapshot.services and not stale:
             state = State.UNAVAILABLE

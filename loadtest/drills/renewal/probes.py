@@ -77,10 +77,13 @@ def check_status_page(page: httpx.Client, stops: Sequence[Stop]) -> Iterator[str
     """Describe each payment service whose state on the status page is wrong."""
     page.get("/").raise_for_status()
     shown = page.get("/status.json").raise_for_status().json()["services"]
-    stopped = {each.name: is_stopped(stops, Act.PAY, [each]) for each in Service}
-    stopped |= {act: is_stopped(stops, act, list(Service)) for act in Act if act is not Act.PAY}
-    for name, is_down in stopped.items():
-        if (state := shown[name]["state"]) != ("maintenance" if is_down else "available"):
+    stopped = {each.name: [is_stopped(stops, Act.PAY, [each])] for each in Service}
+    for act in (Act.CLOSE, Act.INTERIM):
+        stopped[act] = [is_stopped(stops, act, [each]) for each in Service]
+    stopped[Act.WEB] = [is_stopped(stops, Act.WEB, list(Service))]
+    for name, parts in stopped.items():
+        expected = "maintenance" if all(parts) else "limited" if any(parts) else "available"
+        if (state := shown[name]["state"]) != expected:
             yield f"the status page shows {name} as {state}"
 
 

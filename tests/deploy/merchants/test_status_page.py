@@ -1,12 +1,16 @@
 """The public status page, with its cluster down."""
 
+import ssl
+
 import httpx
 import pytest
 from playwright.sync_api import expect
 
+from coordinator.tls import Role
 from deploy.merchants.status.app import serving
 from deploy.merchants.status.monitor import Monitor, Snapshot
 from deploy.merchants.status.report import build_report
+from deploy.tls import authority
 from loadtest.drills.renewal.probes import check_sales_site, check_status_page
 from node.ledger.commands import Service
 from node.ledger.windows import encode_windows
@@ -36,7 +40,7 @@ def monitor(tmp_path):
     ("now_ms", "stopped"),
     [
         (NIGHT_MS - 1, set()),
-        (NIGHT_MS, {"E_MONEY", "CLOSE", "INTERIM"}),
+        (NIGHT_MS, {"E_MONEY"}),
         (SECOND.start_ms, {"WEB"}),
         (SECOND.start_ms + 3 * HOUR_MS // 2, EVERYTHING),
         (SECOND.end_ms, set()),
@@ -49,7 +53,39 @@ def test_service_states_follow_the_schedule_and_stale_data_never_shows_as_availa
     for age_ms, others in ((0, "available"), (60_000, "unknown")):
         snapshot = Snapshot(at_ms=now_ms - age_ms, schedule=SCHEDULE)
         assert having("maintenance", snapshot, now_ms) == stopped
-        assert having(others, snapshot, now_ms) == EVERYTHING - stopped
+        limited = {"CLOSE", "INTERIM"} if stopped == {"E_MONEY"} and not age_ms else set()
+        assert having("limited", snapshot, now_ms) == limited
+        assert having(others, snapshot, now_ms) == EVERYTHING - stopped - limited
+
+
+def test_closes_show_as_stopped_only_for_e_money_during_an_e_money_window(monitor):
+    with (
+        serving(monitor, clock_ms=lambda: NIGHT_MS) as url,
+        httpx.Client(base_url=url, trust_env=False, timeout=LIMIT_S) as client,
+    ):
+        close = client.get("/status.json").json()["services"]["CLOSE"]
+        assert (close["state"], close["stopped_for"]) == ("limited", ["E_MONEY"])
+        assert close["resumes_ms"] == FIRST.end_ms
+        assert client.get("/").text.count("Partly stopped") == 2
+        assert not list(check_status_page(client, FIRST.stops))
+
+
+def test_status_page_serves_a_renewed_certificate_without_a_restart(monitor, tmp_path):
+    file, ca = tmp_path / "page.pem", authority.generate_ca("test")
+
+    def renew():
+        pair = authority.sign(ca, "c", Role.WATCHER, "page", hosts=["127.0.0.1"], days=1)
+        file.write_bytes(pair.key_pem + pair.certificate_pem)
+        return pair.certificate_pem.decode()
+
+    first = renew()
+    with serving(monitor, certificate=file) as url:
+        address = ("127.0.0.1", httpx.URL(url).port)
+        assert ssl.get_server_certificate(address) == first
+        file.write_text("half written")
+        assert ssl.get_server_certificate(address) == first
+        second = renew()
+        assert ssl.get_server_certificate(address) == second != first
 
 
 def test_services_show_as_unavailable_in_an_outage_or_if_the_site_lacks_them():
