@@ -56,8 +56,13 @@ def serve(topology: Topology, listen: str, certificate: Path | None) -> None:
 @sales.command()
 @click.argument("merchant", type=params.Parsed("id", parse_merchant_id))
 @topology_or_default
+@click.option(
+    "--legacy",
+    is_flag=True,
+    help="Encrypt the file with 3DES, for a system that rejects the right password.",
+)
 @json_option
-def enrol(topology: Topology, merchant: str, as_json: bool) -> None:
+def enrol(topology: Topology, merchant: str, legacy: bool, as_json: bool) -> None:
     """Issue a merchant's sign-in certificate.
 
     Earlier certificates stay valid until they expire or are revoked.
@@ -67,7 +72,7 @@ def enrol(topology: Topology, merchant: str, as_json: bool) -> None:
         directory = certificates.enrol(topology, merchant)
     file = directory / f"{merchant}.p12"
     with open(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as bundle:
-        bundle.write(certificates.browser_bundle(directory, password))
+        bundle.write(certificates.browser_bundle(directory, password, legacy=legacy))
     print_result(
         as_json,
         {"directory": str(directory), "file": str(file), "password": password},

@@ -220,10 +220,10 @@ class Control:
         """Close the connection."""
         self._channel.close()
 
-    def status(self) -> NodeStatus:
+    def status(self, timeout_s: float = 1.0) -> NodeStatus:
         """The node's status."""
         with _rpc_errors(self.endpoint):
-            return node_status(self.begin_status(1.0).result())
+            return node_status(self.begin_status(timeout_s).result())
 
     def begin_status(self, timeout_s: float) -> Any:
         """Starts a Status call and returns its future. Pass the result to `node_status`."""

@@ -41,6 +41,11 @@ CLIENT_CERTIFICATE: Final = "kessai.client_certificate"
 _EXPIRY_WARNING_MS: Final = 21 * 24 * 3600 * 1000
 """An expired certificate fails the TLS handshake, so no page can explain that afterwards."""
 
+_DOWNLOAD_WAIT_S: Final = 10.0
+"""A download waits this long for a failover, because a CSV file cannot carry a warning."""
+
+_UNCONFIRMED: Final = "no leader confirms that the readable replicas have all payments"
+
 _log: Final = logging.getLogger(__name__)
 
 
@@ -103,12 +108,16 @@ class SalesSite:
     def _week(self, request: Request) -> Response:
         """Serve the page with the totals of seven days."""
         last, summaries = self._requested_date(request), {}
+        incomplete = False
         for back in reversed(range(7)):
             chosen = last - timedelta(back)
             day, summaries[chosen] = self._read(
                 request, chosen, lambda day: (day, summarise(day.transactions(), Filter()))
             )
-        return self._render(request, "week", day, date=last, summaries=summaries)
+            incomplete |= not day.is_complete
+        return self._render(
+            request, "week", day, date=last, summaries=summaries, incomplete=incomplete
+        )
 
     def _transaction(self, request: Request) -> Response:
         """Serve the page of one transaction."""
@@ -123,26 +132,32 @@ class SalesSite:
             for each in filter(Filter().matches, day.transactions()):
                 if each.record.receipt.key == key:
                     return self._render(request, "transaction", day, date=chosen, found=each)
-            raise HTTPException(404)
+            raise HTTPException(404) if day.is_complete else ClusterError(_UNCONFIRMED)
 
         return self._read(request, chosen, page)
 
     def _csv(self, request: Request) -> Response:
         """Serve a day's filtered transactions as a CSV download."""
         chosen, wanted = self._requested_date(request), _filter_from_query(request)
+        allows_incomplete = request.query_params.get("incomplete") == "allow"
 
         def download(day: Day) -> Response:
             """Build the CSV response."""
-            name = f"sales-{chosen}-as-of-{formats.format_time(day.as_of_ms, '%Y%m%d-%H%M%S')}.csv"
+            if not (day.is_complete or allows_incomplete):
+                raise ClusterError(_UNCONFIRMED)
+            as_of = formats.format_time(day.as_of_ms, "%Y%m%d-%H%M%S")
+            name = f"sales-{chosen}-as-of-{as_of}{'' if day.is_complete else '-INCOMPLETE'}.csv"
             return StreamingResponse(
                 _spooled_csv(filter(wanted.matches, day.transactions())),
                 media_type="text/csv",
                 headers={"Content-Disposition": f'attachment; filename="{name}"'},
             )
 
-        return self._read(request, chosen, download)
+        return self._read(request, chosen, download, 0 if allows_incomplete else _DOWNLOAD_WAIT_S)
 
-    def _read(self, request: Request, chosen: date, consume: Callable[[Day], T]) -> T:
+    def _read(
+        self, request: Request, chosen: date, consume: Callable[[Day], T], wait_s: float = 0
+    ) -> T:
         """Read one day of the signed-in merchant's sales.
 
         The only way to the ledger. It checks the certificate, revocations and windows.
@@ -163,7 +178,7 @@ class SalesSite:
             return consume(day)
 
         try:
-            return self._source.read(client.name, chosen, checked)
+            return self._source.read(client.name, chosen, checked, wait_s)
         except ClusterError:
             self._check_windows()
             raise
@@ -206,6 +221,7 @@ class SalesSite:
             return "?" + urlencode({key: value for key, value in merged.items() if value})
 
         variables = {"day": day, "here": request.url.path, "now": self._now_ms(), "query": query}
+        more.setdefault("incomplete", bool(day and not day.is_complete))
         if day and request.state.expires_ms - self._now_ms() < _EXPIRY_WARNING_MS:
             more["expires"] = request.state.expires_ms
         return web.render(request, self._templates.get_template(f"{name}.html"), variables | more)

@@ -5,8 +5,11 @@ from __future__ import annotations
 import ssl
 from pathlib import Path
 
+from cryptography.hazmat.primitives.hashes import SHA1
 from cryptography.hazmat.primitives.serialization import (
     BestAvailableEncryption,
+    KeySerializationEncryption,
+    PrivateFormat,
     load_pem_private_key,
     pkcs12,
 )
@@ -41,8 +44,16 @@ def client_context(topology: Topology, merchant: str) -> ssl.SSLContext:
     return Credentials(enrol(topology, merchant)).to_connect()
 
 
-def browser_bundle(directory: Path, password: str) -> bytes:
-    """Pack a merchant's key and certificate as a PKCS #12 file, which browsers import."""
+def browser_bundle(directory: Path, password: str, *, legacy: bool = False) -> bytes:
+    """Export a directory's key and certificate as PKCS #12, which browsers import.
+
+    `legacy` selects 3DES and SHA-1, for systems that cannot read AES.
+    """
+    encryption: KeySerializationEncryption = BestAvailableEncryption(password.encode())
+    if legacy:
+        builder = PrivateFormat.PKCS12.encryption_builder().hmac_hash(SHA1())
+        builder = builder.key_cert_algorithm(pkcs12.PBES.PBESv1SHA1And3KeyTripleDESCBC)
+        encryption = builder.build(password.encode())
     key = load_pem_private_key(read_pem(directory / CERTIFICATE), None)
     assert isinstance(key, PrivateKey)
     return pkcs12.serialize_key_and_certificates(
@@ -50,7 +61,7 @@ def browser_bundle(directory: Path, password: str) -> bytes:
         key,
         read_certificates(directory / CERTIFICATE)[0],
         None,
-        BestAvailableEncryption(password.encode()),
+        encryption,
     )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import date, datetime
 from typing import Final, TypeVar
 
@@ -15,6 +15,7 @@ from coordinator.tls import Credentials
 from deploy.clusters import ClusterError
 from deploy.clusters.node_client import (
     OPTIONS,
+    WRITER,
     Control,
     ControlError,
     NodeStatus,
@@ -31,6 +32,12 @@ T = TypeVar("T")
 
 _STATUS_TIMEOUT_S: Final = 1.0
 _STATUS_MAX_AGE_S: Final = 2.0
+_CONFIRM_TIMEOUT_S: Final = 3.0
+_CATCH_UP_S: Final = 0.5
+"""How long a read waits for replicas to apply what the leader has, before it reads the leader."""
+
+_CATCH_UP_POLL_S: Final = 0.01
+_LEADER_POLL_S: Final = 0.2
 _OPTIONS: Final = (
     *OPTIONS,
     # A read may take a minute, so pings have to detect a node that hangs or is cut off.
@@ -42,10 +49,14 @@ _OPTIONS: Final = (
 
 
 class Day:
-    """One merchant's business day, from one consistent view of the ledger."""
+    """One merchant's business day, from one consistent view of the ledger.
 
-    def __init__(self, merchant: str, chunks: Iterator[SalesChunk]) -> None:
+    `is_complete`: the view is known to have every payment acknowledged before the read began.
+    """
+
+    def __init__(self, merchant: str, chunks: Iterator[SalesChunk], is_current: bool) -> None:
         header = next(chunks)
+        self.is_complete = is_current and not header.may_be_behind
         self.merchant = merchant
         self.name: str = header.name
         self.as_of_ms: int = header.as_of_ms
@@ -68,6 +79,10 @@ class Day:
                         yield record
 
         return to_transactions(records(), totals)
+
+
+class _Behind(ClusterError):
+    """No reachable node is known to have every acknowledged payment."""
 
 
 def rank_nodes(statuses: Mapping[str, NodeStatus | None]) -> list[str]:
@@ -105,6 +120,7 @@ class SalesSource:
         self._tls = tls
         self._lock = threading.RLock()
         self._ranked: list[Endpoint] = []
+        self._leader: Endpoint | None = None
         self._expires = 0.0
         self._poll = StatusPoll({})
         self._idle: dict[Endpoint, Control] = {}
@@ -117,37 +133,69 @@ class SalesSource:
             while self._idle:
                 self._idle.popitem()[1].close()
 
-    def read(self, merchant: str, day: date, consume: Callable[[Day], T]) -> T:
+    def read(self, merchant: str, day: date, consume: Callable[[Day], T], wait_s: float = 0) -> T:
         """Stream a merchant's sales of one day from a node to `consume`, and return its result.
 
+        The day is marked as incomplete if no leader confirms a node's view within `wait_s`.
         If a node fails in mid-stream, `consume` is called again with the next node.
         Raises `ClusterError` if no node can be read.
         """
+        deadline = time.monotonic() + wait_s
+        while True:
+            if (index := self._acknowledged_index()) is not None:
+                with suppress(_Behind):
+                    return self._read_from_any(merchant, day, consume, index)
+            if time.monotonic() >= deadline:
+                return self._read_from_any(merchant, day, consume, None)
+            time.sleep(_LEADER_POLL_S)
+
+    def _acknowledged_index(self) -> int | None:
+        """Ask the leader which log index a complete view needs; None if no leader serves.
+
+        It is 0 with PostgreSQL, where each node compares its standby with the primary.
+        """
+        for _ in range(2):  # the cached leader may have been replaced
+            self._endpoints()
+            if not (endpoint := self._leader):
+                break
+            with suppress(ControlError), self._connect(endpoint) as control:
+                if leader := leader_of({"": control.status(_CONFIRM_TIMEOUT_S)}):
+                    return 0 if leader.role == WRITER else leader.applied_index
+            self._expires = 0.0
+        return None
+
+    def _read_from_any(
+        self, merchant: str, day: date, consume: Callable[[Day], T], index: int | None
+    ) -> T:
+        """Read from the first node that has applied `index`, or with None, that responds.
+
+        Raises `_Behind` or, with None, another `ClusterError`.
+        """
         problem, tried = ClusterError("no node is reachable"), set[str]()
+        deadline = time.monotonic() + _CATCH_UP_S
         while endpoint := next((e for e in self._endpoints() if e.address not in tried), None):
             tried.add(endpoint.address)
             try:
-                with self._stream(endpoint, merchant, day) as chunks:
-                    return consume(Day(merchant, chunks))
+                with self._connect(endpoint) as control:
+                    if not _catches_up(control, index or 0, deadline):
+                        continue
+                    with closing(control.sales(merchant, int(f"{day:%Y%m%d}"))) as chunks:
+                        found = Day(merchant, chunks, index is not None)
+                        if found.is_complete or index is None:
+                            return consume(found)
             except ControlError as failed:
                 problem, self._expires = failed, 0.0
-        raise problem
+        raise problem if index is None else _Behind()
 
     @contextmanager
-    def _stream(
-        self, endpoint: Endpoint, merchant: str, day: date
-    ) -> Iterator[Iterator[SalesChunk]]:
-        """Open a stream of a merchant's sales of one day from the node at `endpoint`.
-
-        The connection is kept for the next call, unless this one raises.
-        """
+    def _connect(self, endpoint: Endpoint) -> Iterator[Control]:
+        """Lend a connection to a node. It is kept for the next call, unless this one raises."""
         with self._lock:
             version = self._version
             control = self._idle.pop(endpoint, None) or Control(endpoint, _OPTIONS)
         with ExitStack() as cleanup:
             cleanup.push(control)
-            with closing(control.sales(merchant, int(f"{day:%Y%m%d}"))) as chunks:
-                yield chunks
+            yield control
             with self._lock:
                 if version == self._version and endpoint not in self._idle:
                     self._idle[endpoint] = control
@@ -162,14 +210,27 @@ class SalesSource:
                     self.close()
                     self._version, self._poll = version, StatusPoll(nodes)
                 # The second, longer attempt covers a cluster that is merely slow.
-                ranked = self._rank(_STATUS_TIMEOUT_S) or self._rank(10)
-                self._ranked = [nodes[name] for name in ranked]
+                statuses = self._poll_nodes(_STATUS_TIMEOUT_S)
+                if not rank_nodes(statuses):
+                    statuses = self._poll_nodes(10)
+                leader = leader_of(statuses)
+                self._ranked = [nodes[name] for name in rank_nodes(statuses)]
+                self._leader = nodes.get(leader.node) if leader else None
                 self._expires = time.monotonic() + _STATUS_MAX_AGE_S
             return self._ranked
 
-    def _rank(self, timeout_s: float) -> list[str]:
-        """Poll the nodes, and return their names with the best source of sales data first."""
+    def _poll_nodes(self, timeout_s: float) -> dict[str, NodeStatus | None]:
+        """Request every node's status; None for one that does not respond."""
         statuses = self._poll.ask(timeout_s)
         if not all(statuses.values()):
             self._poll.close()  # else gRPC keeps redialling between requests
-        return rank_nodes(statuses)
+        return statuses
+
+
+def _catches_up(control: Control, index: int, deadline: float) -> bool:
+    """Wait until `deadline` at most, and return whether a node has applied log entry `index`."""
+    while index and control.status(_CONFIRM_TIMEOUT_S).applied_index < index:
+        if time.monotonic() >= deadline:
+            return False
+        time.sleep(_CATCH_UP_POLL_S)
+    return True

@@ -73,6 +73,7 @@ def read_chunks(
             name=_merchant_name(day.ledger, request.merchant),
             windows=windows.encode_windows(windows.stored(day.ledger)),
             revocations=msgspec.json.encode(revoked),
+            may_be_behind=day.may_be_behind,
         )
         while rows := dict(islice(day.records, _CHUNK_RECORDS)):
             totals = day.ledger.get(Table.TOTAL, set(map(terminal_of, rows)))

@@ -89,13 +89,6 @@ class Snapshot:
             while rows := cursor.fetchmany(_FETCH_ROWS):
                 yield from rows
 
-    def is_disconnected(self) -> bool:
-        """Whether the server is a standby that is not receiving changes."""
-        ((disconnected,),) = self._connection.execute(
-            "SELECT pg_is_in_recovery() AND NOT EXISTS (SELECT FROM pg_stat_wal_receiver)"
-        )
-        return bool(disconnected)
-
     def size(self) -> int:
         """The total number of rows in the `ledger` and `payments` tables."""
         ((rows,),) = self._connection.execute(

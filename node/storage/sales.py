@@ -1,67 +1,84 @@
 """Reads one merchant's business day from a replica, for the sales site.
 
 Keys start with terminal and business date, so the existing index finds a terminal's day and
-payments maintain no further one. Only the merchants' terminals have to be discovered.
+payments maintain no further one. Only the merchants' terminals have to be discovered, by scanning
+each requested day once: any record of a terminal may belong to another merchant.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager
 from typing import Any, Final, NamedTuple
 
 import apsw
 import msgspec
 
-from node.ledger.tables import LedgerStorage, Record, Table, decode_record, decode_text, terminal_of
+from node.ledger.tables import LedgerStorage, Table, terminal_of
 from node.storage.errors import SnapshotFailed, StoreClosed, StoreFailed
 from node.storage.ledger_tables import last_rowid, read_prefix
 from node.storage.schema import TABLE_NUMBER
+from node.storage.snapshot import ReadView
 from node.storage.store import Store
 
 READ_ERRORS: Final = (SnapshotFailed, StoreClosed, StoreFailed)
 
-_CATCH_UP_ROWS: Final = 100_000
-"""With more new rows than this, probing each terminal again is cheaper than reading them."""
+_CATCH_UP_ROWS: Final = 1_000_000
+"""With more new rows than this, the requested day is scanned again instead of reading them."""
 
 _BATCH_ROWS: Final = 1000
 """Rows per statement. Each returns one row, for the reason given in `ledger_tables`."""
 
-_TABLES: Final = {"record": TABLE_NUMBER[Table.RECORD], "owner": TABLE_NUMBER[Table.OWNER]}
+_AS_ARRAY: Final = "unhex(printf('DD%08X%s', count(*), group_concat(hex(value), '')))"
+"""Aggregates the selected records into one MessagePack array."""
 
-# The records in a range of rowids, as one MessagePack array.
-_ADDED: Final = """
-SELECT unhex(printf('DD%08X%s', count(*), group_concat(hex(value), ''))) FROM ledger NOT INDEXED
-WHERE rowid > :after AND rowid <= :after + :rows AND tab = :record
-"""
+_ADDED: Final = f"""SELECT {_AS_ARRAY} FROM ledger NOT INDEXED
+WHERE rowid > :after AND rowid <= :after + :rows AND tab = :record"""
 
-# A skip scan over the terminals. "/" is the character after ".".
-_DAY: Final = """SELECT value FROM ledger WHERE tab = :record
-    AND key > id || '.' || :day || '.' AND key < id || '.' || :day || '/'"""
+# A day's next records in key order, by a skip scan over the terminals: CROSS JOIN fixes the order
+# of the loops. "/" is the character after ".".
 _NEXT: Final = """SELECT substr(key, 1, instr(key, '.') - 1) FROM ledger
     WHERE tab = :record AND key > {} ORDER BY key LIMIT 1"""
-_PROBE: Final = f"""
+_DAY: Final = f"""
 WITH RECURSIVE terminal (id) AS (
     SELECT ({_NEXT.format(":after")})
     UNION
-    SELECT ({_NEXT.format("id || '/'")}) FROM terminal LIMIT :rows
+    SELECT ({_NEXT.format("id || '/'")}) FROM terminal
 )
-SELECT max(id || '/'), json_group_array(json_array(
-    id, hex(({_DAY} ORDER BY key LIMIT 1)), hex(({_DAY} ORDER BY key DESC LIMIT 1)),
-    hex((SELECT value FROM ledger WHERE tab = :owner AND key = id))
-)) FILTER (WHERE EXISTS ({_DAY})) FROM terminal
+SELECT max(key), {_AS_ARRAY} FROM (
+    SELECT key, value FROM terminal CROSS JOIN ledger INDEXED BY ledger_key WHERE tab = :record
+    AND key > max(:after, id || '.' || :day || '.') AND key < id || '.' || :day || '/' LIMIT :rows
+)
 """
 
-_decode_records = msgspec.msgpack.Decoder(list[Record]).decode
+
+class _ReceiptStart(msgspec.Struct, array_like=True, gc=False):
+    """The first field of a `Receipt`."""
+
+    key: str
+
+
+class _RecordStart(msgspec.Struct, array_like=True, gc=False):
+    """The first fields of a `Record`, which decode faster than the whole."""
+
+    receipt: _ReceiptStart
+    merchant: str
+
+
+_decode_records = msgspec.msgpack.Decoder(list[_RecordStart]).decode
 
 
 class MerchantDay(NamedTuple):
-    """A consistent view of the ledger, and the rows of table RECORD that may be the merchant's."""
+    """A consistent view of the ledger, and the rows of table RECORD that may be the merchant's.
+
+    `may_be_behind`: the view is of a PostgreSQL standby that no primary has confirmed as current.
+    """
 
     ledger: LedgerStorage
     as_of_ms: int
     records: Iterator[tuple[str, bytes]]
+    may_be_behind: bool = False
 
 
 OpenDay = Callable[[str, int], AbstractContextManager[MerchantDay]]
@@ -74,17 +91,17 @@ class SalesReader:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._terminals: dict[str, set[str]] = defaultdict(set)
-        self._probed_days: set[int] = set()
+        self._scanned_days: set[int] = set()
         self._last_rowid = 0
-        self._last_row: object = None
+        self._applied_index = 0
 
     @contextmanager
     def open_day(self, merchant: str, day: int) -> Iterator[MerchantDay]:
         """Open a consistent view of a merchant's business day. Raises one of `READ_ERRORS`."""
         view, as_of_ms = self._store.open_view().result()
         with closing(view), self._store.guard():
-            self._index_new_rows(view.connection)
-            if day not in self._probed_days:
+            self._index_new_rows(view)
+            if day not in self._scanned_days:
                 self._discover_terminals(view.connection, day)
             records = (
                 row
@@ -94,56 +111,35 @@ class SalesReader:
             # Installing a snapshot advances only the second of these times.
             yield MerchantDay(view.rows, max(as_of_ms, view.meta.prune_stamp_ms), records)
 
-    def _index_new_rows(self, connection: apsw.Connection) -> None:
+    def _index_new_rows(self, view: ReadView) -> None:
         """Map the terminals of newly added rows to merchants, or reset after a snapshot."""
-        last = last_rowid(connection)
-        renumbered = _key_at_rowid(connection, self._last_rowid) != self._last_row
-        if renumbered or last - self._last_rowid > _CATCH_UP_ROWS:
-            self._probed_days.clear()
-        else:
+        last = last_rowid(view.connection)
+        # Installing a snapshot renumbers the rows, and always prunes beyond what was applied.
+        may_be_renumbered = view.meta.prune_index > self._applied_index
+        if may_be_renumbered or last - self._last_rowid > _CATCH_UP_ROWS:
+            self._scanned_days.clear()
+        if self._scanned_days:
             for after in range(self._last_rowid, last, _BATCH_ROWS):
-                self._remember_terminals(
-                    _decode_records(_query_batch(connection, _ADDED, after=after)[0])
-                )
-        self._last_rowid, self._last_row = last, _key_at_rowid(connection, last)
+                self._remember_terminals(_query_batch(view.connection, _ADDED, after=after)[0])
+        self._last_rowid, self._applied_index = last, view.meta.applied_index
 
     def _discover_terminals(self, connection: apsw.Connection, day: int) -> None:
-        """Find the merchants that used each terminal on `day`.
+        """Find the merchants that used each terminal on `day`, from all of that day's records."""
+        after: str | None = ""
+        while after is not None:
+            after, records = _query_batch(connection, _DAY, after=after, day=day)
+            self._remember_terminals(records)
+        self._scanned_days.add(day)
 
-        A terminal's whole day is read only if its first record, last record and owner disagree.
-        """
-        for terminal, *ends, owner in _terminals_of_day(connection, day):
-            merchants = {decode_record(bytes.fromhex(end)).merchant for end in ends}
-            if owner:
-                merchants.add(decode_text(bytes.fromhex(owner)))
-            if len(merchants) == 1:
-                self._terminals[merchants.pop()].add(terminal)
-            else:
-                rows = read_prefix(connection, Table.RECORD, f"{terminal}.{day}.")
-                self._remember_terminals(decode_record(value) for _, value in rows)
-        self._probed_days.add(day)
-
-    def _remember_terminals(self, records: Iterable[Record]) -> None:
-        """Add each record's terminal to the known terminals of its merchant."""
-        for record in records:
+    def _remember_terminals(self, records: bytes) -> None:
+        """Add the terminal of each record in an encoded array to those of its merchant."""
+        for record in _decode_records(records):
             self._terminals[record.merchant].add(terminal_of(record.receipt.key))
-
-
-def _terminals_of_day(connection: apsw.Connection, day: int) -> Iterator[list[str]]:
-    """Each terminal used on `day`, with its first record, last record and owner in hexadecimal."""
-    after: str | None = ""
-    while after is not None:
-        after, found = _query_batch(connection, _PROBE, after=after, day=day)
-        yield from msgspec.json.decode(found)
 
 
 def _query_batch(
     connection: apsw.Connection, query: str, **arguments: int | str
 ) -> tuple[Any, ...]:
-    """Run a query with the batch size and table numbers bound, and return its first row."""
-    return connection.execute(query, {"rows": _BATCH_ROWS, **_TABLES, **arguments}).fetchall()[0]
-
-
-def _key_at_rowid(connection: apsw.Connection, rowid: int) -> object:
-    """Look up the table and key of the ledger row with this SQLite rowid."""
-    return connection.execute("SELECT tab, key FROM ledger WHERE rowid = ?", (rowid,)).fetchall()
+    """Run a query with the batch size and table number bound, and return its first row."""
+    bindings = {"rows": _BATCH_ROWS, "record": TABLE_NUMBER[Table.RECORD], **arguments}
+    return connection.execute(query, bindings).fetchall()[0]

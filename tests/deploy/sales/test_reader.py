@@ -1,6 +1,7 @@
 """How a node finds a merchant's records, and how current they are."""
 
 from contextlib import closing
+from unittest.mock import Mock
 
 import pytest
 from psycopg.conninfo import make_conninfo
@@ -20,7 +21,7 @@ from tests.postgres_server import PostgresServer
 from tests.waiting import LIMIT_S, until
 
 
-@pytest.fixture(params=[0, sales._CATCH_UP_ROWS], ids=["probing", "catching-up"])
+@pytest.fixture(params=[0, sales._CATCH_UP_ROWS], ids=["rescanning", "catching-up"])
 def discovery(request, monkeypatch):
     monkeypatch.setattr(sales, "_CATCH_UP_ROWS", request.param)
     monkeypatch.setattr(sales, "_BATCH_ROWS", 2)
@@ -90,8 +91,27 @@ def test_sales_as_of_time_equals_the_snapshot_time_after_a_replica_installs_a_sn
             assert day.as_of_ms == STAMP_MS + 3
 
 
+def test_terminals_are_scanned_again_after_a_replica_installs_a_snapshot(tmp_path, monkeypatch):
+    ahead, _, _ = settled_and_flushed(tmp_path / "ahead", 3)
+    behind, listener, _ = settled_and_flushed(tmp_path / "behind", 1)
+    reader = sales.SalesReader(behind)
+    monkeypatch.setattr(
+        reader, "_discover_terminals", scan := Mock(wraps=reader._discover_terminals)
+    )
+
+    def scans_after_a_read():
+        with reader.open_day("M1", 20261123):
+            return scan.call_count
+
+    with closing(ahead), closing(behind):
+        assert scans_after_a_read() == scans_after_a_read() == 1
+        behind.install(*fetched(behind, ahead.make_snapshot().result(LIMIT_S), number=2))
+        listener.until(lambda heard: heard.number == 2)
+        assert scans_after_a_read() == scans_after_a_read() == 2
+
+
 @pytest.mark.soak
-def test_disconnected_postgres_standby_is_queried_only_when_there_is_no_primary(tmp_path):
+def test_postgres_standby_that_is_behind_is_read_only_without_a_primary_and_is_marked(tmp_path):
     with PostgresServer(tmp_path) as primary:
         schema.initialise(primary.dsn(), CLUSTER)
         primary.execute(
@@ -102,11 +122,16 @@ def test_disconnected_postgres_standby_is_queried_only_when_there_is_no_primary(
 
         def port_read():
             with open_day(make_conninfo(primary.dsn(user="reader"), **both), "M1", 20261123) as day:
-                return day.ledger._connection.info.port
+                return day.ledger._connection.info.port, day.may_be_behind
 
-        assert port_read() == standby.port
+        until(lambda: port_read() == (standby.port, False), "the standby is current")
+        standby.execute("SELECT pg_wal_replay_pause()")
+        until(lambda: standby.execute("SELECT 1 WHERE pg_get_wal_replay_pause_state() = 'paused'"))
+        primary.execute("CREATE TABLE unreplayed ()")
+        assert port_read() == (primary.port, False)
+        standby.execute("SELECT pg_wal_replay_resume()")
         standby.configure(primary_conninfo="")
         until(lambda: not standby.execute("TABLE pg_stat_wal_receiver"), "it disconnects")
-        assert port_read() == primary.port
+        assert port_read() == (primary.port, False)
         primary.stop()
-        assert port_read() == standby.port
+        assert port_read() == (standby.port, True)

@@ -138,6 +138,14 @@ def test_a_merchant_sees_only_its_own_data_on_a_terminal_that_changed_hands(harn
     assert (foreign.status_code, foreign.text) == (404, missing.text)
 
 
+def test_sales_between_two_of_another_merchant_on_the_same_terminal_are_shown(harness):
+    keys = []
+    for merchant in ("M0001", "M2", "M0001"):
+        keys.append(harness.pay(100, merchant_id=merchant).key)
+        harness.close(merchant)
+    assert [row["key"] for row in harness.rows(merchant="M2")] == keys[1:2]
+
+
 @POSTGRES_IN_SOAK
 def test_sales_site_sign_in_requires_a_valid_merchant_certificate(harness):
     key = harness.pay(100).key
@@ -283,9 +291,12 @@ def test_enrol_refuses_an_id_that_no_merchant_can_have(merchant, monkeypatch):
     assert "expected 1 to 15 ASCII letters, digits and hyphens" in result.output
 
 
-def test_pkcs12_browser_bundle_holds_the_merchants_certificate(tmp_path):
+@pytest.mark.parametrize("legacy", [False, True])
+def test_pkcs12_browser_bundle_holds_the_merchants_certificate(tmp_path, legacy):
     secured = replace(topology(), tls=str(tmp_path))
     create_certificates(tmp_path, secured)
-    bundle = certificates.browser_bundle(certificates.enrol(secured, "M7"), "secret")
+    bundle = certificates.browser_bundle(certificates.enrol(secured, "M7"), "secret", legacy=legacy)
+    triple_des, sha1 = bytes.fromhex("060a2a864886f70d010c0103"), bytes.fromhex("06052b0e03021a")
+    assert (triple_des in bundle, sha1 in bundle) == (legacy, legacy)  # their object identifiers
     _, certificate, _ = pkcs12.load_key_and_certificates(bundle, b"secret")
     assert read_identity(certificate).holder == "merchant/M7"
