@@ -27,6 +27,7 @@ from deploy.hosts.network import by_host
 from deploy.hosts.ssh import by_machine, on_each
 from deploy.local import etcd
 from deploy.local.folder import Folder
+from deploy.local.program import ProgramFailed
 from deploy.operations import etcd_auth
 from deploy.operations.alarms import fresh
 from deploy.operations.initialisation import (
@@ -255,6 +256,7 @@ class SshCluster(FaultInjector):
             timeout_s=wait_s,
             poll_interval_s=_POLL_INTERVAL_S,
             exit_check_interval_s=_CRASH_CHECK_INTERVAL_S,
+            error=ProgramFailed,
             clock=self,
         )
 

@@ -24,6 +24,7 @@ _HANDOVER_SHARE: Final = 0.15
 _STEADY_S: Final = 3.0
 _EMBEDDED_FAILOVER_S: Final = 20.0
 _RECOVERY_S: Final = 120.0
+_LEADER_SEEN_S: Final = 60.0
 _RESTART_S: Final = 20.0
 
 
@@ -81,6 +82,8 @@ class _StepGenerator:
         self._topology = settings.topology
         self._rng = random.Random(f"game day {settings.seed}")  # as a number, -1 would equal 1
         self._failover_s = _failover_limit_s(settings.topology)
+        # Generous, as a busy leader can miss status polls. The threshold limits the downtime.
+        self._await_leader = Await(within_s=max(_LEADER_SEEN_S, self._failover_s))
         self._usable: dict[Fault, bool] = {}
         # A local cluster supports disk faults or clock faults, but not both.
         self._left_out = self._rng.choice((Ability.CLOCK, Ability.CLOCK, Ability.DISK_FAULTS))
@@ -102,7 +105,7 @@ class _StepGenerator:
             if position:
                 yield from self._draw_gap()
                 if fault.target in ("leader", "follower"):
-                    yield Await(within_s=self._failover_s)  # these roles need a leader
+                    yield self._await_leader  # these roles need a leader
             yield fault
         yield from self._draw_hold()
         for position, fault in enumerate(rng.sample(faults, len(faults))):
@@ -163,7 +166,7 @@ class _StepGenerator:
             yield Hold(round(rng.uniform(0.01, 0.1) * self._failover_s, 1))
             return
         yield Hold(hold_s or round(rng.uniform(0.25, 0.6) * self._failover_s, 1))
-        yield Await(within_s=self._failover_s)
+        yield self._await_leader
         # A site that offers only some services refuses the others by design.
         offers_all = not any(site.services for site in self._topology.sites)
         yield Services(self._failover_s, required=offers_all)

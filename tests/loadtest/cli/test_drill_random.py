@@ -1,23 +1,27 @@
 """`kessai drill random` saves its drill before the run, and a blind run hides it until the end."""
 
 import json
+import subprocess
+import sys
 from functools import partial
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
+from deploy.state import PROJECT
 from loadtest.cli import drill_execution, drill_random
 from loadtest.cli.drill import drill as group
 from loadtest.drills import record
 from loadtest.drills.drill import load
 from loadtest.drills.faults import Fault
-from loadtest.drills.runner import DrillResult, run_drill
-from loadtest.drills.steps import describe_step
+from loadtest.drills.faults.network import CutOff
+from loadtest.drills.runner import DrillResult
+from loadtest.drills.steps import Services, describe_step
 from loadtest.mutants import catalogue
-from loadtest.mutants.trials import mutant_command
 from loadtest.reports.live import RecordingFinder
 from loadtest.runs.progress import CurrentStep, ProgressReporter
+from tests.loadtest.drills.test_game_day import TOPOLOGIES, game_day, rounds_of
 
 
 def kessai(*arguments):
@@ -137,17 +141,46 @@ def test_game_day_with_bad_options_is_not_run(state, arguments, named):
     assert named in done.output
 
 
+MUTANT = catalogue.find("answers-before-quorum")
+
+# A process of its own, because the command restarts itself in a network namespace.
+KESSAI_DRILL_WITH_MUTANT = f"""
+import sys
+from functools import partial
+from pathlib import Path
+from loadtest.cli import drill, drill_execution
+from loadtest.mutants import catalogue, trials
+
+command = trials.mutant_command(catalogue.find({MUTANT.name!r}))
+drill_execution.run_drill = partial(drill_execution.run_drill, command=command)
+drill_execution.STATE = Path(sys.argv[1])
+drill.drill(sys.argv[2:])
+"""
+
+
+def partitions_the_leader(seed: int) -> bool:
+    drill = game_day(TOPOLOGIES["one-site-3node"], seed, duration_s=1)
+    is_held = any(isinstance(step, Services) for step in drill.steps)
+    return is_held and rounds_of(drill)[0][0] in (
+        CutOff("leader", "peers", "both"),
+        CutOff("leader", "peers", "to"),
+    )
+
+
 @pytest.mark.soak
-def test_game_day_against_a_mutant_fails_and_its_saved_file_fails_again(state, monkeypatch):
-    mutant = catalogue.find("replay-applied-twice")
-    mutated = partial(run_drill, command=mutant_command(mutant))
-    monkeypatch.setattr(drill_execution, "run_drill", mutated)
-    out, options = state / "day.toml", ("--seed", 1, "--rate", 20, "--json")
-    for command in (
-        ("random", "-t", "one-site-3node", "--duration", 25, "--out", out),
-        ("run", out),
-    ):
-        done = kessai(*command, *options)
-        assert done.exit_code == 1, done.output
+def test_game_day_against_a_mutant_fails_and_its_saved_file_fails_again(tmp_path):
+    seed, saved = next(filter(partitions_the_leader, range(1000))), tmp_path / "day.toml"
+    generate = ("random", "--on=netns", "-t", "one-site-3node", "--duration=1", f"--out={saved}")
+    for command in (generate, ("run", saved)):
+        arguments = [tmp_path, *command, f"--seed={seed}", "--rate=30", "--json"]
+        done = subprocess.run(
+            [sys.executable, "-c", KESSAI_DRILL_WITH_MUTANT, *arguments],
+            cwd=PROJECT,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        assert done.returncode == 1, done.stderr
         (run,) = json.loads(done.stdout)["runs"]
-        assert mutant.checker in {f["checker"] for f in run["findings"] if f["verdict"] == "fail"}
+        failed = {each["checker"] for each in run["findings"] if each["verdict"] == "fail"}
+        assert MUTANT.checker in failed, done.stderr

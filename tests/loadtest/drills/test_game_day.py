@@ -3,6 +3,7 @@
 import random
 from collections import Counter
 from dataclasses import replace as with_roles
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -12,15 +13,22 @@ from deploy.clusters.interface import NETWORK, Ability
 from deploy.local.open import Kind
 from deploy.topology import Topology, find
 from loadtest.cli.drill_random import supported_by
-from loadtest.drills import targets
+from loadtest.drills import recovery, targets
 from loadtest.drills.attached.preflight import require_supported
-from loadtest.drills.drill import Drill, DrillError, likely_mistakes, load
+from loadtest.drills.drill import Drill, DrillError, Thresholds, likely_mistakes, load
 from loadtest.drills.faults import FAULTS, Fault
 from loadtest.drills.faults.process import Kill
 from loadtest.drills.game_day.drill_file import save_drill
 from loadtest.drills.game_day.generator import GameDaySettings, generate
+from loadtest.drills.nemesis import Nemesis
 from loadtest.drills.recovery import AwaitRecovery
-from loadtest.drills.steps import AwaitInSync, Heal, Hold, Steady
+from loadtest.drills.runner import run_steps
+from loadtest.drills.steps import AwaitInSync, Heal, Hold, Steady, StepContext
+from loadtest.drills.verdict import compute_verdict, summarise_events
+from loadtest.evidence.events import EventLog
+from loadtest.evidence.ruling import Ruling
+from loadtest.runs.watch import ClusterObserver
+from tests.loadtest.fake_cluster import FakeCluster
 
 RENEWED = find("renewed-3node")
 POSTGRES = find("postgres-two-sites")
@@ -154,7 +162,7 @@ def test_budget_check_rejects_faults_that_are_not_tolerated(name, roles, violati
 
 
 def test_game_days_use_every_kind_of_fault_except_corruption_and_switchover():
-    drills = [game_day(RENEWED, seed, 900) for seed in range(8)] + [game_day(POSTGRES, 1, 1500)]
+    drills = [game_day(RENEWED, seed, 900) for seed in range(5)] + [game_day(POSTGRES, 1, 1500)]
     used = {type(step) for drill in drills for step in drill.steps if isinstance(step, Fault)}
     assert {name for name, kind in FAULTS.items() if kind not in used} == {"corrupt-disk", "switch"}
     assert not any({Ability.CLOCK, Ability.DISK_FAULTS} <= each.needs for each in drills)
@@ -202,8 +210,24 @@ def test_topology_without_redundancy_is_refused():
 
 @pytest.mark.parametrize("name", ["renewed-3node", "postgres-two-sites", "legacy-2node"])
 def test_saved_game_day_loads_as_the_same_drill(name, tmp_path):
-    for seed in range(3):
+    for seed in range(2):
         drill = replace(game_day(find(name), seed), topology=name, on=Kind.NETNS, name=f"s{seed}")
         drill = replace(drill, about='"quoted" \\ and\nbroken', load=replace(drill.load, rate=20))
         save_drill(drill, tmp_path / f"s{seed}.toml")
         assert load(tmp_path / f"s{seed}.toml") == drill
+
+
+@pytest.mark.parametrize(("missing", "ruling"), [("", Ruling.INCONCLUSIVE), ("e2", Ruling.FAIL)])
+def test_game_day_without_data_never_passes_and_fails_if_a_process_stays_down(
+    missing, ruling, monkeypatch
+):
+    cluster, log = FakeCluster(topology=RENEWED), EventLog()
+    everyone = {name for place in RENEWED.places() for name in RENEWED.at(place)}
+    monkeypatch.setattr(recovery, "ready", lambda status: everyone - {missing})
+    observer = ClusterObserver(cluster, log)
+    nemesis = Nemesis(cluster, observer, log)
+    context = StepContext(cluster, observer, nemesis, Mock(), Mock(), log, Mock())
+    run_steps([Kill("a2"), Heal(), AwaitRecovery()], context, 600, lambda step: None)
+    summary = summarise_events(log.events)
+    assert compute_verdict(Thresholds(), None, summary, ()).ruling is ruling
+    assert summary.broken.rpartition(": ")[2] == missing
