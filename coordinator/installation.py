@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 import shlex
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -17,6 +18,21 @@ PACKAGED_DOCS: Final = "kessai-docs"
 """The name of the docs directory in the wheel and the Debian package."""
 
 DOCS: Final = _ROOT / (PACKAGED_DOCS if (_ROOT / PACKAGED_DOCS).is_dir() else "docs")
+
+BUILD_FILE: Final = "kessai-build"
+"""The file beside the Debian package's code that holds the package's version."""
+
+
+def build_version() -> str:
+    """Return the Debian package's version, which differs for every build, or else the release."""
+    with suppress(OSError):
+        return (_ROOT / BUILD_FILE).read_text().strip()
+    from importlib import metadata  # slow to import
+
+    try:
+        return metadata.version("kessai")
+    except metadata.PackageNotFoundError:  # copied, not installed
+        return "unknown"
 
 
 def doc_path(page: str) -> str:

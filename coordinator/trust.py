@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterable
 from datetime import datetime
 from pathlib import Path
@@ -9,6 +10,7 @@ from typing import Final
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from coordinator.identity import MERCHANT_ROLES, CertificateError, Identity, Role, read_identity
 
@@ -32,6 +34,14 @@ class TrustStore:
     def expires(self) -> datetime:
         """The earliest expiry of any trusted CA."""
         return min(ca.not_valid_after_utc for bundle in self._bundles.values() for ca in bundle)
+
+    def fingerprints(self, bundle: str) -> list[str]:
+        """Return the SHA-256 of each CA's public key in the named bundle, sorted and in hex."""
+        keys = {
+            ca.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+            for ca in self._bundles[bundle]
+        }
+        return sorted(hashlib.sha256(key).hexdigest() for key in keys)
 
     def verify(self, certificate: x509.Certificate) -> Identity:
         """Check that a CA for the certificate's role signed it. Raises `CertificateError`."""

@@ -63,7 +63,7 @@ def main() -> int:
         if settings.postgres:
             if arguments.new_disk:
                 raise SettingsError("--new-disk does not apply: the ledger is in PostgreSQL")
-            return _run_on_postgres(settings, settings.postgres, tls)
+            return _run_on_postgres(settings, settings.postgres, tls, arguments.settings)
         if arguments.new_disk:
             _archive(settings)
         exit_code = _run_embedded(settings, tls, arguments.settings)
@@ -86,7 +86,7 @@ def _run_embedded(settings: Settings, tls: Credentials | None, settings_file: Pa
         # Locked, as by a store, so that no other process archives or replaces the files.
         lock = Lock(Path(settings.folder))
         try:
-            return uvloop.run(DamagedNode(settings, problem, tls).run())
+            return uvloop.run(DamagedNode(settings, problem, tls, settings_file).run())
         finally:
             lock.release()
     _tune_interpreter()
@@ -103,7 +103,9 @@ def _archive(settings: Settings) -> None:
         print_error(f"old data moved to: {set_aside(folder)}")
 
 
-def _run_on_postgres(settings: Settings, database: Postgres, tls: Credentials | None) -> int:
+def _run_on_postgres(
+    settings: Settings, database: Postgres, tls: Credentials | None, settings_file: Path
+) -> int:
     """Run a node on the PostgreSQL engine, and return its exit code."""
     try:
         from node.postgres.process import PostgresNode
@@ -112,7 +114,7 @@ def _run_on_postgres(settings: Settings, database: Postgres, tls: Credentials | 
             f"the PostgreSQL engine needs its extra ({problem}): {install_advice('postgres')}"
         ) from problem
     _tune_interpreter()
-    return uvloop.run(PostgresNode(settings, database, tls).run())
+    return uvloop.run(PostgresNode(settings, database, tls, settings_file).run())
 
 
 def _tune_interpreter() -> None:

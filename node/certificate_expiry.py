@@ -9,7 +9,7 @@ from typing import Final
 
 from coordinator.identity import EXPIRY_WARNING, Identity, Role
 from coordinator.revocations import is_revoked
-from coordinator.tls import Credentials
+from coordinator.tls import CLUSTER_CA, SHOPS_CA, Credentials
 from kessai_wire.control_pb2 import NodeStatus
 
 REFRESH_S: Final = 5.0
@@ -61,6 +61,8 @@ class ExpiryMonitor:
         return NodeStatus(
             certificate_expires_ms=int(self._tls.identity.until.timestamp() * 1000),
             ca_expires_ms=int(trust.expires.timestamp() * 1000),
+            cluster_cas=trust.fingerprints(CLUSTER_CA),
+            merchant_cas=trust.fingerprints(SHOPS_CA),
             expiring_clients=len(clients),
             first_expiring_client=min(clients)[1] if clients else "",
         )

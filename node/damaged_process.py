@@ -30,6 +30,7 @@ from node.api.health import Health
 from node.api.server import ListenError, build_server, deserializer, listen
 from node.certificate_expiry import ExpiryMonitor
 from node.engine import StorageDown
+from node.host_monitor import HostMonitor
 from node.ledger.commands import newest_format
 from node.metrics import DiskMetrics, Metrics
 from node.process import REBUILD
@@ -44,7 +45,14 @@ from node.storage import DAMAGED, StoreCorrupt
 class DamagedNode:
     """A node that is halted from its start, because its store cannot be opened."""
 
-    def __init__(self, settings: Settings, problem: StoreCorrupt, tls: Credentials | None) -> None:
+    def __init__(
+        self,
+        settings: Settings,
+        problem: StoreCorrupt,
+        tls: Credentials | None,
+        settings_file: Path | None = None,
+    ) -> None:
+        self._host = HostMonitor(settings, settings_file)
         self._settings = settings
         self._tls = tls
         self._damage = f"storage failed: {DAMAGED}: {problem}"
@@ -63,7 +71,12 @@ class DamagedNode:
         self._events = EventRecorder(etcd, keys, settings.node, settings.site, wall_ms)
         self._rebuilder = Rebuilder(settings, etcd, self._log_event)
         self._log_event("halted", self._damage)
-        background = [self._events.run(), etcd.run_health_checks(), self._keep_alive()]
+        background = [
+            self._events.run(),
+            etcd.run_health_checks(),
+            self._keep_alive(),
+            self._host.run(),
+        ]
         tasks: list[asyncio.Task[object]] = [asyncio.create_task(each) for each in background]
         server = None
         try:
@@ -135,6 +148,7 @@ class DamagedNode:
             log_format_max=newest_format(),
             wall_ms=wall_ms(),
         )
+        self._host.add_to(status)
         add_damage(status, self._damage, self._rebuilder.state)
         if self._expiry is not None:
             self._expiry.add_to(status)

@@ -11,7 +11,6 @@ import shutil
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from importlib import metadata
 from itertools import accumulate, product
 from pathlib import Path
 from typing import Final
@@ -25,6 +24,7 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
+from coordinator.installation import build_version
 from kessai_wire.control_pb2 import NodeStatus
 from node.health.detector import CAUSES
 from node.ledger.commands import Outcome, Service
@@ -90,7 +90,7 @@ class Metrics(Collector):
         self._engine_metrics = engine_metrics
         self._etcd_reachable = etcd_reachable
         self._queued = queued
-        self._version = _package_version()
+        self._version = build_version()
         self._status = status
         self._fsyncs = fsyncs
         self._settled: Counter[tuple[int, int]] = Counter(
@@ -281,13 +281,6 @@ class DiskMetrics(Collector):
         yield GaugeMetricFamily(
             "kessai_rebuild_archives", "Damaged copies that automatic rebuilds have kept", len(kept)
         )
-
-
-def _package_version() -> str:
-    try:
-        return metadata.version("kessai")
-    except metadata.PackageNotFoundError:  # copied, not installed
-        return "unknown"
 
 
 def _certificate_metrics(status: NodeStatus) -> Iterable[Metric]:

@@ -26,7 +26,7 @@ from coordinator.session import Session
 from coordinator.settings import path_addresses
 from coordinator.structured_log import StructuredLog, print_error
 from coordinator.tls import CertificateError, Credentials
-from kessai_wire.control_pb2 import NodeStatus
+from kessai_wire.control_pb2 import NodeStatus, RejectedPeer
 from node.api import http, sales
 from node.api.access import Access
 from node.api.backup import BackupHandler
@@ -36,6 +36,7 @@ from node.api.server import ListenError
 from node.certificate_expiry import ExpiryMonitor
 from node.cpu_pressure import CpuPacer
 from node.driver import Progress
+from node.host_monitor import HostMonitor
 from node.ledger.commands import newest_format
 from node.metrics import DiskMetrics, Metrics
 from node.peer_addresses import moved_peers
@@ -60,7 +61,7 @@ from node.wiring import hand_over, make_engine, make_replica
 RECORDED = frozenset(
     {"alarm", "breach", "fenced", "follower", "handover", "in-sync", "rolled-back", "serving"}
     | {"failover", "halted", "overload", "set-change", "snapshot", "switch", "window", "windows"}
-    | {"healthy", "rebuild"}
+    | {"healthy", "peer-rejected", "rebuild"}
 )
 """Event kinds that are written to etcd as well as to the node's log."""
 
@@ -94,6 +95,7 @@ class Node:
         self._recovered = recovered
         self._log = StructuredLog("node", settings.node)
         self._expiry = ExpiryMonitor(tls) if tls else None
+        self._host = HostMonitor(settings, settings_file)
         self._damage = ""
         self._damage_found = asyncio.Event()
         self._configured = asyncio.Event()
@@ -177,12 +179,14 @@ class Node:
         )
         self._rebuilder = Rebuilder(settings, etcd, self._log_event)
         self._listener = self._make_listener()
+        self._listener.rejected.on_new = lambda reason: self._log_event("peer-rejected", reason)
+        bytes_s = settings.limits.snapshot_bytes_s
+        self._backup = BackupHandler(self._store, engine.status, self._tls, bytes_s)
         servers: tuple[grpc.aio.Server, ...] = ()
         try:
             access_checks = self._access_checks(session)
             handlers = [sales.handler(SalesReader(self._store).open_day, READ_ERRORS, self._tls)]
-            bytes_s = settings.limits.snapshot_bytes_s
-            handlers.append(BackupHandler(self._store, engine.status, self._tls, bytes_s).handler())
+            handlers.append(self._backup.handler())
             servers = make_servers(
                 settings,
                 engine,
@@ -214,9 +218,11 @@ class Node:
             reporting = asyncio.create_task(report_overload(engine.admission, self._log_event))
             following = asyncio.create_task(self._follow_moved_peers())
             rebuilding = asyncio.create_task(self._rebuild_when_damaged())
+            monitoring = asyncio.create_task(self._host.run())
             try:
                 await self._wait_for_stop(session)
             finally:
+                monitoring.cancel()
                 rebuilding.cancel()
                 following.cancel()
                 reporting.cancel()
@@ -358,7 +364,13 @@ class Node:
     # -- damaged data ---------------------------------------------------------------------------
 
     def _extend_status(self, status: NodeStatus) -> None:
-        """Add certificate expiry, page checksum and damage details to the status."""
+        """Add the details of the host, certificates, rejected peers, backup and damage."""
+        self._host.add_to(status)
+        status.backup_complete_ms = self._backup.complete_ms
+        status.rejected_peers.extend(
+            RejectedPeer(node=peer.node, reason=reason)
+            for peer, reason in self._listener.rejected.current().items()
+        )
         if self._expiry is not None:
             self._expiry.add_to(status)
         status.page_checksums_off = not self._store.has_checksums

@@ -18,6 +18,7 @@ from node.postgres.schema import initialise
 from tests.etcd_cluster import EtcdCluster
 from tests.postgres_server import PostgresServer
 
+os.environ.pop("KESSAI_TOPOLOGY", None)  # it may name the developer's real cluster
 os.environ["KESSAI_LANG"] = "en"  # whatever the developer's locale
 # The test workers already fill the cores, and OpenBLAS threads spin while they wait for each other.
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")

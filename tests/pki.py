@@ -18,7 +18,7 @@ from deploy.tls.authority import KeyPair
 
 ROOT = Path(__file__).resolve().parents[1]
 RUNBOOK = (ROOT / "docs/operations/certificates.md").read_text()
-SHELL_BLOCKS = re.findall(r"^```sh\n(.*?)^```", RUNBOOK, re.MULTILINE | re.DOTALL)
+SHELL_BLOCKS = re.findall(r"^```sh\n(?!# On hosts)(.*?)^```", RUNBOOK, re.MULTILINE | re.DOTALL)
 BOTH_USAGES = (ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH)
 
 

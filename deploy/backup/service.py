@@ -140,7 +140,9 @@ class BackupService:
         with self._reporting(), self._connect() as source:
             timeline, head = self._ship(source)
             if (snapshot := self._snapshot) and snapshot.timeline == timeline:
-                self.metrics.last_upload.set(min(head.at_ms, wall_ms()) / 1000)
+                complete_ms = min(head.at_ms, wall_ms())
+                self.metrics.last_upload.set(complete_ms / 1000)
+                source.report_complete(complete_ms)
             return timeline, head
         return None
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import datetime
 from typing import Final, NamedTuple
 
@@ -22,6 +22,7 @@ from node.replication.log import Entry
 PART_BYTES: Final = 16 * 1024 * 1024
 
 _STATUS_TIMEOUT_S: Final = 3.0
+_REPORT_TIMEOUT_S: Final = 1.0
 _LOG_TIMEOUT_S: Final = 20.0
 _OPTIONS: Final = (
     *OPTIONS,
@@ -131,6 +132,13 @@ class ClusterSource:
             return batch
         kind = LogGap if any(isinstance(each, LogGap) for each in problems) else NodeError
         raise kind("; ".join(map(str, problems)))
+
+    def report_complete(self, at_ms: int) -> None:
+        """Reports the backup's time to the in-sync nodes, for `kessai status`. Ignores failures."""
+        request = pb.BackupRequest(complete_ms=at_ms)
+        for node in self.nodes:
+            with suppress(NodeError), self._translating_errors(node):
+                list(self._stubs[node].Backup(request, timeout=_REPORT_TIMEOUT_S))
 
     def find_entry(self, after: Head, index: int) -> Entry | None:
         """Follows the hash chain from `after` to entry `index`. None if no node has that log."""

@@ -12,7 +12,7 @@ import click
 from deploy.cli import params
 from deploy.cli.identity import record_observed_id
 from deploy.cli.json_output import json_option, print_result, progress_printer
-from deploy.cli.options import TopologyFile, cli_errors, topology_option
+from deploy.cli.options import TOPOLOGY_VARIABLE, TopologyFile, cli_errors, topology_option
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import fetch_status
 from deploy.hosts.bundle import read_bundle, write_bundle
@@ -28,7 +28,13 @@ _EXISTING_FOLDER = click.Path(path_type=Path, exists=True, file_okay=False)
 
 @click.command()
 @click.option(
-    "--topology", "-t", type=TopologyFile(), required=True, help="A topology file with [[hosts]]."
+    "--topology",
+    "-t",
+    type=TopologyFile(),
+    required=True,
+    envvar=TOPOLOGY_VARIABLE,
+    show_envvar=True,
+    help="A topology file with [[hosts]].",
 )
 @click.option(
     "--python",
@@ -62,13 +68,15 @@ def bundle(
             click.echo(warning, err=True)
     hosts = [host.name for host in topology.hosts]
     ansible = shutil.which("ansible-playbook", path=sysconfig.get_path("scripts"))
-    install = [ansible or "ansible-playbook", "-i", f"{out}/inventory.json", f"{out}/install.yml"]
+    playbook = [ansible or "ansible-playbook", "-i", f"{out}/inventory.json"]
     print_result(
         as_json,
         {"directory": str(out.resolve()), "version": built.version, "hosts": hosts},
         f"wrote {out}: kessai {built.version} for {', '.join(hosts)}",
-        f"Next: {shlex.join(install)}",
-        f"If the hosts have another version, run {out}/upgrade.yml first.",
+        "To install, or to apply new settings or certificates:",
+        f"  {shlex.join([*playbook, f'{out}/install.yml'])}",
+        "To upgrade a cluster for which `kessai status` shows another build:",
+        f"  {shlex.join([*playbook, f'{out}/upgrade.yml'])}",
     )
 
 

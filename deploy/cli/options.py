@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -21,6 +22,7 @@ from deploy.cli.json_output import progress_printer
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import poll_nodes
 from deploy.clusters.node_client import Control, leader_of
+from deploy.hosts.agent.system import CONFIG, MANIFEST
 from deploy.hosts.cluster import SshCluster
 from deploy.inputs.values import InputError
 from deploy.local import started
@@ -30,6 +32,9 @@ from deploy.local.processes import ProcessCluster
 from deploy.topology import DEFAULT, Topology, TopologyError, find, with_certificates
 
 CLUSTERS = started.CLUSTERS
+TOPOLOGY_VARIABLE: Final = "KESSAI_TOPOLOGY"
+_SELECT_TOPOLOGY: Final = f"pass -t FILE or set {TOPOLOGY_VARIABLE}"
+_HOST_MANIFEST: Final = CONFIG / MANIFEST
 _CONNECT_TIMEOUT_S: Final = 1.0
 
 
@@ -83,15 +88,34 @@ def _option(
         "-t",
         type=TopologyFile(),
         callback=callback,
+        envvar=TOPOLOGY_VARIABLE,
+        show_envvar=True,
         help=f"A topology file, built-in topology or cluster name. Default: {default_help}.",
     )
 
 
 def _require_running_topology() -> Topology:
     """Returns the topology of the cluster that is up. Raises `NotRunningError` if none is."""
-    found = started.default_topology(CLUSTERS)
+    found = _local_topology()
     if found is None:
-        raise NotRunningError("no cluster is up: `kessai up` starts one")
+        raise NotRunningError(
+            f"no cluster is up: `kessai up` starts one. For a cluster on hosts, {_SELECT_TOPOLOGY}"
+        )
+    return found
+
+
+def _local_topology() -> Topology | None:
+    """Returns the topology of the local cluster that is up, if any.
+
+    On an installed host, a command without a topology is meant for the installed cluster. It raises
+    `NotRunningError` there, so that it neither starts a local cluster nor reports that none is up.
+    """
+    found = started.default_topology(CLUSTERS)
+    if found is None and os.path.exists(_HOST_MANIFEST):
+        raise NotRunningError(
+            "this is a host of an installed cluster: on the machine that has its topology file "
+            f"and certificates, {_SELECT_TOPOLOGY}"
+        )
     return found
 
 
@@ -107,10 +131,10 @@ topology_or_database = _option(
     must_run=lambda t: not (t.postgres and t.postgres.dsn),
 )
 topology_or_default = _option(
-    lambda: started.default_topology(CLUSTERS) or find(str(DEFAULT)),
+    lambda: _local_topology() or find(str(DEFAULT)),
     f"the cluster that is up, or {DEFAULT.stem}",
 )
-topology_or_none = _option(lambda: started.default_topology(CLUSTERS), "the cluster that is up")
+topology_or_none = _option(_local_topology, "the cluster that is up")
 
 
 @contextmanager

@@ -17,6 +17,7 @@ from deploy.cli.json_output import json_option
 from deploy.cli.language import tr
 from deploy.cli.options import cli_errors, topology_option
 from deploy.cli.terminal import plain_console
+from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import ClusterStatus, fetch_status
 from deploy.clusters.node_client import Control, ControlError
 from deploy.operations.alarms import alarms, faults
@@ -41,13 +42,15 @@ _POLL_INTERVAL_S: Final = 0.5
 )
 @json_option
 def status(topology: Topology, check: bool, wait_s: float | None, as_json: bool) -> None:
-    """Show sites, nodes, coordinators and alarms.
+    """Show sites, nodes, coordinators, installed builds and alarms.
 
     Without --check or --wait, exits with 0 if a leader is serving and 1 if not.
     """
     try:
         with cli_errors():
             cluster = await_recovery(topology, wait_s or 0.0)
+            if cluster.is_locked_out:
+                raise ClusterError(alarms(cluster)[0].sentence)
             windows = _fetch_active_windows(cluster)
     except click.ClickException as problem:
         if check or wait_s is not None:  # exit status 1 would mean "degraded, but serving"
@@ -100,5 +103,5 @@ def _print_status(cluster: ClusterStatus, windows: Sequence[Window]) -> None:
         colour = "red" if alarm.type.severity == "critical" else "yellow"
         label = Text(tr("alarm ", "警報 "), colour)
         console.print(label, tr(alarm.sentence, alarm.summary_ja), soft_wrap=True)
-    if raised:
-        console.print(f"{tr('runbook', '手順書')}: {raised[0].runbook_file}", soft_wrap=True)
+    for runbook in dict.fromkeys(alarm.runbook_file for alarm in raised):
+        console.print(f"{tr('runbook', '手順書')}: {runbook}", soft_wrap=True)

@@ -14,6 +14,7 @@ from deploy.clusters.cluster_status import ClusterStatus, SiteStatus, strip_disk
 from deploy.clusters.database import DatabaseStatus
 from deploy.clusters.node_client import NodeStatus
 from deploy.operations.alarms import alarms
+from deploy.operations.deployment_alarms import describe_free, is_disk_low
 from deploy.operations.service_windows import local
 from node.ledger.windows import Window
 
@@ -48,6 +49,12 @@ _JAPANESE: Final = {
     "no leader": "リーダー不在",
     "state": "状態",
     "database": "DB",
+    "build": "ビルド",
+    "cluster CA": "クラスタ CA",
+    "merchant CA": "加盟店 CA",
+    "disk free": "ディスク空き",
+    "pending restart": "再起動待ちの設定",
+    "earlier release": "旧リリース",
     "degraded": "縮退運転",
     "one site": "単一サイト",
     "asynchronous standby": "待機系は非同期",
@@ -113,12 +120,41 @@ def tables(cluster: ClusterStatus) -> Iterator[Table]:
     """Builds the `kessai status` tables that apply to the cluster."""
     if database := cluster.database:
         yield _database_nodes(cluster, database)
-        return
-    if len(cluster.topology.sites) > 1:
-        yield sites(cluster)
-    yield table(cluster)
-    if cluster.topology.coordinators:
-        yield coordinators(cluster)
+    else:
+        if len(cluster.topology.sites) > 1:
+            yield sites(cluster)
+        yield table(cluster)
+        if cluster.topology.coordinators:
+            yield coordinators(cluster)
+    if any(each and each.build for each in cluster.statuses.values()):
+        yield installations(cluster)
+
+
+def installations(cluster: ClusterStatus) -> Table:
+    """The status table of each reachable node's build, CAs, free space and pending settings."""
+    result = _empty_table("node", "build", "cluster CA", "merchant CA", "disk free")
+    result.add_column(_translate_term("pending restart"), overflow="fold")
+    for name, each in cluster.statuses.items():
+        if each is None:
+            continue
+        if not each.build:
+            result.add_row(name, _translate_term("earlier release"))
+            continue
+        free_style = "red" if is_disk_low(cluster.topology, each) else ""
+        result.add_row(
+            name,
+            Text(each.build),
+            _format_fingerprints(each.cluster_cas),
+            _format_fingerprints(each.merchant_cas),
+            Text(describe_free(each), free_style) if each.disk_size_bytes else "-",
+            Text(" ".join(each.pending_settings), "yellow") if each.pending_settings else "-",
+        )
+    return result
+
+
+def _format_fingerprints(fingerprints: Sequence[str]) -> str:
+    """Abbreviates CA fingerprints for a table cell."""
+    return " ".join(each[:8] for each in fingerprints) or "-"
 
 
 def _database_nodes(cluster: ClusterStatus, database: DatabaseStatus) -> Table:

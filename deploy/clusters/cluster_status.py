@@ -11,6 +11,8 @@ from contextlib import closing
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
+import msgspec
+
 from coordinator.configuration import Configuration
 from coordinator.event_log import record
 from coordinator.identity import Role
@@ -27,9 +29,26 @@ from coordinator.transactions import state_from_outcome
 from deploy.clusters import etcd_client, etcd_health
 from deploy.clusters.database import DatabaseStatus, Members, poll_members
 from deploy.clusters.node_client import NodeStatus, StatusPoll, leader_of
+from deploy.clusters.refusals import diagnose_handshakes
 from deploy.topology import Endpoint, Topology
 
 _Result = TypeVar("_Result")
+
+
+class ReconfigurationProgress(msgspec.Struct, frozen=True):
+    """The operator and progress of an unfinished reconfiguration: a part of its stored plan."""
+
+    by: str = "an unknown operator"
+    steps: tuple[msgspec.Raw, ...] = ()
+    done: int = 0
+
+    @classmethod
+    def from_json(cls, stored: bytes) -> ReconfigurationProgress:
+        """Parses a stored plan. An unreadable one still counts as an unfinished change."""
+        try:
+            return msgspec.json.decode(stored, type=cls)
+        except (msgspec.MsgspecError, UnicodeDecodeError):
+            return cls()
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +61,7 @@ class EtcdRecords:
     nodes: tuple[NodeRecord, ...]
     reports: tuple[ReportRecord, ...]
     pause: PauseRecord | None = None
+    reconfiguration: ReconfigurationProgress | None = None
 
 
 def with_etcd(
@@ -80,8 +100,9 @@ def read(topology: Topology, role: Role = Role.OPERATOR) -> EtcdRecords:
 async def read_records(etcd: KeyValueStore, cluster: str) -> EtcdRecords:
     """Reads the cluster's records over an existing etcd connection. Raises `EtcdRequestError`."""
     keys = Keys(cluster)
-    outcome = await etcd.transact((), (Get(keys.configuration), Get(keys.leader), Get(keys.pause)))
-    pause = outcome.found.get(keys.pause)
+    wanted = (keys.configuration, keys.leader, keys.pause, keys.reconfiguration)
+    outcome = await etcd.transact((), tuple(map(Get, wanted)))
+    pause, change = outcome.found.get(keys.pause), outcome.found.get(keys.reconfiguration)
     seen = state_from_outcome(keys, outcome)
     nodes = [NodeRecord.from_json(pair.value) for pair in (await etcd.list(keys.nodes)).pairs]
     reports = [ReportRecord.from_json(pair.value) for pair in (await etcd.list(keys.reports)).pairs]
@@ -92,6 +113,7 @@ async def read_records(etcd: KeyValueStore, cluster: str) -> EtcdRecords:
         tuple(node for node in nodes if node is not None),
         tuple(report for report in reports if report is not None),
         (PauseRecord.from_json(pause.value) or PauseRecord("unknown", 0)) if pause else None,
+        ReconfigurationProgress.from_json(change.value) if change else None,
     )
 
 
@@ -127,7 +149,8 @@ class ClusterStatus:
 
     `statuses` and `etcd` (healthy or not) by name. `records` is None where etcd did not answer,
     and `etcd_problem` says why; `at_ms` is the wall clock. `etcd_alarms` has the alarm
-    (such as NOSPACE) of each member that is running but rejects writes."""
+    (such as NOSPACE) of each member that is running but rejects writes. `refusals` has the reason
+    of each node that is running but does not accept the caller's certificates."""
 
     topology: Topology
     statuses: Statuses
@@ -137,6 +160,7 @@ class ClusterStatus:
     at_ms: int = 0
     etcd_alarms: Mapping[str, str] = field(default_factory=dict)
     patroni: Members = field(default_factory=dict)
+    refusals: Mapping[str, str] = field(default_factory=dict)
 
     def with_etcd_health(self, checks: Mapping[str, etcd_health.Health]) -> ClusterStatus:
         """Returns a copy of the status with the health check result of each etcd member."""
@@ -145,6 +169,11 @@ class ClusterStatus:
             etcd={name: check.ok for name, check in checks.items()},
             etcd_alarms={name: check.alarm for name, check in checks.items() if check.alarm},
         )
+
+    @property
+    def is_locked_out(self) -> bool:
+        """Whether the caller's certificates, not an outage, explain why no node has responded."""
+        return bool(self.refusals) and not any(self.statuses.values())
 
     @property
     def leader(self) -> NodeStatus | None:
@@ -253,14 +282,17 @@ def fetch_status(
             for member in topology.etcd
         }
         members = pool.submit(poll_members, topology.database_servers, timeout_s)
-        statuses = poll_nodes(endpoints, timeout_s)
+        with closing(StatusPoll(endpoints)) as poll:
+            statuses, refusals = poll.ask(timeout_s), poll.refusals
+        if tls and not refusals and not any(statuses.values()):
+            refusals = diagnose_handshakes(topology, tls, timeout_s)
         try:
             found = records_future.result()
         except EtcdRequestError as caught:
             problem = str(caught)
         etcd = {name: answer.result() for name, answer in healthy.items()}
     status = ClusterStatus(topology, statuses, found, {}, problem, time.time_ns() // 1_000_000)
-    return replace(status, patroni=members.result()).with_etcd_health(etcd)
+    return replace(status, patroni=members.result(), refusals=refusals).with_etcd_health(etcd)
 
 
 def poll_nodes(endpoints: Mapping[str, Endpoint], timeout_s: float) -> dict[str, NodeStatus | None]:

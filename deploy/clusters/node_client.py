@@ -47,6 +47,22 @@ class DatabaseAlarm:
 
 
 @dataclass(frozen=True, slots=True)
+class Member:
+    """A node and its payment address, as listed in the reporting node's settings file."""
+
+    node: str
+    terminals: str
+
+
+@dataclass(frozen=True, slots=True)
+class RejectedPeer:
+    """A process that claims the name `node`, and why the reporting node rejects it."""
+
+    node: str
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
 class NodeStatus:
     """One node's view of itself and the cluster; the fields of control.proto's NodeStatus."""
 
@@ -97,6 +113,18 @@ class NodeStatus:
     log_format_max: int = 0
     slow_cause: str = ""
     slow_detail: str = ""
+    build: str = ""
+    uptime_ms: int = 0
+    cluster_cas: tuple[str, ...] = ()
+    merchant_cas: tuple[str, ...] = ()
+    pending_settings: tuple[str, ...] = ()
+    settings_error: str = ""
+    members: tuple[Member, ...] = ()
+    etcd_endpoints: tuple[str, ...] = ()
+    disk_free_bytes: int = 0
+    disk_size_bytes: int = 0
+    rejected_peers: tuple[RejectedPeer, ...] = ()
+    backup_complete_ms: int = 0
 
     @property
     def replica(self) -> str:
@@ -167,6 +195,10 @@ def _from_protobuf_value(value: Any) -> Any:
             return PeerStatus(**_field_values(PeerStatus, value))
         case control_pb2.DatabaseAlarm():
             return DatabaseAlarm(value.code, value.message)
+        case control_pb2.Member():
+            return Member(value.node, value.terminals)
+        case control_pb2.RejectedPeer():
+            return RejectedPeer(value.node, value.reason)
     return tuple(map(_from_protobuf_value, value))
 
 
@@ -341,6 +373,8 @@ class StatusPoll:
     def __init__(self, endpoints: Mapping[str, Endpoint]) -> None:
         self._endpoints = endpoints
         self._open: dict[str, Control] = {}
+        self.refusals: dict[str, str] = {}
+        """By node, its reason for refusing the caller's certificate at the last request."""
 
     def ask(self, timeout_s: float, names: Iterable[str] = ()) -> dict[str, NodeStatus | None]:
         """Requests the status of the named nodes (default: all); None for unreachable ones."""
@@ -366,9 +400,12 @@ class StatusPoll:
 
     def _result(self, name: str, call: Any, sent_ms: int) -> NodeStatus | None:
         """Returns a finished status RPC's reply with the node's clock skew; None if it failed."""
+        self.refusals.pop(name, None)
         try:
             reply = call.result()
         except grpc.RpcError:
+            if call.code() in (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED):
+                self.refusals[name] = f"your certificate is refused: {call.details()}"
             if call.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
                 # Reconnect, because TCP's retransmission backoff can outlast a partition.
                 self._open.pop(name).close()

@@ -17,7 +17,7 @@ from pathlib import Path
 from py_compile import PycInvalidationMode
 from typing import Final, NamedTuple
 
-from coordinator.installation import DOCS, PACKAGED_DOCS
+from coordinator.installation import BUILD_FILE, DOCS, PACKAGED_DOCS
 from deploy.clusters import ClusterError
 from deploy.local import etcd
 from deploy.local.tools import wheels
@@ -99,6 +99,7 @@ def build(
         with tempfile.TemporaryDirectory(prefix=".", dir=_CACHE) as work:
             root, built = Path(work, "root"), Path(work, target.name)
             _stage_package_tree(root, files, python)
+            (root / _HOME / "python" / BUILD_FILE).write_text(f"{version}\n")
             # No hard links: tar fails if a concurrent build links a file while it is being read.
             shutil.copytree(cached, root / _HOME / "python", dirs_exist_ok=True)
             control = _CONTROL.format(version=version, architecture=architecture, python=python)

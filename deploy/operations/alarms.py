@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from itertools import starmap
-from typing import Final, Literal, NamedTuple
+from typing import Final
 
 from coordinator.configuration import majority
 from coordinator.identity import EXPIRY_WARNING
@@ -16,12 +16,17 @@ from deploy.clusters import etcd_health
 from deploy.clusters.cluster_status import ClusterStatus, strip_disk_ids
 from deploy.clusters.database import DatabaseStatus
 from deploy.clusters.node_client import NodeStatus
+from deploy.operations.alarm_types import ADVISORY, ALARM_TYPES, AlarmType
 from deploy.operations.database_alarms import (
     INDEX_ALARM,
-    NODE_REPORTED,
     database_conditions,
     outage_conditions,
     revocation_conditions,
+)
+from deploy.operations.deployment_alarms import (
+    host_conditions,
+    refusal_conditions,
+    topology_conditions,
 )
 from deploy.operations.service_windows import local
 from node.ledger.commands import Service
@@ -37,71 +42,6 @@ SKEW_ALARM_MS: Final = 1000
 
 QUIET_ALARM_MS: Final = 5000
 """A coordinator counts as down after this long without a report."""
-
-
-class AlarmType(NamedTuple):
-    """The severity, runbook and summary of one kind of alarm.
-
-    `runbook` is a page in docs/operations. `{}` in `summary_ja` stands for the subject.
-    """
-
-    severity: Literal["critical", "warning"]
-    runbook: str
-    summary_ja: str
-
-
-ALARM_TYPES: Final = {
-    "unavailable": AlarmType("critical", "two-nodes-lost", "決済停止"),
-    "cluster-mismatch": AlarmType("critical", "wrong-place", "別クラスタのノードが混在"),
-    "failover-proposed": AlarmType("critical", "active-site-lost", "サイト切替の提案"),
-    "etcd-unavailable": AlarmType("critical", "etcd-away", "etcd が応答せず、リーダー交代不可"),
-    "etcd-full": AlarmType("critical", "etcd-full", "etcd が容量超過、リーダー交代不可"),
-    "etcd-faulty": AlarmType("critical", "etcd-restored", "etcd が破損、リーダー交代不可"),
-    "overloaded": AlarmType("warning", "overload", "{} が過負荷、要求の一部を拒否"),
-    "slow-node": AlarmType("warning", "slow-node", "{} が他のノードより大幅に低速"),
-    "services-limited": AlarmType("warning", "promotion-with-loss", "サイト {} は一部サービスのみ"),
-    "standby-down": AlarmType("warning", "standby-site-lost", "待機系サイト {} が停止または孤立"),
-    "standby-stalled": AlarmType("warning", "link-lost", "待機系サイト {} への一括送信が停止"),
-    "standby-out-of-sync": AlarmType("warning", "link-lost", "縮退運転：サイト {} は同期外"),
-    "node-unreachable": AlarmType("warning", "node-lost", "{} が応答しません"),
-    "replica-discarded": AlarmType("warning", "promotion-with-loss", "{} のディスクは放棄済み"),
-    "node-halted": AlarmType("warning", "disk-lost", "{} が自ら停止"),
-    "page-checksums-off": AlarmType("warning", "disk-sizing", "{} がページ破損を検出できません"),
-    "not-in-sync": AlarmType("warning", "node-lost", "{} は同期外"),
-    "no-redundancy": AlarmType("warning", "two-nodes-lost", "次の故障で決済停止のおそれ"),
-    "etcd-member-down": AlarmType("warning", "etcd-member-lost", "etcd {} 停止"),
-    "coordinator-down": AlarmType("warning", "coordinator-lost", "監視役 {} が応答なし"),
-    "certificate-expiring": AlarmType("warning", "certificates", "{} の証明書の期限が間近"),
-    "clock-skew": AlarmType("warning", "clock-wrong", "{} の時刻がずれています"),
-    "reference-numbers-low": AlarmType("warning", "disk-sizing", "取引の参照番号の残りが僅少"),
-    "failover-paused": AlarmType("warning", "pause-failover", "自動サイト切替を一時停止中（{}）"),
-    "database-unavailable": AlarmType("critical", "database", "DB を利用できず決済停止"),
-    "database-unreachable": AlarmType("warning", "database", "{} が DB を利用できません"),
-    "database-degraded": AlarmType("warning", "database", "縮退運転：保存先はサイト {} のみ"),
-    "database-server-down": AlarmType("warning", "database", "DB サーバー {} に異常"),
-    "database-index-low": AlarmType("warning", "database", "バッチ番号の残りが僅少"),
-    "database-damaged": AlarmType("critical", "database", "DB のデータが破損、一部の決済を拒否"),
-    "database-rolled-back": AlarmType("critical", "database", "DB が巻き戻り、取引欠落のおそれ"),
-    "database-checksums-off": AlarmType("warning", "database", "DB が破損を検出できません"),
-    "database-standby-unsafe": AlarmType("warning", "database", "DB の同期スタンバイが不適切"),
-    "database-grant-missing": AlarmType("warning", "database", "DB の権限不足で番号重複のおそれ"),
-    "database-warning": AlarmType("warning", "database", "DB サーバーが警告を出力"),
-    "revocation-unavailable": AlarmType("warning", "database", "etcd 停止中、証明書を失効不可"),
-}
-"""By code. Codes are public: `kessai status --json` prints them."""
-
-_ADVISORY: Final = {
-    *NODE_REPORTED,
-    "database-index-low",
-    "certificate-expiring",
-    "clock-skew",
-    "failover-paused",
-    "no-redundancy",
-    "page-checksums-off",
-    "reference-numbers-low",
-    "services-limited",
-    "slow-node",
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,7 +78,7 @@ class Alarm:
 
 def faults(cluster: ClusterStatus) -> list[Alarm]:
     """Return the active alarms that indicate a failure, leaving out the advisory ones."""
-    return [alarm for alarm in alarms(cluster) if alarm.kind not in _ADVISORY]
+    return [alarm for alarm in alarms(cluster) if alarm.kind not in ADVISORY]
 
 
 def tolerates_node_loss(leader: NodeStatus) -> bool:
@@ -149,8 +89,18 @@ def tolerates_node_loss(leader: NodeStatus) -> bool:
 
 def alarms(cluster: ClusterStatus) -> list[Alarm]:
     """The cluster's active alarms; empty if it is healthy."""
-    if database := cluster.database:
-        return list(_postgres_alarms(cluster, database))
+    if cluster.is_locked_out:  # every other alarm would be a guess
+        return list(starmap(Alarm, refusal_conditions(cluster)))
+    database = cluster.database
+    return [
+        *starmap(Alarm, topology_conditions(cluster)),  # first: they may explain the others
+        *(_postgres_alarms(cluster, database) if database else _embedded_alarms(cluster)),
+        *starmap(Alarm, host_conditions(cluster)),
+    ]
+
+
+def _embedded_alarms(cluster: ClusterStatus) -> list[Alarm]:
+    """Returns the alarms of a cluster with the embedded engine."""
     return [
         *_availability_alarms(cluster),
         *_cluster_id_mismatch_alarms(cluster),

@@ -3,11 +3,12 @@ of the subcommands' modules."""
 
 from __future__ import annotations
 
+import os
 from typing import Final
 
 import click
 
-from coordinator.installation import doc_path
+from coordinator.installation import build_version, doc_path
 from deploy.cli.language import language_option
 from deploy.cli.root_group import Entry, RootGroup
 from deploy.environment import drop_grpc_variables
@@ -15,6 +16,7 @@ from deploy.signals import interrupt_on_signals
 from deploy.state import IS_CHECKOUT, STATE
 
 drop_grpc_variables()  # before a subcommand imports gRPC, which reads them
+os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # or it logs every failed TLS handshake
 
 SECTIONS: Final = {
     ("Operate a cluster", "クラスタの運用"): (
@@ -350,7 +352,7 @@ if IS_CHECKOUT:
     epilog=_EPILOG,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
-@click.version_option(package_name="kessai", message="kessai %(version)s")
+@click.version_option(build_version(), message="kessai %(version)s")
 @language_option
 @click.pass_context
 def main(context: click.Context) -> None:

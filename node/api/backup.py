@@ -42,6 +42,8 @@ class BackupHandler:
         self._tls = tls
         self._bytes_s = bytes_s
         self._one_snapshot = asyncio.Lock()
+        self.complete_ms = 0
+        """The time up to which a backup service last reported its backup to be complete."""
 
     def handler(self) -> grpc.GenericRpcHandler:
         """Build the gRPC handler for the `Backup` method on the control port."""
@@ -54,6 +56,10 @@ class BackupHandler:
         """Handle `Backup`: send a snapshot or log entries, and map errors to gRPC statuses."""
         if request is None:
             await refuse(context, UNREADABLE)
+        if request.complete_ms:
+            # A time in the future would hide a stalled backup until it is reached.
+            self.complete_ms = max(self.complete_ms, min(request.complete_ms, wall_ms()))
+            return
         try:
             if request.snapshot:
                 with self._store.bulk_read():

@@ -19,11 +19,13 @@ from coordinator.revocations import REVOKED_FILE, Revocations
 from coordinator.structured_log import StructuredLog, print_error
 from coordinator.tls import CertificateError, Credentials
 from coordinator.watch import Watcher
+from kessai_wire.control_pb2 import NodeStatus
 from node.api import http, sales
 from node.api.access import Access
 from node.api.errors import REASONS
 from node.api.server import ListenError
 from node.certificate_expiry import ExpiryMonitor
+from node.host_monitor import HostMonitor
 from node.metrics import Metrics
 from node.postgres.errors import DatabaseError
 from node.postgres.ledger import PostgresLedger
@@ -41,7 +43,15 @@ ETCD_CHECK_S: Final = 5.0
 class PostgresNode:
     """A running node. It keeps running without the database, and reports why it cannot serve."""
 
-    def __init__(self, settings: Settings, database: Postgres, tls: Credentials | None) -> None:
+    def __init__(
+        self,
+        settings: Settings,
+        database: Postgres,
+        tls: Credentials | None,
+        settings_file: Path | None = None,
+    ) -> None:
+        self._host = HostMonitor(settings, settings_file)
+        self._expiry = ExpiryMonitor(tls) if tls else None
         self._settings = settings
         self._database = database
         self._tls = tls
@@ -88,8 +98,8 @@ class PostgresNode:
         engine.waits = metrics.waits
         if settings.limits.stage_timing:
             engine.stages = StageRecorder(settings.node, metrics.stages)
-        if tls is not None:
-            engine.extend_status = ExpiryMonitor(tls).add_to
+        engine.extend_status = self._extend_status
+        self._spawn(self._host.run())
         self._spawn(engine.committer.run())
         access_checks = (Access(tls, settings.gateways), Access(tls)) if tls else (None, None)
         handlers = [sales.handler(partial(open_day, self._database.dsn), (DatabaseError,), tls)]
@@ -102,6 +112,12 @@ class PostgresNode:
         self._spawn(report_overload(engine.admission, self._log_event))
         self._spawn(self._publish_liveness())
         self._log.write("started", "PostgreSQL engine")
+
+    def _extend_status(self, status: NodeStatus) -> None:
+        """Add the details of the host and the certificates to the status."""
+        self._host.add_to(status)
+        if self._expiry is not None:
+            self._expiry.add_to(status)
 
     def _connect_etcd(self) -> None:
         """Apply the saved revocations, then follow those in etcd and record events there."""

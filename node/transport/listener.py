@@ -35,6 +35,7 @@ from node.transport.handshake import (
     wire_format_error,
 )
 from node.transport.peers import enable_keepalive
+from node.transport.rejections import RejectedPeers
 
 OPENING_S: Final = 5.0
 """Timeout for a new connection's first frame."""
@@ -63,6 +64,7 @@ class Listener:
         """
         self.hello = hello
         self.validator = HandshakeValidator(hello, sites, now_s)
+        self.rejected = RejectedPeers(now_s)
         self.on_messages = on_messages
         self._on_stranger = on_stranger
         self.send_snapshot = send_snapshot
@@ -155,8 +157,9 @@ class _InboundConnection(asyncio.Protocol):
         if isinstance(opening, SnapshotRequest) and not problem:
             self._serve_snapshot(opening)
             return
-        if isinstance(opening, Hello):
-            problem = problem or listener.validator.rejection_reason(opening)
+        if isinstance(opening, Hello) and not problem:
+            problem = listener.validator.rejection_reason(opening)
+            listener.rejected.record_handshake(ReplicaId(opening.node, opening.disk_id), problem)
         if problem:
             listener.report_rejection((opening.node, problem), problem)
             self._transport.write(ANSWER.encode(Refusal(problem)))

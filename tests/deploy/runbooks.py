@@ -23,15 +23,17 @@ from tests.ports import free_port
 from tests.waiting import until
 
 PAGES = PROJECT / "docs" / "operations"
+ON_HOSTS, ON_LOCAL_CLUSTER = "# On hosts\n", "# On a local cluster\n"
 
 
-def command_blocks(markdown):
-    """Shell blocks, and any other code block that calls the launcher."""
+def command_blocks(markdown, *, on_hosts=False):
+    """Shell blocks, and any other code block that calls the launcher, for one kind of cluster."""
     return [
         token.content
         for token in MarkdownIt().parse(markdown)
         if token.type in ("fence", "code_block")
         and (token.info in ("sh", "bash", "shell", "console") or "./kessai " in token.content)
+        and not token.content.startswith(ON_LOCAL_CLUSTER if on_hosts else ON_HOSTS)
     ]
 
 

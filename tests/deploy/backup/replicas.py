@@ -52,7 +52,7 @@ class Replica:
         )
 
     async def serve(self):
-        backups = BackupHandler(
+        self.backups = backups = BackupHandler(
             self.store, self.status, SimpleNamespace(revoked=self.revoked), 2**40
         )
         self.server = grpc.aio.server(handlers=[control.handler(self), backups.handler()])

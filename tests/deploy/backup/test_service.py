@@ -202,6 +202,20 @@ def test_full_backup_target_is_reported_and_no_data_is_lost(harness, monkeypatch
     assert harness.restored_digest() == harness.a1.digest()
 
 
+def test_backup_progress_reaches_the_nodes_only_while_uploads_succeed(harness, monkeypatch):
+    monkeypatch.setattr("deploy.backup.source._REPORT_TIMEOUT_S", 120)
+    nodes = (harness.a1.backups, harness.a2.backups)
+    harness.pay()
+    with monkeypatch.context() as full:
+        full.setattr(os, "fsync", no_space)
+        with running(harness.service()) as metric:
+            until(lambda: metric("errors_total") >= 2)
+            assert [each.complete_ms for each in nodes] == [0, 0]
+            full.undo()
+            now_ms = wall_ms()
+            until(lambda: all(each.complete_ms > now_ms for each in nodes))
+
+
 def test_backup_fails_instead_of_recreating_a_target_directory_that_vanished(harness):
     service = harness.service()
     service.run_once()

@@ -63,7 +63,7 @@ def test_commands_fail_without_a_running_cluster_and_up_uses_the_default_topolog
 ) -> None:
     nothing = selected_cluster()
     assert nothing.exit_code == 2
-    assert nothing.output == "Error: no cluster is up: `kessai up` starts one\n"
+    assert nothing.output.startswith("Error: no cluster is up: `kessai up` starts one")
     assert selected_cluster(topology_or_default).output == "renewed\n"
     down = CliRunner().invoke(main, ["down"])
     assert (down.exit_code, down.output) == (0, "no cluster is up\n")

@@ -1,0 +1,85 @@
+"""The kinds of alarm, with their severities and runbooks."""
+
+from __future__ import annotations
+
+from typing import Final, Literal, NamedTuple
+
+from deploy.operations.database_alarms import NODE_REPORTED
+
+
+class AlarmType(NamedTuple):
+    """The severity, runbook and summary of one kind of alarm.
+
+    `runbook` is a page in docs/operations. `{}` in `summary_ja` stands for the subject.
+    """
+
+    severity: Literal["critical", "warning"]
+    runbook: str
+    summary_ja: str
+
+
+ALARM_TYPES: Final = {
+    "unavailable": AlarmType("critical", "two-nodes-lost", "決済停止"),
+    "cluster-mismatch": AlarmType("critical", "wrong-place", "別クラスタのノードが混在"),
+    "failover-proposed": AlarmType("critical", "active-site-lost", "サイト切替の提案"),
+    "etcd-unavailable": AlarmType("critical", "etcd-away", "etcd が応答せず、リーダー交代不可"),
+    "etcd-full": AlarmType("critical", "etcd-full", "etcd が容量超過、リーダー交代不可"),
+    "etcd-faulty": AlarmType("critical", "etcd-restored", "etcd が破損、リーダー交代不可"),
+    "overloaded": AlarmType("warning", "overload", "{} が過負荷、要求の一部を拒否"),
+    "slow-node": AlarmType("warning", "slow-node", "{} が他のノードより大幅に低速"),
+    "services-limited": AlarmType("warning", "promotion-with-loss", "サイト {} は一部サービスのみ"),
+    "standby-down": AlarmType("warning", "standby-site-lost", "待機系サイト {} が停止または孤立"),
+    "standby-stalled": AlarmType("warning", "link-lost", "待機系サイト {} への一括送信が停止"),
+    "standby-out-of-sync": AlarmType("warning", "link-lost", "縮退運転：サイト {} は同期外"),
+    "node-unreachable": AlarmType("warning", "node-lost", "{} が応答しません"),
+    "replica-discarded": AlarmType("warning", "promotion-with-loss", "{} のディスクは放棄済み"),
+    "node-halted": AlarmType("warning", "disk-lost", "{} が自ら停止"),
+    "page-checksums-off": AlarmType("warning", "disk-sizing", "{} がページ破損を検出できません"),
+    "not-in-sync": AlarmType("warning", "node-lost", "{} は同期外"),
+    "no-redundancy": AlarmType("warning", "two-nodes-lost", "次の故障で決済停止のおそれ"),
+    "etcd-member-down": AlarmType("warning", "etcd-member-lost", "etcd {} 停止"),
+    "coordinator-down": AlarmType("warning", "coordinator-lost", "監視役 {} が応答なし"),
+    "certificate-expiring": AlarmType("warning", "certificates", "{} の証明書の期限が間近"),
+    "clock-skew": AlarmType("warning", "clock-wrong", "{} の時刻がずれています"),
+    "reference-numbers-low": AlarmType("warning", "disk-sizing", "取引の参照番号の残りが僅少"),
+    "failover-paused": AlarmType("warning", "pause-failover", "自動サイト切替を一時停止中（{}）"),
+    "certificate-rejected": AlarmType("critical", "certificates", "手元の証明書が無効、状態不明"),
+    "topology-mismatch": AlarmType("warning", "reconfigure", "構成ファイルが稼働中の構成と不一致"),
+    "reconfiguration-unfinished": AlarmType("warning", "reconfigure", "構成変更が未完了"),
+    "disk-low": AlarmType("warning", "disk-full", "{} のディスクの空きが僅少"),
+    "node-rejected": AlarmType("warning", "wrong-place", "{} を名乗るプロセスを拒否中"),
+    "settings-invalid": AlarmType("warning", "wrong-place", "{} の設定ファイルが不正"),
+    "backup-stale": AlarmType("warning", "backup", "バックアップが停滞"),
+    "database-unavailable": AlarmType("critical", "database", "DB を利用できず決済停止"),
+    "database-unreachable": AlarmType("warning", "database", "{} が DB を利用できません"),
+    "database-degraded": AlarmType("warning", "database", "縮退運転：保存先はサイト {} のみ"),
+    "database-server-down": AlarmType("warning", "database", "DB サーバー {} に異常"),
+    "database-index-low": AlarmType("warning", "database", "バッチ番号の残りが僅少"),
+    "database-damaged": AlarmType("critical", "database", "DB のデータが破損、一部の決済を拒否"),
+    "database-rolled-back": AlarmType("critical", "database", "DB が巻き戻り、取引欠落のおそれ"),
+    "database-checksums-off": AlarmType("warning", "database", "DB が破損を検出できません"),
+    "database-standby-unsafe": AlarmType("warning", "database", "DB の同期スタンバイが不適切"),
+    "database-grant-missing": AlarmType("warning", "database", "DB の権限不足で番号重複のおそれ"),
+    "database-warning": AlarmType("warning", "database", "DB サーバーが警告を出力"),
+    "revocation-unavailable": AlarmType("warning", "database", "etcd 停止中、証明書を失効不可"),
+}
+"""By code. Codes are public: `kessai status --json` prints them."""
+
+ADVISORY: Final = {
+    *NODE_REPORTED,
+    "database-index-low",
+    "certificate-expiring",
+    "clock-skew",
+    "failover-paused",
+    "no-redundancy",
+    "page-checksums-off",
+    "reference-numbers-low",
+    "services-limited",
+    "slow-node",
+    "backup-stale",
+    "disk-low",
+    "node-rejected",
+    "reconfiguration-unfinished",
+    "topology-mismatch",
+}
+"""The codes that can be active while every process is up and in sync."""

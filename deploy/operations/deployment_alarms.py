@@ -1,0 +1,140 @@
+"""The alarm conditions of an installation, as (code, message, subject).
+
+They cover the caller's own files, disk space, stray nodes, unfinished changes and the backup.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import pairwise
+from typing import Final
+
+from coordinator.settings import path_addresses
+from deploy.clusters.cluster_status import ClusterStatus
+from deploy.clusters.node_client import NodeStatus
+from deploy.inputs.values import InputError, parse_duration
+from deploy.operations.database_alarms import Condition
+from deploy.topology import HostService, Topology
+
+DISK_LOW_FRACTION: Final = 0.05
+"""As in the Prometheus rule KessaiDiskAlmostFull."""
+
+LOCAL_DISK_LOW_BYTES: Final = 1_000_000_000
+"""A local cluster shares a workstation's disk, so it must also have less than this free."""
+
+BACKUP_STALE_S: Final = 360.0
+"""How far the backup may be behind, beyond its upload interval."""
+
+
+def refusal_conditions(cluster: ClusterStatus) -> Iterator[Condition]:
+    """Yields a condition if nodes are running, but none accepts the caller's certificates."""
+    if cluster.is_locked_out:
+        reason = Counter(cluster.refusals.values()).most_common(1)[0][0]
+        yield (
+            "certificate-rejected",
+            f"the state of {cluster.topology.cluster} is unknown: its nodes are reachable "
+            f"({', '.join(cluster.refusals)}), but {reason}",
+            "",
+        )
+
+
+def topology_conditions(cluster: ClusterStatus) -> Iterator[Condition]:
+    """Yields a condition if a reconfiguration is unfinished, or the nodes have another topology."""
+    if change := cluster.records.reconfiguration if cluster.records else None:
+        yield (
+            "reconfiguration-unfinished",
+            f"a reconfiguration by {change.by} is unfinished, at step {change.done + 1} of "
+            f"{len(change.steps)}: if `kessai reconfigure` has exited, run it again",
+            "",
+        )
+    elif differences := "; ".join(_topology_differences(cluster)):
+        yield "topology-mismatch", f"this is not the running topology: {differences}", ""
+
+
+def _topology_differences(cluster: ClusterStatus) -> Iterator[str]:
+    """Yields each difference between the caller's topology and the one that the nodes have."""
+    if (node := _reference_node(cluster)) is None:
+        return
+    topology = cluster.topology
+    ours, theirs = topology.terminal_endpoints, {m.node: m.terminals for m in node.members}
+    for name, address in theirs.items():
+        if name not in ours:
+            yield f"the cluster also has {name} at {address}"
+        elif address != ours[name]:
+            yield f"{name} is at {address}, not {ours[name]}"
+    yield from (f"the cluster has no {name}" for name in ours if name not in theirs)
+    if topology.hosts and topology.etcd:  # a local cluster may reach etcd through proxies
+        known = {at for each in topology.etcd for at in path_addresses(each.client, each.paths)}
+        if known != set(node.etcd_endpoints):
+            yield f"etcd is at {', '.join(sorted(node.etcd_endpoints))}"
+
+
+def _reference_node(cluster: ClusterStatus) -> NodeStatus | None:
+    """Returns the leader or, without one, a node with the most common list of members.
+
+    A replaced node that still runs has an outdated list. Nodes of earlier releases have none.
+    """
+    if cluster.leader and cluster.leader.members and not cluster.topology.postgres:
+        return cluster.leader
+    nodes = [each for each in cluster.statuses.values() if each and each.members]
+    votes = Counter(frozenset(each.members) for each in nodes)
+    return max(nodes, key=lambda each: votes[frozenset(each.members)], default=None)
+
+
+def host_conditions(cluster: ClusterStatus) -> Iterator[Condition]:
+    """Yields the conditions for full disks, rejected nodes, invalid settings and a stale backup."""
+    nodes = {name: each for name, each in cluster.statuses.items() if each}
+    for name, node in nodes.items():
+        if is_disk_low(cluster.topology, node):
+            yield "disk-low", f"the disk of {name} is almost full: {describe_free(node)} free", name
+    rejected = {peer.node: peer.reason for node in nodes.values() for peer in node.rejected_peers}
+    for name, reason in rejected.items():
+        yield "node-rejected", f"a process that runs as {name} is rejected: {reason}", name
+    for name, node in nodes.items():
+        if node.settings_error:
+            text = f"{name} could not restart with its settings file: {node.settings_error}"
+            yield "settings-invalid", text, name
+    yield from _backup_conditions(cluster, list(nodes.values()))
+
+
+def is_disk_low(topology: Topology, node: NodeStatus) -> bool:
+    """Whether a node's data volume is almost full. False if the node does not report it."""
+    return node.disk_free_bytes < DISK_LOW_FRACTION * node.disk_size_bytes and (
+        bool(topology.hosts) or node.disk_free_bytes < LOCAL_DISK_LOW_BYTES
+    )
+
+
+def describe_free(node: NodeStatus) -> str:
+    """Formats the free space of a node that reports it, as in `1.2 GB (4%)`."""
+    percent = 100 * node.disk_free_bytes // node.disk_size_bytes
+    return f"{node.disk_free_bytes / 1e9:.1f} GB ({percent}%)"
+
+
+def _backup_conditions(cluster: ClusterStatus, nodes: list[NodeStatus]) -> Iterator[Condition]:
+    """Yields a condition if the topology has a backup service, and the backup is out of date."""
+    services = [
+        service
+        for host in cluster.topology.hosts
+        for service in host.services
+        if service.command[:2] == ("backup", "run")
+    ]
+    if not services or not nodes:
+        return
+    if complete_ms := max(node.backup_complete_ms for node in nodes):
+        age_s = (cluster.at_ms - complete_ms) / 1000
+        text = f"the backup is {age_s / 60:.0f} minutes behind"
+    else:
+        age_s = max(node.uptime_ms for node in nodes) / 1000
+        text = f"no backup has been reported since the nodes started, {age_s / 60:.0f} minutes ago"
+    if age_s > BACKUP_STALE_S + min(map(_upload_interval_s, services)):
+        yield "backup-stale", f"{text}: see `kessai logs {services[0].name}`", ""
+
+
+def _upload_interval_s(service: HostService) -> float:
+    """Returns the `--interval` of a backup service, or 0 if its command has no valid one."""
+    words = [part for word in service.command for part in word.split("=", 1)]
+    with suppress(InputError):
+        return parse_duration(dict(pairwise(words)).get("--interval", "0"))
+    return 0.0

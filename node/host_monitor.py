@@ -1,0 +1,87 @@
+"""Reports what is installed around a node: its build, its settings file and its free disk space."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from coordinator.installation import build_version
+from coordinator.settings import SettingsError
+from kessai_wire.control_pb2 import Member, NodeStatus
+from node.settings import Peer, Settings, load
+
+REFRESH_S: Final = 2.0
+
+
+class HostMonitor:
+    """Reads the host's files in a thread, so that a hung disk cannot block a status request."""
+
+    def __init__(self, settings: Settings, settings_file: Path | None) -> None:
+        self._settings = settings
+        self._settings_file = settings_file
+        self._build = build_version()  # now: an upgrade may replace the package under this process
+        self._started_s = time.monotonic()
+        self._report = NodeStatus()
+
+    def add_to(self, status: NodeStatus) -> None:
+        """Fill in the build, uptime, settings and disk space fields of `status`."""
+        status.MergeFrom(self._report)
+        status.build = self._build
+        status.uptime_ms = int((time.monotonic() - self._started_s) * 1000)
+
+    async def run(self) -> None:
+        """Refresh the report until cancelled."""
+        while True:
+            await asyncio.to_thread(self.refresh)
+            await asyncio.sleep(REFRESH_S)
+
+    def refresh(self) -> None:
+        """Read the settings file and the free disk space. It may block."""
+        report, installed = NodeStatus(), self._settings
+        try:
+            if self._settings_file is not None:
+                installed = load(self._settings_file)
+        except SettingsError as problem:
+            report.settings_error = str(problem)
+        report.pending_settings.extend(pending_settings(self._settings, installed))
+        nodes: tuple[Settings | Peer, ...] = (installed, *installed.others)
+        report.members.extend(Member(node=each.node, terminals=each.terminals) for each in nodes)
+        report.etcd_endpoints.extend(installed.etcd)
+        if not self._settings.postgres:  # whose ledger is on another disk
+            with suppress(OSError):
+                usage = shutil.disk_usage(self._settings.folder)
+                report.disk_free_bytes, report.disk_size_bytes = usage.free, usage.total
+        self._report = report
+
+
+def pending_settings(running: Settings, installed: Settings) -> list[str]:
+    """Return the keys, such as `timings.lease_ms`, whose new values take effect at a restart."""
+    if not running.postgres:
+        running, installed = _without_peer_addresses(running), _without_peer_addresses(installed)
+    return list(_changed_keys(running, installed))
+
+
+def _without_peer_addresses(settings: Settings) -> Settings:
+    """Blank the peers' addresses, which an embedded node follows without a restart."""
+    peers = (
+        msgspec.structs.replace(peer, replication="", terminals="", paths=())
+        for peer in sorted(settings.others, key=lambda peer: peer.node)
+    )
+    return msgspec.structs.replace(settings, others=tuple(peers))
+
+
+def _changed_keys(old: msgspec.Struct, new: msgspec.Struct) -> Iterator[str]:
+    """Yield the dotted name of each field that differs between two structs of one type."""
+    for name in old.__struct_fields__:
+        before, after = getattr(old, name), getattr(new, name)
+        if isinstance(before, msgspec.Struct) and isinstance(after, msgspec.Struct):
+            yield from (f"{name}.{key}" for key in _changed_keys(before, after))
+        elif before != after:
+            yield name

@@ -1,0 +1,144 @@
+"""The alarms and the status table for what is installed on a cluster's hosts."""
+
+from dataclasses import replace
+
+import msgspec
+import pytest
+from rich.console import Console
+
+from coordinator.records import Keys
+from deploy.cli import view
+from deploy.clusters.cluster_status import ReconfigurationProgress, fetch_status, with_etcd
+from deploy.clusters.node_client import Member, RejectedPeer
+from deploy.operations.alarms import alarms, faults
+from deploy.operations.reconfiguration.plan import Action, Plan, Step
+from deploy.topology import HostService, load
+from tests.deploy.fakes import two_sites
+from tests.deploy.hosts.lab import STAGING
+from tests.deploy.operations.test_status import TWO, both, seen
+
+HOSTS = load(STAGING)
+MEMBERS = tuple(Member(*each) for each in HOSTS.terminal_endpoints.items())
+MOVED = (*MEMBERS[:2], Member("a3", "tokyo-4:7101"), *MEMBERS[3:])
+MINUTE_MS = 60_000
+
+
+def cluster(topology=HOSTS, **changed):
+    """A healthy cluster in which every node reports `changed`."""
+    return seen(
+        {name: replace(node, **changed) for name, node in both().items()}, topology=topology
+    )
+
+
+def with_node(status, name, **changed):
+    node = replace(status.statuses[name], **changed) if changed else None
+    return replace(status, statuses={**status.statuses, name: node})
+
+
+def codes(status):
+    return [(each.kind, each.about) for each in alarms(status)]
+
+
+def test_nodes_of_an_earlier_release_raise_no_deployment_alarm():
+    assert codes(cluster()) == []
+
+
+@pytest.mark.parametrize(
+    ("topology", "free_gb", "raised"),
+    [(HOSTS, 0, True), (HOSTS, 49, True), (HOSTS, 50, False), (TWO, 49, False), (TWO, 0, True)],
+)
+def test_almost_full_disk_raises_an_advisory_alarm(topology, free_gb, raised):
+    space = {"disk_free_bytes": free_gb * 10**9, "disk_size_bytes": 10**12}
+    status = with_node(cluster(topology), "b3", **space)
+    assert (codes(status), faults(status)) == ([("disk-low", "b3")] * raised, [])
+
+
+def test_duplicate_node_raises_one_alarm_when_every_node_rejects_it():
+    status = cluster(rejected_peers=(RejectedPeer("a2", "duplicate node name a2"),))
+    assert codes(status) == [("node-rejected", "a2")]
+
+
+def test_invalid_settings_file_is_a_fault_that_blocks_a_rolling_restart():
+    status = with_node(cluster(), "a2", settings_error="settings.json: truncated")
+    assert [each.kind for each in faults(status)] == ["settings-invalid"]
+
+
+@pytest.mark.parametrize(
+    ("members", "etcd", "named"),
+    [
+        (MEMBERS, HOSTS.etcd_endpoints, None),
+        (MOVED, HOSTS.etcd_endpoints, "a3 is at tokyo-4:7101, not tokyo-3:7101"),
+        (MEMBERS[:-1], HOSTS.etcd_endpoints, "has no b3"),
+        ((*MEMBERS, Member("b4", "osaka-4:7101")), HOSTS.etcd_endpoints, "also has b4"),
+        (MEMBERS, ("osaka-4:7401", *HOSTS.etcd_endpoints[1:]), "osaka-4:7401"),
+    ],
+)
+def test_outdated_topology_file_raises_an_alarm_with_the_difference(members, etcd, named):
+    found = alarms(cluster(members=members, etcd_endpoints=etcd))
+    expected = [("topology-mismatch", True)] if named else []
+    assert [(each.kind, named in each.sentence) for each in found] == expected
+
+
+def test_outdated_topology_is_the_first_alarm_when_it_hides_the_leader():
+    status = with_node(cluster(members=MOVED, etcd_endpoints=HOSTS.etcd_endpoints), "a1")
+    replaced_but_running = with_node(status, "a2", members=MEMBERS)
+    assert codes(replaced_but_running)[:2] == [("topology-mismatch", ""), ("unavailable", "")]
+
+
+def test_unfinished_reconfiguration_in_etcd_raises_an_alarm_with_its_step(etcd):
+    with two_sites(etcd) as two:
+        plan = Plan(TWO, TWO, (Step(Action.STOP, "a3"), Step(Action.START, "a3")), "ops@h", done=1)
+        key = Keys(two.topology.cluster).reconfiguration
+        with_etcd(two.topology, lambda client: client.put(key, msgspec.json.encode(plan)))
+        first = alarms(fetch_status(two.topology))[0]
+    assert first.kind == "reconfiguration-unfinished"
+    assert "ops@h is unfinished, at step 2 of 2" in first.sentence
+
+
+@pytest.mark.parametrize("stored", [b"", b"\xff", b'{"by": "\xff"}', b'{"steps": 3}'])
+def test_unreadable_reconfiguration_record_still_counts_as_unfinished(stored):
+    assert ReconfigurationProgress.from_json(stored) == ReconfigurationProgress()
+
+
+@pytest.mark.parametrize(
+    ("command", "behind_min", "uptime_min", "raised"),
+    [
+        ("backup run", 1, 60, False),
+        ("backup run", 7, 60, True),
+        ("backup run", None, 1, False),
+        ("backup run", None, 7, True),
+        ("backup run --interval 5m", 7, 60, False),
+        ("backup run --interval=5m", 12, 60, True),
+        ("backup run --interval soon", 7, 60, True),
+        ("exporter", None, 60, False),
+    ],
+)
+def test_stale_backup_raises_an_alarm_if_the_topology_has_a_backup_service(
+    command, behind_min, uptime_min, raised
+):
+    service = HostService("vault", tuple(command.split()))
+    host = msgspec.structs.replace(HOSTS.hosts[0], services=(service,))
+    topology = msgspec.structs.replace(HOSTS, hosts=(host, *HOSTS.hosts[1:]))
+    status = cluster(topology, uptime_ms=uptime_min * MINUTE_MS)
+    if behind_min:
+        status = with_node(status, "b1", backup_complete_ms=status.at_ms - behind_min * MINUTE_MS)
+    assert codes(status) == [("backup-stale", "")] * raised
+
+
+def test_status_table_shows_each_nodes_build_cas_and_pending_settings():
+    status = with_node(
+        cluster(),
+        "a2",
+        build="0.2.0+py3.11.139e",
+        cluster_cas=("1" * 64, "2" * 64),
+        merchant_cas=("3" * 64,),
+        pending_settings=("timings.lease_ms",),
+    )
+    console = Console(width=160)
+    with console.capture() as printed:
+        console.print(list(view.tables(status))[-1])
+    rows = [" ".join(line.split()) for line in printed.get().splitlines()]
+    assert rows[1:3] == [
+        "a1 earlier release",
+        "a2 0.2.0+py3.11.139e 11111111 22222222 33333333 - timings.lease_ms",
+    ]
