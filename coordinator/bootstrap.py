@@ -77,7 +77,7 @@ class BootstrapPlan(msgspec.Struct, frozen=True):
     in_batches: frozenset[str] = frozenset()
 
 
-async def existing(etcd_client: KeyValueStore, cluster: str) -> Configuration | None:
+async def read_configuration(etcd_client: KeyValueStore, cluster: str) -> Configuration | None:
     """Read the cluster's configuration from etcd; None if the cluster is not initialised.
 
     Raises `InitialiseError` if it is invalid, or `EtcdRequestError` if etcd is unavailable.
@@ -114,7 +114,7 @@ async def initialise(
     keys = Keys(cluster)
     planned = {keys.node(name): name for names in plan.sites.values() for name in names}
     while True:
-        found = await existing(etcd_client, cluster)
+        found = await read_configuration(etcd_client, cluster)
         if found is not None:
             return found
         pairs = [pair for pair in (await etcd_client.list(keys.nodes)).pairs if pair.key in planned]

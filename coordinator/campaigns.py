@@ -54,7 +54,7 @@ class Campaigns:
         return deadline_ms if retry_at_ms is None else min(retry_at_ms, deadline_ms)
 
     def start(self, request: Campaign, now_ms: int, out: Output) -> None:
-        """Start a campaign, superseding any earlier one."""
+        """Start a campaign for the leader key in etcd, superseding any earlier campaign."""
         if self._awaited is not None:
             self.report_lost(self._awaited, "superseded by a newer campaign", out)
         record = msgspec.structs.replace(
@@ -80,7 +80,7 @@ class Campaigns:
                 del self._pending[attempt.put.record.nonce]
 
     def take_winner(self, nonce: str) -> Attempt | None:
-        """Remove and return the campaign attempt with this nonce, if any."""
+        """Remove and return the campaign attempt whose nonce is in the leader key, if any."""
         attempt = self._pending.pop(nonce, None)
         if attempt is self._awaited:
             self._awaited = None

@@ -30,7 +30,7 @@ class EventStamp(msgspec.Struct, frozen=True):
     serial: str
 
 
-def stamp() -> EventStamp:
+def new_event_stamp() -> EventStamp:
     """Return the wall-clock time and random serial that identify a new cluster event."""
     return EventStamp(wall_ms(), secrets.token_hex(8))
 

@@ -64,7 +64,7 @@ class Configuration(msgspec.Struct, frozen=True):
 
     @property
     def active_set(self) -> frozenset[ReplicaId]:
-        """The in-sync set of the active site."""
+        """Return the in-sync replicas of the active site."""
         return self.in_sync[self.active_site]
 
     @property
@@ -73,7 +73,7 @@ class Configuration(msgspec.Struct, frozen=True):
         return frozenset().union(*self.in_sync.values())
 
     def with_set(self, site: str, members: Collection[ReplicaId]) -> Configuration:
-        """This configuration with another in-sync set for `site`."""
+        """Return a copy of this configuration with `members` as the in-sync replicas of `site`."""
         return msgspec.structs.replace(self, in_sync={**self.in_sync, site: frozenset(members)})
 
     @property
@@ -209,7 +209,7 @@ class SwitchRefused(Exception):
         self.reason = reason
 
 
-def plan(configuration: Configuration, to: str) -> Configuration:
+def plan_switchover(configuration: Configuration, to: str) -> Configuration:
     """Return the cluster configuration after a switchover that makes site `to` active.
 
     Raises `SwitchRefused` if that site is unknown, already active or not in sync.
@@ -220,7 +220,7 @@ def plan(configuration: Configuration, to: str) -> Configuration:
     return msgspec.structs.replace(configuration, active_site=to)
 
 
-def plan_with_loss(
+def plan_forced_failover(
     configuration: Configuration,
     to: str,
     survivors: Set[ReplicaId],

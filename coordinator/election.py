@@ -201,7 +201,7 @@ class Election:
         return min((time for time in times if time is not None), default=None)
 
     def step(self, input: Input, now_ms: int) -> Output:
-        """Process one input and return the resulting requests and events. Time is monotonic."""
+        """Advance the leader election by one input, and return its etcd requests and events."""
         self._now_ms = now_ms
         out = Output()
         match input:
@@ -252,6 +252,7 @@ class Election:
         self._delete_leader_key(epoch, out)
 
     def _delete_leader_key(self, epoch: int, out: Output) -> None:
+        """Request the deletion of the leader key of `epoch` from etcd, and stop holding it."""
         if epoch == self._held:
             self._held = 0
         self._deleting[epoch] = None

@@ -81,7 +81,7 @@ class LeaderSeen(msgspec.Struct, frozen=True):
     disk: str
     revision: int
 
-    def ends(self, epoch: int) -> bool:
+    def ends_epoch(self, epoch: int) -> bool:
         """Whether this event shows that the leader of `epoch` has lost the leader key (T8)."""
         return self.epoch > epoch or (self.epoch == 0 and self.revision > epoch)
 

@@ -1,8 +1,8 @@
 """The etcd v3 client over grpc.aio. Administration is in `coordinator.etcd_admin`.
 
-There is one channel per endpoint. Every call has a deadline and goes to a recently responsive
-member (`coordinator.etcd_endpoints`). If that member is down, times out or has no leader, all
-callers move to another.
+There is one channel per endpoint (`coordinator.etcd_member`). Every call has a deadline and goes to
+a recently responsive member (`coordinator.etcd_endpoints`). If that member is down, times out or
+has no leader, all callers move to another.
 
 Errors distinguish a request that was never executed (`Unavailable`) from one that may have been
 (`OutcomeUnknown`). A write that may have been executed is never retried.
@@ -19,12 +19,11 @@ import grpc.aio
 from aetcd import rpc
 
 from coordinator.etcd_credentials import EtcdCredentials
-from coordinator.etcd_endpoints import STALE_LOGIN, MemberSelector, describe_error, failure
+from coordinator.etcd_endpoints import STALE_LOGIN, MemberSelector, describe_error, to_request_error
+from coordinator.etcd_member import Member, RenewalStream, WatchStream
 from coordinator.etcd_version import VERSION_MIN, is_supported_version
 from coordinator.external_etcd import ExternalEtcd
 from coordinator.keyvalue import (
-    Changed,
-    Compacted,
     Delete,
     EtcdRequestError,
     Get,
@@ -39,192 +38,7 @@ from coordinator.keyvalue import (
     Unchanged,
     UnsupportedVersion,
 )
-from coordinator.tls import ClientCredentials, dial
-
-_OPTIONS: Final = (
-    ("grpc.min_reconnect_backoff_ms", 1000),
-    # What was sent and not acknowledged for so long ends the connection (TCP's user timeout): left
-    # to itself, TCP tries again only after as long as the network was away. Pings alone would do it
-    # more slowly; etcd ends a connection that sends them oftener than every 5 s.
-    ("grpc.keepalive_timeout_ms", 2000),
-    ("grpc.keepalive_time_ms", 10_000),
-    # A listing is one message, bounded by etcd's quota. gRPC's default limit is 4 MiB.
-    ("grpc.max_receive_message_length", -1),
-)
-
-
-class Member:
-    """The gRPC channel and stubs for one etcd member.
-
-    `checked` is set once its version is known to be supported, and `refusal` if it is not.
-    """
-
-    def __init__(self, endpoint: str, tls: ClientCredentials | None = None) -> None:
-        self.endpoint = endpoint
-        self._tls = tls
-        self._open()
-        self.checked = False
-        self.token: tuple[tuple[str, str], ...] = ()
-        self.refusal: UnsupportedVersion | None = None
-
-    @property
-    def metadata(self) -> tuple[tuple[str, str], ...]:
-        """Return the gRPC metadata for an etcd request: require-leader and any login token."""
-        return (*_HAS_LEADER, *self.token)
-
-    def _open(self) -> None:
-        """Create the gRPC channel and stubs."""
-        self._version = self._tls and self._tls.version
-        self.channel = dial(self.endpoint, self._tls, _OPTIONS)
-        self.kv: Any = rpc.KVStub(self.channel)
-        self.lease: Any = rpc.LeaseStub(self.channel)
-        self.watch: Any = rpc.WatchStub(self.channel)
-        self.maintenance: Any = rpc.MaintenanceStub(self.channel)
-
-    def renew(self) -> None:
-        """Reopen the gRPC channel to this etcd member if our certificate has changed."""
-        if self._tls is not None and self._tls.version != self._version:
-            self._open()
-
-    async def connect(self, within_s: float) -> bool:
-        """Wait for the channel to be ready; return False on timeout or a refused connection.
-
-        A failure here proves that nothing was sent, which no status code does.
-        """
-        try:
-            async with asyncio.timeout(within_s):
-                state = self.channel.get_state(try_to_connect=True)
-                while state is not grpc.ChannelConnectivity.READY:
-                    if state is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
-                        return False
-                    await self.channel.wait_for_state_change(state)
-                    state = self.channel.get_state(try_to_connect=True)
-        except TimeoutError:
-            return False
-        return True
-
-
-class Stream:
-    """A bidirectional etcd stream that ends when the client moves to another member."""
-
-    def __init__(self, call: Any, selector: MemberSelector[Member], member: Member) -> None:
-        self._call = call
-        self._selector = selector
-        self._member = member
-        self._switched = selector.switched
-
-    async def _complete(self, work: Awaitable[Any], within_s: float) -> Any:
-        """Await one stream read or write. Raises `Unavailable` on error, timeout or failover."""
-        task = asyncio.ensure_future(work)
-        try:
-            await self._wait(task, within_s)
-            if not task.done():
-                raise self._stream_error("timed out")
-            response = task.result()
-        except (grpc.aio.AioRpcError, asyncio.InvalidStateError) as problem:
-            raise self._stream_error(describe_error(problem)) from problem
-        finally:
-            task.cancel()
-        if response is grpc.aio.EOF:
-            raise self._stream_error("closed the stream")
-        return response
-
-    async def _wait(self, task: asyncio.Future[Any], within_s: float) -> None:
-        """Wait up to `within_s` for `task`. Raises `Unavailable` on a change of etcd member."""
-        await asyncio.wait(
-            {task, self._switched}, timeout=within_s, return_when=asyncio.FIRST_COMPLETED
-        )
-        if self._switched.done() and not task.done():
-            raise Unavailable(f"etcd at {self._member.endpoint}: switched to another member")
-
-    def _stream_error(self, why: str) -> Unavailable:
-        """Mark the stream's etcd member as suspect, and return the error to raise."""
-        self._selector.record_failure(self._member)
-        return Unavailable(f"etcd at {self._member.endpoint}: {why}")
-
-    def close(self) -> None:
-        """Cancel the call."""
-        self._call.cancel()
-
-
-class WatchStream(Stream):
-    """An etcd watch stream that delivers events from revision `start` on."""
-
-    def __init__(
-        self,
-        call: Any,
-        selector: MemberSelector[Member],
-        member: Member,
-        start: int,
-        namespace: str,
-    ) -> None:
-        super().__init__(call, selector, member)
-        self._start = start
-        self._namespace = namespace
-        self._reading: asyncio.Task[Any] | None = None
-
-    async def open(self, create: Any, within_s: float) -> None:
-        """Send the request for the watch. Raises `Unavailable`."""
-        await self._complete(self._call.write(rpc.WatchRequest(create_request=create)), within_s)
-
-    async def request_progress(self, within_s: float) -> None:
-        """Request a progress notification."""
-        asked = rpc.WatchRequest(progress_request=rpc.WatchProgressRequest())
-        await self._complete(self._call.write(asked), within_s)
-
-    async def read(self, within_s: float) -> tuple[Changed, ...] | None:
-        """Return the next changes, or None on timeout."""
-        if self._reading is None:
-            self._reading = asyncio.ensure_future(self._call.read())
-        await self._wait(self._reading, within_s)
-        if not self._reading.done():
-            return None
-        reading, self._reading = self._reading, None
-        response = await self._complete(reading, within_s)
-        self._selector.record_success(self._member)
-        if response.compact_revision:
-            raise Compacted(f"compacted up to {response.compact_revision}")
-        if response.canceled:
-            raise self._stream_error(response.cancel_reason)
-        return tuple(
-            Changed(
-                key=event.kv.key.decode(errors="replace").removeprefix(self._namespace),
-                value=None if event.type else bytes(event.kv.value),
-                mod_revision=int(event.kv.mod_revision),
-            )
-            for event in response.events
-            if event.kv.mod_revision >= self._start
-        )
-
-    def report_unresponsive(self) -> None:
-        self._selector.record_failure(self._member)
-
-    def close(self) -> None:
-        super().close()
-        if self._reading is not None:
-            self._reading.add_done_callback(lambda task: task.cancelled() or task.exception())
-            self._reading.cancel()
-
-
-class RenewalStream(Stream):
-    """The keep-alive stream of one etcd lease."""
-
-    def __init__(
-        self, call: Any, selector: MemberSelector[Member], member: Member, lease: int
-    ) -> None:
-        super().__init__(call, selector, member)
-        self._renewal = rpc.LeaseKeepAliveRequest(ID=lease)
-
-    async def renew(self, within_s: float) -> int:
-        """Return the new TTL in seconds, 0 or less if expired. Raises `Unavailable`."""
-        await self._complete(self._call.write(self._renewal), within_s)
-        response = await self._complete(self._call.read(), within_s)
-        self._selector.record_success(self._member)
-        return int(response.TTL)
-
-
-_HAS_LEADER: Final = (("hasleader", "true"),)
-"""Makes a member without a leader reject the request before executing it."""
+from coordinator.tls import ClientCredentials
 
 HEALTH_KEY: Final = "/kessai"
 """Health checks read it linearizably, which only a member in contact with a quorum can do."""
@@ -273,6 +87,7 @@ class EtcdClient:
 
     @property
     def endpoint(self) -> str:
+        """The address of the etcd member in use."""
         return self._selector.in_use.endpoint
 
     def set_health_checks(self, enabled: bool) -> None:
@@ -291,13 +106,13 @@ class EtcdClient:
         An unreachable member is checked on first use, and skipped if it is too old.
         """
 
-        async def ask(member: Member) -> None:
+        async def check_if_reachable(member: Member) -> None:
             """Check one member's version if it is reachable."""
             if await member.connect(self._deadline_s / 3):
                 with contextlib.suppress(grpc.aio.AioRpcError):
                     await self._check_version(member)
 
-        await asyncio.gather(*(ask(member) for member in self._members))
+        await asyncio.gather(*(check_if_reachable(member) for member in self._members))
 
     async def transact(
         self,
@@ -305,6 +120,7 @@ class EtcdClient:
         then: Sequence[Operation],
         otherwise: Sequence[Operation] = (),
     ) -> Outcome:
+        """Run `then` atomically if all guards hold, else `otherwise`. It is sent at most once."""
         request = rpc.TxnRequest(
             compare=[
                 rpc.Compare(
@@ -357,6 +173,7 @@ class EtcdClient:
         await self._call(lambda member: member.lease.LeaseRevoke, request, repeat=False)
 
     async def watch(self, prefix: str, start: int) -> WatchStream:
+        """Open a stream of the changes to keys under `prefix`, from revision `start` on."""
         # Since 3.5.22, etcd ignores progress requests on a watch that starts at a future revision,
         # so an idle member would look dead. Start one revision early; the stream skips that one.
         first = start - 1 if start > 1 else start
@@ -374,7 +191,7 @@ class EtcdClient:
             raise
         return stream
 
-    async def renewals(self, lease: int) -> RenewalStream:
+    async def open_renewals(self, lease: int) -> RenewalStream:
         """Open the keep-alive stream of `lease`."""
         member = await self._selector.healthy_member()
         call = member.lease.LeaseKeepAlive(metadata=member.metadata)
@@ -397,7 +214,7 @@ class EtcdClient:
         except TimeoutError:
             raise Unavailable(f"etcd at {member.endpoint}: timed out") from None
         except grpc.aio.AioRpcError as problem:
-            raise failure(problem, member.endpoint) from problem
+            raise to_request_error(problem, member.endpoint) from problem
 
     async def _probe(self, member: Member) -> None:
         """Log in to the member if needed, check its version, and read. Raises `AioRpcError`."""
@@ -439,7 +256,7 @@ class EtcdClient:
                     request, timeout=self._deadline_s, metadata=member.metadata
                 )
             except grpc.aio.AioRpcError as problem:
-                error = failure(problem, member.endpoint)
+                error = to_request_error(problem, member.endpoint)
                 if not isinstance(error, Unavailable | OutcomeUnknown):
                     raise error from problem
                 if isinstance(error, QuotaExceeded):  # cluster-wide: no other member would help

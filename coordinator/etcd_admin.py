@@ -85,16 +85,16 @@ class EtcdAdmin:
 
     def auth_enabled(self) -> bool:
         """Whether etcd checks permissions."""
-        return bool(self._auth("AuthStatus", rpc.AuthStatusRequest()).enabled)
+        return bool(self._call_auth("AuthStatus", rpc.AuthStatusRequest()).enabled)
 
     def enable_auth(self) -> None:
         """Turn on etcd's permission checks. The user `ROOT` must exist."""
-        self._auth("AuthEnable", rpc.AuthEnableRequest())
+        self._call_auth("AuthEnable", rpc.AuthEnableRequest())
 
     def add_role(self, role: str, grants: Iterable[Grant]) -> None:
         """Create a role if it is missing, and add `grants` to it."""
-        self._auth("RoleAdd", rpc.AuthRoleAddRequest(name=role), done="already exists")
-        held = self._auth("RoleGet", rpc.AuthRoleGetRequest(role=role)).perm
+        self._call_auth("RoleAdd", rpc.AuthRoleAddRequest(name=role), done="already exists")
+        held = self._call_auth("RoleGet", rpc.AuthRoleGetRequest(role=role)).perm
         for grant in grants:
             permission = rpc.Permission(
                 permType=rpc.Permission.READWRITE if grant.write else rpc.Permission.READ,
@@ -103,19 +103,19 @@ class EtcdAdmin:
             )
             if permission not in held:
                 request = rpc.AuthRoleGrantPermissionRequest(name=role, perm=permission)
-                self._auth("RoleGrantPermission", request)
+                self._call_auth("RoleGrantPermission", request)
 
     def add_user(self, user: str, role: str) -> None:
         """Create a passwordless etcd user with `role`, for certificates with that common name."""
         request = rpc.AuthUserAddRequest(name=user, options=rpc.UserAddOptions(no_password=True))
-        self._auth("UserAdd", request, done="already exists")
-        self._auth("UserGrantRole", rpc.AuthUserGrantRoleRequest(user=user, role=role))
+        self._call_auth("UserAdd", request, done="already exists")
+        self._call_auth("UserGrantRole", rpc.AuthUserGrantRoleRequest(user=user, role=role))
 
     def remove_user(self, user: str) -> None:
-        """Delete a user."""
-        self._auth("UserDelete", rpc.AuthUserDeleteRequest(name=user), done="not found")
+        """Delete an etcd user, if it exists."""
+        self._call_auth("UserDelete", rpc.AuthUserDeleteRequest(name=user), done="not found")
 
-    def _auth(self, method: str, request: Any, done: str = "") -> Any:
+    def _call_auth(self, method: str, request: Any, done: str = "") -> Any:
         """Call a method of etcd's authentication service."""
         return self._call(rpc.AuthStub, method, request, done)
 
@@ -127,7 +127,7 @@ class EtcdAdmin:
         problems = []
         for endpoint in tuple(self._endpoints):
             try:
-                with self._channel(endpoint) as channel:
+                with self._open_channel(endpoint) as channel:
                     return getattr(stub(channel), method)(request, timeout=self._timeout_s)
             except grpc.RpcError as problem:
                 details = problem.details() or problem.code().name
@@ -139,7 +139,7 @@ class EtcdAdmin:
                 self._endpoints.append(self._endpoints.pop(0))  # try it last from now on
         raise Unavailable("; ".join(problems) or "no etcd member to ask")
 
-    def _channel(self, endpoint: str) -> grpc.Channel:
+    def _open_channel(self, endpoint: str) -> grpc.Channel:
         """Open a gRPC channel to an etcd endpoint, with TLS if it is configured."""
         if self._tls is None:
             return grpc.insecure_channel(endpoint, _OPTIONS)

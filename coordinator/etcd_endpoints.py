@@ -44,7 +44,7 @@ STALE_LOGIN: Final = ("invalid auth token", "revision of auth store is old")
 """The token has expired, or a user or role changed while the request was in flight."""
 
 
-def failure(problem: grpc.aio.AioRpcError, endpoint: str) -> EtcdRequestError:
+def to_request_error(problem: grpc.aio.AioRpcError, endpoint: str) -> EtcdRequestError:
     """Map a gRPC error to an `EtcdRequestError`, by default `OutcomeUnknown`."""
     code, details = problem.code(), problem.details() or ""
     description = f"etcd at {endpoint}: {details or code.name}"
@@ -158,18 +158,18 @@ class MemberSelector(Generic[M]):
         in_use, suspected = self.in_use, self._suspected
         checks: dict[asyncio.Task[None], M] = {}
 
-        def begin(members: Iterable[M]) -> None:
+        def start_checks(members: Iterable[M]) -> None:
             """Start a health check for each of `members`."""
             checks.update(
                 {asyncio.ensure_future(self._check_health(each)): each for each in members}
             )
 
         try:
-            begin(each for each in self._members if (each is in_use) is not suspected)
+            start_checks(each for each in self._members if (each is in_use) is not suspected)
             found = await _first_healthy(checks, self._soon_s)
             if found is None:
                 self._last_success_at = -math.inf  # new callers wait for the search
-                begin(each for each in self._members if (each is in_use) is suspected)
+                start_checks(each for each in self._members if (each is in_use) is suspected)
                 found = await _first_healthy(checks, None)
         finally:
             for task in checks:
@@ -178,10 +178,10 @@ class MemberSelector(Generic[M]):
         if found is None:
             reasons = [str(problem) for problem in ended if isinstance(problem, EtcdRequestError)]
             raise Unavailable("; ".join(reasons))
-        self._use(found)
+        self._select_member(found)
         return found
 
-    def _use(self, member: M) -> None:
+    def _select_member(self, member: M) -> None:
         """Make `member` the current one, and notify the streams on the previous member."""
         self._last_success_at = self._loop.time()
         self._suspected = False

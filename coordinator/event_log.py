@@ -129,7 +129,7 @@ class EventRecorder:
         self._empty.clear()
 
 
-async def events(etcd: KeyValueStore, cluster: str) -> list[EventRecord]:
+async def read_events(etcd: KeyValueStore, cluster: str) -> list[EventRecord]:
     """Read the newest cluster events from etcd, oldest first, skipping invalid ones.
 
     Raises `EtcdRequestError`.
@@ -138,7 +138,7 @@ async def events(etcd: KeyValueStore, cluster: str) -> list[EventRecord]:
     return [event for pair in pairs if (event := EventRecord.from_json(pair.value)) is not None]
 
 
-async def record(etcd: KeyValueStore, cluster: str, event: EventRecord) -> None:
+async def write_event(etcd: KeyValueStore, cluster: str, event: EventRecord) -> None:
     """Write one event to the cluster's event log in etcd, retrying an unknown outcome.
 
     Raises `EtcdRequestError`.

@@ -82,7 +82,7 @@ def serial_key(holder: str, serial: int) -> str:
     return f"{holder}#{serial:X}"
 
 
-def uri(cluster: str, role: Role, name: str) -> str:
+def spiffe_uri(cluster: str, role: Role, name: str) -> str:
     """Return the SPIFFE URI that names a certificate's holder in its subject alternative name."""
     return f"spiffe://{cluster}/{role}/{name}"
 

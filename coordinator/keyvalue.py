@@ -109,7 +109,7 @@ class Watch(Protocol):
     """A stream of changes to the etcd keys under a prefix."""
 
     async def read(self, within_s: float) -> tuple[Changed, ...] | None:
-        """Return the next changes, () for a progress notification, or None on timeout.
+        """Return the next key changes, () for a progress notification, or None on timeout.
 
         Raises `Compacted`, or `Unavailable` if the stream is broken.
         """
@@ -128,7 +128,7 @@ class LeaseRenewals(Protocol):
     """The keep-alive stream of one etcd lease."""
 
     async def renew(self, within_s: float) -> float:
-        """Return the new TTL in seconds, 0 or less if expired. Raises `Unavailable`."""
+        """Renew the lease; return its TTL in seconds (<= 0 if expired). Raises `Unavailable`."""
 
     def close(self) -> None:
         """Close the stream without revoking the lease."""
@@ -177,7 +177,7 @@ class KeyValueStore(Protocol):
     async def watch(self, prefix: str, start: int) -> Watch:
         """Watch `prefix` from revision `start` on. Raises `Unavailable`."""
 
-    async def renewals(self, lease: int) -> LeaseRenewals:
+    async def open_renewals(self, lease: int) -> LeaseRenewals:
         """Open a keep-alive stream that renews `lease`. Raises `Unavailable`."""
 
     async def close(self) -> None:

@@ -44,7 +44,7 @@ class LeaseKeeper:
             self._denied.set()
 
     async def run(self) -> None:
-        """Hold a lease until cancelled."""
+        """Keep an etcd lease renewed, and replace it whenever it expires, until cancelled."""
         while True:
             ttl_s = await self._acquire()
             self._granted(self.lease)
@@ -84,7 +84,7 @@ class LeaseKeeper:
                 if await wait_for_event(self._denied, pause_s):
                     return
                 try:
-                    stream = stream or await self._etcd.renewals(self.lease)
+                    stream = stream or await self._etcd.open_renewals(self.lease)
                     left_s = await stream.renew(ttl_s / 4)
                 except EtcdRequestError:
                     self.reachable = False

@@ -76,7 +76,7 @@ def _key_segment(name: str) -> str:
     return name
 
 
-def written(keys: Keys, key: str, value: bytes) -> tuple[str, int] | None:
+def parse_author_and_time(keys: Keys, key: str, value: bytes) -> tuple[str, int] | None:
     """Return the author and time of an event or health report in etcd; None for other keys."""
     if key.startswith(keys.events):
         at_ms, _, rest = key.removeprefix(keys.events).partition(".")

@@ -25,7 +25,7 @@ from coordinator.keyvalue import (
     OutcomeUnknown,
 )
 from coordinator.lease import LeaseKeeper
-from coordinator.records import Keys, NodeRecord, written
+from coordinator.records import Keys, NodeRecord, parse_author_and_time
 from coordinator.transactions import Answered, NotDone, PutLeader, Request, Unknown
 from coordinator.watch import Watcher
 
@@ -57,7 +57,7 @@ class Publisher:
             self._changed.set()
 
     def bind(self, lease: int) -> None:
-        """Republish the node's record under `lease`, or pause publishing if `lease` is 0."""
+        """Republish the node's etcd record under `lease`, or pause publishing if `lease` is 0."""
         self._lease = lease
         self._changed.set()
 
@@ -148,7 +148,7 @@ class Session:
         return self._lease.reachable
 
     async def start(self) -> None:
-        """Start the session, even if etcd is unreachable. Call once.
+        """Start this node's etcd lease, watch and election, even if etcd is unreachable. Call once.
 
         Raises `UnsupportedVersion` if a reachable member is too old.
         """
@@ -200,7 +200,7 @@ class Session:
         self._etcd.set_health_checks(enabled)
 
     def publish(self, last_index: int, health: str) -> None:
-        """Update this node's record. Each change costs an etcd write."""
+        """Update this node's log index and health in etcd. Each change costs an etcd write."""
         self._publisher.update(last_index, health)
 
     def record(self, kind: str, why: str, epoch: int, index: int) -> None:
@@ -245,7 +245,7 @@ class Session:
 
     async def _perform(self, request: Request) -> None:
         """Run an election request as an etcd transaction, and pass the result to the election."""
-        guards, then, otherwise = transactions.transaction(self._keys, request)
+        guards, then, otherwise = transactions.build_transaction(self._keys, request)
         result: Input
         try:
             outcome = await self._etcd.transact(guards, then, otherwise)
@@ -280,7 +280,11 @@ class Session:
             return
         for change in news:
             self._update_node_record(change.key, change.value)
-            clock = written(self._keys, change.key, change.value) if change.value else None
+            clock = (
+                parse_author_and_time(self._keys, change.key, change.value)
+                if change.value
+                else None
+            )
             if clock is not None and clock[0] != self._node:
                 self.on_clock(*clock)
             input = transactions.input_from_change(self._keys, change)

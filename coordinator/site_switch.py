@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from coordinator.clocks import EventStamp
-from coordinator.configuration import Configuration, SwitchRefused, plan
+from coordinator.configuration import Configuration, SwitchRefused, plan_switchover
 from coordinator.keyvalue import (
     Delete,
     EtcdRequestError,
@@ -39,7 +39,7 @@ class Switched(msgspec.Struct, frozen=True):
     revision: int
 
 
-async def switch(
+async def switch_active_site(
     etcd: KeyValueStore,
     cluster: str,
     to: str,
@@ -65,7 +65,7 @@ async def switch(
         raise SwitchRefused(
             f"the cluster {cluster} was never initialised, or its configuration cannot be read"
         )
-    planned = plan(seen.configuration, to)
+    planned = plan_switchover(seen.configuration, to)
     if revision not in (0, seen.configuration_revision):
         raise SwitchRefused(_stale_revision_error(revision, seen.configuration_revision))
     why = f"site {to} is active instead of {seen.configuration.active_site}: {why}"
@@ -74,13 +74,13 @@ async def switch(
     return await _send(etcd, keys, seen.configuration_revision, planned, event, stamp, *guards)
 
 
-async def take_key(
+async def seize_leader_key(
     etcd: KeyValueStore, cluster: str, site: str, *, by: str, stamp: EventStamp
 ) -> int:
     """Overwrite the leader key, and return its revision as the fencing epoch (X4).
 
-    No leader is elected while the key remains, which `promote_with_loss` relies on. If abandoned,
-    it is replaced like the key of an unresponsive leader. Raises `EtcdRequestError`.
+    No leader is elected while the key remains, which `commit_forced_failover` relies on. If
+    abandoned, it is replaced like the key of an unresponsive leader. Raises `EtcdRequestError`.
     """
     record = LeaderRecord("", "", site, "", f"promotion/{by}/{stamp.serial}")
     key = Keys(cluster).leader
@@ -95,13 +95,13 @@ async def take_key(
     raise AssertionError("the last attempt returns or raises")
 
 
-async def return_key(etcd: KeyValueStore, cluster: str, epoch: int) -> None:
+async def release_leader_key(etcd: KeyValueStore, cluster: str, epoch: int) -> None:
     """Delete the leader key if it is still at `epoch`. Raises `EtcdRequestError`."""
     key = Keys(cluster).leader
     await etcd.transact((Unchanged(key, epoch),), (Delete(key),))
 
 
-async def promote_with_loss(
+async def commit_forced_failover(
     etcd: KeyValueStore,
     cluster: str,
     revision: int,
@@ -112,11 +112,12 @@ async def promote_with_loss(
     why: str,
     stamp: EventStamp,
 ) -> Switched:
-    """Commit a forced failover that `plan_with_loss` planned at `revision` (X4).
+    """Commit a forced failover that `plan_forced_failover` planned at `revision` (X4).
 
-    The caller has taken the leader key at `epoch` (`take_key`), and fenced a takeover quorum of the
-    old site at it, or a person has confirmed that the site is off; nothing here can. Refused if the
-    key changed hands since: the old site may have settled. Raises as `switch` does.
+    The caller has taken the leader key at `epoch` (`seize_leader_key`), and fenced a takeover
+    quorum of the old site at it, or a person has confirmed that the site is off; nothing here can.
+    Refused if the key changed hands since: the old site may have settled.
+    Raises as `switch_active_site` does.
     """
     keys = Keys(cluster)
     to = configuration.active_site

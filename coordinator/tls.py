@@ -64,7 +64,7 @@ class Credentials:
         self._open: dict[Callable[[], None], Identity] = {}
         self._contexts: dict[ssl.Purpose, tuple[object, ssl.SSLContext]] = {}
         self._channel: grpc.ChannelCredentials | None = None
-        self.identity = read_identity(self._chain()[0])
+        self.identity = read_identity(self._read_chain()[0])
         self.revoked: RevocationList = {}
         self.on_peer: Callable[[Identity], None] = lambda peer: None
         """Called for each peer certificate in use, about once per `CACHE_S`, from any thread."""
@@ -100,7 +100,7 @@ class Credentials:
         """
         trusted = BUNDLES if shops else (CLUSTER_CA,)
 
-        def configuration() -> grpc.ServerCertificateConfiguration:
+        def build_configuration() -> grpc.ServerCertificateConfiguration:
             """Build the gRPC server's TLS configuration from the current files."""
             own = self._read(CERTIFICATE)
             return grpc.ssl_server_certificate_configuration(
@@ -109,34 +109,38 @@ class Credentials:
 
         used = self.version
 
-        def renewed() -> Any:  # None keeps the current configuration
+        def configuration_if_changed() -> Any:  # None keeps the current configuration
             """Return a new TLS configuration if the files have changed; otherwise None."""
             nonlocal used
             if (version := self.version) == used:
                 return None
             used = version
-            return configuration()
+            return build_configuration()
 
-        return grpc.dynamic_ssl_server_credentials(configuration(), renewed, True)
+        return grpc.dynamic_ssl_server_credentials(
+            build_configuration(), configuration_if_changed, True
+        )
 
-    def to_connect(self) -> ssl.SSLContext:
+    def client_context(self) -> ssl.SSLContext:
         """Return a TLS client context for one non-gRPC connection."""
         return self._context(ssl.Purpose.SERVER_AUTH)
 
-    def to_listen(self) -> ssl.SSLContext:
+    def server_context(self) -> ssl.SSLContext:
         """Return a TLS server context for a non-gRPC port. It trusts the cluster CA only."""
         context = self._context(ssl.Purpose.CLIENT_AUTH)
-        self.keep_fresh(context)
+        self.reload_on_handshake(context)
         return context
 
-    def keep_fresh(self, context: ssl.SSLContext) -> None:
+    def reload_on_handshake(self, context: ssl.SSLContext) -> None:
         """Make a TLS server context reload changed certificate files at each handshake."""
 
-        def renew(connection: ssl.SSLObject, name: str | None, _: ssl.SSLContext) -> None:
+        def use_current_context(
+            connection: ssl.SSLObject, name: str | None, _: ssl.SSLContext
+        ) -> None:
             """Switch a connection to the current TLS context during its handshake."""
             connection.context = self._context(ssl.Purpose.CLIENT_AUTH)
 
-        context.sni_callback = renew  # called whether the client sends a name or not
+        context.sni_callback = use_current_context  # called whether the client sends a name or not
         context.verify_flags = VERIFY_FLAGS  # a connection keeps the flags of its first context
         context.num_tickets = 0  # a resumed session would present no certificate
 
@@ -165,11 +169,11 @@ class Credentials:
 
         The validity period is not checked. Raises `CertificateError`.
         """
-        trust, (own, *intermediates) = self.reload(), self._chain()
+        trust, (own, *intermediates) = self.reload(), self._read_chain()
         trust.check_separation(intermediates if self.identity.role in MERCHANT_ROLES else ())
         trust.verify(own)
         try:
-            self.to_connect()
+            self.client_context()
         except OSError as problem:
             raise CertificateError(
                 f"{self.folder / CERTIFICATE} must also contain the certificate's own private "
@@ -188,11 +192,11 @@ class Credentials:
                 self._clear_at = now + CACHE_S
                 self._verified.clear()
         peer = self._verified.get(pem) or self._verify(pem)
-        if problem := self.invalid(peer):
+        if problem := self.rejection_reason(peer):
             raise CertificateError(problem)
         return peer
 
-    def other_end(self, connection: ssl.SSLObject | ssl.SSLSocket) -> Identity:
+    def identify_peer(self, connection: ssl.SSLObject | ssl.SSLSocket) -> Identity:
         """Identify the peer of a non-gRPC connection. Raises `CertificateError`."""
         shown = connection.getpeercert(binary_form=True)
         return self.identify(ssl.DER_cert_to_PEM_cert(shown or b""))
@@ -201,22 +205,22 @@ class Credentials:
         """Replace the revocation list, and close the streams of certificates that it covers."""
         self.revoked = revoked
         for end, holder in tuple(self._open.items()):
-            if self.invalid(holder):
+            if self.rejection_reason(holder):
                 end()
 
-    def opened(self, holder: Identity, end: Callable[[], None]) -> None:
+    def register_stream(self, holder: Identity, end: Callable[[], None]) -> None:
         """Register a stream, so that `end` is called if its holder's certificate is revoked."""
         self._open[end] = holder
 
-    def closed(self, end: Callable[[], None]) -> None:
+    def unregister_stream(self, end: Callable[[], None]) -> None:
         """Stop tracking a closed stream for certificate revocation."""
         self._open.pop(end, None)
 
-    def connected(self) -> list[Identity]:
+    def connected_identities(self) -> list[Identity]:
         """Return the certificate identities of the peers that have an open stream."""
         return list(self._open.values())
 
-    def invalid(self, holder: Identity) -> str:
+    def rejection_reason(self, holder: Identity) -> str:
         """Return the reason why a verified certificate is not accepted now, or "" if it is."""
         if holder.cluster != self.identity.cluster:
             return f"{holder} belongs to cluster {holder.cluster!r}"
@@ -238,7 +242,7 @@ class Credentials:
                 self._trust = TrustStore(self.folder)
                 self._verified.clear()
                 self._loaded_version = version
-                own = read_identity(self._chain()[0])
+                own = read_identity(self._read_chain()[0])
                 if own.cluster == self.identity.cluster:
                     self.identity = own
             except CertificateError:
@@ -261,7 +265,7 @@ class Credentials:
         self.on_peer(peer)
         return peer
 
-    def _chain(self) -> list[x509.Certificate]:
+    def _read_chain(self) -> list[x509.Certificate]:
         """Read this process's certificate and its intermediates."""
         return read_certificates(self.folder / CERTIFICATE)
 

@@ -69,7 +69,7 @@ Transaction = tuple[tuple[Unchanged, ...], tuple[Operation, ...], tuple[Operatio
 """Guards, what to do if they hold, what to do if not."""
 
 
-def transaction(keys: Keys, request: Request) -> Transaction:
+def build_transaction(keys: Keys, request: Request) -> Transaction:
     """Build the etcd transaction that carries out an election request."""
     look = (Get(keys.leader), Get(keys.configuration))
     guards: tuple[Unchanged, ...]

@@ -30,7 +30,7 @@ from node.damaged_process import DamagedNode
 from node.process import DISK_FULL, REBUILD, Node
 from node.settings import Postgres, Settings, load
 from node.storage import Recovered, Store, StoreCorrupt, StoreFull, StoreRefused, set_aside
-from node.storage.errors import refusing
+from node.storage.errors import as_store_refused
 from node.storage.recovery import Lock
 
 DISK_FULL_RETRY_S = 1.0
@@ -99,7 +99,7 @@ def _run_embedded(settings: Settings, tls: Credentials | None, settings_file: Pa
 def _archive(settings: Settings) -> None:
     """Move the node's data aside, so that it starts empty. Raises `StoreRefused`."""
     folder = Path(settings.folder)
-    with refusing(folder, "the data cannot be moved aside"):
+    with as_store_refused(folder, "the data cannot be moved aside"):
         print_error(f"old data moved to: {set_aside(folder)}")
 
 

@@ -35,7 +35,7 @@ EXPORT_IDLE_TIMEOUT_S: Final = 30.0
 
 
 class _Line(msgspec.Struct, frozen=True):
-    """The fields by which `since` filters export lines."""
+    """The fields by which `export_since` filters export lines."""
 
     kind: str
     index: int = 0
@@ -88,7 +88,7 @@ async def export(
             )
 
 
-async def since(store: Storage, after_index: int) -> AsyncIterator[list[str]]:
+async def export_since(store: Storage, after_index: int) -> AsyncIterator[list[str]]:
     """Yield the ledger records after `after_index`, then the logged but unapplied commands."""
     applied = after_index
     async for lines in export(store, 0):
@@ -108,7 +108,7 @@ async def since(store: Storage, after_index: int) -> AsyncIterator[list[str]]:
             entries = await asyncio.to_thread(store.read_log, first, LOG_BYTES)
         if not entries:
             return
-        yield [line for entry in entries for line in possible_lines(entry)]
+        yield [line for entry in entries for line in unapplied_command_lines(entry)]
         first = entries[-1].index + 1
 
 
@@ -123,7 +123,7 @@ def _store_errors() -> Iterator[None]:
         raise StorageDown(str(problem)) from problem
 
 
-def possible_lines(entry: Entry) -> Iterator[str]:
+def unapplied_command_lines(entry: Entry) -> Iterator[str]:
     """Yield a JSON line of kind "possible" for each command of an unapplied entry."""
     if not entry.payload:
         return

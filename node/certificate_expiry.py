@@ -49,7 +49,7 @@ class ExpiryMonitor:
 
     def _build_report(self, now: float) -> NodeStatus:
         """Build the certificate fields of the status, dropping revoked and inactive clients."""
-        for peer in self._tls.connected():
+        for peer in self._tls.connected_identities():
             self._track_client_expiry(peer)
         clients = []
         for name, (peer, seen_at) in self._expiring.copy().items():  # scrape threads add entries

@@ -221,7 +221,7 @@ class CommandQueue(ABC):
         """Answer the callers of a committed batch."""
         self._batches_in_flight -= 1
         size, outstanding = len(batch.pending), len(self._by_key)
-        self._group_commit.committed(batch.started_at, self._loop.time(), size, outstanding)
+        self._group_commit.record_commit(batch.started_at, self._loop.time(), size, outstanding)
         for pending, answer in zip(batch.pending, answers, strict=True):
             self._forget(pending)
             pending.resolve(answer)

@@ -47,20 +47,22 @@ class CpuPacer:
         now_s: Callable[[], float] = time.monotonic,
         cpu_s: Callable[[], float] = time.thread_time,
         runnable_s: Callable[[], float] = runnable_s,
+        *,
+        is_saturated: Callable[[], bool] = lambda: False,
     ) -> None:
         self._now_s = now_s
         self._cpu_s = cpu_s
         self._runnable_s = runnable_s
+        self._is_saturated = is_saturated
         self._sample = (now_s(), runnable_s())
         self._costs_s: deque[float] = deque(maxlen=_COSTS)
         self.pressure = 0.0
         self._gap_s = 0.0
-        self.is_saturated: Callable[[], bool] = lambda: False
 
     @property
     def gap_s(self) -> float:
         """The minimum seconds between batch starts; infinite while the node is saturated."""
-        return inf if self.is_saturated() else self._gap_s
+        return inf if self._is_saturated() else self._gap_s
 
     def run(self, start_batch: Callable[[], None]) -> None:
         """Start a batch, and update `gap_s` from the CPU time that this took."""

@@ -25,7 +25,7 @@ from coordinator.watch import Watcher
 from kessai_wire.control_pb2 import NodeStatus, StatusRequest
 from node.api import control, http
 from node.api.access import Access
-from node.api.errors import REASONS, of_engine, refuse
+from node.api.errors import REASONS, refuse, rejection_for_engine_error
 from node.api.health import Health
 from node.api.server import ListenError, build_server, deserializer, listen
 from node.certificate_expiry import ExpiryMonitor
@@ -61,7 +61,7 @@ class DamagedNode:
         self._expiry = ExpiryMonitor(tls) if tls else None
 
     async def run(self) -> int:
-        """Run until told to stop, or until a rebuild may begin. Returns the exit code."""
+        """Serve only status and metrics until a stop or a rebuild; return the exit code."""
         settings, tls = self._settings, self._tls
         stopping = asyncio.Event()
         for signum in (signal.SIGTERM, signal.SIGINT):
@@ -112,7 +112,9 @@ class DamagedNode:
             self._build_status, lambda: (0, 0.0), etcd_reachable=None, reasons=REASONS
         )
         disk = DiskMetrics(settings.folder)
-        http.serve(metrics, self._build_status, settings.bound(settings.metrics)[0], tls, disk)
+        http.serve(
+            metrics, self._build_status, settings.addresses_to_bind(settings.metrics)[0], tls, disk
+        )
         server = build_server(
             [],
             services=[control.SERVICE],
@@ -121,7 +123,7 @@ class DamagedNode:
             access=Access(tls) if tls else None,
         )
         server.add_generic_rpc_handlers((self._status_handler(), _Unavailable(self._damage)))
-        for address in settings.bound(settings.peers):
+        for address in settings.addresses_to_bind(settings.peers):
             listen(server, address, tls.server() if tls else None)
         await server.start()
         return server
@@ -130,6 +132,7 @@ class DamagedNode:
         """Build a Control handler that serves only `Status`."""
 
         async def handle_status(request: object, context: object) -> NodeStatus:
+            """Handle the `Control.Status` RPC: report this node as halted and damaged."""
             return self._build_status()
 
         method: grpc.RpcMethodHandler[Any, Any] = grpc.unary_unary_rpc_method_handler(
@@ -155,6 +158,7 @@ class DamagedNode:
         return status
 
     def _log_event(self, kind: str, detail: str) -> None:
+        """Write an event to the node's log and to the cluster's event log in etcd."""
         self._log.write(kind, detail)
         self._events.record(kind, detail)
 
@@ -177,6 +181,7 @@ class _Unavailable(grpc.GenericRpcHandler):
         async def reject_as_storage_down(
             request: bytes, context: grpc.aio.ServicerContext[Any, Any]
         ) -> None:
-            await refuse(context, of_engine(StorageDown(self._reason)))
+            """Abort an RPC with the error that this node's storage is down."""
+            await refuse(context, rejection_for_engine_error(StorageDown(self._reason)))
 
         return grpc.unary_unary_rpc_method_handler(reject_as_storage_down)

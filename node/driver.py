@@ -91,7 +91,7 @@ class Driver:
         self.replica = replica
         self.session: Session | None = None
         """With etcd; none while the node is only starting."""
-        self.snapshots = Snapshots(store, fetch_file, self.feed, log)
+        self.snapshots = Snapshots(store, fetch_file, self.process, log)
         self.on_answer: Callable[[Answer], None] = lambda answer: None
         self.on_receipts: Callable[[Receipts], None] = lambda receipts: None
         self.on_abandon: Callable[[], None] = lambda: None
@@ -136,7 +136,7 @@ class Driver:
         """Return the replica's clock in milliseconds, excluding process pauses."""
         return self._awake.now_ms()
 
-    def feed(self, *inputs: Input) -> None:
+    def process(self, *inputs: Input) -> None:
         """Step the replica with each input in order, and perform the resulting I/O."""
         self._inbox.extend(inputs)
         if self._busy:
@@ -163,7 +163,7 @@ class Driver:
             received.append(Received(sender, message))
         if not received:
             return
-        self.feed(*received)
+        self.process(*received)
         ticking, half_s = self._ticking, self._heartbeat_ms / 2000
         if (
             ticking is not None
@@ -190,7 +190,7 @@ class Driver:
         """Propose a batch for the log. The response carries `ticket` and an index or a refusal."""
         if self._inbox and isinstance(previous := self._inbox[-1], Proposed):
             self._inbox[-1] = Proposed(previous.ticket, previous.payload, more=True)
-        self.feed(Proposed(ticket, payload))
+        self.process(Proposed(ticket, payload))
 
     # -- from the store's thread ----------------------------------------------------------------
 
@@ -207,12 +207,12 @@ class Driver:
     def persisted(self, number: int) -> None:
         """Notify the replica that every store write up to `number` is on disk."""
         self._persisted = number
-        self._reports.append(partial(self.feed, Persisted(number)))
+        self._reports.append(partial(self.process, Persisted(number)))
         self._loop.call_soon_threadsafe(self._run_store_callbacks)
 
     def failed(self, reason: str) -> None:
         """Notify the replica that the store has failed permanently."""
-        self._reports.append(partial(self.feed, StorageFailed(reason)))
+        self._reports.append(partial(self.process, StorageFailed(reason)))
         self._loop.call_soon_threadsafe(self._run_store_callbacks)
 
     def _run_store_callbacks(self) -> None:
@@ -229,7 +229,7 @@ class Driver:
             self.on_receipts(receipts)
         except Exception as problem:
             self._perform(self._fail(problem, applied))
-        self.feed(applied)
+        self.process(applied)
 
     # -- out ------------------------------------------------------------------------------------
 
@@ -298,14 +298,14 @@ class Driver:
                 # An unreadable log is a disk that can no longer be trusted.
                 self.failed(f"the log cannot be read from index {load.first}: {problem}")
             else:
-                self._loop.call_soon_threadsafe(self.feed, Loaded(load, entries))
+                self._loop.call_soon_threadsafe(self.process, Loaded(load, entries))
 
         self._readers.submit(read)
 
     def _tick(self, heartbeats: float = 1.0) -> None:
         """Tick the replica, run deferred applies and pruning, and schedule the next tick."""
         self._ticking = self._loop.call_later(heartbeats * self._heartbeat_ms / 1000, self._tick)
-        self.feed(Tick())
+        self.process(Tick())
         # The store applies before it writes, so let a pending write and its Ack go first, once.
         self._apply_due = self._persisted < self._written and not self._apply_due
         if not self._apply_due:
@@ -351,7 +351,7 @@ class Snapshots:
     def make(self, node: str) -> None:
         """Start creating a snapshot for peer `node`; the replica later receives `SnapshotMade`."""
 
-        def made(future: Future[SnapshotFile]) -> None:
+        def on_snapshot_done(future: Future[SnapshotFile]) -> None:
             """Pass the finished snapshot to the replica, or log why it failed."""
             problem = future.exception()
             if problem is not None:
@@ -360,16 +360,16 @@ class Snapshots:
             file = future.result()
             self._feed(SnapshotMade(node, file.index, file.epoch, file.hash))
 
-        def relay(future: Future[SnapshotFile]) -> None:
+        def forward_to_loop(future: Future[SnapshotFile]) -> None:
             """Move the completion callback from the store's thread to the event loop."""
-            self._loop.call_soon_threadsafe(made, future)
+            self._loop.call_soon_threadsafe(on_snapshot_done, future)
 
         try:
             making = self._store.make_snapshot()
         except (StoreFailed, StoreClosed) as problem:
             self._log("snapshot", f"could not be created for {node}: {problem}")
         else:
-            making.add_done_callback(relay)
+            making.add_done_callback(forward_to_loop)
 
     def fetch(self, node: str, offer: Offer) -> None:
         """Start downloading a snapshot; `SnapshotFetched` or `SnapshotMissed` follows."""
@@ -392,6 +392,7 @@ class Snapshots:
             await asyncio.gather(self._task, return_exceptions=True)
 
     def _download_path(self, offer: Offer) -> Path:
+        """Return the file to which the snapshot that a peer offers is downloaded."""
         return self._store.snapshot_part(offer.index, offer.hash)
 
     async def _fetch(self, node: str, offer: Offer) -> None:

@@ -143,7 +143,7 @@ class Engine(Protocol):
         """
         ...
 
-    async def interim(self, terminal: str, service: int) -> Interim | Refusal:
+    async def read_interim_totals(self, terminal: str, service: int) -> Interim | Refusal:
         """Return a terminal's open totals from this replica (R2); `service` 0 means all.
 
         Returns a `Refusal` if a service window blocks the read. Raises `StorageDown`.
@@ -185,7 +185,7 @@ class Engine(Protocol):
         """Return the committed, possibly stale rows found for `keys`. Raises `StorageDown`."""
         ...
 
-    async def order_windows(self, text: bytes) -> WindowsReply:
+    async def replace_windows(self, text: bytes) -> WindowsReply:
         """Replace the service windows, or reply with the reason for rejecting them."""
         ...
 
@@ -210,7 +210,7 @@ class QuorumLog(Protocol):
         """
         ...
 
-    def since(self, after_index: int) -> AsyncIterator[list[str]]:
+    def export_since(self, after_index: int) -> AsyncIterator[list[str]]:
         """Stream the ledger records after `after_index` as JSON lines, in the format of `export`.
 
         Then, of kind "possible", the commands that are in the log here and not in the ledger: this

@@ -70,7 +70,7 @@ class GroupCommit:
         self._last_start = -inf
 
     def is_complete(self, waiting: int, batches_in_flight: int) -> bool:
-        """Whether enough commands are waiting to start a batch before it is due."""
+        """Whether enough commands are waiting to start a batch before its scheduled time."""
         return waiting >= (self._full_size if batches_in_flight else self._expected_size)
 
     def due_at(self, batches_in_flight: int) -> float:
@@ -82,7 +82,7 @@ class GroupCommit:
         self._last_start = now
         start_batch()
 
-    def committed(self, started_at: float, now: float, size: int, outstanding: int) -> None:
+    def record_commit(self, started_at: float, now: float, size: int, outstanding: int) -> None:
         """Update the concurrency and commit time estimates after a batch has committed.
 
         `outstanding` counts the commands that had no response yet, including this batch's.
@@ -120,8 +120,8 @@ class PipelinedGroupCommit(GroupCommit):
         self._last_start, self._group_answered_at = now, -inf
         self._pacer.run(start_batch)
 
-    def committed(self, started_at: float, now: float, size: int, outstanding: int) -> None:
+    def record_commit(self, started_at: float, now: float, size: int, outstanding: int) -> None:
         """Update the batching estimates after a commit, and detect callers that run in lockstep."""
-        super().committed(started_at, now, size, outstanding)
+        super().record_commit(started_at, now, size, outstanding)
         if GROUP_SIZE <= size == outstanding:
             self._group_answered_at = now

@@ -105,32 +105,32 @@ class Metrics(Collector):
         self._snapshot_sent = 0
         self._snapshot_received = 0
 
-    def settled(self, service: int, outcome: int, seconds: float) -> None:
+    def record_reply(self, service: int, outcome: int, seconds: float) -> None:
         """Record a reply and its latency. `service` is 0 for a close of all services."""
         self._settled[service, outcome] += 1
         self._latency.observe(seconds)
 
-    def waits(self) -> Sequence[int]:
+    def latency_bucket_counts(self) -> Sequence[int]:
         """Return the reply counts per latency bucket of `LATENCY_S`, then the overflow bucket."""
         return self._latency.counts
 
-    def refused(self, reason: str) -> None:
+    def record_rejection(self, reason: str) -> None:
         """Count a rejected request."""
         self._refused[reason] += 1
 
-    def batch(self, commands: int) -> None:
+    def record_batch(self, commands: int) -> None:
         """Record the size of a proposed batch."""
         self._batches.observe(commands)
 
-    def takeover(self) -> None:
+    def record_takeover(self) -> None:
         """Count that this node became leader."""
         self._takeovers += 1
 
-    def snapshot_sent(self, size: int) -> None:
+    def record_snapshot_sent(self, size: int) -> None:
         """Count snapshot bytes sent to a peer."""
         self._snapshot_sent += size
 
-    def snapshot_received(self, size: int) -> None:
+    def record_snapshot_received(self, size: int) -> None:
         """Count snapshot bytes received."""
         self._snapshot_received += size
 

@@ -17,7 +17,7 @@ from node.settings import Peer, load
 RELOAD_INTERVAL_S: Final = 1.0
 
 
-async def moved_peers(
+async def watch_peer_addresses(
     path: Path, peers: Iterable[Peer], interval_s: float = RELOAD_INTERVAL_S
 ) -> AsyncIterator[Peer]:
     """Poll the settings file, and yield each of `peers` whenever its addresses change.

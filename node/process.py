@@ -39,7 +39,7 @@ from node.driver import Progress
 from node.host_monitor import HostMonitor
 from node.ledger.commands import newest_format
 from node.metrics import DiskMetrics, Metrics
-from node.peer_addresses import moved_peers
+from node.peer_addresses import watch_peer_addresses
 from node.rebuild.files import save_identity
 from node.rebuild.policy import READY, DiskIdentity
 from node.rebuild.rebuilder import Rebuilder
@@ -112,7 +112,7 @@ class Node:
         )
 
     async def run(self) -> int:
-        """Run until told to stop. Returns the exit code."""
+        """Start the servers and the replica, run until told to stop, and return the exit code."""
         settings = self._settings
         loop = asyncio.get_running_loop()
         self._stopping = asyncio.Event()
@@ -139,10 +139,8 @@ class Node:
             connected=self._peers.connected,
             clock_ms=wall_ms,
             steady_ms=steady_ms,
-            pacer=(pacer := CpuPacer()),
+            pacer=CpuPacer(is_saturated=lambda: self._engine.admission.is_saturated(loop.time())),
         )
-        loop_time = asyncio.get_running_loop().time
-        pacer.is_saturated = lambda: engine.admission.is_saturated(loop_time())
         self._driver = engine.driver
         self._metrics = metrics = Metrics(
             engine.status,
@@ -151,9 +149,9 @@ class Node:
             reasons=REASONS,
             queued=lambda: len(engine.admission) + engine.batcher.queued,
         )
-        engine.batcher.on_batch = metrics.batch
-        engine.on_serving = metrics.takeover
-        engine.waits = metrics.waits
+        engine.batcher.on_batch = metrics.record_batch
+        engine.on_serving = metrics.record_takeover
+        engine.waits = metrics.latency_bucket_counts
         stages = None
         if settings.limits.stage_timing:
             stages = StageRecorder(settings.node, metrics.stages)
@@ -185,7 +183,9 @@ class Node:
         servers: tuple[grpc.aio.Server, ...] = ()
         try:
             access_checks = self._access_checks(session)
-            handlers = [sales.handler(SalesReader(self._store).open_day, READ_ERRORS, self._tls)]
+            handlers = [
+                sales.build_handler(SalesReader(self._store).open_day, READ_ERRORS, self._tls)
+            ]
             handlers.append(self._backup.handler())
             servers = make_servers(
                 settings,
@@ -201,13 +201,19 @@ class Node:
             for server in servers:
                 await server.start()
             disk = DiskMetrics(settings.folder)
-            http.serve(metrics, engine.status, settings.bound(settings.metrics)[0], self._tls, disk)
+            http.serve(
+                metrics,
+                engine.status,
+                settings.addresses_to_bind(settings.metrics)[0],
+                self._tls,
+                disk,
+            )
             self._store.start(self._driver)
             session.on_clock = engine.batcher.stamps.observe_peer_clock
             self._driver.session = session
             self._driver.start()
             engine.health.start()
-            for address in settings.bound(settings.replication):
+            for address in settings.addresses_to_bind(settings.replication):
                 await self._listener.listen(address)
             self._peers.start()
             await session.start()
@@ -257,7 +263,7 @@ class Node:
             peer.node,
             path_addresses(peer.replication, peer.paths),
             self._build_handshake,
-            lambda node: self._driver.feed(PeerRefused(node)),
+            lambda node: self._driver.process(PeerRefused(node)),
             lambda node, why: self._log.write("rejected", f"by {node}: {why}"),
             tls=self._tls,
         )
@@ -266,7 +272,7 @@ class Node:
         """Reconnect to each peer whose address changes in the settings file."""
         if self._settings_file is None:
             return
-        async for peer in moved_peers(self._settings_file, self._settings.others):
+        async for peer in watch_peer_addresses(self._settings_file, self._settings.others):
             self._nodes[:] = [peer if each.node == peer.node else each for each in self._nodes]
             self._engine.set_endpoint(peer.node, peer.terminals)
             await self._peers.replace(self._make_peer_link(peer))
@@ -280,8 +286,8 @@ class Node:
             sites,
             self._store.snapshot_file,
             self._settings.limits.snapshot_bytes_s,
-            self._metrics.snapshot_sent,
-            guard=self._store.guard,
+            self._metrics.record_snapshot_sent,
+            guard=self._store.halt_on_read_error,
         )
         return Listener(
             self._build_handshake,
@@ -319,7 +325,7 @@ class Node:
             request,
             part,
             progress=progress,
-            on_received=self._metrics.snapshot_received,
+            on_received=self._metrics.record_snapshot_received,
             tls=self._tls,
         )
 
@@ -432,6 +438,7 @@ class Node:
             session.publish(self._driver.replica.state.log.last_index, health)
 
     def _log_event(self, kind: str, detail: str) -> None:
+        """Write an event to the node's log, and to etcd if its kind is in `RECORDED`."""
         self._on_event(Event(kind, detail))
 
     async def _shut_down(self, session: Session, servers: tuple[grpc.aio.Server, ...]) -> None:

@@ -17,7 +17,6 @@ from typing import Any, ParamSpec, TypeVar
 import msgspec
 
 from coordinator.election_messages import ConfigurationSeen, ElectionEvent
-from coordinator.keyvalue import EtcdRequestError
 from coordinator.records import PROBE_KEY
 from kessai_wire.control_pb2 import (
     AuditReply,
@@ -31,11 +30,11 @@ from kessai_wire.control_pb2 import (
 from node import audit
 from node.api.shedding import AdmissionQueue
 from node.batcher import Batcher
+from node.cluster_operations import ClusterOperations, not_leader_message
 from node.command_queue import Answer
 from node.driver import Driver, Receipts
 from node.engine import (
     RECENT_BATCHES_KEPT,
-    EtcdUnavailable,
     InquiryResult,
     NoQuorum,
     NotLeader,
@@ -47,17 +46,17 @@ from node.engine import (
 from node.health.monitor import HealthMonitor
 from node.ledger.admission import Refusal
 from node.ledger.apply import Interim
-from node.ledger.commands import Command, newest_format
+from node.ledger.commands import Command
 from node.ledger.contracts import RegistryView
 from node.ledger.tables import Table
 from node.ledger.windows import (
     Windows,
+    boundary_command,
     decode_windows,
-    edge,
     encode_windows,
-    is_order,
-    order,
-    order_events,
+    is_control_entry,
+    schedule_command,
+    schedule_events,
 )
 from node.replication import Replica
 from node.replication import interface as core
@@ -66,7 +65,7 @@ from node.replication.leader import Leader
 from node.replication.messages import Promise
 from node.replication.replica import Halted
 from node.stages import LogTimer
-from node.status import fence_reply, node_status, upgrade_blocker
+from node.status import fence_reply, node_status
 from node.storage import Storage, StoreClosed, StoreFailed
 
 QUORUM_CHECK_MS = 50
@@ -127,7 +126,7 @@ class ReplicatedLedger:
         """Returns this node's latency histogram; set by the owner of the metrics."""
         self.log_timer: LogTimer | None = None
         self.extend_status: Callable[[NodeStatus], object] = lambda status: None
-        self._no_change_in_flight = asyncio.Event()  # refers to configuration changes
+        self._operations = ClusterOperations(driver)
         self.on_serving: Callable[[], None] = lambda: None
         driver.on_answer = self._on_answer
         driver.on_receipts = self._on_receipts
@@ -137,6 +136,7 @@ class ReplicatedLedger:
 
     @property
     def _replica(self) -> Replica:
+        """This node's replication state machine."""
         return self.driver.replica
 
     def set_endpoint(self, node: str, address: str) -> None:
@@ -147,12 +147,10 @@ class ReplicatedLedger:
         """The payment address of the current or incoming leader, or "" if unknown."""
         return self._terminals.get(self._replica.leader or self._transfer_target, "")
 
-    def _not_leader_message(self) -> str:
-        return f"this node is not the leader (leader: {self._replica.leader or 'unknown'})"
-
     # -- calls from the API ---------------------------------------------------------------------
 
     def submit(self, command: Command) -> asyncio.Future[Answer]:
+        """Queue a command for replication, and return a future for its receipt or refusal."""
         self._require_serving()
         return self.batcher.submit(command)
 
@@ -174,6 +172,7 @@ class ReplicatedLedger:
         raise NotLeader(endpoint, silent_ms)
 
     async def inquire(self, key: str) -> InquiryResult:
+        """Look up an idempotency key with a linearizable read (R1)."""
         self._require_serving(probe=key == PROBE_KEY)
         if len(self._pending_requests) + self._inquiries >= READS_BOUND:
             raise Overloaded()
@@ -201,7 +200,7 @@ class ReplicatedLedger:
         answer: asyncio.Future[Any] = self._loop.create_future()
         self._pending_requests[number] = answer
         answer.add_done_callback(lambda _: self._pending_requests.pop(number, None))
-        self.driver.feed(make_input(number))
+        self.driver.process(make_input(number))
         return answer
 
     async def _read(self, read: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
@@ -226,18 +225,19 @@ class ReplicatedLedger:
         finally:
             self._client_reads -= 1
 
-    async def interim(self, terminal: str, service: int) -> Interim | Refusal:
+    async def read_interim_totals(self, terminal: str, service: int) -> Interim | Refusal:
         """Return a terminal's totals since its last close, from this replica (R2)."""
-        return await self._read_for_client(self._store.interim, terminal, service)
+        return await self._read_for_client(self._store.read_interim_totals, terminal, service)
 
     async def read_rows(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
+        """Return this replica's rows of a ledger table that exist among `keys`."""
         return await self._read_for_client(self._store.read_rows, table, keys)
 
-    async def order_windows(self, text: bytes) -> WindowsReply:
+    async def replace_windows(self, text: bytes) -> WindowsReply:
         """Replace the service windows, or reply with the reason for rejecting them."""
         now_ms = self.batcher.stamps.next()
         if not self._serving:
-            return WindowsReply(refused=self._not_leader_message())
+            return WindowsReply(refused=not_leader_message(self._replica))
         if self._replica.state.log_format < 2:
             return WindowsReply(refused="the log format is too old: run `kessai upgrade finish`")
         try:
@@ -245,54 +245,27 @@ class ReplicatedLedger:
         except msgspec.MsgspecError as problem:
             return WindowsReply(refused=str(problem))
         why = self.windows.refusal(wanted, now_ms, self._replica.state.log_format)
-        if not why and isinstance(await self.batcher.submit(order(wanted)), Refusal):
+        if not why and isinstance(await self.batcher.submit(schedule_command(wanted)), Refusal):
             why = "the windows were changed concurrently"
         return await self.read_windows(why)
 
     async def read_windows(self, refused: str = "") -> WindowsReply:
+        """Return the service window schedule and the ledger's time, with any `refused` reason."""
         windows = await self._read(self._store.windows)
         now_ms = self.batcher.stamps.next()
         return WindowsReply(windows=encode_windows(windows), now_ms=now_ms, refused=refused)
 
     async def handover(self, target: str) -> MoveReply:
-        return self._start_transfer(core.HandoverRequested(target))
+        """Start transferring leadership to node `target`, or to any member if it is "" (H1)."""
+        return self._operations.start_transfer(core.HandoverRequested(target))
 
     async def switch_site(self, site: str) -> MoveReply:
-        return self._start_transfer(core.SwitchRequested(site))
-
-    def _start_transfer(self, request: core.HandoverRequested | core.SwitchRequested) -> MoveReply:
-        """Start a leadership transfer; reply with its target or the reason for rejecting it."""
-        leader = self._replica.role
-        if not isinstance(leader, Leader):
-            return MoveReply(reason=self._not_leader_message())
-        before = leader.move
-        self.driver.feed(request)
-        if self._replica.role is leader and leader.move is not None and leader.move is not before:
-            return MoveReply(started=True, target=leader.move.target.node)
-        return MoveReply(reason=leader.move_refused or self._replica.state.last_change)
+        """Start a planned switchover that makes `site` the active site (H2)."""
+        return self._operations.start_transfer(core.SwitchRequested(site))
 
     async def finish_upgrade(self, copies_min: int = 0) -> FinishUpgradeReply:
         """Raise `copies_min` and the log format, if every node supports the newest (E6)."""
-        state, leader = self._replica.state, self._replica.role
-        if not isinstance(leader, Leader) or self.driver.session is None:
-            return FinishUpgradeReply(refused=self._not_leader_message())
-        reads = {state.me.node: newest_format()}
-        for node in state.identity.peers:
-            record = self.driver.session.nodes.get(node)
-            reads[node] = record.log_format if record is not None else 0
-        newest = max(reads.values())
-        refused = "; ".join(upgrade_blocker(*each) for each in reads.items() if each[1] < newest)
-        copies_min = max(copies_min, leader.configuration.copies_min)
-        due = newest > state.log_format or copies_min > leader.configuration.copies_min
-        if not refused and due:
-            self._no_change_in_flight.clear()
-            self.driver.feed(core.UpgradeRequested(newest, copies_min))
-            refused = leader.move_refused
-            if not refused:
-                await self._no_change_in_flight.wait()
-                if state.log_format < newest or leader.configuration.copies_min < copies_min:
-                    refused = f"the change was not made ({state.last_change}): try again"
-        return FinishUpgradeReply(log_format=state.log_format, refused=refused)
+        return await self._operations.finish_upgrade(copies_min)
 
     async def recent_batches(self, after_index: int) -> CourseReply:
         """Return statistics of the recent batches after an index, and the latency histogram."""
@@ -302,36 +275,27 @@ class ReplicatedLedger:
         """Durably promise to reject leaders older than `epoch`, during a forced failover (X4)."""
         if isinstance(self._replica.role, Halted):
             raise StorageDown(self._replica.role.reason)
-        if not await self._is_forced_failover_epoch(epoch):
+        if not await self._operations.is_forced_failover_epoch(epoch):
             return fence_reply(self._replica, promised=False)
         reply: FenceReply = await self._request_from_replica(
             lambda number: core.FenceRequested(number, epoch)
         )
         return reply
 
-    async def _is_forced_failover_epoch(self, epoch: int) -> bool:
-        """Whether a forced failover holds the leader key at `epoch`.
-
-        Promising a fabricated epoch would lock out every leader below it.
-        """
-        if self.driver.session is None:
-            raise EtcdUnavailable("this node is still starting")
-        try:
-            return await self.driver.session.promotion_epoch() == epoch
-        except EtcdRequestError as problem:
-            raise EtcdUnavailable(f"cannot verify epoch {epoch} in etcd: {problem}") from problem
-
     async def audit(self, at_index: int, incremental: bool = False) -> AuditReply:
+        """Check the ledger's consistency at log index `at_index` (0: now); return the report."""
         return await audit.audit(self._store, self._replica.state.me.node, at_index, incremental)
 
     def export(self, at_index: int) -> AsyncIterator[list[str]]:
+        """Stream the ledger at log index `at_index` (0: now) as chunks of JSON lines."""
         return audit.export(self._store, at_index)
 
-    def since(self, after_index: int) -> AsyncIterator[list[str]]:
+    def export_since(self, after_index: int) -> AsyncIterator[list[str]]:
         """Stream the records after `after_index`, then the unapplied commands of the log."""
-        return audit.since(self._store, after_index)
+        return audit.export_since(self._store, after_index)
 
     def status(self) -> NodeStatus:
+        """Build this node's current status, including replication, load and health."""
         status = node_status(
             self.driver,
             self._store,
@@ -368,7 +332,7 @@ class ReplicatedLedger:
             except StoreFailed:
                 return  # the store has reported the failure, and the replica has halted
             self.cluster_id = cluster_id
-        self.driver.feed(event)
+        self.driver.process(event)
 
     # -- callbacks of the driver ----------------------------------------------------------------
 
@@ -405,7 +369,7 @@ class ReplicatedLedger:
             self._recent_batches.append((index, stamp_ms, len(answers)))
             if stamp_ms and self._is_fresh_entry(index):
                 self.batcher.stamps.observe_leader(stamp_ms)
-            if is_order(answers) and self._serving:
+            if is_control_entry(answers) and self._serving:
                 self._on_control_entry(answers[0].key)
         self.batcher.on_receipts(receipts)
 
@@ -413,7 +377,7 @@ class ReplicatedLedger:
         """Reload windows and registry after a control entry, before later requests are checked."""
         self.registry = self.registry.refreshed()
         before, self.windows = self.windows, self._store.windows()
-        for kind, detail in order_events(self.windows, key, changed=self.windows != before):
+        for kind, detail in schedule_events(self.windows, key, changed=self.windows != before):
             self._on_event(core.Event(kind, detail))
 
     def _log_window_boundary(self) -> None:
@@ -421,7 +385,7 @@ class ReplicatedLedger:
         edge_ms = self.windows.last_edge_ms(self.batcher.stamps.next())
         if edge_ms > self._edge_ms:
             with suppress(Overloaded):  # tried again at the next look
-                self.batcher.submit(edge(edge_ms)).add_done_callback(
+                self.batcher.submit(boundary_command(edge_ms)).add_done_callback(
                     self._retry_boundary_on_failure
                 )
                 self._edge_ms = edge_ms
@@ -458,14 +422,14 @@ class ReplicatedLedger:
             self.log_timer.clear()
 
     def _advance_stage_timer(self) -> None:
+        """Report the durable and committed log indexes to the per-stage latency timer, if any."""
         if self.log_timer:
             self.log_timer.advance(self._replica.state.durable_index, self._replica.state.commit)
 
     def _on_step(self) -> None:
         """Refresh the cached serving, quorum and transfer state after each replica step."""
         replica = self._replica
-        if not isinstance(replica.role, Leader) or replica.role.change is None:
-            self._no_change_in_flight.set()
+        self._operations.on_step()
         if isinstance(replica.role, Leader) and replica.role.move is not None:
             self._transfer_target = replica.role.move.target.node
         elif replica.leader:

@@ -59,16 +59,16 @@ def make_servers(
         access=access_checks[0],
         admission=engine.admission,
     )
-    for address in settings.bound(settings.terminals):
+    for address in settings.addresses_to_bind(settings.terminals):
         listen(terminals, address, tls.server(shops=True) if tls else None)
     operators = build_server(
-        [control.handler(engine), *control_handlers],
+        [control.build_handler(engine), *control_handlers],
         services=[control.SERVICE],
         health=Health({control.SERVICE: lambda: True}),
         message_bytes=settings.limits.message_bytes,
         access=access_checks[1],
     )
-    for address in settings.bound(settings.peers):
+    for address in settings.addresses_to_bind(settings.peers):
         listen(operators, address, tls.server() if tls else None)
     return terminals, operators
 

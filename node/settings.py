@@ -137,7 +137,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     external_etcd: ExternalEtcd | None = None
     rebuild: Rebuild = Rebuild()
 
-    def bound(self, address: str) -> tuple[str, ...]:
+    def addresses_to_bind(self, address: str) -> tuple[str, ...]:
         """Return the local addresses to bind in order to serve the advertised `address`."""
         return bind_addresses(address, self.paths, self.listen)
 
@@ -150,7 +150,7 @@ def load(path: Path) -> Settings:
     for name in ("terminals", "peers", "replication", "metrics"):
         address: str = getattr(settings, name)
         if settings.listen:
-            address = settings.bound(address)[0]
+            address = settings.addresses_to_bind(address)[0]
         if not settings.tls and not address.startswith(("127.", "localhost:", "[::1]:")):
             raise SettingsError(
                 f"{path}: {name}: {address} is not on loopback and needs a certificate (`tls`)"

@@ -48,8 +48,8 @@ def node_status(
         serving=serving,
         reason=reason,
         settled=settled,
-        mode=mode(configuration, state.identity.batches),
-        manoeuvre=manoeuvre(replica),
+        mode=replication_mode(configuration, state.identity.batches),
+        manoeuvre=describe_transition(replica),
         last_set_change=state.last_set_change,
         prune_index=store.prune_index,
         audit_progress=store.audit_progress,
@@ -89,7 +89,7 @@ def add_damage(status: NodeStatus, damage: str, next_step: str) -> None:
     status.reason = f"{damage}; {next_step}"
 
 
-def mode(configuration: Configuration | None, batches: Collection[str]) -> str:
+def replication_mode(configuration: Configuration | None, batches: Collection[str]) -> str:
     """The replication mode: "in sync", "degraded" (X2), "batches" (X6) or "one site".
 
     Empty until the cluster has a configuration.
@@ -104,7 +104,7 @@ def mode(configuration: Configuration | None, batches: Collection[str]) -> str:
     return "batches" if standby in batches else "degraded"
 
 
-def manoeuvre(replica: Replica) -> str:
+def describe_transition(replica: Replica) -> str:
     """Describe the takeover, membership change or transfer in progress, if any."""
     role = replica.role
     if isinstance(role, Takeover):

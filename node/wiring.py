@@ -20,10 +20,10 @@ from node.failover_events import FailoverReporter
 from node.group_commit import Pacer
 from node.health.monitor import HealthMonitor
 from node.health.processor import HostProcessor, Processor
-from node.ledger.admission import offered_only, supported_only
-from node.ledger.contracts import contracted_only
+from node.ledger.admission import with_log_format_check, with_offered_check
+from node.ledger.contracts import with_registry_check
 from node.ledger.references import failover_offset
-from node.ledger.windows import within_hours
+from node.ledger.windows import with_window_check
 from node.replicated_ledger import ReplicatedLedger
 from node.replication import Identity, Log, Replica, Timings
 from node.replication.interface import Event, HandoverRequested
@@ -140,12 +140,12 @@ def make_engine(
     driver.on_clock = stamps.observe_peer_clock
     # A later stamp must not be less than the newest there (C3).
     stamps.observe_applied(newest_stamp(reversed(recovered.entries), recovered.meta.prune_stamp_ms))
-    admit = supported_only(lambda: replica.state.log_format, store.admit)
-    admit = contracted_only(lambda: engine.registry, admit)
+    admit = with_log_format_check(lambda: replica.state.log_format, store.admit)
+    admit = with_registry_check(lambda: engine.registry, admit)
     batcher = Batcher(
-        admit=within_hours(
+        admit=with_window_check(
             lambda: engine.windows,
-            offered_only(settings.site, settings.services, admit),
+            with_offered_check(settings.site, settings.services, admit),
             lambda merchant: engine.registry.contracts(merchant),
         ),
         propose=driver.propose,
@@ -187,7 +187,7 @@ async def hand_over(driver: Driver) -> None:
     for _ in range(_HANDOVER_ATTEMPTS):
         if not isinstance(driver.replica.role, Leader):
             break
-        driver.feed(HandoverRequested(""))
+        driver.process(HandoverRequested(""))
         for _ in range(_POLLS_PER_ATTEMPT):
             role = driver.replica.role
             if not isinstance(role, Leader) or (role.move is None and role.change is None):

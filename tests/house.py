@@ -21,7 +21,12 @@ MAX_LINES: Final = 500
 
 # Each library may be imported only by the listed modules and packages.
 IMPORTERS: Final[dict[str, tuple[str, ...]]] = {
-    "aetcd": ("coordinator.etcd", "coordinator.etcd_admin", "loadtest.bench.etcd_peer"),
+    "aetcd": (
+        "coordinator.etcd",
+        "coordinator.etcd_admin",
+        "coordinator.etcd_member",
+        "loadtest.bench.etcd_peer",
+    ),
     "apsw": (
         "deploy.merchants.notices.outbox",
         "loadtest.load.replay",

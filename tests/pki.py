@@ -70,7 +70,7 @@ def issue_as_a6be0eb(folder, holders, usages=BOTH_USAGES):
 
 def handshake(client, server, *, strict=False):
     """Connect two `Credentials`; return the client's name as the server sees it."""
-    connecting, listening = client.to_connect(), server.to_listen()
+    connecting, listening = client.client_context(), server.server_context()
     if strict:
         connecting.verify_flags |= ssl.VERIFY_X509_STRICT
         listening.verify_flags |= ssl.VERIFY_X509_STRICT
@@ -80,7 +80,7 @@ def handshake(client, server, *, strict=False):
     for end in (near, far) * 3:
         with suppress(ssl.SSLWantReadError):
             end.do_handshake()
-    return str(server.other_end(far))
+    return str(server.identify_peer(far))
 
 
 def snapshot(folder):

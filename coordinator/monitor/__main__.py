@@ -13,7 +13,7 @@ from pathlib import Path
 
 import uvloop
 
-from coordinator.clocks import stamp, wall_ms
+from coordinator.clocks import new_event_stamp, wall_ms
 from coordinator.etcd import EtcdClient
 from coordinator.etcd_credentials import EtcdCredentials
 from coordinator.event_log import EventRecorder
@@ -60,7 +60,7 @@ async def _run(settings: CoordinatorSettings, tls: Credentials | None) -> int:
         return 2
     recorder = EventRecorder(etcd, Keys(settings.cluster), settings.name, settings.place, wall_ms)
     monitor = Monitor(
-        settings, etcd, recorder, log.write, lambda at: GrpcProbeChannel(at, tls), stamp
+        settings, etcd, recorder, log.write, lambda at: GrpcProbeChannel(at, tls), new_event_stamp
     )
     stop_signal = asyncio.ensure_future(stopping.wait())
     work = [

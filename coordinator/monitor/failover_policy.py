@@ -104,7 +104,7 @@ def describe_outage(report: View, configuration: Configuration, switching: Switc
     """Describe the active site's outage if this report is a vote for failover; otherwise ""."""
     active = configuration.active_site
     silent_ms = site_silence_ms(report, configuration)
-    if max(report.unserved_ms, silent_ms) < patience_ms(report, configuration, switching):
+    if max(report.unserved_ms, silent_ms) < failover_delay_ms(report, configuration, switching):
         return ""
     if 0 <= report.failover_ms < FAILOVER_COOLDOWN_MS:
         return ""
@@ -139,7 +139,7 @@ def site_silence_ms(report: View, configuration: Configuration) -> int:
     return min(silences, default=0) if len(silences) >= majority(len(members)) else 0
 
 
-def patience_ms(report: View, configuration: Configuration, switching: Switching) -> float:
+def failover_delay_ms(report: View, configuration: Configuration, switching: Switching) -> float:
     """How long the active site must be unavailable before this location votes for failover."""
     if report.awaited:
         return max(STARTUP_GRACE_MS, switching.agree_ms)

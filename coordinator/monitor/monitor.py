@@ -25,14 +25,14 @@ from coordinator.monitor.failover_policy import (
     Decision,
     decide,
     describe_outage,
-    patience_ms,
+    failover_delay_ms,
 )
 from coordinator.monitor.probe import Probe, ProbeChannel
 from coordinator.monitor.settings import CoordinatorSettings, MonitoredNode
 from coordinator.monitor.site_health import ProbeResult, ReportTracker, SiteHealth
 from coordinator.records import Keys, ReportRecord
 from coordinator.settings import path_addresses
-from coordinator.site_switch import switch
+from coordinator.site_switch import switch_active_site
 from coordinator.structured_log import NO_FACTS
 from coordinator.transactions import state_from_outcome
 
@@ -113,19 +113,19 @@ class Monitor:
     async def _probe_loop(self, node: MonitoredNode) -> None:
         """Probe one node repeatedly."""
 
-        def late(result: ProbeResult) -> None:
+        def record_late_response(result: ProbeResult) -> None:
             """Record a probe response that arrived after its deadline."""
             now_ms = self._awake.now_ms()
             self._health.record_probe(node.node, result, now_ms, now_ms)
             self._update_probe_rate()
 
         channels = [self._dial(each) for each in path_addresses(node.terminals, node.paths)]
-        probe = Probe(channels, self._switching.probe_deadline_ms, late)
+        probe = Probe(channels, self._switching.probe_deadline_ms, record_late_response)
         loop = asyncio.get_running_loop()
         try:
             while True:
                 begun_ms, sent_ms = _now_ms(), self._awake.now_ms()
-                serves = self._health.serves(node.node)
+                serves = self._health.is_node_serving(node.node)
                 alarm = (
                     loop.call_later(probe.late_s, self._set_fast_probing, True) if serves else None
                 )
@@ -137,7 +137,7 @@ class Monitor:
                 await _sleep_until(
                     begun_ms + max(self._probe_interval_ms(result), 2000 * probe.recent_latency_s)
                 )
-                if not self._health.serves(node.node):
+                if not self._health.is_node_serving(node.node):
                     await _sleep_until(begun_ms + FOLLOWER_PROBE_MS, self._fault_suspected)
         finally:
             await probe.close()
@@ -162,7 +162,9 @@ class Monitor:
 
     def _update_probe_rate(self) -> None:
         """Adjust how often nodes are probed and etcd is health-checked."""
-        self._set_fast_probing(not self._health.served or self._etcd_down_since_ms is not None)
+        self._set_fast_probing(
+            not self._health.is_site_serving or self._etcd_down_since_ms is not None
+        )
         self._etcd.set_health_checks(self._fault_suspected.is_set())
         self._check_outage()
 
@@ -174,7 +176,7 @@ class Monitor:
             self._fault_suspected.clear()
 
     def _check_outage(self) -> None:
-        """Start a report round at once if this coordinator has a new vote for failover."""
+        """Publish a health report at once if this coordinator has a new vote for failover."""
         if (
             self._fault_suspected.is_set()
             and not self._outage_reported
@@ -187,7 +189,7 @@ class Monitor:
 
     def _has_recent_vote(self) -> bool:
         """Whether this coordinator voted for a failover within the last `VOTE_RUSH_MS`."""
-        return self._health.voting_ms(self._awake.now_ms()) < VOTE_RUSH_MS
+        return self._health.since_first_vote_ms(self._awake.now_ms()) < VOTE_RUSH_MS
 
     async def _poll_clock(self) -> None:
         """Keep the clock that excludes process pauses up to date, and check for a site outage."""
@@ -199,12 +201,12 @@ class Monitor:
             await _sleep_until(begun_ms + 2 * CLOCK_POLL_MS, self._fault_suspected)
 
     async def _run_rounds(self) -> None:
-        """Run report rounds until cancelled, more often while a fault is suspected."""
+        """Publish and evaluate health reports until cancelled, faster during a suspected fault."""
         while True:
             begun_ms = _now_ms()
             self._urgent.clear()
             try:
-                await self._round()
+                await self._run_round()
             except EtcdRequestError as problem:
                 self._on_etcd_unreachable(str(problem), begun_ms)
                 await _sleep_until(begun_ms + self._round_interval_ms())
@@ -215,8 +217,8 @@ class Monitor:
         """Return the time between health reports, which is shorter after a failover vote."""
         return VOTE_REPORT_MS if self._has_recent_vote() else REPORT_MS
 
-    async def _publish(self) -> Outcome:
-        """Write our report and read the cluster's state. Raises `EtcdRequestError`."""
+    async def _publish_report(self) -> Outcome:
+        """Write our health report, and read the cluster's state. Raises `EtcdRequestError`."""
         keys, own = self._keys, self._keys.report(self._settings.place)
         reads = (Get(keys.configuration), Get(keys.leader), Get(keys.pause))
         requests: list[asyncio.Task[Outcome]] = []
@@ -235,13 +237,13 @@ class Monitor:
                 if not request.cancel() and not request.cancelled():
                     request.exception()  # superseded by the result above
 
-    async def _round(self) -> None:
+    async def _run_round(self) -> None:
         """Publish our health report, and apply the failover policy to all coordinators' reports.
 
         Raises `EtcdRequestError`.
         """
         keys = self._keys
-        outcome = await self._publish()
+        outcome = await self._publish_report()
         self._paused = keys.pause in outcome.found
         listing = await self._etcd.list(keys.reports)
         self._on_etcd_reachable()
@@ -259,7 +261,7 @@ class Monitor:
         decision = decide(
             configuration, revision, mine, reports, self._switching, paused=self._paused
         )
-        await self._act(decision, revision)
+        await self._act_on_decision(decision, revision)
 
     def _build_report(self) -> ReportRecord:
         """Build this coordinator's current health report."""
@@ -276,22 +278,22 @@ class Monitor:
 
     # --- Acting -------------------------------------------------------------------------------
 
-    async def _act(self, decision: Decision, revision: int) -> None:
+    async def _act_on_decision(self, decision: Decision, revision: int) -> None:
         """Perform the failover that the policy decided on, or record why it is not performed."""
         self._summary = decision.why
         self._proposal = decision.why if decision.event == "switch-proposed" else ""
         if decision.to:
             self._summary = f"failing over to site {decision.to}: {decision.why}"
-            await self._switch(decision.to, decision.why, revision)
+            await self._fail_over(decision.to, decision.why, revision)
             return
         if decision.event not in ("", self._last_event):  # only when it changes
             self._record_event(decision.event, decision.why)
         self._last_event = decision.event
 
-    async def _switch(self, to: str, evidence: str, revision: int) -> None:
+    async def _fail_over(self, to: str, evidence: str, revision: int) -> None:
         """Attempt the guarded failover transaction, and log its outcome."""
         try:
-            done = await switch(
+            done = await switch_active_site(
                 self._etcd,
                 self._settings.cluster,
                 to,
@@ -328,7 +330,7 @@ class Monitor:
             description := describe_outage(mine, configuration, self._switching)
         ):
             kind, what = "unserved", f"unavailable from this location for {description}"
-            facts = {"patience_ms": int(patience_ms(mine, configuration, self._switching))}
+            facts = {"patience_ms": int(failover_delay_ms(mine, configuration, self._switching))}
         else:
             return
         self._outage_reported = not self._outage_reported

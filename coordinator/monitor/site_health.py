@@ -49,11 +49,11 @@ class SiteHealth:
         self._voted_at_ms: float | None = None
 
     @property
-    def served(self) -> bool:
+    def is_site_serving(self) -> bool:
         """Whether any node of the active site is known to be serving."""
-        return any(map(self.serves, self._nodes))
+        return any(map(self.is_node_serving, self._nodes))
 
-    def serves(self, node: str) -> bool:
+    def is_node_serving(self, node: str) -> bool:
         """Whether the given node is in the active site and serving requests."""
         seen = self._nodes[node]
         return seen.site == self.active_site and seen.result.reach is Reach.SERVES
@@ -63,7 +63,7 @@ class SiteHealth:
         if self._voted_at_ms is None:
             self._voted_at_ms = now_ms
 
-    def voting_ms(self, now_ms: float) -> float:
+    def since_first_vote_ms(self, now_ms: float) -> float:
         """Return the time since our first failover vote in this outage; infinite without one."""
         return math.inf if self._voted_at_ms is None else now_ms - self._voted_at_ms
 
@@ -78,7 +78,7 @@ class SiteHealth:
             self._voted_at_ms = None
             self.active_site = active_site
             self._unserved_ms = 0.0
-            self._awaited = not self.served
+            self._awaited = not self.is_site_serving
 
     def record_probe(self, node: str, result: ProbeResult, sent_ms: float, now_ms: float) -> None:
         """Record the result of a probe that started at `sent_ms`.
@@ -87,12 +87,12 @@ class SiteHealth:
         """
         self._advance(now_ms)
         took_ms = now_ms - sent_ms
-        was_served = self.served
+        was_served = self.is_site_serving
         seen = self._nodes[node]
         if result.reach is not seen.result.reach:
             seen.for_ms = took_ms
         seen.result, seen.leader_silent_ms = result, result.leader_silent_ms
-        if self.served:
+        if self.is_site_serving:
             self._unserved_ms = 0.0
             self._awaited = False
             self._voted_at_ms = None
@@ -128,7 +128,7 @@ class SiteHealth:
     def _advance(self, now_ms: float) -> None:
         """Add elapsed time to the downtime, the time since failover and each probe result's age."""
         step_ms, self._at_ms = now_ms - self._at_ms, now_ms
-        if self.active_site and not self.served:
+        if self.active_site and not self.is_site_serving:
             self._unserved_ms += step_ms
         if self._failover_ms is not None:
             self._failover_ms += step_ms
@@ -155,7 +155,7 @@ class ReportTracker:
         self._seen: dict[str, tuple[int, float | None]] = {}  # key: revision, when it changed
 
     def update(self, pairs: Iterable[KeyValue], now_ms: float) -> tuple[AgedReport, ...]:
-        """Record the reports now in etcd, and return the valid ones with their ages."""
+        """Track the health reports read from etcd; return the valid ones with their ages."""
         kept_looking = now_ms - self._looked_ms <= self._fresh_ms
         self._looked_ms = now_ms
         before, self._seen = self._seen, {}

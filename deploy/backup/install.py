@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final, Protocol
 
-from coordinator.bootstrap import InitialiseError, existing
+from coordinator.bootstrap import InitialiseError, read_configuration
 from coordinator.identity import CertificateError
 from coordinator.keyvalue import EtcdRequestError, KeyValueStore, Put
 from coordinator.records import Keys
@@ -257,7 +257,9 @@ def _require_stopped(cluster: ProcessCluster | SshCluster) -> None:
     topology, name = cluster.topology, cluster.topology.cluster
     if cluster.running():
         raise BackupError(f"{name} is running: {_ADVICE}")
-    if not topology.etcd and with_etcd(topology, lambda etcd_store: existing(etcd_store, name)):
+    if not topology.etcd and with_etcd(
+        topology, lambda etcd_store: read_configuration(etcd_store, name)
+    ):
         namespace = topology.external_etcd.prefix if topology.external_etcd else ""
         prefix = namespace + Keys(name).prefix
         raise BackupError(f"the external etcd knows {name}: delete the keys in {prefix}")

@@ -16,7 +16,7 @@ from deploy.backup.repository import Repository
 from deploy.backup.restore import BackupReader, Restored
 from deploy.operations import forced_promotion
 from deploy.operations.forced_promotion import LossReport
-from node.audit import possible_lines
+from node.audit import unapplied_command_lines
 from node.replication.log import Entry
 from node.storage import StoreRefused
 from node.storage.comparison import LedgerFile, open_ledger
@@ -116,7 +116,9 @@ class LeftOut:
     def _add_possible(self, kept: LedgerFile, entries: Iterable[Entry]) -> None:
         """Notes backed-up payment requests that may have settled but are not in the restore."""
         for entry in entries:
-            lines = {msgspec.json.decode(line)["key"]: line for line in possible_lines(entry)}
+            lines = {
+                msgspec.json.decode(line)["key"]: line for line in unapplied_command_lines(entry)
+            }
             known = kept.known_keys(lines)
             self._possible.update((key, line) for key, line in lines.items() if key not in known)
 

@@ -9,7 +9,7 @@ from typing import Final
 
 import click
 
-from coordinator.bootstrap import existing
+from coordinator.bootstrap import read_configuration
 from coordinator.configuration import Configuration
 from coordinator.keyvalue import EtcdRequestError
 from deploy.cli import options
@@ -169,6 +169,6 @@ def _stop(cluster: Cluster, *, keep_etcd: bool) -> Configuration:
 def _read_configuration(topology: Topology) -> Configuration | None:
     """Reads the cluster configuration from etcd; None if it is missing or etcd is unavailable."""
     try:
-        return with_etcd(topology, lambda etcd: existing(etcd, topology.cluster))
+        return with_etcd(topology, lambda etcd: read_configuration(etcd, topology.cluster))
     except EtcdRequestError:
         return None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from coordinator import pause as failover
-from coordinator.clocks import stamp
+from coordinator.clocks import new_event_stamp
 from deploy.cli import params
 from deploy.cli.actions import operator
 from deploy.cli.json_output import json_option, print_result
@@ -29,7 +29,9 @@ def pause(topology: Topology, reason: str, as_json: bool) -> None:
     with cli_errors():
         changed = with_etcd(
             topology,
-            lambda etcd: failover.pause(etcd, topology.cluster, operator(), reason, stamp()),
+            lambda etcd: failover.pause(
+                etcd, topology.cluster, operator(), reason, new_event_stamp()
+            ),
         )
     text = f"automatic site failover {'is' if changed else 'was already'} paused"
     print_result(as_json, {"paused": True, "changed": changed}, text)
@@ -45,7 +47,8 @@ def resume(topology: Topology, as_json: bool) -> None:
     """
     with cli_errors():
         changed = with_etcd(
-            topology, lambda etcd: failover.resume(etcd, topology.cluster, operator(), stamp())
+            topology,
+            lambda etcd: failover.resume(etcd, topology.cluster, operator(), new_event_stamp()),
         )
     text = f"{'resumed' if changed else 'not paused'}; site failover is {topology.switching.mode}"
     print_result(as_json, {"paused": False, "changed": changed}, text)

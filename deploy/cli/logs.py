@@ -11,7 +11,7 @@ from typing import Final
 
 import click
 
-from coordinator.event_log import events as recorded
+from coordinator.event_log import read_events
 from coordinator.keyvalue import EtcdRequestError
 from coordinator.records import EventRecord
 from deploy.cli import params
@@ -89,7 +89,7 @@ def events(topology: Topology, as_json: bool, lines: int, follow: bool) -> None:
 
 def _read_events(topology: Topology) -> list[EventRecord]:
     """Reads the cluster's event log from etcd."""
-    return with_etcd(topology, lambda etcd: recorded(etcd, topology.cluster))
+    return with_etcd(topology, lambda etcd: read_events(etcd, topology.cluster))
 
 
 def _new_events(topology: Topology, known: list[EventRecord]) -> Iterator[EventRecord]:

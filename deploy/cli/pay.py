@@ -329,7 +329,7 @@ def _exit_if_invalid(problems: list[FieldProblem], as_json: bool) -> None:
     """Report invalid fields as the server would, without repeating their values."""
     if not problems:
         return
-    rejection = errors.of_fields(problems)
+    rejection = errors.rejection_for_fields(problems)
     code, detail = rejection.code.name, rejection.message
     if as_json:
         print_json(

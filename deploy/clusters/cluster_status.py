@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from coordinator.configuration import Configuration
-from coordinator.event_log import record
+from coordinator.event_log import write_event
 from coordinator.identity import Role
 from coordinator.keyvalue import EtcdRequestError, Get, KeyValueStore
 from coordinator.records import (
@@ -122,7 +122,7 @@ def record_event(
 ) -> None:
     """Writes an event for `kessai events`. Raises `EtcdRequestError`."""
     event = EventRecord(time.time_ns() // 1_000_000, by, site, kind, epoch, index, why)
-    with_etcd(topology, lambda etcd: record(etcd, topology.cluster, event))
+    with_etcd(topology, lambda etcd: write_event(etcd, topology.cluster, event))
 
 
 Statuses = Mapping[str, NodeStatus | None]

@@ -80,7 +80,7 @@ def request(
     If the request fails, only `reason` is set.
     """
     connection = (
-        http.client.HTTPSConnection(client, timeout=timeout_s, context=tls.to_connect())
+        http.client.HTTPSConnection(client, timeout=timeout_s, context=tls.client_context())
         if tls
         else http.client.HTTPConnection(client, timeout=timeout_s)
     )

@@ -297,7 +297,7 @@ class Control:
             reply = self._stub.Windows(control_pb2.WindowsRequest(), timeout=5.0)
         return reply
 
-    def order_windows(self, windows: bytes) -> control_pb2.WindowsReply:
+    def replace_windows(self, windows: bytes) -> control_pb2.WindowsReply:
         """Ask the leader to commit a new schedule of service (maintenance) windows."""
         request = control_pb2.OrderWindowsRequest(windows=windows)
         with _rpc_errors(self.endpoint):

@@ -32,7 +32,7 @@ def _diagnose(address: str, tls: Credentials, timeout_s: float) -> str:
     try:
         with (
             socket.create_connection((host, port), timeout_s) as connection,
-            tls.to_connect().wrap_socket(connection, server_hostname=host),
+            tls.client_context().wrap_socket(connection, server_hostname=host),
         ):
             pass
     except ssl.SSLCertVerificationError as problem:

@@ -19,7 +19,7 @@ from typing import Any, Final
 import msgspec
 
 from coordinator import site_switch
-from coordinator.clocks import EventStamp, stamp
+from coordinator.clocks import EventStamp, new_event_stamp
 from coordinator.configuration import ReplicaId, SwitchRefused
 from coordinator.keyvalue import EtcdRequestError, KeyValueStore
 from deploy.clusters import ClusterError, cluster_status
@@ -181,7 +181,7 @@ async def promote(
             for node, reply in fencing.donors()
         )
         try:
-            switched = await site_switch.promote_with_loss(
+            switched = await site_switch.commit_forced_failover(
                 etcd,
                 cluster,
                 found.revision,
@@ -204,13 +204,13 @@ async def promote(
         )
 
     for attempt in range(1, _MAX_ATTEMPTS + 1):
-        epoch = await site_switch.take_key(etcd, cluster, to, by=by, stamp=stamp())
+        epoch = await site_switch.seize_leader_key(etcd, cluster, to, by=by, stamp=stamp())
         try:
             return await promote_at(epoch)
         except (Exception, asyncio.CancelledError) as problem:
             # Release the key so that the old site can resume immediately.
             with suppress(EtcdRequestError):
-                await site_switch.return_key(etcd, cluster, epoch)
+                await site_switch.release_leader_key(etcd, cluster, epoch)
             if not isinstance(problem, ConcurrentChange):
                 raise
             if attempt == _MAX_ATTEMPTS:
@@ -276,7 +276,7 @@ class Promotion:
                 self.to,
                 by=self.by,
                 off=off,
-                stamp=stamp,
+                stamp=new_event_stamp,
                 report=self.report,
             ),
         )

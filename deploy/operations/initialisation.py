@@ -71,7 +71,7 @@ def initialise_etcd(cluster: RecordedCluster) -> Initialised:
     or restored, `LedgerLost` if they should not be empty, and `EtcdRequestError`.
     """
     topology, name = cluster.topology, cluster.topology.cluster
-    found = with_etcd(topology, lambda etcd: bootstrap.existing(etcd, name))
+    found = with_etcd(topology, lambda etcd: bootstrap.read_configuration(etcd, name))
     if is_new := found is None:
         plan, former_id = plan_of(topology), cluster.recorded_id()
         found = with_etcd(

@@ -14,7 +14,7 @@ from coordinator.configuration import (
     SwitchRefused,
     is_takeover_quorum,
     majority,
-    plan_with_loss,
+    plan_forced_failover,
     switch_refusal,
     target_refusal,
 )
@@ -165,4 +165,4 @@ def plan_promotion(
     chosen = choose_survivors(fencing.new, configuration.given_up)
     if chosen is None:
         raise SwitchRefused(f"no replica of site {to} answers: start its nodes first")
-    return chosen, plan_with_loss(configuration, to, chosen.survivors, disks)
+    return chosen, plan_forced_failover(configuration, to, chosen.survivors, disks)

@@ -138,7 +138,7 @@ def order(
     reply = control.windows()
     now = decode_windows(reply.windows)
     wanted = Windows(now.revision + 1, change(now, reply.now_ms), rolled_back or msgspec.UNSET)
-    reply = control.order_windows(encode_windows(wanted))
+    reply = control.replace_windows(encode_windows(wanted))
     if reply.refused:
         raise ClusterError(f"nothing is changed: {reply.refused}")
     return reply

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from coordinator import site_switch
-from coordinator.clocks import stamp
-from coordinator.configuration import SwitchRefused, plan
+from coordinator.clocks import new_event_stamp
+from coordinator.configuration import SwitchRefused, plan_switchover
 from coordinator.keyvalue import EtcdRequestError
 from deploy.clusters import cluster_status
 from deploy.clusters.cluster_status import record_event, with_etcd
@@ -84,7 +84,9 @@ def preview(status: cluster_status.ClusterStatus, to: str) -> str:
     """Describes a switchover without making it. Raises `SwitchRefused` if it is not possible."""
     if status.records is None or status.records.configuration is None:
         raise SwitchRefused(f"cannot read the configuration from etcd: {status.etcd_problem}")
-    replicas = sorted(each.node for each in plan(status.records.configuration, to).active_set)
+    replicas = sorted(
+        each.node for each in plan_switchover(status.records.configuration, to).active_set
+    )
     how = f"{status.leader.node} drains first" if status.leader else "there is no leader to drain"
     return f"site {status.active_site} -> site {to} (in sync: {', '.join(replicas)}); {how}"
 
@@ -145,8 +147,8 @@ def _switch_directly_in_etcd(
     try:
         made = with_etcd(
             topology,
-            lambda etcd: site_switch.switch(
-                etcd, topology.cluster, to, by=by, why=why, stamp=stamp()
+            lambda etcd: site_switch.switch_active_site(
+                etcd, topology.cluster, to, by=by, why=why, stamp=new_event_stamp()
             ),
         )
     except SwitchRefused as problem:

@@ -41,7 +41,7 @@ def enrol(topology: Topology, merchant: str) -> Path:
 
 def client_context(topology: Topology, merchant: str) -> ssl.SSLContext:
     """Issue a merchant's certificate, and return a TLS client context that signs in with it."""
-    return Credentials(enrol(topology, merchant)).to_connect()
+    return Credentials(enrol(topology, merchant)).client_context()
 
 
 def browser_bundle(directory: Path, password: str, *, legacy: bool = False) -> bytes:

@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from coordinator.identity import BACKDATE, ISSUED_AT, CertificateError, Role, uri
+from coordinator.identity import BACKDATE, ISSUED_AT, CertificateError, Role, spiffe_uri
 from coordinator.trust import read_certificates
 
 CA_DAYS: Final = 3650
@@ -97,7 +97,7 @@ def sign(
     now = datetime.now(UTC)
     key = ec.generate_private_key(ec.SECP256R1())
     subject = _subject(f"{role} {name}", x509.NameAttribute(ISSUED_AT, now.isoformat()))
-    names = [x509.UniformResourceIdentifier(uri(cluster, role, name)), *map(host_san, hosts)]
+    names = [x509.UniformResourceIdentifier(spiffe_uri(cluster, role, name)), *map(host_san, hosts)]
     if role is Role.NODE:
         names.append(x509.DNSName(SHARED_NODE_NAME))
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH]

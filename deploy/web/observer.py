@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from coordinator.etcd import EtcdClient as Etcd
-from coordinator.event_log import events
+from coordinator.event_log import read_events
 from coordinator.keyvalue import EtcdRequestError
 from coordinator.records import EventRecord
 from coordinator.tls import CertificateError
@@ -130,7 +130,7 @@ class ClusterPoller:
         name = self._topology.cluster
         try:
             records = await read_records(etcd, name)
-            found = tuple(await events(etcd, name))
+            found = tuple(await read_events(etcd, name))
         except EtcdRequestError as problem:
             cluster = replace(self.snapshot.cluster, records=None, etcd_problem=str(problem))
             return replace(self.snapshot, cluster=cluster)

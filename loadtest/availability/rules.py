@@ -15,7 +15,7 @@ from deploy.local.postgres.patroni import WAL_TIMEOUT_S, synchronous_count
 from deploy.topology import Topology
 from loadtest.availability.assumptions import Input
 from loadtest.availability.state import Connectivity, Fault, Server, State
-from node.replication.membership import admitting, evicting
+from node.replication.membership import with_replica, without_replicas
 
 
 class Rules(ABC):
@@ -139,9 +139,11 @@ class QuorumLogRules(Rules):
         current, to = self._configuration(state), self.standby(state)
         with suppress(quorums.SwitchRefused):
             if not force:
-                return self._lead(state, network, quorums.plan(current, to), None)
+                return self._lead(state, network, quorums.plan_switchover(current, to), None)
             survivors = {self._ids[i] for i in network.visible(to) if state.servers[i].site == to}
-            return self._lead(state, network, quorums.plan_with_loss(current, to, survivors), None)
+            return self._lead(
+                state, network, quorums.plan_forced_failover(current, to, survivors), None
+            )
         return None
 
     def _configuration(self, state: State) -> Configuration:
@@ -182,9 +184,11 @@ class QuorumLogRules(Rules):
             for replica, site in live.items()
             if site != current.active_site and self.topology.site(site).batch_every_ms
         }
-        changes = [evicting(current, members - live.keys()) or evicting(current, batched)]
+        changes = [
+            without_replicas(current, members - live.keys()) or without_replicas(current, batched)
+        ]
         for replica in sorted(live.keys() - batched - members):
-            changes.append(admitting(current, live[replica], replica))
+            changes.append(with_replica(current, live[replica], replica))
         return next((c for c in changes if c and quorums.is_write_quorum(c, live)), None)
 
 

@@ -76,7 +76,7 @@ def fill(disks: Sequence[Path], payments: int) -> None:
             shutil.copyfile(filled, disk / DATABASE)
         database = Database(disk)
         becomes = msgspec.structs.replace(
-            meta.pruned(last, _STAMP_MS + last.index),
+            meta.with_prune_point(last, _STAMP_MS + last.index),
             promised=max(meta.promised, last.epoch),
             applied_index=last.index,
             tallies=tallies,

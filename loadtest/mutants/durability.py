@@ -106,5 +106,5 @@ def loses_its_tail(database: Database, in_memory: int, *notes: str) -> Recovered
     kept = max(meta.prune_index, meta.applied_index, last - DROPPED)
     if kept < last:
         log_table.truncate_after(database.connection, kept)
-        high_water.cover(meta.promised, kept, database.entry_at(kept).hash)
+        high_water.record_mark(meta.promised, kept, database.entry_at(kept).hash)
     return _verify(database, in_memory, *notes)

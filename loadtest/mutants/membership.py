@@ -27,7 +27,7 @@ from node.replication.progress import Progress
 from node.replication.replica import Replica
 from node.replication.state import State
 
-_transaction: Final = transactions.transaction
+_transaction: Final = transactions.build_transaction
 _hear: Final = Replica._on_etcd
 _send: Final = site_switch._send
 
@@ -41,7 +41,7 @@ def change_not_covered(
         change._send(now)
 
 
-@mutant("E4", "transaction", transactions, profiles=("handovers", "etcd"))
+@mutant("E4", "build_transaction", transactions, profiles=("handovers", "etcd"))
 def change_not_guarded(keys: Keys, request: Request) -> Transaction:
     """Mutant: an eviction or admission compares only the revision, not the leader's epoch."""
     guards, then, otherwise = _transaction(keys, request)
@@ -50,7 +50,7 @@ def change_not_guarded(keys: Keys, request: Request) -> Transaction:
     return guards, then, otherwise
 
 
-@mutant("S6", "_admission", membership)
+@mutant("S6", "_plan_admission", membership)
 def standby_back_too_early(
     state: State, seen: membership.MembershipView, peer: Progress, now: float
 ) -> Configuration | None:
@@ -61,7 +61,7 @@ def standby_back_too_early(
     if not all(peer.is_unresponsive(disk, now) for disk in former):
         return None
     site = state.identity.peers[peer.node]
-    return membership.admitting(seen.configuration, site, peer.replica)
+    return membership.with_replica(seen.configuration, site, peer.replica)
 
 
 @standby_back_too_early.also("advance", membership.Change)

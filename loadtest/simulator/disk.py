@@ -200,7 +200,7 @@ class SimDisk:
 
     def prune(self, to: int) -> None:
         """Mark the log as pruned up to index `to`."""
-        self.meta = self.meta.pruned(self.entry_at(to), self.stamp_at(to))
+        self.meta = self.meta.with_prune_point(self.entry_at(to), self.stamp_at(to))
 
     def install(self, install: Install, file: Path) -> None:
         """Replace the log and ledger with a downloaded snapshot."""

@@ -206,7 +206,7 @@ class SimEtcdClient:
         self._open[watching] = None
         return watching
 
-    async def renewals(self, lease: int) -> SimLeaseKeepAlive:
+    async def open_renewals(self, lease: int) -> SimLeaseKeepAlive:
         """Return a keep-alive stream that renews `lease`."""
         await self._connect()
         return SimLeaseKeepAlive(self, lease)

@@ -18,10 +18,10 @@ from loadtest.simulator.operators import STOPPED
 from loadtest.simulator.world import World
 from node.ledger.commands import Type, decode_batch
 from node.ledger.tables import Table, decode_record
-from node.ledger.windows import stored
+from node.ledger.windows import read_schedule
 from node.replication.log import Entry
 from node.storage import audit
-from node.storage.export import lines
+from node.storage.export import export_lines
 from node.storage.snapshot import FrozenLedger
 
 _WINDOW_EXEMPT: Final = frozenset({0, Type.REVERSAL, Type.ADVICE, Type.ORDER})
@@ -42,7 +42,7 @@ def collect_evidence(world: World) -> Evidence:
     return Evidence(
         history=without_settlements(world.history, settlements(world.invariants.given_up.values())),
         ledgers=tuple(
-            to_ledger(lines(picture, replica.node), in_sync, str(replica))
+            to_ledger(export_lines(picture, replica.node), in_sync, str(replica))
             for replica, picture in contents_by_replica.items()
         ),
         audits=tuple(
@@ -63,7 +63,7 @@ def window_violation(world: World) -> str:
         rows = node.running.store.copy_contents().rows
         records = [decode_record(row) for _, row in rows.scan(Table.RECORD)]
         ordered = {record.receipt.key: record.receipt.index for record in records}
-        for window in stored(rows).windows:
+        for window in read_schedule(rows).windows:
             since = ordered[f"windows.{window.id[1:]}"]
             for record in records:
                 receipt = record.receipt

@@ -195,10 +195,10 @@ class _Context:
 class _Observer:
     """A metrics observer that records nothing, and fails the run on an unexpected API error."""
 
-    def settled(self, service: int, outcome: int, seconds: float) -> None:
+    def record_reply(self, service: int, outcome: int, seconds: float) -> None:
         """Ignore the API server's report of a settled payment: the simulator has no metrics."""
 
-    def refused(self, reason: str) -> None:
+    def record_rejection(self, reason: str) -> None:
         """Raise `UnhandledError` if the API server refused a request with an unknown error."""
         if reason == UNFORESEEN.reason:
             raise UnhandledError("the API server received an unclassified error")

@@ -198,7 +198,7 @@ class NodeIncarnation:
             target,
             receive,
             type(message).__name__,
-            refused=lambda: self.driver.feed(PeerRefused(target)),
+            refused=lambda: self.driver.process(PeerRefused(target)),
         )
 
     async def _fetch_file(self, source: str, offer: Offer, part: Path, progress: Progress) -> None:

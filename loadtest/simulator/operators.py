@@ -144,7 +144,7 @@ class SimOperator(ExternalHost):
         leader = await self._leader()
         if leader is None:
             why = f"{BY} asked for it, and no leader answered"
-            await site_switch.switch(
+            await site_switch.switch_active_site(
                 self._etcd, CLUSTER, to, by=BY, why=why, stamp=self._next_event_stamp()
             )
         else:
@@ -172,7 +172,7 @@ class SimOperator(ExternalHost):
             revision = now.revision + 1
             window = Window(f"w{revision}", reply.now_ms, reply.now_ms + for_ms, stops)
             wanted = Windows(revision, (*now.windows, window))
-            return await process.engine.order_windows(encode_windows(wanted))
+            return await process.engine.replace_windows(encode_windows(wanted))
 
         reply = await self._call_node(leader.node, "a service window", add_window, _CALL_TIMEOUT_S)
         if reply.refused:
@@ -341,4 +341,4 @@ async def _transactions_since(
     """List a node's transactions after `after_index`, for the loss report."""
     if process.me.disk != disk_id:
         raise CallFailed("its disk was replaced after the fence")
-    return [line async for lines in process.engine.since(after_index) for line in lines]
+    return [line async for lines in process.engine.export_since(after_index) for line in lines]

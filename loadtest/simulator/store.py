@@ -76,7 +76,7 @@ class SimStore(Storage):
         Raises `StoreFull` if the disk is full and `StoreRefused` if it is unusable.
         """
         file = Path(disk.disk_id)
-        with errors.refusing(file, "cannot be read"):
+        with errors.as_store_refused(file, "cannot be read"):
             self.recovered = recovered = recovery.check_log(disk, entries_in_memory)
         if disk.is_full:
             raise StoreFull(file, f"cannot be written: {FULL}: free disk space; the data is intact")
@@ -117,7 +117,7 @@ class SimStore(Storage):
 
     def _scan(self) -> None:
         """Verify the ledger's pages and the log's hash chain; damage fails the store."""
-        with suppress(StoreFailed), self.guard():
+        with suppress(StoreFailed), self.halt_on_read_error():
             self.disk.rows.verify()
             for _ in log_table.verify_chain(self.disk.log_after(0), self.disk.meta.base):
                 pass
@@ -157,7 +157,7 @@ class SimStore(Storage):
                 self._steps = self._rounds.work(self._dequeue_requests())
                 step = next(self._steps, None)
         except Exception as problem:
-            self._fail(errors.reason(problem, self._file))
+            self._fail(errors.describe_for_operator(problem, self._file))
             return None
         seconds = self.disk.begin_sync(step, self._profile)
         if step.func == self.disk.install:
@@ -254,7 +254,7 @@ class SimStore(Storage):
     def read_log(self, first: int, max_bytes: int) -> tuple[Entry, ...]:
         """Return verified log entries from index `first`, up to `max_bytes`."""
         self._check_open()
-        with self.guard():
+        with self.halt_on_read_error():
             self.disk.check_readable()
             if not self.disk.meta.prune_index < first <= self.disk.last_index:
                 return ()
@@ -275,10 +275,10 @@ class SimStore(Storage):
         return FrozenLedger(meta, last, rows, lambda: iter(entries), lambda: None)
 
     @contextmanager
-    def _reading(self) -> Iterator[LedgerStorage]:
+    def _open_rows(self) -> Iterator[LedgerStorage]:
         """Yield the ledger's rows for reading; a read error fails the store."""
         self._check_open()
-        with self.guard():
+        with self.halt_on_read_error():
             yield self._rounds.rows
 
     def _freeze(self) -> FrozenLedger:

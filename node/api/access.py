@@ -56,7 +56,7 @@ MAY_CALL: Final[Mapping[str, frozenset[Role]]] = {
 """Any other RPC requires the operator role."""
 
 
-def table() -> str:
+def render_role_table() -> str:
     """Render the roles that may call each RPC as a Markdown table."""
     rows = ["| RPC | roles |", "|---|---|"]
     for method, roles in MAY_CALL.items():
@@ -129,10 +129,10 @@ class Access(grpc.aio.ServerInterceptor):
             handler = await continuation(details)
             if handler is None:
                 return handler
-            guarded = self._guarded[method] = self.guard(method, handler)
+            guarded = self._guarded[method] = self.wrap_handler(method, handler)
         return guarded
 
-    def guard(self, method: str, handler: Handler) -> Handler:
+    def wrap_handler(self, method: str, handler: Handler) -> Handler:
         """Wrap an RPC handler in the access check."""
         if not handler.request_streaming and not handler.response_streaming:
             answer = cast("Callable[[Any, Context], Awaitable[Any]]", handler.unary_unary)
@@ -210,7 +210,7 @@ class Access(grpc.aio.ServerInterceptor):
     ) -> None:
         """Run a stream's handler, and abort it when its certificate expires or is revoked."""
         ended = asyncio.Event()
-        self._credentials.opened(holder, ended.set)
+        self._credentials.register_stream(holder, ended.set)
         working, waiting = asyncio.ensure_future(work), asyncio.ensure_future(ended.wait())
         left_s = (holder.until - datetime.now(UTC)).total_seconds()
         try:
@@ -219,9 +219,11 @@ class Access(grpc.aio.ServerInterceptor):
             )
             if working.done():
                 return working.result()
-            await refuse(context, _unauthenticated_error(self._credentials.invalid(holder)))
+            await refuse(
+                context, _unauthenticated_error(self._credentials.rejection_reason(holder))
+            )
         finally:
-            self._credentials.closed(ended.set)
+            self._credentials.unregister_stream(ended.set)
             for each in (working, waiting):
                 each.cancel()
 
@@ -263,6 +265,7 @@ def _in_scope(caller: _Caller, request: Any) -> bool:
 
 
 def _unauthenticated_error(problem: str) -> Rejection:
+    """Build the UNAUTHENTICATED rejection for a caller whose certificate is not accepted."""
     return Rejection(
         grpc.StatusCode.UNAUTHENTICATED,
         "CERTIFICATE",
@@ -272,6 +275,7 @@ def _unauthenticated_error(problem: str) -> Rejection:
 
 
 def _permission_denied_error(problem: str) -> Rejection:
+    """Build the PERMISSION_DENIED rejection for a call that the caller may not make."""
     return Rejection(grpc.StatusCode.PERMISSION_DENIED, "FORBIDDEN", f"{problem}: nothing was done")
 
 
@@ -281,6 +285,7 @@ _OUT_OF_SCOPE: Final = _permission_denied_error(
 
 
 def _rate_limited_error(calls_s: float) -> Rejection:
+    """Build the RESOURCE_EXHAUSTED rejection for a caller above `calls_s` calls per second."""
     return Rejection(
         grpc.StatusCode.RESOURCE_EXHAUSTED,
         "TOO_OFTEN",

@@ -13,7 +13,7 @@ from google.protobuf.message import Message
 
 from coordinator.clocks import wall_ms
 from kessai_wire import control_pb2 as pb
-from node.api.errors import UNREADABLE, of_engine, refuse
+from node.api.errors import UNREADABLE, refuse, rejection_for_engine_error
 from node.api.server import deserializer
 from node.engine import Engine, EngineError, QuorumLog, Unsupported
 from node.ledger import registry
@@ -29,7 +29,7 @@ Context = grpc.aio.ServicerContext[Any, Any]
 Request = TypeVar("Request", bound=Message)
 
 
-def handler(engine: Engine) -> grpc.GenericRpcHandler:
+def build_handler(engine: Engine) -> grpc.GenericRpcHandler:
     """Build the gRPC handler for the Control service of `engine`."""
 
     def require_embedded_engine() -> QuorumLog:
@@ -42,13 +42,13 @@ def handler(engine: Engine) -> grpc.GenericRpcHandler:
         return engine
 
     async def status(request: pb.StatusRequest) -> pb.NodeStatus:
-        """Handle `Control.Status`."""
+        """Handle the `Control.Status` RPC: return this node's current status."""
         reply = engine.status()
         reply.wall_ms = wall_ms()
         return reply
 
     async def audit(request: pb.AuditRequest) -> pb.AuditReply:
-        """Handle `Control.Audit`."""
+        """Handle the `Control.Audit` RPC: audit the ledger and return the report."""
         return await engine.audit(request.at_index, request.incremental and not request.rederive)
 
     return grpc.method_handlers_generic_handler(
@@ -75,7 +75,7 @@ def handler(engine: Engine) -> grpc.GenericRpcHandler:
             ),
             "Windows": _unary_handler(pb.WindowsRequest, lambda request: engine.read_windows()),
             "OrderWindows": _unary_handler(
-                pb.OrderWindowsRequest, lambda request: engine.order_windows(request.windows)
+                pb.OrderWindowsRequest, lambda request: engine.replace_windows(request.windows)
             ),
             "Fence": _unary_handler(
                 pb.FenceRequest, lambda request: require_embedded_engine().fence(request.epoch)
@@ -93,7 +93,7 @@ def handler(engine: Engine) -> grpc.GenericRpcHandler:
             ),
             "Since": _json_lines_handler(
                 pb.SinceRequest,
-                lambda request: require_embedded_engine().since(request.after_index),
+                lambda request: require_embedded_engine().export_since(request.after_index),
             ),
         },
     )
@@ -129,7 +129,7 @@ def _unary_handler(
         try:
             return await serve(request)
         except EngineError as error:
-            await refuse(context, of_engine(error))
+            await refuse(context, rejection_for_engine_error(error))
 
     return grpc.unary_unary_rpc_method_handler(
         handle_call, deserializer(message), lambda reply: reply.SerializeToString()
@@ -151,7 +151,7 @@ def _json_lines_handler(
             async for lines in serve(request):
                 yield pb.ExportChunk(lines=lines)
         except EngineError as error:
-            await refuse(context, of_engine(error))
+            await refuse(context, rejection_for_engine_error(error))
 
     return grpc.unary_stream_rpc_method_handler(
         handle_call, deserializer(message), pb.ExportChunk.SerializeToString

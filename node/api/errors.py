@@ -79,7 +79,7 @@ _REFUSAL_CODES: Final[dict[RefusalKind, grpc.StatusCode]] = {
 """Every other kind is bad input that only the ledger could see: INVALID_ARGUMENT, field named."""
 
 
-def of_fields(problems: Sequence[FieldProblem]) -> Rejection:
+def rejection_for_fields(problems: Sequence[FieldProblem]) -> Rejection:
     """The rejection for invalid fields. It lists as many as fit in the trailers."""
     problems = problems[:FIELDS_NAMED]
     return Rejection(
@@ -117,7 +117,7 @@ UNFORESEEN: Final = Rejection(
 """An internal error. The request may have taken effect."""
 
 
-def of_refusal(refusal: Refusal) -> Rejection:
+def rejection_for_refusal(refusal: Refusal) -> Rejection:
     """The rejection for a request that the ledger refused without logging it."""
     code = _REFUSAL_CODES.get(refusal.kind, grpc.StatusCode.INVALID_ARGUMENT)
     fields = (FieldProblem(refusal.field, refusal.message),) if refusal.field else ()
@@ -184,14 +184,14 @@ _ENGINE_REJECTIONS: Final[dict[type[EngineError], Rejection]] = {
 }
 
 REASONS: Final = (
-    *(each.reason for each in (of_fields(()), UNREADABLE, EXPIRED, UNFORESEEN)),
+    *(each.reason for each in (rejection_for_fields(()), UNREADABLE, EXPIRED, UNFORESEEN)),
     *(each.reason for each in _ENGINE_REJECTIONS.values()),
     *(kind.name for kind in RefusalKind),
 )
 """Every rejection reason that the metrics count."""
 
 
-def of_engine(error: EngineError) -> Rejection:
+def rejection_for_engine_error(error: EngineError) -> Rejection:
     """The rejection for a leadership, quorum, overload or storage error."""
     known = _ENGINE_REJECTIONS.get(type(error))
     if known is None:
@@ -218,7 +218,7 @@ DETAILS_KEY: Final = "grpc-status-details-bin"
 """The trailer that carries a google.rpc.Status."""
 
 
-def stream_problem(request_id: int, rejection: Rejection) -> pb.SettleStreamReply:
+def encode_stream_rejection(request_id: int, rejection: Rejection) -> pb.SettleStreamReply:
     """Encode a rejection as the reply to one request of a stream."""
     return pb.SettleStreamReply(
         request_id=request_id,

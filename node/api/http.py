@@ -86,6 +86,7 @@ class _Application(Collector):
         """Call `read` on the event loop, and wait for its result in this thread."""
 
         async def call_read() -> T:
+            """Wrap `read` in a coroutine, so that it can be scheduled on the event loop."""
             return read()
 
         return asyncio.run_coroutine_threadsafe(call_read(), self._loop).result(TIMEOUT_S)
@@ -109,13 +110,13 @@ class _Server(ThreadingMixIn, WSGIServer):
         self.address_family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
         self._tls = tls
         if tls is not None:
-            # Not `tls.to_listen()`, which requires TLS 1.3: scrapers may use 1.2.
+            # Not `tls.server_context()`, which requires TLS 1.3: scrapers may use 1.2.
             self._context = ssl.create_default_context(
                 ssl.Purpose.CLIENT_AUTH, cafile=tls.folder / CLUSTER_CA
             )
             self._context.verify_mode = ssl.CERT_REQUIRED
             self._context.load_cert_chain(tls.folder / CERTIFICATE)
-            tls.keep_fresh(self._context)
+            tls.reload_on_handshake(self._context)
         super().__init__((host, port), _QuietHandler)
 
     def finish_request(self, request: Any, client_address: Any) -> None:
@@ -126,7 +127,7 @@ class _Server(ThreadingMixIn, WSGIServer):
                 super().finish_request(request, client_address)
                 return
             with self._context.wrap_socket(request, server_side=True) as connection:
-                if self._tls.other_end(connection).role in MONITORING_ROLES:
+                if self._tls.identify_peer(connection).role in MONITORING_ROLES:
                     super().finish_request(connection, client_address)
 
 

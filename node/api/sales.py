@@ -27,7 +27,7 @@ _IDLE_TIMEOUT_S: Final = 30.0
 """The view of the ledger is released if its client reads nothing for this long."""
 
 
-def handler(
+def build_handler(
     open_day: OpenDay, errors: tuple[type[Exception], ...], tls: Credentials | None
 ) -> grpc.GenericRpcHandler:
     """Build the gRPC handler for `Control.Sales`. `open_day` may raise `errors`.
@@ -71,7 +71,7 @@ def read_chunks(
         yield pb.SalesChunk(
             as_of_ms=day.as_of_ms,
             name=_merchant_name(day.ledger, request.merchant),
-            windows=windows.encode_windows(windows.stored(day.ledger)),
+            windows=windows.encode_windows(windows.read_schedule(day.ledger)),
             revocations=msgspec.json.encode(revoked),
             may_be_behind=day.may_be_behind,
         )

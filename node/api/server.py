@@ -26,6 +26,7 @@ def deserializer(message: type[Request]) -> Callable[[bytes], Request | None]:
     """A deserializer that returns None for malformed bytes, so the handler can report them."""
 
     def parse_or_none(raw: bytes) -> Request | None:
+        """Parse a protobuf message, or return None if the bytes are malformed."""
         try:
             return message.FromString(raw)
         except DecodeError:
@@ -77,7 +78,7 @@ def build_server(
     if admission is None:
         server = grpc.aio.server(options=options, interceptors=[access] if access else None)
     else:
-        server = RpcServer(options, admission, access.guard if access else None)
+        server = RpcServer(options, admission, access.wrap_handler if access else None)
     server.add_generic_rpc_handlers(tuple(handlers))
     names = [*services, reflection.SERVICE_NAME]
     if health is not None:

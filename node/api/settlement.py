@@ -23,11 +23,11 @@ from node.api.errors import (
     UNREADABLE,
     Refused,
     Rejection,
-    of_engine,
-    of_fields,
-    of_refusal,
+    encode_stream_rejection,
     refuse,
-    stream_problem,
+    rejection_for_engine_error,
+    rejection_for_fields,
+    rejection_for_refusal,
 )
 from node.api.forwarding import Relay, propagate_error, relay_requested, timing_requested
 from node.api.server import deserializer
@@ -42,11 +42,11 @@ from node.stages import TIMING_KEY, StageRecorder
 class Observer(Protocol):
     """Receives per-request metrics. Runs on the hot path: keep calls under a microsecond."""
 
-    def settled(self, service: int, outcome: int, seconds: float) -> None:
+    def record_reply(self, service: int, outcome: int, seconds: float) -> None:
         """Record a reply and its latency. `service` is 0 for a close of all services."""
         ...
 
-    def refused(self, reason: str) -> None:
+    def record_rejection(self, reason: str) -> None:
         """Count a rejected request. `reason` is one of `node.api.errors.REASONS`."""
         ...
 
@@ -108,7 +108,7 @@ class SettleStreamHandler:
             if message is grpc.aio.EOF:
                 return
             if message is None:
-                self._observer.refused("UNREADABLE")
+                self._observer.record_rejection("UNREADABLE")
                 await refuse(self._context, UNREADABLE)
             self._in_flight += 1
             self._on_request(message)
@@ -119,12 +119,12 @@ class SettleStreamHandler:
         request_id = message.request_id
         command = messages.settle_command(message.request)
         if not isinstance(command, Command):
-            self._queue_rejection(request_id, of_fields(command))
+            self._queue_rejection(request_id, rejection_for_fields(command))
             return
         try:
             answer = self._submit(command)
         except EngineError as error:
-            self._queue_rejection(request_id, of_engine(error))
+            self._queue_rejection(request_id, rejection_for_engine_error(error))
             return
         self._waiting.add(answer)
         answer.add_done_callback(partial(self._on_result, request_id, command.service, started))
@@ -137,27 +137,29 @@ class SettleStreamHandler:
         error = OutcomeUnknown() if answer.cancelled() else answer.exception()
         if error is not None:
             if isinstance(error, EngineError):
-                self._queue_rejection(request_id, of_engine(error))
+                self._queue_rejection(request_id, rejection_for_engine_error(error))
             else:
                 _log.error("SettleStream failed with an unexpected error", exc_info=error)
                 self._queue_rejection(request_id, UNFORESEEN)
             return
         receipt = answer.result()
         if not isinstance(receipt, Receipt):
-            self._queue_rejection(request_id, of_refusal(receipt))
+            self._queue_rejection(request_id, rejection_for_refusal(receipt))
             return
         now = perf_counter()
-        self._observer.settled(service, receipt.outcome, now - started)
+        self._observer.record_reply(service, receipt.outcome, now - started)
         if self._stages is not None:
             self._stages.record_reply(receipt.index, started, now, False)
         reply = messages.settle_reply(receipt)
         self._queue_reply(pb.SettleStreamReply(request_id=request_id, reply=reply))
 
     def _queue_rejection(self, request_id: int, rejection: Rejection) -> None:
-        self._observer.refused(rejection.reason)
-        self._queue_reply(stream_problem(request_id, rejection))
+        """Count a rejected request, and queue its error as the reply on the stream."""
+        self._observer.record_rejection(rejection.reason)
+        self._queue_reply(encode_stream_rejection(request_id, rejection))
 
     def _queue_reply(self, reply: pb.SettleStreamReply) -> None:
+        """Queue a reply for the stream, and wake the task that writes replies."""
         self._outbox.append(reply)
         self._to_write.set()
 
@@ -223,7 +225,7 @@ class SettlementService:
     async def inquire(self, request: pb.InquireRequest, context: Context) -> pb.InquireReply:
         """Linearizable lookup by idempotency key (rule R1 in docs/protocol.md)."""
         if problems := check_key(request.idempotency_key):
-            raise Refused(of_fields(problems))
+            raise Refused(rejection_for_fields(problems))
         current = await self._engine.inquire(request.idempotency_key)
         return messages.inquire_reply(current, request.merchant_id)
 
@@ -239,10 +241,10 @@ class SettlementService:
     async def interim(self, request: pb.InterimRequest, context: Context) -> pb.InterimReply:
         """Handle `Interim`: return a terminal's totals since its last close (R2)."""
         if problems := check_interim(request.merchant_id, request.terminal_id, request.service):
-            raise Refused(of_fields(problems))
-        found = await self._engine.interim(request.terminal_id, request.service)
+            raise Refused(rejection_for_fields(problems))
+        found = await self._engine.read_interim_totals(request.terminal_id, request.service)
         if isinstance(found, Refusal):
-            raise Refused(of_refusal(found))
+            raise Refused(rejection_for_refusal(found))
         return messages.interim_reply(found, request.merchant_id)
 
     async def _execute(
@@ -255,7 +257,7 @@ class SettlementService:
         started = perf_counter()
         command = to_command(request)
         if not isinstance(command, Command):
-            raise Refused(of_fields(command))
+            raise Refused(rejection_for_fields(command))
         # grpc.aio cancels this coroutine when the deadline passes or the caller goes away, and so
         # the future: the engine then drops the command unless it is already proposed. What is
         # known to be too late already is not even submitted.
@@ -270,9 +272,9 @@ class SettlementService:
                 raise  # the caller is gone
             raise OutcomeUnknown() from None
         if not isinstance(answer, Receipt):
-            raise Refused(of_refusal(answer))
+            raise Refused(rejection_for_refusal(answer))
         now = perf_counter()
-        self._observer.settled(command.service, answer.outcome, now - started)
+        self._observer.record_reply(command.service, answer.outcome, now - started)
         if self._stages is not None:
             received_at = getattr(context, "queued_at", 0.0) or started  # only `UnaryCall` has it
             describe = timing_requested(context)
@@ -280,7 +282,7 @@ class SettlementService:
                 context.set_trailing_metadata(((TIMING_KEY, text),))
         return answer
 
-    def _unary(
+    def _unary_handler(
         self,
         method: str,
         message: type[Request],
@@ -300,13 +302,13 @@ class SettlementService:
             except Refused as refused:
                 rejection = refused.rejection
             except EngineError as error:
-                rejection = of_engine(error)
+                rejection = rejection_for_engine_error(error)
             except grpc.aio.AioRpcError as refused:
                 await propagate_error(context, refused)
             except Exception:
                 _log.exception("%s failed with an unexpected error", method)
                 rejection = UNFORESEEN
-            self._observer.refused(rejection.reason)
+            self._observer.record_rejection(rejection.reason)
             return await refuse(context, rejection)
 
         return grpc.unary_unary_rpc_method_handler(handle_call, deserializer(message), _to_bytes)
@@ -325,16 +327,16 @@ class SettlementService:
         return grpc.method_handlers_generic_handler(
             messages.SERVICE,
             {
-                "Settle": self._unary("Settle", pb.SettleRequest, self.settle),
+                "Settle": self._unary_handler("Settle", pb.SettleRequest, self.settle),
                 "SettleStream": grpc.stream_stream_rpc_method_handler(
                     self.settle_stream,
                     deserializer(pb.SettleStreamRequest),
                     pb.SettleStreamReply.SerializeToString,
                 ),
-                "Inquire": self._unary("Inquire", pb.InquireRequest, self.inquire),
-                "Close": self._unary("Close", pb.CloseRequest, self.close),
-                "Interim": self._unary("Interim", pb.InterimRequest, self.interim),
-                "ListNodes": self._unary("ListNodes", pb.ListNodesRequest, self.list_nodes),
+                "Inquire": self._unary_handler("Inquire", pb.InquireRequest, self.inquire),
+                "Close": self._unary_handler("Close", pb.CloseRequest, self.close),
+                "Interim": self._unary_handler("Interim", pb.InterimRequest, self.interim),
+                "ListNodes": self._unary_handler("ListNodes", pb.ListNodesRequest, self.list_nodes),
             },
         )
 

@@ -119,7 +119,7 @@ class HealthMonitor:
         self._send_reports(now)
         previous, self._assessed = self._assessed, detector.assess(now)
         if not previous == self._assessed == _HEALTHY:
-            self._driver.feed(self._assessed)
+            self._driver.process(self._assessed)
 
     def _take_sample(self, now: float) -> Sample:
         """Measure the event loop lag, CPU share and disk latency since the previous sample."""

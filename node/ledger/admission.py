@@ -150,7 +150,7 @@ _REVERSIBLE_CLASSES: Final = (".0100", ".0200")
 def check_follow_up(
     command: Command, original: Record | None, log_format: int = newest_format()
 ) -> Refusal | None:
-    """Check a follow-up command against its original; return None if it is valid.
+    """Check a capture, void, refund, reversal or advice against its payment; None if valid.
 
     The command's type must refer to an original and be allowed for its service. Expiry is not
     checked here, because it depends on the entry's timestamp.
@@ -171,7 +171,7 @@ def charges_nothing(original: Record) -> bool:
 
 
 def _check_missing_original(command: Command) -> Refusal | None:
-    """Refuse a follow-up of an unknown key, unless it is the terminal's own early reversal."""
+    """Refuse a command whose original payment is unknown, unless it is an early reversal."""
     if (
         command.type == Type.REVERSAL
         and terminal_of(command.original_key) == command.terminal
@@ -182,12 +182,12 @@ def _check_missing_original(command: Command) -> Refusal | None:
 
 
 def check_original_identity(command: Command, original: Record, log_format: int) -> Refusal | None:
-    """Check that `command` may refer to `original`, regardless of its state."""
+    """Check that `command` may refer to the earlier payment `original`, whatever its state."""
     if original.merchant != command.merchant and command.type != Type.ADVICE:
         return _not_found_refusal(command)
     if not original.type:  # a tombstone
         reverses = command.type == Type.REVERSAL and _is_original_sender(command, original)
-        return None if reverses else wrong_state(original)
+        return None if reverses else wrong_state_refusal(original)
     if original.service != command.service:
         return Refusal(
             RefusalKind.ORIGINAL_DIFFERS, "service", "the original is of another service"
@@ -237,7 +237,7 @@ def _check_original_state(command: Command, original: Record, log_format: int) -
     """Refuse a follow-up if the state of its original transaction does not allow it."""
     state = original.state
     if state not in _STATES[command.type]:
-        return wrong_state(original)
+        return wrong_state_refusal(original)
     if command.type == Type.REVERSAL and (state == State.AUTHORISED) != (
         original.type == Type.AUTHORISE
     ):
@@ -312,7 +312,7 @@ def _not_found_refusal(command: Command) -> Refusal:
     )
 
 
-def wrong_state(original: Record) -> Refusal:
+def wrong_state_refusal(original: Record) -> Refusal:
     """Build the refusal for a follow-up that its original transaction's state does not allow."""
     return Refusal(
         RefusalKind.WRONG_STATE, "original_key", f"the original is {State(original.state).name}"
@@ -320,7 +320,7 @@ def wrong_state(original: Record) -> Refusal:
 
 
 def admit(storage: LedgerStorage, commands: Sequence[Command]) -> list[Receipt | Refusal | None]:
-    """Check commands against the ledger with one read, and return a result for each.
+    """Pre-check commands against the ledger: a replayed receipt, a refusal or None for each.
 
     A `Receipt` is a replay, a `Refusal` is not logged, and None means that the command should be
     proposed. Apply checks again and is final. Only apply checks funds, coupons, receipts, terminal
@@ -333,7 +333,7 @@ def admit(storage: LedgerStorage, commands: Sequence[Command]) -> list[Receipt |
 
 
 def _admit(command: Command, records: dict[str, bytes]) -> Receipt | Refusal | None:
-    """Return a replayed receipt, a refusal, or None if the command should be proposed."""
+    """Return a command's replayed receipt, its refusal, or None if it should be logged."""
     known = records.get(command.key)
     if known is not None:
         return replay_receipt(decode_record(known), command.fingerprint) or Refusal(
@@ -380,7 +380,7 @@ Answer = Receipt | Refusal | None
 Admit = Callable[[Sequence[Command]], list[Answer]]
 
 
-def supported_only(log_format: Callable[[], int], admit: Admit) -> Admit:
+def with_log_format_check(log_format: Callable[[], int], admit: Admit) -> Admit:
     """Wrap `admit` to refuse commands that the cluster's log format does not support yet (E6)."""
 
     def admit_supported(commands: Sequence[Command]) -> list[Answer]:
@@ -389,14 +389,14 @@ def supported_only(log_format: Callable[[], int], admit: Admit) -> Admit:
         if log_format() >= 4:
             return answers
         return [
-            answer or _needs_format_4(command)
+            answer or _refuse_if_needs_format_4(command)
             for command, answer in zip(commands, answers, strict=True)
         ]
 
     return admit_supported
 
 
-def _needs_format_4(command: Command) -> Refusal | None:
+def _refuse_if_needs_format_4(command: Command) -> Refusal | None:
     """Return a refusal if the command needs log format 4, or else None."""
     if command.type == Type.EARN and command.original_key:
         field, what = "original_key", "points against a receipt need"
@@ -408,13 +408,14 @@ def _needs_format_4(command: Command) -> Refusal | None:
     return Refusal(RefusalKind.NOT_ALLOWED, field, message)
 
 
-def offered_only(site: str, services: Sequence[str], admit: Admit) -> Admit:
+def with_offered_check(site: str, services: Sequence[str], admit: Admit) -> Admit:
     """Wrap `admit` to reject services that `site` does not offer; no `services` means all."""
     if not services:
         return admit
     refusals = _not_offered_refusals(site, {Service[name] for name in services})
 
     def refuse_if_not_offered(command: Command, answer: Answer) -> Answer:
+        """Return a refusal if the site does not offer a new command's service, else `answer`."""
         if isinstance(answer, Receipt) or command.type in ALWAYS:
             return answer
         return refusals.get(command.service, answer)

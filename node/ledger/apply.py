@@ -48,7 +48,7 @@ def totals_match(totals: tuple[ServiceTotal, ...], expected: tuple[ServiceTotal,
     return ours == theirs
 
 
-def close(ledger: WorkingSet, command: Command, approval_code: str) -> Receipt:
+def apply_daily_close(ledger: WorkingSet, command: Command, approval_code: str) -> Receipt:
     """Apply a terminal's daily close for one service or all, and store its receipt.
 
     If the terminal sent totals that differ from the ledger's, the result is MISMATCH (95) with
@@ -90,7 +90,7 @@ def apply_control(ledger: WorkingSet, command: Command) -> Receipt:
                 reason=reason,
             )
     elif command.memo:
-        windows.store(ledger, command)
+        windows.store_schedule(ledger, command)
     ledger.put_record(Record(receipt, "", 0, command.type, receipt.state, 0))
     return receipt
 
@@ -163,8 +163,10 @@ def approval_code(serial: int, position: int) -> str:
 
 def _apply_new_command(ledger: WorkingSet, command: Command, position: int) -> Receipt:
     """Run the payment rule for a command with an unused key, and store its record."""
-    if command.type == _CLOSE and not ledger.is_foreign(command.terminal, command.merchant):
-        return close(ledger, command, approval_code(ledger.serial, position))
+    if command.type == _CLOSE and not ledger.is_used_by_other_merchant(
+        command.terminal, command.merchant
+    ):
+        return apply_daily_close(ledger, command, approval_code(ledger.serial, position))
     if command.type == _ORDER:
         return apply_control(ledger, command)
     rule = RULES.get((command.service, command.type))
@@ -263,12 +265,14 @@ class Interim(msgspec.Struct, frozen=True):
     merchant: str = ""
 
 
-def owner(storage: LedgerStorage, terminal: str) -> str:
+def read_terminal_owner(storage: LedgerStorage, terminal: str) -> str:
     """Return the merchant that last booked at a terminal, or "" if none has since log format 4."""
     return read_texts(storage, Table.OWNER, (terminal,)).get(terminal, "")
 
 
-def interim(storage: LedgerStorage, terminal: str, service: int) -> tuple[ServiceTotal, ...]:
+def read_interim_totals(
+    storage: LedgerStorage, terminal: str, service: int
+) -> tuple[ServiceTotal, ...]:
     """Return a terminal's totals since its last close (中間計), without resetting them.
 
     One service: its total, also when nothing was done. `service` 0, all: those with any act.

@@ -84,6 +84,7 @@ class AuditSums(msgspec.Struct):
     problems: list[str] = msgspec.field(default_factory=list)
 
     def add_problem(self, problem: str) -> None:
+        """Record an inconsistency that the audit found, up to `PROBLEMS_MAX` of them."""
         if len(self.problems) < PROBLEMS_MAX:
             self.problems.append(problem)
 
@@ -314,7 +315,7 @@ def digest(storage: LedgerStorage) -> bytes:
     return state.digest()
 
 
-def totals(storage: LedgerStorage) -> dict[str, dict[str, int]]:
+def sum_totals(storage: LedgerStorage) -> dict[str, dict[str, int]]:
     """Sum the ledger's closed and open totals by service name, ready for JSON.
 
     `open_minor` and `closed_minor` are captured - voided - refunded; `balance_minor` is all stored
@@ -333,12 +334,12 @@ def totals(storage: LedgerStorage) -> dict[str, dict[str, int]]:
     return sums
 
 
-def rederive(
+def replay_and_compare(
     storage: LedgerStorage,
     entries: Iterable[tuple[int, bytes]],
     base: LedgerStorage | None = None,
 ) -> list[str]:
-    """Replay (index, payload) pairs, and describe the rows that differ from `storage`.
+    """Rebuild a ledger from log entries, and describe the rows that differ from `storage`.
 
     `base` is the ledger before the first entry: None for a log that is whole, from index 1.
     Raises `PayloadError` for an entry that cannot be read.
@@ -346,7 +347,7 @@ def rederive(
     again = MemoryStorage(base)
     for index, payload in entries:
         apply_payload(again, index, payload)
-    return differences(storage, again)
+    return describe_differences(storage, again)
 
 
 def compare_with_entries(
@@ -391,7 +392,7 @@ def _record_matches_command(record: Record, command: Command, index: int) -> boo
     )
 
 
-def differences(stored: LedgerStorage, derived: LedgerStorage) -> list[str]:
+def describe_differences(stored: LedgerStorage, derived: LedgerStorage) -> list[str]:
     """Describe up to `PROBLEMS_MAX` rows that differ between two ledgers."""
     problems: list[str] = []
     for table in Table:

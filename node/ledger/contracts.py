@@ -12,12 +12,12 @@ from typing import Final
 
 from node.ledger import registry
 from node.ledger.admission import ALWAYS, Admit, Answer, Refusal, RefusalKind
-from node.ledger.apply import owner
+from node.ledger.apply import read_terminal_owner
 from node.ledger.commands import Command, Receipt, Service, Type
 from node.ledger.registry import Contract, merchant_shard, terminal_shard
 from node.ledger.services import BEGINS, WORDINGS
 from node.ledger.tables import LedgerStorage, Table, decode_text
-from node.ledger.windows import Act, refused, stored
+from node.ledger.windows import Act, read_schedule, refuse_if_blocked
 
 _NEEDS_CONTRACT: Final = BEGINS | {Type.BALANCE}
 """Follow-ups need none, so that a sale can be refunded after its contract has ended."""
@@ -91,7 +91,7 @@ class RegistryView:
         self._loaded |= missing
 
 
-def contracted_only(view: Callable[[], RegistryView], admit: Admit) -> Admit:
+def with_registry_check(view: Callable[[], RegistryView], admit: Admit) -> Admit:
     """Wrap `admit` to reject what the registry forbids. Replays still get their receipt."""
 
     def admit_contracted(commands: Sequence[Command]) -> list[Answer]:
@@ -109,12 +109,12 @@ def contracted_only(view: Callable[[], RegistryView], admit: Admit) -> Admit:
 
 def interim_refusal(rows: LedgerStorage, terminal: str, service: int, at_ms: int) -> Refusal | None:
     """Return a refusal if a service window blocks reading a terminal's interim totals."""
-    windows = stored(rows)
+    windows = read_schedule(rows)
     if not windows.open_at(at_ms):
         return None
     view = RegistryView(rows.get)
-    contracts = view.contracts(view.merchant_of(terminal) or owner(rows, terminal))
-    return refused(windows, Act.INTERIM, service, terminal, at_ms, contracts)
+    contracts = view.contracts(view.merchant_of(terminal) or read_terminal_owner(rows, terminal))
+    return refuse_if_blocked(windows, Act.INTERIM, service, terminal, at_ms, contracts)
 
 
 _WRONG_MERCHANT: Final = Refusal(

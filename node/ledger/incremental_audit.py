@@ -46,12 +46,12 @@ class SumStorage(Protocol):
 class ServiceSums(msgspec.Struct):
     """Per-service running sums over all audited records.
 
-    `totals` is as in `audit.totals`. `live_minor` is the amount captured and neither undone nor
+    `totals` is as in `audit.sum_totals`. `live_minor` is the amount captured and neither undone nor
     refunded.
     """
 
     totals: dict[str, dict[str, int]] = msgspec.field(
-        default_factory=lambda: audit.totals(tables.MemoryStorage())
+        default_factory=lambda: audit.sum_totals(tables.MemoryStorage())
     )
     live_minor: dict[int, int] = {}
 
@@ -71,7 +71,7 @@ class _Sums(Generic[T]):
         self._decode_rows = msgspec.json.Decoder(shape).decode
 
     @contextmanager
-    def editing(self, keys: Collection[str]) -> Iterator[dict[str, T]]:
+    def edit(self, keys: Collection[str]) -> Iterator[dict[str, T]]:
         """Yield the running sums of `keys` for editing, and save them when the block ends.
 
         Saving marks them as changed.
@@ -121,6 +121,7 @@ class IncrementalAudit:
         """Add new ledger rows to the running sums, and return their records' highest log index."""
 
         def decode_inserted_rows(table: Table, decode: Callable[[bytes], T]) -> dict[str, T]:
+            """Decode the rows that were added to a ledger table since the last audit."""
             return self._decode_rows(table, inserted.get(table, ()), decode)
 
         records = decode_inserted_rows(Table.RECORD, tables.decode_record)
@@ -139,22 +140,20 @@ class IncrementalAudit:
         ]
         accounts = decode_inserted_rows(Table.BALANCE, tables.decode_account)
         with (
-            self._periods.editing(periods),
-            self._balances.editing(accounts),
-            self._holders[Table.BALANCE].editing([k for k, v in accounts.items() if v.used_by]),
-            self._holders[Table.CLAIM].editing(
-                decode_inserted_rows(Table.CLAIM, tables.decode_text)
-            ),
+            self._periods.edit(periods),
+            self._balances.edit(accounts),
+            self._holders[Table.BALANCE].edit([k for k, v in accounts.items() if v.used_by]),
+            self._holders[Table.CLAIM].edit(decode_inserted_rows(Table.CLAIM, tables.decode_text)),
         ):
             return max((record.receipt.index for record in records.values()), default=0)
 
-    def referenced(self) -> Iterator[Collection[str]]:
+    def originals_to_recheck(self) -> Iterator[Collection[str]]:
         """Yield batches of keys of the original payments that this audit must recheck."""
         return self._originals.changed()
 
     def check(self) -> list[str]:
-        """Compares every affected row with the running sums, and returns the problems."""
-        for keys in self.referenced():
+        """Compare every affected ledger row with the running sums, and return the problems."""
+        for keys in self.originals_to_recheck():
             self._check_originals(keys)  # first, because it updates balances and holders
         for periods in self._periods.changed():
             self._check_periods(periods)
@@ -195,7 +194,7 @@ class IncrementalAudit:
                 if _is_approved_original(each)
             ]
         )
-        with self._originals.editing(originals) as stored:
+        with self._originals.edit(originals) as stored:
             for key, new in books.acts.items():
                 acts = stored[key].acts
                 acts.captured_minor += new.captured_minor
@@ -203,7 +202,7 @@ class IncrementalAudit:
                 acts.undone += new.undone
                 acts.reversed |= new.reversed
         added = {closing_key(*period): total for period, total in books.sums.items()}
-        with self._periods.editing(added) as periods, self._closes.editing(books.closes):
+        with self._periods.edit(added) as periods, self._closes.edit(books.closes):
             for key, total in added.items():
                 before, amounts = periods[key] or [0] * 4, msgspec.structs.astuple(total)[1:]
                 periods[key] = [old + new for old, new in zip(before, amounts, strict=True)]
@@ -212,7 +211,7 @@ class IncrementalAudit:
     def _add_closings(self, closings: Mapping[str, tables.Closing]) -> None:
         """Add new closings to the running sums, moving their amounts from open to closed."""
         periods: list[str] = []
-        with self._closes.editing({each.key for each in closings.values()}) as closes:
+        with self._closes.edit({each.key for each in closings.values()}) as closes:
             for key, closing in closings.items():
                 total, number = closing.total, closing.close_number
                 closed = closing_key(closing.terminal, total.service, number)
@@ -223,7 +222,7 @@ class IncrementalAudit:
                 totals = self._sums.totals[Service(total.service).name]
                 totals["open_minor"] -= audit.net_minor(total)
                 totals["closed_minor"] += audit.net_minor(total)
-        with self._periods.editing(periods):
+        with self._periods.edit(periods):
             pass
 
     def _add_net_amounts(self, changes: Iterable[tuple[Record, int]]) -> None:
@@ -242,11 +241,11 @@ class IncrementalAudit:
                     taken[Table.CLAIM][claim_key(record.merchant, record.original_key)].add(key)
             elif service == Service.COUPON:
                 taken[Table.BALANCE][account_key(service, record.card_token)].add(key)
-        with self._balances.editing(moved) as balances:
+        with self._balances.edit(moved) as balances:
             for key, amount in moved.items():
                 balances[key] += amount
         for table, takers in taken.items():
-            with self._holders[table].editing(takers) as holders:
+            with self._holders[table].edit(takers) as holders:
                 for key, keys in takers.items():
                     holders[key] |= keys
 
@@ -254,7 +253,7 @@ class IncrementalAudit:
         """Check each original transaction against the running sums of its follow-ups."""
         records = self._read_decoded_rows(Table.RECORD, keys, tables.decode_record)
         changes = []
-        with self._originals.editing(keys) as originals:
+        with self._originals.edit(keys) as originals:
             for key, original in originals.items():
                 record, acts = records.get(key), original.acts
                 if record is None:
@@ -331,9 +330,11 @@ class IncrementalAudit:
     def _read_decoded_rows(
         self, table: Table, keys: Collection[str], decode: Callable[[bytes], T]
     ) -> dict[str, T]:
+        """Read and decode the rows of a ledger table that exist among `keys`."""
         return self._decode_rows(table, self._ledger.get(table, keys).items(), decode)
 
     def _decode_rows(self, table: Table, rows: Rows, decode: Callable[[bytes], T]) -> dict[str, T]:
+        """Decode ledger rows into a dict, and report undecodable ones as audit problems."""
         return dict(audit.decode_rows(table, rows, decode, self._report))
 
 

@@ -20,7 +20,7 @@ _PURCHASES: Final = frozenset({Type.SALE, Type.AUTHORISE, Type.REDEEM, Type.EARN
 def check_receipt(ledger: WorkingSet, command: Command) -> tuple[str, str] | None:
     """Return a decline code and reason if a purchase receipt cannot earn points, or else None."""
     key = command.original_key or command.key
-    if claimed_by := ledger.claim(command.merchant, key):
+    if claimed_by := ledger.find_claim(command.merchant, key):
         return _already_awarded(claimed_by)
     purchase = ledger.records.get(key)
     if purchase is None:

@@ -124,12 +124,12 @@ _EMPTY_SHARD: Final = _encode({})
 
 
 def merchant_shard(merchant: str) -> int:
-    """The shard that holds a merchant."""
+    """Return the number of the merchant registry shard that holds a merchant."""
     return zlib.crc32(merchant.encode()) % SHARDS
 
 
 def terminal_shard(terminal: str) -> int:
-    """The shard that maps a terminal to its merchant."""
+    """Return the number of the merchant registry shard that maps a terminal to its merchant."""
     return SHARDS + zlib.crc32(terminal.encode()) % SHARDS
 
 
@@ -176,7 +176,7 @@ def is_update(command: Command) -> bool:
 
 
 def keys_for(commands: Iterable[Command]) -> set[str]:
-    """Every registry row that admitting and applying `commands` may read or write."""
+    """Return the keys of the merchant registry rows that `commands` may read or write."""
     keys, shards = {HEAD_KEY}, set[int]()
     for command in commands:
         shards.update((merchant_shard(command.merchant), terminal_shard(command.terminal)))

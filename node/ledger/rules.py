@@ -13,7 +13,7 @@ from node.ledger.admission import (
     charges_nothing,
     check_follow_up,
     check_original_identity,
-    wrong_state,
+    wrong_state_refusal,
 )
 from node.ledger.commands import CardWrite, Command, Dcc, Outcome, Receipt, Service, State, Type
 from node.ledger.receipts import check_receipt
@@ -73,12 +73,12 @@ _SIGN: Final[dict[int, int]] = {Type.SALE: -1, Type.REDEEM: -1, Type.TOP_UP: 1, 
 """What beginning a transaction does to the account it is of; undoing it does the opposite."""
 
 
-def begin(ledger: WorkingSet, command: Command) -> Verdict:
+def pay_in_one_step(ledger: WorkingSet, command: Command) -> Verdict:
     """Approve and capture a one-step payment: a SALE, TOP_UP, REDEEM or valid EARN."""
     if command.card_token.endswith(TEST_ENDINGS):
         return _decline_test_token(command)
     amount = command.amount_minor
-    if ledger.is_foreign(command.terminal, command.merchant):
+    if ledger.is_used_by_other_merchant(command.terminal, command.merchant):
         return FOREIGN_TERMINAL
     line = _open_total(ledger, command.terminal, command.service)
     captured = line.captured_minor + amount
@@ -91,7 +91,7 @@ def begin(ledger: WorkingSet, command: Command) -> Verdict:
             return moved
         balance = moved
     number = line.close_number
-    ledger.book(
+    ledger.book_open_total(
         command.terminal,
         command.merchant,
         OpenTotal(
@@ -109,7 +109,7 @@ def begin(ledger: WorkingSet, command: Command) -> Verdict:
 def earn(ledger: WorkingSet, command: Command) -> Verdict:
     """EARN: award points with the purchase or later against its receipt, once per receipt."""
     if ledger.log_format < 3:
-        return begin(ledger, command)
+        return pay_in_one_step(ledger, command)
     receipt_key = command.original_key if ledger.log_format >= 4 else ""
     purchased = business_date_of(receipt_key) if receipt_key else command.business_date
     now = datetime.fromtimestamp(ledger.stamp_ms // 1000, _JAPAN)
@@ -117,7 +117,7 @@ def earn(ledger: WorkingSet, command: Command) -> Verdict:
         return declined(NOT_PERMITTED, f"points are given for {RECEIPT_LIFE.days} days")
     if ledger.log_format >= 4 and (problem := check_receipt(ledger, command)):
         return declined(*problem)
-    verdict = begin(ledger, command)
+    verdict = pay_in_one_step(ledger, command)
     if receipt_key and verdict.code == APPROVED:
         ledger.put_claim(command.merchant, receipt_key, command.key)
     return verdict
@@ -130,7 +130,7 @@ def authorise(ledger: WorkingSet, command: Command) -> Verdict:
     return Verdict(_AUTHORISED, command.amount_minor, dcc=command.dcc)
 
 
-def balance(ledger: WorkingSet, command: Command) -> Verdict:
+def inquire_balance(ledger: WorkingSet, command: Command) -> Verdict:
     """BALANCE: return the account's balance, which is 0 for a new account."""
     if command.card_token.endswith(TEST_ENDINGS):
         return _decline_test_token(command)
@@ -146,12 +146,12 @@ def capture(ledger: WorkingSet, command: Command) -> Verdict:
     if _expire_if_due(ledger, original):
         return _EXPIRED
     amount = command.amount_minor
-    if ledger.is_foreign(command.terminal, command.merchant):
+    if ledger.is_used_by_other_merchant(command.terminal, command.merchant):
         return FOREIGN_TERMINAL
     line = _open_total(ledger, command.terminal, command.service)
     if line.captured_minor + amount > SUM_MAX_MINOR:
         return _FULL
-    ledger.book(
+    ledger.book_open_total(
         command.terminal,
         command.merchant,
         _replace(line, count=line.count + 1, captured_minor=line.captured_minor + amount),
@@ -175,7 +175,7 @@ def refund(ledger: WorkingSet, command: Command) -> Verdict:
     if isinstance(original, Verdict):
         return original
     amount = command.amount_minor
-    if ledger.is_foreign(command.terminal, command.merchant):
+    if ledger.is_used_by_other_merchant(command.terminal, command.merchant):
         return FOREIGN_TERMINAL
     line = _open_total(ledger, command.terminal, command.service)
     if line.refunded_minor + amount > SUM_MAX_MINOR:
@@ -183,7 +183,7 @@ def refund(ledger: WorkingSet, command: Command) -> Verdict:
     left = _update_account(ledger, command, 1, amount, "")
     if isinstance(left, Verdict):
         return left
-    ledger.book(
+    ledger.book_open_total(
         command.terminal,
         command.merchant,
         _replace(line, count=line.count + 1, refunded_minor=line.refunded_minor + amount),
@@ -208,13 +208,13 @@ def reverse(ledger: WorkingSet, command: Command) -> Verdict:
     old = ledger.log_format < 3
     refused = check_follow_up(command, original, ledger.log_format)
     if old and original is not None and original.state not in (_AUTHORISED, _CAPTURED):
-        refused = check_original_identity(command, original, ledger.log_format) or wrong_state(
-            original
-        )
+        refused = check_original_identity(
+            command, original, ledger.log_format
+        ) or wrong_state_refusal(original)
     if refused is not None:
         return declined(DECLINE_CODE[refused.kind], refused.message)
     if original is None:
-        ledger.put_record(_tombstone(ledger, command))
+        ledger.put_record(_build_tombstone(ledger, command))
         return Verdict(_DONE, command.amount_minor)
     if charges_nothing(original):
         return Verdict(_DONE, 0, dcc=prorate_dcc(original.dcc, original.amount_minor, 0, 0))
@@ -255,7 +255,7 @@ def _undo_payment(
 ) -> Verdict:
     """Undo a captured payment: update its state, its account and the terminal's totals."""
     amount = original.captured_minor
-    if ledger.is_foreign(terminal, original.merchant):
+    if ledger.is_used_by_other_merchant(terminal, original.merchant):
         return FOREIGN_TERMINAL
     line = _open_total(ledger, terminal, command.service)
     if line.voided_minor + amount > SUM_MAX_MINOR:
@@ -266,7 +266,7 @@ def _undo_payment(
         return left
     if ledger.log_format >= 4 and original.type == Type.EARN and original.original_key:
         ledger.put_claim(original.merchant, original.original_key, "")
-    ledger.book(
+    ledger.book_open_total(
         terminal,
         original.merchant,
         _replace(line, count=line.count + 1, voided_minor=line.voided_minor + amount),
@@ -321,7 +321,7 @@ def _expire_if_due(ledger: WorkingSet, original: Record) -> bool:
     return True
 
 
-def _tombstone(ledger: WorkingSet, command: Command) -> Record:
+def _build_tombstone(ledger: WorkingSet, command: Command) -> Record:
     """Build the record that declines a payment which arrives after its reversal."""
     # It is its original's stored answer already: whatever arrives under that key hears it.
     receipt = Receipt(
@@ -361,14 +361,14 @@ _FULL: Final = declined(OVER_LIMIT, "the open total of the terminal is full: clo
 _BY_TYPE: Final[dict[Type, Rule]] = {
     Type.AUTHORISE: authorise,
     Type.CAPTURE: capture,
-    Type.SALE: begin,
+    Type.SALE: pay_in_one_step,
     Type.VOID: void,
     Type.REFUND: refund,
     Type.REVERSAL: reverse,
-    Type.TOP_UP: begin,
-    Type.BALANCE: balance,
+    Type.TOP_UP: pay_in_one_step,
+    Type.BALANCE: inquire_balance,
     Type.EARN: earn,
-    Type.REDEEM: begin,
+    Type.REDEEM: pay_in_one_step,
     Type.CANCEL: void,
     Type.ADVICE: advise,
 }

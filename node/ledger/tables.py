@@ -259,23 +259,23 @@ class WorkingSet:
         self.terminal_totals(terminal)[line.service] = line
         self._changed_totals.add(terminal)
 
-    def is_foreign(self, terminal: str, merchant: str) -> bool:
+    def is_used_by_other_merchant(self, terminal: str, merchant: str) -> bool:
         """Whether another merchant has open totals at this terminal."""
         return self._owners.get(terminal, merchant) != merchant and any(
             line.count for line in self.terminal_totals(terminal).values()
         )
 
-    def book(self, terminal: str, merchant: str, line: OpenTotal) -> None:
+    def book_open_total(self, terminal: str, merchant: str, line: OpenTotal) -> None:
         """Store an updated open total, and record `merchant` as the terminal's owner.
 
-        Requires that `is_foreign` is false.
+        Requires that `is_used_by_other_merchant` is false.
         """
         self.put_open_total(terminal, line)
         if self.log_format >= 4 and self._owners.get(terminal) != merchant:
             self._owners[terminal] = merchant
             self._changed_owners.add(terminal)
 
-    def claim(self, merchant: str, receipt_key: str) -> str:
+    def find_claim(self, merchant: str, receipt_key: str) -> str:
         """Return the key of the EARN that claimed points for a purchase receipt, or ""."""
         return self._claims.get(claim_key(merchant, receipt_key), "")
 

@@ -67,7 +67,7 @@ class Window(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     passes: tuple[Name, ...] = ()
 
     def is_open(self, at_ms: int) -> bool:
-        """Whether the window is active at this time."""
+        """Whether this service window is in effect at the time `at_ms`."""
         return self.start_ms <= at_ms < self.end_ms
 
     def edges_ms(self) -> tuple[int, ...]:
@@ -101,7 +101,7 @@ class Windows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def find(
         self, act: Act, services: Collection[int], terminal: str, at_ms: int
     ) -> tuple[Window, int] | None:
-        """Return the window that blocks this operation and the time at which it resumes."""
+        """Return the service window that blocks an operation, and when the operation resumes."""
         first: Window | None = None
         while stopping := [
             each for each in self.windows if each.blocks(act, services, terminal, at_ms)
@@ -167,13 +167,13 @@ def encode_windows(windows: Windows) -> bytes:
     return msgspec.json.encode(windows)
 
 
-def stored(rows: LedgerStorage) -> Windows:
+def read_schedule(rows: LedgerStorage) -> Windows:
     """Read the service window schedule from the ledger."""
     row = rows.get(Table.WINDOWS, (WINDOWS_KEY,)).get(WINDOWS_KEY)
     return Windows() if row is None else _decode(row)
 
 
-def store(ledger: WorkingSet, command: Command) -> None:
+def store_schedule(ledger: WorkingSet, command: Command) -> None:
     """Store a new window schedule and its history row, which notifiers use to catch up."""
     text = command.memo.encode()
     ledger.storage.put(Table.WINDOWS, [(WINDOWS_KEY, text)])
@@ -187,12 +187,12 @@ def revision_key(revision: int) -> str:
     return f"windows.{revision}"
 
 
-def order(windows: Windows) -> Command:
+def schedule_command(windows: Windows) -> Command:
     """Build the control command that stores a service window schedule, keyed by its revision."""
     return control_command(revision_key(windows.revision), encode_windows(windows).decode())
 
 
-def edge(at_ms: int) -> Command:
+def boundary_command(at_ms: int) -> Command:
     """Build the control command that logs a window boundary (a start or an end) at `at_ms`.
 
     No later entry has an earlier timestamp, however slow the next leader's clock is.
@@ -200,7 +200,7 @@ def edge(at_ms: int) -> Command:
     return control_command(f"edge.{at_ms}", "")
 
 
-def order_events(windows: Windows, key: str, *, changed: bool) -> Iterator[tuple[str, str]]:
+def schedule_events(windows: Windows, key: str, *, changed: bool) -> Iterator[tuple[str, str]]:
     """Yield the kind and text of the window events to log after a control command is applied."""
     if changed:
         ids = " ".join(each.id for each in windows.windows)
@@ -213,7 +213,7 @@ def order_events(windows: Windows, key: str, *, changed: bool) -> Iterator[tuple
             yield "window", f"{each.id} starts a scheduled stop"
 
 
-def is_order(receipts: Sequence[Receipt]) -> bool:
+def is_control_entry(receipts: Sequence[Receipt]) -> bool:
     """Whether a log entry's receipts are those of a control command rather than of payments.
 
     A control key has one dot. A terminal's key has three, whatever the terminal is called.
@@ -228,7 +228,7 @@ AdmitAt = Callable[[Sequence[Command], int], list[Answer]]
 """`Admit` with the batch's timestamp."""
 
 
-def within_hours(
+def with_window_check(
     windows: Callable[[], Windows], admit: Admit, contracts: Contracts = lambda merchant: ()
 ) -> AdmitAt:
     """Wrap `admit` to reject what a service window blocks. Replays still get their receipt."""
@@ -254,13 +254,15 @@ def _window_refusal(
     """Return the refusal if a service window blocks this command, or else None."""
     if command.type == Type.CLOSE:
         held = contracts(command.merchant)
-        return refused(windows, Act.CLOSE, command.service, command.terminal, stamp_ms, held)
+        return refuse_if_blocked(
+            windows, Act.CLOSE, command.service, command.terminal, stamp_ms, held
+        )
     if command.type in ALWAYS:
         return None
-    return refused(windows, Act.PAY, command.service, command.terminal, stamp_ms)
+    return refuse_if_blocked(windows, Act.PAY, command.service, command.terminal, stamp_ms)
 
 
-def refused(
+def refuse_if_blocked(
     windows: Windows,
     act: Act,
     service: int,

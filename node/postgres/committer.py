@@ -54,13 +54,13 @@ class _Calls:
         return len(self.pending) + len(self.reads)
 
     def split(self, damage: DataDamaged) -> list[_Calls]:
-        """Split the calls into groups that isolate the commands which may need damaged rows.
+        """Split a batch's commands and reads into groups, to isolate those that need damaged rows.
 
         If no such command is found, halve the calls.
         """
         others, suspects = _Calls(reads=self.reads), []
         for each in self.pending:
-            keys = Work([each.command]).footprint().keys
+            keys = Work([each.command]).predict_footprint().keys
             if any(key in keys[table] for table, key in damage.rows):
                 suspects.append(_Calls([each]))
             else:

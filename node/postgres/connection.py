@@ -181,7 +181,7 @@ def _find_server(dsn: str, primary: bool) -> Connection:
         try:
             return _connect_to_candidate(candidate, search.timeout_s)
         except (psycopg.Error, DatabaseError) as problem:
-            search.pass_over(candidate, problem)
+            search.record_skipped(candidate, problem)
     raise no_server_error(dsn, search)
 
 
@@ -190,7 +190,7 @@ def _connect_to_candidate(candidate: Candidate, timeout_s: float) -> Connection:
     connection = psycopg.connect(candidate.conninfo, autocommit=True)
     try:
         check_encryption(connection.info)
-        with _deadline(connection, timeout_s) as expired:
+        with _shut_down_on_timeout(connection, timeout_s) as expired:
             try:
                 ((state,),) = connection.execute(READ_STATE)
             except psycopg.OperationalError:
@@ -206,7 +206,7 @@ def _connect_to_candidate(candidate: Candidate, timeout_s: float) -> Connection:
 
 
 @contextmanager
-def _deadline(connection: Connection, timeout_s: float) -> Iterator[threading.Event]:
+def _shut_down_on_timeout(connection: Connection, timeout_s: float) -> Iterator[threading.Event]:
     """Shut a connection down if the block times out, and yield an event set on timeout."""
     expired = threading.Event()
     with socket.socket(fileno=os.dup(connection.fileno())) as line:
@@ -241,7 +241,7 @@ def confirmed_commit(connection: Connection, timeout_s: float) -> Iterator[None]
             doubts.append(describe(notice))
 
     connection.add_notice_handler(on_notice)
-    with _deadline(connection, timeout_s) as expired:
+    with _shut_down_on_timeout(connection, timeout_s) as expired:
         try:
             yield
         except psycopg.OperationalError as problem:

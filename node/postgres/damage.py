@@ -37,7 +37,7 @@ def unreadable_keys(table: Table, rows: Iterable[tuple[str, bytes]]) -> Iterator
 
 
 @contextmanager
-def naming_damage(fetched: Mapping[Table, Mapping[str, bytes]]) -> Iterator[None]:
+def identify_damaged_rows(fetched: Mapping[Table, Mapping[str, bytes]]) -> Iterator[None]:
     """Convert a failure to use the `fetched` rows to a `DataDamaged` that names them."""
     try:
         yield

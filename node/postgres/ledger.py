@@ -38,7 +38,7 @@ from node.postgres import schema, snapshot_worker
 from node.postgres.alarms import DAMAGED, Alarms
 from node.postgres.committer import Committer, damaged
 from node.postgres.connection import check_dsn
-from node.postgres.damage import naming_damage
+from node.postgres.damage import identify_damaged_rows
 from node.postgres.durability import parse_standbys
 from node.postgres.errors import DatabaseError, DataDamaged
 from node.postgres.metrics import DatabaseMetrics
@@ -98,14 +98,18 @@ class PostgresLedger:
         seen = await self.committer.fetch(lambda rows, _: apply.inquire(rows, key))
         return InquiryResult(self._decode(seen, lambda: apply.inquire(seen.rows, key)), seen.index)
 
-    async def interim(self, terminal: str, service: int) -> apply.Interim | Refusal:
+    async def read_interim_totals(self, terminal: str, service: int) -> apply.Interim | Refusal:
         """Return a terminal's totals since its last close, unless a window blocks the read."""
 
         def read_totals(
             rows: LedgerStorage, stamp_ms: int, index: int = 0
         ) -> apply.Interim | Refusal:
+            """Read a terminal's open totals from fetched rows, unless a window blocks it."""
             return interim_refusal(rows, terminal, service, stamp_ms) or apply.Interim(
-                apply.interim(rows, terminal, service), index, stamp_ms, apply.owner(rows, terminal)
+                apply.read_interim_totals(rows, terminal, service),
+                index,
+                stamp_ms,
+                apply.read_terminal_owner(rows, terminal),
             )
 
         seen = await self.committer.fetch(read_totals)
@@ -114,7 +118,7 @@ class PostgresLedger:
     def _decode(self, seen: Transaction, read: Callable[[], T]) -> T:
         """Run a read on a transaction's rows. Raises `StorageDown` if one is damaged."""
         try:
-            with naming_damage(seen.rows.fetched):
+            with identify_damaged_rows(seen.rows.fetched):
                 return read()
         except DataDamaged as problem:
             self._alarms.report(DAMAGED, str(problem))
@@ -123,10 +127,10 @@ class PostgresLedger:
     async def read_windows(self, refused: str = "") -> WindowsReply:
         """Return the service window schedule and the ledger's current time."""
         seen = await self.committer.fetch()
-        text = windows.encode_windows(windows.stored(seen.rows))
+        text = windows.encode_windows(windows.read_schedule(seen.rows))
         return WindowsReply(windows=text, now_ms=seen.stamp_ms, refused=refused)
 
-    async def order_windows(self, text: bytes) -> WindowsReply:
+    async def replace_windows(self, text: bytes) -> WindowsReply:
         """Replace the service windows, or reply with the reason for rejecting them."""
         try:
             wanted = windows.decode_windows(text)
@@ -135,8 +139,8 @@ class PostgresLedger:
         seen = await self.committer.fetch()
         if seen.meta.log_format < 2:
             return WindowsReply(refused="the log format is too old: run `kessai upgrade finish`")
-        why = windows.stored(seen.rows).refusal(wanted, seen.stamp_ms, seen.meta.log_format)
-        if not why and isinstance(await self.submit(windows.order(wanted)), Refusal):
+        why = windows.read_schedule(seen.rows).refusal(wanted, seen.stamp_ms, seen.meta.log_format)
+        if not why and isinstance(await self.submit(windows.schedule_command(wanted)), Refusal):
             why = "the windows were changed concurrently"
         return await self.read_windows(why)
 
@@ -225,7 +229,7 @@ class PostgresLedger:
             _, standbys = parse_standbys(last.position.synchronous_standby_names)
             status.database_primary = self._writer.server
             status.database_standbys.extend(standbys)
-            status.open_windows.extend(windows.stored(last.rows).open_at(last.stamp_ms))
+            status.open_windows.extend(windows.read_schedule(last.rows).open_at(last.stamp_ms))
 
     def _on_failure(self, problem: str) -> None:
         """Count a database failure, and log each distinct problem of an outage once."""
@@ -242,7 +246,7 @@ class PostgresLedger:
         if resumed:
             self._reported.clear()
             self._record("serving", f"connected to the primary at {self._writer.server}")
-        schedule = windows.stored(transaction.rows)
+        schedule = windows.read_schedule(transaction.rows)
         applied = [a for a in transaction.answers if isinstance(a, Receipt) and not a.replayed]
         if applied:
             self._settled += len(applied)
@@ -252,17 +256,19 @@ class PostgresLedger:
                 apply_s = self._writer.last_prepare_s
                 timing = BatchTiming(commit_s, apply_s, completed_at=perf_counter())
                 self.stages.record_batch(applied[0].index, len(applied), timing)
-        if windows.is_order(applied):
+        if windows.is_control_entry(applied):
             changed = Table.WINDOWS in transaction.rows.changed
-            for kind, detail in windows.order_events(schedule, applied[0].key, changed=changed):
+            for kind, detail in windows.schedule_events(schedule, applied[0].key, changed=changed):
                 self._record(kind, detail)
         self._log_window_boundary(schedule.last_edge_ms(transaction.stamp_ms))
 
     def _log_window_boundary(self, edge_ms: int) -> None:
-        """Log that a window began or ended. All nodes try, and all but one get a replay."""
+        """Record a service window's start or end in the ledger; duplicates are replayed."""
         if edge_ms > self._edge_ms:
             with suppress(Overloaded):  # retried after the next commit
-                self.submit(windows.edge(edge_ms)).add_done_callback(asyncio.Future.exception)
+                self.submit(windows.boundary_command(edge_ms)).add_done_callback(
+                    asyncio.Future.exception
+                )
                 self._edge_ms = edge_ms
 
 

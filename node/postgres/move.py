@@ -21,7 +21,7 @@ from node.postgres.errors import DatabaseError
 from node.postgres.snapshot import Snapshot, snapshot_on
 from node.replication.log import Entry
 from node.storage import offline
-from node.storage.errors import StoreRefused, refusing
+from node.storage.errors import StoreRefused, as_store_refused
 from node.storage.recovery import DISK, IMPORTED, Lock, sync_folder
 
 
@@ -75,7 +75,7 @@ def _find_disk(folder: Path, replica: ReplicaId, resuming: bool) -> tuple[Path, 
 
 def _mark_disk_imported(folder: Path, cluster_id: str) -> None:
     """Bind a data directory to the imported ledger, and rename its disk to `imported-*`."""
-    with refusing(folder, "cannot set the disk aside"):
+    with as_store_refused(folder, "cannot set the disk aside"):
         if (folder / DISK).exists():
             bind(folder, cluster_id)
             (folder / DISK).rename(folder / f"{IMPORTED}{secrets.token_hex(4)}")
@@ -87,7 +87,7 @@ def dump_ledger(dsn: str, cluster: str, file: Path, *, retire: bool = False) -> 
 
     Raises `DatabaseError`, also if the ledger fails its audit, and `StoreRefused`.
     """
-    with refusing(file, "cannot be written"):
+    with as_store_refused(file, "cannot be written"):
         if file.exists():
             raise StoreRefused(file, "already exists")
         with tempfile.TemporaryDirectory(prefix=".dump-", dir=file.parent) as scratch:
@@ -109,7 +109,7 @@ def _write_dump(connection: Connection, cluster: str, file: Path) -> Moved:
     """Audit the PostgreSQL ledger, and write it to a snapshot file."""
     with snapshot_on(connection) as snapshot:
         _require_intact(snapshot, cluster)
-        ledger = snapshot.frozen(digest(snapshot), snapshot.highest_index())
+        ledger = snapshot.to_frozen_ledger(digest(snapshot), snapshot.highest_index())
         offline.write_snapshot(ledger, file)
     return Moved(ledger.last.index, ledger.last.hash.hex())
 

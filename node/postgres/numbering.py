@@ -58,7 +58,7 @@ class Marker(msgspec.Struct, frozen=True):
             return msgspec.json.decode(bytes.fromhex(text), type=cls)
         return cls()
 
-    def statement(self) -> bytes:
+    def to_sql(self) -> bytes:
         """Return the SQL statement that stores this record of a skip in batch indexes."""
         return _WRITE_MARKER % msgspec.json.encode(self).hex().encode()
 

@@ -43,7 +43,7 @@ class Position(ServerSettings, frozen=True):
         return self.marker.incarnation != self.incarnation or highest_seen > self.highest_index
 
     def next_marker(self, highest_seen: int, node_clock_ms: int) -> Marker:
-        """Return the index skip that keeps a restored database from repeating RRNs.
+        """Plan a jump in batch indexes, so that a restored database repeats no reference numbers.
 
         Repeating the call does not skip twice.
         """

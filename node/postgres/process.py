@@ -63,7 +63,7 @@ class PostgresNode:
         self._etcd_reachable = False
 
     async def run(self) -> int:
-        """Run until SIGTERM or SIGINT. Returns the exit code."""
+        """Run a node on the PostgreSQL engine until SIGTERM or SIGINT; return the exit code."""
         stopping = asyncio.Event()
         for signum in (signal.SIGTERM, signal.SIGINT):
             asyncio.get_running_loop().add_signal_handler(signum, stopping.set)
@@ -94,21 +94,23 @@ class PostgresNode:
             queued=lambda: len(engine.admission) + engine.committer.queued,
             engine_metrics=engine.metrics.collect,
         )
-        engine.committer.on_batch = metrics.batch
-        engine.waits = metrics.waits
+        engine.committer.on_batch = metrics.record_batch
+        engine.waits = metrics.latency_bucket_counts
         if settings.limits.stage_timing:
             engine.stages = StageRecorder(settings.node, metrics.stages)
         engine.extend_status = self._extend_status
         self._spawn(self._host.run())
         self._spawn(engine.committer.run())
         access_checks = (Access(tls, settings.gateways), Access(tls)) if tls else (None, None)
-        handlers = [sales.handler(partial(open_day, self._database.dsn), (DatabaseError,), tls)]
+        handlers = [
+            sales.build_handler(partial(open_day, self._database.dsn), (DatabaseError,), tls)
+        ]
         for server in make_servers(
             settings, engine, metrics, None, tls, access_checks, handlers, stages=engine.stages
         ):
             await server.start()
             self._cleanup.push_async_callback(server.stop, DRAIN_S)
-        http.serve(metrics, engine.status, settings.bound(settings.metrics)[0], tls)
+        http.serve(metrics, engine.status, settings.addresses_to_bind(settings.metrics)[0], tls)
         self._spawn(report_overload(engine.admission, self._log_event))
         self._spawn(self._publish_liveness())
         self._log.write("started", "PostgreSQL engine")
@@ -142,11 +144,13 @@ class PostgresNode:
         self._cleanup.push_async_callback(self._recorder.flush)
 
     def _log_event(self, kind: str, detail: str) -> None:
+        """Write an event to the node's log and, once connected, to the event log in etcd."""
         self._log.write(kind, detail)
         if self._recorder is not None:
             self._recorder.record(kind, detail)
 
     async def _poll_etcd_reachability(self, etcd: EtcdClient) -> None:
+        """Read from etcd periodically, and record whether it responded."""
         while True:
             try:
                 await etcd.transact((), (Get(self._keys.revoked),))

@@ -36,13 +36,13 @@ class TransactionRows:
             self.fetched[table][key] = value
 
     def get(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
-        """Return fetched or changed rows, and add any missing keys to the footprint."""
+        """Return fetched or changed rows, and note missing keys for the retry to lock and fetch."""
         self._extend_footprint(table, keys)
         layers = (self.fetched[table], self.changed.get(table))
         return {key: rows[key] for rows in layers if rows for key in keys if key in rows}
 
     def put(self, table: Table, rows: Sequence[tuple[str, bytes]]) -> None:
-        """Buffer changed rows, and add the locks that they need to the footprint."""
+        """Buffer changed ledger rows, and note the locks that the transaction needs for them."""
         if table not in GUARDS:
             self._require_exclusive()
         elif table is Table.CLOSING:  # always a new row, whose key is not known in advance
@@ -56,7 +56,7 @@ class TransactionRows:
         raise TypeError("a transaction reads only by key: use a snapshot")
 
     def _extend_footprint(self, table: Table, keys: Collection[str]) -> None:
-        """Add keys to the footprint, and mark the transaction incomplete if any was missing."""
+        """Add keys to those to lock and fetch; if any is new, the transaction must be retried."""
         covered = self._footprint.keys[table]
         if not covered.issuperset(keys):
             covered.update(keys)

@@ -96,6 +96,7 @@ def _supported_schema_version(text: bytes | str) -> int:
 
 
 def _read_meta_json(connection: Connection) -> str | None:
+    """Return the `meta` row as JSON text: "null" without the row, None without its table."""
     if connection.execute(HAS_META).fetchone() != (True,):
         return None
     row = connection.execute(READ_META).fetchone()
@@ -165,10 +166,10 @@ def migrate(connection: Connection, cluster: str) -> DatabaseMeta:
 
 
 def start_numbering(connection: Connection, index: int) -> None:
-    """Let a new or imported ledger continue after `index`, without a skip."""
+    """Make a new or imported ledger number its batches from `index` + 1, without a gap."""
     connection.execute("SELECT setval('batch_index', %s, false)", (index + 1,))
     ((incarnation,),) = connection.execute(b"SELECT " + INCARNATION)
-    connection.execute(Marker(incarnation, index, index, wall_ms()).statement())
+    connection.execute(Marker(incarnation, index, index, wall_ms()).to_sql())
 
 
 def retire(connection: Connection, cluster: str) -> None:

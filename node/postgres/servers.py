@@ -87,7 +87,7 @@ class ServerSearch:
                 address = ":".join(str(part) for part in parts if part)
                 yield Candidate(make_conninfo("", **attempt), address, states)
 
-    def pass_over(self, candidate: Candidate, problem: Exception) -> None:
+    def record_skipped(self, candidate: Candidate, problem: Exception) -> None:
         """Record why a PostgreSQL server was skipped, for the connection error message."""
         first_line = str(problem).removeprefix("PostgreSQL: ").partition("\n")[0]
         self._causes.add(f"{candidate.address}: {_LIBPQ_PREFIX.sub('', first_line)}")

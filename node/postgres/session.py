@@ -56,7 +56,7 @@ class Session:
             try:
                 session = await cls._connect_to_candidate(candidate, 1000 * search.timeout_s)
             except (psycopg.Error, DatabaseError) as problem:
-                search.pass_over(candidate, problem)
+                search.record_skipped(candidate, problem)
             else:
                 session._timeout_ms = timeout_ms
                 return session
@@ -132,6 +132,7 @@ class Session:
                 values.append((result.ntuples and result.get_value(0, 0)) or b"null")
 
     async def _wait_for_socket(self, *, writing: bool = False) -> None:
+        """Wait until the PostgreSQL socket is readable or, with `writing`, writable."""
         loop, ready, socket = asyncio.get_running_loop(), asyncio.Event(), self._pgconn.socket
         loop.add_reader(socket, ready.set)
         if writing:

@@ -19,7 +19,7 @@ from node.postgres.payments import is_payment, to_payment
 from node.postgres.schema import read_meta
 from node.replication.log import Entry
 from node.storage.audit import AuditReport, Progress, audit_ledger, summarise
-from node.storage.export import lines
+from node.storage.export import export_lines
 from node.storage.schema import Meta
 from node.storage.snapshot import FrozenLedger
 
@@ -84,12 +84,13 @@ class Snapshot:
         )
 
     def _stream_query_rows(self, query: str, **arguments: str) -> Generator[tuple[str, bytes]]:
+        """Yield a query's rows from a server-side cursor, fetching them in chunks."""
         with self._connection.cursor(f"scan_{next(self._cursors)}", binary=True) as cursor:
             cursor.execute(query, arguments)
             while rows := cursor.fetchmany(_FETCH_ROWS):
                 yield from rows
 
-    def size(self) -> int:
+    def count_rows(self) -> int:
         """The total number of rows in the `ledger` and `payments` tables."""
         ((rows,),) = self._connection.execute(
             "SELECT (SELECT count(*) FROM ledger) + (SELECT count(*) FROM payments)"
@@ -134,10 +135,10 @@ class Snapshot:
         report = AuditReport(self.index, b"", b"", "{}", 0, "")
         try:
             with database_errors():
-                progress.total = _AUDIT_PASSES * self.size()
+                progress.total = _AUDIT_PASSES * self.count_rows()
                 problems = self.unindexed_rows()
                 try:
-                    report = audit_ledger(self.frozen(b""), progress)
+                    report = audit_ledger(self.to_frozen_ledger(b""), progress)
                     problems += [report.problem] if report.problem else []
                     problems = problems or self.edited_payments(progress)
                 except DECODE_ERRORS as problem:
@@ -153,12 +154,12 @@ class Snapshot:
         ((marker,),) = self._connection.execute(b"SELECT " + READ_MARKER)
         return int(max(self.index, Marker.decode(marker).floor))
 
-    def frozen(self, chain_hash: bytes, index: int = 0) -> FrozenLedger:
+    def to_frozen_ledger(self, chain_hash: bytes, index: int = 0) -> FrozenLedger:
         """Return this snapshot as a `FrozenLedger` with an empty log that ends at `index`."""
         last = Entry(index or self.index, 0, b"", chain_hash)
         meta = Meta("", cluster_id=self.meta.cluster_id, applied_index=last.index)
         return FrozenLedger(
-            meta.pruned(last, self.stamp_ms), last, self, lambda: iter(()), lambda: None
+            meta.with_prune_point(last, self.stamp_ms), last, self, lambda: iter(()), lambda: None
         )
 
 
@@ -191,4 +192,4 @@ def audit(dsn: str, progress: Progress | None = None) -> AuditReport:
 def export(dsn: str, name: str) -> Generator[str]:
     """Yield the ledger as JSON lines (`node.storage.export`), labelled as replica `name`."""
     with open_snapshot(dsn) as snapshot:
-        yield from lines(snapshot.frozen(digest(snapshot)), name)
+        yield from export_lines(snapshot.to_frozen_ledger(digest(snapshot)), name)

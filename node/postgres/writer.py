@@ -28,7 +28,7 @@ from node.postgres.batch import Work
 from node.postgres.binding import HighWaterMark, LedgerBinding
 from node.postgres.clock import SUSPECT_GAP_MS, LedgerClock
 from node.postgres.connection import SESSION_SETUP, with_defaults
-from node.postgres.damage import naming_damage
+from node.postgres.damage import identify_damaged_rows
 from node.postgres.durability import Safeguards, check_durability, check_standbys, missing_standbys
 from node.postgres.errors import CommitInDoubt, DatabaseError, DataDamaged
 from node.postgres.locks import LEDGER_LOCK, node_lock, row_locks
@@ -226,12 +226,12 @@ class Writer:
 
         Starts again if the commands needed rows that were not foreseen.
         """
-        footprint, begin = work.footprint(), b"BEGIN"
+        footprint, begin = work.predict_footprint(), b"BEGIN"
         read_position = b"EXECUTE read_position(%r)" % bool(work.commands)
         while True:
             *_, meta_text, fetched, position_text = await session.execute(
                 begin,
-                *self._lock(footprint),
+                *self._lock_statements(footprint),
                 b"EXECUTE read_meta",
                 _read_statement(session, footprint),
                 read_position,
@@ -245,14 +245,14 @@ class Writer:
                     continue
                 marker = position.next_marker(seen, wall_ms())
                 *_, position_text = await session.execute(
-                    b"EXECUTE skip_indexes(%d)" % marker.floor, marker.statement(), read_position
+                    b"EXECUTE skip_indexes(%d)" % marker.floor, marker.to_sql(), read_position
                 )
                 position = self._check_position(position_text, meta)
             found = ((tab, key, bytes.fromhex(value)) for tab, key, value in _decode_rows(fetched))
             rows = TransactionRows(footprint, found)
             stamp_ms = self._clock.limit(position.stamp_ms(wall_ms()), position.last_stamp_ms)
             try:
-                with naming_damage(rows.fetched):
+                with identify_damaged_rows(rows.fetched):
                     registry = self._registry.view(rows)
                     answers = work.run(rows, registry, position.index, stamp_ms, meta.log_format)
             except RowsMissing:
@@ -260,8 +260,8 @@ class Writer:
             if rows.is_complete:
                 return Transaction(answers, rows, meta, position, stamp_ms)
 
-    def _lock(self, footprint: Footprint) -> Iterator[bytes]:
-        """Yield the SQL statements that take a footprint's advisory locks, in order."""
+    def _lock_statements(self, footprint: Footprint) -> Iterator[bytes]:
+        """Yield the SQL statements that take a transaction's advisory locks, in order."""
         first = (node_lock(self._node), LEDGER_LOCK)
         if footprint.exclusive:
             yield b"EXECUTE lock_all('{%d,%d}')" % first
@@ -310,7 +310,7 @@ class Writer:
             while True:
                 bounds = await self._send_commit(session, transaction)
                 committed = True
-                if not bounds or await _confirm(session, transaction.position, *bounds):
+                if not bounds or await _wait_for_standbys(session, transaction.position, *bounds):
                     return
                 transaction = await self._prepare(session, Work())
         except DatabaseError as problem:
@@ -324,7 +324,7 @@ class Writer:
         Returns the WAL positions around the commit, if durability is checked.
         """
         row = (session.literal(self._node), transaction.index, transaction.stamp_ms)
-        with naming_damage(transaction.rows.fetched):
+        with identify_damaged_rows(transaction.rows.fetched):
             writes = list(_write_statements(session, transaction.rows))
         bounds = await session.execute(
             *writes,
@@ -352,7 +352,9 @@ async def _current_time_ms(session: Session, position: Position) -> int:
     return max(position.clock_ms, wall_ms())
 
 
-async def _confirm(session: Session, position: Position, before: bytes, after: bytes) -> bool:
+async def _wait_for_standbys(
+    session: Session, position: Position, before: bytes, after: bytes
+) -> bool:
     """Wait until the synchronous standbys have a commit; return False if settings were reloaded.
 
     The commit lies between the WAL positions `before` and `after`.
@@ -374,7 +376,7 @@ async def _confirm(session: Session, position: Position, before: bytes, after: b
 
 
 def _read_statement(session: Session, footprint: Footprint) -> bytes:
-    """Build the SQL statement that fetches a footprint's rows."""
+    """Build the SQL statement that fetches the ledger rows that a transaction needs."""
     records = footprint.keys[Table.RECORD]
     payments = {key for key in records if is_payment(Table.RECORD, key)}
     others = {**footprint.keys, Table.RECORD: records - payments}

@@ -10,7 +10,7 @@ import msgspec
 
 from coordinator.configuration import Configuration, ReplicaId, is_write_quorum
 from coordinator.records import LeaderRecord, NodeRecord, RebuildRecord
-from node.replication.membership import evicting
+from node.replication.membership import without_replicas
 
 READY: Final = "ready"
 """The health that a node publishes in etcd unless it has halted."""
@@ -71,7 +71,7 @@ def cluster_blocker(view: ClusterView, node: str, disk: DiskIdentity) -> str:
     if view.leader is None or ReplicaId(view.leader.node, view.leader.disk) not in intact:
         return "no intact replica is the leader"
     # A registration outlives its process by a lease. An eviction proves that the others commit.
-    if evicting(configuration, {damaged}) is not None:
+    if without_replicas(configuration, {damaged}) is not None:
         return "the leader has not yet evicted the damaged replica"
     return ""
 

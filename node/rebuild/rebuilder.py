@@ -95,9 +95,11 @@ class Rebuilder:
             view = await self._read_cluster_view()
             blocker = (
                 policy.cluster_blocker(view, self._settings.node, disk)
-                or await self._on_disk(files.disk_blocker, self._settings.rebuild.max_archives)
+                or await self._run_disk_operation(
+                    files.disk_blocker, self._settings.rebuild.max_archives
+                )
                 or self._lock_blocker(view)
-                or await self._on_disk(files.mark_damaged, damage)
+                or await self._run_disk_operation(files.mark_damaged, damage)
             )
             if not blocker:
                 return "" if await self._take_lock(view, disk) else "the cluster is changing"
@@ -109,7 +111,7 @@ class Rebuilder:
             return f"etcd is unavailable: {problem}"
         return blocker
 
-    async def _on_disk(self, work: Callable[..., str | None], argument: object) -> str:
+    async def _run_disk_operation(self, work: Callable[..., str | None], argument: object) -> str:
         """Run a data directory operation in a thread, and return why it blocks a rebuild, or "".
 
         The reason is the operation's result or an I/O error. The event loop is not blocked (T10).
@@ -129,6 +131,7 @@ class Rebuilder:
         return "" if now - self._idle_lock[1] > ABANDONED_S else f"{holder} is being rebuilt"
 
     def _holds_lock(self, view: ClusterView) -> bool:
+        """Whether this node holds the cluster-wide lock for rebuilding a damaged disk."""
         return view.lock is not None and view.lock.holder == self._settings.node
 
     async def _take_lock(self, view: ClusterView, disk: DiskIdentity) -> bool:

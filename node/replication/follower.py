@@ -38,9 +38,11 @@ def on_snapshot_fetched(state: State, fetched: SnapshotFetched, *, follows: bool
         return
     if offer.epoch == state.promised:
         state.install(offer)
-        state.event("snapshot", f"installing index {offer.index}", installing=offer.index)
+        state.emit_event("snapshot", f"installing index {offer.index}", installing=offer.index)
     else:
-        state.event("snapshot", f"not installed: epoch {offer.epoch}, which offered it, is over")
+        state.emit_event(
+            "snapshot", f"not installed: epoch {offer.epoch}, which offered it, is over"
+        )
 
 
 def on_snapshot_missed(state: State, missed: SnapshotMissed) -> None:
@@ -54,7 +56,7 @@ def on_snapshot_missed(state: State, missed: SnapshotMissed) -> None:
 def _log_download_event(state: State, description: str) -> None:
     """Log a snapshot download event, with exponential backoff after repeated failures."""
     if not state.missed & (state.missed - 1):
-        state.event("snapshot", description)
+        state.emit_event("snapshot", description)
 
 
 def _needs_snapshot(state: State, offer: Offer) -> bool:
@@ -233,7 +235,7 @@ class Follower(msgspec.Struct):
         self.distrusted = epoch
         self.distrusted_until = now + DISTRUST * self.state.timings.eviction_ms
         self.state.fetching = None
-        self.state.event("breach", f"rejected leader {leader} of epoch {epoch}: {violation}")
+        self.state.emit_event("breach", f"rejected leader {leader} of epoch {epoch}: {violation}")
 
     def distrusts(self, epoch: int, now: float) -> bool:
         """Whether messages from the leader of `epoch` are being ignored."""
@@ -261,7 +263,7 @@ class Follower(msgspec.Struct):
             self.refused = True
 
     def on_suspect(self, asker: ReplicaId, epoch: int, now: float) -> None:
-        """Vote on whether the leader of `epoch` has failed (T1).
+        """Reply to a peer's request for a vote on whether the leader of `epoch` has failed (T1).
 
         If the epoch is new to us, its suspicion timeout starts now.
         """
@@ -297,7 +299,7 @@ class Follower(msgspec.Struct):
             self.handover_epoch = epoch
             identity = self.state.identity
             here = identity.peers.get(self.leader) == identity.site
-            fit = self.state.is_member() and not self.state.disk_hangs(now)  # T10
+            fit = self.state.is_member() and not self.state.is_disk_hung(now)  # T10
             if here and fit and self.key_absent_since is None:
                 self._campaign(epoch, f"handed over by {self.leader}", "handover", now)
             else:
@@ -322,7 +324,7 @@ class Follower(msgspec.Struct):
         self._campaign_if_due(now)
 
     def is_urgent(self, now: float) -> bool:
-        """Whether to tick faster, because the leader may have failed and we could replace it."""
+        """Whether timers must run faster, because the leader may have failed and be replaced."""
         late = now - self.last_contact_at > self.timeout_ms - self.state.timings.heartbeat_ms
         missed = self.refused or self.key_absent_since is not None or late
         return missed and self.state.is_member()
@@ -360,7 +362,7 @@ class Follower(msgspec.Struct):
         """Campaign if the leader key is absent or a takeover quorum suspects the leader."""
         if self.campaigning or now < self.backoff_until or not self.state.is_member():
             return
-        if self.state.disk_hangs(now):
+        if self.state.is_disk_hung(now):
             return  # T10
         if self.key_absent_since is not None:
             if self.handover_epoch and self.handover_epoch == self.leader_epoch:
@@ -402,7 +404,9 @@ class Follower(msgspec.Struct):
         identity = self.state.identity
         self.campaigning = f"{self.state.me}/{identity.incarnation}/{self.state.next_attempt()}"
         silent_ms = round(now - self.last_contact_at)
-        self.state.event("campaign", why, cause=cause, previous=self.leader, silent_ms=silent_ms)
+        self.state.emit_event(
+            "campaign", why, cause=cause, previous=self.leader, silent_ms=silent_ms
+        )
         self.state.out.etcd_requests.append(
             Campaign(self.campaigning, suspected, self.state.revision)
         )

@@ -85,7 +85,7 @@ class Leader(msgspec.Struct):
     role = "leader"
 
     def begin(self, now: float) -> None:
-        """Append the EpochStart entry and start replicating to all peers (T6)."""
+        """Start leading: append the epoch's first log entry and replicate to all peers (T6)."""
         entry = self.state.log.append_new(self.epoch, EPOCH_START)
         self.start_index = entry.index
         self.state.write(entries=(entry,))
@@ -145,7 +145,7 @@ class Leader(msgspec.Struct):
         if not self.serving and self.state.applied >= self.start_index:
             self.serving = True
             description = f"epoch {self.epoch} from index {self.start_index}"
-            self.state.event("serving", description, epoch=self.epoch)
+            self.state.emit_event("serving", description, epoch=self.epoch)
         self._release_reads()
 
     def on_loaded(self, loaded: Loaded, now: float) -> None:
@@ -183,7 +183,7 @@ class Leader(msgspec.Struct):
         self.state.prune(min([floor, *self._snapshot_prune_floors(floor, now)]))
 
     def is_urgent(self, now: float) -> bool:
-        """Whether to tick faster, because a pending read awaits the next heartbeat round."""
+        """Whether timers must run faster, because a pending read awaits the next heartbeat."""
         return bool(self.reads) and self.reads[-1].round > self.round
 
     # -- planned moves: one at a time, and none while the in-sync sets are being changed ----------
@@ -196,7 +196,7 @@ class Leader(msgspec.Struct):
         )
         if isinstance(target, str):
             self.move_refused = target
-            self.state.event("handover" if site is None else "switch", f"refused: {target}")
+            self.state.emit_event("handover" if site is None else "switch", f"refused: {target}")
             return
         self.move_refused = ""
         self._begin_transfer(target, site or "", now)
@@ -260,7 +260,7 @@ class Leader(msgspec.Struct):
     def _abort_transfer(self, why: str) -> None:
         """Abort the leadership transfer and accept proposals again."""
         if self.move is not None:
-            self.state.event(self.move.kind, f"{why}: resuming as leader")
+            self.state.emit_event(self.move.kind, f"{why}: resuming as leader")
         self.move = None
 
     # -- the in-sync sets -----------------------------------------------------------------------
@@ -270,7 +270,7 @@ class Leader(msgspec.Struct):
         change = self.change
         if change is not None:
             if change.is_expired_unsent(now):
-                self.state.event("set-change", f"abandoned before it was sent: {change.why}")
+                self.state.emit_event("set-change", f"abandoned before it was sent: {change.why}")
                 self.change = None
             else:
                 self.advance_commit(now)
@@ -280,7 +280,7 @@ class Leader(msgspec.Struct):
             return  # both would name the same revision of the configuration
         responsive = self.responsive_replicas(now)
         cover = max(self.state.commit, self.start_index)
-        covering = self.slow_nodes.covering(self.durable_indexes(), cover)
+        covering = self.slow_nodes.replicas_with_entry(self.durable_indexes(), cover)
         seen = membership.MembershipView(
             self.configuration,
             self.slow_nodes.without_deferred(self.configuration, self.peers, responsive),
@@ -342,7 +342,7 @@ class Leader(msgspec.Struct):
 
     def missing_quorum(self, now: float) -> str:
         """The reason why nothing can commit now, or "" if a write quorum is responsive."""
-        if self.state.disk_hangs(now):
+        if self.state.is_disk_hung(now):
             return self.state.describe_disk_hang(now)
         live = self.responsive_replicas(now, self.state.timings.eviction_ms)
         for configuration in self._configurations():
@@ -475,7 +475,7 @@ class Leader(msgspec.Struct):
         self.change = membership.Change(
             self.state, number, self.epoch, self.revision, target, why, now
         )
-        self.state.event("set-change", f"started: {why}")
+        self.state.emit_event("set-change", f"started: {why}")
         self.advance_commit(now)
 
     def _adopt_configuration(self, target: Configuration, revision: int, now: float) -> None:
@@ -486,6 +486,6 @@ class Leader(msgspec.Struct):
         evicted = len(self.configuration.members - target.members)
         self.configuration, self.revision, self.change = target, revision, None
         self.state.update_configuration(target, revision)
-        self.state.event("set-change", f"completed: {why}", evicted=evicted)
+        self.state.emit_event("set-change", f"completed: {why}", evicted=evicted)
         self.advance_commit(now)
         self._release_reads()

@@ -61,7 +61,7 @@ class Change(msgspec.Struct):
         )
 
 
-def evicting(configuration: Configuration, gone: Set[ReplicaId]) -> Configuration | None:
+def without_replicas(configuration: Configuration, gone: Set[ReplicaId]) -> Configuration | None:
     """Return the configuration without the replicas in `gone` (S6).
 
     Return None if it would be unchanged or below `copies_min`.
@@ -74,7 +74,9 @@ def evicting(configuration: Configuration, gone: Set[ReplicaId]) -> Configuratio
     return target if enough and target is not configuration else None
 
 
-def admitting(configuration: Configuration, site: str, replica: ReplicaId) -> Configuration | None:
+def with_replica(
+    configuration: Configuration, site: str, replica: ReplicaId
+) -> Configuration | None:
     """Return the configuration with `replica` added; None if it is a member or discarded (X4).
 
     It replaces any other replica of the same node.
@@ -112,21 +114,21 @@ def next_change(state: State, seen: MembershipView, now: float) -> tuple[Configu
     }
     # X6: a switch back from a site leaves those in their set that are to be fed in batches.
     batched = {member for member in others if state.identity.batch_every_ms(member.node)}
-    target = evicting(configuration, silent) or evicting(configuration, batched)
+    target = without_replicas(configuration, silent) or without_replicas(configuration, batched)
     # A partitioned leader sees its peers time out one by one. It must not evict them in turn:
     # evicted replicas cannot campaign, and the remaining ones are unreachable too.
     if target is not None and is_write_quorum(target, seen.responsive):
         gone = configuration.members - target.members
         return target, "evict " + " ".join(sorted(str(member) for member in gone))
     for peer in seen.peers.values():
-        target = _admission(state, seen, peer, now)
+        target = _plan_admission(state, seen, peer, now)
         # One whose new quorum does not answer is never covered (S2): perhaps another's is.
         if target is not None and is_write_quorum(target, seen.live):
             return target, f"admit {peer.replica}"
     return None
 
 
-def _admission(
+def _plan_admission(
     state: State, seen: MembershipView, peer: Progress, now: float
 ) -> Configuration | None:
     """The configuration that admits `peer`, if it is live and caught up in this epoch (S6).
@@ -144,7 +146,7 @@ def _admission(
     site = state.identity.peers[peer.node]
     if site not in seen.configuration.in_sync:
         return None
-    return admitting(seen.configuration, site, peer.replica)
+    return with_replica(seen.configuration, site, peer.replica)
 
 
 def report_standby_mode(state: State, before: Configuration, after: Configuration) -> None:
@@ -155,10 +157,10 @@ def report_standby_mode(state: State, before: Configuration, after: Configuratio
     counted, counts = len(before.in_sync[standby]), len(after.in_sync[standby])
     if counts and not counted:
         description = f"site {standby} is in sync again; in-sync replicas: {counts}"
-        state.event("in-sync", description, mode="in sync")
+        state.emit_event("in-sync", description, mode="in sync")
     elif counted and not counts and standby in state.identity.batches:
         description = f"site {standby} now uses asynchronous batch replication"
-        state.event("batches", description, mode="batches")
+        state.emit_event("batches", description, mode="batches")
     elif counted and not counts:
         description = f"degraded: standby site {standby} is not in sync"
-        state.event("alarm", description, mode="degraded")
+        state.emit_event("alarm", description, mode="degraded")

@@ -75,7 +75,7 @@ class Halted:
         self.reason = reason
 
     def is_urgent(self, now: float) -> bool:
-        """Whether to tick faster: never, because a halted replica has no timeouts."""
+        """Whether timers must run faster: never, because a halted replica has no timeouts."""
         return False
 
     def refuse(self, input: Input) -> None:
@@ -192,7 +192,7 @@ class Replica:
     # -- the one way in -------------------------------------------------------------------------
 
     def step(self, input: Input, now: float) -> Output:
-        """Process one input and return the actions for the driver.
+        """Advance the replication state machine by one input, and return the I/O to perform.
 
         A protocol violation halts the replica permanently and emits an event.
         """
@@ -339,7 +339,7 @@ class Replica:
             case LeaderSeen():
                 if isinstance(role, Follower):
                     role.on_leader_seen(input, now)
-                elif isinstance(role, Leader | Takeover) and input.ends(role.epoch):
+                elif isinstance(role, Leader | Takeover) and input.ends_epoch(role.epoch):
                     self.become_follower(now, f"etcd: {input.holder}")
                     self.dispatch(input, now)
             case ConfigurationSeen():
@@ -409,7 +409,7 @@ class Replica:
         over, and the disk may recover first (W1).
         """
         state = self.state
-        if not state.disk_hangs(now):
+        if not state.is_disk_hung(now):
             role.resigning = False
             return
         others = role.responsive_replicas(now) - {state.me}
@@ -417,7 +417,9 @@ class Replica:
             role.configuration, state.identity.site, others
         ):
             role.resigning = True
-            state.event("alarm", f"{state.describe_disk_hang(now)}: resigning epoch {role.epoch}")
+            state.emit_event(
+                "alarm", f"{state.describe_disk_hang(now)}: resigning epoch {role.epoch}"
+            )
             state.out.etcd_requests.append(Resign(role.epoch))
 
     def _step_down_for_fence(self, epoch: int, now: float) -> None:
@@ -459,7 +461,7 @@ class Replica:
         if isinstance(role, Leader):
             self._end_leadership(role)
         if not isinstance(role, Follower):
-            self.state.event("follower", why)
+            self.state.emit_event("follower", why)
             self.role = Follower(self.state, now)
         elif role.campaigning:
             role.campaigning = ""
@@ -475,7 +477,7 @@ class Replica:
         self.state.out.send.clear()
         if isinstance(role, Leader | Takeover):
             self.state.out.etcd_requests.append(Resign(role.epoch))
-        self.state.event("halted", reason)
+        self.state.emit_event("halted", reason)
         self.role = Halted(self.state, reason)
 
     def _end_leadership(self, leader: Leader) -> None:

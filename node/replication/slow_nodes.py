@@ -111,7 +111,7 @@ class SlowNodes(msgspec.Struct):
 
         return {node: peer for node, peer in peers.items() if not is_deferred(peer)}
 
-    def covering(self, durable: Mapping[ReplicaId, int], index: int) -> set[ReplicaId]:
+    def replicas_with_entry(self, durable: Mapping[ReplicaId, int], index: int) -> set[ReplicaId]:
         """Return the replicas that have log entry `index`; empty if no node was recently slow.
 
         Unresponsive replicas are included.

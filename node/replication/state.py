@@ -150,14 +150,16 @@ class State(msgspec.Struct):
         self.attempts += 1
         return self.attempts
 
-    def event(self, kind: str, detail: str, **facts: int | str) -> None:
+    def emit_event(self, kind: str, detail: str, **facts: int | str) -> None:
         """Emit a replication event, which also becomes the `reason` in the node's status."""
         self.last_change = f"{kind}: {detail}"
         self.out.events.append(Event(kind, detail, facts))
 
     def report_rolled_back(self, replica: ReplicaId) -> None:
         """Report a replica that has lost acknowledged entries (D5)."""
-        self.event("rolled-back", f"{replica} lost acknowledged entries: excluded from quorums")
+        self.emit_event(
+            "rolled-back", f"{replica} lost acknowledged entries: excluded from quorums"
+        )
 
     def send(self, node: str, message: Message) -> None:
         """Send a message to a peer at once, without waiting for pending disk writes."""
@@ -165,13 +167,13 @@ class State(msgspec.Struct):
 
     def send_when_durable(self, node: str, message: Promise | Ack | Mismatch) -> None:
         """Send a message once every write issued so far is on disk (D2, D3)."""
-        self._withhold(Send(node, message))
+        self._hold_until_durable(Send(node, message))
 
     def respond_when_durable(self, fenced: Fenced) -> None:
         """Reply to a forced failover's fence once all earlier writes are durable (X4)."""
-        self._withhold(fenced)
+        self._hold_until_durable(fenced)
 
-    def _withhold(self, reply: Send | Fenced) -> None:
+    def _hold_until_durable(self, reply: Send | Fenced) -> None:
         """Queue a reply until every write issued so far is durable."""
         self._withheld.append((self.writes_issued, reply))
         self._release_replies()
@@ -237,7 +239,7 @@ class State(msgspec.Struct):
         if self.writes_persisted == self.writes_issued and self.applied == self.apply_requested:
             self.disk_done_at = now
 
-    def disk_hangs(self, now: float) -> bool:
+    def is_disk_hung(self, now: float) -> bool:
         """Whether the disk has pending work but completed none within the timeout (T10)."""
         return now - self.disk_done_at > max(self.timings.eviction_ms, BUSY_DISK_MS)
 

@@ -59,7 +59,7 @@ def on_fence_asked(state: State, request: FenceRequested) -> None:
     state.promise(request.epoch)
     state.write()
     state.respond_when_durable(Fenced(request.ticket, make_promise(state)))
-    state.event("fenced", f"at {request.epoch}, for a promotion of the other site")
+    state.emit_event("fenced", f"at {request.epoch}, for a promotion of the other site")
 
 
 def on_fetch(state: State, sender: ReplicaId, fetch: Fetch) -> None:
@@ -132,11 +132,11 @@ class Takeover(msgspec.Struct):
         """Promise the new epoch locally, and send Fence to all peers (T4)."""
         self.state.promise(self.epoch)
         self.own_write = self.state.write()
-        self.state.event("takeover", f"won epoch {self.epoch}, fencing the previous leader")
+        self.state.emit_event("takeover", f"won epoch {self.epoch}, fencing the previous leader")
         self._send_fences(now)
 
     def on_tick(self, now: float) -> None:
-        """Repeat Fence, which doubles as a heartbeat (T2), and retry a slow Fetch."""
+        """Resend the new epoch's Fence message as a heartbeat (T2), and retry a slow log fetch."""
         if now - self.fenced_at >= self.state.timings.heartbeat_ms:
             self._send_fences(now)
         if self.donor is not None and now - self.fetch_at >= self.state.timings.retransmit_ms:
@@ -144,7 +144,7 @@ class Takeover(msgspec.Struct):
         self._choose_log(now)
 
     def is_urgent(self, now: float) -> bool:
-        """Whether to tick faster: always, because the cluster is unavailable during a takeover."""
+        """Whether timers must run faster: always, because no payment is served in a takeover."""
         return True
 
     def responsive_replicas(self, now: float) -> Set[ReplicaId]:
@@ -265,11 +265,11 @@ class Takeover(msgspec.Struct):
         if self.promises[best].prune_index > log.last_index:
             self._skip_donor(f"the log of {best} begins after ours ends", now)
             return
-        self.state.event("fetch", f"log of {best} is newer: {greatest}")
+        self.state.emit_event("fetch", f"log of {best} is newer: {greatest}")
         self._send_fetch(now)
 
     def _needs_second_promise(self, now: float) -> bool:
-        """Whether to wait for a second promise, which could show that our disk lost data (D5)."""
+        """Whether a new leader must await a peer's reply, which could reveal data loss (D5)."""
         alone = len(self.promises) == 1 < len(self.configuration.members)
         waited = now - self.started_at
         return alone and not self.state.floor.index and waited < self.state.timings.suspicion_ms
@@ -308,7 +308,7 @@ class Takeover(msgspec.Struct):
         Raises `ProtocolViolation` if our own log is bad.
         """
         self.state.check_log()
-        self.state.event("breach", f"{self.donor} {what}: its log is refused")
+        self.state.emit_event("breach", f"{self.donor} {what}: its log is refused")
         self._skip_donor(f"the log of {self.donor} is refused", now)
 
     def _skip_donor(self, why: str, now: float) -> None:
@@ -317,7 +317,7 @@ class Takeover(msgspec.Struct):
         if not self._has_quorum_without_donor():
             self.abort_reason = why
             return
-        self.state.event("fetch", f"{why}, choosing another log")
+        self.state.emit_event("fetch", f"{why}, choosing another log")
         del self.promises[self.donor]
         self.donor = None
         self._choose_log(now)

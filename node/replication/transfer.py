@@ -67,7 +67,7 @@ class Transfer(msgspec.Struct):
             self.state.out.etcd_requests.append(
                 ChangeConfiguration(self.number, self.epoch, self.revision, switched, switches=True)
             )
-        self.state.event(self.kind, description, to=self.target.node)
+        self.state.emit_event(self.kind, description, to=self.target.node)
 
     def has_timed_out(self, now: float) -> bool:
         """Whether the current phase of the leadership transfer has timed out."""

@@ -107,7 +107,7 @@ def audit_ledger(frozen: FrozenLedger, progress: Progress | None = None) -> Audi
     compare = (
         partial(ledger_audit.compare_with_entries, rows, base.index)
         if base.index
-        else partial(ledger_audit.rederive, rows)
+        else partial(ledger_audit.replay_and_compare, rows)
     )
     problems = ledger_audit.verify(rows)
     problems += compare_with_log(base, progress.track(frozen.entries()), compare)
@@ -115,7 +115,7 @@ def audit_ledger(frozen: FrozenLedger, progress: Progress | None = None) -> Audi
         index=frozen.last.index,
         chain_hash=frozen.last.hash,
         ledger_digest=ledger_audit.digest(rows),
-        totals_json=msgspec.json.encode(ledger_audit.totals(rows), order="sorted").decode(),
+        totals_json=msgspec.json.encode(ledger_audit.sum_totals(rows), order="sorted").decode(),
         records=rows.sizes[Table.RECORD],
         problem=summarise(problems),
     )

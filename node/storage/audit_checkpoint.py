@@ -46,7 +46,7 @@ class Checkpoint:
         self._poll = poll
 
     def get(self, kind: str, keys: Collection[str]) -> dict[str, bytes]:
-        """Return the stored sums of `keys`. Raises `CheckpointDamaged` on a bad checksum."""
+        """Return the saved audit sums of `keys`. Raises `CheckpointDamaged` on a bad checksum."""
         rows = self._execute_sql(_GET, [(kind, key) for key in keys])
         for key, value, crc in rows:
             if not isinstance(value, bytes) or zlib.crc32(value) != crc:
@@ -76,6 +76,7 @@ class Checkpoint:
         self._execute_sql("COMMIT", [()])
 
     def _execute_sql(self, statement: str, bindings: Collection[tuple[Any, ...]]) -> list[Any]:
+        """Run an SQL statement on the audit's checkpoint database once per set of bindings."""
         self._poll()
         with _checkpoint_errors():
             return list(self._connection.executemany(statement, bindings))
@@ -90,6 +91,7 @@ def open_checkpoint(folder: Path, poll: Callable[[], None]) -> Iterator[Checkpoi
     """
 
     def wait_for_lock(attempts: int) -> bool:
+        """Pause while another audit has the database locked, and tell SQLite to retry."""
         poll()
         time.sleep(0.05)
         return True

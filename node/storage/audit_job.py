@@ -90,7 +90,7 @@ class AuditJob:
         with ExitStack() as started:
             try:
                 worker = started.enter_context(
-                    workers.running("node.storage.audit_worker", *arguments)
+                    workers.run_child_process("node.storage.audit_worker", *arguments)
                 )
             except OSError as problem:
                 raise AuditFailed(f"cannot start the audit process: {problem}") from problem

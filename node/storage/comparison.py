@@ -10,7 +10,7 @@ from typing import Final
 from node.ledger.tables import Record, Table, decode_record
 from node.replication.log import Entry
 from node.storage import ledger_tables, log_table, snapshot
-from node.storage.errors import SnapshotFailed, StoreDamaged, refusing
+from node.storage.errors import SnapshotFailed, StoreDamaged, as_store_refused
 
 _BATCH_ROWS: Final = 5000
 
@@ -54,7 +54,7 @@ class LedgerFile:
 @contextmanager
 def open_ledger(file: Path) -> Iterator[LedgerFile]:
     """Open a stopped ledger read-only. Storage errors in the block become `StoreRefused`."""
-    with refusing(file, "cannot be read"):
+    with as_store_refused(file, "cannot be read"):
         try:
             view = snapshot.freeze(file, None)
             try:

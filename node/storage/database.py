@@ -16,7 +16,7 @@ import msgspec
 from node.replication.interface import Install
 from node.replication.log import Entry
 from node.storage import log_table, pages, snapshot
-from node.storage.errors import StoreDamaged, refusing
+from node.storage.errors import StoreDamaged, as_store_refused
 from node.storage.faults import DiskFaults, FaultyVfs
 from node.storage.hard_state import CLOSED, DOUBTED, HighWater, Mark
 from node.storage.ledger_tables import Changes, WriteRows
@@ -57,7 +57,7 @@ class Database:
         self.has_unprotected_rows = False
         """Whether ledger pages are in the write-ahead log, where reads do not verify them."""
         self._retry_at = 0.0
-        with refusing(self.file, "cannot be read"):
+        with as_store_refused(self.file, "cannot be read"):
             if not self.file.exists():
                 raise StoreDamaged(
                     "the database is missing, although this replica has confirmed entries"
@@ -74,7 +74,7 @@ class Database:
                 self.vfs = vfs.name
             elif not self.has_checksums:
                 self.vfs = pages.PLAIN_VFS
-            with refusing(self.file, "SQLite cannot open it"):
+            with as_store_refused(self.file, "SQLite cannot open it"):
                 self.page_reader = pages.PageReader(self.file)
                 opened.callback(self.page_reader.close)
                 self.connection = connect(self.file, self.vfs, _CACHE_KIB)
@@ -98,6 +98,7 @@ class Database:
 
     @property
     def last_index(self) -> int:
+        """The index of the last log entry on disk."""
         return log_table.last_index(self.connection, self.meta)
 
     def entry_at(self, index: int) -> Entry:
@@ -111,7 +112,7 @@ class Database:
     def set_high_water(self, promised: int, index: int, chain: bytes) -> None:
         """Durably update the high-water mark, and count the time as commit time."""
         started = time.perf_counter()
-        self.high_water.cover(promised, index, chain)
+        self.high_water.record_mark(promised, index, chain)
         self.commit_seconds += time.perf_counter() - started
 
     def commit(self, plan: TransactionPlan) -> None:
@@ -180,13 +181,13 @@ class Database:
         self._retry_at = time.monotonic() + CHECKPOINT_RETRY_S * self.has_unprotected_rows
 
     def roll_back_after_error(self, *, doubted: bool) -> None:
-        """Rolls back after an error. With `doubted`, tries to force a full check at next start."""
+        """Roll back after an error. With `doubted`, try to force a full check at the next start."""
         with contextlib.suppress(apsw.Error):
             if self.connection.in_transaction:
                 self.connection.execute("ROLLBACK").fetchall()
         if doubted:
             with contextlib.suppress(OSError):
-                self.high_water.become(DOUBTED)
+                self.high_water.record_state(DOUBTED)
 
     def close(self, *, tidy: bool) -> None:
         """Closes the files. Without `tidy`, the write-ahead log is kept for diagnosis."""
@@ -195,7 +196,7 @@ class Database:
             self.connection.close()
             # Last of all: the next start takes it for granted that everything before is synced.
             with contextlib.suppress(OSError):
-                self.high_water.become(CLOSED)
+                self.high_water.record_state(CLOSED)
         self._opened.close()
 
     def _is_wal_intact(self) -> bool:
@@ -238,11 +239,11 @@ class Readers:
     ) -> None:
         """Open a pool of read connections. Raises `StoreRefused`.
 
-        `guard` is around each read: see `Storage.guard`.
+        `guard` is around each read: see `Storage.halt_on_read_error`.
         """
         self._guard = guard
         self._idle: SimpleQueue[apsw.Connection] = SimpleQueue()
-        with refusing(file, "SQLite cannot open it"):
+        with as_store_refused(file, "SQLite cannot open it"):
             for _ in range(READERS):
                 connection = connect(file, vfs, cache_kib=8192, readonly=True)
                 # The write-ahead log is a file of its own, opened by the first read.

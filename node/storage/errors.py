@@ -138,19 +138,19 @@ def describe(problem: BaseException) -> str:
     return str(problem)
 
 
-def read_failure(problem: BaseException, file: Path) -> str:
+def describe_read_failure(problem: BaseException, file: Path) -> str:
     """Describes an error in reading `file` for an operator; starts with `DAMAGED` for damage."""
     if is_damage(problem):
         return f"{DAMAGED}: {file}: {describe(problem)}"
     return f"{file}: {type(problem).__name__}: {problem}"
 
 
-def reason(problem: BaseException, folder: Path) -> str:
+def describe_for_operator(problem: BaseException, folder: Path) -> str:
     """Describe a storage error for an operator, prefixed with `FULL` or `DAMAGED` if they apply."""
     if isinstance(problem, StoreFailed):
         return str(problem)
     if is_damage(problem):
-        return read_failure(problem, folder)
+        return describe_read_failure(problem, folder)
     message = f"{type(problem).__name__}: {problem}"
     return (
         f"{FULL}: {folder} has no space left ({message})" if is_full(problem, folder) else message
@@ -158,7 +158,7 @@ def reason(problem: BaseException, folder: Path) -> str:
 
 
 @contextmanager
-def refusing(file: Path, what: str) -> Iterator[None]:
+def as_store_refused(file: Path, what: str) -> Iterator[None]:
     """Converts errors about `file` to `StoreRefused`, `StoreCorrupt` or `StoreFull`."""
     try:
         yield

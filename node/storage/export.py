@@ -67,7 +67,7 @@ _SUMS: Final = "service count captured_minor voided_minor refunded_minor"
 _encode = msgspec.json.Encoder().encode
 
 
-def lines(frozen: FrozenLedger, node: str) -> Generator[str]:
+def export_lines(frozen: FrozenLedger, node: str) -> Generator[str]:
     """Yield the log and the ledger as JSON lines, and close `frozen` afterwards."""
     try:
         count = 0

@@ -92,6 +92,7 @@ class DiskFaults:
         return self._fault
 
     def _reload_fault_file(self, file: Path) -> None:
+        """Read the disk fault to inject from the fault file, if that file has changed."""
         try:
             status = os.stat(file)
             stamp = (status.st_mtime_ns, status.st_size)

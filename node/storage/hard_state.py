@@ -4,7 +4,7 @@ SQLite silently discards the tail of a corrupt write-ahead log. This record expo
 a restored older copy, at startup. Its two slots are written alternately, so a crash can only tear
 one whose content was not yet acknowledged.
 
-It also holds the shutdown state (`CLOSED`, `DOUBTED` or `in_use`), and in a trailer after each slot
+It also holds the shutdown state (`CLOSED`, `DOUBTED` or in use), and in a trailer after each slot
 the format of the database's page checksums. Releases without page checksums ignore the trailer, and
 invalidate it with their first write, which precedes any write of theirs to the database.
 """
@@ -22,7 +22,7 @@ import msgspec
 from msgspec.structs import replace
 
 from node.storage import pages
-from node.storage.errors import StoreDamaged, check_format, refusing
+from node.storage.errors import StoreDamaged, as_store_refused, check_format
 from node.storage.faults import DiskFaults
 
 SLOT_BYTES: Final = 4096
@@ -61,7 +61,7 @@ class _Slot(msgspec.Struct, frozen=True):
     checksum_format: int
 
 
-def in_use(database: Path) -> State:
+def in_use_state(database: Path) -> State:
     """Return the shutdown state that marks this database file as open in this boot.
 
     Its first half identifies the `database` file and differs for a copy. Its second half identifies
@@ -75,7 +75,7 @@ def in_use(database: Path) -> State:
 
 def is_from_earlier_boot(state: State, database: Path) -> bool:
     """Whether a shutdown state shows that this database was open when the machine restarted."""
-    now = in_use(database)
+    now = in_use_state(database)
     return state[:8] == now[:8] and state != now
 
 
@@ -89,7 +89,7 @@ class HighWater:
         """
         self._faults = faults
         self.file = file
-        with refusing(file, "cannot be read"):
+        with as_store_refused(file, "cannot be read"):
             if not file.exists():
                 raise StoreDamaged(
                     "the high-water record is missing: cannot verify the acknowledged entries"
@@ -117,11 +117,11 @@ class HighWater:
         """The format of the database's page checksums, or 0 if they are absent or outdated."""
         return self._slot.checksum_format
 
-    def cover(self, promised: int, index: int, chain: bytes) -> None:
+    def record_mark(self, promised: int, index: int, chain: bytes) -> None:
         """Durably record the promised epoch and log position, if changed. Raises `OSError`."""
         self._write_slot(replace(self._slot, mark=Mark(self.mark.disk_id, promised, index, chain)))
 
-    def become(self, state: State) -> None:
+    def record_state(self, state: State) -> None:
         """Durably updates the shutdown state if it has changed. Raises `OSError`."""
         self._write_slot(replace(self._slot, state=state))
 
@@ -184,10 +184,10 @@ def _encode_slot(slot: _Slot) -> bytes:
     mark = slot.mark
     fields = (mark.disk_id.encode(), mark.promised, mark.index, mark.hash)
     body = _BODY.pack(_MAGIC, FORMAT_VERSION, slot.sequence, *fields, slot.state)
-    return body + _CRC.pack(zlib.crc32(body)) + _trailer(body, slot.checksum_format)
+    return body + _CRC.pack(zlib.crc32(body)) + _encode_trailer(body, slot.checksum_format)
 
 
-def _trailer(body: bytes, checksum_format: int) -> bytes:
+def _encode_trailer(body: bytes, checksum_format: int) -> bytes:
     """Encode the slot trailer that records the format of the page checksums."""
     return _TRAILER.pack(checksum_format, zlib.crc32(body + _CRC.pack(checksum_format)))
 
@@ -209,6 +209,6 @@ def _decode_slot(slot: bytes) -> _Slot | None:
     mark = Mark(disk_id.rstrip(b"\0").decode(), promised, index, chain)
     trailer = slot[layout.size + _CRC.size :][: _TRAILER.size]
     checksum_format = int.from_bytes(trailer[:4], "big")
-    if trailer != _trailer(body, checksum_format):
+    if trailer != _encode_trailer(body, checksum_format):
         checksum_format = 0
     return _Slot(sequence, mark, state[0] if state else DOUBTED, checksum_format)

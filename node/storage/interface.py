@@ -15,18 +15,24 @@ import apsw
 
 from node.ledger import admission
 from node.ledger.admission import Refusal
-from node.ledger.apply import Interim, inquire, interim, owner
+from node.ledger.apply import Interim, inquire, read_interim_totals, read_terminal_owner
 from node.ledger.commands import Command, Receipt
 from node.ledger.contracts import interim_refusal
 from node.ledger.tables import LedgerStorage, Record, Table
-from node.ledger.windows import Windows, stored
+from node.ledger.windows import Windows, read_schedule
 from node.replication.interface import Install, Write
 from node.replication.log import Entry
 from node.replication.messages import Offer
 from node.storage.audit import AuditReport, audit_ledger
 from node.storage.audit_job import AuditJob
-from node.storage.errors import StoreClosed, StoreDamaged, StoreFailed, StoreRefused, read_failure
-from node.storage.export import lines
+from node.storage.errors import (
+    StoreClosed,
+    StoreDamaged,
+    StoreFailed,
+    StoreRefused,
+    describe_read_failure,
+)
+from node.storage.export import export_lines
 from node.storage.rounds import (
     Apply,
     Bind,
@@ -153,33 +159,36 @@ class Storage(ABC):
 
     def admit(self, commands: Sequence[Command]) -> list[Receipt | Refusal | None]:
         """Pre-check each command: return its stored receipt, a refusal, or None to propose it."""
-        with self._reading() as rows:
+        with self._open_rows() as rows:
             return admission.admit(rows, commands)
 
     def inquire(self, key: str) -> Record | None:
         """Return the ledger record of an idempotency key, or None."""
-        with self._reading() as rows:
+        with self._open_rows() as rows:
             return inquire(rows, key)
 
-    def interim(self, terminal: str, service: int) -> Interim | Refusal:
-        """A terminal's totals since its last close, unless a service window stops them."""
+    def read_interim_totals(self, terminal: str, service: int) -> Interim | Refusal:
+        """Return a terminal's totals since its last close, unless a service window blocks it."""
         rounds = self._rounds
-        with rounds.changing, self._reading() as rows:
+        with rounds.changing, self._open_rows() as rows:
             as_of_ms = rounds.stamp_ms
             stopped = interim_refusal(rows, terminal, service, as_of_ms)
             return stopped or Interim(
-                interim(rows, terminal, service), rounds.applied, as_of_ms, owner(rows, terminal)
+                read_interim_totals(rows, terminal, service),
+                rounds.applied,
+                as_of_ms,
+                read_terminal_owner(rows, terminal),
             )
 
     def read_rows(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
         """The ledger rows that exist among `keys`."""
-        with self._reading() as rows:
+        with self._open_rows() as rows:
             return rows.get(table, keys)
 
     def windows(self) -> Windows:
         """Read the ledger's schedule of service windows, during which operations are blocked."""
-        with self._reading() as rows:
-            return stored(rows)
+        with self._open_rows() as rows:
+            return read_schedule(rows)
 
     def audit(self, at_index: int, job: AuditJob | None = None) -> Future[AuditReport]:
         """Start an audit of the log and the ledger at exactly `at_index` (0: now).
@@ -191,6 +200,7 @@ class Storage(ABC):
         """
 
         def audit_and_close(frozen: FrozenLedger) -> AuditReport:
+            """Audit a point-in-time view of the ledger, then close the view."""
             with closing(frozen):
                 return audit_ledger(frozen)
 
@@ -209,7 +219,7 @@ class Storage(ABC):
 
     @contextmanager
     def bulk_read(self) -> Iterator[None]:
-        """Count a backup or an export as running during the block. Event loop only."""
+        """Mark this node as busy with a backup or an export during the block. Event loop only."""
         self._bulk_reads += 1
         try:
             yield
@@ -227,8 +237,8 @@ class Storage(ABC):
 
         def guarded_export_lines(frozen: FrozenLedger) -> Generator[str]:
             """Yield the export's JSON lines, and halt the store if reading finds damage."""
-            with self.guard():
-                yield from lines(frozen, self.node)
+            with self.halt_on_read_error():
+                yield from export_lines(frozen, self.node)
 
         return self._read_at(at_index, self._freeze, guarded_export_lines)
 
@@ -285,7 +295,7 @@ class Storage(ABC):
         """Queue a request for the writer."""
 
     @abstractmethod
-    def _reading(self) -> AbstractContextManager[LedgerStorage]:
+    def _open_rows(self) -> AbstractContextManager[LedgerStorage]:
         """Open the current ledger rows for reading, including unflushed changes."""
 
     @abstractmethod
@@ -301,12 +311,12 @@ class Storage(ABC):
         """Runs slow work off the writer thread."""
 
     @contextmanager
-    def guard(self) -> Iterator[None]:
-        """Stops the store if a read finds corruption or an I/O error."""
+    def halt_on_read_error(self) -> Iterator[None]:
+        """Halt the store, and raise `StoreFailed`, on corruption or an I/O error in the block."""
         try:
             yield
         except (apsw.Error, StoreDamaged, OSError) as problem:
-            reason = read_failure(problem, self._file)
+            reason = describe_read_failure(problem, self._file)
             self._enqueue(Fail(reason))
             raise StoreFailed(reason) from problem
 
@@ -321,7 +331,7 @@ class Storage(ABC):
         def read_and_resolve(frozen: F) -> None:
             """Read the ledger view, and complete the future with the result or the error."""
             try:
-                with self.guard():
+                with self.halt_on_read_error():
                     found = read(frozen)
             except Exception as problem:
                 done.set_exception(problem)
@@ -331,7 +341,7 @@ class Storage(ABC):
         def freeze_and_start_read() -> None:
             """Open the ledger view, and start reading it in the background."""
             try:
-                with self.guard():
+                with self.halt_on_read_error():
                     frozen = freeze()
                 self._run_in_background(partial(read_and_resolve, frozen))
             except Exception as problem:

@@ -35,7 +35,7 @@ def prune(connection: apsw.Connection, meta: Meta, to: int) -> Meta:
 
     Raises `StoreDamaged` when that entry is not there.
     """
-    pruned = meta.pruned(entry_at(connection, meta, to), stamp_at(connection, meta, to))
+    pruned = meta.with_prune_point(entry_at(connection, meta, to), stamp_at(connection, meta, to))
     connection.execute("DELETE FROM log WHERE idx <= ?", (to,)).fetchall()
     return pruned
 

@@ -17,10 +17,10 @@ import apsw
 
 from node.storage import errors, pages, recovery, schema
 from node.storage.database import DATABASE, HIGH_WATER, Database
-from node.storage.errors import StoreFull, refusing
+from node.storage.errors import StoreFull, as_store_refused
 from node.storage.faults import DiskFaults
 from node.storage.hard_state import CLOSED, HighWater
-from node.storage.scrub import read_all
+from node.storage.scrub import verify_database
 
 _UNFINISHED: Final = f"{DATABASE}.new"
 _CACHE_KIB: Final = 65_536
@@ -47,7 +47,7 @@ def add_page_checksums(disk: Path) -> str:
             if database.connection.reserve_bytes("main"):
                 raise  # its outdated checksums would be taken for damage
             return f"page checksums are off until a restart with more disk space: {problem}"
-        with refusing(database.file, "cannot be replaced"):
+        with as_store_refused(database.file, "cannot be replaced"):
             # An old write-ahead log must not be applied to the new file.
             database.connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
             database.connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 0)
@@ -64,14 +64,14 @@ def add_page_checksums(disk: Path) -> str:
 
 def _write_verified_copy(database: Database, copy: Path) -> None:
     """Copy the database to a new file with page checksums, then verify and sync the copy."""
-    with refusing(database.file, "cannot be given page checksums"):
+    with as_store_refused(database.file, "cannot be given page checksums"):
         _remove_unfinished_copy(copy)
         size = database.connection.pragma("page_count") * pages.PAGE_BYTES
         errors.check_room(copy.parent, size, "a copy of the database")
         copy_with_checksums(database.file, copy)
         with closing(schema.connect(copy, None, _CACHE_KIB)) as connection:
             connection.pragma("journal_mode", "wal")
-            read_all(connection)
+            verify_database(connection)
             connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 0)
         with copy.open("rb") as written:
             os.fsync(written)

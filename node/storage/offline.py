@@ -14,9 +14,9 @@ from node.ledger.commands import PayloadError
 from node.ledger.tables import Table
 from node.storage import log_table, recovery, schema
 from node.storage.database import Database
-from node.storage.errors import StoreDamaged, refusing
+from node.storage.errors import StoreDamaged, as_store_refused
 from node.storage.ledger_tables import PendingRows, ReadRows
-from node.storage.scrub import read_all
+from node.storage.scrub import verify_database
 from node.storage.snapshot import FrozenLedger
 
 
@@ -25,7 +25,7 @@ def _open_and_verify(disk: Path) -> Iterator[tuple[Database, recovery.Recovered]
     """Open a stopped node's database, and yield it with the result of the startup checks."""
     database = Database(disk, None)
     try:
-        with refusing(database.file, "SQLite cannot read it"):
+        with as_store_refused(database.file, "SQLite cannot read it"):
             yield database, recovery.verify(database, 1)
     finally:
         database.close(tidy=False)
@@ -49,7 +49,7 @@ def ledger_at_end_of_log(disk: Path) -> Iterator[FrozenLedger]:
     """
     with _open_and_verify(disk) as (database, recovered):
         meta, last = recovered.meta, recovered.end
-        read_all(database.connection)
+        verify_database(database.connection)
         rows = PendingRows(ReadRows(database.connection))
         try:
             for entry in log_table.log_after(database.connection, meta.applied_index):
@@ -57,7 +57,9 @@ def ledger_at_end_of_log(disk: Path) -> Iterator[FrozenLedger]:
         except PayloadError as problem:
             raise StoreDamaged(str(problem)) from problem
         stamp_ms = log_table.stamp_at(database.connection, meta, last.index)
-        yield FrozenLedger(meta.pruned(last, stamp_ms), last, rows, lambda: iter(()), lambda: None)
+        yield FrozenLedger(
+            meta.with_prune_point(last, stamp_ms), last, rows, lambda: iter(()), lambda: None
+        )
 
 
 def write_snapshot(ledger: FrozenLedger, file: Path) -> None:
@@ -74,7 +76,10 @@ def write_snapshot(ledger: FrozenLedger, file: Path) -> None:
         if count:
             tallies[table] = schema.Tally(count, crc_sum % 2**64)
 
-    with refusing(file, "cannot be written"), closing(apsw.Connection(str(file))) as connection:
+    with (
+        as_store_refused(file, "cannot be written"),
+        closing(apsw.Connection(str(file))) as connection,
+    ):
         connection.pragma("journal_mode", "memory")
         with connection:
             connection.execute(schema.snapshot_tables("main")).fetchall()

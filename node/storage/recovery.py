@@ -16,8 +16,8 @@ import msgspec
 from node.replication.log import GENESIS_HASH, Entry
 from node.storage import errors, hard_state, ledger_tables, schema
 from node.storage.database import DATABASE, HIGH_WATER, Database
-from node.storage.errors import StoreDamaged, StoreRefused, refusing
-from node.storage.hard_state import CLOSED, Mark, in_use
+from node.storage.errors import StoreDamaged, StoreRefused, as_store_refused
+from node.storage.hard_state import CLOSED, Mark, in_use_state
 from node.storage.log_table import newest_stamp, verify_chain
 from node.storage.rounds import Disk
 from node.storage.schema import FORMAT_VERSION, Meta
@@ -37,7 +37,7 @@ class Lock:
 
         Raises `StoreRefused` when another process, or another store in this one, has the lock.
         """
-        with refusing(folder, "cannot be used"):
+        with as_store_refused(folder, "cannot be used"):
             folder.mkdir(parents=True, exist_ok=True)
             self._descriptor = os.open(
                 folder / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600
@@ -71,7 +71,7 @@ def make_disk(folder: Path) -> Path:
         return disk
     unfinished = folder / "disk.new"
     disk_id = secrets.token_hex(16)
-    with refusing(folder, "cannot create the data files"):
+    with as_store_refused(folder, "cannot create the data files"):
         if unfinished.exists():
             shutil.rmtree(unfinished)  # never used: it would have been renamed first
         unfinished.mkdir()
@@ -158,13 +158,15 @@ class Recovered(msgspec.Struct, frozen=True):
         return newest_stamp((e for e in reversed(self.entries) if e.index <= applied), 0)
 
 
-def must_read_all(database: Database) -> bool:
+def needs_full_check(database: Database) -> bool:
     """Whether startup must verify the whole disk before using it. Raises `OSError`.
 
     It must if the disk is small, had an error, has a damaged write-ahead log, or is a copy of
     files that were in use. SQLite's recovery covers a crash or a power loss.
     """
-    trusted = database.high_water.state in (CLOSED, in_use(database.file)) or lost_power(database)
+    trusted = database.high_water.state in (CLOSED, in_use_state(database.file)) or lost_power(
+        database
+    )
     return (
         not trusted
         or database.file.stat().st_size <= READ_AT_ONCE_BYTES
@@ -183,7 +185,7 @@ def check_recent_rows(database: Database) -> None:
     This is a defence against a device that lost writes it had reported as synced. D1 to D5 rest on
     `check_log` alone. Raises `StoreRefused`.
     """
-    with refusing(database.file, "SQLite cannot read it"):
+    with as_store_refused(database.file, "SQLite cannot read it"):
         connection = database.connection
         written = sum(tally.rows for tally in database.meta.tallies.values())
         after = max(0, written - RECENT_ROWS)
@@ -199,7 +201,7 @@ def verify(database: Database, entries_in_memory: int, *notes: str) -> Recovered
     These checks do not grow with the data; `scrub` does the rest.
     Raises `StoreRefused` naming the file and what is wrong with it.
     """
-    with refusing(database.file, "SQLite cannot read it"):
+    with as_store_refused(database.file, "SQLite cannot read it"):
         recovered = check_log(database, entries_in_memory)
     all_notes = (*notes, database.high_water.note)
     return msgspec.structs.replace(recovered, notes=tuple(filter(None, all_notes)))
@@ -213,14 +215,14 @@ def make_durable(database: Database, recovered: Recovered) -> None:
     `StoreFull`.
     """
     folder, high_water = database.file.parent, database.high_water
-    with refusing(folder, "cannot be written"):
+    with as_store_refused(folder, "cannot be written"):
         # First of all: from now on a lost power may leave something else than what was verified.
-        high_water.become(in_use(database.file))
+        high_water.record_state(in_use_state(database.file))
         errors.check_room(folder, 0, "the log")
         # Says nothing new, but is a write: an UPDATE to the same value would not be.
         database.connection.execute(f"PRAGMA user_version = {FORMAT_VERSION}").fetchall()
         database.connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
-        high_water.cover(recovered.meta.promised, recovered.end.index, recovered.end.hash)
+        high_water.record_mark(recovered.meta.promised, recovered.end.index, recovered.end.hash)
 
 
 def check_log(disk: Disk, entries_in_memory: int) -> Recovered:

@@ -24,7 +24,7 @@ from node.replication.log import Entry, chain_hash
 from node.storage import hard_state, ledger_tables, log_table, pages, schema, snapshot
 from node.storage.audit import AuditReport, Progress
 from node.storage.database import DATABASE, HIGH_WATER
-from node.storage.errors import AuditFailed, StoreDamaged, StoreRefused, refusing
+from node.storage.errors import AuditFailed, StoreDamaged, StoreRefused, as_store_refused
 from node.storage.ledger_tables import PendingRows, WriteRows
 from node.storage.migration import copy_with_checksums
 from node.storage.recovery import DISK, Lock, sync_folder
@@ -47,7 +47,7 @@ class LedgerImage:
     def __init__(self, file: Path) -> None:
         """Checks every row of the snapshot in `file`, and indexes the rows by key."""
         self.file = file
-        with refusing(file, "cannot be restored"), ExitStack() as opened:
+        with as_store_refused(file, "cannot be restored"), ExitStack() as opened:
             schema.check_header(file, schema.SNAPSHOT_APPLICATION_ID)
             snapshot.check_size(file)
             self._connection = connection = schema.connect(file, None, _CACHE_KIB)
@@ -69,7 +69,7 @@ class LedgerImage:
     def replay(self, entries: Iterable[Entry]) -> None:
         """Applies the entries that follow `meta.applied_index`, checking their hash chain."""
         pending, last, stamp_ms = PendingRows(self._rows), self.meta.base, self.meta.prune_stamp_ms
-        with refusing(self.file, "cannot be restored"):
+        with as_store_refused(self.file, "cannot be restored"):
             for last in log_table.verify_chain(entries, self.meta.base):
                 try:
                     receipts = apply_payload(pending, last.index, last.payload)
@@ -84,7 +84,7 @@ class LedgerImage:
     def audit(self) -> AuditReport:
         """Recomputes every total and balance, keeping the running sums on disk beside `file`."""
         with (
-            refusing(self.file, "cannot be audited"),
+            as_store_refused(self.file, "cannot be audited"),
             closing(snapshot.freeze(self.file, None)) as view,
         ):
             try:
@@ -105,7 +105,7 @@ class LedgerImage:
         cluster_id = secrets.token_hex(8)
         base = Entry(index, 0, b"", chain_hash(self.meta.base.hash, index, 0, cluster_id.encode()))
         stamp_ms, self.meta = self.meta.prune_stamp_ms, schema.Meta("", cluster_id)
-        with refusing(self.file, "cannot be restored"):
+        with as_store_refused(self.file, "cannot be restored"):
             self._flush({}, base, stamp_ms)
             self.close()
             copy = self.file.with_name(f"{self.file.name}.new")
@@ -124,7 +124,7 @@ class LedgerImage:
         self._connection.execute("BEGIN").fetchall()
         self._rows.write(changes)
         self.meta = msgspec.structs.replace(
-            self.meta.pruned(last, stamp_ms),
+            self.meta.with_prune_point(last, stamp_ms),
             applied_index=last.index,
             tallies=dict(self._rows.tallies),
         )
@@ -138,7 +138,7 @@ def check_unused(folder: Path) -> None:
     The disks of an interrupted restore are unused, so the restore can be repeated.
     """
     file = folder / DISK / DATABASE
-    with refusing(file, "may hold data, so move its directory aside first"):
+    with as_store_refused(file, "may hold data, so move its directory aside first"):
         if not file.parent.exists():
             return
         with closing(schema.connect(file, None, 64, readonly=True)) as connection:
@@ -156,7 +156,7 @@ def highest_serial(folder: Path) -> int:
     file, index, offset = folder / DISK / DATABASE, 0, 0
     with (
         suppress(StoreRefused, PayloadError, OSError),
-        refusing(file, "cannot be read"),
+        as_store_refused(file, "cannot be read"),
         closing(schema.connect(file, None, _CACHE_KIB, readonly=True)) as connection,
     ):
         base = schema.read_meta(connection).base
@@ -175,7 +175,7 @@ def install_disk(image: IO[bytes], folder: Path) -> None:
         cleanup.callback(Lock(folder).release)
         check_unused(folder)
         cleanup.callback(shutil.rmtree, unfinished, ignore_errors=True)
-        with refusing(folder, "cannot create the data files"):
+        with as_store_refused(folder, "cannot create the data files"):
             shutil.rmtree(unfinished, ignore_errors=True)
             unfinished.mkdir()
             with (unfinished / DATABASE).open("wb") as file:

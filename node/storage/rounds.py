@@ -372,7 +372,7 @@ class WriteScheduler:
         yield from self._serve_due_reads()
 
     def _has_due_read(self, plan: TransactionPlan) -> bool:
-        """Whether a read is waiting at or below the plan's applied index."""
+        """Whether a queued read waits for a log index that this transaction reaches."""
         return any(read.index <= plan.applied for read in self._reads)
 
     def _apply(self, plan: TransactionPlan) -> None:

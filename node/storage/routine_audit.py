@@ -90,7 +90,7 @@ class _RoutineAudit:
         for after in range(position.rowid, last_rowid, _BATCH_ROWS):
             if audit.add(self._read(after, min(after + _BATCH_ROWS, last_rowid))) > base.index:
                 logged_after = min(logged_after, after)
-        for keys in audit.referenced():
+        for keys in audit.originals_to_recheck():
             found = self._connection.executemany(_ROWID, [(key,) for key in keys])
             self._sum_blocks({rowid // _BLOCK_ROWS for (rowid,) in found})
         entries = log_table.log_after(self._connection, base.index, entry_count)

@@ -99,7 +99,7 @@ class SalesReader:
     def open_day(self, merchant: str, day: int) -> Iterator[MerchantDay]:
         """Open a consistent view of a merchant's business day. Raises one of `READ_ERRORS`."""
         view, as_of_ms = self._store.open_view().result()
-        with closing(view), self._store.guard():
+        with closing(view), self._store.halt_on_read_error():
             self._index_new_rows(view)
             if day not in self._scanned_days:
                 self._discover_terminals(view.connection, day)

@@ -97,7 +97,7 @@ class Meta(msgspec.Struct, frozen=True):
         """Return the last pruned log entry, without its payload."""
         return Entry(self.prune_index, self.prune_epoch, b"", bytes.fromhex(self.prune_hash))
 
-    def pruned(self, last: Entry, stamp_ms: int) -> Meta:
+    def with_prune_point(self, last: Entry, stamp_ms: int) -> Meta:
         """Return a copy whose prune point is entry `last`, with the timestamp `stamp_ms`."""
         return msgspec.structs.replace(
             self,

@@ -16,7 +16,7 @@ import apsw
 
 from node.storage import ledger_tables
 from node.storage.database import Database
-from node.storage.errors import StoreClosed, StoreDamaged, read_failure
+from node.storage.errors import StoreClosed, StoreDamaged, describe_read_failure
 from node.storage.log_table import entry_at, log_after, verify_chain
 from node.storage.pages import PAGE_BYTES, PageReader, find_mismatches
 from node.storage.schema import WAL_BYTES_KEPT, check_pages, connect, read_meta, read_transaction
@@ -68,7 +68,7 @@ class Scanner(threading.Thread, ABC):
         self._stopped = threading.Event()
 
     def run(self) -> None:
-        """Scan repeatedly, and report damage or a read error."""
+        """Scan the database repeatedly in the background, and report damage or a read error."""
         try:
             for pause_s in self._pauses_s:
                 self._sleep(pause_s)
@@ -80,7 +80,7 @@ class Scanner(threading.Thread, ABC):
         except StoreClosed:
             pass
         except Exception as problem:  # a scan that ended unnoticed would hide all later damage
-            self._on_failure(read_failure(problem, self._file))
+            self._on_failure(describe_read_failure(problem, self._file))
 
     def stop(self) -> None:
         """Cancel the scan and wait for the thread."""
@@ -138,11 +138,12 @@ class PageScanner(Scanner):
         self._wal_due = time.monotonic() + PAGE_SCAN_PAUSE_S
 
     def _sleep_for_io_budget(self, page_count: int) -> None:
+        """Sleep long enough after reading `page_count` pages to keep within the read rate limit."""
         self._sleep(page_count * PAGE_BYTES / self._bytes_s)
 
 
 class Scrubber(Scanner):
-    """Runs `read_all` within a CPU budget. It finds stale pages, whose checksums are valid."""
+    """Runs `verify_database` within a CPU budget. It finds stale pages with valid checksums."""
 
     def __init__(self, file: Path, on_failure: Callable[[str], None], *, starts_now: bool) -> None:
         pauses_s = chain([0.0 if starts_now else SCRUB_PAUSE_S], repeat(SCRUB_PAUSE_S))
@@ -151,9 +152,10 @@ class Scrubber(Scanner):
 
     def _scan(self, connection: apsw.Connection) -> None:
         """Verify the log, the ledger's rows and the tallies, within the CPU budget."""
-        read_all(connection, self._sleep_for_cpu_budget)
+        verify_database(connection, self._sleep_for_cpu_budget)
 
     def _sleep_for_cpu_budget(self, seconds: float, share: float) -> None:
+        """Sleep at least `seconds`, and long enough to use at most `share` of one CPU."""
         used_s = time.thread_time() - self._used_s
         self._used_s += used_s
         self._sleep(max(seconds, used_s * (1 / share - 1)))
@@ -186,7 +188,9 @@ def scan_pages(
         pace(len(chunk))
 
 
-def read_all(connection: apsw.Connection, throttle: Throttle = lambda seconds, share: None) -> None:
+def verify_database(
+    connection: apsw.Connection, throttle: Throttle = lambda seconds, share: None
+) -> None:
     """Verify the whole database: log, rows, index, pages and tallies.
 
     Raises `StoreDamaged`, `apsw.Error`.

@@ -92,7 +92,7 @@ class FrozenLedger(msgspec.Struct, frozen=True):
             applied_index=self.last.index,
             tallies=self.meta.tallies,
         )
-        return meta.pruned(self.last, stamp_ms)
+        return meta.with_prune_point(self.last, stamp_ms)
 
 
 class ReadView(FrozenLedger, frozen=True):
@@ -153,7 +153,8 @@ def copy(view: ReadView, check_open: Callable[[], None], suffix: str = "snapshot
     except Exception as problem:
         if isinstance(problem, OSError | apsw.CantOpenError) or errors.is_full(problem, folder):
             raise SnapshotFailed(
-                f"cannot create a snapshot: {errors.reason(problem, database.parent)}"
+                "cannot create a snapshot: "
+                + errors.describe_for_operator(problem, database.parent)
             ) from problem
         raise
     last = view.last
@@ -188,7 +189,7 @@ def release(file: IO[bytes]) -> None:
             os.fsync(file)
 
 
-def part(disk: Path, index: int, chain: bytes) -> Path:
+def prepare_download(disk: Path, index: int, chain: bytes) -> Path:
     """Return the download path for a snapshot offer, and delete other partial downloads.
 
     Raises `OSError`.
@@ -202,7 +203,7 @@ def part(disk: Path, index: int, chain: bytes) -> Path:
     return mine
 
 
-def sweep(disk: Path, applied: int | None = None) -> None:
+def delete_leftovers(disk: Path, applied: int | None = None) -> None:
     """Deletes leftover snapshot files, except partial downloads beyond `applied` if given."""
     for file in disk.glob(f"{FOLDER}/*"):
         found = _PART.fullmatch(file.name)
@@ -221,6 +222,7 @@ def check(file: Path, offer: Offer, cluster_id: str, check_open: Callable[[], No
     """
 
     def abort_if_closed() -> bool:
+        """Raise if the store has closed; otherwise return False, so that SQLite continues."""
         check_open()
         return False
 
@@ -316,7 +318,7 @@ def meta_after_install(install: Install, fetched: Meta, meta: Meta) -> Meta:
     if fetched.base != offer.entry:
         raise StoreDamaged(f"the snapshot fetched for index {offer.index} does not match the offer")
     return msgspec.structs.replace(
-        meta.pruned(offer.entry, fetched.prune_stamp_ms),
+        meta.with_prune_point(offer.entry, fetched.prune_stamp_ms),
         promised=install.promised,
         configuration_revision=max(meta.configuration_revision, install.configuration_revision),
         applied_index=offer.index,

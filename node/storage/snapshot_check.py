@@ -39,7 +39,7 @@ def verify(file: Path, check_open: Callable[[], None]) -> None:
     if file.stat().st_size <= INLINE_BYTES:
         check_file(file)
         return
-    with workers.running("node.storage.snapshot_worker", str(file)) as worker:
+    with workers.run_child_process("node.storage.snapshot_worker", str(file)) as worker:
         while worker.returncode is None:
             check_open()
             with suppress(subprocess.TimeoutExpired):

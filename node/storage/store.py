@@ -33,7 +33,14 @@ from node.storage.rounds import (
     fail_pending_reads,
 )
 from node.storage.schema import read_meta, read_transaction
-from node.storage.scrub import SCAN_BYTES_S, PageScanner, Scanner, Scrubber, read_all, scan_pages
+from node.storage.scrub import (
+    SCAN_BYTES_S,
+    PageScanner,
+    Scanner,
+    Scrubber,
+    scan_pages,
+    verify_database,
+)
 from node.storage.snapshot import FrozenLedger, SnapshotFile
 
 Queue = SimpleQueue[Request]
@@ -58,7 +65,7 @@ class Store(Storage):
         self._inline_error: Exception | None = None
         self._ended = False
         self._thread = threading.Thread(target=self._run_writer, name="store-writer", daemon=True)
-        self._readers = Readers(database.file, database.vfs, self.guard)
+        self._readers = Readers(database.file, database.vfs, self.halt_on_read_error)
         database.before_install = self._readers.drain
         self._scanners: list[Scanner] = []
 
@@ -74,7 +81,7 @@ class Store(Storage):
     ) -> tuple[Store, Recovered]:
         """Open and verify the store in a data directory, creating a new disk if it has none.
 
-        A disk without page checksums is migrated first. Unless `recovery.must_read_all`, most of
+        A disk without page checksums is migrated first. Unless `recovery.needs_full_check`, most of
         the disk is only read after `start`, by the background scans. Damage stops the store.
 
         `entries_in_memory`: how many entries at the end of the log to hand over (more if more are
@@ -92,18 +99,18 @@ class Store(Storage):
                 migrated = migration.add_page_checksums(recovery.make_disk(path))
                 database = Database(disk, fault_file)
                 opened.callback(database.close, tidy=False)
-                at_once = recovery.must_read_all(database)
+                at_once = recovery.needs_full_check(database)
                 recovered = recovery.verify(database, entries_in_memory, migrated)
                 if at_once:
-                    with errors.refusing(database.file, "SQLite cannot read it"):
-                        read_all(database.connection)
+                    with errors.as_store_refused(database.file, "SQLite cannot read it"):
+                        verify_database(database.connection)
                         if database.has_checksums:
                             # A power loss may have torn these pages during a checkpoint.
                             logged = database.wal.page_numbers(database.connection)
                             scan_pages(database.connection, database.page_reader, superseded=logged)
                 elif recovery.lost_power(database):
                     recovery.check_recent_rows(database)
-                snapshot.sweep(disk, recovered.meta.applied_index)
+                snapshot.delete_leftovers(disk, recovered.meta.applied_index)
                 recovery.make_durable(database, recovered)
                 requests: Queue = SimpleQueue()
                 rounds = WriteScheduler(
@@ -116,7 +123,7 @@ class Store(Storage):
                 store = Store(node, lock, database, rounds, requests)
                 opened.pop_all()
         except StoreFull:
-            snapshot.sweep(disk)  # so that the next try may do
+            snapshot.delete_leftovers(disk)  # so that the next try may do
             raise
         store._scanners.append(Scrubber(database.file, store._request_halt, starts_now=not at_once))
         store._scanners.append(
@@ -211,13 +218,14 @@ class Store(Storage):
         """
 
         def open_view_with_timestamp() -> tuple[snapshot.ReadView, int]:
+            """Open a point-in-time view of the ledger, and return it with its newest timestamp."""
             return snapshot.freeze(self._file, self._database.vfs), self._rounds.stamp_ms
 
         return self._read_at(0, open_view_with_timestamp, lambda frozen: frozen)
 
     def snapshot_part(self, index: int, chain: bytes) -> Path:
         """Return the download path for a snapshot, and delete other partial downloads."""
-        return snapshot.part(self._file.parent, index, chain)
+        return snapshot.prepare_download(self._file.parent, index, chain)
 
     def check_snapshot(self, path: Path, offer: Offer) -> None:
         """Verify a downloaded snapshot against its offer. Raises `SnapshotDamaged`."""
@@ -228,11 +236,13 @@ class Store(Storage):
         running, holds = job or AuditJob(), self._rounds.flush_holds
 
         def open_view_and_hold_flushes() -> snapshot.ReadView:
+            """Open a point-in-time ledger view, and pause ledger flushes until the audit has it."""
             view = snapshot.freeze(self._file, self._database.vfs, readonly=False)
             holds.add(running)
             return view
 
         def run_audit_job(view: snapshot.ReadView) -> AuditReport:
+            """Audit a ledger view, tracking the job so that closing the store cancels it."""
             self._audits.append(running)
             if self._closed:
                 running.cancel()
@@ -263,7 +273,7 @@ class Store(Storage):
         except Exception as problem:
             folder = self._file.parent
             self.is_full = errors.is_full(problem, folder)
-            self._failure = errors.reason(problem, folder)
+            self._failure = errors.describe_for_operator(problem, folder)
             self._ended = True
             self._database.roll_back_after_error(doubted=not self.is_full)
             self._fail_queued_reads(rounds.abandon())
@@ -320,7 +330,7 @@ class Store(Storage):
     # -- readers ---------------------------------------------------------------------------------
 
     @contextmanager
-    def _reading(self) -> Iterator[PendingRows]:
+    def _open_rows(self) -> Iterator[PendingRows]:
         """Open the current ledger rows on a pooled connection, including unflushed changes."""
         self._check_open()
         with self._readers.borrow() as connection:

@@ -16,7 +16,7 @@ NICENESS: Final = 10
 
 
 @contextmanager
-def running(module: str, *arguments: str) -> Iterator[subprocess.Popen[bytes]]:
+def run_child_process(module: str, *arguments: str) -> Iterator[subprocess.Popen[bytes]]:
     """Run a Python module as a child process, and kill it after the block. Raises `OSError`."""
     with subprocess.Popen(
         [sys.executable, "-m", module, *arguments],
@@ -35,6 +35,7 @@ def exit_with_parent() -> None:
     """In the child: exit as soon as the parent closes the input pipe, as it does when it dies."""
 
     def exit_on_eof() -> None:
+        """Block until the parent process closes standard input, then exit this process."""
         os.read(0, 1)
         os._exit(1)
 

@@ -106,7 +106,7 @@ def check_peer_certificate(tls: Credentials | None, transport: asyncio.Transport
     if tls is None:
         return ""
     try:
-        holder = tls.other_end(transport.get_extra_info("ssl_object"))
+        holder = tls.identify_peer(transport.get_extra_info("ssl_object"))
     except CertificateError as problem:
         return str(problem)
     if (holder.role, holder.name) != (Role.NODE, node):
@@ -114,7 +114,7 @@ def check_peer_certificate(tls: Credentials | None, transport: asyncio.Transport
             f"{node} has the certificate of {holder}: correct `tls`, `node` or the addresses in "
             "the settings"
         )
-    tls.opened(holder, transport.abort)
+    tls.register_stream(holder, transport.abort)
     return ""
 
 

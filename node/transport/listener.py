@@ -79,7 +79,7 @@ class Listener:
         host, port = split_address(address)
         tls = self.tls
         server = await asyncio.get_running_loop().create_server(
-            lambda: _InboundConnection(self), host, port, ssl=tls.to_listen() if tls else None
+            lambda: _InboundConnection(self), host, port, ssl=tls.server_context() if tls else None
         )
         self._servers.append(server)
         return int(server.sockets[0].getsockname()[1])
@@ -121,7 +121,7 @@ class _InboundConnection(asyncio.Protocol):
         self._handshake_timer.cancel()
         self._listener.transports.discard(self._transport)
         if self._listener.tls is not None:
-            self._listener.tls.closed(self._transport.abort)
+            self._listener.tls.unregister_stream(self._transport.abort)
         if self._sender is not None:
             self._listener.validator.forget(self._sender)
 
@@ -146,6 +146,7 @@ class _InboundConnection(asyncio.Protocol):
             self._transport.abort()
 
     def _peer_host(self) -> str:
+        """Return the IP address at the remote end of this connection."""
         return str(self._transport.get_extra_info("peername")[0])
 
     def _handle_handshake(self, opening: Hello | SnapshotRequest) -> None:
@@ -193,11 +194,11 @@ class _InboundConnection(asyncio.Protocol):
         sending = asyncio.ensure_future(listener.send_snapshot(request, writer))
         listener.sending.add(sending)
 
-        def sent(_: object) -> None:
+        def on_transfer_done(_: object) -> None:
             """Unregister the connection when the snapshot transfer ends."""
             listener.sending.discard(sending)
             listener.transports.discard(transport)
             if listener.tls is not None:
-                listener.tls.closed(transport.abort)
+                listener.tls.unregister_stream(transport.abort)
 
-        sending.add_done_callback(sent)
+        sending.add_done_callback(on_transfer_done)

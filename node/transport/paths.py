@@ -98,7 +98,7 @@ class PathSelector:
         path.connected, path.ping_sent_at = False, None
 
     def record_ping_reply(self, number: int, now: float) -> None:
-        """Record a ping reply."""
+        """Record the round-trip time of the ping that was answered on network path `number`."""
         path = self._paths[number]
         if path.ping_sent_at is not None:
             path.record_round_trip(path.ping_age_ms(now), now)
@@ -144,6 +144,7 @@ class PathSelector:
         )
 
     def _is_ping_due(self, path: Path, now: float) -> bool:
+        """Whether a connected network path to the peer should be pinged now."""
         if (
             not path.connected
             or path.ping_sent_at is not None

@@ -96,7 +96,7 @@ class PeerLink:
 
     @property
     def connected(self) -> bool:
-        """Whether any path is connected."""
+        """Whether any network path to the peer is connected."""
         return self.paths.is_connected
 
     @property
@@ -256,7 +256,7 @@ class Connection(asyncio.Protocol):
         host, port = split_address(self.address)
         async with asyncio.timeout(CONNECT_S):
             await asyncio.get_running_loop().create_connection(
-                lambda: self, host, port, ssl=self._tls.to_connect() if self._tls else None
+                lambda: self, host, port, ssl=self._tls.client_context() if self._tls else None
             )
         async with asyncio.timeout(WELCOME_S):
             await self._handshake_done.wait()
@@ -293,7 +293,7 @@ class Connection(asyncio.Protocol):
         if self._transport is not None:
             self._link.paths.mark_disconnected(self._number)
         if self._tls is not None and self._opened is not None:
-            self._tls.closed(self._opened.abort)
+            self._tls.unregister_stream(self._opened.abort)
         self._opened = self._transport = None
         self._handshake_done.set()
         self._ended.set()

@@ -59,7 +59,7 @@ class SnapshotSender:
 
         `known` lists the permitted nodes, and `find(index, hash)` looks up a snapshot.
 
-        `on_sent` receives the size of each chunk sent. `guard` is `Storage.guard`.
+        `on_sent` receives the size of each chunk sent. `guard` is `Storage.halt_on_read_error`.
         """
         self._cluster_id = cluster_id
         self._known = known
@@ -104,6 +104,7 @@ class SnapshotSender:
                 await self._sleep(len(data) / self._bytes_s)
 
     def _read_chunk(self, snapshot: SnapshotFile, file: IO[bytes], offset: int) -> bytes:
+        """Read the snapshot's chunk at `offset`, and halt the store if the read fails."""
         with self._guard():
             return snapshot.read(file, offset)
 
@@ -151,7 +152,7 @@ async def _fetch(
 ) -> None:
     """Request the rest of the snapshot, and append its chunks to `part`."""
     host, port = split_address(address)
-    secured = tls.to_connect() if tls else None
+    secured = tls.client_context() if tls else None
     async with asyncio.timeout(STALLED_S):
         reader, writer = await asyncio.open_connection(host, port, ssl=secured)
     try:

@@ -155,7 +155,8 @@ class BaseClient(Connection[PoolT], Generic[ReceiptT, PoolT]):
         return self._settle(self._session.reverse(key))
 
     @abstractmethod
-    def _settle(self, operation: Operation[Receipt]) -> ReceiptT: ...
+    def _settle(self, operation: Operation[Receipt]) -> ReceiptT:
+        """Run a payment operation for its receipt; subclasses do so blocking or with asyncio."""
 
 
 class Client(BaseClient[Receipt, ChannelPool], BlockingConnection):

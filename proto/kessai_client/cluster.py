@@ -78,7 +78,7 @@ class ClusterView:
         if not self._connected:
             call = yield from self._discover(self._policy.deadline_ms)
             if not self._connected:
-                raise self._unavailable(call)
+                raise self._unavailable_error(call)
 
     def call(self, request: Request) -> Operation[RecordedCall]:
         """Retry a request until it has a result or its deadline passes."""
@@ -112,7 +112,7 @@ class ClusterView:
         if call.last and call.last.result is Result.REFUSED:
             raise outcomes.rejection(call.last, call.attempt.reason)
         if call.attempt.result is None:
-            raise self._unavailable(call)
+            raise self._unavailable_error(call)
         return call.attempt.response
 
     def _reconnect(self) -> None:
@@ -128,7 +128,7 @@ class ClusterView:
     def _discover(self, within_ms: float) -> Operation[RecordedCall]:
         """Request the cluster's node list, update the routing, and return the ListNodes call."""
         if self._remembered is not None and not self._connected:
-            call = yield from self._list_with_remembered(self._remembered, within_ms)
+            call = yield from self._list_nodes_with_fallback(self._remembered, within_ms)
         else:
             call = new_call(LIST_NODES, self._selector, self._policy)
             yield call, within_ms
@@ -140,17 +140,17 @@ class ClusterView:
         replaced = self._report_replacement(listed, responder)
         if replaced and self._listed and self._proxy is None:
             self._direct = False
-            self._route(self._listed, "")
+            self._update_routing(self._listed, "")
             if responder not in self._seeds:  # the seeds decide which cluster is meant
                 return (yield from self._discover(within_ms))
         # A probe delays a payment, so it is repeated only if the proxy has failed or was moved.
         if listed and (self._listed is None or replaced or not responded):
-            yield from self._check_direct(listed, responder)
+            yield from self._enable_direct_calls(listed, responder)
         if listed is None and len(self._seeds) == 1 and not (self._connected or self._proxy):
             _log.warning(
                 "%s cannot list its cluster; pass every address for failover", *self._seeds
             )
-        self._route(listed, responder)
+        self._update_routing(listed, responder)
         self._connected = True
         self._refresh_at_ms = monotonic_ms() + REFRESH_INTERVAL_MS
         return call
@@ -163,7 +163,7 @@ class ClusterView:
         _log.warning("%s now leads to cluster %s, not to cluster %s", responder, new, old)
         return True
 
-    def _check_direct(self, listed: NodeList, responder: str) -> Operation[None]:
+    def _enable_direct_calls(self, listed: NodeList, responder: str) -> Operation[None]:
         """Enable calls that bypass the proxy if the listed nodes are directly reachable.
 
         A failed check never undoes the success of another.
@@ -174,7 +174,7 @@ class ClusterView:
         if (yield from can_call_directly(listed, known, self._channels, self._policy)):
             self._direct = True
 
-    def _list_with_remembered(
+    def _list_nodes_with_fallback(
         self, remembered: NodeList, within_ms: float
     ) -> Operation[RecordedCall]:
         """Request the node list from the seed addresses, falling back to the cached nodes.
@@ -197,7 +197,7 @@ class ClusterView:
         self._channels.discard(set(nodes.addresses).difference(self._seeds))
         return (yield from probe(Directory(self._seeds), self._policy))
 
-    def _route(self, listed: NodeList | None, responder: str) -> None:
+    def _update_routing(self, listed: NodeList | None, responder: str) -> None:
         """Choose whether calls go to the listed nodes or only the seeds, and update the cache."""
         if listed is None:
             nodes = Directory(self._seeds, proxied=bool(self._proxy))
@@ -216,7 +216,7 @@ class ClusterView:
             self._remembered = remembered
             self._cache.save(remembered)
 
-    def _unavailable(self, call: RecordedCall) -> exceptions.UnavailableError:
+    def _unavailable_error(self, call: RecordedCall) -> exceptions.UnavailableError:
         """Build the `UnavailableError` that names a failed call's endpoints and last error."""
         advice = "" if self._connected else "; check the address and the `tls` certificate"
         return exceptions.UnavailableError(

@@ -65,7 +65,8 @@ class Connection(ABC, Generic[PoolT]):
         return self._cluster.nodes.endpoints
 
     @abstractmethod
-    def _new_pool(self, tls: str, server_name: str | None) -> PoolT: ...
+    def _new_pool(self, tls: str, server_name: str | None) -> PoolT:
+        """Create the pool of gRPC channels to the nodes; subclasses choose blocking or asyncio."""
 
     @property
     def _is_inherited(self) -> bool:
@@ -99,6 +100,7 @@ class BlockingConnection(Connection[ChannelPool]):
             self._channels.close()
 
     def _new_pool(self, tls: str, server_name: str | None) -> ChannelPool:
+        """Create a pool of blocking gRPC channels to the nodes."""
         return ChannelPool(tls, server_name=server_name)
 
     def _run(self, operation: Operation[T]) -> T:
@@ -124,6 +126,7 @@ class AsyncConnection(Connection[AsyncChannelPool]):
             await self._channels.close()
 
     def _new_pool(self, tls: str, server_name: str | None) -> AsyncChannelPool:
+        """Create a pool of asyncio gRPC channels to the nodes."""
         return AsyncChannelPool(tls, server_name=server_name)
 
     def _bind_loop(self) -> None:

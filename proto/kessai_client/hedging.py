@@ -67,7 +67,7 @@ class HedgedAttempt:
         return self._failed_in_doubt or bool(self._open)
 
     def stop(self) -> None:
-        """Send no more hedges, because the call was given up."""
+        """Send no more hedged requests, because the caller has abandoned the call."""
         self._deadline_ms = -math.inf
 
     def next_hedge(self, now_ms: float) -> Send | None:
@@ -86,7 +86,7 @@ class HedgedAttempt:
         may_send = self._leader or (available and now_ms >= budget.next_at_ms)
         if not may_send or now_ms < budget.paused_until_ms:
             return None
-        if (endpoint := self._choose(now_ms)) is None:
+        if (endpoint := self._choose_hedge_target(now_ms)) is None:
             return None
         if endpoint == self._leader and endpoint not in self._followed:
             self._followed.add(endpoint)  # free: it is the next retry, sent early
@@ -154,7 +154,7 @@ class HedgedAttempt:
         if endpoint and endpoint not in self._stalled and not selector.is_suspect(endpoint, now_ms):
             self._leader = endpoint
 
-    def _choose(self, now_ms: float) -> str | None:
+    def _choose_hedge_target(self, now_ms: float) -> str | None:
         """Return the node for the next hedge, or None if no node is eligible.
 
         Prefer the known leader, then the stalled node's site, where the next one is elected.

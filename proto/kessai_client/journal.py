@@ -87,40 +87,40 @@ class TerminalJournal:
 
     def begin(self, request: Request) -> Intent:
         """Journal a request without assigning a STAN: a retry, a read, or one that has a STAN."""
-        with self._locked() as file:
+        with self._lock_and_catch_up() as file:
             return self._begin(file, request)
 
     def begin_new(self, request: Request) -> Intent:
         """Journal a request under the next free STAN of its business date."""
-        with self._locked() as file:
-            return self._begin(file, self._numbered(request))
+        with self._lock_and_catch_up() as file:
+            return self._begin(file, self._with_next_stan(request))
 
     def begin_retry(self, request: Request) -> Intent | ResultRecord:
         """Journal a retry of `request`, or return its earlier refusal if that was final."""
         earlier = self.refusal(request.key)
-        with self._locked() as file:
+        with self._lock_and_catch_up() as file:
             return earlier or self._refusal(request.key) or self._begin(file, request)
 
     def begin_reversal(self, payment: Request) -> Intent:
         """Journal the reversal of a payment, resuming an earlier one unless that failed."""
         reversal = replace(payment, type=Type.REVERSAL, original_key=payment.key, memo="")
-        with self._locked() as file:
+        with self._lock_and_catch_up() as file:
             for earlier, result in reversed(self._calls(self._by_original, payment.key)):
                 if earlier == replace(reversal, stan=earlier.stan):
                     if result in _FAILED:
                         break
                     return self._begin(file, earlier)
-            return self._begin(file, self._numbered(reversal))
+            return self._begin(file, self._with_next_stan(reversal))
 
     def record(self, line: Intent | ResultRecord) -> None:
         """Append a request or result to the journal, skipping a request that is already in it."""
-        with self._locked() as file:
+        with self._lock_and_catch_up() as file:
             if not (isinstance(line, Intent) and line.ask in self._intents):
                 self._append(file, line)
 
     def record_if_only_call(self, record: ResultRecord) -> bool:
         """Journal a call's result and return True, unless another call has used the same key."""
-        with self._locked() as file:
+        with self._lock_and_catch_up() as file:
             if [each.ask for each in self._by_key.get(record.key, ())] != [record.ask]:
                 return False
             self._append(file, record)
@@ -131,12 +131,12 @@ class TerminalJournal:
 
         A call without a recorded result is UNKNOWN.
         """
-        with self._locked():
+        with self._lock_and_catch_up():
             return [(each.request, self._result(each)) for each in reversed(self._intents.values())]
 
     def pending(self) -> list[Request]:
         """The requests of unknown outcome, oldest first. A reversal replaces its payment."""
-        with self._locked():
+        with self._lock_and_catch_up():
             return [
                 intents[-1].request
                 for key, intents in self._by_key.items()
@@ -163,7 +163,7 @@ class TerminalJournal:
         The prerequisite is pending, or has ended since the call began. Call this before recording
         the call's result.
         """
-        with self._locked():
+        with self._lock_and_catch_up():
             began = self._latest_line.get(intent.ask, 0)
             return any(
                 self._is_unresolved(other.key) or self._latest_line[other.ask] > began
@@ -184,12 +184,16 @@ class TerminalJournal:
 
     def _search(self, key: str) -> _KeyHistory:
         """Return the calls, reversal state and refusal of `key`, reading archives if needed."""
-        with self._locked():
+        with self._lock_and_catch_up():
             sent, is_reversed = self._calls(self._by_key, key), bool(self._reversal_results(key))
             refusal, number = self._refusal(key), self._checkpoint.archives
         while not sent and number:
-            archive = TerminalJournal(self._sibling(number))
-            with archive._errors(), suppress(FileNotFoundError), archive.path.open("rb") as reader:
+            archive = TerminalJournal(self._path_with_suffix(number))
+            with (
+                archive._as_journal_errors(),
+                suppress(FileNotFoundError),
+                archive.path.open("rb") as reader,
+            ):
                 if key.encode() in reader.read():
                     archive._catch_up(reader)
             sent, refusal = archive._calls(archive._by_key, key), archive._refusal(key)
@@ -225,7 +229,7 @@ class TerminalJournal:
         """The latest results of the reversals of `key` that have not failed."""
         return set(dict(self._calls(self._by_original, key)).values()).difference(_FAILED)
 
-    def _numbered(self, request: Request) -> Request:
+    def _with_next_stan(self, request: Request) -> Request:
         """Return `request` with the next free STAN of its date, or raise `JournalError`."""
         last_stan = self._checkpoint.last_stan
         for previous in range(last_stan, last_stan + STAN_MAX):
@@ -253,14 +257,14 @@ class TerminalJournal:
         except OSError:  # a request reported as not sent must not be resumed later
             os.ftruncate(file, self._bytes_read)
             raise
-        self._consume(data + b"\n")  # now, so that the loss of this very line is detected
+        self._index_next_line(data + b"\n")  # now, so that the loss of this very line is detected
 
     @contextmanager
-    def _locked(self) -> Iterator[int]:
+    def _lock_and_catch_up(self) -> Iterator[int]:
         """Lock the file, read the lines added since the last call, and yield its descriptor."""
-        with self._errors():
+        with self._as_journal_errors():
             self.path.parent.mkdir(parents=True, exist_ok=True)
-            with self._sibling("lock").open("ab") as lock:
+            with self._path_with_suffix("lock").open("ab") as lock:
                 fcntl.flock(lock, fcntl.LOCK_EX)
                 self.path.touch(0o600)
                 file = open_for_append(self.path)
@@ -273,18 +277,18 @@ class TerminalJournal:
                     self._rotate()
                 finally:
                     os.close(file)
-        with self._locked() as file:
+        with self._lock_and_catch_up() as file:
             yield file
 
     @contextmanager
-    def _errors(self) -> Iterator[None]:
+    def _as_journal_errors(self) -> Iterator[None]:
         """Convert an `OSError` in the block to a `JournalError` that names the file."""
         try:
             yield
         except OSError as problem:
             raise JournalError(f"{self.path}: {problem.strerror or problem}") from problem
 
-    def _sibling(self, suffix: object) -> Path:
+    def _path_with_suffix(self, suffix: object) -> Path:
         """Return the journal's path with `.suffix` appended."""
         return Path(f"{self.path}.{suffix}")
 
@@ -313,15 +317,15 @@ class TerminalJournal:
         if self._first_line and first_line != self._first_line:
             successor = self._parse(first_line, 1)
             if not (isinstance(successor, _Checkpoint) and successor.succeeds(self._checkpoint)):
-                raise self._replaced()
+                raise self._file_changed_error()
             self._reset()
         reader.seek(self._bytes_read - len(self._tail))
         if reader.read(len(self._tail)) != self._tail:
-            raise self._replaced()
+            raise self._file_changed_error()
         for data in reader:
-            self._consume(data)
+            self._index_next_line(data)
 
-    def _consume(self, data: bytes) -> None:
+    def _index_next_line(self, data: bytes) -> None:
         """Parse and index one journal line, and advance the read position past it."""
         if data.strip():
             self._index(self._parse(data, self._lines_read + 1))
@@ -331,7 +335,7 @@ class TerminalJournal:
         self._bytes_read += len(data)
         self._lines_read += 1
 
-    def _replaced(self) -> JournalError:
+    def _file_changed_error(self) -> JournalError:
         """Build the `JournalError` for a journal file that was changed while in use."""
         return JournalError(
             f"{self.path} was shortened, edited or replaced while in use. Put the current file "
@@ -348,7 +352,10 @@ class TerminalJournal:
             archives=self._checkpoint.archives + 1,
             carried_lines=1 + len(intents) + len(results),
         )
-        successor, archive = self._sibling("new"), self._sibling(checkpoint.archives)
+        successor, archive = (
+            self._path_with_suffix("new"),
+            self._path_with_suffix(checkpoint.archives),
+        )
         successor.touch(0o600)
         with successor.open("wb") as file:
             file.write(msgspec.json.Encoder().encode_lines([checkpoint, *intents, *results]))
@@ -421,6 +428,7 @@ def _enables(other: Request, request: Request) -> bool:
 
 
 def _sync_directory(path: Path) -> None:
+    """Fsync a directory, so that files created or renamed in it survive a crash."""
     directory = os.open(path, os.O_RDONLY)
     try:
         os.fsync(directory)

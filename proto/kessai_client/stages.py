@@ -38,18 +38,18 @@ def parse_stages(trailers: Iterable[tuple[str, str | bytes]] | None) -> NodeStag
                 fields = dict(each.split("=", 1) for each in text.split(","))
                 return NodeStages(
                     unquote(fields["node"]),
-                    _duration(fields["queue"]),
-                    _duration(fields["commit"]),
-                    _duration(fields["apply"]),
-                    _duration(fields["fsync"]) if "fsync" in fields else None,
-                    _duration(fields["replication"]) if "replication" in fields else None,
+                    _parse_duration(fields["queue"]),
+                    _parse_duration(fields["commit"]),
+                    _parse_duration(fields["apply"]),
+                    _parse_duration(fields["fsync"]) if "fsync" in fields else None,
+                    _parse_duration(fields["replication"]) if "replication" in fields else None,
                 )
             except (KeyError, ValueError):
                 return None
     return None
 
 
-def _duration(text: str) -> float:
+def _parse_duration(text: str) -> float:
     """Parse a stage timing as a finite, non-negative number, or raise `ValueError`."""
     value = float(text)
     if not 0 <= value < math.inf:

@@ -46,14 +46,14 @@ def new_transaction(
     """
     check_option_names(options, TransactionOptions.__optional_keys__)
     request = replace(
-        Request(merchant, terminal, _date(business_date), stan, service=Service.CREDIT),
+        Request(merchant, terminal, _to_date_number(business_date), stan, service=Service.CREDIT),
         type=kind,
         amount_minor=amount_minor,
         card_token=card_token,
         original_key=original_key,
         **options,
     )
-    return _validated(request)
+    return _require_valid(request)
 
 
 def new_daily_close(
@@ -66,13 +66,15 @@ def new_daily_close(
     service: Service | None = None,
 ) -> Request:
     """Build the daily close (日計) of one service or all. Raises `InvalidRequestError`."""
-    request = Request(merchant, terminal, _date(business_date), stan, Call.CLOSE, service or 0)
-    return _validated(replace(request, expected=tuple(expected)))
+    request = Request(
+        merchant, terminal, _to_date_number(business_date), stan, Call.CLOSE, service or 0
+    )
+    return _require_valid(replace(request, expected=tuple(expected)))
 
 
 def send(cluster: ClusterView, request: Request) -> Operation[Receipt]:
     """Send a payment request for the first time, and return its receipt if it is approved."""
-    _validated(request)
+    _require_valid(request)
     yield from cluster.connect()
     call = yield from cluster.call(request)
     receipt = _to_receipt(call, in_doubt=call.in_doubt, original_is_final=False)
@@ -85,7 +87,7 @@ def send(cluster: ClusterView, request: Request) -> Operation[Receipt]:
 
 def resume(cluster: ClusterView, request: Request, original_is_final: bool) -> Operation[Receipt]:
     """Resend a payment that may be settled or in flight, and return its approved receipt."""
-    call = yield from cluster.call(_validated(request))
+    call = yield from cluster.call(_require_valid(request))
     receipt = _to_receipt(call, in_doubt=True, original_is_final=original_is_final)
     if receipt.replayed:
         yield from _reject_if_reversed(cluster, request)
@@ -98,7 +100,7 @@ def reverse(cluster: ClusterView, payment: Request, stan: int | None) -> Operati
     A reversal has its own message class, so the keys differ. Every process derives the same
     reversal from a stored payment, and none has to store it.
     """
-    if _validated(payment).type not in REVERSIBLE:
+    if _require_valid(payment).type not in REVERSIBLE:
         raise exceptions.InvalidRequestError(f"{payment.key} is not a reversible payment")
     reversal = replace(payment, type=Type.REVERSAL, original_key=payment.key, memo="")
     if stan is not None:
@@ -143,7 +145,7 @@ def _reject_if_reversed(cluster: ClusterView, request: Request) -> Operation[Non
         raise exceptions.RejectedError(f"{request.key} was reversed", "REVERSED")
 
 
-def _validated(request: Request) -> Request:
+def _require_valid(request: Request) -> Request:
     """Return `request` if it is a valid transaction or daily close with a STAN, or else raise."""
     if not isinstance(request, Request):
         raise TypeError(f"expected a Request, not {type(request).__name__}")
@@ -155,7 +157,7 @@ def _validated(request: Request) -> Request:
     return request
 
 
-def _date(date: datetime.date) -> int:
+def _to_date_number(date: datetime.date) -> int:
     """Return a date as a YYYYMMDD number; raise `TypeError` for a datetime or any other type."""
     # A datetime read back in another time zone would have another date, and so another key.
     if not isinstance(date, datetime.date) or isinstance(date, datetime.datetime):

@@ -82,7 +82,7 @@ class BasePool:
         self._stubs.pop(address, None)
         return self._channels.pop(address, None)
 
-    def _switch_name(self, address: str, used_server_name: bool) -> None:
+    def _switch_tls_name(self, address: str, used_server_name: bool) -> None:
         """Switch the TLS name expected at `address` between its own host and the server name.
 
         Do nothing if a concurrent call has switched already.
@@ -163,7 +163,7 @@ class ChannelPool(BasePool):
         used_server_name = send.address in self._by_server_name
         result = self._send(call, send, within_ms)
         if result.is_name_mismatch:
-            self._switch_name(send.address, used_server_name)
+            self._switch_tls_name(send.address, used_server_name)
         return result
 
     def _drive_reconnect(self, address: str, result: AttemptResult) -> None:
@@ -265,7 +265,7 @@ class AsyncChannelPool(BasePool):
         used_server_name = send.address in self._by_server_name
         result = await self._send(call, send, within_ms)
         if result.is_name_mismatch:
-            self._switch_name(send.address, used_server_name)
+            self._switch_tls_name(send.address, used_server_name)
         return result
 
     def _discard(self, address: str) -> Any:
@@ -392,4 +392,5 @@ def _seconds_until(at_ms: float) -> float:
 
 
 def _seconds_until_hedge(call: RecordedCall, hedged: HedgedAttempt) -> float | None:
+    """Return the seconds until the next hedged request is due, or None if none is planned."""
     return max(0.0, hedged.due_ms - call.now_ms()) / 1000.0 if hedged.due_ms < math.inf else None

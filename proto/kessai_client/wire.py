@@ -143,7 +143,7 @@ def encode(request: Request) -> Message:
         return pb.InterimRequest(
             merchant_id=request.merchant,
             terminal_id=request.terminal,
-            service=_service(request.service),
+            service=_to_service_enum(request.service),
         )
     if request.call is Call.CLOSE:
         return pb.CloseRequest(
@@ -151,10 +151,10 @@ def encode(request: Request) -> Message:
             terminal_id=request.terminal,
             business_date=request.business_date,
             stan=request.stan,
-            service=_service(request.service),
+            service=_to_service_enum(request.service),
             expected=[
                 pb.ServiceTotal(
-                    service=_service(total.service),
+                    service=_to_service_enum(total.service),
                     count=total.count,
                     captured_minor=total.captured_minor,
                     voided_minor=total.voided_minor,
@@ -166,7 +166,7 @@ def encode(request: Request) -> Message:
     message = pb.SettleRequest(
         merchant_id=request.merchant,
         terminal_id=request.terminal,
-        service=_service(request.service),
+        service=_to_service_enum(request.service),
         brand=request.brand,
         type=cast("pb.TransactionType", request.type),
         amount_minor=request.amount_minor,
@@ -196,7 +196,7 @@ def decode(response: Response) -> AttemptResult:
     if isinstance(response, pb.InterimReply | pb.ListNodesReply):
         return AttemptResult(Responded(), Result.READ, response=response)
     if isinstance(response, pb.InquireReply):
-        found = _reply(response.reply) if response.found else None
+        found = _to_reply(response.reply) if response.found else None
         return AttemptResult(Responded(), Result.READ, found, response=response)
     reply = response.reply if isinstance(response, pb.CloseReply) else response
     result = _RESULTS.get(reply.outcome)
@@ -204,15 +204,15 @@ def decode(response: Response) -> AttemptResult:
         return AttemptResult(
             AttemptFailed(), code="OK", detail=f"outcome {reply.outcome}?", response=response
         )
-    return AttemptResult(Responded(), result, _reply(reply), response=response)
+    return AttemptResult(Responded(), result, _to_reply(reply), response=response)
 
 
-def _service(number: int) -> pb.Service:
+def _to_service_enum(number: int) -> pb.Service:
     """Cast a service number to the protobuf enum type, for the type checker."""
     return cast("pb.Service", number)
 
 
-def _reply(reply: pb.SettleReply) -> Reply:
+def _to_reply(reply: pb.SettleReply) -> Reply:
     """Convert a protobuf `SettleReply` to the `Reply` that is stored with a call's result."""
     return Reply(
         key=reply.idempotency_key,
@@ -238,10 +238,10 @@ def decode_error(error: grpc.RpcError) -> AttemptResult:
 
 def decode_status(code: grpc.StatusCode, message: str, details: bytes) -> AttemptResult:
     """Classify a status. `details` is its serialised google.rpc.Status, if a node sent one."""
-    found = _details(details)
+    found = _unpack_details(details)
     advice = next((each for each in found if isinstance(each, pb.RetryAdvice)), None)
     if code in _DEFINITE and not (advice is not None and advice.retry_same_key):
-        detail = _fields(found) or message
+        detail = _describe_field_violations(found) or message
         stopped = code is grpc.StatusCode.FAILED_PRECONDITION
         reasons = (each.reason for each in found if isinstance(each, error_details_pb2.ErrorInfo))
         return AttemptResult(
@@ -274,7 +274,7 @@ def decode_status(code: grpc.StatusCode, message: str, details: bytes) -> Attemp
     return AttemptResult(event, code=code.name, detail=message)
 
 
-def _details(raw: bytes) -> list[object]:
+def _unpack_details(raw: bytes) -> list[object]:
     """Unpack the known details of a google.rpc.Status."""
     try:
         status = status_pb2.Status.FromString(raw)
@@ -302,7 +302,7 @@ def _retry_after_ms(details: Iterable[object]) -> float:
     return 0.0
 
 
-def _fields(details: Iterable[object]) -> str:
+def _describe_field_violations(details: Iterable[object]) -> str:
     """Join the field violations in a gRPC error's details into one message."""
     return "; ".join(
         f"{violation.field}: {violation.description}"

@@ -37,7 +37,7 @@ def holds_card_number(text: str) -> bool:
     """Whether any run of digit groups in `text` reads as a card number."""
     run = _LONG_RUN.search(text)
     while run is not None:
-        if _run_holds(_GROUP.findall(run.group())):
+        if _groups_form_card_number(_GROUP.findall(run.group())):
             return True
         run = _LONG_RUN.search(text, run.end())
     return False
@@ -54,7 +54,7 @@ def passes_luhn(digits: str) -> bool:
     return total % 10 == 0
 
 
-def _run_holds(groups: list[str]) -> bool:
+def _groups_form_card_number(groups: list[str]) -> bool:
     """Whether any consecutive digit groups join into a Luhn-valid number of card length."""
     for first in range(len(groups)):
         digits = ""
@@ -170,9 +170,9 @@ def check_settle(
     `kind` is the message's `type`; `dcc` None and `card_write` 0 where the message has none.
     """
     problems: list[FieldProblem] = []
-    _check_place(problems, merchant_id, terminal_id, business_date, stan)
+    _check_key_fields(problems, merchant_id, terminal_id, business_date, stan)
     if (service, kind) not in PAIRS:
-        problems.append(_wrong_pair(service, kind))
+        problems.append(_describe_invalid_service_or_type(service, kind))
     if brand and not _BRAND(brand):
         problems.append(FieldProblem("brand", "up to 24 of A-Z a-z 0-9 - _"))
     if not 0 < amount_minor <= AMOUNT_MAX_MINOR and (amount_minor != 0 or kind not in _ZERO):
@@ -189,7 +189,7 @@ def check_settle(
             )
     elif original_key and kind == Type.EARN:
         own_key = idempotency_key(terminal_id, business_date, stan, Type.EARN)
-        if original_key == own_key or not _is_receipt(original_key, business_date):
+        if original_key == own_key or not _is_valid_receipt_key(original_key, business_date):
             problems.append(FieldProblem("original_key", "the key on an earlier receipt"))
     elif original_key:
         problems.append(FieldProblem("original_key", "only where another transaction is acted on"))
@@ -223,7 +223,7 @@ def check_close(
 ) -> list[FieldProblem]:
     """List the invalid fields of a CloseRequest. `service` 0 is all; `expected` may be empty."""
     problems: list[FieldProblem] = []
-    _check_place(problems, merchant_id, terminal_id, business_date, stan)
+    _check_key_fields(problems, merchant_id, terminal_id, business_date, stan)
     _check_service_or_all(problems, service)
     seen: set[int] = set()
     for place, total in enumerate(expected):
@@ -244,7 +244,7 @@ def check_close(
 def check_interim(merchant_id: str, terminal_id: str, service: int) -> list[FieldProblem]:
     """List the invalid fields of an InterimRequest. `service` 0 is all."""
     problems: list[FieldProblem] = []
-    _check_names(problems, merchant_id, terminal_id)
+    _check_merchant_and_terminal(problems, merchant_id, terminal_id)
     _check_service_or_all(problems, service)
     return problems
 
@@ -265,11 +265,13 @@ def check_inquiry(idempotency_key: str, merchant_id: str) -> list[FieldProblem]:
     """List the problems with an inquiry's idempotency key and optional merchant ID."""
     problems = check_key(idempotency_key)
     if merchant_id and not problems:
-        _check_names(problems, merchant_id, terminal_of(idempotency_key))
+        _check_merchant_and_terminal(problems, merchant_id, terminal_of(idempotency_key))
     return problems
 
 
-def _check_names(problems: list[FieldProblem], merchant_id: str, terminal_id: str) -> None:
+def _check_merchant_and_terminal(
+    problems: list[FieldProblem], merchant_id: str, terminal_id: str
+) -> None:
     """Add a problem for a malformed merchant ID or terminal ID."""
     if not _MERCHANT(merchant_id):
         problems.append(FieldProblem("merchant_id", "1 to 15 of A-Z a-z 0-9 -"))
@@ -277,18 +279,18 @@ def _check_names(problems: list[FieldProblem], merchant_id: str, terminal_id: st
         problems.append(FieldProblem("terminal_id", "1 to 13 of A-Z a-z 0-9 -"))
 
 
-def _check_place(
+def _check_key_fields(
     problems: list[FieldProblem], merchant_id: str, terminal_id: str, business_date: int, stan: int
 ) -> None:
     """Add a problem for each invalid merchant ID, terminal ID, business date or STAN."""
-    _check_names(problems, merchant_id, terminal_id)
+    _check_merchant_and_terminal(problems, merchant_id, terminal_id)
     if not _is_date(business_date):
         problems.append(FieldProblem("business_date", "a date as YYYYMMDD, from 2000 to 2099"))
     if not 0 < stan <= STAN_MAX:
         problems.append(FieldProblem("stan", f"from 1 to {STAN_MAX}"))
 
 
-def _is_receipt(key: str, latest_date: int) -> bool:
+def _is_valid_receipt_key(key: str, latest_date: int) -> bool:
     """Whether `key` can name an earlier purchase: well-formed and dated by `latest_date`."""
     purchased = business_date_of(key)
     return bool(_KEY(key)) and _is_date(purchased) and purchased <= latest_date
@@ -311,7 +313,7 @@ def _check_service_or_all(problems: list[FieldProblem], service: int) -> None:
 _SERVICES: Final = frozenset(int(service) for service in Service)
 
 
-def _wrong_pair(service: int, kind: int) -> FieldProblem:
+def _describe_invalid_service_or_type(service: int, kind: int) -> FieldProblem:
     """Describe an unknown service, or a transaction type that the service does not allow."""
     if service not in _SERVICES:
         return FieldProblem("service", "one of the seven services")

@@ -10,6 +10,6 @@ from node.ledger.admission import MAY_CHANGE, Refusal, RefusalKind
 @pytest.mark.parametrize("kind", RefusalKind)
 def test_client_and_server_agree_on_which_refusals_depend_on_state(kind):
     """Client and server agree on which refusals can turn into approvals as the ledger changes."""
-    rejection = errors.of_refusal(Refusal(kind, "", ""))
+    rejection = errors.rejection_for_refusal(Refusal(kind, "", ""))
     result = decode_status(rejection.code, "", errors.status_details(rejection))
     assert result.depends_on_state is (kind in MAY_CHANGE)

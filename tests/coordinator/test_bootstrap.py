@@ -6,9 +6,15 @@ import asyncio
 
 import pytest
 
-from coordinator.bootstrap import BootstrapPlan, InitialiseError, LedgerLost, existing, initialise
+from coordinator.bootstrap import (
+    BootstrapPlan,
+    InitialiseError,
+    LedgerLost,
+    initialise,
+    read_configuration,
+)
 from coordinator.cluster_id import UNKNOWN, ClusterIdFile
-from coordinator.configuration import Configuration, ReplicaId, plan
+from coordinator.configuration import Configuration, ReplicaId, plan_switchover
 from coordinator.records import NodeRecord
 from tests.coordinator.conftest import SITE, SessionHarness
 
@@ -34,20 +40,20 @@ async def test_E6_new_cluster_uses_the_newest_log_format_that_all_nodes_support(
     """E1: its in-sync sets contain every node of each site."""
     await publish_both(world, b1_reads=2)
     done = await made(world, TWO)
-    assert await existing(world.etcd_client, world.cluster) == done
+    assert await read_configuration(world.etcd_client, world.cluster) == done
     sets = {
         site: frozenset(ReplicaId(node, f"disk-{node}") for node in nodes)
         for site, nodes in TWO.sites.items()
     }
     assert done == Configuration("id-1", "east", sets, 2, log_format=2)
-    assert plan(done, "west").active_site == "west"
+    assert plan_switchover(done, "west").active_site == "west"
 
 
 async def test_E1_bootstrap_waits_for_all_nodes_to_register(world: SessionHarness) -> None:
     await publish(world, "a")
     making = asyncio.ensure_future(initialise(world.etcd_client, world.cluster, PLAN, 10_000))
     await asyncio.sleep(0.3)
-    assert await existing(world.etcd_client, world.cluster) is None
+    assert await read_configuration(world.etcd_client, world.cluster) is None
     await publish(world, "b")
     assert (await making).cluster_id == "id-1"
 
@@ -58,7 +64,7 @@ async def test_E1_bootstrap_refuses_and_names_nodes_with_log_entries(world: Sess
     await publish(world, "b", last_index=12)
     with pytest.raises(InitialiseError, match=r"b \(last index 12\)"):
         await made(world)
-    assert await existing(world.etcd_client, world.cluster) is None
+    assert await read_configuration(world.etcd_client, world.cluster) is None
 
 
 async def test_E1_concurrent_bootstraps_create_one_configuration(world: SessionHarness) -> None:
@@ -93,7 +99,7 @@ async def test_E1_bootstrap_refuses_and_names_a_node_in_the_wrong_site(
     await publish_both(world, astray="b1", says="east")
     with pytest.raises(InitialiseError, match="b1 reports site 'east', not 'west'"):
         await made(world, TWO)
-    assert await existing(world.etcd_client, world.cluster) is None
+    assert await read_configuration(world.etcd_client, world.cluster) is None
     await publish_both(world)  # started again where it belongs
     assert await made(world, TWO)
 
@@ -137,7 +143,7 @@ async def test_E1_bootstrap_refuses_empty_nodes_if_a_ledger_existed_before(
         await publish(world, node)
     with pytest.raises(LedgerLost, match="id-0"):
         await initialise(world.etcd_client, world.cluster, PLAN, 0, former_id="id-0")
-    assert await existing(world.etcd_client, world.cluster) is None
+    assert await read_configuration(world.etcd_client, world.cluster) is None
 
 
 async def test_E1_bootstrap_accepts_restored_nodes_if_a_ledger_existed_before(

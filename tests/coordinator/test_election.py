@@ -31,7 +31,7 @@ from coordinator.transactions import (
     ReadBack,
     Request,
     Unknown,
-    transaction,
+    build_transaction,
 )
 
 ME = ReplicaId("a", "disk-a")
@@ -133,7 +133,7 @@ def test_E2_campaign_transaction_compares_leader_and_configuration_and_uses_the_
     assert only(out.requests) == request
     assert out.events == []
     keys = Keys("c1")
-    guards, made, _ = transaction(keys, request)
+    guards, made, _ = build_transaction(keys, request)
     assert guards == (Unchanged(keys.leader, 8), Unchanged(keys.configuration, 5))
     assert made[0] == Put(keys.leader, request.record.to_json(), 42)
 
@@ -360,7 +360,7 @@ def change_in_flight(change: ChangeConfiguration = CHANGE) -> ElectionHarness:
 def test_E5_switchover_transaction_compares_epoch_and_revision_and_deletes_the_leader_key() -> None:
     """A site switchover is one etcd transaction that succeeds only for the current leader."""
     keys = Keys("c1")
-    guards, made, _ = transaction(keys, ChangeConfiguration(3, 10, 5, NEW, switches=True))
+    guards, made, _ = build_transaction(keys, ChangeConfiguration(3, 10, 5, NEW, switches=True))
     assert guards == (Unchanged(keys.leader, 10), Unchanged(keys.configuration, 5))
     assert made[:2] == (Put(keys.configuration, NEW.to_json()), Delete(keys.leader))
 

@@ -40,10 +40,10 @@ from coordinator.transactions import (
     PutLeader,
     Request,
     Unknown,
+    build_transaction,
     input_from_change,
     state_from_listing,
     state_from_outcome,
-    transaction,
 )
 from loadtest.simulator.etcd_state import Keyspace
 from tests.coordinator.test_election import CAMPAIGN_MS, RETRY_MS
@@ -141,7 +141,7 @@ class Elections(RuleBasedStateMachine):
         """Execute a request in etcd, and return the election input that a session would."""
         before = self.etcd.revision
         try:
-            outcome = self.etcd.transact(*transaction(KEYS, request))
+            outcome = self.etcd.transact(*build_transaction(KEYS, request))
         except LeaseGone as problem:
             return NotDone(request, str(problem))
         if self.etcd.revision != before:

@@ -14,7 +14,8 @@ import grpc.aio
 import pytest
 
 from coordinator.election_messages import GuardPassed, GuardUnknown, Won
-from coordinator.etcd import EtcdClient, WatchStream
+from coordinator.etcd import EtcdClient
+from coordinator.etcd_member import WatchStream
 from coordinator.keyvalue import (
     Changed,
     EtcdRequestError,

@@ -11,7 +11,7 @@ import pytest
 from coordinator import event_log
 from coordinator.clocks import wall_ms
 from coordinator.etcd import EtcdClient
-from coordinator.event_log import EVENTS_KEPT, WAITING_MAX, EventRecorder, events, record
+from coordinator.event_log import EVENTS_KEPT, WAITING_MAX, EventRecorder, read_events, write_event
 from coordinator.keyvalue import OutcomeUnknown, Put
 from coordinator.records import EventRecord
 from tests.coordinator.conftest import PATIENCE_S, SessionHarness
@@ -43,7 +43,7 @@ async def test_cluster_event_is_recorded_with_timestamp_source_site_and_reason(
     async with recording(world, lambda: 1_700_000_000_000) as recorder:
         recorder.record("leader-lost", "it was silent", epoch=7, index=12)
         recorder.record("leader-won", "it was asked to")
-    assert await events(world.etcd_client, world.cluster) == [
+    assert await read_events(world.etcd_client, world.cluster) == [
         EventRecord(1_700_000_000_000, "a1", "a", "leader-lost", 7, 12, "it was silent"),
         EventRecord(1_700_000_000_000, "a1", "a", "leader-won", 0, 0, "it was asked to"),
     ]
@@ -56,7 +56,7 @@ async def test_cluster_events_keep_their_order_if_the_clock_is_set_back(
     async with recording(world, lambda: next(clock)) as recorder:
         for why in ("first", "second", "third"):
             recorder.record("kind", why)
-    told = await events(world.etcd_client, world.cluster)
+    told = await read_events(world.etcd_client, world.cluster)
     assert [(event.why, event.at_ms) for event in told] == [
         ("first", 5000),
         ("second", 5000),
@@ -78,7 +78,7 @@ async def test_events_are_queued_during_an_etcd_outage_and_overflow_is_counted(
     running = asyncio.ensure_future(recorder.run())
     assert await recorder.flush(PATIENCE_S)
     running.cancel()
-    told = await events(world.etcd_client, world.cluster)
+    told = await read_events(world.etcd_client, world.cluster)
     assert [event.why for event in told[:-1]] == [
         str(number) for number in range(WAITING_MAX - len(told) + 1, WAITING_MAX)
     ]
@@ -95,14 +95,14 @@ async def test_number_of_events_stored_in_etcd_stays_bounded(world: SessionHarne
                 for at_ms in range(start, start + 100)
             ],
         )
-    await record(world.etcd_client, world.cluster, an_event(EVENTS_KEPT, "the newest"))
+    await write_event(world.etcd_client, world.cluster, an_event(EVENTS_KEPT, "the newest"))
     assert len((await world.etcd_client.list(world.keys.events)).pairs) == EVENTS_KEPT
     async with recording(world, lambda: EVENTS_KEPT + 1) as recorder:
         for number in range(2 * event_log._PRUNE_EVERY):
             recorder.record("kind", str(number))
         assert await recorder.flush(PATIENCE_S)
         recorder.record("kind", "the last")
-    told = await events(world.etcd_client, world.cluster)
+    told = await read_events(world.etcd_client, world.cluster)
     assert len(told) == EVENTS_KEPT
     assert told[-1].why == "the last"
     kept = len((await world.etcd_client.list(world.keys.events)).pairs)
@@ -111,8 +111,8 @@ async def test_number_of_events_stored_in_etcd_stays_bounded(world: SessionHarne
 
 async def test_reading_the_cluster_event_log_skips_an_invalid_record(world: SessionHarness) -> None:
     await world.etcd_client.put(world.keys.events + "00000000000001.n.1", b"{")
-    await record(world.etcd_client, world.cluster, an_event(2))
-    assert await events(world.etcd_client, world.cluster) == [an_event(2)]
+    await write_event(world.etcd_client, world.cluster, an_event(2))
+    assert await read_events(world.etcd_client, world.cluster) == [an_event(2)]
 
 
 async def test_cluster_event_write_with_unknown_outcome_is_retried_without_a_duplicate(
@@ -130,6 +130,6 @@ async def test_cluster_event_write_with_unknown_outcome_is_retried_without_a_dup
         return 0
 
     monkeypatch.setattr(world.etcd_client, "put", deaf)
-    await record(world.etcd_client, world.cluster, an_event(1))
+    await write_event(world.etcd_client, world.cluster, an_event(1))
     assert len(asked) == 2
-    assert await events(world.etcd_client, world.cluster) == [an_event(1)]
+    assert await read_events(world.etcd_client, world.cluster) == [an_event(1)]

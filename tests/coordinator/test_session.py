@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable
 
 import pytest
 
-from coordinator.clocks import stamp
+from coordinator.clocks import new_event_stamp
 from coordinator.election_messages import (
     Campaign,
     CampaignLost,
@@ -22,11 +22,11 @@ from coordinator.election_messages import (
     Won,
 )
 from coordinator.etcd import EtcdClient
-from coordinator.event_log import events
+from coordinator.event_log import read_events
 from coordinator.keyvalue import Get, KeyValue, UnsupportedVersion
 from coordinator.records import LeaderRecord, NodeRecord
 from coordinator.session import Session
-from coordinator.site_switch import return_key, take_key
+from coordinator.site_switch import release_leader_key, seize_leader_key
 from tests.coordinator.conftest import (
     PATIENCE_S,
     SITE,
@@ -219,7 +219,7 @@ async def test_stopping_an_etcd_session_flushes_queued_cluster_events(
     a.session.record("handover", "b leads", 7, 42)
     a.session.record("halted", "the disk is full", 7, 42)
     await a.session.stop()
-    found = await events(world.etcd_client, world.cluster)
+    found = await read_events(world.etcd_client, world.cluster)
     assert [(event.kind, event.why) for event in found] == [
         ("handover", "b leads"),
         ("halted", "the disk is full"),
@@ -232,9 +232,11 @@ async def test_X4_promotion_epoch_is_zero_unless_a_forced_failover_holds_the_lea
     """Nodes can tell from etcd's leader key whether a forced failover is in progress."""
     a, _ = await leader(world)
     assert await a.session.promotion_epoch() == 0
-    epoch = await take_key(world.etcd_client, world.cluster, "b", by="desk", stamp=stamp())
+    epoch = await seize_leader_key(
+        world.etcd_client, world.cluster, "b", by="desk", stamp=new_event_stamp()
+    )
     assert await a.session.promotion_epoch() == epoch
-    await return_key(world.etcd_client, world.cluster, epoch)
+    await release_leader_key(world.etcd_client, world.cluster, epoch)
     assert await a.session.promotion_epoch() == 0
 
 

@@ -8,13 +8,25 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from coordinator.clocks import stamp
-from coordinator.configuration import Configuration, ReplicaId, SwitchRefused, plan, plan_with_loss
+from coordinator.clocks import new_event_stamp
+from coordinator.configuration import (
+    Configuration,
+    ReplicaId,
+    SwitchRefused,
+    plan_forced_failover,
+    plan_switchover,
+)
 from coordinator.etcd import EtcdClient
-from coordinator.event_log import events
+from coordinator.event_log import read_events
 from coordinator.keyvalue import Get, OutcomeUnknown, Put
 from coordinator.pause import pause, resume
-from coordinator.site_switch import Switched, promote_with_loss, return_key, switch, take_key
+from coordinator.site_switch import (
+    Switched,
+    commit_forced_failover,
+    release_leader_key,
+    seize_leader_key,
+    switch_active_site,
+)
 from tests.coordinator.conftest import SessionHarness
 from tests.coordinator.relay import Relay
 
@@ -49,9 +61,9 @@ async def stored(world: SessionHarness) -> tuple[Configuration, int, bool]:
 
 
 def test_E5_switchover_changes_only_the_active_site_in_the_configuration() -> None:
-    planned = plan(BOTH, "b")
+    planned = plan_switchover(BOTH, "b")
     assert planned == replace(BOTH, active_site="b")
-    assert plan(planned, "a") == BOTH
+    assert plan_switchover(planned, "a") == BOTH
 
 
 @pytest.mark.parametrize(
@@ -84,7 +96,7 @@ def test_E5_refused_switchover_states_the_reason(
     configuration: Configuration, to: str, words: str
 ) -> None:
     with pytest.raises(SwitchRefused) as refused:
-        plan(configuration, to)
+        plan_switchover(configuration, to)
     assert words in refused.value.reason
 
 
@@ -94,7 +106,7 @@ def test_X4_forced_failover_discards_every_replica_of_the_old_site() -> None:
     This includes non-members. Replicas that were discarded earlier stay discarded.
     """
     degraded = replace(BOTH.with_set("b", ()), given_up=replicas("old"))
-    planned = plan_with_loss(degraded, "b", replicas("b1"), replicas("evicted", "b1"))
+    planned = plan_forced_failover(degraded, "b", replicas("b1"), replicas("evicted", "b1"))
     assert planned.active_site == "b"
     assert planned.in_sync == {"a": frozenset(), "b": replicas("b1")}
     assert planned.given_up == replicas("old", "a1", "a2", "a3", "evicted")
@@ -123,7 +135,7 @@ def test_X4_refused_forced_failover_states_the_reason(
     configuration: Configuration, to: str, survivors: frozenset[ReplicaId], words: str
 ) -> None:
     with pytest.raises(SwitchRefused) as refused:
-        plan_with_loss(configuration, to, survivors)
+        plan_forced_failover(configuration, to, survivors)
     assert words in refused.value.reason
 
 
@@ -134,8 +146,8 @@ async def switched(
     world: SessionHarness, etcd_client: EtcdClient | None = None, **more: Any
 ) -> Switched:
     """Switch the active site to b as an operator, and return the result."""
-    said = {"by": "taro", "why": "", "stamp": stamp(), **more}
-    return await switch(etcd_client or world.etcd_client, world.cluster, "b", **said)
+    said = {"by": "taro", "why": "", "stamp": new_event_stamp(), **more}
+    return await switch_active_site(etcd_client or world.etcd_client, world.cluster, "b", **said)
 
 
 async def test_E5_switchover_changes_the_site_deletes_the_leader_key_and_records_an_event(
@@ -143,9 +155,9 @@ async def test_E5_switchover_changes_the_site_deletes_the_leader_key_and_records
 ) -> None:
     await put(world, BOTH)
     done = await switched(world, why="a is on fire")
-    assert done.configuration == plan(BOTH, "b")
+    assert done.configuration == plan_switchover(BOTH, "b")
     assert await stored(world) == (done.configuration, done.revision, False)
-    (event,) = await events(world.etcd_client, world.cluster)
+    (event,) = await read_events(world.etcd_client, world.cluster)
     assert (event.kind, event.source, event.site) == ("site-switch", "taro", "b")
     assert event.why == "site b is active instead of a: a is on fire"
 
@@ -162,7 +174,7 @@ async def test_E5_exactly_one_of_several_concurrent_switchovers_succeeds(
     assert (len(made), len(told)) == (1, 3)
     assert all("made site b active" in words or "already active" in words for words in told)
     assert (await stored(world))[1] == made[0].revision
-    assert len(await events(world.etcd_client, world.cluster)) == 1
+    assert len(await read_events(world.etcd_client, world.cluster)) == 1
 
 
 async def test_E5_switchover_based_on_a_stale_configuration_revision_is_refused(
@@ -177,7 +189,7 @@ async def test_E5_switchover_based_on_a_stale_configuration_revision_is_refused(
 
 async def test_pausing_failover_blocks_automatic_site_switches_but_not_manual_ones(world):
     await put(world, BOTH)
-    assert await pause(world.etcd_client, world.cluster, "taro", "cabling", stamp())
+    assert await pause(world.etcd_client, world.cluster, "taro", "cabling", new_event_stamp())
     with pytest.raises(SwitchRefused, match="paused"):
         await switched(world, automatic=True)
     assert (await stored(world))[0] == BOTH
@@ -187,11 +199,13 @@ async def test_pausing_failover_blocks_automatic_site_switches_but_not_manual_on
 async def test_failover_pause_and_resume_are_idempotent_and_name_the_operator(world):
     await put(world, BOTH)
     for changed in (True, False):
-        assert await pause(world.etcd_client, world.cluster, "taro", "", stamp()) is changed
+        assert (
+            await pause(world.etcd_client, world.cluster, "taro", "", new_event_stamp()) is changed
+        )
     for changed in (True, False):
-        assert await resume(world.etcd_client, world.cluster, "jiro", stamp()) is changed
+        assert await resume(world.etcd_client, world.cluster, "jiro", new_event_stamp()) is changed
     found = sorted(
-        (each.kind, each.source) for each in await events(world.etcd_client, world.cluster)
+        (each.kind, each.source) for each in await read_events(world.etcd_client, world.cluster)
     )
     assert found == [("failover-paused", "taro"), ("failover-resumed", "jiro")]
     assert (await switched(world, automatic=True)).configuration.active_site == "b"
@@ -215,7 +229,7 @@ class RacingEtcdClient(EtcdClient):
     ("meanwhile", "why"),
     [
         (BOTH.with_set("a", replicas("a1", "a2")), r"concurrent membership change: .* and retry"),
-        (plan(BOTH, "b"), "a concurrent switchover made site b active"),
+        (plan_switchover(BOTH, "b"), "a concurrent switchover made site b active"),
     ],
 )
 async def test_E5_concurrent_configuration_change_makes_the_switchover_fail(
@@ -229,7 +243,7 @@ async def test_E5_concurrent_configuration_change_makes_the_switchover_fail(
     await etcd_client.close()
     found, _, led = await stored(world)
     assert (found, led) == (meanwhile, True)
-    assert await events(world.etcd_client, world.cluster) == []
+    assert await read_events(world.etcd_client, world.cluster) == []
 
 
 async def test_E5_switchover_is_refused_without_a_valid_configuration(
@@ -250,7 +264,7 @@ async def test_E5_switchover_with_a_lost_response_is_confirmed_by_its_event_key(
     async with Relay(world.etcd.endpoints[0]) as relay:
         etcd_client = EtcdClient([relay.endpoint, world.etcd.endpoints[1]], 300)
         await etcd_client.transact((), (Get(world.keys.configuration),))  # connected and checked
-        planned = plan(BOTH, "b")
+        planned = plan_switchover(BOTH, "b")
 
         async def losing(guards, then, otherwise=()):  # type: ignore[no-untyped-def]
             """Run the etcd transaction, dropping its response if it has guards."""
@@ -264,7 +278,7 @@ async def test_E5_switchover_with_a_lost_response_is_confirmed_by_its_event_key(
     assert done.configuration == planned
     assert done.revision > revision
     assert await stored(world) == (planned, done.revision, False)
-    assert len(await events(world.etcd_client, world.cluster)) == 1
+    assert len(await read_events(world.etcd_client, world.cluster)) == 1
 
 
 async def promote(
@@ -277,7 +291,7 @@ async def promote(
     why: str = "",
 ) -> Switched:
     """Commit the planned forced failover as an operator."""
-    return await promote_with_loss(
+    return await commit_forced_failover(
         etcd_client or world.etcd_client,
         world.cluster,
         revision,
@@ -285,7 +299,7 @@ async def promote(
         epoch=epoch,
         by="taro",
         why=why,
-        stamp=stamp(),
+        stamp=new_event_stamp(),
     )
 
 
@@ -296,7 +310,9 @@ async def test_E5_site_change_reports_an_unknown_outcome_if_all_responses_are_lo
     async with Relay(world.etcd.endpoints[0]) as relay:
         etcd_client = EtcdClient([relay.endpoint], 200)
         await etcd_client.transact((), (Get(world.keys.configuration),))
-        told = asyncio.ensure_future(promote(world, 1, plan(BOTH, "b"), 1, etcd_client=etcd_client))
+        told = asyncio.ensure_future(
+            promote(world, 1, plan_switchover(BOTH, "b"), 1, etcd_client=etcd_client)
+        )
         relay.drop_responses()
         with pytest.raises(OutcomeUnknown, match="may still commit: check `kessai status`"):
             await told
@@ -307,8 +323,10 @@ async def promoting(world: SessionHarness) -> tuple[int, Configuration, int]:
     """Prepare a forced failover to out-of-sync site b; return its revision, plan and epoch."""
     degraded = BOTH.with_set("b", ())
     revision = await put(world, degraded)
-    epoch = await take_key(world.etcd_client, world.cluster, "b", by="taro", stamp=stamp())
-    return revision, plan_with_loss(degraded, "b", replicas("b1", "b2")), epoch
+    epoch = await seize_leader_key(
+        world.etcd_client, world.cluster, "b", by="taro", stamp=new_event_stamp()
+    )
+    return revision, plan_forced_failover(degraded, "b", replicas("b1", "b2")), epoch
 
 
 async def test_X4_forced_failover_stores_the_configuration_and_records_an_event(
@@ -317,7 +335,7 @@ async def test_X4_forced_failover_stores_the_configuration_and_records_an_event(
     revision, planned, epoch = await promoting(world)
     done = await promote(world, revision, planned, epoch, why="a burnt down")
     assert await stored(world) == (planned, done.revision, False)
-    (event,) = await events(world.etcd_client, world.cluster)
+    (event,) = await read_events(world.etcd_client, world.cluster)
     assert (event.kind, event.source, event.why) == ("promotion-with-loss", "taro", "a burnt down")
 
 
@@ -336,11 +354,13 @@ async def test_X4_forced_failover_is_refused_after_a_concurrent_election(
 ) -> None:
     """Even if that leader's key is gone again, its commits would be in no loss report."""
     revision, planned, epoch = await promoting(world)
-    later = await take_key(world.etcd_client, world.cluster, "a", by="a1", stamp=stamp())
-    await return_key(world.etcd_client, world.cluster, epoch)  # is another's: it stays
+    later = await seize_leader_key(
+        world.etcd_client, world.cluster, "a", by="a1", stamp=new_event_stamp()
+    )
+    await release_leader_key(world.etcd_client, world.cluster, epoch)  # is another's: it stays
     for led in (True, False):
         assert (await stored(world))[2] is led
         with pytest.raises(SwitchRefused, match="another leader was elected concurrently"):
             await promote(world, revision, planned, epoch)
-        await return_key(world.etcd_client, world.cluster, later)
+        await release_leader_key(world.etcd_client, world.cluster, later)
     assert (await stored(world))[0] == BOTH.with_set("b", ())

@@ -98,14 +98,14 @@ async def test_previous_credentials_stay_in_use_while_certificate_files_are_unre
     node = Credentials(folder / "a2")
     async with answering(Credentials(folder / "a1")) as (_, peers):
         assert await _call(peers, node) == b"node/a2"
-        before = node.to_connect()
+        before = node.client_context()
         for path in (folder / "a2").iterdir():
             spoil(path)
         assert await _call(peers, node) == b"node/a2"
-        assert node.to_connect() is before
+        assert node.client_context() is before
         replace_authorities(folder)
         assert await _call(peers, node) == b"node/a2"
-        assert node.to_connect() is not before
+        assert node.client_context() is not before
 
 
 async def test_running_socket_server_reloads_renewed_certificates(folder: Path) -> None:
@@ -118,13 +118,13 @@ async def test_running_socket_server_reloads_renewed_certificates(folder: Path) 
         greet,
         "127.0.0.1",
         0,
-        ssl=Credentials(folder / "a1").to_listen(),
+        ssl=Credentials(folder / "a1").server_context(),
     )
     port = server.sockets[0].getsockname()[1]
 
     async def let_in(holder: str) -> bool:
         """Whether the server accepts a TLS connection with the certificate of `holder`."""
-        trusts = Credentials(folder / holder).to_connect()
+        trusts = Credentials(folder / holder).client_context()
         reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=trusts)
         try:
             return await reader.read() == b"welcome"
@@ -152,8 +152,8 @@ def test_operator_certificate_issued_by_the_merchant_ca_is_rejected(folder: Path
 
 def test_tls_session_cannot_be_resumed_after_its_ca_is_replaced(folder: Path) -> None:
     """A resumed session presents no certificate, so its issuer would not be checked."""
-    listening = Credentials(folder / "a1").to_listen()
-    caller = Credentials(folder / "a2").to_connect()
+    listening = Credentials(folder / "a1").server_context()
+    caller = Credentials(folder / "a2").client_context()
     server = socket.create_server(("127.0.0.1", 0))
 
     def answer() -> None:

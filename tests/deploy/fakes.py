@@ -17,7 +17,7 @@ import grpc
 import msgspec
 
 from coordinator.configuration import Configuration, ReplicaId
-from coordinator.event_log import events
+from coordinator.event_log import read_events
 from coordinator.records import EventRecord, Keys, LeaderRecord
 from deploy.clusters.cluster_status import EtcdRecords, read, with_etcd
 from deploy.operations import site_switch
@@ -210,7 +210,7 @@ class FakeSites:
         return configuration.active_site
 
     def events(self) -> list[EventRecord]:
-        return with_etcd(self.topology, lambda etcd: events(etcd, self.topology.cluster))
+        return with_etcd(self.topology, lambda etcd: read_events(etcd, self.topology.cluster))
 
     def take_key(self, name: str) -> None:
         """The node wins the leader key, whoever has it."""

@@ -94,10 +94,10 @@ class FakeSettlementApi:
             raise ConnectionResetError
         if node_index != self.leader:
             hint = self.endpoints[self.leader] if self.leader is not None else ""
-            raise errors.Refused(errors.of_engine(NotLeader(hint)))
+            raise errors.Refused(errors.rejection_for_engine_error(NotLeader(hint)))
         if key in self.ledger and self.contents[key] != content:
             reused = Refusal(RefusalKind.KEY_REUSED, "", "key reused")
-            raise errors.Refused(errors.of_refusal(reused))
+            raise errors.Refused(errors.rejection_for_refusal(reused))
         return self.respond(key, content, token)
 
     def respond(self, key: str, content: bytes, token: str = "") -> pb.SettleReply:
@@ -152,7 +152,10 @@ class _FakeNode(stubs.SettlementServicer):
 
     def Settle(self, request: pb.SettleRequest, context: grpc.ServicerContext) -> pb.SettleReply:
         if request.amount_minor < 0:
-            _refuse(context, errors.of_fields([FieldProblem("amount_minor", "must be above 0")]))
+            _refuse(
+                context,
+                errors.rejection_for_fields([FieldProblem("amount_minor", "must be above 0")]),
+            )
         key = derive_key(
             request.terminal_id, request.business_date, request.stan, int(request.type)
         )

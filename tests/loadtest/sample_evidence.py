@@ -28,7 +28,7 @@ from node.ledger.audit import digest
 from node.ledger.commands import Command, Receipt, encode_batch
 from node.ledger.tables import MemoryStorage
 from node.replication.log import GENESIS_HASH, Entry, chain_hash
-from node.storage.export import lines
+from node.storage.export import export_lines
 from node.storage.schema import Meta
 from node.storage.snapshot import FrozenLedger
 
@@ -51,7 +51,7 @@ class SampleEvidence:
                 recorder.write(line)
         for node in NODES:
             path = folder / f"ledger-{node}.ndjson"
-            path.write_text("".join(f"{each}\n" for each in lines(self._frozen(node), node)))
+            path.write_text("".join(f"{each}\n" for each in export_lines(self._frozen(node), node)))
         audit = Audit(
             node="",
             index=len(self.entries),

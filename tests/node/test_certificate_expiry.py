@@ -64,7 +64,7 @@ def test_an_expiring_ca_raises_an_alarm(tmp_path, monkeypatch):
 def test_expiring_client_certificates_are_reported_until_renewed_revoked_or_unused(tmp_path):
     leader = Leader(tmp_path)
     peers = [leader.issue_and_call(Role.TERMINAL, f"M42/T{days}", days) for days in (4, 3, 2, 1)]
-    leader.tls.opened(peers[0], lambda: None)
+    leader.tls.register_stream(peers[0], lambda: None)
     assert read(leader.metrics, "kessai_client_certificates_expiring") == 4
     leader.issue_and_call(Role.TERMINAL, "M42/T1", 90)
     assert leader.alarms()[0].endswith("3, starting with terminal/M42/T2")

@@ -14,7 +14,13 @@ class Machine:
     def __init__(self, cost_s=COST_S):
         self.now_s = self.cpu_s = self.runnable_s = 0.0
         self.cost_s = cost_s
-        self.pacer = CpuPacer(lambda: self.now_s, lambda: self.cpu_s, lambda: self.runnable_s)
+        self.is_saturated = False
+        self.pacer = CpuPacer(
+            lambda: self.now_s,
+            lambda: self.cpu_s,
+            lambda: self.runnable_s,
+            is_saturated=lambda: self.is_saturated,
+        )
 
     def start_batch(self):
         self.cpu_s += self.cost_s
@@ -42,9 +48,9 @@ def test_pause_between_batches_is_infinite_only_while_the_node_is_saturated():
     """While saturated, the node starts no extra batch before the previous one commits."""
     machine = Machine()
     normal = machine.run(0.2)
-    machine.pacer.is_saturated = lambda: True
+    machine.is_saturated = True
     assert machine.pacer.gap_s == float("inf")
-    machine.pacer.is_saturated = lambda: False
+    machine.is_saturated = False
     assert machine.pacer.gap_s == normal
 
 

@@ -97,11 +97,11 @@ async def test_sale_is_declined_if_its_reversal_arrived_first(engine, command):
 
 async def test_close_returns_and_resets_the_interim_totals(engine, command):
     await asyncio.gather(*(engine.submit(command(CREDIT, Type.SALE)) for _ in range(300)))
-    interim = await engine.interim("T1", 0)
+    interim = await engine.read_interim_totals("T1", 0)
     assert (interim.totals, interim.merchant) == ((ServiceTotal(CREDIT, 300, 300_000),), "SHOP-1")
     assert sum((await engine.recent_batches(0)).settled) == engine.status().settled == 300
     assert (await engine.submit(command(0, Type.CLOSE))).totals == interim.totals
-    assert (await engine.interim("T1", 0)).totals == ()
+    assert (await engine.read_interim_totals("T1", 0)).totals == ()
 
 
 async def test_engine_rejects_commands_when_its_queue_is_full_and_drops_cancelled_ones(
@@ -122,12 +122,12 @@ async def test_service_window_refuses_new_payments_but_not_replays_or_reversals(
     await engine.submit(sale)
     window = windows.Window("w", 1, 2**42, (windows.Stop(1, tuple(windows.Act)),))
     text = windows.encode_windows(windows.Windows(1, (window,)))
-    assert not (await engine.order_windows(text)).refused
-    assert "concurrently" in (await engine.order_windows(text)).refused
-    assert (await engine.order_windows(b"{")).refused
+    assert not (await engine.replace_windows(text)).refused
+    assert "concurrently" in (await engine.replace_windows(text)).refused
+    assert (await engine.replace_windows(b"{")).refused
     assert (await engine.read_windows()).windows == text
     assert engine.status().open_windows == ["w"]
-    for call in (engine.submit(command(CREDIT, Type.SALE)), engine.interim("T1", 0)):
+    for call in (engine.submit(command(CREDIT, Type.SALE)), engine.read_interim_totals("T1", 0)):
         assert (await call).kind == RefusalKind.SERVICE_RESTRICTED
     assert (await engine.submit(sale)).replayed
     approved(await engine.submit(command(CREDIT, Type.REVERSAL, of=sale.key)))

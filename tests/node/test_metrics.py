@@ -47,12 +47,12 @@ def read(metrics: Metrics, name: str, **labels: str) -> float | None:
 def test_counters_are_labelled_by_kind_and_separate_per_node() -> None:
     metrics, other = (Metrics(lambda: STATUS, lambda: (0, 0.0)) for _ in range(2))
     for outcome in (1, 1, 2):
-        metrics.settled(4, outcome, 0.003)
-    metrics.settled(0, 3, 0.2)
-    metrics.refused("BAD_INPUT")
-    metrics.snapshot_sent(1000)
-    metrics.snapshot_sent(24)
-    metrics.snapshot_received(7)
+        metrics.record_reply(4, outcome, 0.003)
+    metrics.record_reply(0, 3, 0.2)
+    metrics.record_rejection("BAD_INPUT")
+    metrics.record_snapshot_sent(1000)
+    metrics.record_snapshot_sent(24)
+    metrics.record_snapshot_received(7)
     settlements, snapshots = "kessai_settlements_total", "kessai_snapshot_bytes_total"
     assert read(metrics, settlements, service="e_money", outcome="approved") == 2
     assert read(metrics, settlements, service="e_money", outcome="declined") == 1
@@ -66,9 +66,9 @@ def test_counters_are_labelled_by_kind_and_separate_per_node() -> None:
 def test_histograms_bucket_latencies_and_batch_sizes() -> None:
     metrics = Metrics(lambda: STATUS, lambda: (0, 0.0))
     for seconds in (0.001, 0.0011, 7.0):
-        metrics.settled(1, 1, seconds)
-    metrics.batch(3)
-    metrics.batch(64)
+        metrics.record_reply(1, 1, seconds)
+    metrics.record_batch(3)
+    metrics.record_batch(64)
     bucket = "kessai_settlement_seconds_bucket"
     assert read(metrics, bucket, le="0.001") == 1
     assert read(metrics, bucket, le="0.002") == 2
@@ -83,7 +83,7 @@ def test_histograms_bucket_latencies_and_batch_sizes() -> None:
 def test_gauges_reflect_the_node_status_at_scrape_time() -> None:
     node_status, fsyncs = STATUS, (10, 0.002)
     metrics = Metrics(lambda: node_status, lambda: fsyncs)
-    metrics.takeover()
+    metrics.record_takeover()
     for name, value in (
         ("kessai_epoch", 7),
         ("kessai_commit_index", 40),
@@ -124,7 +124,7 @@ async def test_scrape_collects_metrics_on_the_event_loop() -> None:
         return STATUS
 
     metrics = Metrics(status, lambda: (0, 0.0))
-    metrics.settled(1, 1, 0.003)
+    metrics.record_reply(1, 1, 0.003)
     server = serve(metrics, lambda: STATUS, "127.0.0.1:0")
 
     def scrape() -> bytes:
@@ -165,7 +165,7 @@ async def test_metrics_over_tls_accept_a_watcher_but_not_etcd_or_a_revoked_certi
     server = serve(Metrics(lambda: STATUS, lambda: (0, 0.0)), lambda: STATUS, "127.0.0.1:0", node)
 
     def scrape(holder: str) -> bool:
-        tls = Credentials(tmp_path / holder).to_connect()
+        tls = Credentials(tmp_path / holder).client_context()
         try:
             with urlopen(
                 f"https://127.0.0.1:{server.server_port}", timeout=30, context=tls

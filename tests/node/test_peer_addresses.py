@@ -22,5 +22,5 @@ async def test_each_address_change_of_a_known_peer_is_reported_once(tmp_path, mo
         return replace(settings, others=others)
 
     monkeypatch.setattr(peer_addresses, "load", load)
-    async with aclosing(peer_addresses.moved_peers(tmp_path, settings.others, 0)) as peers:
+    async with aclosing(peer_addresses.watch_peer_addresses(tmp_path, settings.others, 0)) as peers:
         assert [await anext(peers), await anext(peers)] == [moved, a3]

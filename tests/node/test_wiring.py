@@ -14,7 +14,7 @@ from node.ledger.commands import newest_format
 from node.replication import Replica
 from node.replication.interface import UpgradeRequested
 from node.replication.log import BEGINNING
-from node.status import mode
+from node.status import replication_mode
 from node.storage import Recovered
 from node.storage.schema import Meta
 from node.wiring import hand_over, make_replica
@@ -49,11 +49,11 @@ def test_both_sites_report_the_same_replication_mode(name: str) -> None:
     """A standby that is asynchronous by design must not be reported as degraded."""
     batches = build_replica(name).state.identity.batches
     by_design = Configuration("c", "a", {"a": ONE_REPLICA, "b": EMPTY}, 1)
-    assert mode(by_design, batches) == "batches"
+    assert replication_mode(by_design, batches) == "batches"
     promoted = Configuration("c", "b", {"b": ONE_REPLICA, "a": EMPTY}, 1)
-    assert mode(promoted, batches) == "degraded"
+    assert replication_mode(promoted, batches) == "degraded"
     back = Configuration("c", "a", {"a": ONE_REPLICA, "b": frozenset({ReplicaId("b1", "d")})}, 1)
-    assert mode(back, batches) == "in sync"
+    assert replication_mode(back, batches) == "in sync"
 
 
 async def test_stopping_leader_hands_over_after_the_membership_change_in_progress(
@@ -66,12 +66,12 @@ async def test_stopping_leader_hands_over_after_the_membership_change_in_progres
         tmp_path, on_event=lambda event: told.append(event.detail), peers=("a2", "a3")
     ) as engine:
         monkeypatch.setattr(engine.driver.session, "submit", asked.append)
-        engine.driver.feed(UpgradeRequested(newest_format(), 2))
+        engine.driver.process(UpgradeRequested(newest_format(), 2))
         stopping = asyncio.create_task(hand_over(engine.driver))
         await asyncio.sleep(0)
         assert "refused: a membership change is in progress" in told[-1]
         (change,) = asked
         assert isinstance(change, ChangeConfiguration)
-        engine.driver.feed(GuardPassed(change.change, change.revision + 1))
+        engine.driver.process(GuardPassed(change.change, change.revision + 1))
         await stopping
     assert any("transferring leadership to" in words for words in told)

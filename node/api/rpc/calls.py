@@ -123,6 +123,7 @@ class UnaryCall:
         return None if remaining_s > _NO_DEADLINE_S else max(0.0, remaining_s)
 
     def invocation_metadata(self) -> Metadata:
+        """Return the metadata (headers) that the client sent with this RPC."""
         return self._metadata
 
     def set_trailing_metadata(self, trailers: Metadata) -> None:
@@ -166,6 +167,7 @@ class UnaryCall:
             self._send_status(_CRASHED)
 
     async def _invoke_handler(self, request: bytes) -> None:
+        """Decode the request, await the RPC's handler, and send its response."""
         handler = self._handler
         response = await handler.unary_unary(handler.request_deserializer(request), self)
         self._send_with_headers(
@@ -175,6 +177,7 @@ class UnaryCall:
         )
 
     def _send_status(self, status: Status) -> None:
+        """End the RPC by sending its final gRPC status."""
         self._send_with_headers(
             _ignore_completion, cygrpc.SendStatusFromServerOperation(*status, 0)
         )
@@ -236,6 +239,7 @@ class StreamingCall(UnaryCall):
         self._queue_for_sending(self._handler.response_serializer(message))
 
     async def _invoke_handler(self, request: bytes) -> None:
+        """Run the streaming RPC's handler on the request or the stream of requests."""
         handler = self._handler
         if handler.request_streaming:
             responses = handler.stream_stream(self._iterate_requests(), self)
@@ -245,6 +249,7 @@ class StreamingCall(UnaryCall):
         self._send_status(_OK)
 
     async def _iterate_requests(self) -> AsyncIterator[Any]:
+        """Yield the client's request messages until it closes its side of the stream."""
         while (request := await self.read()) is not grpc.aio.EOF:
             yield request
 
@@ -264,6 +269,7 @@ class StreamingCall(UnaryCall):
             self._read_ahead()
 
     def _send_status(self, status: Status) -> None:
+        """Queue the RPC's final gRPC status behind the responses that are still unsent."""
         self._queue_for_sending(status)
 
     def _queue_for_sending(self, item: bytes | Status) -> None:

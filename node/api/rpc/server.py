@@ -13,7 +13,7 @@ import grpc._cython.cygrpc as cygrpc
 import grpc.aio
 
 from coordinator.clocks import wait_for_event
-from node.api.errors import DETAILS_KEY, of_engine, status_details
+from node.api.errors import DETAILS_KEY, rejection_for_engine_error, status_details
 from node.api.rpc import throttle
 from node.api.rpc.calls import BACKLOG_POLL_S, Handler, Status, StreamingCall, UnaryCall, reject
 from node.api.rpc.completions import CompletionPump, Tag
@@ -39,7 +39,7 @@ _SETTLE: Final = "/kessai.settlement.v1.Settlement/Settle"
 """Has a queue of its own inside gRPC, so that a flood of payments cannot delay probes there."""
 
 _UNKNOWN_METHOD: Final = Status.of(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
-_OVERLOADED: Final = of_engine(Overloaded())
+_OVERLOADED: Final = rejection_for_engine_error(Overloaded())
 _SHED: Final = Status.of(
     _OVERLOADED.code, _OVERLOADED.message, ((DETAILS_KEY, status_details(_OVERLOADED)),)
 )
@@ -136,6 +136,7 @@ class RpcServer(grpc.aio.Server):
         """Keep accepting RPCs from a gRPC completion queue, and pass each to `on_call`."""
 
         def on_accepted(event: Any) -> None:
+            """Ask gRPC for the next incoming RPC, and pass the accepted one to `on_call`."""
             if not self._stopping:
                 request_call(on_accepted)
             if event.success:
@@ -158,6 +159,7 @@ class RpcServer(grpc.aio.Server):
             self._queue_for_admission(handler, event)
 
     def _queue_for_admission(self, handler: Handler, event: Any) -> None:
+        """Queue an incoming RPC until the engine has room for it; start it at once if stopping."""
         if self._stopping:  # a queued call would hold up the shutdown
             UnaryCall(self._loop, event, handler).start()
             return

@@ -13,7 +13,7 @@ from typing import TypeVar
 
 import pytest
 
-from coordinator.event_log import events
+from coordinator.event_log import read_events
 from coordinator.keyvalue import Delete, Put
 from coordinator.monitor.__main__ import main
 from coordinator.monitor.settings import CoordinatorSettings, Mode, MonitoredNode
@@ -169,7 +169,7 @@ async def test_coordinator_process_logs_and_records_its_start_and_stop(
 
     async def begun() -> list[EventRecord] | None:
         """Return the events recorded in etcd, or None while there are none."""
-        return await events(world.etcd_client, world.cluster) or None
+        return await read_events(world.etcd_client, world.cluster) or None
 
     await until_async(begun)
     running.terminate()
@@ -180,7 +180,7 @@ async def test_coordinator_process_logs_and_records_its_start_and_stop(
         ("started", "ca"),
         ("stopped", "ca"),
     ]
-    told = [event.kind for event in await events(world.etcd_client, world.cluster)]
+    told = [event.kind for event in await read_events(world.etcd_client, world.cluster)]
     assert told == ["coordinator-started", "coordinator-stopped"]
 
 

@@ -86,7 +86,7 @@ async def test_health_probe_distinguishes_a_serving_leader_from_a_follower(
 def test_health_probe_maps_each_node_error_to_a_probe_result(
     error: EngineError, answer: ProbeResult
 ) -> None:
-    rejection = errors.of_engine(error)
+    rejection = errors.rejection_for_engine_error(error)
     assert classify_failure(rejection.code, errors.status_details(rejection)) == answer
     assert classify_failure(grpc.StatusCode.INTERNAL, b"") == ProbeResult(Reach.ANSWERS, "INTERNAL")
     assert classify_failure(grpc.StatusCode.UNAVAILABLE, b"") == UNREACHABLE

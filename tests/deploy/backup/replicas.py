@@ -55,7 +55,7 @@ class Replica:
         self.backups = backups = BackupHandler(
             self.store, self.status, SimpleNamespace(revoked=self.revoked), 2**40
         )
-        self.server = grpc.aio.server(handlers=[control.handler(self), backups.handler()])
+        self.server = grpc.aio.server(handlers=[control.build_handler(self), backups.handler()])
         port = self.server.add_insecure_port("127.0.0.1:0")
         await self.server.start()
         return Endpoint(f"127.0.0.1:{port}")

@@ -290,7 +290,7 @@ def test_merchant_registry_and_service_windows_are_restored_from_snapshot_and_lo
     commit(registry.update_command(registry.Part("a", 0, 0, last=False, merchants=shards)))
     harness.service().run_once()  # in the middle of an import
     commit(registry.update_command(registry.Part("a", 0, 1, last=True)))
-    commit(windows.order(windows.Windows(1)))
+    commit(windows.schedule_command(windows.Windows(1)))
     harness.ship()
     assert harness.command("verify")[0] == 0
     assert harness.restored_digest() == harness.a1.digest()
@@ -300,7 +300,7 @@ def test_merchant_registry_and_service_windows_are_restored_from_snapshot_and_lo
     ):
         read = view.rows.get
         assert registry.read_merchants(read, registry.read_head(read)) == merchants
-        assert windows.stored(view.rows).revision == 1
+        assert windows.read_schedule(view.rows).revision == 1
 
 
 @pytest.mark.parametrize("has_snapshot", [False, True])

@@ -312,7 +312,11 @@ def test_retried_refund_stays_unknown_if_refused_while_its_capture_is_pending(
 
     def settle(*_):
         wrong_state = Refusal(RefusalKind.WRONG_STATE, "original_key", "the original is AUTHORISED")
-        raise failures.pop() if failures else errors.Refused(errors.of_refusal(wrong_state))
+        raise (
+            failures.pop()
+            if failures
+            else errors.Refused(errors.rejection_for_refusal(wrong_state))
+        )
 
     cli_harness.api.settle = settle
     refund = ("pay", "--type", "refund", "--original", hold, "--date", "20261123", "--stan")

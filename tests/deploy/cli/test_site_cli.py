@@ -14,7 +14,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 import deploy.cli.options
-from coordinator.event_log import record as record_event
+from coordinator.event_log import write_event
 from coordinator.records import EventRecord
 from deploy.clusters.cluster_status import with_etcd
 from deploy.clusters.node_client import Control
@@ -112,9 +112,7 @@ def test_events_command_lists_the_latest_events_as_text_and_json(etcd: EtcdClust
     with two_sites(etcd) as two:
         for number in (0, 1):
             event = EventRecord(1000 + number, "a1", "a", "evicted", 5, 40, f"no {number}")
-            with_etcd(
-                two.topology, partial(record_event, cluster=two.topology.cluster, event=event)
-            )
+            with_etcd(two.topology, partial(write_event, cluster=two.topology.cluster, event=event))
         (line,) = run(two, "-n", "1", group="events").output.splitlines()
         assert line.endswith("a1 at a  evicted (epoch 5, index 40): no 1")
         document = json.loads(run(two, "--json", "-n", "1", group="events").output)

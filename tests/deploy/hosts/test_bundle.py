@@ -93,7 +93,10 @@ def test_host_address_is_rejected_or_normalised_idempotently(host):
 def test_listen_setting_changes_only_the_bound_address(staging, caplog):
     """A node's `listen` setting changes the address it binds, not the one it advertises."""
     own = staging('"a1",', '"a1", listen = "198.18.0.5",').settings("a1", Path("data"))
-    assert (own.terminals, own.bound(own.terminals)) == ("tokyo-1:7101", ("198.18.0.5:7101",))
+    assert (own.terminals, own.addresses_to_bind(own.terminals)) == (
+        "tokyo-1:7101",
+        ("198.18.0.5:7101",),
+    )
     assert "is advertised" not in caplog.text
     staging("tokyo-1:7101", "0.0.0.0:7101")
     assert "0.0.0.0:7101 is advertised" in caplog.text

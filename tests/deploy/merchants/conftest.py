@@ -30,7 +30,9 @@ class NodeHarness:
 async def served(engine):
     topology = small.topology()
     topology = replace(topology, sites=(Site("a", topology.nodes[:1]),))
-    server = build_server([control.handler(engine)], services=[], health=None, message_bytes=65536)
+    server = build_server(
+        [control.build_handler(engine)], services=[], health=None, message_bytes=65536
+    )
     listen(server, topology.nodes[0].peers)
     await server.start()
     harness = NodeHarness(engine, topology)

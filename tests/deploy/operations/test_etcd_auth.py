@@ -174,7 +174,9 @@ def test_every_key_in_an_external_etcd_is_stored_under_the_configured_prefix(top
 def test_restore_refused_for_existing_etcd_keys_names_their_full_prefix(
     topology, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(install, "existing", lambda client, _: client.put(KEYS.pause, b""))
+    monkeypatch.setattr(
+        install, "read_configuration", lambda client, _: client.put(KEYS.pause, b"")
+    )
     cluster = ProcessCluster(tenant(topology, "/restore"), tmp_path)
     with pytest.raises(BackupError, match="delete the keys in /restore/kessai/small/"):
         install.LocalNodes(cluster, True, print).check()

@@ -88,7 +88,7 @@ class FakeLeader:
     def windows(self):
         return WindowsReply(windows=encode_windows(self.stored), now_ms=self.now_ms)
 
-    def order_windows(self, encoded):
+    def replace_windows(self, encoded):
         assert not self.stored.refusal(decode_windows(encoded), self.now_ms)
         self.stored = decode_windows(encoded)
         return self.windows()

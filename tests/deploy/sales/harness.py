@@ -51,7 +51,7 @@ class SalesHarness:
             node = leading(self._folder / "a1", lambda: self.now_ms, eviction_ms=600_000)
             self.engine = await stack.enter_async_context(node)
             reader = SalesReader(self.engine._store).open_day, READ_ERRORS
-        handlers = [control.handler(self.engine), sales.handler(*reader, self.node_tls)]
+        handlers = [control.build_handler(self.engine), sales.build_handler(*reader, self.node_tls)]
         self.server = build_server(
             handlers, services=[], health=None, message_bytes=65536, access=Access(self.node_tls)
         )

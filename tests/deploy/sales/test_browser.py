@@ -26,7 +26,9 @@ def test_10001_sales_are_listed_once_each_while_more_arrive(harness):
         sold |= sell(range(first, first + 137))
         if first == 40 * 137:
             closed = sum(net(harness.close(terminal=each).totals) for each in terminals[:2])
-    still_open = sum(net(harness.run(harness.engine.interim(each, 0)).totals) for each in terminals)
+    still_open = sum(
+        net(harness.run(harness.engine.read_interim_totals(each, 0)).totals) for each in terminals
+    )
     foreign = harness.pay(1, merchant_id="M2", terminal_id="X1")
     bundle = browser_bundle(enrol(harness.topology, "M0001"), "secret")
     with browser() as started:

@@ -55,7 +55,7 @@ def test_sales_totals_equal_the_closed_and_open_terminal_totals(harness):
         0, Type.ADVICE, original_key=top_up.key, card_write=CardWrite.NOT_WRITTEN, **e_money
     )
     harness.pay(50, Type.REVERSAL, original_key="T0001.20261123.009999.0200")
-    still_open = harness.run(harness.engine.interim("T0001", 0))
+    still_open = harness.run(harness.engine.read_interim_totals("T0001", 0))
     harness.pay(77, business_date=20261122)
     assert (net(closed.totals), net(still_open.totals)) == (5000, -400)
     assert sums(harness.get("/")) == ["¥4,600", "¥5,000", "−¥400"]
@@ -150,7 +150,7 @@ def test_sales_between_two_of_another_merchant_on_the_same_terminal_are_shown(ha
 def test_sales_site_sign_in_requires_a_valid_merchant_certificate(harness):
     key = harness.pay(100).key
     anonymous = ssl.create_default_context(cafile=f"{harness.topology.tls}/cluster-ca.pem")
-    gateway = harness.topology.credentials(Role.GATEWAY).to_connect()
+    gateway = harness.topology.credentials(Role.GATEWAY).client_context()
     assert harness.get("/").status_code == 200
     harness.node_tls.revoke({"merchant/M0001": datetime.now(UTC)})
     for path in ("/", "/week", "/sales.csv", f"/transactions/{key}"):

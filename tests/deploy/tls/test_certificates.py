@@ -29,7 +29,7 @@ from deploy.topology import Site, load
 from kessai import main
 from kessai_wire import settlement_pb2 as pb
 from kessai_wire.settlement_pb2_grpc import SettlementStub
-from node.api.access import table
+from node.api.access import render_role_table
 from node.settings import Gateway
 from tests import pki
 from tests.deploy import small
@@ -85,7 +85,7 @@ def test_revoke_rejects_a_malformed_holder_name() -> None:
 
 def test_documented_certificate_role_permissions_match_the_code() -> None:
     page = (ROOT / "docs" / "operations" / "certificates.md").read_text()
-    assert table() in page
+    assert render_role_table() in page
 
 
 @pytest.fixture

@@ -60,7 +60,7 @@ def test_cluster_approves_payments_with_external_ca_certificates_left_unchanged(
         with grpc.secure_channel(address, Credentials(company / "gateway").channel()) as channel:
             assert SettlementStub(channel).Settle(sale(), timeout=60).outcome == pb.OUTCOME_APPROVED
         (metrics,) = (node.metrics for node in topology.nodes if node.name == leader.node)
-        context = topology.credentials().to_connect()
+        context = topology.credentials().client_context()
 
         def scrape():
             with urlopen(f"https://{metrics}/metrics", timeout=60, context=context) as response:

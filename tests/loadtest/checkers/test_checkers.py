@@ -649,5 +649,5 @@ def test_conservation_checker_fails_if_closed_totals_hold_another_merchants_sale
 ):
     requests = payment(1, Service.CREDIT, Type.SALE), Request("M43", "T7", 20261123, 2, Call.CLOSE)
     assert conservation_after(tmp_path / "correct", *requests).verdict is Verdict.PASS
-    monkeypatch.setattr("node.ledger.tables.WorkingSet.is_foreign", lambda *_: False)
+    monkeypatch.setattr("node.ledger.tables.WorkingSet.is_used_by_other_merchant", lambda *_: False)
     assert "closed by M43" in conservation_after(tmp_path / "mutant", *requests).problems[0]

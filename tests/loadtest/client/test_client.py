@@ -164,10 +164,10 @@ def test_encoded_inquiry_includes_the_merchant_id():
 )
 def test_C7_terminal_reverses_a_refused_payment_only_after_an_unknown_outcome(failures, reverses):
     """A terminal reverses a refused payment only if an earlier attempt may have charged."""
-    stopped = errors.of_refusal(Refusal(RefusalKind.SERVICE_RESTRICTED, "", "stopped"))
+    stopped = errors.rejection_for_refusal(Refusal(RefusalKind.SERVICE_RESTRICTED, "", "stopped"))
     exchange = RetryState(EndpointSelector.create(("a1", "a2")), RetryPolicy())
     exchange.step(Begin(), 0, lambda: 0.5)
-    for each in (*map(errors.of_engine, failures), stopped):
+    for each in (*map(errors.rejection_for_engine_error, failures), stopped):
         word = decode_status(each.code, each.message, errors.status_details(each))
         exchange.step(word.event, 1, lambda: 0.5)
     assert (exchange.done, exchange.needs_reversal) == (True, reverses)
@@ -180,14 +180,23 @@ def not_settled(**fields):
 @pytest.mark.parametrize(
     ("rejection", "given"),
     [
-        (errors.of_engine(NotLeader("a2")), not_settled(leader_endpoint="a2")),
-        (errors.of_engine(NotLeader()), not_settled(retry_after_ms=errors.ELECTION_MS)),
-        (errors.of_engine(OutcomeUnknown("a2")), AttemptFailed(leader_endpoint="a2")),
-        (errors.of_engine(NoQuorum("alone")), not_settled(retry_after_ms=200.0)),
+        (errors.rejection_for_engine_error(NotLeader("a2")), not_settled(leader_endpoint="a2")),
+        (
+            errors.rejection_for_engine_error(NotLeader()),
+            not_settled(retry_after_ms=errors.ELECTION_MS),
+        ),
+        (
+            errors.rejection_for_engine_error(OutcomeUnknown("a2")),
+            AttemptFailed(leader_endpoint="a2"),
+        ),
+        (errors.rejection_for_engine_error(NoQuorum("alone")), not_settled(retry_after_ms=200.0)),
         (replace(errors.EXPIRED, retry_after_ms=1_500), not_settled(retry_after_ms=1_500.0)),
         (errors.EXPIRED, not_settled()),
-        (errors.of_fields([FieldProblem("stan", "missing")]), Refused()),
-        (errors.of_refusal(Refusal(RefusalKind.ORIGINAL_NOT_FOUND, "", "no such")), Refused()),
+        (errors.rejection_for_fields([FieldProblem("stan", "missing")]), Refused()),
+        (
+            errors.rejection_for_refusal(Refusal(RefusalKind.ORIGINAL_NOT_FOUND, "", "no such")),
+            Refused(),
+        ),
     ],
 )
 def test_terminal_decodes_the_error_details_of_a_nodes_grpc_status(

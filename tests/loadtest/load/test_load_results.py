@@ -253,7 +253,7 @@ def refuse(fake_api, after=0):
         if len(fake_api.ledger) < after:
             return settle(*arguments)
         fake_api.received.append(arguments[:2])
-        raise errors.Refused(errors.of_fields([FieldProblem("service", "is stopped")]))
+        raise errors.Refused(errors.rejection_for_fields([FieldProblem("service", "is stopped")]))
 
     fake_api.settle = refusing
 

@@ -203,7 +203,7 @@ def test_lease_ttl_is_reset_after_an_etcd_outage(harness: EtcdHarness, host: Cli
     harness.run(ttl_s * 1000 - 200)
     assert (
         harness.run_to_completion(
-            host, harness.run_to_completion(host, host.etcd_client.renewals(lease)).renew(0.5)
+            host, harness.run_to_completion(host, host.etcd_client.open_renewals(lease)).renew(0.5)
         )
         == ttl_s
     )

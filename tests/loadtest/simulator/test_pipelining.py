@@ -65,7 +65,7 @@ def test_new_leader_that_cannot_read_its_ledger_halts_without_serving(simulation
         """Make the store raise `StoreDamaged` when its service windows are read."""
 
         def fail():
-            with store.guard():
+            with store.halt_on_read_error():
                 raise StoreDamaged("a bad page")
 
         store.windows = fail

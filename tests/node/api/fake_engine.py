@@ -111,7 +111,7 @@ class FakeEngine:
             raise self.read_error
         return InquiryResult(self.inquiry, 41)
 
-    async def interim(self, terminal: str, service: int) -> Interim:
+    async def read_interim_totals(self, terminal: str, service: int) -> Interim:
         self.reads.append((terminal, service))
         if self.read_error is not None:
             raise self.read_error
@@ -123,7 +123,7 @@ class FakeEngine:
     async def read_windows(self) -> WindowsReply:
         return WindowsReply(now_ms=1)
 
-    async def order_windows(self, text: bytes) -> WindowsReply:
+    async def replace_windows(self, text: bytes) -> WindowsReply:
         return WindowsReply(windows=text)
 
     def status(self) -> NodeStatus:
@@ -174,7 +174,7 @@ class FakeEngine:
             commit_index=40,
         )
 
-    async def since(self, after_index: int) -> AsyncIterator[list[str]]:
+    async def export_since(self, after_index: int) -> AsyncIterator[list[str]]:
         yield [f'{{"index":{after_index + 1}}}', f'{{"index":{after_index + 2}}}']
         if self.read_error is not None:
             raise self.read_error

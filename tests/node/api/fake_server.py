@@ -32,11 +32,11 @@ class CountingObserver:
     settlements: Counter[tuple[int, int]] = field(default_factory=Counter)
     refusals: Counter[str] = field(default_factory=Counter)
 
-    def settled(self, service: int, outcome: int, seconds: float) -> None:
+    def record_reply(self, service: int, outcome: int, seconds: float) -> None:
         assert seconds >= 0
         self.settlements[service, outcome] += 1
 
-    def refused(self, reason: str) -> None:
+    def record_rejection(self, reason: str) -> None:
         self.refusals[reason] += 1
 
 
@@ -65,9 +65,12 @@ async def served(
         engine, tally or CountingObserver(), stream_requests=stream_requests
     )
     # These two have no store here, so they can only reject malformed requests.
-    readers = sales.handler(None, (), None), BackupHandler(None, engine.status, None, 1).handler()
+    readers = (
+        sales.build_handler(None, (), None),
+        BackupHandler(None, engine.status, None, 1).handler(),
+    )
     server = build_server(
-        (settlement.handler(), control.handler(engine), *readers),
+        (settlement.handler(), control.build_handler(engine), *readers),
         services=(messages.SERVICE, control.SERVICE),
         health=payment_health(engine.status),
         message_bytes=MESSAGE_BYTES,

@@ -230,7 +230,7 @@ async def test_unexpected_read_error_is_logged_but_hidden_from_the_caller(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     class Broken(FakeEngine):
-        async def interim(self, terminal: str, service: int) -> Interim:
+        async def read_interim_totals(self, terminal: str, service: int) -> Interim:
             raise ZeroDivisionError("a bug")
 
     async with api_channel(Broken()) as channel:

@@ -68,7 +68,7 @@ class _Elections:
             self._resign(request.epoch)
             return
         if isinstance(request, ChangeConfiguration):
-            self._driver.feed(GuardPassed(request.change, request.revision + 1))
+            self._driver.process(GuardPassed(request.change, request.revision + 1))
             return
         assert isinstance(request, Campaign), "there is no other site"
         self._epoch += 1
@@ -76,7 +76,7 @@ class _Elections:
             LeaderSeen(self._epoch, self._me.node, self._me.disk, self._epoch),
             Won(request.attempt, self._epoch, self.configuration, 5),
         ):
-            asyncio.get_running_loop().call_soon(self._driver.feed, event)
+            asyncio.get_running_loop().call_soon(self._driver.process, event)
 
     def set_health_checks(self, enabled: bool) -> None:
         """Ignore the health checks, because this fake has no etcd session."""
@@ -155,8 +155,8 @@ async def leading(
     engine.on_serving = serves.set
     store.start(engine.driver)
     engine.driver.start()
-    engine.driver.feed(ConfigurationSeen(elections.configuration, 5))
-    engine.driver.feed(LeaderSeen(0, "", "", 6))
+    engine.driver.process(ConfigurationSeen(elections.configuration, 5))
+    engine.driver.process(LeaderSeen(0, "", "", 6))
     try:
         async with asyncio.timeout(30):
             await serves.wait()

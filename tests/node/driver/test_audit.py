@@ -12,7 +12,7 @@ from typing import cast
 
 import pytest
 
-from node.audit import EXPORT_LINES, export, since
+from node.audit import EXPORT_LINES, export, export_since
 from node.engine import AuditUnavailable, StorageDown
 from node.replication.interface import Write
 from node.storage import Storage
@@ -28,12 +28,12 @@ async def test_export_since_an_index_lists_unapplied_entries_as_possible_payment
     settle(store, listener, entries[:3])
     store.write(Write(99, 1, 1, None, tuple(entries[3:])))
     listener.until(lambda heard: heard.number == 99)
-    lines = [json.loads(line) async for some in since(store, 2) for line in some]
+    lines = [json.loads(line) async for some in export_since(store, 2) for line in some]
     assert {line["index"] for line in lines if line["kind"] == "record"} == {3}
     possible = [line for line in lines if line["kind"] == "possible"]
     assert {line["index"] for line in possible} == {4, 5}
     assert all(line["key"] and line["amount_minor"] > 0 for line in possible)
-    assert [line async for some in since(store, 5) for line in some] == []
+    assert [line async for some in export_since(store, 5) for line in some] == []
 
 
 async def test_export_waits_for_a_future_index_without_blocking_the_event_loop(

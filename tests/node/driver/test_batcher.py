@@ -261,7 +261,7 @@ def test_batch_interval_follows_the_commit_time_without_pipelining(commit_s, int
     """With one batch in flight at a time, the wait for more payments tracks commit latency."""
     group_commit = GroupCommit(Limits())
     group_commit.start(1.0, lambda: None)
-    group_commit.committed(1.0, 1.0 + commit_s, size=10, outstanding=10)
+    group_commit.record_commit(1.0, 1.0 + commit_s, size=10, outstanding=10)
     assert group_commit.max_in_flight == 1
     assert group_commit.due_at(0) == pytest.approx(1.0 + interval_s)
 

@@ -67,7 +67,7 @@ async def test_C5_concurrent_sale_close_and_void_apply_in_submission_order(tmp_p
         total = await closed
         assert isinstance(total, Receipt), total
         assert [each.count for each in total.totals] == [1]
-        found = await engine.interim("T0001", 0)
+        found = await engine.read_interim_totals("T0001", 0)
         assert isinstance(found, Interim)
         (open_,) = found.totals
         assert (open_.captured_minor, open_.voided_minor) == (0, 1200)

@@ -13,7 +13,9 @@ from tests.node.driver.alone import leading
 from tests.waiting import until_async
 
 
-@pytest.mark.parametrize(("method", "arguments"), [("inquire", ("key",)), ("interim", ("T1", 1))])
+@pytest.mark.parametrize(
+    ("method", "arguments"), [("inquire", ("key",)), ("read_interim_totals", ("T1", 1))]
+)
 async def test_health_probe_overtakes_a_backlog_of_reads(tmp_path, monkeypatch, method, arguments):
     """A health probe is served ahead of queued reads, so a busy node is not taken for dead."""
     submitted, disk_ready = [], threading.Event()
@@ -39,6 +41,6 @@ async def test_ledger_reads_beyond_the_concurrency_limit_fail_as_overloaded(tmp_
     monkeypatch.setattr("node.replicated_ledger.READS_BOUND", 3)
     async with leading(tmp_path) as engine:
         for _ in range(2):
-            reads = (engine.interim("T0000001", 1) for _ in range(4))
+            reads = (engine.read_interim_totals("T0000001", 1) for _ in range(4))
             results = await asyncio.gather(*reads, return_exceptions=True)
             assert list(map(type, results)) == [Interim, Interim, Interim, Overloaded]

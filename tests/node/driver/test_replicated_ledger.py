@@ -60,9 +60,9 @@ async def test_follower_serves_interim_totals_from_its_own_ledger(
     entries = log(5)
     settle(store, listener, entries[:3])
     expected = Interim((ServiceTotal(1, 6, 7200, 0, 0),), 3, 1_700_000_000_003, "M000001")
-    assert await engine.interim("T0000001", 1) == expected
+    assert await engine.read_interim_totals("T0000001", 1) == expected
     settle(store, listener, entries[3:], first_number=4)
-    found = await engine.interim("T0000001", 0)
+    found = await engine.read_interim_totals("T0000001", 0)
     assert isinstance(found, Interim)
     assert found.index == 5
 
@@ -73,7 +73,7 @@ async def test_follower_redirects_to_the_leader_if_its_ledger_is_unreadable(
     store, _, _ = opened(tmp_path)
     store.close()
     with pytest.raises(StorageDown) as down:
-        await follower(store, readers).interim("T0000001", 1)
+        await follower(store, readers).read_interim_totals("T0000001", 1)
     assert down.value.leader_endpoint == "127.0.0.1:7101"
 
 
@@ -145,12 +145,12 @@ async def test_exception_in_a_protocol_step_halts_the_replica_and_is_logged(
             return step(input, now)
 
         monkeypatch.setattr(replica, "step", broken)
-        engine.driver.feed(Tick())
+        engine.driver.process(Tick())
         assert replica.role.role == "halted"
         (halted,) = [event.detail for event in told if event.kind == "halted"]
         assert "internal error: IndexError at Tick: entry 7" in halted
         assert "Traceback" in capsys.readouterr().err
-        engine.driver.feed(LeaderSeen(0, "", "", 99))  # and it stays so
+        engine.driver.process(LeaderSeen(0, "", "", 99))  # and it stays so
         assert replica.role.role == "halted"
 
 

@@ -14,7 +14,15 @@ from node.engine import OutcomeUnknown, Overloaded
 from node.ledger.admission import Refusal, RefusalKind
 from node.ledger.apply import Interim
 from node.ledger.commands import Command, Receipt, Service, Type
-from node.ledger.windows import Act, Stop, Window, Windows, decode_windows, encode_windows, order
+from node.ledger.windows import (
+    Act,
+    Stop,
+    Window,
+    Windows,
+    decode_windows,
+    encode_windows,
+    schedule_command,
+)
 from node.replicated_ledger import ReplicatedLedger
 from node.replication.interface import Event
 from tests.node.driver.alone import leading
@@ -47,7 +55,7 @@ async def put(engine: ReplicatedLedger, *windows: Window) -> str:
     """Replace the service windows, and return the reason for a refusal or ""."""
     before = decode_windows((await engine.read_windows()).windows)
     wanted = Windows(before.revision + 1, windows)
-    reply = await engine.order_windows(encode_windows(wanted))
+    reply = await engine.replace_windows(encode_windows(wanted))
     assert reply.refused or decode_windows(reply.windows) == wanted
     return reply.refused
 
@@ -119,8 +127,8 @@ async def test_close_of_all_services_is_refused_while_a_window_stops_one_of_them
             assert code(await engine.submit(sale)) == "00"
     async with leader_in_window(tmp_path, at(29, "03:20:00.0")) as engine:
         assert code(await engine.submit(close(7))) == "91"
-        assert isinstance(await engine.interim("T2", 0), Refusal)
-        assert isinstance(await engine.interim("T2", int(Service.CREDIT)), Interim)
+        assert isinstance(await engine.read_interim_totals("T2", 0), Refusal)
+        assert isinstance(await engine.read_interim_totals("T2", int(Service.CREDIT)), Interim)
         assert code(await engine.submit(close(8, Service.POINT))) == "00"
     async with leading(tmp_path, lambda: at(29, "04:41:00.0")) as engine:
         closed = await engine.submit(close(9))
@@ -233,7 +241,7 @@ async def test_C6_window_change_gets_its_own_batch_even_behind_a_cancelled_comma
     """A maintenance change takes effect before the next payment, even after a cancelled one."""
     async with leading(tmp_path, lambda: START + 1) as engine:
         engine.batcher.submit(e_money(1, Type.TOP_UP)).cancel()
-        ordered = engine.batcher.submit(order(Windows(1, (RENEWAL,))))
+        ordered = engine.batcher.submit(schedule_command(Windows(1, (RENEWAL,))))
         after = engine.batcher.submit(e_money(2, Type.TOP_UP))
         assert isinstance(await ordered, Receipt)
         assert code(await after) == "91"
@@ -243,7 +251,7 @@ async def test_C6_second_of_two_concurrent_window_changes_is_refused(tmp_path: P
     async with leading(tmp_path) as engine:
         first, other = Windows(1, (RENEWAL,)), Windows(1, (window("other", START, END),))
         replies = await asyncio.gather(
-            *(engine.order_windows(encode_windows(each)) for each in (first, other, first))
+            *(engine.replace_windows(encode_windows(each)) for each in (first, other, first))
         )
         assert [reply.refused for reply in replies] == [
             "",
@@ -262,7 +270,7 @@ async def test_E6_window_changes_are_refused_until_the_upgrade_is_finished(
 
 async def test_malformed_service_window_is_refused_with_its_json_path(tmp_path: Path) -> None:
     async with leading(tmp_path) as engine:
-        reply = await engine.order_windows(b'{"revision":1,"windows":[{"id":"a b"}]}')
+        reply = await engine.replace_windows(b'{"revision":1,"windows":[{"id":"a b"}]}')
         assert "$.windows[0].id" in reply.refused
 
 
@@ -274,7 +282,7 @@ async def test_C6_started_service_stop_still_refuses_payments_if_the_clock_is_be
     async with leader_in_window(tmp_path, START + 1) as engine:
         assert code(await engine.submit(make_command(1))) == "00"
     async with leader_in_window(tmp_path, stop_ms + 2000, "starts a scheduled stop") as engine:
-        assert isinstance(await engine.interim("T0001", 0), Refusal)
+        assert isinstance(await engine.read_interim_totals("T0001", 0), Refusal)
     async with leading(tmp_path, lambda: stop_ms - 3000) as engine:
         assert code(await engine.submit(make_command(2))) == "91"
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from node.ledger.admission import Refusal, RefusalKind, admit
-from node.ledger.apply import apply_payload, inquire, interim
+from node.ledger.apply import apply_payload, inquire, read_interim_totals
 from node.ledger.audit import verify
 from node.ledger.commands import (
     CardWrite,
@@ -120,7 +120,7 @@ class LedgerHarness:
 
     def open(self, service: Service | int = 0, terminal: str = "T1") -> tuple[ServiceTotal, ...]:
         """The interim totals of a terminal."""
-        return interim(self.storage, terminal, int(service))
+        return read_interim_totals(self.storage, terminal, int(service))
 
     def balance(self, service: Service, token: str = "tok-one") -> int:
         """Return an account's balance through a balance inquiry."""

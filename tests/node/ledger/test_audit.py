@@ -11,7 +11,14 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from node.ledger.apply import apply_payload
-from node.ledger.audit import compare_with_entries, differences, digest, rederive, totals, verify
+from node.ledger.audit import (
+    compare_with_entries,
+    describe_differences,
+    digest,
+    replay_and_compare,
+    sum_totals,
+    verify,
+)
 from node.ledger.commands import CardWrite, Service, Type, encode_batch
 from node.ledger.tables import MemoryStorage, Table, decode_record, encode
 from tests.node.ledger.days import Batches, days
@@ -46,7 +53,7 @@ def test_audit_detects_any_missing_row(populated: LedgerHarness, table: Table) -
         for each in Table:
             rows = [row for row in populated.storage.scan(each) if (each, row[0]) != (table, lost)]
             less.put(each, rows)
-        found = verify(less) + differences(less, populated.storage)
+        found = verify(less) + describe_differences(less, populated.storage)
         assert any(lost in problem for problem in found), lost
         assert digest(less) != digest(populated.storage)
 
@@ -93,7 +100,7 @@ def test_ledger_digest_distinguishes_table_key_and_value_boundaries() -> None:
 
 
 def test_replaying_the_log_reproduces_the_ledger(populated: LedgerHarness) -> None:
-    assert rederive(populated.storage, populated.log) == []
+    assert replay_and_compare(populated.storage, populated.log) == []
 
 
 @given(days(), st.data())
@@ -121,7 +128,7 @@ def test_audit_checks_each_record_against_its_entry_when_the_log_is_pruned(
 
 
 def test_audit_totals_split_closed_and_open_amounts_by_service(populated: LedgerHarness) -> None:
-    sums = totals(populated.storage)
+    sums = sum_totals(populated.storage)
     assert set(sums) == {service.name for service in Service}
     credit = sums["CREDIT"]
     assert (credit["captured_minor"], credit["refunded_minor"]) == (1000, 300)

@@ -133,5 +133,5 @@ def test_daily_close_succeeds_after_another_merchant_reports_a_failed_top_up(har
 async def test_interim_totals_are_hidden_from_another_merchant(tmp_path):
     async with leading(tmp_path) as engine:
         await engine.submit(make_command(1, merchant_id="M42", terminal_id="T7"))
-        found = await engine.interim("T7", 0)
+        found = await engine.read_interim_totals("T7", 0)
     assert [len(interim_reply(found, each).totals) for each in ("M42", "M43")] == [1, 0]

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from node.ledger.admission import DECLINE_CODE, Refusal, admit
-from node.ledger.apply import apply_payload, interim
+from node.ledger.apply import apply_payload, read_interim_totals
 from node.ledger.audit import digest, verify
 from node.ledger.commands import (
     CardWrite,
@@ -94,7 +94,7 @@ def test_approved_amounts_equal_closed_plus_open_totals(
             for total in receipt.totals:
                 sums[total.service] -= _net(total)
     for terminal in TERMINALS:
-        for total in interim(storage, terminal, 0):
+        for total in read_interim_totals(storage, terminal, 0):
             sums[total.service] -= _net(total)
     assert not any(sums.values()), dict(sums)
 

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from node.ledger.apply import apply_payload
-from node.ledger.audit import rederive, verify
+from node.ledger.audit import replay_and_compare, verify
 from node.ledger.commands import encode_batch
 from node.ledger.references import (
     AGE_GAP_MAX,
@@ -28,7 +28,7 @@ def test_N1_reference_offset_changes_rrn_and_approval_code_but_not_the_index():
     assert (plain.rrn, shifted.rrn) == ("000000003000", "008000003000")
     assert shifted.approval_code != plain.approval_code
     assert shifted.index == 3
-    assert verify(storage) == rederive(storage, [(3, payload)]) == []
+    assert verify(storage) == replay_and_compare(storage, [(3, payload)]) == []
 
 
 def test_N2_log_format_4_does_not_skip_reference_numbers_after_a_failover():

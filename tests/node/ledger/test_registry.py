@@ -7,10 +7,10 @@ import pytest
 
 from deploy.merchants.registry import Registry, download, split
 from node.ledger import registry, windows
-from node.ledger.admission import Refusal, admit, supported_only
-from node.ledger.audit import digest, rederive, verify
+from node.ledger.admission import Refusal, admit, with_log_format_check
+from node.ledger.audit import digest, replay_and_compare, verify
 from node.ledger.commands import Service, Type, control_command
-from node.ledger.contracts import RegistryView, contracted_only, interim_refusal
+from node.ledger.contracts import RegistryView, interim_refusal, with_registry_check
 from node.ledger.registry import Contract, Merchant
 from node.ledger.tables import Table
 from node.ledger.windows import TERMINAL_ACTS, Act, Stop, Window, Windows
@@ -42,8 +42,10 @@ def code(harness, merchant, service, kind, terminal="", **more):
     terminal = terminal or f"{merchant}-1"
     command = harness.command(service, kind, merchant=merchant, terminal=terminal, **more)
     view = RegistryView(harness.storage.get)
-    checked = contracted_only(lambda: view, lambda commands: admit(harness.storage, commands))
-    at = windows.within_hours(lambda: windows.stored(harness.storage), checked, view.contracts)
+    checked = with_registry_check(lambda: view, lambda commands: admit(harness.storage, commands))
+    at = windows.with_window_check(
+        lambda: windows.read_schedule(harness.storage), checked, view.contracts
+    )
     return (at([command], harness.now_ms)[0] or harness.apply(command)[0]).response_code
 
 
@@ -89,7 +91,7 @@ def test_close_of_all_services_is_refused_only_if_a_contracted_service_is_stoppe
 ):
     """Maintenance blocks a merchant's full daily close only if it stops a service they use."""
     register(harness, SAMPLE_REGISTRY)
-    harness.apply(windows.order(schedule(TERMINAL_ACTS, *services)))
+    harness.apply(windows.schedule_command(schedule(TERMINAL_ACTS, *services)))
     for name in (*MERCHANTS, "UNLISTED"):
         assert code(harness, name, 0, Type.CLOSE) == ("91" if name in refused else "00")
         assert bool(interim_refusal(harness.storage, f"{name}-1", 0, START_MS)) == (name in refused)
@@ -100,7 +102,7 @@ def test_service_window_blocks_interim_totals_only_for_merchants_with_that_servi
     register(harness, Registry(MERCHANTS))
     for name in ("HOTEL", "MARKET"):
         assert code(harness, name, Service.CREDIT, Type.SALE) == "00"
-    harness.apply(windows.order(schedule(TERMINAL_ACTS, Service.E_MONEY)))
+    harness.apply(windows.schedule_command(schedule(TERMINAL_ACTS, Service.E_MONEY)))
     assert not interim_refusal(harness.storage, "HOTEL-1", 0, START_MS)
     assert interim_refusal(harness.storage, "MARKET-1", 0, START_MS)
 
@@ -131,7 +133,7 @@ def test_interleaved_repeated_and_abandoned_registry_updates_are_atomic(harness)
             uploads[0] = draw()
     assert len(outcomes) == 3
     assert download(harness.storage.get)[1] == live != Registry()
-    assert rederive(harness.storage, harness.log) == []
+    assert replay_and_compare(harness.storage, harness.log) == []
 
 
 def test_registry_update_with_a_lost_or_malformed_part_does_not_commit(harness):
@@ -152,15 +154,15 @@ def test_audit_detects_a_lost_registry_shard():
 
 
 def test_log_format_3_stores_no_merchant_registry_or_service_window_history(harness):
-    (answer,) = supported_only(lambda: 3, lambda commands: [None])(
+    (answer,) = with_log_format_check(lambda: 3, lambda commands: [None])(
         update(harness, SAMPLE_REGISTRY)[:1]
     )
     assert isinstance(answer, Refusal)
     assert "upgrade finish" in answer.message
     assert "upgrade finish" in Windows().refusal(schedule((Act.WEB,)), 0, log_format=3)
-    harness.apply(windows.order(schedule(TERMINAL_ACTS)), log_format=3)
+    harness.apply(windows.schedule_command(schedule(TERMINAL_ACTS)), log_format=3)
     assert not list(harness.storage.scan(Table.HISTORY))
-    assert b"rolled_back" not in windows.encode_windows(windows.stored(harness.storage))
+    assert b"rolled_back" not in windows.encode_windows(windows.read_schedule(harness.storage))
 
 
 def test_registry_update_in_log_format_4_produces_the_pinned_ledger_digest(harness):
@@ -170,5 +172,5 @@ def test_registry_update_in_log_format_4_produces_the_pinned_ledger_digest(harne
         '"merchants":{"672":{"M":["店",[1,100],[["fax","0300000000"]],"ja"]}}}'
     )
     approved(*harness.apply(control_command("registry.a-0", text), log_format=4))
-    harness.apply(windows.order(schedule((Act.WEB,))), log_format=4)
+    harness.apply(windows.schedule_command(schedule((Act.WEB,))), log_format=4)
     assert digest(harness.storage).hex()[:32] == "6079a407c25c2c9621943f54fe3f13db"

@@ -8,7 +8,7 @@ from functools import partial
 import msgspec
 import pytest
 
-from node.ledger.admission import Admit, Refusal, RefusalKind, admit, offered_only
+from node.ledger.admission import Admit, Refusal, RefusalKind, admit, with_offered_check
 from node.ledger.apply import approval_code
 from node.ledger.commands import Command, Receipt, Service, State, Type
 from node.ledger.services import AMOUNT_MAX_MINOR, SUM_MAX_MINOR, WORDINGS
@@ -121,7 +121,7 @@ def admit_at_site(
 ) -> object:
     """Return the admission result at site b, which offers only these services."""
     ask: Admit = partial(admit, harness.storage)
-    (answer,) = offered_only("b", offered, ask)([command])
+    (answer,) = with_offered_check("b", offered, ask)([command])
     return answer
 
 

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from node.api.errors import of_engine
+from node.api.errors import rejection_for_engine_error
 from node.engine import EngineError, OutcomeUnknown, StorageDown
 from node.ledger.commands import Service, Type
 from node.postgres import move, schema, snapshot, transfer
@@ -314,7 +314,7 @@ async def test_deposed_primary_acknowledges_nothing_even_if_its_commit_is_cancel
         await until_async(lambda: primary.execute(f"SELECT pg_cancel_backend(pid) {WAITING}"))
         with pytest.raises(OutcomeUnknown) as caught:
             await payment
-        assert of_engine(caught.value).outcome_unknown
+        assert rejection_for_engine_error(caught.value).outcome_unknown
         # The payment is now visible on the old primary, and only there.
         assert (lost.key,) in primary.execute("SELECT key FROM kessai.payments")
         with closing(writer(primary.dsn(), "a3")) as third:  # a retry only reads, yet it must wait
@@ -325,7 +325,7 @@ async def test_deposed_primary_acknowledges_nothing_even_if_its_commit_is_cancel
                 await retry
         other._writer._session._timeout_ms = 300
         answers = await asyncio.gather(
-            other.inquire(lost.key), other.interim("B", 0), return_exceptions=True
+            other.inquire(lost.key), other.read_interim_totals("B", 0), return_exceptions=True
         )
         assert all(isinstance(answer, EngineError) for answer in answers)
     async with serving(standby.dsn()) as node:

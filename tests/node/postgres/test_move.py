@@ -149,7 +149,10 @@ async def test_merchants_and_window_history_survive_import_and_dump(empty_databa
     merchant = registry.Merchant("O'Brien \\ 商店", (registry.Contract(Service.J_DEBIT),))
     part = registry.Part("a", 0, 0, True, {registry.merchant_shard("SHOP-1"): {"SHOP-1": merchant}})
     async with leading(tmp_path / "a1", eviction_ms=600_000) as engine:
-        for command in (registry.update_command(part), windows.order(windows.Windows(1))):
+        for command in (
+            registry.update_command(part),
+            windows.schedule_command(windows.Windows(1)),
+        ):
             approved(await engine.submit(command))
     expected = digest_of(tmp_path / "a1")
     move.import_ledger(*replicas(tmp_path), empty_database, CLUSTER)

@@ -34,7 +34,7 @@ def _on_the_business_date(monkeypatch):
 
 def window_change(revision):
     """Build a window update that stops credit at odd revisions and resumes it at even ones."""
-    return windows.order(windows.Windows(revision, (NO_CREDIT,) * (revision % 2)))
+    return windows.schedule_command(windows.Windows(revision, (NO_CREDIT,) * (revision % 2)))
 
 
 def equals_serial_replay(dsn, history):
@@ -123,7 +123,7 @@ async def test_conflicting_batches_are_serializable_only_with_locking(
 ):
     """Concurrent conflicting batches match a serial order with locks, and fail to without."""
     if not locking and conflict is window_and_sale:
-        monkeypatch.setattr(Writer, "_lock", lambda *_: ())
+        monkeypatch.setattr(Writer, "_lock_statements", lambda *_: ())
     elif not locking:
         monkeypatch.setattr("node.postgres.writer.row_locks", lambda keys: [])
     before, *racing = conflict(LedgerHarness())

@@ -9,7 +9,7 @@ import grpc
 import pytest
 from msgspec.structs import replace
 
-from coordinator.event_log import events
+from coordinator.event_log import read_events
 from coordinator.settings import dump
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import with_etcd
@@ -48,7 +48,7 @@ def await_alarm(cluster, node, text):
 
 
 def event_kinds(cluster, node):
-    found = with_etcd(cluster.topology, lambda etcd: events(etcd, cluster.topology.cluster))
+    found = with_etcd(cluster.topology, lambda etcd: read_events(etcd, cluster.topology.cluster))
     return [each.kind for each in found if each.source == node]
 
 

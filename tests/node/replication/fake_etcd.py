@@ -25,7 +25,7 @@ from coordinator.election_messages import (
 )
 from coordinator.keyvalue import Delete, Operation, Put, Unchanged
 from coordinator.records import Keys, LeaderRecord
-from coordinator.transactions import PutLeader, state_from_listing, transaction
+from coordinator.transactions import PutLeader, build_transaction, state_from_listing
 from loadtest.simulator.etcd_state import Keyspace
 
 Answer = Won | CampaignLost | GuardPassed | GuardFailed | GuardUnknown
@@ -92,9 +92,9 @@ class FakeEtcd:
         if isinstance(ask, Campaign):
             record = LeaderRecord(request.node, request.replica.disk, "", "", ask.attempt)
             put = PutLeader(record, ask.suspected, ask.configuration_revision, 0)
-            request.passed = self._transact(*transaction(KEYS, put)[:2])
+            request.passed = self._transact(*build_transaction(KEYS, put)[:2])
         else:
-            request.passed = self._transact(*transaction(KEYS, ask)[:2])
+            request.passed = self._transact(*build_transaction(KEYS, ask)[:2])
         if isinstance(ask, ChangeConfiguration):
             # Read back: it was made, by the same that was sent before; a switch by whomever.
             made = ask.configuration == self.configuration

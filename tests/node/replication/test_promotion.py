@@ -10,7 +10,7 @@ from coordinator.election_messages import ConfigurationSeen, LeaderSeen, Resign
 from loadtest.simulator.invariants import Violation
 from node.replication import Timings
 from node.replication.interface import Fenced, FenceRequested, NotProposed, Output, Proposed
-from node.replication.membership import admitting
+from node.replication.membership import with_replica
 from node.replication.messages import Ack, Append, Fence, Mismatch, Promise, Refuse
 from tests.node.replication.solo import (
     A1,
@@ -119,8 +119,8 @@ def test_X4_takeover_ignores_the_promise_and_log_of_a_discarded_replica() -> Non
 
 def test_X4_discarded_replica_is_never_readmitted() -> None:
     """A disk that a forced failover discarded never returns to the in-sync set."""
-    assert admitting(PROMOTED, "b", B1) is None
-    assert admitting(PROMOTED, "b", ReplicaId("b1", "another")) is not None
+    assert with_replica(PROMOTED, "b", B1) is None
+    assert with_replica(PROMOTED, "b", ReplicaId("b1", "another")) is not None
     solo = ReplicaHarness.of_two_sites(configuration=PROMOTED)
     leader = solo.serve(10, acks=False)
     for _ in range(60):

@@ -17,7 +17,7 @@ from coordinator.election_messages import (
     Resign,
 )
 from node.replication.interface import Output
-from node.replication.membership import admitting, evicting
+from node.replication.membership import with_replica, without_replicas
 from node.replication.messages import Ack, Promise, Refuse
 from tests.node.replication.solo import (
     A1,
@@ -283,16 +283,16 @@ def test_S6_eviction_respects_copies_min_and_admission_replaces_the_nodes_old_di
 
     Copies are counted over both sites.
     """
-    assert evicting(CONFIGURATION, set()) is None
-    assert evicting(CONFIGURATION, {A2, A3}) is None
-    assert evicting(CONFIGURATION, {A2}) == CONFIGURATION.with_set("a", {A1, A3})
+    assert without_replicas(CONFIGURATION, set()) is None
+    assert without_replicas(CONFIGURATION, {A2, A3}) is None
+    assert without_replicas(CONFIGURATION, {A2}) == CONFIGURATION.with_set("a", {A1, A3})
     two = replace(TWO_SITES, copies_min=3)
-    assert evicting(two, {A2}) == two.with_set("a", {A1})
-    assert evicting(two, {A2, B1, B2}) is None
-    assert evicting(two, {B1, B2}) is None
-    assert admitting(CONFIGURATION, "a", A2) is None
+    assert without_replicas(two, {A2}) == two.with_set("a", {A1})
+    assert without_replicas(two, {A2, B1, B2}) is None
+    assert without_replicas(two, {B1, B2}) is None
+    assert with_replica(CONFIGURATION, "a", A2) is None
     new = ReplicaId("a2", "another")  # takes the place of its node's former disk
-    assert admitting(CONFIGURATION, "a", new) == CONFIGURATION.with_set("a", {A1, new, A3})
+    assert with_replica(CONFIGURATION, "a", new) == CONFIGURATION.with_set("a", {A1, new, A3})
 
 
 def test_S6_new_disk_is_not_admitted_before_the_nodes_old_disk_times_out() -> None:

@@ -11,7 +11,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from coordinator.configuration import Configuration, ReplicaId, is_takeover_quorum, plan_with_loss
+from coordinator.configuration import (
+    Configuration,
+    ReplicaId,
+    is_takeover_quorum,
+    plan_forced_failover,
+)
 from coordinator.election_messages import ConfigurationSeen
 from deploy.operations.promotion_rules import choose_survivors
 from kessai_wire.control_pb2 import FenceReply
@@ -475,7 +480,7 @@ class SimulatedCluster:
         ]
         # All that could ever show what is given up, and whoever in `to` did not say where it ends.
         unheard = {node.id for node in self.nodes.values() if node.name not in answers}
-        planned = plan_with_loss(old, to, ends.survivors, unheard)
+        planned = plan_forced_failover(old, to, ends.survivors, unheard)
         held = promotion.fenced_at if guarded else None
         made = self.etcd.promote(planned, promotion.revision, held)
         if made:

@@ -204,6 +204,6 @@ def fetched(
 
 def open_transaction_count(store: Store) -> int:
     """Return the number of open transactions at the first terminal."""
-    found = store.interim("T0000001", 1)
+    found = store.read_interim_totals("T0000001", 1)
     assert isinstance(found, Interim)
     return found.totals[0].count

@@ -126,7 +126,7 @@ class Replica:
 
     def answer_retries(self):
         """Return the admission results of repeating every sale, and a terminal's interim totals."""
-        return self.store.admit(SALES), self.store.interim("T0000001", 1).totals
+        return self.store.admit(SALES), self.store.read_interim_totals("T0000001", 1).totals
 
     def send_log(self):
         return self.store.read_log(PRUNED + 1, 10**9)
@@ -137,7 +137,11 @@ class Replica:
 
     def send_snapshot(self):
         sent = self.folder / "sent"
-        with self.offered.path.open("rb") as file, sent.open("wb") as out, self.store.guard():
+        with (
+            self.offered.path.open("rb") as file,
+            sent.open("wb") as out,
+            self.store.halt_on_read_error(),
+        ):
             while data := self.offered.read(file, out.tell()):
                 out.write(data)
         return restored(sent)

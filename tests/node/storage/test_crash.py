@@ -129,7 +129,7 @@ def run_until_step(folder, last):
     part = store.snapshot_part(offer.index, offer.hash)
     part.write_bytes(Path(source).read_bytes())
     store.check_snapshot(part, offer)
-    before(HighWater, "cover")
+    before(HighWater, "record_mark")
     before(Path, "unlink")
     store._database.connection.exec_trace = trace
     listener = Marked()

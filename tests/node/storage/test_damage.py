@@ -148,7 +148,7 @@ def test_restart_raises_the_high_water_mark_to_the_end_of_the_log(stopped: Path)
     """
     entries = log(ENTRIES)
     record = HighWater(stopped / HIGH_WATER, DiskFaults(None))
-    record.cover(1, 3, entries[2].hash)
+    record.record_mark(1, 3, entries[2].hash)
     record.close()
     assert len(reopened(stopped).entries) == ENTRIES
     record = HighWater(stopped / HIGH_WATER, DiskFaults(None))
@@ -311,9 +311,9 @@ def test_high_water_write_preserves_the_previous_slot(file: Path) -> None:
     record = HighWater(file, DiskFaults(None))
     before = 0
     for index in (1, 2, 3, 9, 4):
-        record.cover(index * 2, index, bytes([index]) * 32)
+        record.record_mark(index * 2, index, bytes([index]) * 32)
         content = file.read_bytes()
-        record.cover(index * 2, index, bytes([index]) * 32)
+        record.record_mark(index * 2, index, bytes([index]) * 32)
         assert file.read_bytes() == content
         again = HighWater(file, DiskFaults(None))
         assert (again.mark, again.note) == (Mark(DISK, index * 2, index, bytes([index]) * 32), "")

@@ -20,7 +20,7 @@ from node.ledger.tables import LedgerStorage, Table
 from node.replication.interface import Write
 from node.replication.log import Entry, chain_hash
 from node.storage import SnapshotFailed, Store, StoreFailed, StoreFull, StoreRefused
-from node.storage.errors import is_full, refusing
+from node.storage.errors import as_store_refused, is_full
 from node.storage.faults import DiskFaults
 from node.storage.schema import connect
 from tests.node.storage.conftest import ENTRIES
@@ -327,7 +327,7 @@ def test_only_out_of_space_errors_raise_store_full(tmp_path: Path) -> None:
     full = (apsw.FullError("no"), OSError(errno.ENOSPC, "no"), OSError(errno.EDQUOT, "no"))
     others = (OSError(errno.EIO, "no"), apsw.CorruptError("no"), apsw.IOError("no"))
     for problem in (*full, *others):
-        with pytest.raises(StoreRefused) as refused, refusing(tmp_path, "cannot be used"):
+        with pytest.raises(StoreRefused) as refused, as_store_refused(tmp_path, "cannot be used"):
             raise problem
         assert isinstance(refused.value, StoreFull) == (problem in full), problem
 

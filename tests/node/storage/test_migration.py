@@ -57,9 +57,9 @@ def files(folder):
 def run_earlier_release(folder):
     """Writes as a release without checksums does: a slot without its trailer, then pages."""
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(hard_state, "_trailer", lambda body, checksum_format: b"")
+        patched.setattr(hard_state, "_encode_trailer", lambda body, checksum_format: b"")
         with closing(hard_state.HighWater(folder / "disk/high-water", DiskFaults(None))) as record:
-            record.become(hard_state.DOUBTED)
+            record.record_state(hard_state.DOUBTED)
     with closing(apsw.Connection(str(folder / DATABASE), vfs=pages.PLAIN_VFS)) as connection:
         assert connection.pragma("user_version") == 1
         connection.execute("REINDEX").fetchall()

@@ -55,7 +55,7 @@ def opens_with_full_scan(folder: Path) -> bool:
     """Open and close the store, and return whether it ran a full scan."""
     read: list[apsw.Connection] = []
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr("node.storage.store.read_all", read.append)
+        patched.setattr("node.storage.store.verify_database", read.append)
         reopened(folder)
     return bool(read)
 
@@ -127,7 +127,7 @@ def powered_off(tmp_path, monkeypatch):
     """A disk with 12 entries that was in use when the machine lost power."""
     store, _, _ = settled_and_flushed(tmp_path / "a1", 12)
     with monkeypatch.context() as patched:
-        patched.setattr("node.storage.hard_state.HighWater.become", lambda self, state: None)
+        patched.setattr("node.storage.hard_state.HighWater.record_state", lambda self, state: None)
         store.close()
     (tmp_path / "boot_id").write_text("another")
     monkeypatch.setattr("node.storage.hard_state._BOOT_ID", tmp_path / "boot_id")

@@ -90,7 +90,7 @@ def test_snapshot_install_waits_for_an_active_reader(
     made, _ = donor
     store, listener, _ = settled_and_flushed(tmp_path, 3)
     install, part = fetched(store, made, number=4)
-    with store._reading() as rows:
+    with store._open_rows() as rows:
         store.install(install, part)
         store.write(Write(5, 1, 1))
         time.sleep(0.05)

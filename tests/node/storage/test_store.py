@@ -257,14 +257,14 @@ def test_interim_totals_match_their_reported_index_and_time_during_apply(tmp_pat
     seen: list[Interim | Refusal] = []
     for entry in entries:
         store.apply([entry])
-        seen.append(store.interim("T0000001", 1))
+        seen.append(store.read_interim_totals("T0000001", 1))
     listener.until(lambda e: e.index == 400)
-    seen.append(store.interim("T0000001", 1))
+    seen.append(store.read_interim_totals("T0000001", 1))
     store.close()
     for read in seen:
         assert isinstance(read, Interim)
         assert read.totals[0].count == 3 * read.index
         assert read.as_of_ms == (1_700_000_000_000 + read.index if read.index else 0)
     store, _ = Store.open(tmp_path, node="a1")
-    assert store.interim("T0000001", 1) == seen[-1]
+    assert store.read_interim_totals("T0000001", 1) == seen[-1]
     store.close()

@@ -1,0 +1,88 @@
+"""Runs an operator's cluster changes on a replica: leadership transfers and upgrades.
+
+It also verifies the epoch of a forced failover. `ReplicatedLedger` delegates these calls here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from coordinator.keyvalue import EtcdRequestError
+from kessai_wire.control_pb2 import FinishUpgradeReply, MoveReply
+from node.driver import Driver
+from node.engine import EtcdUnavailable
+from node.ledger.commands import newest_format
+from node.replication import Replica
+from node.replication import interface as core
+from node.replication.leader import Leader
+from node.status import upgrade_blocker
+
+
+def not_leader_message(replica: Replica) -> str:
+    """Return the refusal for an operator's request that only the leader can serve."""
+    return f"this node is not the leader (leader: {replica.leader or 'unknown'})"
+
+
+class ClusterOperations:
+    """Passes an operator's requests to the replica, and builds the replies. Event loop only."""
+
+    def __init__(self, driver: Driver) -> None:
+        self._driver = driver
+        self._no_change_in_flight = asyncio.Event()  # refers to configuration changes
+
+    @property
+    def _replica(self) -> Replica:
+        """This node's replication state machine."""
+        return self._driver.replica
+
+    def on_step(self) -> None:
+        """After a replica step, wake `finish_upgrade` if no configuration change is in flight."""
+        role = self._replica.role
+        if not isinstance(role, Leader) or role.change is None:
+            self._no_change_in_flight.set()
+
+    def start_transfer(self, request: core.HandoverRequested | core.SwitchRequested) -> MoveReply:
+        """Start a leadership transfer; reply with its target or the reason for rejecting it."""
+        leader = self._replica.role
+        if not isinstance(leader, Leader):
+            return MoveReply(reason=not_leader_message(self._replica))
+        before = leader.move
+        self._driver.process(request)
+        if self._replica.role is leader and leader.move is not None and leader.move is not before:
+            return MoveReply(started=True, target=leader.move.target.node)
+        return MoveReply(reason=leader.move_refused or self._replica.state.last_change)
+
+    async def finish_upgrade(self, copies_min: int) -> FinishUpgradeReply:
+        """Raise `copies_min` and the log format, if every node supports the newest (E6)."""
+        state, leader = self._replica.state, self._replica.role
+        if not isinstance(leader, Leader) or self._driver.session is None:
+            return FinishUpgradeReply(refused=not_leader_message(self._replica))
+        reads = {state.me.node: newest_format()}
+        for node in state.identity.peers:
+            record = self._driver.session.nodes.get(node)
+            reads[node] = record.log_format if record is not None else 0
+        newest = max(reads.values())
+        refused = "; ".join(upgrade_blocker(*each) for each in reads.items() if each[1] < newest)
+        copies_min = max(copies_min, leader.configuration.copies_min)
+        due = newest > state.log_format or copies_min > leader.configuration.copies_min
+        if not refused and due:
+            self._no_change_in_flight.clear()
+            self._driver.process(core.UpgradeRequested(newest, copies_min))
+            refused = leader.move_refused
+            if not refused:
+                await self._no_change_in_flight.wait()
+                if state.log_format < newest or leader.configuration.copies_min < copies_min:
+                    refused = f"the change was not made ({state.last_change}): try again"
+        return FinishUpgradeReply(log_format=state.log_format, refused=refused)
+
+    async def is_forced_failover_epoch(self, epoch: int) -> bool:
+        """Whether a forced failover holds the leader key at `epoch`.
+
+        Promising a fabricated epoch would lock out every leader below it.
+        """
+        if self._driver.session is None:
+            raise EtcdUnavailable("this node is still starting")
+        try:
+            return await self._driver.session.promotion_epoch() == epoch
+        except EtcdRequestError as problem:
+            raise EtcdUnavailable(f"cannot verify epoch {epoch} in etcd: {problem}") from problem
