@@ -1,5 +1,6 @@
 # Prometheus rules for both storage engines. docs/monitoring.md explains them.
 # Set the external label `kessai_docs` to the URL of the docs folder to make runbook links absolute.
+# Each group sets its interval, because Prometheus's default of a minute would delay the alerts.
 groups:
   - name: kessai-outage
     interval: 5s # the downtime ratios below count each sample as 5 s
@@ -17,6 +18,7 @@ groups:
 
   # Multiwindow burn rates for 99.95% availability over 30 days: an error budget of 0.0005.
   - name: kessai-slo
+    interval: 15s
     rules:
       # Not avg_over_time, which overstates downtime until the window is full of samples.
       - record: cluster:kessai_downtime:ratio_5m
@@ -45,6 +47,7 @@ groups:
           runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/monitoring.md#the-error-budget-is-burning'
 
   - name: kessai-cluster
+    interval: 15s
     rules:
       # The alarms of `kessai status`, each with its own severity. KessaiDown covers outages.
       - alert: KessaiAlarm
@@ -142,12 +145,15 @@ groups:
           runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/rolling-restart.md'
 
   - name: kessai-backup
+    interval: 15s
     rules:
-      # Also fires when the service is down and exports no timestamp.
+      # Also fires when the service is down and exports no timestamp. The age is taken at the scrape,
+      # so that the time until the next evaluation does not count.
       - alert: KessaiBackupStale
         expr: >-
           group by (cluster) (up{job=~".*kessai-backup"})
-          unless on (cluster) time() - kessai_backup_last_upload_timestamp_seconds < 60
+          unless on (cluster) timestamp(kessai_backup_last_upload_timestamp_seconds)
+          - kessai_backup_last_upload_timestamp_seconds < 60
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -160,14 +166,16 @@ groups:
         annotations:
           summary: 'The newest backup snapshot of {{ $labels.cluster }} is over 26 hours old'
           runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/backup.md#alerts'
+      # `increase` extrapolates, so three errors give slightly more than 3.
       - alert: KessaiBackupErrors
-        expr: increase(kessai_backup_errors_total[15m]) > 3
+        expr: increase(kessai_backup_errors_total[15m]) > 3.5
         labels: {severity: warning}
         annotations:
           summary: 'The backup of {{ $labels.cluster }} fails repeatedly'
           runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/backup.md#alerts'
 
   - name: kessai-monitoring
+    interval: 15s
     rules:
       - alert: KessaiTargetDown
         expr: up{job=~".*kessai-(node|etcd|backup|exporter)"} == 0

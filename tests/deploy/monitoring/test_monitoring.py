@@ -137,6 +137,7 @@ def test_generated_prometheus_config_passes_promtool_and_scrapes_host_services(t
     jobs = yaml.safe_load(file.read_text())["scrape_configs"]
     last = [job["static_configs"][-1]["targets"][0] for job in jobs]
     assert last == ["127.0.0.1:7303", "127.0.0.1:7403", "127.0.0.1:9", "h2:8"]
+    assert [job["scrape_interval"] for job in jobs] == ["5s", "15s", "15s", "15s"]
 
 
 def test_user_written_prometheus_config_is_not_overwritten(tmp_path):
