@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 import shutil
 import subprocess
@@ -24,6 +25,7 @@ _OPTIONS: Final = (
     *("-T", "-oBatchMode=yes", "-oLogLevel=ERROR", "-oConnectTimeout=15"),
     *("-oServerAliveInterval=5", "-oServerAliveCountMax=4"),
 )
+_NO_GREETING: Final = ("kex_exchange_identification", "banner exchange", "UNKNOWN port 65535")
 _ADVICE: Final = {
     "Permission denied (": "the host rejected your SSH key; check the user name and `ssh-add -l`",
     "HAS CHANGED": "its host key differs from the one in known_hosts",
@@ -82,10 +84,29 @@ class Ssh:
         except subprocess.TimeoutExpired:
             raise HostUnreachable(f"{host.name}: no response within {TIMEOUT_S:.0f} s") from None
         if done.returncode:
-            raise _error_for_failed_command(
-                host, done.returncode, done.stderr.decode(errors="replace").strip()
-            )
+            stderr = done.stderr.decode(errors="replace").strip()
+            error = _error_for_failed_command(host, done.returncode, stderr)
+            if isinstance(error, HostUnreachable) and any(each in stderr for each in _NO_GREETING):
+                error = HostUnreachable(f"{error}{self._advise_on_jump_host(host)}")
+            raise error
         return done.stdout
+
+    def _advise_on_jump_host(self, host: Host) -> str:
+        """Returns advice that names a host's jump host or proxy, or "" if it has none.
+
+        A second process connects to it, and a shared connection discards that process's errors.
+        """
+        settings = subprocess.run(
+            [*self._client, "-G", "--", host.ssh],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            check=False,
+        ).stdout.decode(errors="replace")
+        if not (found := re.search(r"^proxy(?:jump (.+)|command .+)$", settings, re.MULTILINE)):
+            return ""
+        hop = f"the jump host {found[1]}" if found[1] else "its ProxyCommand"
+        check = shlex.join([*self._client[: -len(_OPTIONS)], host.ssh, "true"])
+        return f": {hop} failed, or cannot reach the host; `{check}` shows why"
 
     def close(self) -> None:
         """Closes the connections. The next command reopens its own."""
