@@ -13,6 +13,7 @@ from deploy.cli import params
 from deploy.cli.identity import record_observed_id
 from deploy.cli.json_output import json_option, print_result, progress_printer
 from deploy.cli.options import TOPOLOGY_VARIABLE, TopologyFile, cli_errors, topology_option
+from deploy.cli.service_commands import check_service_commands
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import fetch_status
 from deploy.hosts.bundle import read_bundle, write_bundle
@@ -63,6 +64,7 @@ def bundle(
     Contacts no host. The bundle contains private keys.
     """
     with cli_errors():
+        check_service_commands(click.get_current_context().find_root().command, topology)
         built = write_bundle(topology, out, python, progress_printer(as_json), servers_from)
         if topology.etcd and (warning := access_control_warning(etcd.version(etcd.find()))):
             click.echo(warning, err=True)

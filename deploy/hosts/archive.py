@@ -20,6 +20,7 @@ from coordinator.tls import CERTIFICATE, Role
 from deploy.clusters import ClusterError
 from deploy.hosts.agent.system import BIN, CONFIG, DATA, MANIFEST, Manifest
 from deploy.hosts.database_files import relocate_dsn
+from deploy.hosts.environment_file import read_environment
 from deploy.local import etcd
 from deploy.tls.certificates import SERVER_ROLES
 from deploy.topology import EtcdMember, Host, HostService, Node, Topology
@@ -132,7 +133,10 @@ def _service_files(topology: Topology, service: HostService) -> Files:
     yield "topology.toml", topology_toml(installed)
     yield ".command", f"exec /usr/bin/kessai {shlex.join(service.command)}\n".encode()
     sources = list(map(Path, service.files))
-    yield ".environment", b"\n".join(each.read_bytes() for each in sources if each.match("*.env"))
+    yield (
+        ".environment",
+        b"".join(read_environment(each) for each in sources if each.match("*.env")),
+    )
     for source in sources:
         for file in sorted(source.rglob("*")) if source.is_dir() else [source]:
             if not file.is_dir():
