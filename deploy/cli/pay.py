@@ -22,7 +22,15 @@ from deploy.cli.errors import Interrupted
 from deploy.cli.json_output import json_option
 from deploy.cli.language import tr
 from deploy.cli.options import no_hedge_option, require_reachable, topology_option
-from deploy.cli.pay_output import ALL_SERVICES, format_totals, print_inquiry, print_json, print_slip
+from deploy.cli.pay_failure import FailureCause, find_cause
+from deploy.cli.pay_output import (
+    ALL_SERVICES,
+    format_cause,
+    format_totals,
+    print_inquiry,
+    print_json,
+    print_slip,
+)
 from deploy.cli.receipt import receipt
 from deploy.clusters.directory import directory
 from deploy.inputs import values
@@ -228,14 +236,16 @@ def pay(
     request = intent.request
     try:
         result, call = _send(topology, journal, intent, deadline, not no_hedge)
+        cause = find_cause(topology, result, call)
     except KeyboardInterrupt:
         raise _OutcomeUnknown(
             f"Interrupted: the outcome is unknown.\n{_retry_advice(request)}"
         ) from None
+    response = call.attempt.response
     if as_json:
-        print_json(result, call.attempt.response)
+        print_json(result, response, cause)
     else:
-        print_slip([*receipt(request, result, tr), *format_totals(call.attempt.response)])
+        print_slip([*receipt(request, result, tr), *format_totals(response), *format_cause(cause)])
         if result.result is Result.UNKNOWN:
             click.echo(_retry_advice(request))
         if request.type in REVERSIBLE and (result.result is Result.UNKNOWN or call.needs_reversal):
@@ -269,13 +279,14 @@ def reverse(topology: Topology, key: str, as_json: bool) -> None:
         require_reachable(topology)
         for payment in payments:
             intent = journal.begin_reversal(payment)
-            result, _ = _send(topology, journal, intent, _REVERSAL_DEADLINE_S)
+            result, call = _send(topology, journal, intent, _REVERSAL_DEADLINE_S)
             if result.result in (Result.OK, Result.UNKNOWN):
                 break
+    cause = find_cause(topology, result, call)
     if as_json:
-        print_json(result)
+        print_json(result, cause=cause)
     else:
-        print_slip(receipt(intent.request, result, tr))
+        print_slip([*receipt(intent.request, result, tr), *format_cause(cause)])
     sys.exit(_EXIT[result.result])
 
 
@@ -301,11 +312,13 @@ def inquire(topology: Topology, key: str, merchant: str, as_json: bool) -> None:
     with _open_journal("inquiries") as journal:
         intent = journal.begin(Request(merchant, "", 0, call=Call.INQUIRE, target=key))
     result, call = _send(topology, journal, intent, _DEADLINE_S)
-    answer = call.attempt.response
+    answer, cause = call.attempt.response, find_cause(topology, result, call)
     if as_json:
-        print_json(result, answer)
+        print_json(result, answer, cause)
     if not isinstance(answer, pb.InquireReply):
         click.echo(f"Error: {result.result}: {result.code} {result.detail}".rstrip(), err=True)
+        for line in format_cause(cause):
+            click.echo(line, err=True)
         sys.exit(_EXIT[result.result])
     if not as_json:
         print_inquiry(key, answer)
@@ -331,12 +344,14 @@ def _exit_if_invalid(problems: list[FieldProblem], as_json: bool) -> None:
         return
     rejection = errors.rejection_for_fields(problems)
     code, detail = rejection.code.name, rejection.message
+    cause = FailureCause(rejection.response_code, rejection.reason)
     if as_json:
-        print_json(
-            ResultRecord("", "", Result.REFUSED, 0.0, 0.0, 0.0, 0, "", code=code, detail=detail)
+        refused = ResultRecord(
+            "", "", Result.REFUSED, 0.0, 0.0, 0.0, 0, "", code=code, detail=detail
         )
+        print_json(refused, cause=cause)
     else:
-        print_slip([tr("REFUSED", "エラー"), f"{code}: {detail}"])
+        print_slip([tr("REFUSED", "エラー"), f"{code}: {detail}", *format_cause(cause)])
     sys.exit(_EXIT[Result.REFUSED])
 
 

@@ -9,6 +9,7 @@ import click
 import msgspec
 
 from deploy.cli.language import tr
+from deploy.cli.pay_failure import FailureCause
 from deploy.cli.receipt import inquiry_headline, money
 from kessai_client import wire
 from kessai_client.records import ResultRecord
@@ -28,6 +29,17 @@ def format_totals(answer: wire.Response | None) -> list[str]:
         f"refunded {money(total.refunded_minor, 'JPY')}"
         for total in (answer.totals if isinstance(answer, pb.CloseReply) else ())
     ]
+
+
+def format_cause(cause: FailureCause) -> list[str]:
+    """Format why a request was refused or got no result, as lines for its slip."""
+    code = f"{cause.response_code} {cause.reason}".strip()
+    if cause.last_error:
+        # Not as a response code, which would read as the payment's result.
+        lines = [f"{tr('last error', '最終エラー')} {code}".rstrip() + f": {cause.last_error}"]
+    else:
+        lines = [f"{tr('response', '応答コード')} {code}"] if cause.response_code else []
+    return lines + [f"{node}: {reason}" for node, reason in cause.not_serving.items()]
 
 
 def print_inquiry(key: str, answer: pb.InquireReply) -> None:
@@ -58,9 +70,12 @@ def print_slip(lines: Iterable[str]) -> None:
     click.echo("-" * 48)
 
 
-def print_json(result: ResultRecord, answer: wire.Response | None = None) -> None:
+def print_json(
+    result: ResultRecord, answer: wire.Response | None = None, cause: FailureCause | None = None
+) -> None:
     """Print a result as JSON, with the details of a close or inquiry response."""
     document: dict[str, Any] = msgspec.to_builtins(result)
+    document |= msgspec.to_builtins(cause or FailureCause())
     if result.reply is not None:
         document["reply"]["outcome_name"] = _outcome_name(result.reply.outcome)
         document["reply"]["state_name"] = _state_name(result.reply.state)

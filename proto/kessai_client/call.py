@@ -73,6 +73,8 @@ class RecordedCall:
         self._policy = policy
         self._retry = RetryState(selector, policy)
         self.last_error = ""
+        self.last_rejection: AttemptResult | None = None
+        """The latest error with a response code, which unreachable nodes and redirects lack."""
         self._sent_ms = self._last_sent_ms = 0.0
         self._send: Send | None = None
         self._hedged: HedgedAttempt | None = None
@@ -129,6 +131,8 @@ class RecordedCall:
         # The deadline cuts the last attempt short, which must not hide the cause.
         if attempt.code and (attempt.code != "DEADLINE_EXCEEDED" or not self.last_error):
             self.last_error = f"{attempt.code}: {attempt.detail}"
+        if attempt.response_code:
+            self.last_rejection = attempt
         return self._step(attempt.event)
 
     def on_timer(self) -> Send | WaitUntil | None:

@@ -116,6 +116,7 @@ class AttemptResult:
     response: Response | None = None
     reason: str = ""
     stages: NodeStages | None = None
+    response_code: str = ""
 
     @property
     def depends_on_state(self) -> bool:
@@ -240,16 +241,18 @@ def decode_status(code: grpc.StatusCode, message: str, details: bytes) -> Attemp
     """Classify a status. `details` is its serialised google.rpc.Status, if a node sent one."""
     found = _unpack_details(details)
     advice = next((each for each in found if isinstance(each, pb.RetryAdvice)), None)
+    reasons = (each.reason for each in found if isinstance(each, error_details_pb2.ErrorInfo))
+    reason, response_code = next(reasons, ""), advice.response_code if advice else ""
     if code in _DEFINITE and not (advice is not None and advice.retry_same_key):
         detail = _describe_field_violations(found) or message
         stopped = code is grpc.StatusCode.FAILED_PRECONDITION
-        reasons = (each.reason for each in found if isinstance(each, error_details_pb2.ErrorInfo))
         return AttemptResult(
             Refused(temporary=stopped),
             Result.REFUSED,
             code=code.name,
             detail=detail,
-            reason=next(reasons, ""),
+            reason=reason,
+            response_code=response_code,
         )
     retry_after_ms = _retry_after_ms(found)
     if advice is None and code is grpc.StatusCode.UNAVAILABLE and _REFUSED_STREAM in message:
@@ -271,7 +274,9 @@ def decode_status(code: grpc.StatusCode, message: str, details: bytes) -> Attemp
             outcome_unknown=advice.outcome_unknown,
             overloaded=code is grpc.StatusCode.RESOURCE_EXHAUSTED,
         )
-    return AttemptResult(event, code=code.name, detail=message)
+    return AttemptResult(
+        event, code=code.name, detail=message, reason=reason, response_code=response_code
+    )
 
 
 def _unpack_details(raw: bytes) -> list[object]:

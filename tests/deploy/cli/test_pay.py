@@ -5,20 +5,28 @@ from __future__ import annotations
 import datetime
 import json
 import re
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
+import grpc
 import pytest
 
+from coordinator.tls import CertificateError
 from deploy.cli import pay
+from kessai_client import wire
 from kessai_client.exceptions import JournalError
 from kessai_client.journal import TerminalJournal
 from kessai_wire import settlement_pb2 as pb
 from loadtest.client import history_file
 from loadtest.client.request import JST, Request, Type
 from node.api import errors
+from node.engine import StorageDown
 from node.ledger.admission import Refusal, RefusalKind
+from tests.deploy.small import status
 from tests.loadtest.fake_api import CliHarness, FakeSettlementApi
+from tests.waiting import LIMIT_S
 
 
 def test_approved_payment_prints_a_receipt_and_is_journaled(cli_harness: CliHarness) -> None:
@@ -322,3 +330,48 @@ def test_retried_refund_stays_unknown_if_refused_while_its_capture_is_pending(
     refund = ("pay", "--type", "refund", "--original", hold, "--date", "20261123", "--stan")
     assert [cli_harness.run(*refund, stan).exit_code for stan in "334"] == [3, 3, 2]
     assert [each.stan for each in journal.pending()] == [2, 3]
+
+
+def reject_with(cli_harness, rejection):
+    def settle(*_):
+        raise errors.Refused(rejection)
+
+    cli_harness.api.settle = settle
+
+
+@pytest.mark.parametrize(
+    ("kind", "code"),
+    [
+        (RefusalKind.NOT_CONTRACTED, "57"),
+        (RefusalKind.WRONG_MERCHANT, "58"),
+        (RefusalKind.SERVICE_RESTRICTED, "91"),
+    ],
+)
+def test_refused_payment_shows_its_response_code_and_reason(cli_harness, kind, code):
+    reject_with(cli_harness, errors.of_refusal(Refusal(kind, "", "not now")))
+    assert f"response {code} {kind.name}" in cli_harness.run("pay").output
+    refused = json.loads(cli_harness.run("pay", "--json").output)
+    assert (refused["response_code"], refused["reason"]) == (code, kind.name)
+
+
+@pytest.mark.parametrize("is_operator", [True, False])
+def test_fault_slip_shows_why_the_nodes_refused(cli_harness, monkeypatch, is_operator):
+    """The last attempt reaches no node, which must not hide the earlier refusal."""
+    reject_with(cli_harness, errors.of_engine(StorageDown("the database is unavailable")))
+
+    def refused_then_unreachable(call, lines, within_ms):
+        send = call.begin()
+        call.on_attempt(lines.send(call, replace(send, timeout_ms=LIMIT_S * 1000), LIMIT_S * 1000))
+        call.on_attempt(wire.decode_status(grpc.StatusCode.UNAVAILABLE, "no connection", b""))
+        call.give_up()
+
+    statuses = {"a1": status("a1", "writer", reason="no synchronous standby"), "a2": None}
+    poll = Mock(
+        side_effect=None if is_operator else CertificateError("none"), return_value=statuses
+    )
+    monkeypatch.setattr(pay, "run_call", refused_then_unreachable)
+    monkeypatch.setattr("deploy.cli.pay_failure.poll_nodes", poll)
+    done = cli_harness.run("pay", "--no-hedge")
+    assert done.exit_code == 3
+    assert "91 STORAGE_DOWN: the database is unavailable" in done.output
+    assert ("a1: no synchronous standby" in done.output) == is_operator
