@@ -129,5 +129,15 @@ def _keeps_coordinators(losses: Sequence[Loss], lost: Site | None, topology: Top
     needs_failover = Loss.ACTIVE_SITE in losses and topology.postgres is None
     if needs_failover and topology.switching.mode is not Mode.AUTOMATIC:
         return False
+    if needs_failover and _has_coordinator_beside_node(topology):
+        count += losses.count(Loss.STANDBY_NODE)  # a packet filter cannot tell the two apart
     places = {each.place for each in topology.coordinators if not lost or each.place != lost.name}
     return not (count or needs_failover) or len(places) - count >= _AGREEING_COORDINATORS
+
+
+def _has_coordinator_beside_node(topology: Topology) -> bool:
+    """Whether any host runs both a node and a coordinator."""
+    nodes = {each.name for each in topology.nodes}
+    coordinators = {each.name for each in topology.coordinators}
+    programs = [set(host.programs) for host in topology.hosts]
+    return any(each & nodes and each & coordinators for each in programs)

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from coordinator.monitor.settings import Mode
 from deploy.clusters.interface import NETWORK, Ability
 from deploy.local.open import Kind
-from deploy.topology import Topology, find
+from deploy.topology import Host, Topology, find
 from loadtest.cli.drill_random import supported_by
 from loadtest.drills import recovery, targets
 from loadtest.drills.attached.preflight import require_supported
@@ -48,6 +48,9 @@ TOPOLOGIES = {
     **{name: find(name) for name in ("one-site-3node", "legacy-2node", "postgres-3node")},
     "renewed": RENEWED,
     "postgres-two-sites": POSTGRES,
+    "shared-hosts": replace(
+        RENEWED, hosts=tuple(Host(s, programs=(f"{s}1", f"c{s}")) for s in ("a", "b"))
+    ),
     "five-and-three": resized(5, 3),
     "three-and-one": resized(3, 1),
     "three-copies": resized(3, 3, copies_min=3),
@@ -94,6 +97,7 @@ def violations(faults: list[Fault], topology: Topology, rng: random.Random) -> s
         if targets.within(name, topology) & down & {n.name for n in topology.nodes}:
             found.add("a node is hit twice")
         down |= targets.within(name, topology)
+        down.update(*(host.programs for host in topology.hosts if name == host.programs[0]))
         if roles.leader in down:
             moves = topology.postgres or f"site:{roles.active}" in down
             left = [n.name for n in (topology.nodes if moves else sites[roles.active].nodes)]
@@ -146,6 +150,7 @@ def test_every_round_stays_within_the_failure_budget(name):
         ("renewed", ["standby-site", "etcd-member"], "etcd has no quorum"),
         ("renewed", ["switch-1", "switch-2"], "a site has no switch"),
         ("renewed", ["standby-site", "active-site"], "no node can lead"),
+        ("shared-hosts", ["standby-node", "active-site"], "no automatic site failover"),
         ("three-copies", ["standby-site"], "too few copies"),
         ("manual", ["active-site"], "no automatic site failover"),
         ("legacy-2node", ["active-site"], "the standby lacks payments"),
