@@ -140,6 +140,7 @@ def test_restricted_libraries_are_imported_only_where_allowed() -> None:
 
 
 def test_only_the_api_package_imports_payment_messages() -> None:
+    """Within `node`, only the API layer imports the payment protobuf messages."""
     found = [
         f"{location(path, line)}: {name}"
         for path in sources()

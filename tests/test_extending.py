@@ -173,6 +173,7 @@ def add_checkers(project: Project) -> None:
 
 
 def test_documented_checker_is_discovered_and_passes_on_valid_evidence(project, tmp_path):
+    """The docs' example custom result checker is auto-loaded and passes on a valid test run."""
     add_checkers(project)
     folder = generate_evidence(actions=20).write(tmp_path)
     found = json.loads(project.run("-c", RUN_CHECKERS, str(folder)).stdout)
@@ -188,6 +189,7 @@ def test_documented_new_drill_is_valid(page, tmp_path):
 @pytest.mark.soak
 @pytest.mark.parametrize("page", versions("A drill", "toml"))
 def test_documented_new_drill_runs_with_the_new_checker(project: Project, page: str) -> None:
+    """The docs' example fault scenario also runs the example custom checker, which passes."""
     (project.root / "mine.toml").write_text(printed(page, "A drill", "toml"))
     add_checkers(project)
     # On a busy machine the drill may miss its steady state, but the checkers still run.

@@ -52,6 +52,7 @@ def test_kessai_and_kessai_client_export_every_public_name():
 
 
 def test_ledger_package_reexports_the_types_and_validator_of_kessai_wire():
+    """The server's ledger uses the very same enums and request validator as the wire package."""
     for name in ("CardWrite", "Dcc", "Service", "ServiceTotal", "State", "Type"):
         assert getattr(commands, name) is getattr(values, name)
     assert (kessai.Service, kessai.State) == (commands.Service, commands.State)
@@ -59,6 +60,7 @@ def test_ledger_package_reexports_the_types_and_validator_of_kessai_wire():
 
 
 def test_full_distribution_covers_the_clients_dependencies():
+    """The `kessai` package lists every dependency of `kessai-client` and has the same version."""
     full, client = project_table(PROJECT), project_table(PROJECT / "proto")
     names = [{each.partition(">")[0] for each in table["dependencies"]} for table in (full, client)]
     assert names[0] >= names[1]
@@ -183,6 +185,7 @@ def test_mypy_sees_the_types_of_the_kessai_module(borrowing, wheel, tmp_path):
 def test_installing_kessai_with_kessai_client_warns_and_reinstalling_repairs_it(
     borrowing, wheel, client_wheel
 ):
+    """Installing both `kessai` and `kessai-client` warns; reinstalling only `kessai` clears it."""
     pay = ("-c", "from kessai import Client")
     borrowing.install("--no-deps", "--ignore-installed", wheel, client_wheel)
     both = borrowing.run(*pay)

@@ -65,7 +65,10 @@ def checkout_only_strings(tree):
 
 
 def test_messages_have_no_checkout_only_path_or_command():
-    """Use `coordinator.installation` or `deploy.state` instead."""
+    """User-facing text names no path or command that exists only in a source checkout.
+
+    Use `coordinator.installation` or `deploy.state` instead.
+    """
     found = [
         (name, text)
         for path in product_sources()
@@ -96,6 +99,7 @@ def test_source_scan_finds_strings_that_are_valid_only_in_a_checkout(code, count
 
 @pytest.mark.parametrize("extra", EXTRAS)
 def test_install_advice_names_the_libraries_of_a_documented_extra(extra):
+    """The suggested `pip install` command lists exactly the libraries of the optional feature."""
     command = shlex.split(install_advice(extra).removeprefix("run "))
     assert command[:4] == [sys.executable, "-m", "pip", "install"]
 

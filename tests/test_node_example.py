@@ -142,6 +142,7 @@ def test_documented_nodejs_command_settles_the_sample_payments(example, cluster)
 def test_nodejs_example_treats_a_refusal_as_final_only_for_a_new_request(
     example, cluster, options, amount, status
 ):
+    """The Node.js client reports a refused new payment as failed, a refused retry as unknown."""
     healthy_leader(cluster)
     with pay_js(example, cluster, *options) as process:
         send_sales(process, "REFUSED", [1], amount_minor=amount)
@@ -188,6 +189,7 @@ def test_nodejs_example_settles_a_timed_out_sale_once_when_resumed(example, clus
 
 
 def test_500_sales_settle_once_through_a_hang_a_leader_kill_and_a_site_loss(example, cluster):
+    """The Node.js client's 500 sales are each recorded once despite leader and site failures."""
     replies = []
 
     def pay_through(fault, count):

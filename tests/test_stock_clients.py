@@ -150,7 +150,10 @@ def test_grpc_channel_behind_haproxy_settles_every_sale_across_a_leader_change(
 
 
 async def test_documented_grpc_service_config_retries_not_leader_and_overloaded_errors():
-    """gRPC retries only if the server sent no headers before the status."""
+    """With the documented gRPC retry config, a sale survives overload and not-leader errors.
+
+    gRPC retries only if the server sent no headers before the status.
+    """
     errors = [NotLeader(""), Overloaded()]
 
     class Flaky(FakeEngine):

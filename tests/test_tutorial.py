@@ -67,6 +67,7 @@ def test_tutorial_cluster_commands_print_the_documented_output(checkout):
 
 @pytest.mark.soak
 def test_built_in_drill_passes_and_leaves_verifiable_evidence(checkout):
+    """The tutorial's fault test passes, prints downtime and data loss, and writes a report."""
     drill, _ = run_steps(checkout, BUILT_IN_DRILL_STEP)
     for label in ("downtime (RTO)", "lost payments (RPO)", "PASS"):
         assert f"`{label}`" in TUTORIAL

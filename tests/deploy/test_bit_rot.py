@@ -234,6 +234,7 @@ def terminal(cluster):
 def test_flipped_bit_on_one_disk_causes_no_wrong_response_and_reaches_no_other_node(
     cluster, terminal
 ):
+    """Random bit flips on one node's disk never give a wrong reply or corrupt another replica."""
     outcomes = Counter()
     for seed in range(FIRST_SEED, FIRST_SEED + TRIALS):
         outcome = run_trial(cluster, terminal, seed)

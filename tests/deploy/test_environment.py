@@ -82,7 +82,10 @@ def test_variables_listed_in_kessai_pass_env_reach_child_processes(monkeypatch):
 @pytest.mark.soak
 @pytest.mark.parametrize("kind", ["processes", "netns"])
 def test_drill_passes_with_proxy_variables_set(corporate, tmp_path, kind):
-    """etcd exempts only loopback from its proxy, so `netns` is the stricter case."""
+    """A fault-injection run passes even when HTTP proxy environment variables are set.
+
+    etcd exempts only loopback from its proxy, so `netns` is the stricter case.
+    """
     drill = ["drill", "run", "follower-crash", "--topology", "one-site-3node", "--rate", "20"]
     leftover = {"HOME": str(tmp_path), "KESSAI_TLS": str(tmp_path / "another-cluster")}
     done = subprocess.run(

@@ -144,7 +144,7 @@ def test_launcher_skips_installation_on_later_runs(installed: Checkout) -> None:
 def test_launcher_rebuilds_only_the_parts_whose_inputs_changed(
     installed: Checkout, changed: str, everything: bool
 ) -> None:
-    """The launcher reinstalls both the packages and the stubs, or only the stubs."""
+    """`./kessai` recreates the virtualenv only for changes that need it, else just reinstalls."""
     if changed == "a new Python":
         (installed.fake / "version").write_text("3.11.9")
     elif changed == "its place":

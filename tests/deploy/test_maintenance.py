@@ -41,7 +41,10 @@ FAULTS = {Ability.DISK_FAULTS}
 
 @pytest.mark.parametrize("log", ["/dev/stderr", "/dev/full"])
 def test_standby_with_a_full_disk_rejoins_when_space_is_freed(tmp_path: Path, log: str) -> None:
-    """This also holds if the disk of the process log is full too."""
+    """A standby node that ran out of disk catches up without a restart once space is freed.
+
+    This also holds if the disk of the process log is full too.
+    """
 
     def command(settings: Path) -> Sequence[str]:
         return ["sh", "-c", f'exec "$@" 2>>{log}', "sh", *node_command(settings)]
@@ -103,6 +106,7 @@ def finish(cluster: ProcessCluster) -> tuple[int, str]:
 def test_E6_new_log_format_is_written_once_every_node_can_read_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """An upgrade switches to the new log format only when all nodes are up and can read it."""
     newer: set[str] = set()
 
     def command(settings: Path) -> Sequence[str]:
@@ -152,6 +156,7 @@ OUT = grpc.StatusCode.UNAUTHENTICATED
 
 
 def test_payments_continue_and_revocations_hold_during_an_etcd_outage(tmp_path: Path) -> None:
+    """While etcd is down, payments are approved and revoked terminals are still refused."""
     made_of = replace(small.topology("away"), tls="")
     kept = tmp_path / "certificates"
     etcd = [member.name for member in made_of.etcd]

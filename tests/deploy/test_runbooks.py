@@ -106,6 +106,7 @@ def test_audit_runbook_passes_routine_and_full_audits(book, cluster):
 
 @covers("switch-lost")
 def test_network_switch_runbook_checks_pass_on_a_healthy_cluster(book, cluster):
+    """On a healthy cluster, the network switch runbook shows no alarm and identical replicas."""
     assert "alarm" not in book.inline("kessai status")
     assert "all 6 agree" in book.inline("kessai audit")
 
@@ -320,6 +321,7 @@ def test_runbook_restarts_or_replaces_an_etcd_member(book, cluster):
 
 @covers("etcd-restored", 1, 2, 3, 4, 5)
 def test_etcd_is_restored_from_an_outdated_backup(book, cluster, checkout):
+    """After the runbook restores an old etcd backup, the configuration is current again."""
     book.run(1)
     checkout.shell(f"./kessai site switch --to b && {PAY}")
     configuration = await_healthy(cluster).records.configuration
@@ -343,6 +345,7 @@ def test_cutover_runbook_runs_the_capacity_check_and_rehearsal(book, checkout):
 
 @covers("cutover", 2, 3, 5)
 def test_runbook_performs_a_cutover_and_rolls_it_back(book, checkout):
+    """The migration runbook's commands make the new site active, then return to the old site."""
     checkout.shell("./kessai down")
     checkout.shell("test -e .kessai/rehearsed.json || ./kessai cutover rehearse --rate 20")
     book.run(2)

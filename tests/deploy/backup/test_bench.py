@@ -13,6 +13,7 @@ from loadtest.stress.closed_loop import BenchError
 def test_backup_benchmark_reports_a_failed_measurement_and_limits_its_retries(
     tmp_path, monkeypatch
 ):
+    """The backup benchmark logs and retries a failed measurement, and raises if that persists."""
     failure, said = BenchError("not the leader"), []
     measure = AsyncMock(side_effect=[failure, Mock(rate=7.0), *[failure] * 5])
     monkeypatch.setattr(backup, "measure", measure)

@@ -104,6 +104,7 @@ def await_more(receipts):
 
 
 def test_a_cluster_that_is_wiped_under_load_is_restored(checkout, book):
+    """Restoring a cluster wiped under load brings back exactly the payments that were backed up."""
     checkout.shell(
         "./kessai up -t one-site-3node && ./kessai certificates issue terminal/M1/STOLEN"
     )

@@ -69,6 +69,7 @@ def test_verify_and_restore_fail_naming_the_damaged_backup_object(backup, name, 
 
 @pytest.mark.parametrize("mode", ["--out=out", "--replace", "--revocations-only"])
 def test_another_clusters_backup_is_not_restored_to_the_default_cluster(backup, monkeypatch, mode):
+    """Restore fails if the backup belongs to a different cluster than the default target."""
     monkeypatch.chdir(backup.parent)
     for step in ("_destination", "_restore_revocations"):  # spares the checkout's own cluster
         monkeypatch.setattr(f"deploy.cli.backup_restore.{step}", None)

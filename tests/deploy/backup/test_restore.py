@@ -55,6 +55,7 @@ def contents(folder):
 
 
 def test_restore_preview_lists_the_same_omitted_payments_and_changes_nothing(harness):
+    """`restore --dry-run` lists the payments a real restore would lose, and changes no backup."""
     at_ms = wall_ms() + 60_000
     for offset_ms in range(3):
         harness.pay(at_ms=at_ms + offset_ms)
@@ -98,6 +99,7 @@ def test_restore_lists_requests_after_a_backup_log_gap_as_possibly_omitted(harne
 
 
 def test_restore_with_replace_lists_payments_that_only_the_replaced_disks_have(harness, local):
+    """A restore over existing data lists the payments that are on disk but not in the backup."""
     harness.pay()
     harness.pay(on=[harness.a2])
     harness.stop("a1", "a2")
@@ -116,6 +118,7 @@ def test_restore_with_replace_lists_payments_that_only_the_replaced_disks_have(h
 
 @pytest.mark.parametrize("source", ["backup", "snapshot file"])
 def test_restore_with_replace_keeps_the_revocations_of_every_node(harness, local, source):
+    """A restore over existing data merges the revoked-certificate lists of all the nodes."""
     (part,) = harness.folder.rglob("000000.gz.age")
     (harness.root / "snapshot file").write_bytes(harness.decryptor.decrypt(part.read_bytes()))
     revoked = {"terminal/M1/T1": NOW, "terminal/M1/T2": NOW}
@@ -135,6 +138,7 @@ def test_restore_that_was_interrupted_after_archiving_keeps_the_revocations(loca
 
 
 def test_restore_with_replace_aborts_only_if_no_revocation_list_is_readable(local):
+    """A restore over existing data aborts if no node has a readable revoked-certificate list."""
     (local.data / "a1/revoked.json").write_text("{")
     status, result = local.restore("--replace")
     assert (status, "a1/revoked.json" in result["error"]["message"]) == (1, True)

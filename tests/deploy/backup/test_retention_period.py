@@ -25,6 +25,7 @@ def test_retention_period_with_a_capital_m_is_refused_as_ambiguous(text):
     ],
 )
 def test_ambiguous_backup_retention_period_warns_and_uses_the_longer_meaning(text, seconds, warns):
+    """A backup retention period such as `6m` is read as months, not minutes, with a warning."""
     warnings = []
     assert parse_retention(text, warnings.append) == seconds
     assert bool(warnings) == warns

@@ -203,6 +203,7 @@ def test_full_backup_target_is_reported_and_no_data_is_lost(harness, monkeypatch
 
 
 def test_backup_progress_reaches_the_nodes_only_while_uploads_succeed(harness, monkeypatch):
+    """Nodes are told that the backup is up to date only once its uploads succeed."""
     monkeypatch.setattr("deploy.backup.source._REPORT_TIMEOUT_S", 120)
     nodes = (harness.a1.backups, harness.a2.backups)
     harness.pay()
@@ -271,6 +272,7 @@ def test_backup_starts_a_new_timeline_and_expires_the_old_one_if_its_head_record
 
 
 def test_backup_verify_audits_the_restored_ledger(harness, monkeypatch):
+    """`backup verify` fails if the ledger restored from the backup has inconsistent totals."""
     harness.pay()
     harness.ship()
     monkeypatch.setattr("node.ledger.tables.WorkingSet.put_open_total", lambda *arguments: None)
@@ -395,6 +397,7 @@ def test_backup_service_retries_failed_pruning_and_counts_each_error(harness, mo
 
 
 def test_one_off_backup_replaces_a_corrupt_revocation_list(harness):
+    """A single backup run rewrites a corrupt backup copy of the revoked-certificate list."""
     harness.revoke("terminal/M1/T1")
     (harness.folder / harness.ship()[1].revocations).write_bytes(b"rotten")
     assert harness.command("verify")[0] == 1

@@ -160,6 +160,7 @@ def test_backup_reports_a_flipped_bit_in_a_log_entry_and_does_not_store_it(
 
 
 def test_backup_retention_does_not_rely_on_an_unverified_snapshot(harness):
+    """Old backup snapshots are deleted only once a newer one has passed its integrity check."""
     for _ in range(2):
         harness.service().run_once()
         harness.pay()
@@ -235,6 +236,7 @@ def test_backup_of_an_isolated_replica_has_the_time_of_its_last_entry(harness, m
 
 
 def test_backup_time_is_unknown_without_a_leader_or_a_payment(tmp_path):
+    """A backup of an empty, leaderless cluster has no date, so it fails the `--max-age` check."""
     (root := tmp_path / "empty").mkdir()
     with closing(BackupHarness(root)) as empty:
         empty.a2.commit(b"")

@@ -162,6 +162,7 @@ def test_site_switch_moves_the_active_site_to_the_standby_and_back(shell: Shell)
 
 
 def test_new_disk_is_refused_for_an_in_sync_replica(shell: Shell) -> None:
+    """`kessai new-disk` refuses to wipe the data of a replica that is up to date."""
     result = shell.run("new-disk", "b3")
     assert result.exit_code == 1
     assert "reinitialising b3 would remove an in-sync replica" in result.output

@@ -33,6 +33,7 @@ def test_topology_variable_selects_the_cluster_unless_the_option_is_given(stagin
 
 
 def test_missing_file_in_the_topology_variable_is_an_error_that_names_both(monkeypatch):
+    """If `KESSAI_TOPOLOGY` points to a missing file, the error names the variable and the file."""
     monkeypatch.setenv("KESSAI_TOPOLOGY", "missing.toml")
     result = kessai("status")
     assert result.exit_code == 2
@@ -59,6 +60,7 @@ def test_bundle_prints_the_commands_to_install_and_to_upgrade(staging, monkeypat
 
 
 def test_certificate_hints_fit_a_cluster_on_hosts(staging):
+    """Certificate commands suggest `kessai init` only if needed, and Ansible after a renewal."""
     kessai("certificates", "create")
     assert "kessai init" not in kessai("certificates", "issue", "backup/all").output
     assert "kessai init" in kessai("certificates", "issue", "watcher/second").output
@@ -66,12 +68,14 @@ def test_certificate_hints_fit_a_cluster_on_hosts(staging):
 
 
 def test_node_runbook_refers_an_address_change_to_the_online_procedure():
+    """The lost-node runbook links to `reconfigure.md` instead of advising a full cluster stop."""
     text = (PROJECT / "docs/operations/node-lost.md").read_text()
     assert "(reconfigure.md)" in text
     assert "stopping the whole cluster" not in text
 
 
 def test_reconfigure_runbook_says_how_a_new_host_allows_drills():
+    """The reconfiguration runbook names `allow_drills=true`, which permits fault injection."""
     text = (PROJECT / "docs/operations/reconfigure.md").read_text()
     assert "allow_drills=true" in text.split("## Afterwards")[1].split("\n## ")[0]
 

@@ -145,6 +145,7 @@ def test_docker_compose_cluster_needs_the_new_ledger_option_after_total_data_los
 
 
 def test_lost_ca_is_not_regenerated_while_the_cluster_is_running(tmp_path):
+    """Lost CA files are an error for a running cluster; only a stopped one gets a new CA."""
     folder = Folder(tmp_path)
     topology = replace(small.topology(), tls=str(folder.root / "certificates"))
     folder.prepare(topology, in_use=False)

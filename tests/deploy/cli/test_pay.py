@@ -101,6 +101,7 @@ def test_each_payment_outcome_has_its_own_exit_code(
 
 
 def test_payment_timeout_prints_a_slip_with_retry_instructions(cli_harness: CliHarness) -> None:
+    """A timed-out `kessai pay` exits with 3 and says how to look up or retry the payment."""
     cli_harness.api.leader = None
     done = cli_harness.run("pay", "--deadline", "0.3")
     assert done.exit_code == 3
@@ -270,6 +271,7 @@ def test_payment_commands_reject_a_card_number_without_storing_or_printing_it(cl
 def test_daily_close_request_names_the_given_payment_service_or_all_services(
     cli_harness, options, service
 ):
+    """`kessai pay --close` requests end-of-day closing for the chosen payment method, or all."""
     cli_harness.run("pay", "--close", *options)
     (sent,) = cli_harness.api.contents.values()
     assert pb.CloseRequest.FromString(sent).service == service
@@ -356,7 +358,10 @@ def test_refused_payment_shows_its_response_code_and_reason(cli_harness, kind, c
 
 @pytest.mark.parametrize("is_operator", [True, False])
 def test_fault_slip_shows_why_the_nodes_refused(cli_harness, monkeypatch, is_operator):
-    """The last attempt reaches no node, which must not hide the earlier refusal."""
+    """When `kessai pay` gives up, it prints the error a node returned on an earlier attempt.
+
+    The last attempt reaches no node, which must not hide the earlier refusal.
+    """
     reject_with(cli_harness, errors.of_engine(StorageDown("the database is unavailable")))
 
     def refused_then_unreachable(call, lines, within_ms):

@@ -58,6 +58,7 @@ def test_wait_for_process_raises_the_given_error_type_on_timeout(clock, timeout_
 
 
 def test_wait_for_process_builds_a_callable_timeout_message_at_the_timeout(clock):
+    """A timeout message passed as a function is evaluated when the wait expires, not before."""
     with pytest.raises(ClusterError, match=r"^after 10 s$"):
         wait(clock, timeout_message=lambda: f"after {clock.now_s} s")
 

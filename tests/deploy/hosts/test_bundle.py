@@ -82,6 +82,7 @@ def test_invalid_hosts_section_of_a_topology_is_rejected_with_the_cause(
 @settings(max_examples=100, derandomize=True, deadline=None, database=None)
 @given(st.text("aZ09.-_:[]％ １", max_size=8))
 def test_host_address_is_rejected_or_normalised_idempotently(host):
+    """Any `host:port` text is rejected, or parsed to a lower-case form that parses to itself."""
     try:
         address = schema.convert(f"{host}:7101", Address)
     except InputError:
@@ -103,12 +104,14 @@ def test_listen_setting_changes_only_the_bound_address(staging, caplog):
 
 
 def test_unset_topology_keys_are_omitted_so_that_earlier_releases_can_read_it():
+    """Generated configuration leaves out unset newer keys, which older releases do not know."""
     local = topology.load(topology.DEFAULT)
     written = dump(local) + dump(local.settings("a1", Path("data")))
     assert not re.search(rb"listen|hosts|ssh_config|queue_delay_ms", written)
 
 
 def test_local_copy_of_a_topology_contains_no_address_of_the_real_hosts(staging):
+    """A multi-host topology converted to run on one machine is valid and names no remote host."""
     local = without_hosts(staging())
     topology.check(local, STAGING)
     assert not re.search(rb"(tokyo|osaka|nagoya)-\d", dump(local))

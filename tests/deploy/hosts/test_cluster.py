@@ -74,6 +74,7 @@ def hosts(tmp_path, monkeypatch):
 
 
 def test_coordinators_are_started_even_if_one_node_crashes_at_startup(hosts):
+    """If one node crashes at startup, the error is raised but the failover monitors still start."""
     hosts.crashes["b3"] = 0
     with pytest.raises(ClusterError, match="b3 exited on osaka-3"):
         hosts.start()
@@ -134,6 +135,7 @@ def test_ssh_connect_detects_duplicate_machines_sudo_errors_and_missing_files(ho
 
 
 def test_a_process_in_a_crash_loop_is_stopped_before_it_is_replaced(hosts):
+    """Reconfiguration sends a stop command to a departing process even if it keeps crashing."""
     hosts.crashes["e2"] = 0
     StepRunner(hosts, 0)._stop("e2", leaving=True)
     assert "stop e2" in hosts.calls
@@ -156,6 +158,7 @@ def test_cutover_restarts_host_services_when_the_new_site_joins(hosts):
 
 
 def test_cutover_starts_the_other_coordinators_when_the_witness_host_is_broken(hosts):
+    """A migration reports a broken third-site host, but starts both sites' failover monitors."""
     hosts.errors["nagoya-1"] = "Read-only file system"
     with pytest.raises(ClusterError, match="nagoya-1"):
         CutoverRunner(hosts, "me", sell=list)._follow(Mock(topology=hosts.topology, new_site="b"))
@@ -175,6 +178,7 @@ def test_up_and_down_name_a_broken_host_and_act_on_the_others(hosts, command, ac
 
 
 def test_drill_is_refused_unless_every_host_allows_drills(hosts):
+    """A fault-injection run is refused, naming the host, if one host has not opted in to it."""
     hosts.errors["nagoya-1"] = "drills are not allowed"
     with pytest.raises(ClusterError, match="nagoya-1: drills"):
         hosts.require_drills_allowed()

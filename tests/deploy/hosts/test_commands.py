@@ -80,6 +80,7 @@ def test_systemd_unit_sees_only_its_own_keys_and_data(lab, unit):
 
 
 def test_down_needs_confirmation_and_up_brings_the_data_back(lab):
+    """`kessai down` on hosts needs `--yes`; an earlier payment is still there after `up`."""
     key = lab.json("pay", "--deadline", "120")["key"]
     assert "Confirm with --yes" in error_of(lab.kessai("down", check=False))
     stopped = lab.json("down", "--yes")["stopped"]
@@ -187,6 +188,7 @@ def test_up_names_an_unreachable_host_and_starts_the_rest(lab):
 
 
 def test_user_with_only_drill_permissions_can_inject_and_observe_every_fault(lab):
+    """An SSH user limited to fault injection can pause, kill and partition nodes, then undo it."""
     script = """
         def connects(host, port):
             with socket.socket() as probe:

@@ -60,6 +60,7 @@ def test_cutover_rehearsal_runs_locally_for_remote_hosts_with_custom_site_names(
 
 
 def test_cutover_on_hosts_rolls_back_and_completes_under_load(tmp_path):
+    """A live migration to a new topology on hosts can be rolled back, then redone to the end."""
     old = system({"h1": "a1 ea", "h2": "a2 ew", "h3": "b1 eb"}, 1, "batch_every_ms = 1000")
     new = system({"h1": "a1 ea ca", "h2": "a2 ew cw", "h3": "eb cb", "h4": "b1"}, 2)
     now = datetime.now(UTC).replace(microsecond=0)

@@ -36,6 +36,7 @@ def test_up_and_init_are_refused_after_total_data_loss(lab):
 
 
 def test_playbooks_refuse_a_foreign_ca_before_changing_any_host(lab):
+    """Ansible install and upgrade change no host if the bundle's CA is not the installed one."""
     before, other = lab.on("h1", CHECKSUMS).stdout, lab.folder / "other" / "t.toml"
     other.parent.mkdir()
     other.write_text(one_site(["h1"]) + '\n[[hosts]]\nname = "h2"\nssh = "admin@h2"\n')
@@ -54,6 +55,7 @@ def test_playbooks_refuse_a_foreign_ca_before_changing_any_host(lab):
 
 
 def test_upgrade_records_the_cluster_id_on_the_host(lab):
+    """The upgrade playbook writes `/etc/kessai/cluster.id` on a host that lacks the file."""
     recorded = lab.on("h1", "cat /etc/kessai/cluster.id && rm /etc/kessai/cluster.id").stdout
     lab.on("h1", "sed -i 's/^Version: 0.*+py.*/Version: 0.1/' /var/lib/dpkg/status")
     lab.await_healthy()

@@ -99,6 +99,7 @@ def test_environment_file_in_another_encoding_is_refused(tmp_path, encoding):
 @settings(max_examples=200, derandomize=True, deadline=None, database=None)
 @given(st.lists(st.sampled_from(["A=", "export ", "x", *" \n'\"\\#="]), max_size=10).map("".join))
 def test_environment_file_is_refused_or_converted_idempotently(tmp_path_factory, text):
+    """Any env file is rejected, or converted to a form that converting again leaves unchanged."""
     (file := tmp_path_factory.getbasetemp() / "random.env").write_text(text)
     try:
         converted = read_environment(file)

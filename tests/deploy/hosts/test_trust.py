@@ -79,6 +79,7 @@ def test_install_is_refused_when_only_the_merchant_ca_differs_from_the_installed
 
 
 def test_ca_replacement_runbook_is_accepted_at_each_step(first, config, tmp_path):
+    """A host accepts each step of a CA rotation: trust both, swap the key, drop the old CA."""
     new, own = Operator(tmp_path / "next").certificates, first.certificates
     with (own / "cluster-ca.pem").open("ab") as file:
         file.write((new / "cluster-ca.pem").read_bytes())
@@ -113,6 +114,7 @@ def test_ansible_inventory_lists_the_ca_fingerprints_of_each_host(tmp_path):
 
 
 def test_missing_certificate_directory_prompts_advice_to_copy_the_existing_one(tmp_path):
+    """Without local certificates, commands advise copying those of the installed cluster."""
     file = tmp_path / "t.toml"
     file.write_text(one_site())
     assert "installed already, copy" in kessai("bundle", "-t", file, "--out", tmp_path / "b").stderr

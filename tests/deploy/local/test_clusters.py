@@ -63,6 +63,7 @@ def await_etcd_healthy(cluster: ProcessCluster) -> None:
 
 
 def test_every_process_starts_on_its_host_and_responds(cluster: ProcessCluster) -> None:
+    """Starting a local cluster runs every process with its own `KESSAI_HOST`, and all respond."""
     assert cluster.running() == ALL
     assert all(cluster.statuses().values())
     await_etcd_healthy(cluster)
@@ -140,6 +141,7 @@ def test_nodes_start_while_etcd_is_full(cluster):
 
 @pytest.mark.soak
 def test_an_empty_etcd_member_blocks_no_node_and_joins_once_it_is_added_again(cluster):
+    """A wiped etcd member does not stop the nodes from starting, and rejoins once re-added."""
     survivor, lost, _ = cluster.topology.etcd
     old_id = post(lost.client, "maintenance/status")["header"]["member_id"]
     cluster.kill(["e2", "b2"])
@@ -278,7 +280,7 @@ def test_etcd_member_listens_for_clients_at_every_address_of_its_host() -> None:
 
 
 def test_first_cluster_backend_that_supports_all_required_faults_is_chosen() -> None:
-    """The local cluster runs on the first backend that can inject every fault a drill needs."""
+    """A fault test uses plain processes unless it needs network faults or asks for namespaces."""
     assert choose("x", {Ability.KILL, Ability.CLOCK}) is Kind.PROCESSES
     assert choose("x", {Ability.KILL, Ability.SWITCHES}) is Kind.NETNS
     assert choose("x", {Ability.KILL}, Kind.NETNS) is Kind.NETNS
@@ -438,6 +440,7 @@ def test_cluster_refuses_to_start_after_its_ledger_was_moved_to_postgres(tmp_pat
 
 
 def test_non_local_server_address_is_refused_unless_a_local_listen_address_is_set():
+    """A local cluster rejects another machine's IP address, unless `listen` gives a local one."""
     topology = find("one-site-3node")
     check_local(topology)
     moved = replace(topology.etcd[0], client="198.18.0.9:7401")

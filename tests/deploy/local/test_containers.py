@@ -81,7 +81,10 @@ def test_compose_does_not_follow_symlinks_when_changing_file_owners(
 @pytest.mark.soak
 @pytest.mark.parametrize("drill", ["leader-crash", "site-loss"])
 def test_a_drill_passes_in_containers(drill: str) -> None:
-    """With this machine's engine, or one of ours."""
+    """A fault-injection scenario run with `--on docker` exits with 0.
+
+    It uses this machine's Docker engine, or one that the test starts.
+    """
     asked = ["drill", "run", drill, "--on", "docker", "--rate", "60"]
     done = subprocess.run([*KESSAI, *asked], cwd=PROJECT, check=False)
     assert done.returncode == 0

@@ -97,6 +97,7 @@ def test_a_failed_or_killed_etcd_migration_is_rolled_back(tmp_path):
 
 
 def test_old_cluster_folder_is_moved_only_if_stopped_and_the_new_one_has_no_data(tmp_path):
+    """Cluster data at an old release's path is moved, unless in use or the new path has data."""
     legacy, root, said = tmp_path / "tokyo", tmp_path / "clusters/tokyo", []
     (legacy / "data/a1").mkdir(parents=True)
     program = Program("a1", legacy)
@@ -136,6 +137,7 @@ def only(found, expected):
 def test_cluster_stored_by_a_release_starts_and_replays_every_response(
     tmp_path, monkeypatch, release, at
 ):
+    """On an old release's data, the cluster starts and answers recorded requests as it did then."""
     monkeypatch.setattr(options, "CLUSTERS", tmp_path / "clusters")
     checks = unpack(release, tmp_path / at, whole=True)
     file = tmp_path / at / "topology.toml"
@@ -185,6 +187,7 @@ def test_etcd_peer_urls_are_migrated_when_tls_is_turned_on_and_off_again(tmp_pat
 
 
 def test_running_cluster_keeps_the_in_flight_batch_limit_of_an_earlier_release(tmp_path):
+    """A changed default for concurrent replication batches applies only after the cluster stops."""
     folder, topology = Folder(tmp_path), find("one-site-3node")
 
     def with_window(size):

@@ -82,7 +82,10 @@ def test_hosts_reach_each_other_in_the_default_topology(built: NetworkHarness) -
 @pytest.mark.soak
 @pytest.mark.parametrize("path", sorted(FOLDER.glob("*.toml")), ids=lambda path: path.stem)
 def test_hosts_reach_each_other_in_every_built_in_topology(path: Path) -> None:
-    """Also where a site has one switch, or there is only one site."""
+    """In the simulated network of each built-in topology, every host can reach every other.
+
+    This includes sites with one switch, and topologies with one site.
+    """
     with NetworkHarness(path) as net:
         assert_full_connectivity(net)
 
@@ -145,6 +148,7 @@ def test_traffic_continues_without_loss_when_one_switch_is_down(
 def test_site_with_both_switches_down_is_reachable_only_from_the_management_host(
     net: NetworkHarness,
 ) -> None:
+    """With both its network switches down, a site is cut off from all but the operator's host."""
     net.set(SwitchDown("switch:a/1"), SwitchDown("switch:a/2"))
     assert reach(net) == ["unreachable"] * len(PAIRS)
     assert net.probe(("room", "tcp", "a1", 20.0), ("b1", "tcp", "b2", 20.0)) == ["ok", "ok"]
@@ -210,6 +214,7 @@ def addresses(topology: Topology) -> dict[str, str]:
 def test_network_layout_changes_only_the_topologys_addresses_and_makes_them_unique(
     path: Path,
 ) -> None:
+    """Mapping a topology onto the simulated network changes only its IPs, each one unique."""
     asked = load(path)
     made = Layout(asked)
     given = [each for host in made.hosts.values() for each in host.addresses]
@@ -284,6 +289,7 @@ def test_network_leaves_no_process_or_namespace_after_exit_or_sigkill(
 
 
 def test_entering_namespaces_re_executes_once_and_networks_can_be_rebuilt() -> None:
+    """Entering a network namespace re-executes once; torn-down networks leave no routes."""
     code = (
         "import sys; from deploy.local.network.namespaces import enter, inside\n"
         "print('begun', inside(), sys.argv[1:], flush=True)\n"

@@ -94,6 +94,7 @@ def test_crashed_local_cluster_stays_marked_as_started_until_another_is_started(
 
 
 def test_up_refuses_the_old_topology_after_a_cutover(clusters: Path) -> None:
+    """After a migration, `kessai up` rejects the old topology and prints the command to use."""
     root = mark_cluster_up(clusters, "one-site")
     (root / started.CUT_OVER).touch()
     refused = CliRunner().invoke(main, ["up", "-t", "one-site-3node"])

@@ -173,6 +173,7 @@ kessai.main(["hold"])
 def test_command_stops_its_children_on_a_signal_that_its_caller_ignores(
     number: signal.Signals,
 ) -> None:
+    """SIGINT or SIGTERM stops a command's children even if its parent shell ignores the signal."""
     command = ["sh", "-c", 'trap \'\' INT TERM; exec "$0" -c "$1"', sys.executable, CODE]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as running:
         try:

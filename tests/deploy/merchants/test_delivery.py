@@ -68,6 +68,7 @@ async def dispatching(outbox, channels):
 
 
 async def test_hanging_recipients_do_not_block_ordered_delivery_to_the_others(tmp_path):
+    """Merchants get maintenance notices in order even while another's mail or webhook hangs."""
     name = "=?utf-8?q?=0ABcc:_x@y.example?= <b>"
     flaky = ("flaky@shop.example", "https://flaky.example/")
     alive = {"FLAKY": merchant(*flaky, name=name), **EXAMPLE_REGISTRY.merchants}
@@ -171,6 +172,7 @@ def attempt(outbox, state):
 
 
 def test_added_contact_gets_the_latest_notice_of_each_upcoming_service_window(tmp_path):
+    """A newly added merchant address is sent only the latest notice about upcoming maintenance."""
     coming = [Event(kind, FIRST.end_ms, 1, SECOND) for kind in (Kind.ANNOUNCED, Kind.CHANGED)]
     with open_outbox(tmp_path, sender_of="c") as outbox:
         outbox.enqueue(Cursor(), EVENTS, {"M": merchant("a@x")}, 0)
@@ -213,7 +215,10 @@ def test_window_start_notice_is_not_retried_after_the_end_notice_was_delivered(t
 def test_window_start_notice_is_not_retried_while_the_end_notice_may_have_arrived(
     tmp_path, end_state
 ):
-    """A pending notice may be in flight, and a failed one may only lack its confirmation."""
+    """A failed "maintenance started" notice is not resent if "ended" may have been received.
+
+    A pending notice may be in flight, and a failed one may only lack its confirmation.
+    """
     with open_outbox(tmp_path, sender_of="c") as outbox:
         outbox.enqueue(Cursor(), EVENTS, {"M": merchant("a@x")}, 0)
         outbox.record(outbox.next_due(Channel.EMAIL, 0, retry=False), State.FAILED, 0)
@@ -265,6 +270,7 @@ def test_notice_outbox_in_format_1_opens_with_unchanged_message_ids(tmp_path):
 
 
 def test_missing_idle_locked_foreign_or_damaged_notice_outbox_is_reported(tmp_path):
+    """A missing, unserved, locked, other cluster's or corrupt notification queue gives an error."""
     assert "has no outbox" in notices(tmp_path, "list").output
     with open_outbox(tmp_path, sender_of="c"):
         assert notices(tmp_path, "list", "--check").exit_code == 1

@@ -39,6 +39,7 @@ def no_pauses(monkeypatch):
 async def test_merchant_registry_is_previewed_applied_exported_and_enforced(
     harness, tmp_path, monkeypatch
 ):
+    """Merchant list changes made with the CLI decide whether a terminal's payments are approved."""
     monkeypatch.setattr("deploy.local.started.default_topology", lambda _: harness.topology)
     monkeypatch.setattr("deploy.cli.merchants.record_action", lambda *_: None)
     monkeypatch.setattr("deploy.cli.merchants._READ_TIMEOUT_S", LIMIT_S)
@@ -115,6 +116,7 @@ async def test_notice_sender_finds_every_event_after_downtime(harness, tmp_path)
 async def test_merchant_registered_after_a_window_was_announced_gets_the_announcement(
     harness, receiver, tmp_path
 ):
+    """A merchant added after maintenance was announced is still sent the announcement."""
     planned = compress(SECOND, wall_ms() + 24 * HOUR_MS, HOUR_MS)
     await harness.call(partial(service_windows.order, change=lambda *_: (planned,)))
 
@@ -139,6 +141,7 @@ def test_registry_update_names_a_merchant_that_exceeds_the_message_size_limit():
 
 
 def test_mass_terminal_removal_is_split_into_bounded_parts():
+    """Removing 2,000 terminals from the merchant list is sent in chunks of at most 256 entries."""
     old = Registry(EXAMPLE_REGISTRY.merchants, {f"T{number}": "KIOSK" for number in range(2000)})
     parts = map(decode_part, registry.split(old, Registry(), 1))
     assert max(len(each.merchants) + len(each.terminals) for each in parts) == 256
@@ -146,7 +149,7 @@ def test_mass_terminal_removal_is_split_into_bounded_parts():
 
 @pytest.mark.parametrize("terminals", [["TEST-1"], ["TEST-1", "TILL-1"]])
 def test_rehearsal_probes_a_service_window_with_a_non_exempt_terminal(terminals, tmp_path):
-    """A rehearsal tests that maintenance blocks payments with a terminal that is not exempt."""
+    """The check that maintenance blocks payments never uses a terminal allowed to bypass it."""
     probe = TerminalProbe(
         None, EXAMPLE_REGISTRY.merchants, {"HOTEL": terminals}, 20170612, tmp_path
     )

@@ -91,6 +91,7 @@ def sender(cluster, receiver, folder):
 def test_every_contact_gets_the_start_and_end_notices_when_the_leader_is_killed(
     cluster, leader, tmp_path
 ):
+    """Merchants are told that maintenance started and ended, even if the leader node is killed."""
     receiver = FaultyReceiver(tmp_path)
 
     def merchant(name, *more):
@@ -161,7 +162,7 @@ def test_100000_terminals_are_imported_atomically_across_a_failover(
 
 
 def test_cutover_rehearsal_covers_both_maintenance_windows():
-    """A migration rehearsal exercises both of its planned maintenance windows."""
+    """`kessai cutover rehearse` succeeds and reports both maintenance periods and a rollback."""
     command = [*KESSAI, "cutover", "rehearse", "--rate", "20", "--phase", "20"]
     done = subprocess.run(command, cwd=PROJECT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -171,6 +171,7 @@ def test_validate_recognises_the_example_merchant_file():
 
 
 def test_service_window_preview_shows_when_payments_stop():
+    """The summary of planned maintenance lists what it stops and when payments stop."""
     assert line(SECOND, 0).endswith(
         "stops WEB; PAY CLOSE INTERIM of all services from 2017-06-12 01:30 JST"
     )

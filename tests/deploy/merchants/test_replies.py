@@ -141,6 +141,7 @@ async def test_smtp_reply_is_classified_by_its_cause(receiver, channels, command
 async def test_mail_refused_after_data_fails_without_blocking_the_next_notice(
     tmp_path, receiver, channels
 ):
+    """A mail whose content the SMTP server rejects is marked failed; the next is delivered."""
     receiver.replies["DATA"].append("554 5.7.1 Content rejected")
     with open_outbox(tmp_path, sender_of="c") as outbox:
         outbox.enqueue(Cursor(), EVENTS, {"M": merchant("a@shop.example")}, wall_ms())
@@ -152,6 +153,7 @@ async def test_mail_refused_after_data_fails_without_blocking_the_next_notice(
 async def test_mail_refused_for_relaying_is_delivered_after_the_repair(
     tmp_path, receiver, channels
 ):
+    """Mail rejected with `Relay access denied` is retried until the server accepts it."""
     receiver.replies["RCPT"] += ["554 5.7.1 Relay access denied"] * 3
     with open_outbox(tmp_path, sender_of="c") as outbox:
         outbox.enqueue(Cursor(), EVENTS, {"M": merchant("a@x.example", "b@x.example")}, wall_ms())
@@ -162,6 +164,7 @@ async def test_mail_refused_for_relaying_is_delivered_after_the_repair(
 
 @pytest.mark.filterwarnings("ignore:Session.login_data")
 async def test_refused_login_pauses_the_channel_until_a_manual_retry(tmp_path, receiver, channels):
+    """A rejected SMTP login pauses mail; a manual retry tries one, and sends all if it works."""
     login = AuthResult(success=False, handled=False)
     server = await asyncio.get_running_loop().create_server(
         lambda: SMTP(
@@ -191,6 +194,7 @@ async def test_refused_login_pauses_the_channel_until_a_manual_retry(tmp_path, r
 
 
 def test_channel_pause_doubles_once_per_round_of_concurrent_failures():
+    """The sending backoff doubles once per outage round, not once per concurrent failed message."""
     pause, delays = ChannelPause(), []
     for failure in (*[Failure.CHANNEL_DOWN] * 3, *[Failure.SENDER_REFUSED] * 2, Failure.REJECTED):
         before = pause.failures
@@ -203,6 +207,7 @@ def test_channel_pause_doubles_once_per_round_of_concurrent_failures():
 async def test_relay_may_take_longer_than_the_attempt_timeout_to_accept_a_mail(
     receiver, channels, monkeypatch
 ):
+    """Waiting for the SMTP server to confirm a mail body may outlast the normal send timeout."""
     loop, released = asyncio.get_running_loop(), []
     receiver.replies["DATA"].append(lambda server: until_async(lambda: released))
     configure(channels, "retry", timeout_s=500)
@@ -244,6 +249,7 @@ async def test_mail_without_a_final_reply_is_sent_at_most_three_times(
 async def test_webhook_fails_only_for_a_status_about_its_address_or_content(
     receiver, channels, status
 ):
+    """Only HTTP 410, 413 and 422 fail a webhook permanently; other error statuses are retryable."""
     receiver.replies["POST"].append(Response(status_code=status, headers={"location": "/"}))
     error = await error_of(channels, HOOK)
     assert (f"HTTP {status}" in str(error), error.permanent) == (True, status in (410, 413, 422))
@@ -263,6 +269,7 @@ async def test_webhook_is_not_retried_before_its_retry_after(tmp_path, receiver,
 @settings(max_examples=100, derandomize=True, deadline=None, database=None)
 @given(st.text() | st.text("0123456789.:-+ ,²DecGMT"), st.integers(-9999, 9999))
 def test_any_reply_text_gives_a_bounded_delay_and_never_fails_a_temporary_error(text, seconds):
+    """Any `Retry-After` text gives a capped delay, and SMTP 451 is never a permanent failure."""
     assert 0 <= parse_retry_after(text, 0) <= MAX_RETRY_AFTER_S
     for header in (str(seconds), formatdate(10_000 + seconds, usegmt=True)):
         assert parse_retry_after(header, 10_000) == min(max(seconds, 0), MAX_RETRY_AFTER_S)
@@ -306,7 +313,10 @@ async def test_webhook_is_delivered_through_a_proxy_that_ca_file_trusts(receiver
 async def test_proxy_error_names_the_proxy_without_its_password(
     tmp_path, receiver, channels, status, expected
 ):
-    """Without a status, the proxy's certificate is from an unknown CA."""
+    """A webhook's proxy error includes the proxy's address but not its password.
+
+    Without a status, the proxy's certificate is from an unknown CA.
+    """
     tls = receiver.tls if status else LocalReceiver(tmp_path).tls
     async with proxying(receiver, tls, status) as address:
         configure(channels, "webhooks", proxy=f"https://me:secret@{address}")

@@ -59,6 +59,7 @@ def test_service_states_follow_the_schedule_and_stale_data_never_shows_as_availa
 
 
 def test_closes_show_as_stopped_only_for_e_money_during_an_e_money_window(monitor):
+    """During e-money maintenance, the status page shows end-of-day closing as partly stopped."""
     with (
         serving(monitor, clock_ms=lambda: NIGHT_MS) as url,
         httpx.Client(base_url=url, trust_env=False, timeout=LIMIT_S) as client,
@@ -89,6 +90,7 @@ def test_status_page_serves_a_renewed_certificate_without_a_restart(monitor, tmp
 
 
 def test_services_show_as_unavailable_in_an_outage_or_if_the_site_lacks_them():
+    """The status page shows a payment method as down in an outage, or if the site lacks it."""
     assert having("unknown", Snapshot(), NIGHT_MS) == EVERYTHING
     assert having("unavailable", Snapshot(outage_ms=NIGHT_MS), NIGHT_MS) == EVERYTHING - {"WEB"}
     limited = Snapshot(at_ms=NIGHT_MS, services=("CREDIT",))

@@ -99,11 +99,13 @@ def test_every_rule_group_sets_its_own_interval():
 
 @pytest.mark.soak
 def test_no_alert_fires_for_a_healthy_cluster_at_any_scrape_phase(tmp_path):
+    """No Prometheus alert fires on healthy metrics, whatever the offset of the scrape times."""
     run_promtool(tmp_path, [case(HEALTHY, phase_s, 25, []) for phase_s in (0, 1, 7, 30, 59)])
 
 
 @pytest.mark.soak
 def test_every_alert_fires_for_a_lasting_fault_at_any_scrape_phase(tmp_path):
+    """Each Prometheus alert fires on a lasting fault, whatever the offset of the scrape times."""
     unmonitored = {"KessaiNotMonitored"}
     cases = [case(BROKEN, phase_s, 65, ALERTS.keys() - unmonitored) for phase_s in (0, 1, 59)]
     run_promtool(tmp_path, [*cases, case({}, 0, 5, unmonitored)])

@@ -89,6 +89,7 @@ def test_every_alert_is_documented_and_links_to_a_runbook(name):
 
 
 def test_alarms_are_exported_and_a_failed_query_is_not_reported_as_healthy():
+    """The exporter serves alarms as metrics, and fails the scrape if it cannot read the status."""
     states = [ClusterStatus(ONE, HEALTHY | {"a3": None}), ClusterStatus(ONE, HEALTHY), OSError()]
     clock = Mock(return_value=0.0)
     collector = exporter.AlarmCollector(Mock(side_effect=states), clock)

@@ -18,6 +18,7 @@ from tests.ports import free_addresses
 
 
 def test_idle_cluster_is_audited_at_its_current_index() -> None:
+    """With no traffic, the consistency check compares all replicas at their current log index."""
     with serving(*(FakeReplica(name) for name in ("a1", "a2", "a3"))) as endpoints:
         found = audit(endpoints)
     assert found.ok

@@ -44,6 +44,7 @@ def utc(ms: int) -> str:
 
 
 def test_documented_service_windows_are_parsed_and_can_be_postponed(tmp_path: Path) -> None:
+    """The docs' maintenance schedule parses, and postponing moves a period to its fallback date."""
     first, second = read(written(tmp_path, EXAMPLE), 1).windows
     assert (utc(first.start_ms), utc(first.end_ms)) == ("2017-05-28T18:00", "2017-05-28T19:40")
     assert first.stops[0].services == (Service.E_MONEY,)
@@ -166,6 +167,7 @@ class InMemoryRunner(CutoverRunner):
 def test_interrupted_cutover_step_needs_an_override_to_be_resumed_by_another_operator(
     night: Window,
 ) -> None:
+    """Taking over another operator's interrupted migration step needs an explicit override."""
     records = [cutover_before(night, Step.COPY)]
     with pytest.raises(KeyboardInterrupt):
         InMemoryRunner(records, "killed", night.start_ms).next()
@@ -191,6 +193,7 @@ def test_completing_a_cutover_needs_a_second_operator(night: Window) -> None:
 def test_cutover_rollback_ends_the_service_window_and_moves_to_the_fallback_date(
     night: Window,
 ) -> None:
+    """Rolling back a migration ends maintenance early and reschedules it for the fallback date."""
     records = [cutover_before(night, Step.VERIFY)]
     runner = InMemoryRunner(records, "mori", night.end_ms - 19 * MINUTE)
     assert runner.back() == "site a settles; rescheduled for 2017-06-26 00:00 JST"
@@ -237,6 +240,7 @@ def test_rollback_in_progress_blocks_other_cutover_commands(night: Window) -> No
 def test_cutover_step_is_refused_when_the_wrong_site_is_active(
     night: Window, step: Step, active: str, refused: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """A migration step is refused unless the site that the step expects is serving payments."""
     operator = CutoverRunner(Mock(), by="mori", sell=lambda at_ms: ())
     leads = status("x", "leader", active_site=active, mode="degraded")
     monkeypatch.setattr(operator, "_leader", lambda: leads)

@@ -54,11 +54,13 @@ def test_almost_full_disk_raises_an_advisory_alarm(topology, free_gb, raised):
 
 
 def test_duplicate_node_raises_one_alarm_when_every_node_rejects_it():
+    """A node that all its peers reject for a duplicate name causes one alarm, not one per peer."""
     status = cluster(rejected_peers=(RejectedPeer("a2", "duplicate node name a2"),))
     assert codes(status) == [("node-rejected", "a2")]
 
 
 def test_invalid_settings_file_is_a_fault_that_blocks_a_rolling_restart():
+    """A node with an unparsable settings file counts as a cluster fault (`settings-invalid`)."""
     status = with_node(cluster(), "a2", settings_error="settings.json: truncated")
     assert [each.kind for each in faults(status)] == ["settings-invalid"]
 
@@ -80,6 +82,7 @@ def test_outdated_topology_file_raises_an_alarm_with_the_difference(members, etc
 
 
 def test_outdated_topology_is_the_first_alarm_when_it_hides_the_leader():
+    """If a stale topology file misses the leader, the mismatch alarm precedes the outage alarm."""
     status = with_node(cluster(members=MOVED, etcd_endpoints=HOSTS.etcd_endpoints), "a1")
     replaced_but_running = with_node(status, "a2", members=MEMBERS)
     assert codes(replaced_but_running)[:2] == [("topology-mismatch", ""), ("unavailable", "")]

@@ -91,6 +91,7 @@ ALL = {*FAILOVER, KEYS.node("a1"), KEYS.report("a"), KEYS.revoked + "x", KEYS.pa
 def test_each_etcd_role_can_read_the_configuration_and_write_only_its_own_keys(
     topology, holder, writable
 ):
+    """Each etcd user can read the cluster configuration but write only the keys of its role."""
     assert allowed(topology, holder, Get(KEYS.configuration))
     assert {key for key in ALL if allowed(topology, holder, Put(key, b"x"))} == writable
     assert allowed(topology, holder, Delete(KEYS.leader)) == bool(writable)
@@ -110,6 +111,7 @@ def test_etcd_health_and_leader_can_be_queried_with_authentication_on(topology):
 
 
 def test_new_certificate_has_etcd_access_from_user_creation_until_revocation(topology):
+    """A certificate can read etcd only after its etcd user is added, and not once revoked."""
     certificates.issue(Path(topology.tls), "small", Role.WATCHER, "noc")
     assert not allowed(topology, "watcher/noc", Get(KEYS.leader))
     etcd_auth.add_users(topology)

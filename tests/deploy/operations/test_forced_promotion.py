@@ -72,6 +72,7 @@ def lost(done: PromotionResult) -> list[str]:
 def test_forced_promotion_previews_the_loss_confirms_fences_and_promotes(
     etcd: EtcdCluster, tmp_path: Path
 ) -> None:
+    """A forced failover shows the data loss, asks to confirm, blocks the old site, and switches."""
     person = ScriptedOperator("b")
     with two_sites(etcd, node, standby=()) as two:
         done = promote(two, person, tmp_path)
@@ -128,6 +129,7 @@ def test_forced_site_promotion_retries_after_a_concurrent_leader_election(
 def test_failover_loss_report_is_not_read_from_a_node_whose_disk_was_replaced(
     etcd: EtcdCluster, tmp_path: Path
 ) -> None:
+    """A forced failover does not take its list of lost payments from a node with a swapped disk."""
     with two_sites(etcd, node, standby=()) as two:
 
         def back_with_a_new_disk(count: int) -> None:
@@ -281,6 +283,7 @@ def test_failover_loss_report_prefers_the_replica_with_the_most_recent_log() -> 
 
 
 def test_promotion_puts_surviving_replicas_in_sync_and_discards_the_old_sites_disks() -> None:
+    """A forced failover keeps the responding standby replicas and discards the old site's."""
     fencing = split_by_site({name: promise(name) for name in ("a1", "a2", "b1", "b2")}, SITES, "b")
     ends, configuration = plan_promotion(DEGRADED, "b", fencing, replicas("a3"))
     assert ends.survivors == configuration.active_set == replicas("b1", "b2")
@@ -300,6 +303,7 @@ def test_promotion_puts_surviving_replicas_in_sync_and_discards_the_old_sites_di
 def test_forced_promotion_is_refused_when_impossible_or_unnecessary(
     configuration: Configuration | None, to: str, words: str
 ) -> None:
+    """The pre-check of a failover with data loss refuses one that cannot work or is not needed."""
     with pytest.raises(SwitchRefused, match=words):
         check_loss(configuration, to)
     assert check_loss(DEGRADED, "b") == DEGRADED

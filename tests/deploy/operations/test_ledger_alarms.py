@@ -20,6 +20,7 @@ def cluster_with(index_used, *, leads=True):
     [(0.799, True, []), (0.8, True, ["80%"]), (1.02, True, ["102%"]), (0.9, False, [])],
 )
 def test_reference_number_alarm_starts_at_80_percent_on_the_leader(index_used, leads, expected):
+    """An alarm fires once the leader has used 80% of the available payment reference numbers."""
     raised = alarms(cluster_with(index_used, leads=leads))
     low = [each for each in raised if each.kind == "reference-numbers-low"]
     assert [each.sentence.split()[0] for each in low] == expected
@@ -31,6 +32,7 @@ def test_low_reference_numbers_alarm_is_not_counted_as_a_cluster_fault():
 
 
 def test_outage_alarm_names_backup_restore_when_no_node_is_reachable():
+    """With every node unreachable, the outage alarm suggests `kessai backup restore`."""
     first = alarms(ClusterStatus(topology.load(topology.DEFAULT), {"a1": None}))[0]
     assert first.kind == "unavailable"
     assert "kessai backup restore" in first.sentence

@@ -71,6 +71,7 @@ ROLL = "restart a2, restart a3, restart a1"
     ],
 )
 def test_reconfiguration_steps_keep_a_quorum_and_end_at_the_new_topology(new, down, steps):
+    """Planning a topology change yields the expected ordered steps, ending at the new topology."""
     plan = make_plan(status(down=down), new, "me")
     assert text(plan) == steps
     assert replace(plan, done=len(plan.steps)).current == new
@@ -111,6 +112,7 @@ def test_reconfiguration_detects_an_outdated_topology_file():
 
 
 def test_postgres_reconfiguration_may_stop_one_of_two_nodes():
+    """On PostgreSQL, moving one of only two nodes is allowed, although the plan stops it."""
     old, new = (topology(n, postgres=Postgres("host=127.0.0.1")) for n in ("a1 a2", "a1 a2'"))
     assert text(make_plan(status(old), new, "me")) == "stop a2, configure, start a2, restart a1"
 

@@ -83,6 +83,7 @@ def test_a_lost_node_and_etcd_member_are_replaced_at_a_new_address(local):
 
 
 def test_reconfigure_replaces_the_leader_node_after_an_interrupted_attempt_is_undone(local):
+    """After an interrupted `reconfigure` is reverted, a new one can replace the leader node."""
     local.shell("sed -E 's/a1/a4/; s/:7([123])01/:7\\104/' old.toml > new.toml")
     kill_at(local, "restart")
     assert "unfinished change" in local.shell("./kessai reconfigure --to old.toml", status=1)

@@ -103,6 +103,7 @@ def leader(monkeypatch):
 
 
 def test_only_an_explicit_empty_list_removes_all_service_windows(file, leader, capsys):
+    """An empty schedule file is rejected; only `window = []` deletes all planned maintenance."""
     file.write_text("# nothing\n")
     with pytest.raises(click.ClickException, match=r"window = \[\]"):
         cli.apply.callback(None, file)

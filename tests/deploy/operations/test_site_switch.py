@@ -88,6 +88,7 @@ def test_switchover_is_refused_with_only_one_site(etcd: EtcdCluster) -> None:
 
 
 def test_switchover_is_written_directly_to_etcd_without_a_leader(etcd: EtcdCluster) -> None:
+    """With no leader reachable, `site switch` changes the active site by writing to etcd itself."""
     with two_sites(etcd, following, silent=A_SITE) as two:
 
         def report(line: str) -> None:

@@ -11,6 +11,7 @@ from tests.deploy.small import status
 
 @pytest.mark.parametrize(("silent_ms", "raised"), [(15_000, False), (15_001, True)])
 def test_asynchronous_standby_raises_an_alarm_after_three_missed_batches(silent_ms, raised):
+    """An alarm fires if a standby replicated in periodic batches is silent for three periods."""
     peers = (
         PeerStatus("a2", "da2", True, 0, 3, "a", "streaming"),
         PeerStatus("b1", "db1", False, 1, silent_ms, "b", "probing"),

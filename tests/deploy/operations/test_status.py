@@ -128,6 +128,7 @@ def test_replaced_disk_is_not_in_sync_while_the_old_disk_is_a_member() -> None:
 
 @pytest.mark.parametrize(("disk_id", "in_sync"), [("da3", True), ("", True), ("new", False)])
 def test_node_is_not_in_sync_if_the_leader_sees_a_different_disk_id(disk_id, in_sync) -> None:
+    """A node is out of sync if its disk is not the one recorded in the in-sync replica set."""
     leader = status("a1", "leader", peers=(PeerStatus("a3", disk_id, True, 0, 3),))
     assert ("a3" in leader.in_sync_nodes) is in_sync
     assert replication_gaps(leader, ONE) == ("" if in_sync else "a3 in sync")
@@ -141,6 +142,7 @@ def text(part: Table) -> list[list[str]]:
 
 
 def test_reported_leader_is_the_serving_node_with_the_highest_epoch() -> None:
+    """If two nodes claim leadership, status picks the newer term; a non-serving one is ignored."""
     assert leader_of({**cluster(), "a1": status("a1", "leader", serving=False)}) is None
     leader = leader_of({**cluster(), "a2": status("a2", "leader", epoch=6)})
     assert leader is not None
@@ -225,6 +227,7 @@ def test_redundancy_alarms_state_the_effect_of_one_more_failure() -> None:
 
 
 def test_silent_coordinators_and_failover_proposals_raise_alarms() -> None:
+    """Alarms name failover monitors that stopped reporting, and any proposed site switch."""
     reports = (
         report("a", at_ms=NOW_MS - 12_000, proposal="switch to c"),
         report("b", proposal="switch to b: site a has served nobody for 1300 ms"),
@@ -315,6 +318,7 @@ def test_status_labels_an_asynchronous_standby_and_its_batch_lag_raises_no_alarm
 
 
 def test_services_missing_at_the_active_site_raise_an_alarm() -> None:
+    """If the active site supports only some payment methods, an alarm lists the refused ones."""
     leader = replace(
         status("b1", "leader"), active_site="b", in_sync=("b1/db1",), copies_min=1, mode="degraded"
     )
@@ -328,6 +332,7 @@ def test_services_missing_at_the_active_site_raise_an_alarm() -> None:
 
 
 def test_sustained_load_shedding_is_an_alarm_and_past_shedding_is_not():
+    """A node rejecting requests from overload raises an alarm; one that recovered does not."""
     assert alarms(seen(both(shed=9, overloaded=True))) == ["a1 is overloaded and is shedding load"]
     assert alarms(seen(both(shed=9))) == []
 
@@ -388,6 +393,7 @@ def test_alarms_have_codes_and_a_japanese_summary(run_status):
     ("reach", "code"), [(Reach.SILENT, "standby-down"), (Reach.ANSWERS, "standby-out-of-sync")]
 )
 def test_alarms_distinguish_a_lost_standby_site_from_a_lost_link(reach, code):
+    """An unreachable standby site gets a different alarm if a third site can still reach it."""
     statuses = both() | dict.fromkeys(("b1", "b2", "b3"))
     statuses["a1"] = replace(statuses["a1"], standby_in_sync=(), mode="degraded")
     witness = report("witness", nodes=(NodeObservation("b1", "b", reach, 9000),))

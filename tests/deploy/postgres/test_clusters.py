@@ -89,6 +89,7 @@ def test_operator_commands_work_on_postgres_with_the_first_node_down(checkout):
 
 
 def test_postgres_standby_is_recloned_and_the_cluster_survives_restarts(checkout):
+    """A PostgreSQL cluster keeps its payment through a standby rebuild and restarts."""
     checkout.shell("./kessai up -t postgres-3node; ./kessai pay --service credit --amount 100")
     book = Runbook("database", (), checkout)
     assert "Leader" in book.inline("kessai patronictl list")

@@ -67,6 +67,7 @@ OWN_DATABASE = replace(
     ],
 )
 def test_database_status_determines_the_alarms_and_the_console_severity(status, codes, level):
+    """Each PostgreSQL health state gives the expected alarm codes and web console severity."""
     assert [each.kind for each in alarms(status)] == codes
     assert page(ConsoleSnapshot(status), TrafficHistory())["answer"]["level"] == level
 
@@ -101,6 +102,7 @@ def test_rolling_restart_handles_the_host_of_the_postgres_primary_last():
 
 
 def test_drills_treat_the_postgres_primary_with_the_newest_timeline_as_the_leader():
+    """If two PostgreSQL servers claim to be primary, fault tests take the newer as leader."""
     deposed = {"a1": PatroniMember("running", "primary", 1)}
     leader = leader_of(with_database_roles(TOPOLOGY, cluster().statuses, MEMBERS | deposed))
     assert (leader.node, leader.epoch, leader.settled) == ("a2", 2, 6)

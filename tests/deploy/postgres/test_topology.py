@@ -113,6 +113,7 @@ def test_files_named_in_the_postgres_dsn_are_copied_to_the_host(tmp_path):
     ],
 )
 def test_embedded_only_command_on_postgres_names_the_database_tool_to_use(tmp_path, command, tool):
+    """On PostgreSQL, a command meant for the built-in storage fails and names the tool to use."""
     result = kessai(*command.split(), "-t", str(edited(tmp_path, "")))
     assert result.exit_code != 0
     assert tool in result.output

@@ -14,6 +14,7 @@ def yen(text):
 
 
 def test_10001_sales_are_listed_once_each_while_more_arrive(harness):
+    """Paging through 10,001 sales in a browser shows each exactly once while new sales arrive."""
     terminals, sold = ("T1", "T2", "T3"), {}
 
     def sell(numbers):

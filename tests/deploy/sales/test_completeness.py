@@ -16,6 +16,7 @@ WARNING = 'id="incomplete"'
 
 
 def test_sales_are_marked_or_refused_while_no_leader_confirms_them(tmp_path, monkeypatch):
+    """With no leader, sales pages warn of incomplete data, and CSV export needs an opt-in."""
     monkeypatch.setattr(app, "_DOWNLOAD_WAIT_S", 0)
     with open_harness(tmp_path) as harness:
         key = harness.pay(100).key
@@ -55,6 +56,7 @@ WRITERS = [node(name, "writer", serving=True) for name in ("a1", "a2")]
 def test_day_is_complete_only_from_a_node_that_has_every_acknowledged_payment(
     monkeypatch, statuses, unconfirmed, expected
 ):
+    """A day's sales are labelled complete only if read from a node known to have every payment."""
     cluster = topology()
     by_name = {each.node: each for each in statuses}
     names = {each.peers: each.name for each in cluster.nodes}

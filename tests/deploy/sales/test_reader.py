@@ -92,6 +92,7 @@ def test_sales_as_of_time_equals_the_snapshot_time_after_a_replica_installs_a_sn
 
 
 def test_terminals_are_scanned_again_after_a_replica_installs_a_snapshot(tmp_path, monkeypatch):
+    """The sales reader rebuilds its cached terminal list after the replica loads a snapshot."""
     ahead, _, _ = settled_and_flushed(tmp_path / "ahead", 3)
     behind, listener, _ = settled_and_flushed(tmp_path / "behind", 1)
     reader = sales.SalesReader(behind)
@@ -112,6 +113,7 @@ def test_terminals_are_scanned_again_after_a_replica_installs_a_snapshot(tmp_pat
 
 @pytest.mark.soak
 def test_postgres_standby_that_is_behind_is_read_only_without_a_primary_and_is_marked(tmp_path):
+    """Sales come from a lagging PostgreSQL standby, flagged stale, only if the primary is down."""
     with PostgresServer(tmp_path) as primary:
         schema.initialise(primary.dsn(), CLUSTER)
         primary.execute(

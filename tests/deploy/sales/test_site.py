@@ -139,6 +139,7 @@ def test_a_merchant_sees_only_its_own_data_on_a_terminal_that_changed_hands(harn
 
 
 def test_sales_between_two_of_another_merchant_on_the_same_terminal_are_shown(harness):
+    """If merchants A, B, then A again sell on one terminal, B sees exactly its own sale."""
     keys = []
     for merchant in ("M0001", "M2", "M0001"):
         keys.append(harness.pay(100, merchant_id=merchant).key)
@@ -226,6 +227,7 @@ def test_sales_site_reuses_node_connections_until_its_certificate_is_renewed(tmp
 def test_sales_site_ignores_the_topology_of_another_cluster_with_the_same_name(
     tmp_path, monkeypatch
 ):
+    """The sales website ignores a same-named topology with another certificate directory."""
     before, after = (replace(topology(), tls=str(tmp_path)) for _ in range(2))
     monkeypatch.setattr(Folder, "topology", lambda folder: after)
     other = replace(before, tls=str(tmp_path / "other"))

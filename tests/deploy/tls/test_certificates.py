@@ -78,7 +78,10 @@ def test_issuing_a_certificate_never_overwrites_that_of_another_holder(tmp_path:
 
 
 def test_revoke_rejects_a_malformed_holder_name() -> None:
-    """Otherwise the command would report a terminal as revoked that is not."""
+    """`certificates revoke` exits with 2 if the name of the certificate's owner is malformed.
+
+    Otherwise the command would report a terminal as revoked that is not.
+    """
     for holder in ("terminal/M42", "terminal/T7/M42/", "till/M42/T7", "node"):
         assert run("revoke", holder, "-t", "one-site-3node").exit_code == 2
 
@@ -151,6 +154,7 @@ def test_certificate_renewal_changes_no_file_if_the_revocation_list_is_unavailab
 
 
 def test_revoke_warns_that_etcd_ignores_it_and_renew_skips_revoked_certificates(cli, tmp_path):
+    """Revoking an etcd client certificate warns that etcd ignores it; renew skips revoked ones."""
     topology, saved = load(tmp_path / "cluster.toml"), tmp_path / "tls/revoked.json"
     stolen = Path(cli("issue", "terminal/M42/T7").strip())
     first, second = (
@@ -175,6 +179,7 @@ def test_revoke_warns_that_etcd_ignores_it_and_renew_skips_revoked_certificates(
 
 
 def test_tls_setting_off_and_tilde_are_not_taken_as_literal_directory_names(tmp_path, monkeypatch):
+    """`tls = "off"` or `"~/certs"` never creates a directory literally named `off` or `~`."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     sample = (ROOT / "deploy/topologies/one-site-3node.toml").read_text()
@@ -187,6 +192,7 @@ def test_tls_setting_off_and_tilde_are_not_taken_as_literal_directory_names(tmp_
 
 @given(st.sampled_from(Role), st.text("aZ7-/.*# ", max_size=8))
 def test_accepted_certificate_holder_name_round_trips_without_path_traversal(role, name):
+    """A valid certificate owner name reparses to itself and stays inside the TLS directory."""
     with suppress(InputError):
         holder = parse_holder(f"{role.upper()}/{name}")
         assert parse_holder(str(holder)) == holder
@@ -210,6 +216,7 @@ def sale(shop: str, terminal: str, stan: int) -> pb.SettleRequest:
 
 
 def test_gateway_is_limited_to_its_own_terminals_and_its_call_rate(tmp_path: Path) -> None:
+    """A gateway's calls are refused for terminals not assigned to it, or over its rate limit."""
     made_of = small.topology("gates")
     made_of = replace(
         made_of,

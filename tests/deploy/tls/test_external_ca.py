@@ -235,7 +235,10 @@ kessai.main()
 
 @pytest.mark.soak
 def test_certificate_runbook_works_as_written(tmp_path):
-    """The runbook's commands are run with only the ports and state directory changed."""
+    """All shell commands of the certificate runbook succeed when run in order.
+
+    The runbook's commands are run with only the ports and state directory changed.
+    """
     sample = "deploy/topologies/one-site-3node.toml"
     topology = small.on_free_ports(pki.ROOT / sample)
     (tmp_path / sample).parent.mkdir(parents=True)

@@ -51,6 +51,7 @@ def test_processes_are_listed_by_failure_domain() -> None:
 
 
 def test_generated_node_and_coordinator_settings_load_unchanged(tmp_path: Path) -> None:
+    """Settings generated for a node or a failover monitor are equal after saving and loading."""
     loaded = topology.load(topology.DEFAULT)
     file = tmp_path / "settings.json"
     made = loaded.coordinator_settings("cw")
@@ -187,6 +188,7 @@ def test_two_site_topology_may_omit_coordinators_and_vary_network_switch_counts(
 
 
 def test_legacy_topology_differs_from_the_default_only_in_redundancy() -> None:
+    """The legacy topology has the default timings, but fewer nodes and manual failover."""
     old, new = topology.load(LEGACY), topology.load(topology.DEFAULT)
     assert old.timings == new.timings
     assert old.limits == new.limits
@@ -204,6 +206,7 @@ def test_legacy_topology_differs_from_the_default_only_in_redundancy() -> None:
 def test_generated_settings_carry_batch_interval_services_and_network_paths(
     mine: Path, tmp_path: Path
 ) -> None:
+    """A topology's replication interval, payment methods and extra IPs reach node settings."""
     text = LEGACY.read_text().replace(
         'metrics = "127.0.0.1:7311"', 'metrics = "127.0.0.1:7311"\npaths = ["198.18.2.1"]'
     )
@@ -260,6 +263,7 @@ def test_topologies_of_the_first_release_load(name, caplog):
 
 
 def test_first_release_topology_keeps_its_observe_only_mode_and_explicit_timings(mine):
+    """An old topology file with `observe-only` failover keeps that mode and its timings."""
     text = (RELEASED / "renewed-3node.toml").read_text()
     mine.write_text(text.replace('"automatic"', '"observe-only"'))
     switching = topology.load(mine).coordinator_settings("ca").switching

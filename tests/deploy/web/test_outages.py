@@ -50,6 +50,7 @@ def test_failover_under_load_is_reported_instead_of_a_longer_idle_pause(downtime
 
 
 def test_failover_before_the_console_started_is_found_from_events():
+    """The web console derives the downtime of an earlier failover from the event history."""
     commits = traffic((0, 10_000), (11_300, 20_000))
     assert observe(commits, first_poll_ms=30_000, takeovers_ms=[11_250]) == 1.3
 

@@ -36,6 +36,7 @@ from tests.deploy.web.pages import (
 def test_console_survives_leader_loss_and_warns_when_its_updates_stop(
     tmp_path: Path, sites: int
 ) -> None:
+    """The web console shows the new leader after a kill, and warns once its own server stops."""
     layout = two_sites("pages") if sites == 2 else topology("pages")
     if sites == 1:
         layout = replace(layout, etcd=layout.etcd[:1])

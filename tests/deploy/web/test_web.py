@@ -33,6 +33,7 @@ def traffic_history(*busy: tuple[float, float], rate: int = 100) -> TrafficHisto
 
 
 def test_traffic_history_gives_per_second_rates_and_latency_percentiles() -> None:
+    """The web console computes request rate and latency percentiles from node counters."""
     made = traffic_history((10, 0))
     made.sample_latency(NOW_MS - 1000, "a1", [0] * 13)
     made.sample_latency(NOW_MS, "a1", [0, 0, 90, 0, 0, 0, 10, 0, 0, 0, 0, 0, 0])
