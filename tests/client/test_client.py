@@ -223,6 +223,7 @@ async def test_refused_retry_raises_outcome_unknown_if_an_earlier_attempt_may_ha
 
 
 async def test_wrong_address_leaves_no_payment_pending(connect):
+    """A sale sent to an address where nothing listens fails, and is not kept for a later retry."""
     client = connect(free_addresses(1), retry=RetryPolicy(deadline_ms=50))
     with pytest.raises(kessai.UnavailableError, match="check the address"):
         await client.sale(500, CARD)
@@ -299,6 +300,8 @@ async def test_sale_that_reuses_a_key_after_journal_loss_is_rejected_as_key_reus
 
 
 async def test_a_sale_that_a_proxy_sent_twice_is_approved(connect, fake_api):
+    """If a proxy duplicates a sale, the client accepts the replayed response as its approval."""
+
     def settle_twice(_, key, *rest):
         fake_api.respond(key, *rest)
         fake_api.ledger[key].settled_at_ms = int(time.time() * 1000)

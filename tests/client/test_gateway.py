@@ -92,6 +92,7 @@ async def test_gateway_runs_a_business_day_without_files(gateway, terminal, tmp_
 
 
 async def test_resume_settles_a_request_that_was_stored_but_never_sent(gateway, terminal):
+    """Resuming a payment that the caller saved but never sent charges it exactly once."""
     stored = build(terminal=terminal).to_json()
     first, second = [await gateway.resume(Request.from_json(stored)) for _ in range(2)]
     assert (first.rrn, second.replayed) == (second.rrn, True)
@@ -209,6 +210,7 @@ def test_threads_settle_every_terminal_once_across_a_leader_kill(tls_cluster):
 
 
 async def test_gateway_shares_channels_and_keeps_no_state_per_terminal(connect, fake):
+    """Paying for 200 more terminals does not grow the gateway's objects or connections to match."""
     gateway = connect(fake.endpoints[0])
 
     async def objects_after_sales(numbers):
@@ -306,6 +308,7 @@ def test_request_builder_rejects_a_card_number_a_mistyped_date_and_an_unknown_op
 
 
 def test_stored_request_format_is_stable():
+    """A payment request serialises to a fixed JSON string, and parses back from it unchanged."""
     stored = (
         '{"merchant":"M1","terminal":"T1","business_date":20261123,"stan":1,"service":1,"type":3,'
         '"amount_minor":500,"card_token":"tok-0001","memo":"注文"}'

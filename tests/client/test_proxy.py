@@ -107,6 +107,7 @@ async def test_sale_through_a_tunnel_is_approved_with_tls(connect, tls_cluster, 
 
 
 def test_nodes_list_their_cluster_id(tls_cluster, follower, tmp_path):
+    """Node discovery through a follower returns the cluster's id, which the client caches."""
     tls, cache = directory(tls_cluster.topology).tls, tmp_path / "nodes.json"
     with kessai.Gateway(follower, tls=tls, retry=PATIENT, node_cache=cache) as gateway:
         gateway.totals(merchant="M1", terminal="T1")

@@ -73,6 +73,7 @@ class RetryHarness:
 
 @pytest.mark.parametrize("event", [Responded(), Refused(), GiveUp()])
 def test_retries_end_after_a_response_a_refusal_or_giving_up(event: Event) -> None:
+    """The client stops retrying once a request is answered, refused or abandoned by the caller."""
     harness = RetryHarness()
     assert harness.step(event) is None
     assert harness.state.done
@@ -136,6 +137,7 @@ def test_client_tries_the_next_node_after_a_failure_without_a_leader_hint() -> N
 
 
 def test_retry_after_delay_is_honoured_once_before_trying_the_next_node() -> None:
+    """The client waits out a node's retry-after delay once, then moves on if told to wait again."""
     harness = RetryHarness()
     wait = harness.step(AttemptFailed(retry_after_ms=150))
     assert wait == WaitUntil(harness.now_ms + 150)
@@ -153,6 +155,7 @@ def test_retry_after_delay_is_honoured_once_before_trying_the_next_node() -> Non
     ],
 )
 def test_backoff_doubles_but_stays_within_the_elapsed_time(random, attempt_ms, expected) -> None:
+    """The wait between retries doubles, but is capped by how long the request has taken so far."""
     harness = RetryHarness(random=random)
     waits = []
     for _ in range(4):

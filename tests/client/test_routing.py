@@ -46,6 +46,7 @@ def fail_step(step):
 
 
 def test_failed_node_discovery_keeps_the_addresses_from_a_concurrent_one(fake, channels, tmp_path):
+    """A node discovery that fails does not erase the addresses that a parallel one found."""
     with tunnel(fake.endpoints[0]) as address:
         view = cluster.ClusterView(address, channels, PATIENT, None, tmp_path / "nodes.json")
         slow = view.connect()
@@ -131,6 +132,7 @@ def test_client_returns_to_its_seed_if_the_nodes_belong_to_another_cluster(fake,
 
 
 def test_restarted_client_warns_of_a_recreated_cluster(fake, tmp_path, caplog):
+    """The client logs a warning if the cluster's id differs from the one cached by its last run."""
     cache = tmp_path / "nodes.json"
     for stan, fake.cluster_id in enumerate(["c1", "", "c1", "c2"], start=1):
         assert caplog.text == ""
@@ -163,6 +165,7 @@ async def test_client_reconnects_if_the_load_balancer_picks_a_leaderless_node(fa
 
 
 def test_client_retries_direct_node_addresses_after_a_call_through_the_proxy_fails(fake, channels):
+    """If its proxy is down, the client pays via node addresses that were unreachable before."""
     with tunnel(fake.endpoints[0]) as address:
         view = cluster.ClusterView(address, channels, PATIENT, None, None)
         connect = view.connect()

@@ -38,7 +38,10 @@ def test_builders_reject_a_datetime_because_its_date_depends_on_the_time_zone():
 
 
 def test_stored_request_with_an_unknown_field_is_not_loaded():
-    """Without its brand, a settled payment would be rejected as KEY_REUSED."""
+    """Loading a saved request with a misspelt JSON field raises an error that names the field.
+
+    Without its brand, a settled payment would be rejected as KEY_REUSED.
+    """
     stored = build(brand="visa").to_json().replace('"brand"', '"Brand"')
     with pytest.raises(ValueError, match="Brand"):
         Request.from_json(stored)

@@ -93,6 +93,7 @@ def test_events_follow_prints_each_event_once_across_an_outage(monkeypatch):
 
 
 def test_lab_clean_removes_leftovers_and_keeps_a_run_in_progress(tmp_path, monkeypatch):
+    """`kessai lab clean` removes a dead run's processes and data, but not a live run's data."""
     monkeypatch.setattr("deploy.cli.lab.RUNS", tmp_path)
     killed, active = Folder(tmp_path / "killed"), Folder(tmp_path / "active")
     for folder in (killed, active):
@@ -155,10 +156,12 @@ def test_deprecated_planted_option_forwards_to_the_mutants_command(old, new, mon
     ],
 )
 def test_conflicting_options_are_usage_errors(line, status):
+    """`sim` and `drill run` exit with a usage error on conflicting or missing arguments."""
     assert kessai(*line.split()).exit_code == status
 
 
 def test_model_json_reports_a_violation(monkeypatch):
+    """`kessai model --json` exits 1 and prints the violated property and its counterexample."""
     found = SpinResult(9, 12, 3, 1.0, 0.1, True, "agreement", (), ("a1 commits",))
     monkeypatch.setattr("loadtest.cli.model.spin_binary", Mock())
     monkeypatch.setattr("loadtest.cli.model.explore", lambda *arguments: found)

@@ -56,6 +56,7 @@ def test_old_drill_file_parses_to_equivalent_steps_and_a_default_rate_of_300(wri
 
 
 def test_heal_step_in_the_current_drill_format_heals_all_faults():
+    """A drill file's `heal` step without a target parses as the step that undoes all faults."""
     assert from_plain({"title": "t", "steps": [{"do": "heal"}]}).steps == (Heal(),)
 
 

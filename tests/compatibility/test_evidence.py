@@ -51,6 +51,7 @@ def test_verify_and_report_commands_reproduce_results_of_earlier_releases(releas
     ],
 )
 def test_verify_command_rejects_old_drill_results_edited_and_rehashed(file, old, new, tmp_path):
+    """Verification detects edits to an old release's drill results, even with updated checksums."""
     path = unpack(FIRST, "evidence", tmp_path) / file
     path.write_bytes(path.read_bytes().replace(old.encode(), new.encode()))
     bundle.seal(tmp_path, bundle.read_manifest(tmp_path))

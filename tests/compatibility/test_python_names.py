@@ -18,6 +18,7 @@ from tests.compatibility.releases import FIRST, unpack
 
 
 def test_deprecated_functions_still_read_check_and_seal_drill_results(tmp_path):
+    """The old Python API still loads a drill's result files, checks them and checksums them."""
     found = evidence.read(unpack(FIRST, "evidence", tmp_path))
     assert isinstance(found, Evidence)
     findings = ask_all(PANEL, found)

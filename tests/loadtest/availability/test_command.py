@@ -40,6 +40,7 @@ def test_an_estimate_that_omits_most_of_the_year_is_marked_as_unusable(tmp_path)
 
 
 def test_estimate_takes_topologies_and_failover_times_from_review_results(tmp_path):
+    """The availability estimate uses a review's failover times only for the same topology."""
     stored = MeasuredTopology("mine", find("one-site-3node"), {"leader": Measurement((7,))})
     save_measurements(tmp_path / "measurements.json", [stored])
     assert inputs("--results", tmp_path)["failover.leader_s"]["value"] == 7

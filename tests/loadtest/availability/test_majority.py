@@ -77,6 +77,7 @@ def test_disaster_during_a_link_failure_loses_no_payment():
 
 
 def test_destruction_of_every_location_loses_payments_since_the_last_backup(untruncated):
+    """The modelled data loss rate matches the chance that all three sites are destroyed."""
     values = only(disaster__per_year=1, disaster__duration_s=100 * HOUR)
     model, d = Model(MajorityRules(layout()), values), share_down(1, 100 * HOUR)
     events = model.loss_events(model.chain.solve(values)[1], values)

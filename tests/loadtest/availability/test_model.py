@@ -102,6 +102,7 @@ def test_modelled_server_failures_do_not_cancel_planned_stops(per_year):
 
 @pytest.mark.parametrize("per_year", [12, 365, 2000])
 def test_downtime_from_planned_stops_is_their_count_times_their_duration(per_year):
+    """Modelled yearly downtime from planned stops is their number times their length."""
     values = only(planned_stop__per_year=per_year, planned_stop__duration_s=3 * HOUR)
     model = Model(QuorumLogRules(find("one-site-3node")), values)
     assert model.downtime_s(values) == pytest.approx(per_year * 3 * HOUR)
@@ -110,6 +111,7 @@ def test_downtime_from_planned_stops_is_their_count_times_their_duration(per_yea
 
 
 def test_an_assumptions_file_takes_only_the_documented_tables(tmp_path):
+    """An availability assumptions file with an unknown top-level key is refused, naming the key."""
     path = tmp_path / "ours.toml"
     path.write_text("defaulted = []")
     with pytest.raises(InputError, match=r"unknown key 'defaulted'.*failover$"):
@@ -132,6 +134,8 @@ def test_manual_failover_downtime_and_loss_match_the_closed_forms():
 
 
 def test_a_synchronous_standby_loses_payments_only_to_a_disaster_while_it_is_out_of_sync():
+    """The model loses payments only if a site is destroyed while its standby is cut off."""
+
     def lost(**given):
         model = Model(QuorumLogRules(find("renewed-3node")), values := only(**given))
         return model.lost_payments(model.chain.solve(values)[1], values)
@@ -160,6 +164,7 @@ def test_modelled_downtime_rises_when_an_etcd_member_shares_a_host_with_a_node()
 
 
 def test_estimate_uses_measured_failover_times_and_its_causes_sum_to_the_downtime():
+    """The availability estimate uses measured failover times, and its downtime by cause adds up."""
     measured = {"leader": Measurement((10, 30), "runs/1.html"), "site": Measurement(())}
     found = estimate("<x>", find("one-site-3node"), DEFAULTS, measured)
     by_cause = {each.causes: each.downtime_s for each in found.contributors}

@@ -18,6 +18,7 @@ def file(tmp_path):
 
 
 def test_assumption_override_changes_only_the_named_topology_and_key(file):
+    """A failure rate set for one topology changes no other topology and no other assumption."""
     own = shutil.copy(FOLDER / "one-site-3node.toml", file.with_name("mine.toml"))
     file.write_text(
         '[node]\nper_year = 3\nduration_s = "2h"\nmeasured = "log"\n'

@@ -29,6 +29,7 @@ WITNESS, ETCD_A = Fault("etcd", "witness"), Fault("etcd", "a")
     ],
 )
 def test_patroni_model_picks_the_expected_leader_after_failures(faults, in_sync, serving_in):
+    """After each set of faults, the Patroni model has the right serving site and replicas."""
     state = TWO_SITES.healthy()
     for fault in faults:
         state = TWO_SITES.react(state.with_fault(fault))
@@ -45,6 +46,7 @@ def test_two_node_patroni_model_matches_the_closed_forms():
 
 
 def test_only_failures_of_the_primary_or_a_synchronous_standby_pause_payments():
+    """The Patroni model counts downtime only if the primary or a synchronous standby fails."""
     values = only(node__per_year=1, failover__leader_s=20, failover__follower_s=1)
     assert Model(TWO_SITES, values).downtime_s(values) == pytest.approx(20 + 3, rel=0.01)
 

@@ -322,6 +322,7 @@ def test_bench_measures_a_real_cluster_and_the_no_op_server(
 
 @pytest.mark.soak
 def test_bench_runs_the_overload_experiment_on_a_cluster_and_its_baseline(tmp_path, monkeypatch):
+    """`kessai bench --mode overload` targets twice peak load and reports both builds' goodput."""
     monkeypatch.setattr(loadtest.bench.clusters, "STATE", tmp_path)
     options = "-t one-site-3node --mode overload --rounds 1 --seconds 1 --overload-seconds 5"
     options += " --warm-up 0 --node-cpu 0.2 --connections 8 --json"

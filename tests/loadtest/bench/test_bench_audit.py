@@ -19,6 +19,7 @@ def run(tmp_path, monkeypatch):
 
 
 def test_audit_benchmark_measures_every_ledger_size_in_every_round(run):
+    """The ledger audit benchmark reports one timing per round for each requested ledger size."""
     result = run("--records 10 --records 50 --changes 30 --rounds 2 --full --json")
     ledgers = json.loads(result.stdout)["ledgers"]
     assert [(each["records"], len(each["routine_s"])) for each in ledgers] == [(10, 2), (50, 2)]
@@ -37,6 +38,7 @@ def test_benchmark_refuses_ledger_sizes_that_do_not_fit_on_the_disk(run):
 
 
 def test_audit_benchmark_traffic_updates_old_ledger_records(tmp_path):
+    """The ledger audit benchmark's traffic includes refunds, so it changes existing ledger rows."""
     replica = _Replica(tmp_path / "a1", 20)
     replica.settle(40)
     totals = json.loads(replica._store.audit(0).result().totals_json)

@@ -61,6 +61,7 @@ def test_real_etcd_stores_new_sales_and_rejects_a_repeated_one(tmp_path, monkeyp
 
 @pytest.mark.soak
 def test_round_trip_option_delays_etcd_the_cluster_and_its_baseline():
+    """`kessai bench --rtt-ms 100` makes median latency at least 100 ms for etcd and Kessai."""
     options = "-t renewed-3node --etcd --rtt-ms 100 --mode rate --rate 10 --rounds 1 --seconds 1"
     command = [sys.executable, PROJECT / "kessai.py", "bench", *options.split(), "--warm-up", "0"]
     output = subprocess.run(

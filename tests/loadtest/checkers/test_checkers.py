@@ -124,6 +124,7 @@ def failed_checkers(given: Evidence) -> set[str]:
 
 
 def test_correct_request_history_and_ledgers_pass_all_checkers(generated: Path) -> None:
+    """Every consistency checker passes a run whose request log and replica ledgers are correct."""
     findings = findings_by_checker(bundle.read(generated))
     assert {name: found.problems for name, found in findings.items()} == dict.fromkeys(
         checkers(), ()
@@ -379,6 +380,7 @@ def test_not_found_error_for_an_acknowledged_payment_is_a_stale_read(folder: Pat
 def test_conservation_checker_fails_if_a_ledger_total_is_off_by_one(
     folder: Path, kind: str, column: str
 ) -> None:
+    """The checker that balances the books fails if one stored ledger total is off by one."""
     given = alter_all_ledgers(folder, change_first(of_kind(kind), plus(column)))
     assert failed_checkers(given) == {"conservation"}
     assert len(findings_by_checker(given)["conservation"].problems) == 3
@@ -418,6 +420,7 @@ def test_dcc_follow_up_outside_the_currency_offer_fails_the_conservation_checker
 def test_double_coupon_redemption_or_excess_refund_fails_conservation(
     folder: Path, change: Change, words: str
 ) -> None:
+    """The checker that balances the books reports a coupon used twice or an excessive refund."""
     found = findings_by_checker(alter_all_ledgers(folder, change))["conservation"]
     assert words in " ".join(found.problems)
 
@@ -453,6 +456,7 @@ def test_export_row_missing_from_one_replica_is_a_divergence(
 def test_mismatched_or_failed_ledger_audit_is_reported_as_replica_divergence(
     folder: Path, change: tuple[str, str]
 ) -> None:
+    """The replica comparison fails if one replica's ledger self-check fails or disagrees."""
     path = folder / bundle.REPLICAS
     path.write_text(path.read_text().replace(*change, 1))
     assert failed_checkers(bundle.read(folder)) == {"divergence"}
@@ -554,6 +558,8 @@ def test_lagging_replica_with_a_conflicting_entry_is_a_divergence(folder: Path) 
 
 
 def test_discarded_replica_is_excluded_from_the_divergence_check(folder: Path) -> None:
+    """A replica discarded by a forced failover may have a different log and fail no check."""
+
     def fork(line: Json) -> Json:
         """Replace a log entry's hash with zeros."""
         return line | {"hash": "00" * 32} if line["kind"] == "entry" else line
@@ -581,6 +587,8 @@ def test_checkers_return_unknown_if_an_in_sync_ledger_is_missing(folder: Path) -
 def test_checker_that_crashes_or_examines_nothing_returns_unknown(
     generated: Path,
 ) -> None:
+    """A consistency checker that raises or examines no data reports "unknown", not "pass"."""
+
     def crash(_: Evidence) -> CheckResult:
         raise ZeroDivisionError("oops")
 
@@ -637,6 +645,7 @@ def payment(stan, service, kind, **fields):
 
 
 def test_points_awarded_twice_for_one_receipt_fail_conservation(tmp_path, monkeypatch):
+    """The checker that balances the books reports loyalty points awarded twice for one sale."""
     sale = payment(1, Service.DCC, Type.SALE, dcc=Dcc(667, "USD", "0.00667"))
     earns = [payment(stan, Service.POINT, Type.EARN, original_key=sale.key) for stan in (2, 3)]
     assert conservation_after(tmp_path / "correct", sale, *earns).verdict is Verdict.PASS
@@ -647,6 +656,7 @@ def test_points_awarded_twice_for_one_receipt_fail_conservation(tmp_path, monkey
 def test_conservation_checker_fails_if_closed_totals_hold_another_merchants_sales(
     tmp_path, monkeypatch
 ):
+    """The checkers fail if one merchant's daily close includes another merchant's sale."""
     requests = payment(1, Service.CREDIT, Type.SALE), Request("M43", "T7", 20261123, 2, Call.CLOSE)
     assert conservation_after(tmp_path / "correct", *requests).verdict is Verdict.PASS
     monkeypatch.setattr("node.ledger.tables.WorkingSet.is_used_by_other_merchant", lambda *_: False)

@@ -199,11 +199,13 @@ def test_live_status_line_is_shown_only_on_a_tty(terminal: bool) -> None:
 
 @pytest.mark.parametrize(("options", "exact"), [((), False), (("--rate", "5,000"), True)])
 def test_drill_requires_the_exact_rate_only_if_the_user_set_it(fake_runner, options, exact):
+    """A drill must reach its request rate exactly only if the user chose that rate."""
     assert kessai("run", "leader-crash", *options).exit_code == 0
     assert fake_runner.exact is exact
 
 
 def test_capacity_command_does_not_require_the_load_to_reach_the_peak_rate(fake_runner, tmp_path):
+    """`kessai capacity --peak` does not make the peak a request rate that its drill must reach."""
     CliRunner().invoke(main, ["capacity", "--peak", "9000", "--out", str(tmp_path / "c.html")])
     assert fake_runner.exact is False
 
@@ -338,6 +340,7 @@ def test_capacity_command_takes_its_peak_rate_from_a_traffic_file(
 def test_cutover_rehearsal_uses_a_replay_file_and_writes_its_verdict_as_junit(
     fake_runner, tmp_path, monkeypatch, ruling, failures
 ):
+    """`kessai cutover rehearse` replays a sales file, and reports pass or fail in a JUnit file."""
     monkeypatch.setattr("loadtest.cli.cutover.REHEARSED", tmp_path / "rehearsed.json")
     steps = [CutoverStepDone("back", 1), CutoverStepDone("verify", 1)]
     monkeypatch.setattr("loadtest.drills.record.read_events", lambda folder: steps)

@@ -85,6 +85,7 @@ def runner(state, drill_evidence, monkeypatch):
 
 
 def test_game_day_is_saved_before_it_runs_and_shows_its_faults(runner):
+    """`kessai drill random` saves its generated drill first, and shows faults as it runs."""
     done = kessai("random", "--seed", 5, "--duration", "30s", "--json")
     assert done.exit_code == 0, done.output
     document = json.loads(done.stdout)
@@ -98,6 +99,7 @@ def test_game_day_is_saved_before_it_runs_and_shows_its_faults(runner):
     ("error", "status"), [(None, 0), (KeyboardInterrupt(), 130), (OSError(), 3)]
 )
 def test_blind_game_day_reveals_its_faults_only_at_the_end(runner, state, error, status):
+    """`kessai drill random --blind` hides which faults it injects until the drill has ended."""
     runner.error = error
     done = kessai("random", "--seed", 5, "--duration", "30s", "--blind")
     assert done.exit_code == status, done.output
@@ -113,6 +115,7 @@ def test_blind_game_day_reveals_its_faults_only_at_the_end(runner, state, error,
 
 
 def test_dry_run_saves_the_drill_but_never_replaces_another_file(state):
+    """`kessai drill random --dry-run` saves its drill, but will not overwrite a different drill."""
     out = state / "day.toml"
     save = partial(kessai, "random", "--dry-run", "--on", "netns", "--out", out, "--seed")
     assert save(1).exit_code == save(1).exit_code == 0
@@ -136,6 +139,7 @@ def test_dry_run_saves_the_drill_but_never_replaces_another_file(state):
     ],
 )
 def test_game_day_with_bad_options_is_not_run(state, arguments, named):
+    """`kessai drill random` with an invalid option exits 3 and names the problem."""
     done = kessai("random", *arguments)
     assert done.exit_code == 3
     assert named in done.output
@@ -169,6 +173,7 @@ def partitions_the_leader(seed: int) -> bool:
 
 @pytest.mark.soak
 def test_game_day_against_a_mutant_fails_and_its_saved_file_fails_again(tmp_path):
+    """A random drill catches a deliberately injected bug, and so does a rerun of its saved file."""
     seed, saved = next(filter(partitions_the_leader, range(1000))), tmp_path / "day.toml"
     generate = ("random", "--on=netns", "-t", "one-site-3node", "--duration=1", f"--out={saved}")
     for command in (generate, ("run", saved)):

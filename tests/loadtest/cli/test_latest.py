@@ -60,6 +60,7 @@ def test_verify_of_latest_warns_of_a_failed_load_test_without_ledgers(failed_loa
 
 
 def test_multi_run_report_warns_when_latest_skips_a_newer_load_test(failed_load_test):
+    """`kessai report RUN latest` warns if `latest` passes over a newer run that is a load test."""
     result = kessai("report", DRILL, "latest")
     assert result.exit_code == 0
     assert f"{NEWER} (a load test" in result.stderr

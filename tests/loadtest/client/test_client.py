@@ -74,6 +74,7 @@ def settle(
 
 
 def test_history_records_a_request_before_its_approval(fake_api: FakeSettlementApi) -> None:
+    """A simulated terminal logs a sale's request first and its approval second."""
     heard, lines = settle(fake_api, sale())
     assert heard.result is Result.OK
     assert [type(line) for line in lines] == [Intent, ResultRecord]
@@ -137,6 +138,7 @@ def test_outage_past_the_deadline_records_an_unknown_result_and_then_resolves_it
 def test_terminal_sends_close_interim_total_and_inquiry_requests(
     fake_api: FakeSettlementApi,
 ) -> None:
+    """A simulated terminal can close the day, query its running totals and look up a sale."""
     settle(fake_api, sale())
     at = ("SHOP-1", "T1", 20261123)
     close, _ = settle(fake_api, Request(*at, stan=2, call=Call.CLOSE))

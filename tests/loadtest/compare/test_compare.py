@@ -109,6 +109,7 @@ def test_compared_topologies_get_the_same_seeds_rate_and_cluster_kind() -> None:
 
 
 def test_reproduction_command_includes_every_plan_setting() -> None:
+    """A topology comparison gives the `kessai compare` command that repeats it exactly."""
     plan = ComparisonPlan((CRASH, LOSS), OLD, NEW, seed=5, repeat=2, rate=40.0)
     assert plan.whole_command == (
         "kessai compare --drill crash --drill loss --before legacy-2node --after renewed-3node "
@@ -124,6 +125,7 @@ def test_reproduction_command_includes_every_plan_setting() -> None:
 def test_comparison_summary_counts_passed_drills_and_losses_on_old_and_new_topology(
     drill_report: DrillReport,
 ) -> None:
+    """A topology comparison's summary gives drills passed and payments lost, before and after."""
     bad = {"ruling": Ruling.FAIL, "lost": 117, "gap_ended": DowntimeEnd.OPERATORS}
     found, order = run_with_fake_drills(
         drill_report, ComparisonPlan((CRASH, LOSS), OLD, NEW), loss_before=bad
@@ -202,6 +204,7 @@ def test_markdown_has_the_results_table_and_the_reproduction_command(
 
 
 def test_comparison_lists_regressions(drill_report: DrillReport) -> None:
+    """A comparison lists drills that got worse on the new topology, but not small changes."""
     found, _ = run_with_fake_drills(
         drill_report,
         ComparisonPlan((CRASH, LOSS), OLD, NEW),

@@ -45,6 +45,7 @@ def topology(etcd):
 
 
 def test_drill_lock_names_its_owner_and_cannot_be_released_by_a_stopped_drill(topology):
+    """Only one drill holds the cluster's drill lock, and a former holder cannot release it."""
     first, second = DrillLock(topology), DrillLock(topology)
     first.acquire("first", 600)
     with pytest.raises(ClusterError, match=": first, locked until"):
@@ -155,6 +156,7 @@ def test_drill_log_timestamps_are_corrected_by_each_hosts_clock_offset(drill_evi
 
 
 def test_traffic_mix_of_a_drill_file_is_kept_in_its_evidence(tmp_path):
+    """A drill's saved results include the transaction mix that its drill file referred to."""
     shutil.copy(EXAMPLES / "mix.toml", tmp_path)
     (tmp_path / "own.toml").write_text('title = "t"\nmethod = ["heal"]\nload.mix = "mix.toml"')
     record.begin(tmp_path, drill.load(tmp_path / "own.toml"), RENEWED)

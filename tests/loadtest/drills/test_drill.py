@@ -136,7 +136,10 @@ def test_invalid_drill_is_rejected_with_its_file_name_and_the_cause(
 
 
 def test_short_form_drill_gets_the_standard_warm_up_and_recovery_steps(drill_file: Path) -> None:
-    """One language is enough for the title."""
+    """A drill file that lists only its fault gets default warm-up, repair and recovery steps.
+
+    One language is enough for the title.
+    """
     drill_file.write_text('title = "t"\nmethod = [{ do = "cut", target = "between-sites" }]\n')
     drill = load(drill_file)
     assert [describe_step(step).split()[0] for step in drill.steps] == (

@@ -100,6 +100,7 @@ def test_leader_kill_drill_passes_and_reports_its_progress(
 def test_drill_report_derives_the_leader_change_from_events_and_node_logs(
     leader_kill: tuple[DrillResult, list[str]],
 ) -> None:
+    """The report of a real leader kill shows the new leader and the phases of the failover."""
     report = build(record.read(leader_kill[0].folder))
     assert report.timeline is not None
     assert [span.kind for span in report.timeline.faults] == ["rate", "roll-over", "kill", "rate"]
@@ -151,7 +152,10 @@ def running_generators() -> list[str]:
     ("drill", "on", "rate"), [("switch-lossy", "netns", 60), ("clock-wrong", "processes", 20)]
 )
 def test_built_in_drill_passes_on_a_real_cluster(drill: str, on: str, rate: int) -> None:
-    """The drills that need Docker are in tests/deploy/local/test_containers.py."""
+    """`kessai drill run` exits 0 for built-in failure drills run against real node processes.
+
+    The drills that need Docker are in tests/deploy/local/test_containers.py.
+    """
     arguments = ["drill", "run", drill, "--on", on, "--rate", str(rate)]
     done = subprocess.run([sys.executable, "kessai.py", *arguments], cwd=PROJECT, check=False)
     assert done.returncode == 0
@@ -178,6 +182,7 @@ FAULTS = (
 
 @pytest.mark.soak
 def test_faults_are_confirmed_on_a_real_cluster_only_if_they_have_an_effect(tmp_path):
+    """A drill confirms each real fault, but is inconclusive if a fault has no visible effect."""
     harmless = (
         '"slow-disk", target = "leader", delay_ms = 0',
         '"lossy", target = "between-sites", share = 1e-9',

@@ -59,6 +59,7 @@ def test_all_seven_service_probes_are_sent_and_recorded_in_the_history(
 def test_cutover_payment_check_reverses_every_test_payment(
     fake_api: FakeSettlementApi, tmp_path: Path
 ) -> None:
+    """The payment check used in a migration reverses each of its seven test payments."""
     send = partial(send_batch, Directory(fake_api.endpoints))
     assert sell_and_reverse(2, 20261123, tmp_path, send) == []
     assert sum(key.endswith(".0400") for key in fake_api.ledger) == 7

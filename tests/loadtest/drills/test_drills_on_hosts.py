@@ -103,6 +103,7 @@ def test_outage_aborts_the_drill_and_its_faults_are_repaired(lab):
 
 
 def test_drill_does_not_start_without_confirmation_and_every_hosts_consent(lab):
+    """A drill on live hosts needs `--confirm`, and a `drills-allowed` file on every host."""
     before = set(lab.state.glob("evidence/*"))
     assert "kill leader (now " in lab.kessai(*RUN, "leader-crash", "--dry-run").stdout
     assert "--confirm staging" in lab.kessai(*RUN, "leader-crash", check=False).stderr

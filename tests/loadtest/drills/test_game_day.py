@@ -135,6 +135,7 @@ def violations(faults: list[Fault], topology: Topology, rng: random.Random) -> s
 
 @pytest.mark.parametrize("name", TOPOLOGIES)
 def test_every_round_stays_within_the_failure_budget(name):
+    """A randomly generated drill never combines more faults than the topology can survive."""
     topology, rng = TOPOLOGIES[name], random.Random(0)
     rounds = [each for seed in range(2) for each in rounds_of(game_day(topology, seed, 600))]
     assert sum(len(faults) > 1 for faults in rounds) > len(rounds) / 2
@@ -162,11 +163,13 @@ def test_every_round_stays_within_the_failure_budget(name):
     ],
 )
 def test_budget_check_rejects_faults_that_are_not_tolerated(name, roles, violation):
+    """The tests' own check of random drills flags node kills that the topology cannot survive."""
     faults = [Kill(role) for role in roles]
     assert violation in violations(faults, TOPOLOGIES[name], random.Random(0))
 
 
 def test_game_days_use_every_kind_of_fault_except_corruption_and_switchover():
+    """Randomly generated drills use every fault type except `corrupt-disk` and `switch`."""
     drills = [game_day(RENEWED, seed, 900) for seed in range(5)] + [game_day(POSTGRES, 1, 1500)]
     used = {type(step) for drill in drills for step in drill.steps if isinstance(step, Fault)}
     assert {name for name, kind in FAULTS.items() if kind not in used} == {"corrupt-disk", "switch"}
@@ -174,6 +177,7 @@ def test_game_days_use_every_kind_of_fault_except_corruption_and_switchover():
 
 
 def test_game_day_uses_only_faults_that_the_backend_supports():
+    """A randomly generated drill contains only faults that its kind of cluster can inject."""
     assert not game_day(kind=Kind.PROCESSES, duration_s=600).needs & NETWORK
     on_postgres = game_day(POSTGRES, kind=Kind.PROCESSES, duration_s=600)
     assert on_postgres.needs <= {Ability.KILL, Ability.PAUSE, Ability.NEW_DISK}
@@ -183,12 +187,14 @@ def test_game_day_uses_only_faults_that_the_backend_supports():
 
 
 def test_game_day_depends_only_on_its_seed_and_settings():
+    """The same seed generates the same random drill, and another seed generates different steps."""
     assert game_day(seed=7) == game_day(seed=7)
     assert game_day(seed=7).steps != game_day(seed=8).steps
 
 
 @pytest.mark.parametrize("duration_s", [1, 120])
 def test_game_day_lasts_its_duration_and_ends_with_a_required_recovery(duration_s):
+    """A random drill fills the requested time, undoes every fault, then requires recovery."""
     drill = game_day(duration_s=duration_s)
     waits_s = sum(step.for_s for step in drill.steps if isinstance(step, Hold | Steady))
     assert duration_s <= waits_s < duration_s + 40
@@ -202,11 +208,13 @@ def test_game_day_lasts_its_duration_and_ends_with_a_required_recovery(duration_
 
 
 def test_every_round_holds_its_faults_for_the_requested_time():
+    """A randomly generated drill keeps each group of faults active for the requested time."""
     drill = game_day(duration_s=300, hold_s=61)
     assert drill.steps.count(Hold(61)) == len(rounds_of(drill))
 
 
 def test_topology_without_redundancy_is_refused():
+    """Generating a random drill fails for a one-node topology, which can survive no fault."""
     site = replace(RENEWED.sites[0], nodes=RENEWED.sites[0].nodes[:1], switches=1)
     single = replace(RENEWED, sites=(site,), etcd=RENEWED.etcd[:1], coordinators=(), copies_min=1)
     with pytest.raises(DrillError, match="tolerates no fault"):
@@ -215,6 +223,7 @@ def test_topology_without_redundancy_is_refused():
 
 @pytest.mark.parametrize("name", ["renewed-3node", "postgres-two-sites", "legacy-2node"])
 def test_saved_game_day_loads_as_the_same_drill(name, tmp_path):
+    """A randomly generated drill is unchanged after it is saved to TOML and loaded again."""
     for seed in range(2):
         drill = replace(game_day(find(name), seed), topology=name, on=Kind.NETNS, name=f"s{seed}")
         drill = replace(drill, about='"quoted" \\ and\nbroken', load=replace(drill.load, rate=20))
@@ -226,6 +235,7 @@ def test_saved_game_day_loads_as_the_same_drill(name, tmp_path):
 def test_game_day_without_data_never_passes_and_fails_if_a_process_stays_down(
     missing, ruling, monkeypatch
 ):
+    """A drill with no payment data cannot pass, and fails if a process stays down after repair."""
     cluster, log = FakeCluster(topology=RENEWED), EventLog()
     everyone = {name for place in RENEWED.places() for name in RENEWED.at(place)}
     monkeypatch.setattr(recovery, "ready", lambda status: everyone - {missing})

@@ -66,6 +66,7 @@ def test_drill_rate_is_set_below_the_machines_capacity_to_leave_headroom(
 
 
 def test_load_control_skips_calibration_if_the_rate_was_already_chosen_for_the_machine() -> None:
+    """A drill skips measuring capacity if its request rate was already chosen for the machine."""
     cluster = LimitedCluster(310, fitted=True)
     cluster.control.fit()
     assert set(cluster.due) == {300}
@@ -84,6 +85,7 @@ def test_capacity_is_the_highest_rate_served_within_the_latency_limit() -> None:
 
 
 def test_the_load_is_never_reduced_below_the_minimum_rate():
+    """On a slow machine, a drill lowers its rate to 20 requests/s at the lowest, or else fails."""
     with pytest.raises(DrillFailed, match="a drill needs 20 requests/s"):
         LimitedCluster(40).control.fit()
     cluster = LimitedCluster(80, greatest=10)

@@ -209,6 +209,7 @@ def test_targets_of_one_fault_can_be_healed_separately(harness: NemesisHarness) 
 
 
 def test_heal_by_role_finds_the_fault_after_the_role_has_moved(harness: NemesisHarness) -> None:
+    """Undoing a fault aimed at "leader" restarts the killed node, though it no longer leads."""
     harness.inject(Kill("leader"), Pause("standby-node"))
     harness.cluster.leader_statuses = [None]
     assert harness.heal("leader") == ["start a1"]
@@ -223,6 +224,7 @@ def test_heal_fails_the_drill_if_a_process_does_not_restart(harness: NemesisHarn
 
 
 def test_next_fault_avoids_earlier_targets_and_sites_that_are_down(harness: NemesisHarness) -> None:
+    """A fault aimed at a role picks a process that was not hit before, outside failed sites."""
     assert harness.inject(Kill("standby-node")) == ["kill b1"]
     harness.heal()
     assert harness.inject(Kill("standby-node")) == ["kill b2"]

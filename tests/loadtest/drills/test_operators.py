@@ -117,6 +117,7 @@ def test_operator_does_not_fail_over_if_payments_resume_before_the_decision() ->
 
 
 def test_operator_replaces_the_disk_of_a_discarded_node() -> None:
+    """A drill's scripted operator gives a new disk to a node that a forced failover discarded."""
     statuses = [leader(settled=n, given_up=("a1/da1",), in_sync=()) for n in (1, 2, 3)]
     done, notes = run_operator(*statuses)
     assert done == ["stop a1", "replace-disk a1", "start a1"]

@@ -48,6 +48,7 @@ COPED = OverloadResult(
 def test_overload_drill_passes_only_if_the_overload_result_is_within_its_thresholds(
     drill, changes, ruling
 ):
+    """An overload drill needs enough goodput, quick recovery and no extra election to pass."""
     thresholds = msgspec.structs.replace(find(drill).thresholds, new_leader=None, services=None)
     line = msgspec.json.encode(Overloaded(replace(COPED, **changes)))
     course = summarise_events([msgspec.json.decode(line, type=AnyEvent)])
@@ -56,6 +57,7 @@ def test_overload_drill_passes_only_if_the_overload_result_is_within_its_thresho
 
 @pytest.mark.parametrize("name", ["goodput_percent", "recovery_ms", "leader_changes"])
 def test_overload_threshold_fails_if_the_drill_ran_no_overload_step(name):
+    """A drill that sets an overload limit fails if it never overloaded the cluster."""
     assert (
         compute_verdict(Thresholds(**{name: 0}), figures(), summarise_events([]), PASSED).ruling
         is Ruling.FAIL
@@ -63,6 +65,7 @@ def test_overload_threshold_fails_if_the_drill_ran_no_overload_step(name):
 
 
 def test_leader_kill_scheduled_after_the_overload_ends_is_rejected():
+    """A drill file is refused if it kills the leader 6 s into an overload that lasts only 5 s."""
     step = {"do": "overload", "for_s": "5s", "kill_leader_after_s": "6s"}
     with pytest.raises(ValueError, match="above kill_leader_after_s"):
         from_plain({"title": "late", "method": [step]})

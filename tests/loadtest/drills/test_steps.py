@@ -139,6 +139,7 @@ def test_drill_steps_run_in_order_and_all_faults_are_healed_at_the_end(
 
 
 def test_each_drill_step_is_reported_with_its_position(harness: StepHarness) -> None:
+    """A running drill reports each step's description and number, such as step 2 of 3."""
     harness.run(Steady(4, within_s=20), Kill("leader"), Hold(7))
     assert harness.reported_steps == [
         CurrentStep("steady for_s 4, within_s 20", 1, 3),
@@ -173,6 +174,7 @@ def test_failing_step_ends_the_drill_and_its_faults_are_healed(
 def test_generator_failure_or_ctrl_c_is_reraised_after_faults_are_healed(
     harness: StepHarness, action: str, problem: BaseException
 ) -> None:
+    """On a load generator failure or Ctrl-C, a drill undoes its faults and then re-raises."""
     harness.run(Steady(0.0))
     harness.context.nemesis.inject(Kill("leader"))
     harness.cluster.failures[action] = problem
@@ -337,6 +339,7 @@ def test_no_commits_step_requires_an_unchanged_commit_index_from_every_node(
 
 
 def test_observer_logs_each_replica_that_joins_the_in_sync_set() -> None:
+    """A drill logs one event, with the replication lag, for each replica that becomes in sync."""
     later = leader(peer("a2"), peer("b1", lag=3), peer("b2", lag=90))
     harness = StepHarness(leader(peer("a2")), later)
     for _ in range(3):

@@ -61,6 +61,7 @@ def figures() -> Figures:
 
 
 def test_latency_is_measured_from_the_scheduled_start_and_idle_time_is_not_downtime() -> None:
+    """Drill latency runs from when a request was due, and time with no request is not downtime."""
     found = measure(history_of(*(result_at(number, 1_010 + number * 100) for number in range(5))))
     assert (found.slots, found.answered, found.approved) == (5, 5, 5)
     assert found.p50_ms == found.longest_wait_ms == 10
@@ -69,6 +70,7 @@ def test_latency_is_measured_from_the_scheduled_start_and_idle_time_is_not_downt
 
 
 def test_response_after_the_deadline_counts_as_a_failure_with_a_known_outcome() -> None:
+    """A payment that times out but settles later counts as failed, not as unknown or unserved."""
     found = measure(
         history_of(
             result_at(0, 1_500, Result.UNKNOWN),
@@ -82,6 +84,7 @@ def test_response_after_the_deadline_counts_as_a_failure_with_a_known_outcome() 
 
 
 def test_latest_result_of_a_call_is_final_regardless_of_line_order() -> None:
+    """If a request has two results in the request log, the later one wins in either line order."""
     late, timed_out = (
         result_at(0, 1_900, resolved="heard later"),
         result_at(0, 1_500, Result.UNKNOWN),
@@ -106,6 +109,7 @@ def test_unanswered_and_unsent_requests_count_as_unserved() -> None:
 
 
 def test_longest_wait_counts_only_requests_in_the_steady_state_or_fault_interval() -> None:
+    """A drill's longest customer wait ignores requests outside the period being measured."""
     slow = result_at(0, 1_400), result_at(9, 1_990)
     quick = [result_at(number, 1_010 + number * 100) for number in range(1, 9)]
     history = history_of(*slow, *quick, requests=10)

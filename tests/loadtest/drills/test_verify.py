@@ -55,6 +55,7 @@ def differing_names(verified: VerificationResult) -> set[str]:
 
 
 def test_drill_verify_reproduces_the_verdict_of_untouched_evidence(drill_evidence: Path) -> None:
+    """Verifying a drill's unmodified result files recomputes the same passing verdict."""
     verified = verify(drill_evidence)
     assert verified.holds
     assert verified.sealed is verified.now is Ruling.PASS

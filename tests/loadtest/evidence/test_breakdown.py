@@ -66,6 +66,7 @@ def test_latency_is_not_attributed_to_terminals_when_the_node_is_saturated():
 
 
 def test_healthy_run_has_no_dominant_latency_cause():
+    """The latency analysis names no bottleneck for a healthy run."""
     assert explain().cause is None
 
 
@@ -114,6 +115,7 @@ def test_latency_breakdown_excludes_requests_before_the_steady_state():
 
 
 def test_timed_out_request_counts_once_with_its_last_result():
+    """A request that timed out and then succeeded is listed once among the slowest requests."""
     history = timed_history(rate=1, seconds=2)
     timeouts = [
         changed(e, result=Result.UNKNOWN, heard_ms=9000, stages=None) for e in history.heard

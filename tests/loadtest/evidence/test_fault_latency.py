@@ -30,6 +30,7 @@ def test_latency_during_a_fault_includes_every_payment_that_the_fault_delayed() 
 
 @pytest.mark.parametrize("payments", [[], [Payment(2500)], [Payment(2500, 2501, Result.REFUSED)]])
 def test_there_is_no_latency_without_a_completed_payment(payments: list[Payment]) -> None:
+    """Latency before, during and after a fault is None if no payment completed."""
     assert next(around_faults(payments, EVENTS, 7000)).periods == (None, None, None)
 
 

@@ -33,6 +33,7 @@ def folder(tmp_path):
 
 
 def test_export_filtered_to_one_run_passes_the_checkers(folder):
+    """A ledger export limited to one test run omits other terminals and passes the checks."""
     assert combine_verdicts(run_checkers(bundle.read(folder))) is Verdict.PASS
     text = (folder / "ledger-a1.ndjson").read_text()
     assert "TTOWN" not in text
@@ -40,6 +41,7 @@ def test_export_filtered_to_one_run_passes_the_checkers(folder):
 
 
 def test_lost_payment_is_detected_in_exports_taken_at_different_indexes(folder):
+    """The checkers find a payment that one replica lacks, even if exports differ in length."""
     key = bundle.read(folder).ledgers[0].records[0].key
     evidence = sample_evidence.alter(
         folder, "ledger-a1.ndjson", lambda row: None if row.get("key") == key else row

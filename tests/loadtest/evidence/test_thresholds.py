@@ -18,4 +18,5 @@ from loadtest.evidence.thresholds import is_at_least, is_at_most
     ],
 )
 def test_threshold_checks_accept_an_equal_value_and_fail_without_data(value, at_most, at_least):
+    """ "At most" and "at least" limits accept a value at the limit, and fail a missing value."""
     assert (is_at_most(value, 5), is_at_least(value, 5)) == (at_most, at_least)

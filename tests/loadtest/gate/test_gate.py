@@ -136,6 +136,7 @@ def test_load_verify_is_inconclusive_if_no_ledgers_were_exported(run, tmp_path):
 
 
 def test_an_edited_verdict_is_detected_even_with_a_new_manifest(run, tmp_path):
+    """Verification detects a load test's "fail" edited to "pass", even with updated checksums."""
     run(limits={"max_p50_ms": 1})
     verdict = tmp_path / "verdict.json"
     verdict.write_text(verdict.read_text().replace('"fail"', '"pass"'))

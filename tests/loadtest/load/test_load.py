@@ -69,6 +69,7 @@ def read(plan: LoadPlan) -> History:
 def test_load_generator_measures_an_outage_and_accounts_for_every_request(
     fake_api: FakeSettlementApi, plan: LoadPlan, tmp_path: Path
 ) -> None:
+    """The load generator records a leaderless period as downtime, and loses no request."""
     listener = Listener()
     with Generator(plan, tmp_path, listener) as running:
         listener.wait_for(responses=60)
@@ -123,7 +124,10 @@ os.kill(os.getpid(), signal.SIGKILL)
 def test_load_generator_exits_when_its_parent_process_is_killed(
     plan: LoadPlan, tmp_path: Path
 ) -> None:
-    """The generator sees EOF on its standard input, drains its requests and exits."""
+    """If its parent is killed, the load generator finishes its requests in flight and exits.
+
+    The generator sees EOF on its standard input, drains its requests and exits.
+    """
     file, mine = tmp_path / "plan.json", str(tmp_path / "load-plan.json")
     file.write_bytes(msgspec.json.encode(msgspec.structs.replace(plan, drain_s=1.0)))
     subprocess.run([sys.executable, "-c", STARTER, str(file), str(tmp_path)], check=False)
@@ -193,6 +197,7 @@ def check_rolled_over(load: LoadPlan, history: History) -> None:
 
 
 def test_history_is_complete_and_unchanged_after_the_terminal_pool_closes(plan: LoadPlan) -> None:
+    """Stopping the simulated terminals completes their request log; nothing is written later."""
     path = Path(plan.history)
     pool = TerminalPool(plan, Recorder(path), ChannelPool(), lambda request, heard: None)
     pool.begin()
@@ -211,7 +216,10 @@ def test_history_is_complete_and_unchanged_after_the_terminal_pool_closes(plan: 
 def test_load_start_time_is_recorded_with_the_same_precision_as_requests(
     plan: LoadPlan, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise the metrics omit a replay's first row, which is due exactly at the start."""
+    """The load's start time is rounded like request times, so the first request is counted.
+
+    Otherwise the metrics omit a replay's first row, which is due exactly at the start.
+    """
     monkeypatch.setattr("loadtest.load.terminals.monotonic_ms", lambda: 1000.99622)
     pool = TerminalPool(plan, Recorder(Path(plan.history)), ChannelPool(), lambda *_: None)
     pool.begin()

@@ -336,6 +336,7 @@ def test_requests_cut_off_by_locusts_stop_timeout_count_as_failures(fake_api, tm
 
 @pytest.mark.soak
 def test_lost_locust_worker_fails_the_run(fake_api, tmp_path):
+    """A Locust load test exits 1 and reports missing results if a worker process is killed."""
     with locust(fake_api, tmp_path, 2, "--stop-timeout", "1") as process:
         until(lambda: len(fake_api.ledger) > 20)
         psutil.Process(process.pid).children()[0].kill()

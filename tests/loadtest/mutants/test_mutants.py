@@ -135,7 +135,10 @@ def test_mutation_testing_control_run_succeeds_only_if_its_drill_passes() -> Non
 
 @pytest.mark.soak
 def test_drill_detects_real_nodes_that_acknowledge_before_quorum(tmp_path: Path) -> None:
-    """The others are in docs/evidence.md: `kessai mutants --drills` plays them all."""
+    """A drill on real nodes finds lost payments if a bug makes nodes approve before replicating.
+
+    The others are in docs/evidence.md: `kessai mutants --drills` plays them all.
+    """
     told: list[str] = []
     mutant = catalogue.find("answers-before-quorum")
     teller = ProgressReporter(told.append, lambda second: None)

@@ -271,6 +271,7 @@ def test_report_of_an_incomplete_drill_gives_the_reason_without_a_timeline(tmp_p
 
 
 def test_live_page_shows_the_verdict_rows_of_a_finished_drill(tmp_path: Path) -> None:
+    """The live web page shows a finished drill's verdict, lost payments and completed steps."""
     assert live.page(live.RecordingFinder(tmp_path).look()) == {"d": None}
     folder = write_sample_drill(tmp_path / "20261123-200000-leader-crash")
     (folder / "history-0.ndjson").rename(folder / "history-load.ndjson")
@@ -301,6 +302,7 @@ def test_comparison_groups_repeats_in_a_cell_and_topologies_in_columns(
 
 
 def test_timeline_labels_the_calibration_period(tmp_path):
+    """A drill report's timeline shows the capacity measurement before the first fault."""
     timeline = build(record.read(unpack("a6be0eb", "evidence", tmp_path / "e"))).timeline
     bars = {bar.words.en: bar for lane in lanes_of(timeline) for bar in lane.bars}
     assert 0 < bars["calibration"].until_s < timeline.faults[0].from_s

@@ -53,6 +53,7 @@ def page(tmp_path_factory):
 
 
 def test_every_figure_links_to_its_evidence_or_assumption(page):
+    """Every number in a design review's HTML results links to its measurement or assumption."""
     html = page.read_text()
     ids = re.findall(r' id="([^"]+)"', html)
     assert len(ids) == len(set(ids))
@@ -74,6 +75,7 @@ def test_review_page_has_no_external_resources_and_escapes_user_text(page):
 
 
 def test_review_page_states_the_yearly_downtime_that_no_topology_prevents(page):
+    """A design review's page states how much of the yearly downtime is common to all topologies."""
     assert page.read_text().count("figure includes about 3 min of") == 1  # 0.1 faults of 30 min
 
 
@@ -92,6 +94,7 @@ def test_review_page_does_not_sum_losses_across_failures(page):
 
 
 def test_a_complete_review_is_rendered_without_running_anything(small, monkeypatch):
+    """`kessai review` on finished results starts no cluster, but applies new failure rates."""
     monkeypatch.delattr(command, "enter")
     (assumed := small.folder / "own.toml").write_text("[node]\nper_year = 17\n")
     result = review(small.folder, "--json", "--assumptions", str(assumed))
@@ -187,6 +190,7 @@ def test_review_with_a_failed_check_exits_with_1_and_is_not_published(small, pub
 
 
 def test_only_a_complete_review_is_published(small, published):
+    """`kessai review --write` updates the docs only if every planned run has a result."""
     docs, shipped = command.DOCS, command.SHIPPED
     assert "not updated" in review(small.folder, "--no-run", "--write", "--repeat=2").output
     assert not shipped.exists()

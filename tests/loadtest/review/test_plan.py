@@ -69,6 +69,7 @@ def test_site_failover_is_the_last_scenario_on_its_cluster(by_operators):
 
 
 def test_review_plan_schedules_only_the_missing_runs():
+    """A design review that gains a topology or more repeats runs only the jobs without a result."""
     plan = plan_of()
     runs = completed(plan)
     assert not list(plan.missing(runs))
@@ -84,6 +85,7 @@ def test_stored_review_runs_are_not_reused_after_the_plan_settings_change(change
 
 
 def test_two_topologies_cannot_share_a_name(tmp_path):
+    """A design review is refused if two of its topologies would have the same name."""
     (own := tmp_path / "renewed-2node.toml").write_text(DEFAULT.read_text())
     with pytest.raises(ReviewError, match="would be named 'renewed-2node'"):
         plan_of(str(own), "renewed-3node")

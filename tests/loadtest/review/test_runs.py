@@ -56,6 +56,7 @@ def with_finding(evidence, checker, verdict):
 
 
 def test_scenarios_that_finished_are_kept_when_a_later_one_did_not(evidence):
+    """A design review keeps the results of finished failure tests if a later one is cut short."""
     unfinished = with_events(evidence, PROBE, Injected(1, "kill", ("site:a",), at_ms=16_000))
     found = observe(unfinished, [STEADY, LEADER, SITE])
     assert list(found) == ["steady", "leader"]
@@ -83,6 +84,7 @@ def test_downtime_end_is_attributed_to_cluster_repair_or_operator(evidence, even
 def test_outage_is_not_reported_as_self_recovered_if_a_longer_pause_follows_repair(
     evidence, events
 ):
+    """A design review does not credit automatic recovery if a longer outage follows the repair."""
     heard = [
         msgspec.structs.replace(each, heard_ms=15_000) if 12_000 < each.heard_ms < 15_000 else each
         for each in evidence.history.heard

@@ -27,6 +27,7 @@ def catch_up_from_damaged_leader(what):
     "what", [FaultKind.CORRUPT_LOG, pytest.param(FaultKind.CORRUPT_LEDGER, marks=pytest.mark.soak)]
 )
 def test_damaged_leader_halts_and_is_replaced(what):
+    """In simulation, a leader with a corrupt disk is replaced and no consistency check fails."""
     result = run_plan(catch_up_from_damaged_leader(what))
     assert (result.violation, result.excused) == (None, "")
     assert result.counts[EventKind.DISK_CORRUPTED] == result.counts[EventKind.DISK_LOST] == 1

@@ -39,6 +39,7 @@ def test_catalogue_drill_passes_in_the_simulator(name: str, tmp_path: Path) -> N
 
 
 def test_simulated_cluster_rejects_invalid_and_unsupported_operations() -> None:
+    """A simulated cluster refuses unknown nodes, live disk swaps and features that it lacks."""
     with SimulatedCluster(topology("renewed-3node"), 1, terminals=1, rate=1.0) as cluster:
         cluster.start()
         with pytest.raises(ClusterError, match="a9"):

@@ -32,6 +32,7 @@ def longest_gap_ms(cluster, for_s):
 
 @pytest.mark.parametrize(("fault", "within_ms"), [("kill", 700), ("pause", 1_100)])
 def test_S5_payments_resume_on_the_standby_site_within_the_time_limit(cluster, fault, within_ms):
+    """The standby site serves within 0.7 s of the active site's crash, or 1.1 s of its hang."""
     getattr(cluster, fault)(SITE_A)
     assert 400 < longest_gap_ms(cluster, 1.5) < within_ms
     assert cluster.world.etcd.configuration.active_site == "b"
@@ -43,6 +44,7 @@ def test_payments_resume_within_1050_ms_of_losing_the_active_site_and_an_etcd_me
 
 
 def test_site_that_hangs_briefly_stays_active(cluster):
+    """A 0.7 s pause of the active site does not trigger a failover to the standby site."""
     cluster.pause(SITE_A)
     cluster.sleep(0.7)
     cluster.resume(SITE_A)

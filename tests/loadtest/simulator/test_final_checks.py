@@ -63,6 +63,7 @@ def last_approved_batch(world: World) -> tuple[Entry, Batch]:
 
 
 def test_fault_free_run_passes_all_checkers(world: World) -> None:
+    """A simulation without faults ends with all replicas in sync and all checks passed."""
     assert final_checks.why_not_converged(world) == ""
     assert set(verdicts(world).values()) == {Verdict.PASS}
     found = final_checks.collect_evidence(world)
@@ -143,6 +144,7 @@ def test_history_checks_skip_only_responses_discarded_by_a_forced_failover(
 
 
 def test_replica_discarded_by_a_forced_failover_is_not_compared(world: World) -> None:
+    """A simulation's final ledger comparison omits a replica discarded by a forced failover."""
     configuration = world.etcd.configuration
     assert configuration is not None
     (a3,) = (each for each in configuration.members if each.node == "a3")

@@ -53,6 +53,7 @@ EXPECTED_EVENTS = {
 
 @pytest.mark.soak
 def test_each_node_fault_starts_on_schedule_and_emits_its_events() -> None:
+    """Each simulated node fault starts at its planned time and logs its expected events."""
     magnitude = {
         FaultKind.CLOCK_DRIFT: 0.1,
         FaultKind.DISK_SLOW: 20.0,
@@ -184,6 +185,7 @@ def test_cluster_is_unavailable_without_a_takeover_quorum_or_enough_copies(
 
 
 def test_simulator_skips_a_disk_loss_fault_that_would_be_unrecoverable() -> None:
+    """The simulator does not destroy a disk if the cluster could never recover from losing it."""
     simulation = TwoSiteSimulation(
         Fault(At(2_010), FaultKind.LIE, Target.FOLLOWER, 1_000),
         Fault(At(2_020), FaultKind.LOSE_DISK, Target.LEADER, 10),
@@ -203,6 +205,8 @@ def test_simulator_skips_a_disk_loss_fault_that_would_be_unrecoverable() -> None
 
 
 def test_each_network_fault_cuts_the_expected_links(fault_free: TwoSiteSimulation) -> None:
+    """Each simulated partition cuts only its own links: inbound, outbound, etcd or terminals."""
+
     def cut(what: FaultKind, *names: str) -> set[tuple[str, str]]:
         """Return the links that a fault of this kind cuts on the named hosts (default: a1)."""
         return FaultInjector(fault_free).links(what, names or ("a1",))

@@ -78,6 +78,7 @@ def test_operator_switchover_succeeds_with_or_without_a_live_leader(
 def test_forced_promotion_discards_the_old_site_and_lists_lost_payments(
     simulation: OperatedSimulation,
 ) -> None:
+    """A forced failover to a stale site drops the old site's replicas and lists lost payments."""
     simulation.operator.promote("b")
     simulation.advance(2_000)
     assert "nothing would be lost" in simulation.event_details(EventKind.REFUSED)[0]

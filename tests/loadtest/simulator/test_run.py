@@ -43,6 +43,8 @@ def test_parallel_and_serial_runs_produce_the_same_traces() -> None:
 
 
 def test_simulator_exception_is_reported_as_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A crash of the simulator itself is reported as a failed run that names the exception."""
+
     def broken(plan: Plan, listeners: Sequence[Listener] = ()) -> RunResult:
         raise KeyError("a4")
 
@@ -191,6 +193,7 @@ def test_plan_shrinking_keeps_enough_nodes_for_the_minimum_replica_count() -> No
 
 
 def test_run_log_shows_election_and_failover_steps_in_order() -> None:
+    """A simulation's text log shows election, leader crash, re-election and rejoin in order."""
     lines: list[str] = []
     etcd = EtcdProfile(answer_lost=0.0, late=0.0)
     world = World(

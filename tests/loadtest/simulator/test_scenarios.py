@@ -44,6 +44,7 @@ SITES = {"a": ("a1", "a2", "a3"), "b": ("b1", "b2", "b3")}
     ],
 )
 def test_simulation_of_each_fault_profile_recovers_without_violation(seed: int) -> None:
+    """Simulations with random faults recover, approve payments and pass every consistency check."""
     outcome = run_plan(generate_plan(seed))
     assert outcome.violation is None
     assert not outcome.excused
@@ -55,6 +56,8 @@ def test_simulation_of_each_fault_profile_recovers_without_violation(seed: int) 
 def test_cluster_that_never_recovers_violates_liveness(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    """A simulation fails if no payment settles after the faults should have ended."""
+
     def cut_all_links_instead_of_healing(world: World) -> None:
         every = world.network.hosts
         world.network.cut_links(world.network.between(every, every), "for good")
@@ -106,6 +109,7 @@ def run_scenario(opening: Scenario, inject: Fault) -> RunResult:
 
 @pytest.mark.soak
 def test_W2_invariants_hold_when_an_election_winner_misses_a_site_switchover() -> None:
+    """No payment is lost or doubled if the active site changes while a new leader is cut off."""
     jump = Fault(
         Trigger(ProtocolPoint.OVERTAKEN), FaultKind.CLOCK_JUMP, Target.CUED, 400, magnitude=2_000
     )
@@ -127,13 +131,17 @@ def test_W2_invariants_hold_when_an_election_winner_misses_a_site_switchover() -
 def test_invariants_hold_when_an_etcd_response_is_lost_mid_operation(
     opening: Scenario, trigger: Trigger
 ) -> None:
+    """No payment is lost or doubled if etcd's response is lost during a cluster operation."""
     unheard = Fault(trigger, FaultKind.UNHEARD, Target.ETCD, 800)
     assert run_scenario(opening, unheard).counts["etcd answer lost"]
 
 
 @pytest.mark.soak
 def test_X4_invariants_hold_when_etcds_response_to_a_site_promotion_is_lost() -> None:
-    """The delay places the fault after the last read of etcd, as the promotion is sent."""
+    """A forced site failover completes with no consistency violation if etcd's reply is lost.
+
+    The delay places the fault after the last read of etcd, as the promotion is sent.
+    """
     unheard = Fault(
         Trigger(ProtocolPoint.FENCED, nth=6, after_ms=24), FaultKind.UNHEARD, Target.ETCD, 800
     )
@@ -153,6 +161,7 @@ def test_X4_invariants_hold_when_etcds_response_to_a_site_promotion_is_lost() ->
     ],
 )
 def test_invariants_hold_when_a_fault_hits_during_snapshot_installation(what: FaultKind) -> None:
+    """No payment is lost or doubled if a fault hits a node while it installs a snapshot."""
     inject = Fault(Trigger(ProtocolPoint.SNAPSHOT_INSTALLING), what, Target.CUED, 400)
     run_scenario(scenarios.empty_rejoin, inject)
 
@@ -255,6 +264,7 @@ def test_exited_leader_process_does_not_keep_leading_after_its_node_restarts() -
 
 
 def test_generated_plans_are_valid_and_cover_every_fault_target_and_trigger() -> None:
+    """Random simulation plans are valid, and together use every fault type, target and trigger."""
     plans = [generate_plan(seed) for seed in range(1_000)]
     assert plans[7] == generate_plan(7)
     sizes = set()

@@ -143,6 +143,7 @@ def test_H3_leader_with_bad_link_is_replaced_and_latency_recovers(topology, kind
     ],
 )
 def test_H3_equally_slow_nodes_keep_their_leader(kind, magnitude):
+    """If all nodes are equally slow, the leader does not step down and no alarm is raised."""
     with running(rate=10) as run:
         heal = run.inject(kind, run.world.nodes, magnitude)
         run.cluster.sleep(12)
@@ -154,6 +155,7 @@ def test_H3_equally_slow_nodes_keep_their_leader(kind, magnitude):
 @soak
 @pytest.mark.parametrize("loss", [0.03, 0.08])
 def test_H3_equal_packet_loss_on_all_nodes_causes_no_handover(loss):
+    """The leader does not step down as slow if every node has the same packet loss."""
     with running(rate=1) as run:
         run.inject(FaultKind.LOSSY, run.world.nodes, loss)
         run.cluster.sleep(200)
@@ -161,6 +163,7 @@ def test_H3_equal_packet_loss_on_all_nodes_causes_no_handover(loss):
 
 
 def test_H3_single_disk_stall_causes_no_handover():
+    """Occasional 1.2 s disk stalls neither mark the leader as slow nor cause a leader change."""
     with running() as run:
         for _ in range(3):
             run.world.nodes[run.first].disk.hang(True)

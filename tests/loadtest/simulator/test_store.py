@@ -307,7 +307,10 @@ def test_disk_error_stops_the_store_permanently() -> None:
 
 @pytest.mark.parametrize("seed", range(4))
 def test_closing_a_failed_store_leaves_the_disk_recoverable(seed: int) -> None:
-    """The high-water record must not cover the failed write, or the disk would be refused."""
+    """A simulated store that is closed after a failed fsync can still restart from its disk.
+
+    The high-water record must not cover the failed write, or the disk would be refused.
+    """
     harness = StoreHarness(seed)
     harness.settle(log(2))
     harness.disk.fail_next_sync()

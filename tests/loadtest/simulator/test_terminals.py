@@ -227,7 +227,10 @@ def cash_sale() -> Request:
 def test_timed_out_sale_is_reversed_when_the_customer_pays_cash(
     world: World, settled: bool
 ) -> None:
-    """The terminal gets no response, prints a fault slip, and then loses power."""
+    """A terminal reverses a timed-out sale paid in cash instead, even across a power loss.
+
+    The terminal gets no response, prints a fault slip, and then loses power.
+    """
     (terminal,), network = world.terminals, world.network
     sale = cash_sale()
     ends = (world.nodes, [terminal.name]) if settled else ([terminal.name], world.nodes)
