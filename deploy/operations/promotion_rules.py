@@ -36,10 +36,11 @@ class Survivors:
     commit_index: int
 
     def shared_with(self, other: FenceReply) -> int:
-        """Return the last log index at which the promoted site's replicas surely match `other`.
+        """Return the index up to which the survivors' log is known to equal another replica's log.
 
-        Logs that end in the same epoch differ only in length. Otherwise only committed entries are
-        known to match.
+        `other` describes where that replica's log ends. If both logs end in the same epoch, they
+        differ only in length, so the result is the end of the shorter one. Otherwise only committed
+        entries are known to match, so the result is the survivors' commit index.
         """
         if other.last_epoch == self.epoch:
             return min(self.index, other.last_index)

@@ -415,7 +415,11 @@ def with_offered_check(site: str, services: Sequence[str], admit: Admit) -> Admi
     refusals = _not_offered_refusals(site, {Service[name] for name in services})
 
     def refuse_if_not_offered(command: Command, answer: Answer) -> Answer:
-        """Return a refusal if the site does not offer a new command's service, else `answer`."""
+        """Refuse a command for a service that this site lacks; else return `answer` unchanged.
+
+        `answer` is the command's admission result. It is also returned unchanged if it is a stored
+        receipt, or if the command's type is in `ALWAYS`.
+        """
         if isinstance(answer, Receipt) or command.type in ALWAYS:
             return answer
         return refusals.get(command.service, answer)

@@ -37,7 +37,10 @@ async def made(world: SessionHarness, plan: BootstrapPlan = PLAN) -> Configurati
 async def test_E6_new_cluster_uses_the_newest_log_format_that_all_nodes_support(
     world: SessionHarness,
 ) -> None:
-    """E1: its in-sync sets contain every node of each site."""
+    """A new cluster starts with the newest log format that every one of its nodes can read.
+
+    E1: its in-sync sets contain every node of each site.
+    """
     await publish_both(world, b1_reads=2)
     done = await made(world, TWO)
     assert await read_configuration(world.etcd_client, world.cluster) == done
@@ -68,7 +71,10 @@ async def test_E1_bootstrap_refuses_and_names_nodes_with_log_entries(world: Sess
 
 
 async def test_E1_concurrent_bootstraps_create_one_configuration(world: SessionHarness) -> None:
-    """A later bootstrap returns it unchanged."""
+    """Four simultaneous cluster initialisations all return the same cluster configuration.
+
+    A later bootstrap returns it unchanged.
+    """
     await publish(world, "a")
     await publish(world, "b")
     plans = [BootstrapPlan(PLAN.sites, SITE, 2, f"id-{number}") for number in range(4)]

@@ -29,6 +29,7 @@ def configured(a: int, b: int, copies_min: int = 1) -> Configuration:
 
 
 def test_majority_size_for_sets_of_zero_to_five_members() -> None:
+    """The majority of 0, 1, 2, 3, 4 and 5 replicas is 0, 1, 2, 2, 3 and 3."""
     assert [majority(size) for size in range(6)] == [0, 1, 2, 2, 3, 3]
 
 
@@ -92,6 +93,7 @@ def test_quorum_index_is_the_highest_log_index_stored_on_a_write_quorum() -> Non
 def test_quorum_index_agrees_with_is_write_quorum(
     a: int, b: int, durable: dict[ReplicaId, int]
 ) -> None:
+    """The computed quorum index is stored on a write quorum, and no higher log index is."""
     configuration = configured(a, b)
     index = quorum_index(configuration, durable)
     if index:

@@ -366,6 +366,7 @@ def test_E5_switchover_transaction_compares_epoch_and_revision_and_deletes_the_l
 
 
 def test_E4_successful_configuration_change_is_reported_once_with_its_revision() -> None:
+    """When etcd accepts a configuration change, success is reported once, with the new revision."""
     node = change_in_flight()
     after = seen(12, mine(10), revision_of_configuration=12, value=NEW)
     out = node.step(Answered(CHANGE, True, after))

@@ -300,6 +300,7 @@ TestElections.settings = settings(max_examples=30, stateful_step_count=60, deadl
 
 @pytest.mark.soak
 def test_election_invariants_hold_over_many_random_fault_sequences() -> None:
+    """Under random etcd faults, each election ends in time and its winner learns that it won."""
     run_state_machine_as_test(
         Elections, settings=settings(TestElections.settings, max_examples=200)
     )

@@ -79,6 +79,7 @@ async def test_healthy_current_etcd_member_is_checked_only_once(
 async def test_etcd_member_is_not_health_checked_right_after_a_successful_request(
     cluster: Cluster, selector: MemberSelector[str]
 ) -> None:
+    """The client skips the health check of an etcd server that has just answered a request."""
     selector.record_success("a")
     assert await selector.healthy_member() == "a"
     selector.record_success("b")  # late, from one that has been left

@@ -70,6 +70,7 @@ class RecordingWatcher:
 async def test_etcd_transaction_runs_the_branch_selected_by_its_guards(
     world: SessionHarness,
 ) -> None:
+    """An etcd transaction runs its success branch if its comparisons hold, else its failure one."""
     key = world.keys.events + "x"
     first = await world.etcd_client.transact((Unchanged(key, 0),), (Put(key, b"1"), Get(key)))
     assert first.succeeded
@@ -97,6 +98,7 @@ async def test_etcd_put_raises_unavailable_if_no_member_is_reachable() -> None:
 async def test_etcd_put_to_a_paused_member_has_unknown_outcome_and_causes_failover(
     world: SessionHarness, etcd: EtcdCluster
 ) -> None:
+    """A write to a frozen etcd server raises `OutcomeUnknown`; the next one uses another server."""
     asleep = etcd.a_follower()
     etcd_client = EtcdClient(etcd.from_member(asleep), DEADLINE_MS)
     key = world.keys.events + "x"
@@ -248,6 +250,7 @@ async def test_client_proactively_leaves_an_etcd_member_that_lost_its_leader(
 async def test_etcd_watch_stream_ends_when_the_client_fails_over_to_another_member(
     world: SessionHarness, etcd: EtcdCluster
 ) -> None:
+    """An etcd watch on a frozen server raises `Unavailable` once the client switches servers."""
     asleep = etcd.a_follower()
     async with with_health_checks(EtcdClient(etcd.from_member(asleep), PATIENT_MS)) as etcd_client:
         await etcd_client.list(world.keys.events)

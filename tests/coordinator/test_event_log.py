@@ -87,6 +87,7 @@ async def test_events_are_queued_during_an_etcd_outage_and_overflow_is_counted(
 
 
 async def test_number_of_events_stored_in_etcd_stays_bounded(world: SessionHarness) -> None:
+    """Old cluster events are deleted from etcd, so their number stays near the retention limit."""
     for start in range(0, EVENTS_KEPT, 100):
         await world.etcd_client.transact(
             (),

@@ -48,6 +48,7 @@ def test_invalid_json_decodes_to_no_leader_or_node_record(data: bytes) -> None:
 def test_etcd_event_key_rejects_an_invalid_timestamp_source_or_serial(
     at_ms: int, source: str, serial: str
 ) -> None:
+    """Building an event's etcd key raises `RecordError` for a bad time, source or serial number."""
     with pytest.raises(RecordError):
         Keys("tokyo").event(at_ms, source, serial)
 

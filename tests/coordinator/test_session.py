@@ -113,6 +113,7 @@ async def test_stopping_an_etcd_session_deletes_its_leader_key_and_node_record(
 async def test_election_is_won_if_its_etcd_transaction_commits_after_the_timeout(
     world: SessionHarness, etcd: EtcdCluster
 ) -> None:
+    """A node still wins an election if its etcd write arrives after the request timed out."""
     _, revision = await world.configure("a")
     async with Relay(etcd.endpoints[0]) as relay:
         a = await world.replica("a", endpoints=[relay.endpoint], deadline_ms=600)
@@ -178,6 +179,7 @@ async def test_leaders_configuration_change_is_visible_to_other_sessions(
 async def test_configuration_change_is_unknown_without_etcd_quorum_and_passes_on_retry(
     world: SessionHarness, etcd: EtcdCluster
 ) -> None:
+    """Without etcd quorum a configuration change has an unknown outcome; a later retry succeeds."""
     a, won = await leader(world, deadline_ms=300)
     smaller = won.configuration.with_set(SITE, [a.me])
     etcd.kill(0)

@@ -306,6 +306,7 @@ async def promote(
 async def test_E5_site_change_reports_an_unknown_outcome_if_all_responses_are_lost(
     world: SessionHarness,
 ) -> None:
+    """If all of etcd's replies are lost, changing the active site raises `OutcomeUnknown`."""
     await put(world, BOTH)
     async with Relay(world.etcd.endpoints[0]) as relay:
         etcd_client = EtcdClient([relay.endpoint], 200)
@@ -352,7 +353,10 @@ async def test_X4_forced_failover_is_refused_after_a_concurrent_membership_chang
 async def test_X4_forced_failover_is_refused_after_a_concurrent_election(
     world: SessionHarness,
 ) -> None:
-    """Even if that leader's key is gone again, its commits would be in no loss report."""
+    """A forced failover is refused if another leader was elected while it was being prepared.
+
+    Even if that leader's key is gone again, its commits would be in no loss report.
+    """
     revision, planned, epoch = await promoting(world)
     later = await seize_leader_key(
         world.etcd_client, world.cluster, "a", by="a1", stamp=new_event_stamp()

@@ -67,6 +67,7 @@ def test_unencodable_log_line_is_dropped_and_a_long_one_truncated() -> None:
 
 
 def test_log_line_includes_machine_readable_facts() -> None:
+    """Key-value details passed to the logger appear under `facts` in the JSON log line."""
     disk = Disk()
     StructuredLog("node", "a1", disk).write("serving", "epoch 7 from index 12", {"epoch": 7})
     (line,) = disk.content.splitlines()
@@ -74,7 +75,10 @@ def test_log_line_includes_machine_readable_facts() -> None:
 
 
 def test_logging_does_not_block_if_the_stderr_pipe_is_full() -> None:
-    """A hung log collector must not stop the nodes."""
+    """A process can log 10,000 lines and exit although nothing reads its stderr pipe.
+
+    A hung log collector must not stop the nodes.
+    """
     program = """
 from coordinator.structured_log import StructuredLog
 log = StructuredLog("node", "a1")

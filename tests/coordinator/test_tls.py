@@ -94,7 +94,10 @@ async def test_running_grpc_server_reloads_renewed_certificates(folder: Path) ->
 async def test_previous_credentials_stay_in_use_while_certificate_files_are_unreadable(
     folder: Path, spoil: Callable[[Path], object]
 ) -> None:
-    """Otherwise a node would crash when it reconnects to etcd during a renewal."""
+    """A node keeps using its loaded TLS certificate while the files on disk are unreadable.
+
+    Otherwise a node would crash when it reconnects to etcd during a renewal.
+    """
     node = Credentials(folder / "a2")
     async with answering(Credentials(folder / "a1")) as (_, peers):
         assert await _call(peers, node) == b"node/a2"
@@ -244,6 +247,7 @@ def test_certificate_revocation_is_saved_to_disk_and_survives_loss_from_etcd(
 def test_revocation_time_defaults_to_utc_and_an_invalid_one_revokes_indefinitely(
     tmp_path: Path, written: str, until: datetime
 ) -> None:
+    """A certificate revocation time with no zone is read as UTC; an unparsable one never ends."""
     assert revoked(tmp_path / "revoked.json", said(written)) == {TILL: until}
 
 
@@ -261,6 +265,7 @@ def test_corrupt_certificate_revocation_file_raises_an_error(tmp_path: Path) -> 
     "order", list(itertools.permutations(["2026-12-23T10:00", "2026-10-01", "?"]))
 )
 def test_latest_certificate_revocation_time_wins_in_any_order_across_restarts(tmp_path, order):
+    """Of several revocation times for one certificate holder, the latest is kept, in any order."""
     path = tmp_path / "revoked.json"
     for value in order:
         assert (revoked(path, said(value))[TILL] == UNREADABLE) == (value == "?")

@@ -96,6 +96,7 @@ async def test_sale_is_declined_if_its_reversal_arrived_first(engine, command):
 
 
 async def test_close_returns_and_resets_the_interim_totals(engine, command):
+    """A daily close returns the terminal's running totals and resets them to empty."""
     await asyncio.gather(*(engine.submit(command(CREDIT, Type.SALE)) for _ in range(300)))
     interim = await engine.read_interim_totals("T1", 0)
     assert (interim.totals, interim.merchant) == ((ServiceTotal(CREDIT, 300, 300_000),), "SHOP-1")
@@ -118,6 +119,7 @@ async def test_engine_rejects_commands_when_its_queue_is_full_and_drops_cancelle
 
 
 async def test_service_window_refuses_new_payments_but_not_replays_or_reversals(engine, command):
+    """During maintenance, new sales are refused, but retries and reversals of old ones succeed."""
     sale = command(CREDIT, Type.SALE)
     await engine.submit(sale)
     window = windows.Window("w", 1, 2**42, (windows.Stop(1, tuple(windows.Act)),))
@@ -134,6 +136,7 @@ async def test_service_window_refuses_new_payments_but_not_replays_or_reversals(
 
 
 async def test_a_registry_update_applies_to_the_next_payment(engine, command):
+    """A change to a merchant's contracted services applies to the very next payment."""
     for base, (held, other) in enumerate([(CREDIT, Service.J_DEBIT), (Service.J_DEBIT, CREDIT)]):
         merchant = registry.Merchant("O'Brien \\ 商店", (registry.Contract(held),))
         shards = {registry.merchant_shard("SHOP-1"): {"SHOP-1": merchant}}

@@ -26,6 +26,7 @@ def report(monitor):
 
 
 def test_status_and_metric_keep_the_started_build_after_an_upgrade(settings, tmp_path, monkeypatch):
+    """A node reports the version that it started with, even after a newer one is installed."""
     monkeypatch.setattr(installation, "_ROOT", tmp_path)
     (tmp_path / installation.BUILD_FILE).write_text("0.2.0+py3.11.old\n")
     monitor, metrics = HostMonitor(settings, None), Metrics(NodeStatus, lambda: (0, 0.0))
@@ -37,6 +38,7 @@ def test_status_and_metric_keep_the_started_build_after_an_upgrade(settings, tmp
 def test_changed_settings_file_is_reported_as_pending_and_a_broken_one_as_an_error(
     settings, tmp_path
 ):
+    """Status lists settings edited since startup, and reports an error for an unparsable file."""
     file = tmp_path / "settings.json"
     file.write_bytes(dump(settings))
     monitor = HostMonitor(settings, file)
@@ -53,6 +55,7 @@ def test_changed_settings_file_is_reported_as_pending_and_a_broken_one_as_an_err
 
 
 def test_moved_peer_is_pending_only_with_the_engine_that_does_not_follow_it(settings):
+    """A peer's new address is listed as an unapplied setting only with the PostgreSQL engine."""
     moved = (replace(settings.others[0], terminals="127.0.0.1:9"), *settings.others[1:])
     assert pending_settings(settings, replace(settings, others=moved)) == []
     assert pending_settings(settings, replace(settings, others=moved[1:])) == ["others"]
@@ -61,6 +64,7 @@ def test_moved_peer_is_pending_only_with_the_engine_that_does_not_follow_it(sett
 
 
 def test_rejected_peer_is_announced_once_and_forgotten_when_it_stops_or_is_accepted():
+    """A rejected peer is reported once, and unlisted when it stops retrying or is accepted."""
     now_s, announced, peer = [0.0], [], ReplicaId("a2", "old")
     rejected = RejectedPeers(lambda: now_s[0])
     rejected.on_new = announced.append

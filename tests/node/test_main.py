@@ -62,7 +62,10 @@ def test_node_refuses_to_start_with_a_missing_certificate_or_a_public_plaintext_
 
 
 def test_node_exits_on_sigterm_while_waiting_for_disk_space(tmp_path: Path) -> None:
-    """This needs a handler, because PID 1 of a container ignores signals that have none."""
+    """A node that is waiting at startup for free disk space exits with status 0 on SIGTERM.
+
+    This needs a handler, because PID 1 of a container ignores signals that have none.
+    """
     faults = tmp_path / "faults"
     settings = find("one-site-3node").settings("a1", tmp_path)
     settings = replace(settings, tls="", disk_fault_file=str(faults))
@@ -103,7 +106,10 @@ async def test_with_certificates_a_node_listens_at_each_of_its_addresses(tmp_pat
 
 
 def test_grpc_starts_without_warning_about_the_nodes_experiment_flags() -> None:
-    """gRPC warns about an unknown setting at each start. If so, remove it and measure again."""
+    """gRPC initialises with the node's experimental options without printing to stderr.
+
+    gRPC warns about an unknown setting at each start. If so, remove it and measure again.
+    """
     program = "import node.__main__, grpc.aio; grpc.aio.init_grpc_aio()"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (0, "")
@@ -112,7 +118,10 @@ def test_grpc_starts_without_warning_about_the_nodes_experiment_flags() -> None:
 async def test_halted_node_publishes_its_state_to_etcd_even_if_its_directory_is_unwritable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A failing disk is often remounted read-only, so every write to it fails."""
+    """A node stopped by a storage failure reports that to etcd, even without a usable directory.
+
+    A failing disk is often remounted read-only, so every write to it fails.
+    """
     monkeypatch.setattr("node.process.ALIVE_S", 0)
     settings = find("one-site-3node").settings("a1", tmp_path / "gone")
     node = Node(settings, cast(Any, None), Recovered(Meta("d"), BEGINNING, ()), None)

@@ -45,6 +45,7 @@ def read(metrics: Metrics, name: str, **labels: str) -> float | None:
 
 
 def test_counters_are_labelled_by_kind_and_separate_per_node() -> None:
+    """Each node has its own payment, refusal and snapshot counters, with the right labels."""
     metrics, other = (Metrics(lambda: STATUS, lambda: (0, 0.0)) for _ in range(2))
     for outcome in (1, 1, 2):
         metrics.record_reply(4, outcome, 0.003)
@@ -160,6 +161,7 @@ async def test_metrics_server_closes_an_idle_connection(
 async def test_metrics_over_tls_accept_a_watcher_but_not_etcd_or_a_revoked_certificate(
     tmp_path: Path,
 ) -> None:
+    """The TLS metrics endpoint serves a monitoring certificate, but not etcd's or a revoked one."""
     certificates.create(tmp_path, find("one-site-3node"))
     node = Credentials(tmp_path / "a1")
     server = serve(Metrics(lambda: STATUS, lambda: (0, 0.0)), lambda: STATUS, "127.0.0.1:0", node)

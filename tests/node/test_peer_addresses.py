@@ -10,6 +10,7 @@ from node import peer_addresses
 
 
 async def test_each_address_change_of_a_known_peer_is_reported_once(tmp_path, monkeypatch):
+    """The settings watcher yields a known peer once each time its address in the file changes."""
     settings = find("one-site-3node").settings("a1", tmp_path)
     a2, a3 = settings.others
     moved = replace(a3, replication="127.0.0.2:7603")

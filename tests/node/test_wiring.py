@@ -46,7 +46,10 @@ def test_standby_site_leader_replicates_to_every_peer_without_batching() -> None
 
 @pytest.mark.parametrize("name", ["a1", "b1"])
 def test_both_sites_report_the_same_replication_mode(name: str) -> None:
-    """A standby that is asynchronous by design must not be reported as degraded."""
+    """Nodes of both sites agree on whether replication is asynchronous, degraded or in sync.
+
+    A standby that is asynchronous by design must not be reported as degraded.
+    """
     batches = build_replica(name).state.identity.batches
     by_design = Configuration("c", "a", {"a": ONE_REPLICA, "b": EMPTY}, 1)
     assert replication_mode(by_design, batches) == "batches"

@@ -94,6 +94,7 @@ def decision_for(
 
 
 def test_failover_is_decided_when_two_coordinators_agree() -> None:
+    """If two coordinators report the active site as down, they decide to fail over to the other."""
     decision = decision_for(lost("b", 1400), lost("witness", 1300))
     assert decision.to == "b"
     assert decision.why == (
@@ -204,6 +205,7 @@ def test_missed_heartbeats_cause_no_failover_if_the_active_site_has_one_member()
 
 
 def test_failover_back_to_an_out_of_sync_site_is_blocked() -> None:
+    """Coordinators refuse to fail back to the former site while it has no in-sync replicas."""
     switched = replace(BOTH, active_site="b").with_set("a", ())
     seen = [
         report(place, A_SILENT | B_SILENT | {"a1": Reach.ANSWERS}, unserved_ms=60_000, active="b")

@@ -84,6 +84,7 @@ def test_a_failover_event_names_the_old_leader_and_the_cause(simulation):
 
 
 def test_coordinators_only_propose_a_failover_while_paused_and_fail_over_on_resume(simulation):
+    """While automatic failover is paused, a site outage is only logged; on resume it fails over."""
     simulation.etcd.transact("operator", (), (Put(KEYS.pause, b"{}"),))
     simulation.crash_nodes(A)
     simulation.advance(5_000)

@@ -86,6 +86,7 @@ async def test_health_probe_distinguishes_a_serving_leader_from_a_follower(
 def test_health_probe_maps_each_node_error_to_a_probe_result(
     error: EngineError, answer: ProbeResult
 ) -> None:
+    """The health probe classifies a node's state from the gRPC error that the node returned."""
     rejection = errors.rejection_for_engine_error(error)
     assert classify_failure(rejection.code, errors.status_details(rejection)) == answer
     assert classify_failure(grpc.StatusCode.INTERNAL, b"") == ProbeResult(Reach.ANSWERS, "INTERNAL")
@@ -100,6 +101,7 @@ async def test_health_probe_reports_a_stall_if_the_leadership_check_times_out(
 
 
 async def test_health_probe_reports_a_host_as_silent_if_connecting_times_out() -> None:
+    """A health probe whose TCP connection times out reports the host as silent (unreachable)."""
     with socket.socket() as full:  # who is not let in wait_for nothing
         full.bind(("127.0.0.1", 0))
         full.listen(0)
@@ -111,6 +113,7 @@ async def test_health_probe_reports_a_host_as_silent_if_connecting_times_out() -
 async def test_health_probe_reports_a_node_silent_when_stopped_and_serving_after_restart(
     engine: FakeEngine,
 ) -> None:
+    """A health probe reports a stopped node as unreachable, and as serving once it restarts."""
     address = f"127.0.0.1:{free_port()}"
     probe = Probe([GrpcProbeChannel(address)], DEADLINE_MS, ignore)
     assert await probe.check() == UNREACHABLE
@@ -256,6 +259,7 @@ async def test_hedged_probe_waits_for_a_response_on_either_path(
 
 
 async def test_node_is_reported_silent_if_no_network_path_responds(ways: TwoPathProbe) -> None:
+    """A health probe reports a node as unreachable if neither of its two addresses answers."""
     ways.first.answer, ways.second.answer = UNREACHABLE, None
     assert await ways.ask(SHORT_MS) == NO_ANSWER
     ways.second.answer = UNREACHABLE
@@ -303,6 +307,7 @@ async def test_late_probe_response_is_reported_through_the_callback(ways: TwoPat
 
 
 async def test_late_probe_response_is_ignored_after_a_newer_response(ways: TwoPathProbe) -> None:
+    """A delayed reply to an old health probe is dropped if a newer probe was already answered."""
     ways.first.answer = ways.second.answer = None
     assert await ways.ask(SHORT_MS) == NO_ANSWER
     ways.second.answer = ELSEWHERE

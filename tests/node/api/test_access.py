@@ -167,6 +167,7 @@ async def test_terminal_is_rate_limited_when_it_calls_continuously(echo: EchoSer
 
 
 async def test_gateway_with_a_very_low_rate_limit_is_allowed_its_first_call(folder: Path) -> None:
+    """A gateway limited to 0.001 calls per second has one call served and the next refused."""
     echo = EchoServer(folder, Gateway("nightly", ("M1/*",), 0.001))
     await echo.server.start()
     request = settlement_pb2.SettleRequest(merchant_id="M1", terminal_id="T1").SerializeToString()

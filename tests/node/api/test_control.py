@@ -35,6 +35,7 @@ METHODS = [method.name for method in pb.DESCRIPTOR.services_by_name["Control"].m
 
 
 async def test_status_rpc_returns_the_engine_status() -> None:
+    """The Status RPC returns, unchanged, the node status that the payment engine reports."""
     async with api_channel(FakeEngine(node_status=STATUS)) as channel:
         status = await ControlStub(channel).Status(pb.StatusRequest(), timeout=5)
     assert status == STATUS
@@ -44,7 +45,10 @@ async def test_status_rpc_returns_the_engine_status() -> None:
 async def test_handover_and_site_switch_pass_their_target_to_the_engine(
     named: str, taken: str
 ) -> None:
-    """An overlong target is truncated."""
+    """The Handover and SwitchSite RPCs pass the requested node or site name to the engine.
+
+    An overlong target is truncated.
+    """
     engine = FakeEngine()
     async with api_channel(engine) as channel:
         control = ControlStub(channel)
@@ -66,6 +70,7 @@ async def test_handover_and_site_switch_pass_their_target_to_the_engine(
 async def test_engine_errors_map_to_status_codes_with_a_reason(
     call: str, error: EngineError, code: grpc.StatusCode, reason: str, message: str
 ) -> None:
+    """A failed Audit or Fence RPC returns the gRPC status and message that match its cause."""
     async with api_channel(FakeEngine(read_error=error)) as channel:
         request = pb.AuditRequest(at_index=12) if call == "Audit" else pb.FenceRequest(epoch=9)
         rejected = await refused(getattr(ControlStub(channel), call)(request, timeout=5))
@@ -86,6 +91,7 @@ async def test_engine_errors_map_to_status_codes_with_a_reason(
 async def test_export_streams_lines_in_order_and_ends_with_the_error_status(
     method: str, request_: Any, lines: list[str], error: EngineError | None
 ) -> None:
+    """A ledger export streams its lines in order; a failure midway ends it with a gRPC error."""
     async with api_channel(FakeEngine(read_error=error)) as channel:
         call = getattr(ControlStub(channel), method)(request_, timeout=5)
         found = list((await call.read()).lines)
@@ -145,7 +151,10 @@ async def test_health_watch_streams_a_status_change() -> None:
 
 
 async def test_health_watchers_share_one_status_poll(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A client with health checks opens one watch per channel."""
+    """Fifty gRPC health watch streams share one poll of the node's status, not one each.
+
+    A client with health checks opens one watch per channel.
+    """
 
     class Counting(FakeEngine):
         looks = 0

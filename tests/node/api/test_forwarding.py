@@ -93,6 +93,7 @@ async def test_C4_follower_relays_a_payment_to_the_leader() -> None:
 
 
 async def test_C4_follower_relays_closes_and_inquiries() -> None:
+    """A follower forwards daily-close and payment-lookup requests to the leader and replies."""
     leader, follower = FakeNode(), FakeNode()
     close = pb.CloseRequest(
         merchant_id="M0001", terminal_id="T0001", business_date=20261123, stan=900
@@ -109,6 +110,7 @@ async def test_C4_follower_relays_closes_and_inquiries() -> None:
 
 
 async def test_C4_relayed_refusal_equals_the_direct_refusal() -> None:
+    """A refused payment gets the same error through a follower as directly from the leader."""
     facts = (("service", "E_MONEY"), ("fallback_ja", "現金でお取り扱いください"))
     said = Refusal(RefusalKind.SERVICE_NOT_OFFERED, "stan", "現金でお取り扱いください", facts)
     leader, follower = FakeNode(FakeEngine(lambda command: said)), FakeNode()

@@ -124,7 +124,10 @@ def assert_documented_statuses(sent: list[tuple[str, bytes]]) -> None:
 def test_every_fuzzed_stream_request_gets_a_response(
     requests: list[pb.SettleRequest], last: bytes | None
 ) -> None:
-    """Malformed bytes end the stream with a documented status."""
+    """Every randomly generated payment request on a stream gets a reply with its request id.
+
+    Malformed bytes end the stream with a documented status.
+    """
     small = [request for request in requests if request.ByteSize() < 60_000]
 
     async def send() -> None:

@@ -81,7 +81,10 @@ async def test_unknown_http_path_returns_404_unless_a_scraper_requests_it(fetch)
 
 
 async def test_a_client_may_ping_an_idle_connection_every_second():
-    """Uses raw HTTP/2, because gRPC clients hide a GOAWAY. By default the fourth ping gets one."""
+    """The server does not disconnect a client that sends an HTTP/2 keepalive ping every second.
+
+    Uses raw HTTP/2, because gRPC clients hide a GOAWAY. By default the fourth ping gets one.
+    """
     settings, ping, goaway, ack = 4, 6, 7, 1
 
     def frame(kind, flags=0, payload=b""):

@@ -169,6 +169,7 @@ async def test_stalled_rpc_stream_reader_blocks_neither_other_calls_nor_shutdown
 @pytest.mark.parametrize("method", [SETTLE, STREAM])
 @pytest.mark.parametrize("cause", ["cancel", "disconnect", "stop"])
 async def test_rpc_handler_is_cancelled_when_its_call_ends_early(admission, method, cause):
+    """An RPC handler is cancelled if the client cancels or disconnects, or the server stops."""
     handler = BlockedHandler()
     async with serving(admission, handler.serve, handler.serve) as (server, channel):
         call = channel.unary_unary(method)(b"")

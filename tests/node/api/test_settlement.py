@@ -51,6 +51,7 @@ async def test_approved_reply_contains_every_receipt_field() -> None:
 
 
 async def test_request_fields_are_copied_to_the_command() -> None:
+    """A payment request's ids, amount, card and currency fields all reach the engine unchanged."""
     engine = FakeEngine()
     request = sale(
         service=pb.SERVICE_DCC,
@@ -102,7 +103,10 @@ SETTLE: dict[str, tuple[pb.SettleRequest, str]] = {
 async def test_invalid_field_is_rejected_before_it_reaches_the_engine(
     request_: pb.SettleRequest, field: str
 ) -> None:
-    """The error never echoes a card number."""
+    """A payment with an invalid field gets INVALID_ARGUMENT naming it, and is never executed.
+
+    The error never echoes a card number.
+    """
     engine, tally = FakeEngine(), CountingObserver()
     async with api_channel(engine, tally) as channel:
         call = SettlementStub(channel).Settle(request_, timeout=5)
@@ -133,6 +137,7 @@ async def test_invalid_field_is_rejected_before_it_reaches_the_engine(
 async def test_invalid_inquire_interim_and_close_requests_name_the_field(
     method: str, message: pb.InquireRequest, field: str
 ) -> None:
+    """A bad lookup, totals or daily-close request gets INVALID_ARGUMENT naming the field."""
     engine = FakeEngine()
     async with api_channel(engine) as channel:
         rejected = await refused(getattr(SettlementStub(channel), method)(message, timeout=5))
@@ -198,6 +203,7 @@ async def test_oversized_request_is_rejected_before_it_reaches_the_engine() -> N
 async def test_payment_outcome_is_unknown_if_the_engine_cancels_it_or_raises(
     bug: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """If a payment's processing is cancelled or crashes, its outcome is reported as unknown."""
     engine = FakeEngine(hold=True)
     async with api_channel(engine) as channel:
         call = SettlementStub(channel).Settle(sale(), timeout=5)
@@ -241,6 +247,7 @@ async def test_unexpected_read_error_is_logged_but_hidden_from_the_caller(
 
 
 async def test_inquire_returns_the_original_reply_and_the_current_state() -> None:
+    """Looking up a refunded sale by key returns its original reply and its refunded state."""
     request = sale()
     engine = FakeEngine()
     async with api_channel(engine) as channel:
@@ -265,7 +272,10 @@ async def test_inquire_returns_found_false_for_an_unknown_key() -> None:
 
 
 async def test_close_request_passes_its_expected_totals_to_the_engine() -> None:
-    """A close without totals has `expected` set to None."""
+    """A daily-close RPC passes the terminal's own totals to the engine for comparison.
+
+    A close without totals has `expected` set to None.
+    """
     centre = ServiceTotal(1, 3, 3600, 0, 100)
 
     def mismatch(command: Command) -> Receipt:
@@ -294,6 +304,7 @@ async def test_close_request_passes_its_expected_totals_to_the_engine() -> None:
 
 
 async def test_follower_returns_interim_totals_with_their_commit_index_and_time() -> None:
+    """A follower returns a terminal's running totals, with the log index and time they reflect."""
     engine = FakeEngine(raise_at_once=NotLeader(LEADER), totals=(ServiceTotal(4, 2, 900, 0, 0),))
     async with api_channel(engine) as channel:
         reply = await SettlementStub(channel).Interim(INTERIM, timeout=5)

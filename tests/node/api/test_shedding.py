@@ -112,6 +112,7 @@ async def test_standard_grpc_retry_policy_retries_a_shed_payment():
 
 
 async def test_probes_and_health_checks_skip_the_admission_queue():
+    """An overloaded node that rejects normal calls still answers probes and health checks."""
     engine = backlogged()
     async with served(engine) as address, dial(address) as channel:
         await refused(SettlementStub(channel).Inquire(pb.InquireRequest(idempotency_key=KEY)))

@@ -55,6 +55,7 @@ async def test_slow_stream_request_does_not_block_later_ones() -> None:
 
 
 async def test_stream_reports_refusals_in_band_and_stays_open() -> None:
+    """A refused payment on a stream gets an error reply, and later payments still succeed."""
     answers: dict[int, Answer] = {
         2: Refusal(RefusalKind.KEY_REUSED, "stan", "other content"),
         3: OutcomeUnknown("127.0.0.9:7102"),

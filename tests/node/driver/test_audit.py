@@ -57,7 +57,10 @@ async def test_export_waits_for_a_future_index_without_blocking_the_event_loop(
 
 
 async def test_exports_that_wait_for_their_index_hold_no_thread(tmp_path: Path) -> None:
-    """Otherwise a stopping node has no free thread on which to close its store."""
+    """A hundred ledger exports waiting for a future log index do not exhaust the thread pool.
+
+    Otherwise a stopping node has no free thread on which to close its store.
+    """
     store, _, _ = opened(tmp_path)
     waiting = [asyncio.ensure_future(anext(export(store, 10**9))) for _ in range(100)]
     await asyncio.wait_for(asyncio.to_thread(store.close), 20)
@@ -67,7 +70,10 @@ async def test_exports_that_wait_for_their_index_hold_no_thread(tmp_path: Path) 
 
 
 async def test_export_times_out_if_its_reader_stalls() -> None:
-    """An open export prevents checkpoints, so the write-ahead log would keep growing."""
+    """A ledger export is closed with an error if its client stops reading.
+
+    An open export prevents checkpoints, so the write-ahead log would keep growing.
+    """
     closed = asyncio.Event()
 
     def lines() -> Generator[str]:

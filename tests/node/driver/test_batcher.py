@@ -129,6 +129,7 @@ async def test_C1_retry_of_a_committed_command_is_replayed_without_a_proposal() 
 
 
 async def test_C1_in_flight_key_reused_with_other_content_is_refused() -> None:
+    """A payment is refused if a different, still pending payment has the same idempotency key."""
     harness = BatcherHarness()
     harness.batcher.submit(sale(1))
     other = harness.batcher.submit(replace(sale(1), fingerprint=b"other")).result()
@@ -342,6 +343,7 @@ async def test_full_pipeline_queues_commands_and_reports_a_backlog(monkeypatch):
 
 
 async def test_cancelled_command_is_not_proposed() -> None:
+    """A payment that is cancelled while queued is left out of the batch sent for replication."""
     harness = BatcherHarness()
     gone, stays = harness.batcher.submit(sale(1)), harness.batcher.submit(sale(2))
     gone.cancel()

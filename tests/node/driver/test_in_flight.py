@@ -29,6 +29,7 @@ def make_command(stan: int, kind: Type = Type.SALE, **fields: object) -> Command
 async def test_C5_in_flight_sale_can_be_voided_refunded_or_reversed(
     tmp_path: Path, kind: Type, queued: bool
 ) -> None:
+    """A void, refund or reversal is approved even if its sale is still being committed."""
     async with leading(tmp_path) as engine:
         selling = engine.submit(make_command(1))
         if not queued:
@@ -40,7 +41,10 @@ async def test_C5_in_flight_sale_can_be_voided_refunded_or_reversed(
 
 
 async def test_C5_in_flight_capture_can_be_voided(tmp_path: Path) -> None:
-    """Until the capture is applied, the stored authorisation cannot be voided."""
+    """Voiding an authorisation is approved while its capture is still being committed.
+
+    Until the capture is applied, the stored authorisation cannot be voided.
+    """
     async with leading(tmp_path) as engine:
         hold = make_command(1, Type.AUTHORISE)
         await engine.submit(hold)

@@ -55,6 +55,7 @@ def follower(store: Store, readers: ThreadPoolExecutor) -> ReplicatedLedger:
 async def test_follower_serves_interim_totals_from_its_own_ledger(
     tmp_path: Path, readers: ThreadPoolExecutor
 ) -> None:
+    """A follower reads a terminal's running totals from its local copy of the ledger."""
     store, listener, _ = opened(tmp_path)
     engine = follower(store, readers)
     entries = log(5)

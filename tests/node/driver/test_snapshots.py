@@ -122,7 +122,10 @@ async def test_newer_snapshot_offer_cancels_the_fetch_in_progress() -> None:
 
 
 async def test_snapshot_install_that_cannot_start_is_reported_as_a_storage_failure() -> None:
-    """Otherwise the next write would acknowledge this one too (D2)."""
+    """If a disk error stops a snapshot install from starting, a storage failure is reported.
+
+    Otherwise the next write would acknowledge this one too (D2).
+    """
     harness = SnapshotHarness()
     harness.store.snapshot_part.side_effect = OSError("the folder cannot be read")
     harness.maker.install(Install(3, 7, 9, OFFER))

@@ -117,6 +117,7 @@ async def test_C6_service_window_includes_its_start_and_excludes_its_end(tmp_pat
 async def test_close_of_all_services_is_refused_while_a_window_stops_one_of_them(
     tmp_path: Path,
 ) -> None:
+    """A daily close of all services is refused while one of them is stopped for maintenance."""
     async with leading(tmp_path, lambda: START - 1) as engine:
         await put(engine, RENEWAL)
         await top_up(engine)
@@ -138,6 +139,7 @@ async def test_close_of_all_services_is_refused_while_a_window_stops_one_of_them
 
 
 def test_service_window_allows_daily_closes_from_exempt_terminals() -> None:
+    """A maintenance window that blocks daily closes still allows them from exempted terminals."""
     pay = Stop(START, (Act.PAY,), (Service.E_MONEY,))
     stops = (pay, Stop(START, (Act.CLOSE,), (Service.E_MONEY,), passes=("KIOSK",)))
     windows = Windows(1, (Window("renewal-1", START, END, stops),))
@@ -203,6 +205,7 @@ async def test_C6_no_payment_is_refused_after_a_service_window_is_ended_under_lo
 async def test_open_service_window_can_only_be_ended_or_extended(
     tmp_path: Path, windows: tuple[Window, ...], why: str
 ) -> None:
+    """A maintenance window in progress can be extended, but disallowed edits to it are refused."""
     async with leading(tmp_path, lambda: START) as engine:
         await put(engine, RENEWAL)
         assert why in await put(engine, *windows)
@@ -248,6 +251,7 @@ async def test_C6_window_change_gets_its_own_batch_even_behind_a_cancelled_comma
 
 
 async def test_C6_second_of_two_concurrent_window_changes_is_refused(tmp_path: Path) -> None:
+    """Of two different, simultaneous edits to the maintenance schedule, the second is refused."""
     async with leading(tmp_path) as engine:
         first, other = Windows(1, (RENEWAL,)), Windows(1, (window("other", START, END),))
         replies = await asyncio.gather(
@@ -264,6 +268,7 @@ async def test_C6_second_of_two_concurrent_window_changes_is_refused(tmp_path: P
 async def test_E6_window_changes_are_refused_until_the_upgrade_is_finished(
     tmp_path: Path,
 ) -> None:
+    """On log format 1, editing the maintenance schedule is refused with advice to upgrade."""
     async with leading(tmp_path, log_format=1) as engine:
         assert "kessai upgrade finish" in await put(engine, RENEWAL)
 

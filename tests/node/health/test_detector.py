@@ -91,6 +91,7 @@ def test_H3_node_is_not_diagnosed_as_slow_during_maintenance():
 
 
 def test_H3_slow_node_recovery_period_doubles_if_the_node_is_soon_slow_again():
+    """A node that keeps turning slow stays on probation for 10, then 20, then 40 seconds."""
     pair = Pair()
     for probation_s in (10, 20, 40):
         pair.run(3, SLOW_DISK).run(probation_s - 1, HEALTHY)
@@ -102,6 +103,7 @@ def test_H3_slow_node_recovery_period_doubles_if_the_node_is_soon_slow_again():
 @given(st.lists(st.tuples(st.floats(0, 500), st.floats(0, 2), st.floats(0, 3000)), max_size=8))
 @settings(max_examples=30, derandomize=True, deadline=None)
 def test_H3_nodes_with_equal_samples_are_never_slow(phases):
+    """Neither of two nodes is diagnosed as slow if both have the same performance measurements."""
     pair = Pair()
     for phase in phases:
         pair.run(2.5, Sample(*phase), Sample(*phase))

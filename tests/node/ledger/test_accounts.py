@@ -107,7 +107,10 @@ def test_e_money_top_up_is_approved_despite_an_unknown_card_write_status(
 
 
 def test_backdated_points_are_awarded_once_and_only_within_30_days(harness: LedgerHarness) -> None:
-    """Receipts 99 and 98 of 12 June are submitted on 12 July and 13 July."""
+    """Loyalty points for a past purchase are awarded once, and declined after 30 days.
+
+    Receipts 99 and 98 of 12 June are submitted on 12 July and 13 July.
+    """
 
     def against(receipt: int) -> Command:
         """Build an EARN command for a purchase receipt of 12 June 2017."""

@@ -107,6 +107,7 @@ def test_replaying_the_log_reproduces_the_ledger(populated: LedgerHarness) -> No
 def test_audit_checks_each_record_against_its_entry_when_the_log_is_pruned(
     batches: Batches, data: st.DataObject
 ) -> None:
+    """With a pruned log, the audit reports changed or lost payments of the remaining entries."""
     log = [(at, encode_batch(ms, tuple(batch))) for at, (ms, batch) in enumerate(batches, 1)]
     now = MemoryStorage()
     for entry in log:
@@ -128,6 +129,7 @@ def test_audit_checks_each_record_against_its_entry_when_the_log_is_pruned(
 
 
 def test_audit_totals_split_closed_and_open_amounts_by_service(populated: LedgerHarness) -> None:
+    """The audit sums each service's amounts separately for before and after the daily close."""
     sums = sum_totals(populated.storage)
     assert set(sums) == {service.name for service in Service}
     credit = sums["CREDIT"]

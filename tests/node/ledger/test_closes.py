@@ -29,6 +29,7 @@ def close(
 def test_daily_close_returns_the_totals_of_one_service_or_of_all_services_in_order(
     harness: LedgerHarness,
 ) -> None:
+    """A daily close returns the requested service's totals, or by default every service's."""
     approved(harness.do(POINT, Type.EARN, 10))
     approved(harness.do(CREDIT, Type.SALE))
     assert approved(close(harness, POINT)).totals == (ServiceTotal(POINT, 1, 10),)
@@ -46,7 +47,10 @@ def test_daily_close_without_transactions_is_approved_with_empty_totals(
 
 
 def test_reading_interim_totals_does_not_reset_them(harness: LedgerHarness) -> None:
-    """The totals exclude declines, balance inquiries and authorisations."""
+    """Reading a terminal's running totals since its last daily close leaves them unchanged.
+
+    The totals exclude declines, balance inquiries and authorisations.
+    """
     harness.do(CREDIT, Type.SALE, token="tok-DECLINE05")
     harness.do(POINT, Type.BALANCE)
     harness.do(CREDIT, Type.AUTHORISE)
@@ -86,6 +90,7 @@ def test_daily_close_is_approved_when_the_expected_totals_match(
 def test_daily_close_with_wrong_totals_returns_both_and_resets_nothing(
     harness: LedgerHarness, expected: tuple[ServiceTotal, ...]
 ) -> None:
+    """A daily close with wrong terminal totals reports both sides' totals and closes nothing."""
     approved(harness.do(CREDIT, Type.SALE))
     command = harness.command(0, Type.CLOSE, token="", expected=expected)
     (receipt,) = harness.apply(command)
@@ -101,6 +106,7 @@ def test_daily_close_with_wrong_totals_returns_both_and_resets_nothing(
 
 
 def test_a_terminal_id_changes_merchant_only_after_its_totals_are_closed(harness):
+    """Another merchant can charge on a terminal only after the first merchant's daily close."""
     sale = approved(harness.do(CREDIT, Type.SALE, 50_000, merchant="M42"))
     assert declined(harness.do(0, Type.CLOSE, merchant="M43"), "58").totals == ()
     foreign = declined(harness.do(POINT, Type.EARN, merchant="M43"), "58")
@@ -123,6 +129,7 @@ def test_terminal_in_use_by_one_merchant_can_authorise_but_not_capture_for_anoth
 
 
 def test_daily_close_succeeds_after_another_merchant_reports_a_failed_top_up(harness):
+    """A terminal's daily close includes a top-up that another merchant reported as failed."""
     key = approved(harness.do(Service.E_MONEY, Type.TOP_UP)).key
     approved(harness.do(Service.E_MONEY, Type.ADVICE, of=key, write=CardWrite.UNKNOWN))
     elsewhere = {"merchant": "M43", "terminal": "T2", "write": CardWrite.NOT_WRITTEN}
@@ -131,6 +138,7 @@ def test_daily_close_succeeds_after_another_merchant_reports_a_failed_top_up(har
 
 
 async def test_interim_totals_are_hidden_from_another_merchant(tmp_path):
+    """A merchant that asks for the running totals of another merchant's terminal gets none."""
     async with leading(tmp_path) as engine:
         await engine.submit(make_command(1, merchant_id="M42", terminal_id="T7"))
         found = await engine.read_interim_totals("T7", 0)

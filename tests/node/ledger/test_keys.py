@@ -56,6 +56,7 @@ def test_idempotency_key_reused_with_other_content_is_refused(harness: LedgerHar
 def test_key_reused_within_one_entry_is_declined_and_keeps_the_first_result(
     harness: LedgerHarness,
 ) -> None:
+    """If two payments in one batch share an idempotency key, the second is declined."""
     first, second = harness.apply(
         harness.command(CREDIT, Type.SALE, stan=7),
         harness.command(CREDIT, Type.REFUND, 1001, stan=7),

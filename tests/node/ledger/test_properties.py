@@ -73,6 +73,7 @@ def test_ledger_passes_the_audit_after_every_entry(batches: Batches) -> None:
 def test_approved_amounts_equal_closed_plus_open_totals(
     batches: Batches,
 ) -> None:
+    """Per service, net approved amounts equal the daily-close totals plus those not yet closed."""
     storage, results = run(batches)
     sums: dict[int, int] = defaultdict(int)
     captured: dict[str, int] = {}

@@ -19,6 +19,7 @@ def earn(harness, receipt_key, **fields):
 
 
 def test_a_sales_receipt_earns_points_once_from_any_terminal_of_the_merchant(harness):
+    """A purchase earns loyalty points only once, claimed at any terminal of the same merchant."""
     receipt = approved(harness.do(CREDIT, Type.SALE, token="tok-card")).key
     declined(earn(harness, receipt, merchant="SHOP-2", terminal="T9"), "25")
     first, second = (harness.command(POINT, Type.EARN, 10, of=receipt, terminal="T2") for _ in "12")
@@ -68,6 +69,7 @@ def test_receipt_can_be_claimed_again_after_a_declined_or_undone_earn(harness, u
     ],
 )
 def test_a_returned_purchase_earns_no_points(harness, kind, amount, code):
+    """A voided or fully refunded sale earns no points; a partly refunded or reversed one does."""
     receipt = approved(harness.do(CREDIT, Type.SALE)).key
     approved(harness.do(CREDIT, kind, amount, of=receipt))
     assert earn(harness, receipt).response_code == code

@@ -47,7 +47,10 @@ def test_N4_restore_index_skip_grows_with_backup_age_up_to_a_limit(age_ms, extra
 
 @pytest.mark.parametrize("seed", range(50))
 def test_reference_number_ranges_never_overlap_across_random_failovers_and_restores(seed):
-    """The backup misses up to seven discarded replicas, and each history loses its tail."""
+    """Payment reference numbers are never reused across random forced failovers and restores.
+
+    The backup misses up to seven discarded replicas, and each history loses its tail.
+    """
     rng = random.Random(seed)
     index = discarded = unseen = known = issued = 0
     for _ in range(20):

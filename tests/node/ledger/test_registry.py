@@ -55,6 +55,7 @@ def schedule(acts, *services):
 
 
 def test_a_registered_terminal_serves_only_its_merchant_and_contracts(harness):
+    """Payments are declined at another merchant's terminal, or for a service not contracted."""
     register(harness, SAMPLE_REGISTRY)
     assert code(harness, "HOTEL", Service.CREDIT, Type.SALE) == "00"
     assert code(harness, "HOTEL", Service.UNIONPAY, Type.SALE) == "57"
@@ -66,6 +67,7 @@ def test_a_registered_terminal_serves_only_its_merchant_and_contracts(harness):
 
 
 def test_a_sale_can_be_replayed_and_refunded_after_its_contract_ends(harness):
+    """A sale can be retried and refunded after the merchant's contract for its service ends."""
     sale = harness.do(Service.UNIONPAY, Type.SALE, merchant="HOTEL", terminal="HOTEL-1")
     register(harness, SAMPLE_REGISTRY)
     assert code(harness, "HOTEL", Service.UNIONPAY, Type.SALE, stan=1) == "00"
@@ -99,6 +101,7 @@ def test_close_of_all_services_is_refused_only_if_a_contracted_service_is_stoppe
 
 
 def test_service_window_blocks_interim_totals_only_for_merchants_with_that_service(harness):
+    """Maintenance of a service blocks reading running totals only for merchants that use it."""
     register(harness, Registry(MERCHANTS))
     for name in ("HOTEL", "MARKET"):
         assert code(harness, name, Service.CREDIT, Type.SALE) == "00"
@@ -108,6 +111,7 @@ def test_service_window_blocks_interim_totals_only_for_merchants_with_that_servi
 
 
 def test_interleaved_repeated_and_abandoned_registry_updates_are_atomic(harness):
+    """A merchant registry upload applies fully or not at all, even if interleaved or retried."""
     rng, live, outcomes = random.Random(1), Registry(), set()
 
     def draw():
@@ -137,6 +141,7 @@ def test_interleaved_repeated_and_abandoned_registry_updates_are_atomic(harness)
 
 
 def test_registry_update_with_a_lost_or_malformed_part_does_not_commit(harness):
+    """A multi-part merchant registry upload with a missing or invalid part changes nothing."""
     first, _, *rest = update(harness, SAMPLE_REGISTRY)
     approved(*harness.apply(first))
     misplaced = '{"upload":"a","base":0,"number":0,"last":true,"terminals":{"4096":{"T":"M"}}}'
@@ -146,6 +151,7 @@ def test_registry_update_with_a_lost_or_malformed_part_does_not_commit(harness):
 
 
 def test_audit_detects_a_lost_registry_shard():
+    """The audit reports a terminal whose merchant has vanished from the merchant registry."""
     harness = LedgerHarness()
     register(harness, SAMPLE_REGISTRY)
     key = registry.read_head(harness.storage.get).key(registry.merchant_shard("KIOSK"))
@@ -154,6 +160,7 @@ def test_audit_detects_a_lost_registry_shard():
 
 
 def test_log_format_3_stores_no_merchant_registry_or_service_window_history(harness):
+    """Log format 3 refuses merchant registry updates and keeps no past maintenance schedules."""
     (answer,) = with_log_format_check(lambda: 3, lambda commands: [None])(
         update(harness, SAMPLE_REGISTRY)[:1]
     )

@@ -221,7 +221,10 @@ def test_undoing_a_capture_by_its_own_key_is_refused_and_names_the_authorisation
 def test_any_terminal_of_the_merchant_can_capture_an_authorisation_until_it_expires(
     harness: LedgerHarness,
 ) -> None:
-    """Expiry uses the log entry's timestamp, because admission has no clock."""
+    """A card hold can be captured at another terminal of the merchant, but not after it expires.
+
+    Expiry uses the log entry's timestamp, because admission has no clock.
+    """
     fresh, stale = (approved(harness.do(CREDIT, AUTHORISE)) for _ in range(2))
     harness.now_ms = fresh.settled_at_ms + AUTHORISATION_LIFE_MS - 2
     approved(harness.do(CREDIT, CAPTURE, of=fresh.key, terminal="T2"))
@@ -265,7 +268,10 @@ def test_reversal_of_a_declined_or_undone_payment_is_approved_with_no_effect(
 def test_log_format_2_declines_the_reversal_of_an_expired_or_declined_payment(
     harness: LedgerHarness,
 ) -> None:
-    """A replica of an older release applies the same entry and must get the same result."""
+    """Under the old log format 2, reversing an expired hold or a declined sale is declined.
+
+    A replica of an older release applies the same entry and must get the same result.
+    """
     hold = approved(harness.do(CREDIT, AUTHORISE))
     harness.now_ms += AUTHORISATION_LIFE_MS
     late = harness.command(CREDIT, REVERSAL, of=hold.key)
@@ -277,7 +283,10 @@ def test_log_format_2_declines_the_reversal_of_an_expired_or_declined_payment(
 
 
 def test_sale_is_declined_if_its_reversal_arrived_first(harness: LedgerHarness) -> None:
-    """Only another reversal may refer to the tombstone."""
+    """If a sale's reversal arrives before the sale, the late sale is declined and not charged.
+
+    Only another reversal may refer to the tombstone.
+    """
     late = harness.command(CREDIT, SALE)
     for _ in range(2):
         reversal = harness.command(CREDIT, REVERSAL, of=late.key)

@@ -39,6 +39,7 @@ ALL = [(service, kind) for service in Service for kind in Type if kind < Type.CL
 def test_transaction_type_unsupported_by_the_service_is_refused_and_declined(
     harness: LedgerHarness, service: Service, kind: Type
 ) -> None:
+    """A transaction type that its payment service does not support is declined with code 57."""
     command = harness.command(service, kind, of="T1.20261123.999999.0200")
     answer = harness.admit(command)
     refused = isinstance(answer, Refusal) and answer.kind is RefusalKind.NOT_ALLOWED
@@ -48,6 +49,7 @@ def test_transaction_type_unsupported_by_the_service_is_refused_and_declined(
 
 
 def test_rrn_and_approval_code_depend_only_on_the_log_position() -> None:
+    """A payment's reference number and approval code depend only on its position in the log."""
     harness, other = LedgerHarness(), LedgerHarness()
     first = harness.apply(*(harness.command(Service.CREDIT, Type.SALE) for _ in range(3)))
     second = harness.apply(harness.command(Service.CREDIT, Type.SALE))
@@ -127,6 +129,7 @@ def admit_at_site(
 
 @pytest.mark.parametrize("service", [each for each in Service if each is not Service.CREDIT])
 def test_service_not_offered_by_the_site_is_refused_with_fallback_advice(service: Service) -> None:
+    """A payment for a service that the site lacks is refused, with advice on how else to pay."""
     harness = LedgerHarness()
     refused = admit_at_site(harness, harness.command(service, Type.SALE))
     assert isinstance(refused, Refusal)

@@ -143,6 +143,7 @@ def test_unsupported_transaction_type_error_lists_the_supported_types() -> None:
 def test_follow_up_transaction_requires_a_well_formed_original_key(
     service: Service, kind: Type
 ) -> None:
+    """A transaction on an earlier payment is invalid if that payment's key is malformed."""
     assert invalid_fields(service=service, kind=kind, original_key=ORIGINAL) == []
     for key in ("", "T0001", ORIGINAL + "0", "T0001.20261123.41.0200", "." + ORIGINAL):
         assert invalid_fields(service=service, kind=kind, original_key=key) == ["original_key"]
@@ -170,6 +171,7 @@ def test_follow_up_transaction_requires_a_well_formed_original_key(
     }.items(),
 )
 def test_validation_names_the_invalid_field_of_a_dcc_offer(field: str, offers: list[Dcc]) -> None:
+    """Validating a bad currency conversion (DCC) offer reports exactly the field that is wrong."""
     for dcc in offers:
         assert invalid_fields(service=Service.DCC, dcc=dcc) == [f"dcc.{field}"], dcc
 
@@ -183,6 +185,7 @@ def test_validation_names_the_invalid_field_of_a_dcc_offer(field: str, offers: l
 def test_dcc_amount_may_be_rounded_up_or_down(
     amount: int, currency: str, rate: int, scale: int
 ) -> None:
+    """A currency-converted amount passes validation whether it was rounded up or down."""
     text = f"{rate / 10**scale:.{scale}f}"
     exact, rest = divmod(amount * rate * 10 ** EXPONENT[currency], 10**scale)
     for card_amount in {exact, exact + (rest > 0)}:
@@ -231,6 +234,7 @@ def test_card_number_is_rejected_in_the_brand_and_card_token() -> None:
 
 
 def test_card_number_search_is_bounded_for_long_fields(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Validation scans only a limited length of an oversized field for card numbers."""
     searched: list[str] = []
 
     def search(text: str) -> bool:
@@ -247,7 +251,10 @@ def test_card_number_search_is_bounded_for_long_fields(monkeypatch: pytest.Monke
 
 
 def test_merchant_and_terminal_ids_that_pass_the_luhn_check_are_accepted() -> None:
-    """One numeric id in ten passes it by chance."""
+    """Numeric merchant and terminal ids that look like card numbers still pass validation.
+
+    One numeric id in ten passes it by chance.
+    """
     for number in range(100):
         terminal, merchant = str(4_970_100_000_000 + number), str(378_282_246_310_000 + number)
         key = f"{terminal}.20261123.000041.0200"
@@ -267,6 +274,7 @@ def test_uuid_or_hash_token_is_not_mistaken_for_a_card_number(token: object) -> 
 
 
 def test_long_dcc_rate_is_not_mistaken_for_a_card_number() -> None:
+    """An exchange rate with many digits passes validation, and is not taken for a card number."""
     for rate in range(100):
         dcc = Dcc(667, "USD", f"0.006670000000{rate:02d}")
         assert invalid_fields(service=Service.DCC, dcc=dcc) == []
@@ -313,10 +321,12 @@ def invalid_close_fields(**changes: Any) -> list[str]:
 def test_close_validation_checks_the_service_and_expected_totals(
     service: int, expected: tuple[ServiceTotal, ...], at_fault: list[str]
 ) -> None:
+    """Validating a daily-close request names its service or expected totals if they are invalid."""
     assert invalid_close_fields(service=service, expected=expected) == at_fault
 
 
 def test_interim_validation_checks_merchant_terminal_and_service() -> None:
+    """A running-totals request with a bad merchant, terminal and service gets an error for each."""
     assert check_interim("SHOP-1", "T0001", 0) == []
     problems = check_interim("", "T.1", 8)
     assert [problem.field for problem in problems] == ["merchant_id", "terminal_id", "service"]
@@ -329,6 +339,7 @@ def test_inquiry_requires_a_complete_idempotency_key() -> None:
 
 
 def test_a_withdrawn_currency_is_refused_for_new_payments_only(harness):
+    """New payments in a discontinued currency are refused; retries and refunds are accepted."""
     lev = Dcc(1100, "BGN", "0.011")
     earlier = harness.command(Service.DCC, Type.SALE, dcc=lev)
     harness.apply(earlier, log_format=3)

@@ -221,7 +221,10 @@ def test_session_disables_preset_statement_idle_and_transaction_timeouts(postgre
 
 
 def test_session_disables_transaction_timeout_if_postgres_supports_that_setting(postgres):
-    """A temporary view lists it on any version. Before 17, the attempt to set it then fails."""
+    """Session setup sets PostgreSQL's `transaction_timeout` to 0 if the server lists that setting.
+
+    A temporary view lists it on any version. Before 17, the attempt to set it then fails.
+    """
     with connect(postgres.dsn()) as connection:
         connection.execute("CREATE TEMP VIEW pg_settings AS SELECT 'transaction_timeout' AS name")
         if connection.info.server_version < 170_000:

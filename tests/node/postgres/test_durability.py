@@ -73,6 +73,7 @@ def test_quoted_standby_names_round_trip(names, count):
 def test_timestamp_stays_monotonic_and_bounded_if_the_node_or_database_clock_is_wrong(
     database_ms, node_ms, stamp_ms
 ):
+    """A wrong node or database clock moves payment timestamps neither back nor far ahead."""
     assert Position("", "", "", 2, 1, 50_000, database_ms, "").stamp_ms(node_ms) == stamp_ms
 
 
@@ -102,6 +103,7 @@ async def test_commit_is_in_doubt_if_a_config_reload_ends_its_wait_for_the_stand
 async def test_abandoned_commit_keeps_waiting_for_its_standby_and_no_sessions_pile_up(
     postgres, database
 ):
+    """A cancelled commit still waits for the standby; a blocked retry leaves no extra waiter."""
     with closing(writer(database)) as node:
         commit = asyncio.create_task(node.commit(Work([SALE])))
         await until_async(lambda: postgres.execute(f"SELECT pid {WAITING}"))
@@ -252,7 +254,10 @@ async def test_standby_confirms_a_commit_without_later_wal_once_replication_is_s
 
 @pytest.mark.soak
 async def test_an_audit_and_an_export_read_the_server_that_the_node_commits_to(primary, standby):
-    """Two servers accept writes after a promotion, and one of them is stale."""
+    """Audits and exports read the PostgreSQL server that takes the payments, not a stale one.
+
+    Two servers accept writes after a promotion, and one of them is stale.
+    """
     require_standby(primary, "")
     both = f"host=127.0.0.1,127.0.0.1 port={standby.port},{primary.port}"
     dsn = f"{primary.dsn()} {both} load_balance_hosts=disable"

@@ -26,6 +26,7 @@ def sale(terminal):
 
 @pytest.mark.parametrize("replaced", [False, True])
 async def test_rrn_is_not_reissued_after_a_database_restore(database, replaced):
+    """After the database is rolled back, new payments get reference numbers above the lost ones."""
     with closing(writer(database)) as node, closing(writer(database)) as fresh:
         (lost,) = (await node.commit(Work([sale("A")]))).answers
         sql(database, "TRUNCATE kessai.payments, kessai.writer")
@@ -104,6 +105,7 @@ async def test_damaged_totals_row_fails_only_the_payments_of_that_terminal(datab
 async def test_final_dump_of_a_damaged_ledger_fails_and_leaves_the_database_serving(
     database, tmp_path
 ):
+    """Moving a corrupt ledger off PostgreSQL fails, writes no file, and payments continue."""
     with closing(writer(database)) as node:
         await node.commit(Work([sale("A")]))
         sql(database, "UPDATE kessai.ledger SET value = 'x' WHERE tab = 'total'")
@@ -137,6 +139,7 @@ async def test_immediate_postgres_shutdown_raises_no_warning_alarm(postgres, dat
 
 
 def test_clock_jump_on_both_node_and_database_is_ignored_with_an_alarm():
+    """If node and database clocks jump ten days, ledger time does not, and an alarm is raised."""
     alarms, now_ms, day_ms = [], wall_ms(), 86_400_000
     clock = LedgerClock(alarms.append)
     clock.set_reference(now_ms)
@@ -154,6 +157,7 @@ def test_synchronous_standby_is_rejected_unless_connected_exactly_once(connected
 
 
 def test_postgres_check_reports_disabled_checksums_and_a_default_standby_name():
+    """The PostgreSQL check flags `data_checksums` being off and a standby with a default name."""
     safe, unsafe = (
         Safeguards("on", "off", "off", "s2", ()),
         Safeguards("off", "off", "off", '"15/main"', ()),

@@ -63,6 +63,8 @@ def digest_of(folder):
 async def test_interrupted_import_blocks_commits_until_the_import_is_repeated(
     empty_database, old, checks, monkeypatch, step
 ):
+    """After an interrupted import into PostgreSQL, payments fail until the import is run again."""
+
     def interrupt(*_):
         raise KeyboardInterrupt
 
@@ -125,6 +127,7 @@ def test_a_ledger_is_imported_into_postgres_only_once(database, old):
 async def test_import_fails_and_can_be_repeated_if_a_failover_loses_the_copy(
     database, old, monkeypatch
 ):
+    """An import fails if PostgreSQL loses the copied rows in a failover, and a rerun succeeds."""
     lose = "TRUNCATE kessai.payments, kessai.ledger, kessai.writer"
     expected, load = digest_of(old[0]["a1"]), transfer.load
 
@@ -146,6 +149,7 @@ async def test_import_fails_and_can_be_repeated_if_a_failover_loses_the_copy(
 
 
 async def test_merchants_and_window_history_survive_import_and_dump(empty_database, tmp_path):
+    """Merchants and past maintenance schedules survive a move to PostgreSQL and back."""
     merchant = registry.Merchant("O'Brien \\ 商店", (registry.Contract(Service.J_DEBIT),))
     part = registry.Part("a", 0, 0, True, {registry.merchant_shard("SHOP-1"): {"SHOP-1": merchant}})
     async with leading(tmp_path / "a1", eviction_ms=600_000) as engine:
@@ -168,6 +172,7 @@ async def test_merchants_and_window_history_survive_import_and_dump(empty_databa
 def test_import_keeps_the_source_disks_if_a_node_runs_or_the_digest_differs(
     database, old, monkeypatch
 ):
+    """An import into PostgreSQL fails, keeping the source, if a node runs or the copy differs."""
     running = Lock(old[0]["a2"])
     with pytest.raises(StoreRefused, match="in use"):
         move.import_ledger(*old, database, CLUSTER)
@@ -181,6 +186,7 @@ def test_import_keeps_the_source_disks_if_a_node_runs_or_the_digest_differs(
 async def test_finish_upgrade_raises_the_log_format_only_after_every_node_has_connected(
     database, old
 ):
+    """The log format is upgraded only after every node has connected to PostgreSQL."""
     move.import_ledger(*old, database, CLUSTER)
     async with serving(database, "a1") as node:
         early = await node.finish_upgrade()
@@ -190,6 +196,7 @@ async def test_finish_upgrade_raises_the_log_format_only_after_every_node_has_co
 
 
 async def test_a_dump_restores_as_the_same_embedded_ledger(database, old, tmp_path):
+    """A ledger imported into PostgreSQL, dumped and restored to a local disk is unchanged."""
     imported, file = move.import_ledger(*old, database, CLUSTER), tmp_path / "ledger.dump"
     with pytest.raises(DatabaseError, match="belongs to"):
         move.dump_ledger(database, "osaka", file, retire=True)

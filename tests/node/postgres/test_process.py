@@ -128,7 +128,10 @@ def assert_refuses(status, settle, reason):
 
 @pytest.mark.soak
 def test_node_refuses_a_database_that_holds_a_different_ledger(postgres, database, tmp_path):
-    """`kessai up` creates an empty ledger in whichever database a mistaken DSN names."""
+    """A node refuses payments if its DSN points to a different ledger than the one it used before.
+
+    `kessai up` creates an empty ledger in whichever database a mistaken DSN names.
+    """
     other = postgres.create_database()
     schema.initialise(other, CLUSTER)
     with running_node(tmp_path, database) as (status, settle):
@@ -143,7 +146,10 @@ def test_node_refuses_a_database_that_holds_a_different_ledger(postgres, databas
 def test_postgres_node_refuses_to_serve_while_it_has_an_unimported_embedded_ledger(
     database, tmp_path
 ):
-    """A topology that gains a [postgres] table keeps its data directories."""
+    """A PostgreSQL-backed node refuses payments while its old local ledger is not yet imported.
+
+    A topology that gains a [postgres] table keeps its data directories.
+    """
     (tmp_path / "a1").mkdir()
     disk = make_disk(tmp_path / "a1")
     with running_node(tmp_path, database) as (status, settle):
@@ -154,6 +160,7 @@ def test_postgres_node_refuses_to_serve_while_it_has_an_unimported_embedded_ledg
 
 @pytest.mark.soak
 def test_another_node_continues_while_a_stopped_process_holds_its_locks(database, tmp_path):
+    """If a frozen node holds a PostgreSQL lock, another node can still commit the same payment."""
     settings, file = write_settings(tmp_path, database, timeout_ms=15_000)
     node, (lock,) = Program("a1", tmp_path), row_locks({Table.TOTAL: [sale().terminal_id]})
     holder = f"SELECT granted FROM pg_locks WHERE objid = {lock % 2**32} ORDER BY 1"

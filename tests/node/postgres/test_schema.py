@@ -70,7 +70,10 @@ async def test_idle_admin_transaction_loses_the_ledger_lock(database):
 
 
 async def test_batch_queries_use_index_scans_on_growing_tables(database):
-    """`writer` grows too: it keeps the pages that it filled while an old snapshot was open."""
+    """The queries that run for each payment batch use index scans, never sequential scans.
+
+    `writer` grows too: it keeps the pages that it filled while an old snapshot was open.
+    """
     with closing(writer(database)) as node:
         await node.commit(Work([SALE]))
         for call in (b"read_position(false)", b"read_rows('[]', '{}')"):
@@ -92,6 +95,7 @@ async def test_batch_queries_use_index_scans_on_growing_tables(database):
     ],
 )
 async def test_unusable_database_reports_the_same_cause_after_reconnecting(database, change, named):
+    """Once the database is unusable, two successive commits fail with the same stated cause."""
     node = writer(database)
     await node.commit(Work())
     sql(database, change)
@@ -101,6 +105,7 @@ async def test_unusable_database_reports_the_same_cause_after_reconnecting(datab
 
 
 async def test_payments_table_mirrors_the_ledger_records(database):
+    """The SQL `payments` table shows a sale, its refund and a daily close with the right values."""
     harness = LedgerHarness()
     async with serving(database) as node:
         sale = await node.submit(harness.command(Service.CREDIT, Type.SALE))

@@ -61,6 +61,7 @@ def metrics(cluster, node):
 
 
 def test_damaged_node_is_reported_and_rebuilt_until_the_archive_limit(tmp_path):
+    """A node with a corrupt database rebuilds itself, but stays halted once its archive is full."""
     rebuild = Rebuild(automatic=True, delay_s=0, max_archives=1)
     topology = replace(small.topology(), rebuild=rebuild, timings=PATIENT)
     topology = replace(topology, etcd=topology.etcd[:1])

@@ -49,6 +49,7 @@ def view(members="a2 a3", leader="a2", changed=None, lock=None, **options):
     ids=["one site", "two sites", "copies_min forbids the eviction"],
 )
 def test_rebuild_is_allowed_with_enough_intact_copies(cluster):
+    """A damaged node may wipe and rebuild its disk if enough other replicas are intact."""
     assert policy.cluster_blocker(cluster, "a1", DAMAGED) == ""
 
 
@@ -71,6 +72,7 @@ def test_rebuild_is_allowed_with_enough_intact_copies(cluster):
     ],
 )
 def test_blocked_rebuild_reports_its_reason(cluster, disk, named):
+    """When a damaged node may not rebuild its disk, the policy says what prevents it."""
     assert named in policy.cluster_blocker(cluster, "a1", disk)
 
 

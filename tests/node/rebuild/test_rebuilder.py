@@ -122,6 +122,7 @@ async def test_rebuild_lock_is_released_when_the_restarted_holder_is_in_sync(har
 async def test_abandoned_rebuild_lock_is_taken_over_only_if_its_holder_is_down(
     harness, monkeypatch
 ):
+    """A damaged node takes over a stale disk-rebuild lock only once its holder has left etcd."""
     await harness.damage("a1")[1]
     await harness.etcd.put(harness.keys.node("a1"), record("a1").to_json())
     monkeypatch.setattr("node.rebuild.rebuilder.ABANDONED_S", 0)
@@ -195,6 +196,7 @@ def test_corrupt_disk_identity_file_reads_as_an_empty_identity(tmp_path_factory,
 
 
 def test_rebuild_lock_key_is_writable_under_a_nodes_etcd_permissions():
+    """The etcd key that serialises disk rebuilds lies under the prefix that nodes may write to."""
     keys = Keys("c")
     assert keys.rebuild.startswith(keys.nodes)
     assert any((keys.nodes, True) in grants for grants in _grants(keys).values())
@@ -202,7 +204,10 @@ def test_rebuild_lock_key_is_writable_under_a_nodes_etcd_permissions():
 
 @pytest.mark.parametrize(("rebuild", "written"), [(Rebuild(delay_s=1), False), (AT_ONCE, True)])
 def test_node_settings_contain_the_rebuild_key_only_when_it_is_enabled(tmp_path, rebuild, written):
-    """Nodes of earlier releases reject unknown keys."""
+    """A node's settings file has a `rebuild` section only if automatic disk rebuild is enabled.
+
+    Nodes of earlier releases reject unknown keys.
+    """
     topology = replace(find("one-site-3node"), rebuild=rebuild)
     assert (b'"rebuild"' in dump(topology.settings("a1", tmp_path))) == written
     assert b'"rebuild"' not in dump(find("one-site-3node"))

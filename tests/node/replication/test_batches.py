@@ -104,6 +104,7 @@ def test_X6_async_standby_is_never_admitted_to_the_in_sync_set() -> None:
 
 
 def test_X6_async_standby_delays_neither_commits_nor_pruning() -> None:
+    """The leader commits and prunes its log without waiting for a lagging asynchronous standby."""
     solo, work = standby()
     leader = solo.leader
     for _ in range(3):
@@ -141,7 +142,10 @@ def test_X6_switchover_to_async_standby_is_refused_with_a_reason() -> None:
 
 
 def test_X6_standby_returns_to_async_replication_after_failback() -> None:
-    """Site b takes over without p2, which followed the last batch; site a gets new disks."""
+    """After a forced failover and a switch back, the standby site is asynchronous again.
+
+    Site b takes over without p2, which followed the last batch; site a gets new disks.
+    """
     world = legacy()
     world.propose("a1")
     wait_for_a_batch(world)

@@ -83,7 +83,10 @@ THREE = chain(3, 3, 3)
 def test_M2_follower_rejects_invalid_append_without_changing_its_log(
     message: Append, why: str
 ) -> None:
-    """In particular, the two committed entries are never replaced."""
+    """A follower rejects an invalid replication message, reports it, and keeps its log unchanged.
+
+    In particular, the two committed entries are never replaced.
+    """
     solo = ReplicaHarness(THREE, promised=3, applied=2)
     out = solo.receive(A2, message)
     (event,) = out.events
@@ -95,7 +98,10 @@ def test_M2_follower_rejects_invalid_append_without_changing_its_log(
 
 
 def test_M2_follower_temporarily_ignores_a_leader_that_sent_an_invalid_append() -> None:
-    """The limit matters because one corrupted bit in transit can cause this."""
+    """After an invalid replication message, a follower ignores that leader for a limited time.
+
+    The limit matters because one corrupted bit in transit can cause this.
+    """
     entries = chain(3, 3)
     solo = ReplicaHarness(promised=3)
     solo.follow(3)
@@ -141,7 +147,10 @@ def test_M2_non_member_halts_on_conflicting_committed_entry() -> None:
 def test_M2_leader_that_sends_corrupt_entries_is_replaced(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Simulates faulty memory on the leader. The followers keep running."""
+    """If the leader sends corrupt log entries, the followers elect another and commits resume.
+
+    Simulates faulty memory on the leader. The followers keep running.
+    """
     world = SimulatedCluster({"a": ["a1", "a2", "a3"]})
     world.elect("a1")
     deliver = world.deliver

@@ -85,13 +85,19 @@ GOOD = Offer(5, 2, 3, OWN[1].hash)
 def test_invariant_checker_detects_each_durability_and_quorum_violation(
     words: str, see: Callable[[InvariantChecker], None]
 ) -> None:
-    """The stateful tests cover the opposite case: no false alarms in correct runs."""
+    """The safety checker raises `Violation` for each example of a durability or quorum breach.
+
+    The stateful tests cover the opposite case: no false alarms in correct runs.
+    """
     with pytest.raises(Violation, match=words):
         see(checker_with_commits(3, 3, 3))
 
 
 def test_invariant_checker_detects_two_entries_applied_at_one_index() -> None:
-    """It also detects a follower that applies an entry which no leader committed."""
+    """The safety checker fails if a replica applies an entry other than the committed one.
+
+    It also detects a follower that applies an entry which no leader committed.
+    """
     checker, solo = checker_with_commits(3), ReplicaHarness()
     with pytest.raises(Violation, match="agreement"):
         step(checker, solo, chain(4)[0])
@@ -100,7 +106,10 @@ def test_invariant_checker_detects_two_entries_applied_at_one_index() -> None:
 
 
 def test_invariant_checker_detects_a_leader_that_lacks_a_committed_entry() -> None:
-    """A stale leader may lack entries that were committed in a later epoch."""
+    """The safety checker fails if a leader lacks an entry committed in an earlier term.
+
+    A stale leader may lack entries that were committed in a later epoch.
+    """
     checker, solo = checker_with_commits(3), ReplicaHarness()
     solo.lead(10)
     checker.committed_by[1] = 9
@@ -148,7 +157,10 @@ def test_invariant_checker_detects_an_older_epochs_entry_committed_without_a_cur
 
 
 def test_invariant_checker_detects_an_ack_sent_before_its_fsync() -> None:
-    """A simulated replica treats every write as durable immediately."""
+    """The safety checker fails if a follower acknowledges an entry before it is on disk.
+
+    A simulated replica treats every write as durable immediately.
+    """
     world = SimulatedCluster({"a": ["a1", "a2", "a3"]})
     world.elect("a1")
     world.propose("a1")
@@ -159,7 +171,10 @@ def test_invariant_checker_detects_an_ack_sent_before_its_fsync() -> None:
 
 
 def test_invariant_checker_detects_a_leader_sending_entries_that_are_not_in_its_log() -> None:
-    """This also works if the log is known only from earlier messages."""
+    """The safety checker fails if a leader replicates an entry that differs from its own log.
+
+    This also works if the log is known only from earlier messages.
+    """
     checker, solo = InvariantChecker(), ReplicaHarness(chain(3, 3), promised=3)
     solo.lead(10)
     step(checker, solo)
@@ -193,6 +208,7 @@ def test_invariant_checker_detects_a_membership_change_that_the_leader_did_not_r
 
 
 def test_invariant_checker_detects_a_membership_change_abandoned_after_it_was_sent() -> None:
+    """The safety checker fails if a leader sends etcd a membership change but forgets it."""
     checker, solo = InvariantChecker(), ReplicaHarness()
     solo.serve(10)
     leader = solo.replica.role

@@ -38,7 +38,10 @@ THREE = {"a": ["a1", "a2", "a3"]}
 
 
 def test_D4_leader_counts_towards_the_write_quorum_only_after_its_own_fsync() -> None:
-    """The followers can form a quorum without it."""
+    """The leader's own copy of an entry counts towards a commit only once it is on disk.
+
+    The followers can form a quorum without it.
+    """
     solo = serving(b"x")
     solo.acked(A2)
     assert solo.state.commit == 1
@@ -203,7 +206,10 @@ def tick_for(solo: ReplicaHarness, ms: float, *answering: str) -> list[object]:
 
 
 def test_T10_leader_resigns_once_when_its_disk_hangs() -> None:
-    """The followers commit without it (D4), but receipts need its storage thread."""
+    """A leader whose disk hangs gives up leadership after a timeout, with a single request.
+
+    The followers commit without it (D4), but receipts need its storage thread.
+    """
     solo = serving(b"x")
     assert tick_for(solo, EVICTION_MS - 100, "a2", "a3") == []
     assert solo.state.commit == 2
@@ -228,7 +234,10 @@ def test_T10_resigning_leader_serves_until_etcd_confirms_the_key_deletion() -> N
 
 
 def test_T10_leader_with_hung_disk_does_not_resign_without_responsive_peers() -> None:
-    """Otherwise an isolated leader would resign and be re-elected forever."""
+    """A leader whose disk hangs keeps its leadership if no peer responds.
+
+    Otherwise an isolated leader would resign and be re-elected forever.
+    """
     solo = serving(b"x")
     assert tick_for(solo, 3 * EVICTION_MS) == []
     assert "hangs" in solo.leader.missing_quorum(solo.now)
@@ -278,7 +287,10 @@ def test_T10_follower_does_not_campaign_while_its_disk_hangs() -> None:
 
 
 def test_T10_another_node_takes_over_if_the_election_winners_disk_hangs() -> None:
-    """The winner's repeated Fence messages would otherwise prevent suspicion (T2)."""
+    """If a node wins an election but its disk hangs, another node becomes leader.
+
+    The winner's repeated Fence messages would otherwise prevent suspicion (T2).
+    """
     world = SimulatedCluster(THREE)
     for name in world.nodes:
         world.watch(name)

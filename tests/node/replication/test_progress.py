@@ -171,7 +171,10 @@ def test_M3_lost_append_is_retransmitted_after_a_timeout() -> None:
 
 @pytest.mark.parametrize(("hint", "read"), [(0, 3), (2, 3), (1, 1)])
 def test_M3_lagging_peer_catches_up_from_the_leaders_on_disk_log(hint: int, read: int) -> None:
-    """Includes entries so large that each read returns only one."""
+    """The leader reads old entries from disk and sends them, in order, to a lagging follower.
+
+    Includes entries so large that each read returns only one.
+    """
     old = chain(*[3] * 6)
     solo = ReplicaHarness(old[4:], base=old[3], applied=4, promised=3)
     solo.lead(10)

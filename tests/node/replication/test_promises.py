@@ -164,7 +164,10 @@ def test_W2_a_fence_below_the_highest_configuration_revision_seen_is_refused() -
 
 
 def test_W2_highest_configuration_revision_survives_a_restart() -> None:
-    """An older configuration is still ignored after the restart."""
+    """A replica saves its newest configuration revision, and refuses older ones after a restart.
+
+    An older configuration is still ignored after the restart.
+    """
     solo = ReplicaHarness(promised=3)
     out = solo.feed(ConfigurationSeen(CONFIGURATION, 9))
     assert [write.configuration_revision for write in out.persist] == [9]
@@ -188,7 +191,10 @@ def test_E1_replica_without_a_cluster_id_makes_no_promises() -> None:
 
 
 def test_storage_failure_halts_the_replica_permanently() -> None:
-    """It rejects requests, and resigns after a late election win."""
+    """After a disk failure, a replica never again writes, replicates or serves reads.
+
+    It rejects requests, and resigns after a late election win.
+    """
     solo = ReplicaHarness(promised=3)
     solo.receive(A2, append(3, chain(3)))
     solo.feed(StorageFailed("no space"))

@@ -97,7 +97,10 @@ def test_X4_follower_tracks_a_leader_whose_epoch_is_below_its_promised_epoch() -
 
 
 def test_X4_replica_halts_when_a_forced_failover_discards_it() -> None:
-    """A leader also resigns and abandons its pending proposals."""
+    """A replica stops when it learns that a forced failover has excluded its disk for good.
+
+    A leader also resigns and abandons its pending proposals.
+    """
     lost = Configuration("cluster", "b", {"a": frozenset(), "b": frozenset({B1})}, 1)
     solo = serving(b"x")
     out = solo.feed(ConfigurationSeen(replace(lost, given_up=frozenset({A1})), 11))
@@ -130,7 +133,10 @@ def test_X4_discarded_replica_is_never_readmitted() -> None:
 
 
 def test_X4_leader_sends_no_entries_to_a_discarded_replica() -> None:
-    """Its log is needed for reconciliation. A new disk on the same node does get entries."""
+    """The leader sends no log entries to a disk that a forced failover has excluded.
+
+    Its log is needed for reconciliation. A new disk on the same node does get entries.
+    """
     solo = ReplicaHarness.of_two_sites(chain(3), promised=3, configuration=PROMOTED)
     leader = solo.serve(10, acks=False)
     solo.feed(Proposed(1, b"x"))
@@ -189,7 +195,10 @@ def promoted(world: SimulatedCluster) -> Promotion:
 
 
 def test_X4_forced_failover_loses_only_entries_that_the_survivors_lack() -> None:
-    """The nodes of the old site rejoin with new disks."""
+    """A forced failover keeps the entries that reached the standby site, and loses the others.
+
+    The nodes of the old site rejoin with new disks.
+    """
     world = degraded()
     promotion = world.begin_promotion("b")
     assert not world.promote(promotion)  # nobody has vowed yet
@@ -234,7 +243,10 @@ def test_X4_discarded_replica_keeps_its_log_and_halts_only_once_it_reaches_etcd(
 
 
 def test_X4_forced_failover_excludes_standbys_that_lack_known_committed_entries() -> None:
-    """Only b1 has p2, so it starts alone and admits the others as they catch up."""
+    """After a forced failover, replicas that lack committed entries start outside the in-sync set.
+
+    Only b1 has p2, so it starts alone and admits the others as they catch up.
+    """
     world = degraded()
     world.cut.clear()
     world.cut |= {(a, b) for a in RENEWED["a"] for b in ("b2", "b3")}

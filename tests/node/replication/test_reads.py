@@ -52,7 +52,10 @@ def test_R1_single_node_leader_confirms_reads_alone() -> None:
 
 
 def test_R1_read_needs_the_old_and_new_quorums_during_a_membership_change() -> None:
-    """While {a1 a2 a3} changes to {a1 a2}, the Ack of a3 is no longer enough."""
+    """During a membership change, a read needs confirmation from both the old and the new quorum.
+
+    While {a1 a2 a3} changes to {a1 a2}, the Ack of a3 is no longer enough.
+    """
     solo = serving()
     for _ in until(lambda: solo.leader.change is not None):
         solo.acked(A2, index=1)
@@ -99,7 +102,10 @@ def test_R1_reads_are_refused_until_epoch_start_is_committed_and_applied() -> No
 
 
 def test_R1_deposed_leader_refuses_reads_after_a_pause() -> None:
-    """While a1 is paused, another node takes over and commits an entry."""
+    """A leader that was frozen and replaced refuses reads on waking, instead of serving stale data.
+
+    While a1 is paused, another node takes over and commits an entry.
+    """
     world = SimulatedCluster({"a": ["a1", "a2", "a3"]})
     world.elect("a1")
     world.pause("a1")

@@ -90,7 +90,10 @@ def leading_a_pair() -> ReplicaHarness:
 def test_S1_commit_needs_the_old_and_new_write_quorums_during_a_membership_change(
     admit: bool, etcd: str
 ) -> None:
-    """Between {a1 a2} and {a1 a2 a3}, a commit needs two of two and also two of three."""
+    """During a membership change, an entry commits only when both old and new quorums have it.
+
+    Between {a1 a2} and {a1 a2 a3}, a commit needs two of two and also two of three.
+    """
     if admit:
         solo = leading_a_pair()
         solo.acked(A2, A3)
@@ -132,7 +135,10 @@ def test_S2_membership_change_waits_until_the_new_quorum_has_all_committed_entri
 
 
 def test_S2_membership_change_waits_for_the_leaders_own_fsync() -> None:
-    """a2 and a3 commit an entry that the leader has not synced, and then a3 fails."""
+    """The leader does not evict a failed replica until its own copy of committed entries is synced.
+
+    a2 and a3 commit an entry that the leader has not synced, and then a3 fails.
+    """
     solo = serving(b"x")
     solo.acked(A2, A3)
     assert solo.state.commit == 2
@@ -162,7 +168,10 @@ def test_S4_leader_resigns_when_etcd_rejects_its_membership_change() -> None:
 
 
 def test_S4_membership_change_with_unknown_outcome_is_resent_unchanged() -> None:
-    """Neither a read of the old value nor the member's return cancels the change."""
+    """If etcd does not confirm a membership change, the leader keeps resending the same request.
+
+    Neither a read of the old value nor the member's return cancels the change.
+    """
     solo = leading_without_a3()
     (change,) = until_a_change(solo, A2)
     solo.feed(GuardUnknown(change.change))
@@ -190,6 +199,7 @@ def test_S4_unsent_membership_change_is_abandoned_after_a_timeout() -> None:
 
 
 def test_S4_leader_adopts_a_membership_change_on_etcds_reply_not_on_a_watch_event() -> None:
+    """A new membership takes effect when etcd confirms the write, not when a watch shows it."""
     # A leader after this one may have made the very same change, without what was placed here.
     solo = leading_without_a3()
     (change,) = until_a_change(solo, A2)
@@ -203,7 +213,10 @@ def test_S4_leader_adopts_a_membership_change_on_etcds_reply_not_on_a_watch_even
 
 @pytest.mark.parametrize("sent", [False, True])
 def test_S4_leader_steps_down_when_another_process_changes_the_configuration(sent: bool) -> None:
-    """This includes a configuration equal to the target of an unsent change."""
+    """The leader becomes a follower if etcd shows a configuration change that it did not send.
+
+    This includes a configuration equal to the target of an unsent change.
+    """
     solo = leading_without_a3() if sent else eviction_waiting_for_a2()
     if sent:
         until_a_change(solo, A2)
@@ -296,7 +309,10 @@ def test_S6_eviction_respects_copies_min_and_admission_replaces_the_nodes_old_di
 
 
 def test_S6_new_disk_is_not_admitted_before_the_nodes_old_disk_times_out() -> None:
-    """The old disk still has a vote, and no node may have two."""
+    """A node's replacement disk cannot join the in-sync set while its old disk awaits eviction.
+
+    The old disk still has a vote, and no node may have two.
+    """
     solo = serving()
     solo.acked(A2)
     for _ in range(solo.state.timings.eviction_ms // 50 - 1):
@@ -344,7 +360,10 @@ def test_X1_a_commit_needs_a_majority_of_both_sites() -> None:
 
 
 def test_X3_isolated_old_leader_commits_nothing_after_a_site_failover() -> None:
-    """E5: site b becomes active. The old leader is not notified, but its peers are fenced."""
+    """After a site failover, the cut-off old leader cannot commit, and steps down on reconnecting.
+
+    E5: site b becomes active. The old leader is not notified, but its peers are fenced.
+    """
     world = SimulatedCluster({"a": ["a1", "a2"], "b": ["b1", "b2"]})
     world.elect("a1")
     world.propose("a1")
@@ -365,7 +384,10 @@ def test_X3_isolated_old_leader_commits_nothing_after_a_site_failover() -> None:
 
 
 def test_S6_partitioned_leader_does_not_evict_its_peers_one_by_one() -> None:
-    """a3 times out just before a2. If evicted, a healthy a3 could no longer campaign."""
+    """A leader evicts a silent peer only while it still hears from another one.
+
+    a3 times out just before a2. If evicted, a healthy a3 could no longer campaign.
+    """
     solo = serving()
     solo.acked(A3)
     solo.tick(200)

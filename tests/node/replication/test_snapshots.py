@@ -59,7 +59,10 @@ def offered(solo: ReplicaHarness, offer: Offer = OFFER) -> Output:
 
 
 def test_M4_offered_snapshot_is_downloaded_and_installed_in_one_durable_write() -> None:
-    """The replica keeps its own promise, disk id and configuration revision."""
+    """A follower downloads the leader's snapshot and installs it in a single disk write.
+
+    The replica keeps its own promise, disk id and configuration revision.
+    """
     solo = ReplicaHarness(chain(5), promised=5, revision=9, applied=1)
     out = offered(solo)
     assert out.fetch_snapshot == [("a2", OFFER)]
@@ -105,7 +108,10 @@ def test_M4_new_leaders_snapshot_offer_replaces_a_download_from_an_earlier_epoch
 
 
 def test_M4_next_snapshot_download_waits_until_the_previous_one_fails_or_is_installed() -> None:
-    """A download deletes other snapshots' files, which an installation may still need."""
+    """A follower starts no second snapshot download until the first has failed or is installed.
+
+    A download deletes other snapshots' files, which an installation may still need.
+    """
     solo = ReplicaHarness(chain(5), promised=5)
     offered(solo)
     later = Offer(7, 20, 7, b"\7" * 32)
@@ -122,7 +128,10 @@ def test_M4_next_snapshot_download_waits_until_the_previous_one_fails_or_is_inst
 
 
 def test_M4_repeated_snapshot_download_failures_do_not_flood_the_event_log() -> None:
-    """The event log holds only the newest 500 events of all nodes."""
+    """A thousand failed snapshot downloads produce at most 30 cluster events.
+
+    The event log holds only the newest 500 events of all nodes.
+    """
     solo = ReplicaHarness(chain(5), promised=5)
     offered(solo)
     told = 0
@@ -258,7 +267,10 @@ def commit_and_prune(solo: ReplicaHarness, count: int, *peers: ReplicaId) -> int
 
 
 def test_M4_log_after_an_offered_snapshot_is_retained_until_the_peer_catches_up() -> None:
-    """The snapshot's last entry is retained too, because the next Append refers to it."""
+    """The leader does not prune the entries that follow a snapshot until its receiver has them.
+
+    The snapshot's last entry is retained too, because the next Append refers to it.
+    """
     solo = offering()
     assert commit_and_prune(solo, 20) == 21
     solo.receive(A3, Mismatch(10, solo.leader.round, 22))
@@ -278,7 +290,10 @@ def test_M4_log_is_retained_for_a_peer_while_its_snapshot_is_being_created() -> 
 
 
 def test_M4_log_retention_is_bounded_for_a_peer_that_never_installs_its_snapshot() -> None:
-    """The peer responds but has no space for the file. The leader's disk must not fill up."""
+    """The leader eventually prunes its log even if a peer never installs the offered snapshot.
+
+    The peer responds but has no space for the file. The leader's disk must not fill up.
+    """
     solo, pruned = offering(), 0
     for _ in range(30):
         solo.receive(A3, Mismatch(10, solo.leader.round, 5))
@@ -287,7 +302,10 @@ def test_M4_log_retention_is_bounded_for_a_peer_that_never_installs_its_snapshot
 
 
 def test_M4_log_retention_for_an_unresponsive_snapshot_receiver_ends_after_an_hour() -> None:
-    """A peer sends no acknowledgements while it installs, which can take minutes."""
+    """The leader keeps log entries for a silent snapshot receiver for an hour, then prunes them.
+
+    A peer sends no acknowledgements while it installs, which can take minutes.
+    """
     solo = offering()
     solo.now += 10 * 60_000
     assert commit_and_prune(solo, 20) == 21
@@ -296,7 +314,10 @@ def test_M4_log_retention_for_an_unresponsive_snapshot_receiver_ends_after_an_ho
 
 
 def test_M4_slow_snapshot_installation_under_load_needs_no_second_snapshot() -> None:
-    """More entries are committed during the installation than the log normally retains."""
+    """A follower that installs a snapshot slowly under load catches up without a second one.
+
+    More entries are committed during the installation than the log normally retains.
+    """
     world = SimulatedCluster({"a": ["a1", "a2", "a3"]}, copies_min=1, timings=SMALL)
     world.elect("a1")
     world.crash("a3")
@@ -408,7 +429,10 @@ def test_T5_takeover_fetch_starts_at_the_later_of_commit_index_and_donors_prune_
 
 
 def test_T5_election_winner_resigns_if_the_entries_it_must_fetch_were_pruned() -> None:
-    """a2 installed a snapshot at 8, the log of a1 ends at 6, and no other peer responds."""
+    """An election winner gives up leadership if the entries it lacks were pruned from its peer.
+
+    a2 installed a snapshot at 8, the log of a1 ends at 6, and no other peer responds.
+    """
     solo, out = fetching_from(Promise(10, 5, 10, 10, 8), TEN[:6], 4)
     assert out.etcd_requests == [Resign(10)]
     assert solo.replica.role.role == "follower"
@@ -438,7 +462,10 @@ def test_T5_winner_resigns_without_halting_if_logs_diverge_at_the_donors_prune_i
 def test_M4_streaming_resumes_if_a_peer_catches_up_without_the_offered_snapshot(
     offered: int,
 ) -> None:
-    """The peer ignores the offer; an Ack at the base of the in-memory log is enough."""
+    """The leader resumes normal replication if a peer catches up without the offered snapshot.
+
+    The peer ignores the offer; an Ack at the base of the in-memory log is enough.
+    """
     solo = pruned_leader()
     request_pruned_entries(solo)
     solo.feed(SnapshotMade("a3", offered, 3, b"h" * 32))

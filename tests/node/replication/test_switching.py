@@ -89,7 +89,10 @@ def test_H2_switchover_waits_until_all_entries_are_committed_and_on_the_target()
 
 
 def test_H2_switchover_waits_for_an_ack_from_the_node_chosen_as_next_leader() -> None:
-    """The other two replicas in site b are enough to commit, but not to switch over."""
+    """A site switchover waits until the chosen next leader has acknowledged the last entry.
+
+    The other two replicas in site b are enough to commit, but not to switch over.
+    """
     world = SimulatedCluster(RENEWED)
     world.elect("a1")
     world.slow_disks = {"b1"}
@@ -170,7 +173,10 @@ def test_H2_leader_steps_down_if_its_timed_out_switchover_commits_late(news: str
 
 
 def test_H2_switchover_is_refused_if_the_standby_site_is_not_in_sync() -> None:
-    """Site b has one member, whose majority is below copies_min."""
+    """A site switchover is refused if the standby site has too few in-sync replicas.
+
+    Site b has one member, whose majority is below copies_min.
+    """
     world = SimulatedCluster({"a": ["a1", "a2", "a3"], "b": ["b1"]})
     world.elect("a1")
     world.step("a1", SwitchRequested("b"))
@@ -198,7 +204,10 @@ def test_H2_switchover_is_refused_during_startup_a_transfer_or_a_membership_chan
 
 
 def test_H2_membership_change_does_not_start_during_a_switchover() -> None:
-    """Both would compare the same revision, and the second would depose the leader."""
+    """The leader does not evict a failed replica while a site switchover is in progress.
+
+    Both would compare the same revision, and the second would depose the leader.
+    """
     world = SimulatedCluster(RENEWED)
     world.elect("a1")
     world.crash("a3")
@@ -265,6 +274,7 @@ def test_H2_switchover_and_failback_commit_every_proposal() -> None:
 
 
 def test_X2_unreachable_standby_site_is_evicted_at_once_and_readmitted_node_by_node() -> None:
+    """An unreachable standby site is evicted in one step; its nodes later rejoin one at a time."""
     world = SimulatedCluster(RENEWED)
     world.elect("a1")
     for name in RENEWED["b"]:
@@ -287,6 +297,7 @@ def test_X2_unreachable_standby_site_is_evicted_at_once_and_readmitted_node_by_n
 
 
 def test_replication_events_carry_machine_readable_facts() -> None:
+    """Eviction, alarm and election events carry key-value details, such as the count or cause."""
     world = SimulatedCluster(RENEWED)
     world.elect("a1")
     for name in RENEWED["b"]:
@@ -310,7 +321,10 @@ def test_replication_events_carry_machine_readable_facts() -> None:
 
 
 def test_S6_replica_slightly_behind_the_commit_index_is_admitted_under_load() -> None:
-    """b2 always lags by two entries (100 ms), which is close enough for admission."""
+    """A replica that trails the leader only slightly under load may join the in-sync set.
+
+    b2 always lags by two entries (100 ms), which is close enough for admission.
+    """
     solo = serving_without_b2()
     for _ in until(lambda: solo.leader.change is not None):
         commit_one(solo, solo.state.log.last_index - 1)
@@ -320,7 +334,10 @@ def test_S6_replica_slightly_behind_the_commit_index_is_admitted_under_load() ->
 
 
 def test_S6_persistently_lagging_replica_is_not_admitted() -> None:
-    """b2 always lags by eight entries (400 ms)."""
+    """A replica that stays far behind the leader is not added to the in-sync set.
+
+    b2 always lags by eight entries (400 ms).
+    """
     solo = serving_without_b2()
     for _ in range(100):
         commit_one(solo, max(0, solo.state.log.last_index - 7))
@@ -358,7 +375,10 @@ def test_S5_new_leader_evicts_the_failed_site_and_serves_after_a_failover() -> N
 
 
 def test_X3_uncommitted_entry_of_a_partitioned_site_is_discarded_after_failover() -> None:
-    """Site a is isolated but still running, and can commit nothing without site b."""
+    """A write made in a cut-off site never commits, and is erased when that site rejoins.
+
+    Site a is isolated but still running, and can commit nothing without site b.
+    """
     world = SimulatedCluster(RENEWED)
     world.elect("a1")
     world.propose("a1")

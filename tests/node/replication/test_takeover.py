@@ -377,7 +377,10 @@ def test_D5_rolled_back_replica_does_not_count_towards_a_takeover_quorum() -> No
 
 
 def test_D5_leader_restored_from_an_old_disk_image_does_not_take_over_alone() -> None:
-    """In a two-node set it is a quorum, and would evict the only complete log."""
+    """If the leader restarts from an outdated disk image, its up-to-date peer becomes leader.
+
+    In a two-node set it is a quorum, and would evict the only complete log.
+    """
     world = SimulatedCluster({"a": ["a1", "a2"]}, copies_min=1)
     world.elect("a1")
     image = copy.deepcopy(world.nodes["a1"].disk)

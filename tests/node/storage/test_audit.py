@@ -28,7 +28,10 @@ from tests.node.storage.parts import (
 
 
 def test_audit_at_a_future_index_sees_the_ledger_at_exactly_that_index(tmp_path: Path) -> None:
-    """This holds even if the entries around that index are applied in one call."""
+    """An audit requested for a future log index reports the ledger as of exactly that index.
+
+    This holds even if the entries around that index are applied in one call.
+    """
     store, listener, _ = opened(tmp_path)
     entries = log(10)
     asked = {index: store.audit(index) for index in (7, 3, 10)}
@@ -59,6 +62,7 @@ def test_pending_audit_can_be_cancelled_and_fails_when_the_store_closes(tmp_path
 
 
 def test_export_contains_consistent_entries_records_and_totals(tmp_path: Path) -> None:
+    """In a ledger export, the log entries, payment records and terminal totals agree."""
     store, listener, _ = opened(tmp_path)
     store.bind_cluster("tokyo")
     entries = log(3)
@@ -93,6 +97,7 @@ def test_closing_an_export_early_releases_its_read_transaction(tmp_path: Path) -
 
 
 def test_pruned_replica_and_snapshot_restored_replica_give_equal_audits(tmp_path: Path) -> None:
+    """A replica with a pruned log and one restored from a snapshot give identical audit reports."""
     first, _, entries = settled_and_flushed(tmp_path / "a1", 8)
     second, listener, _ = settled_and_flushed(tmp_path / "a2", 2)
     second.install(*fetched(second, first.make_snapshot().result(20), number=3))
@@ -113,7 +118,10 @@ def test_pruned_replica_and_snapshot_restored_replica_give_equal_audits(tmp_path
 def test_audit_reports_ledger_rows_that_the_log_does_not_produce(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """This happens if a release with different rules applied an entry."""
+    """The audit reports a payment in the ledger that its log entry does not contain.
+
+    This happens if a release with different rules applied an entry.
+    """
     other = encode_batch(0, (sale(1, amount_minor=99),))
     monkeypatch.setattr(
         "node.storage.rounds.apply_payload",

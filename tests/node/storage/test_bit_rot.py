@@ -234,6 +234,7 @@ def test_store_returns_no_wrong_data_after_one_bit_flip_on_disk(template, tmp_pa
 
 @pytest.mark.soak
 def test_store_returns_no_wrong_data_after_a_bit_flip_in_any_file_and_role(template, tmp_path):
+    """With one bit flipped in any kind of data file, the store never returns wrong data."""
     run_trials(template, tmp_path, range(len(KINDS) * len(ROLES)))
 
 

@@ -61,7 +61,10 @@ for entry in log(5000):
 def test_writes_reported_as_persisted_survive_sigkill(
     tmp_path: Path, lines: int, keep: int
 ) -> None:
-    """Some cases prune the log continuously."""
+    """Every log entry that the store reported as on disk is still there after SIGKILL.
+
+    Some cases prune the log continuously.
+    """
     child = subprocess.Popen(
         [sys.executable, "-c", CHILD, str(tmp_path), str(keep)], stdout=subprocess.PIPE, text=True
     )
@@ -200,7 +203,10 @@ def replica(folder: Path, tail: int) -> None:
 def test_snapshot_install_is_atomic_under_sigkill_at_any_step(
     tmp_path: Path, donor: tuple[SnapshotFile, AuditReport], tail: int
 ) -> None:
-    """The promised epoch never decreases, and a reported install is never lost."""
+    """SIGKILL at any step of a snapshot install leaves either the old state or the new one.
+
+    The promised epoch never decreases, and a reported install is never lost.
+    """
     made, expected = donor
     reference, runs = tmp_path / "reference", tmp_path / "runs"
     replica(reference, tail)

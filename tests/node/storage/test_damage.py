@@ -86,7 +86,10 @@ def change(folder: Path, sql: str, *bindings: apsw.SQLiteValue) -> None:
 def test_store_refuses_to_open_with_a_damaged_write_ahead_log(
     crashed: Path, spoil: Callable[[Path], None]
 ) -> None:
-    """SQLite alone would open it without an error and drop some commits."""
+    """The store refuses to open if a corrupt SQLite write-ahead log has lost acknowledged entries.
+
+    SQLite alone would open it without an error and drop some commits.
+    """
     spoil(crashed / WAL)
     problem = refused(crashed)
     assert problem.file == crashed / DATABASE
@@ -96,7 +99,10 @@ def test_store_refuses_to_open_with_a_damaged_write_ahead_log(
 def test_bit_flip_in_the_write_ahead_log_never_silently_loses_an_entry(
     crashed_once: Path, tmp_path: Path
 ) -> None:
-    """Frames after the last log write hold only ledger rows, which can be reapplied."""
+    """After a bit flip in SQLite's write-ahead log, the store has every entry or refuses to open.
+
+    Frames after the last log write hold only ledger rows, which can be reapplied.
+    """
     whole = reopened(Path(shutil.copytree(crashed_once, tmp_path / "whole"))).entries
     draw = random.Random(5)
     size = (crashed_once / WAL).stat().st_size
@@ -118,7 +124,10 @@ def test_store_refuses_a_database_replaced_by_an_older_copy(tmp_path: Path) -> N
 
 
 def test_crash_during_log_truncation_keeps_the_original_log(tmp_path: Path) -> None:
-    """D5: the high-water mark is lowered before the truncation commits."""
+    """If the store crashes before a log truncation commits, it reopens with the log unchanged.
+
+    D5: the high-water mark is lowered before the truncation commits.
+    """
     store, listener, _ = opened(tmp_path / "live")
     entries = log(6)
     settle(store, listener, entries[:3])
@@ -278,7 +287,10 @@ def test_store_refuses_the_high_water_file_of_another_disk(stopped: Path, tmp_pa
 
 
 def test_store_refuses_a_different_log_of_the_same_length(stopped: Path, tmp_path: Path) -> None:
-    """Only the hash in the high-water mark reveals the difference."""
+    """The store refuses to open if its log was swapped for other entries of the same count.
+
+    Only the hash in the high-water mark reveals the difference.
+    """
     other = Path(shutil.copytree(stopped, tmp_path / "other"))
     connection = apsw.Connection(str(other / DATABASE))
     meta = read_meta(connection)

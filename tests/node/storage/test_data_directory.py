@@ -80,7 +80,10 @@ def unlinked() -> set[Path]:
 
 
 def test_sqlite_temporary_files_are_created_in_the_data_directory(stopped: Path) -> None:
-    """A container's root is read-only, and installing a large snapshot needs temporary files."""
+    """SQLite puts its temporary files in the node's data directory, not in a system one.
+
+    A container's root is read-only, and installing a large snapshot needs temporary files.
+    """
     store, _, _ = opened(stopped)
     connection = connect(stopped / DATABASE, None, cache_kib=1, readonly=True)
     before, during = unlinked(), set[Path]()

@@ -250,7 +250,10 @@ def test_file_descriptor_exhaustion_does_not_halt_the_store(tmp_path: Path) -> N
 
 
 def test_large_flush_needs_no_new_file_descriptor(tmp_path: Path) -> None:
-    """By default, SQLite spills a large statement journal to a temporary file."""
+    """The store can write many ledger rows while the process is out of file descriptors.
+
+    By default, SQLite spills a large statement journal to a temporary file.
+    """
     store, _ = Store.open(tmp_path, node="a1")
     rows = {f"{number * 7919 % 100_003:06d}": bytes(200) for number in range(5000)}
     store._database.flush(0, {Table.RECORD: rows})
@@ -294,7 +297,10 @@ def test_full_disk_halts_the_store_without_losing_data(tmp_path: Path) -> None:
 def test_cleanly_stopped_store_refuses_to_open_on_a_full_disk(
     stopped: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The data is readable, but one of the first writes would fail."""
+    """Opening a store on a full disk raises `StoreFull`, and its log stays intact.
+
+    The data is readable, but one of the first writes would fail.
+    """
     faults = tmp_path / "faults.json"
     break_disk(faults, full=True)
     with pytest.raises(StoreFull):
@@ -309,7 +315,10 @@ def test_cleanly_stopped_store_refuses_to_open_on_a_full_disk(
 def test_snapshot_is_rejected_until_there_is_disk_space_to_install_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The store keeps running, and accepts the same file later."""
+    """A downloaded snapshot is refused while the disk is too full to install it.
+
+    The store keeps running, and accepts the same file later.
+    """
     donor, _, _ = settled_and_flushed(tmp_path / "donor", 9)
     made = donor.make_snapshot().result(20)
     store, listener, _ = settled_and_flushed(tmp_path / "here", 2)

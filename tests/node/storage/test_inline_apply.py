@@ -33,6 +33,7 @@ def test_idle_store_applies_on_the_calling_thread_without_an_fsync(tmp_path):
 
 
 def test_busy_store_queues_the_entries_in_order(tmp_path):
+    """While the store is applying one entry, the next is queued and applied after it."""
     entries = log(2)
     store, listener, _ = written(tmp_path, entries)
     entered, release = threading.Event(), threading.Event()

@@ -91,7 +91,10 @@ def test_log_pruning_stops_at_the_applied_index_flushed_to_disk(tmp_path: Path) 
 
 
 def test_pruning_empty_log_entries_keeps_the_last_timestamp(tmp_path: Path) -> None:
-    """C3: the log ends with a timestamped entry followed by two empty ones."""
+    """The store remembers the last payment timestamp even after the whole log is pruned.
+
+    C3: the log ends with a timestamped entry followed by two empty ones.
+    """
     store, listener, entries = settled_and_flushed(tmp_path, 3)
     chain, starts = entries[-1].hash, []
     for index in (4, 5):

@@ -64,6 +64,7 @@ def test_restore_is_refused_if_reference_numbers_would_overflow(donor, tmp_path)
 
 
 def test_a_backup_reads_no_uncommitted_entry(tmp_path):
+    """Reading the log for a backup returns committed entries only."""
     store, listener, entries = settled_and_flushed(tmp_path, 3)
     store.write(Write(4, 1, 1, None, tuple(log(1, after=entries[-1]))))
     listener.until(lambda heard: heard.number == 4)

@@ -100,6 +100,7 @@ def test_routine_audit_agrees_with_the_full_audit_on_random_payments(tmp_path, m
     "seed", [0, *(pytest.param(n, marks=pytest.mark.soak) for n in range(1, 4))]
 )
 def test_routine_audit_detects_every_lost_write_that_the_full_audit_detects(tmp_path, seed):
+    """The incremental audit finds every lost ledger write that the full audit finds."""
     before, after, batches = MemoryStorage(), MemoryStorage(), day(seed, 90)
     for index, (stamp_ms, batch) in enumerate(batches, 1):
         for ledger in (before, after) if index <= len(batches) // 2 else (after,):
@@ -144,6 +145,7 @@ def test_routine_audit_detects_every_lost_write_that_the_full_audit_detects(tmp_
     ],
 )
 def test_routine_audit_keeps_reporting_a_problem_in_later_runs(replica, damage, what):
+    """The incremental audit reports the same ledger damage again on its next run."""
     replica.pay(sale(203, terminal="T0000002"))  # damage to the last entry would halt the store
     replica.flush()
     replica.sql(damage)
@@ -163,6 +165,7 @@ def test_routine_audit_detects_a_changed_record_with_a_valid_checksum(replica, s
 
 @pytest.mark.parametrize(("stan", "changed"), [(1, True), (201, True), (100, False)])
 def test_only_the_full_audit_finds_corruption_in_unchanged_rows(replica, stan, changed):
+    """Corruption in an old row is missed by the incremental audit but found by the full audit."""
     replica.sql("UPDATE ledger SET value = x'00' WHERE key = ?", sale(stan).key)
     if not changed:
         assert replica.audit().problem == ""

@@ -115,7 +115,10 @@ def test_scrub_reports_no_damage_during_concurrent_writes_and_pruning(tmp_path: 
 def test_start_after_sigkill_skips_the_full_scan_unless_the_disk_was_copied(
     killed: Path, tmp_path: Path
 ) -> None:
-    """A copy of a disk that was in use may be inconsistent."""
+    """After SIGKILL, startup checks the whole database only if the data directory was copied.
+
+    A copy of a disk that was in use may be inconsistent.
+    """
     copy = Path(shutil.copytree(killed, tmp_path / "copy"))
     assert not opens_with_full_scan(killed)
     assert opens_with_full_scan(copy)

@@ -86,7 +86,10 @@ def test_writes_queued_around_a_snapshot_install_are_applied_in_order(
 def test_snapshot_install_waits_for_an_active_reader(
     tmp_path: Path, donor: tuple[SnapshotFile, AuditReport]
 ) -> None:
-    """A reader may hold unflushed rows of the old ledger, which must not overlay the new one."""
+    """A snapshot is not installed until a ledger read in progress has finished.
+
+    A reader may hold unflushed rows of the old ledger, which must not overlay the new one.
+    """
     made, _ = donor
     store, listener, _ = settled_and_flushed(tmp_path, 3)
     install, part = fetched(store, made, number=4)

@@ -101,6 +101,7 @@ def test_snapshot_is_reused_until_the_log_after_it_is_pruned(tmp_path: Path) -> 
 def test_concurrent_snapshot_requests_share_one_future_even_if_it_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Simultaneous snapshot requests share one attempt and its error; a later request succeeds."""
     store, _, _ = settled_and_flushed(tmp_path, 3)
     all_asked = threading.Event()
 
@@ -221,7 +222,10 @@ def test_damaged_snapshot_is_rejected_with_its_path_and_deleted(
 def test_closing_the_store_aborts_snapshot_verification(
     tmp_path: Path, donor: tuple[SnapshotFile, AuditReport], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Verification can take minutes, and would delay the process's exit."""
+    """Verifying a downloaded snapshot raises `StoreClosed` once the store is closed.
+
+    Verification can take minutes, and would delay the process's exit.
+    """
     monkeypatch.setattr(snapshot, "_LOOK_STEPS", 1)
     store, _, _ = opened(tmp_path)
     store.bind_cluster("tokyo")
@@ -248,7 +252,10 @@ def test_downloaded_snapshot_is_rejected_if_it_differs_from_the_announced_metada
     fields: dict[str, Any],
     what: str,
 ) -> None:
-    """A disk that has joined no cluster accepts no snapshot."""
+    """A downloaded snapshot is rejected if it does not match the leader's offer or the cluster.
+
+    A disk that has joined no cluster accepts no snapshot.
+    """
     content, offer = donor[0].path.read_bytes(), offer_of(donor[0])
     store, _, _ = opened(tmp_path)
     if cluster:
@@ -260,7 +267,10 @@ def test_downloaded_snapshot_is_rejected_if_it_differs_from_the_announced_metada
 
 
 def test_snapshot_file_is_synced_and_truncated_in_small_chunks(tmp_path, monkeypatch):
-    """A single large operation on the file system would stall the log's syncs."""
+    """A snapshot file is fsynced in small steps when written, and shrunk in steps when deleted.
+
+    A single large operation on the file system would stall the log's syncs.
+    """
     store, _, _ = settled_and_flushed(tmp_path, 4)
     syncs, sizes = [], []
     recorder = SimpleNamespace(

@@ -137,7 +137,10 @@ def test_queued_truncations_and_appends_merge_into_one_commit(tmp_path: Path) ->
 
 
 def test_applying_entries_needs_no_fsync(tmp_path: Path) -> None:
-    """The log is durable, so the ledger's rows can be flushed later."""
+    """Applying committed log entries makes their payments readable without any fsync.
+
+    The log is durable, so the ledger's rows can be flushed later.
+    """
     store, listener, _ = opened(tmp_path)
     entries = log(4)
     store.write(Write(1, 1, 1, None, tuple(entries)))
@@ -224,7 +227,10 @@ def test_disk_cannot_be_bound_to_a_second_cluster(tmp_path: Path, started: bool)
 def test_write_that_violates_a_protocol_invariant_halts_the_store(
     tmp_path: Path, asked: Write | list[Entry], reason: str
 ) -> None:
-    """M2: an applied entry is never truncated."""
+    """An illegal write or apply request stops the store and leaves the saved log entries in place.
+
+    M2: an applied entry is never truncated.
+    """
     store, listener, _ = opened(tmp_path)
     settle(store, listener, log(3))
     if isinstance(asked, Write):
@@ -251,6 +257,7 @@ def test_close_finishes_queued_writes_and_rejects_later_reads(tmp_path: Path) ->
 
 
 def test_interim_totals_match_their_reported_index_and_time_during_apply(tmp_path: Path) -> None:
+    """Running totals read while payments are applied match the log index and time they report."""
     store, listener, _ = opened(tmp_path)
     entries = log(400, commands=3)
     store.write(Write(1, 1, 1, None, tuple(entries)))

@@ -132,6 +132,7 @@ def test_dropped_wal_transaction_forces_a_full_scan_at_start(tmp_path, monkeypat
 
 
 def test_page_scan_repeats_and_halts_the_store_on_later_damage(tmp_path, monkeypatch):
+    """The background check of database pages repeats, and stops the store on a later bit flip."""
     monkeypatch.setattr(scrub, "FIRST_PAGE_SCAN_S", 0.01)
     monkeypatch.setattr(scrub, "PAGE_SCAN_PAUSE_S", 0.01)
     store, listener, _ = settled_and_flushed(tmp_path, 12)
@@ -161,6 +162,7 @@ def test_page_scan_rechecks_ledger_pages_that_a_reader_keeps_in_the_wal(tmp_path
 
 
 def test_row_scan_repeats_and_halts_the_store_on_later_damage(tmp_path, monkeypatch):
+    """The background check of ledger rows repeats, and stops the store when a row goes missing."""
     monkeypatch.setattr(scrub, "SCRUB_PAUSE_S", 0.01)
     monkeypatch.setattr(scrub, "SHARE", 1.0)
     store, listener, _ = settled_and_flushed(tmp_path, 12)

@@ -87,7 +87,10 @@ def test_handshake_reply_is_compatible_with_earlier_releases_in_both_directions(
 
 
 def test_wire_format_2_encoding_is_unchanged() -> None:
-    """A failure means that other releases are incompatible: raise `WIRE_FORMAT`."""
+    """Replication messages still encode to the exact bytes pinned for wire format 2.
+
+    A failure means that other releases are incompatible: raise `WIRE_FORMAT`.
+    """
     first = {kind: sample_message(kind) for kind in KINDS if kind is not HealthReport}
     first[Welcome] = EarlierWelcome("a1", "a1")
     sent = b"".join(KINDS[kind].encode(message) for kind, message in first.items())

@@ -68,7 +68,10 @@ def test_replication_traffic_leaves_an_unresponsive_network_path_within_250_ms()
 
 
 def test_replication_traffic_does_not_return_to_an_intermittently_slow_network_path() -> None:
-    """Packet loss in a network switch appears as occasional late ping replies."""
+    """Once replication leaves a network path with periodic delays, it stays on the healthy one.
+
+    Packet loss in a network switch appears as occasional late ping replies.
+    """
     peer = Peer(1, 1, 1)
     used: list[int] = []
     for turn in range(40):

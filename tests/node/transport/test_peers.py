@@ -411,7 +411,10 @@ async def test_unexpected_handshake_response_is_reported_with_its_cause(
 async def test_reconnect_backoff_grows_if_the_peer_closes_every_connection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Otherwise hundreds of handshakes per second would use up the CPU of both nodes."""
+    """The reconnect delay grows to its maximum if a peer closes each connection after handshake.
+
+    Otherwise hundreds of handshakes per second would use up the CPU of both nodes.
+    """
     calls, pauses = 0, list[float]()
     sleep = asyncio.sleep
 
@@ -463,7 +466,10 @@ def test_every_replication_message_type_is_delivered_in_both_directions(
 
 
 async def test_health_reports_are_not_sent_to_an_earlier_release() -> None:
-    """An earlier release would close the connection on the unknown message tag."""
+    """A node sends no health reports to a peer on an older release, but still sends other messages.
+
+    An earlier release would close the connection on the unknown message tag.
+    """
     frames, bodies = FrameReader(10_000), list[Any]()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -483,7 +489,10 @@ async def test_health_reports_are_not_sent_to_an_earlier_release() -> None:
 
 
 async def test_send_buffer_is_bounded_if_the_peer_stops_reading() -> None:
-    """Further messages are dropped instead of blocking the sender."""
+    """A node's outgoing buffer stays near its limit when a peer stops reading the connection.
+
+    Further messages are dropped instead of blocking the sender.
+    """
     large = Append(1, 1, 1, 1, b"", (Entry(2, 1, bytes(1_000_000), b""),), 1)
 
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
