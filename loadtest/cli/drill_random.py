@@ -36,6 +36,7 @@ from loadtest.drills.attached.preflight import require_supported
 from loadtest.drills.drill import Drill, Load, load
 from loadtest.drills.faults import Fault
 from loadtest.drills.faults.cpu import LimitCpu
+from loadtest.drills.faults.network import Cut
 from loadtest.drills.faults.patroni import KillPatroni
 from loadtest.drills.game_day.drill_file import format_drill, save_drill
 from loadtest.drills.game_day.generator import GameDaySettings, generate
@@ -190,7 +191,10 @@ def supported_by(kind: Kind, topology: Topology) -> Callable[[Fault], bool]:
             require_supported(Drill("", "", (fault,)), topology)
         except NotAble:
             return False
-        return not isinstance(fault, LimitCpu | KillPatroni)  # these signal local processes
+        is_local = isinstance(fault, LimitCpu | KillPatroni)  # these signal local processes
+        assumes_active_site = isinstance(fault, Cut) and fault.way != "both"
+        depends_on_kernel = Ability.DELAY in fault.needs
+        return not (is_local or assumes_active_site or depends_on_kernel)
 
     return is_supported
 

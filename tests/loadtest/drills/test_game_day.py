@@ -183,6 +183,7 @@ def test_game_day_uses_only_faults_that_the_backend_supports():
     assert on_postgres.needs <= {Ability.KILL, Ability.PAUSE, Ability.NEW_DISK}
     on_hosts = game_day(kind=Kind.SSH, duration_s=900)
     require_supported(on_hosts, RENEWED)
+    assert Ability.DELAY not in on_hosts.needs
     assert not any(isinstance(step, FAULTS["limit-cpu"]) for step in on_hosts.steps)
 
 
