@@ -130,7 +130,10 @@ class Assumptions(_File, frozen=True):
         return found
 
     def for_topologies(self, *names: str) -> Assumptions:
-        """Return the assumptions with the named topologies' overrides. Raises `InputError`."""
+        """Return the failure assumptions with some topologies' overrides applied.
+
+        Raises `InputError`.
+        """
         result = self
         for name in names:
             result = result.with_tables(self.topology.get(name, {}), f"topology.{name}.")
@@ -153,7 +156,10 @@ class Assumptions(_File, frozen=True):
         return msgspec.structs.replace(self, node=node, sources=sources)
 
     def with_tables(self, tables: dict[str, Any], prefix: str = "") -> Assumptions:
-        """Return the assumptions overridden by the TOML `tables`. Raises `InputError`."""
+        """Return a copy of the failure assumptions with values overridden from TOML.
+
+        Raises `InputError`.
+        """
         changed, sources = {}, dict(self.sources)
         for name, given in tables.items():
             if name not in TABLES:

@@ -14,8 +14,9 @@ from loadtest.availability.measurements import MeasuredTopology
 def majority_alternative(
     name: str, layout: Topology, stored: Sequence[MeasuredTopology]
 ) -> MeasuredTopology:
-    """Return a majority-quorum topology to compare with, using the design's measured figures.
+    """Return a majority-quorum topology to compare with, reusing measured failover times.
 
+    The times are those of the reviewed design.
     Patroni's times are not lent to it, because they are those of a lease and not of an election.
     """
     design = next((each for each in stored if each.design == each.name), None)

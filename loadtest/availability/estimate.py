@@ -65,8 +65,9 @@ class Estimate(msgspec.Struct, frozen=True):
 
     @property
     def silent_unknown(self) -> list[str]:
-        """Return the failover kinds whose duration after a hang is neither measured nor assumed.
+        """List the failover kinds whose duration is unknown if a server hangs, not crashes.
 
+        The duration is neither measured nor assumed.
         The model counts their silent failures as crashes.
         """
         causes = {each.causes for each in self.contributors}

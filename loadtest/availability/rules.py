@@ -161,7 +161,10 @@ class QuorumLogRules(Rules):
     def _lead(
         self, state: State, network: Connectivity, current: Configuration, leader: int | None
     ) -> State | None:
-        """Return the model state after electing a leader (T4) and updating in-sync sets (S6)."""
+        """Return the model state after electing a leader and updating the in-sync replicas.
+
+        See rules T4 and S6.
+        """
         site = current.active_site
         live = {self._ids[index]: state.servers[index].site for index in network.visible(site)}
         has_etcd = network.has_etcd(site)

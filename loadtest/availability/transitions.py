@@ -74,7 +74,7 @@ def _working_components(topology: Topology, state: State) -> Counter[Fault]:
 
 
 def fail(rules: Rules, state: State, failure: Failure) -> Transition:
-    """Return the Markov transition that `failure` causes, after the cluster has reacted."""
+    """Return the Markov transition for a component failure and the cluster's reaction to it."""
     target = rules.react(failure.after)
     pause = _failover_kind(state, failure, target) if target.serving else ""
     transition = Transition(target, f"{failure.kind}.per_year", failure.weight, pause)

@@ -59,7 +59,7 @@ def cluster_target(
     payments: int = 0,
     kind: Kind = Kind.PROCESSES,
 ) -> Target:
-    """Return a benchmark target that starts a new cluster with `payments` preloaded."""
+    """Return a benchmark target that starts a new cluster, optionally preloaded with payments."""
     options = {}
     if payments and topology.postgres:
         from loadtest.bench.database_ledger import fill_cluster  # psycopg is optional

@@ -50,7 +50,10 @@ _Subject = TypeVar("_Subject")
 
 
 def interleave(subjects: Sequence[_Subject], rounds: int) -> Iterator[tuple[int, list[_Subject]]]:
-    """Yield each round's number, from 1, with the order in which it measures the subjects."""
+    """Yield each benchmark round's number and measurement order, rotating what goes first.
+
+    Rounds are numbered from 1.
+    """
     for index in range(rounds):
         first = index % len(subjects)
         yield index + 1, [*subjects[first:], *subjects[:first]]
@@ -136,7 +139,7 @@ class Comparison:
         return Spread.of([getattr(each, metric) for each in self.rounds[name]])
 
     def ratio(self, name: str, to: str, metric: str) -> Spread:
-        """Return the min, median and max of a metric's ratio between targets `name` and `to`."""
+        """Return the min, median and max per-round ratio of a metric between two targets."""
         pairs = zip(self.rounds[name], self.rounds[to], strict=True)
         return Spread.of([getattr(ours, metric) / getattr(other, metric) for ours, other in pairs])
 

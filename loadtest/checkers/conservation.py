@@ -80,7 +80,10 @@ def _totals_delta(record: Record, by_key: dict[str, Record]) -> _Line | None:
 
 
 def _booking_terminal(record: Record) -> str:
-    """Return the terminal whose totals include a record; for an advice, that of its original."""
+    """Return the ID of the terminal whose totals include a ledger record.
+
+    For an advice, that is the terminal of its original transaction.
+    """
     key = record.original_key if record.type == Type.ADVICE else record.key
     return key.partition(".")[0]
 

@@ -61,8 +61,9 @@ def check(evidence: Evidence) -> CheckResult:
 
 
 def reissued_references(history: History, ledgers: Iterable[Ledger]) -> list[str]:
-    """Describe each reference number in a response that was issued to more than one key.
+    """Describe each payment reference number that was issued to several transactions.
 
+    Only numbers that appear in a response count. Transactions are told apart by key.
     The other key may be in a response or in a ledger. A request that its reversal overtook is
     exempt: it is declined under the number of that reversal.
     """

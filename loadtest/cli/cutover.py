@@ -118,8 +118,9 @@ def rehearse(
 
 
 def _with_renewal(drill: Drill, renewal: Renewal) -> Drill:
-    """Return the drill with the merchant renewal step after its first steady state.
+    """Add a step to the drill that rehearses the merchants' maintenance windows.
 
+    The renewal step follows the first steady state.
     The step is added only if its optional libraries are installed.
     """
     try:

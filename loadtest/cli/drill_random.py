@@ -200,7 +200,10 @@ def supported_by(kind: Kind, topology: Topology) -> Callable[[Fault], bool]:
 
 
 def _local_abilities(kind: Kind, topology: Topology) -> frozenset[Ability]:
-    """Return the abilities of a temporary cluster of the topology's engine."""
+    """Return the capabilities that a temporary local cluster offers for injecting faults.
+
+    They depend on the topology's engine.
+    """
     return (PATRONI_KINDS if topology.postgres else KINDS)[kind].ABLE
 
 
@@ -219,13 +222,13 @@ def _locate_topology(name: str) -> str:
 
 
 def _default_path(drill: Drill, seed: int) -> Path:
-    """Return a path for the drill file that tells nothing about its faults, and is its own."""
+    """Return a file path for a random drill, named by seed and hash to hide its faults."""
     digest = hashlib.sha256(format_drill(drill).encode()).hexdigest()[:6]
     return STATE / "game-days" / f"game-day-{seed}-{digest}.toml"
 
 
 def _replay_command(path: Path, seed: int, rate: float | None, hosts_topology: str | None) -> str:
-    """Return the command that runs the saved file with the same load."""
+    """Return the command that reruns a saved random drill with the same seed and rate."""
     words = ["kessai", "drill", "run", str(path), "--seed", str(seed)]
     if rate:
         words += ["--rate", f"{rate:g}"]

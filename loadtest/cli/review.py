@@ -180,7 +180,7 @@ def _check_selection(plan: Plan, write: bool) -> None:
 
 
 def _run(store: ReviewStore, as_json: bool) -> bool:
-    """Run the review's missing jobs, and return False if Ctrl-C interrupted them."""
+    """Run the design review's drills that have no result yet; return False on Ctrl-C."""
     console, plan = plain_console(stderr=as_json), store.plan
     if jobs := list(plan.missing(store.runs)):
         enter(Kind.NETNS, NETWORK, console.print, [job.topology for job in jobs])

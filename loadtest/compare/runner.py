@@ -73,7 +73,7 @@ class ComparisonPlan:
         ]
 
     def on(self, system: str, drill: Drill) -> Drill:
-        """Return a copy of the drill configured for topology `system` and the shared rate."""
+        """Return a copy of a drill set to one compared topology and the common request rate."""
         load = replace(drill.load, rate=self.rate)
         return replace(drill, on=Kind.NETNS, topology=system, load=load)
 

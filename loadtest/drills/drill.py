@@ -147,7 +147,7 @@ class ShortForm(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     whole: bool = True
 
     def around(self, method: Sequence[Step | Fault]) -> tuple[Step | Fault, ...]:
-        """Return the steps in `method` between the standard warm-up and recovery steps."""
+        """Wrap a drill's own steps and faults in the standard warm-up and recovery steps."""
         return (
             Steady(self.steady_s),
             *method,

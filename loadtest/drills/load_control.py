@@ -204,7 +204,10 @@ class LoadControl:
         return served
 
     def _ramp_up(self, rate: float, times: float, top: float) -> float:
-        """Multiply the rate by `times` each second until latency degrades or `top` is reached."""
+        """Raise the request rate each second, and return the best throughput served in time.
+
+        Multiplies the rate by `times` until latency degrades or `top` is reached.
+        """
         best, bad = 0.0, 0
         while bad < _BAD_SECONDS and best < STEADY_SHARE * top:
             self._set_rate(rate)
@@ -227,7 +230,7 @@ class LoadControl:
     # Waiting ------------------------------------------------------------------------------------
 
     def hold(self, for_s: float) -> None:
-        """Sleep for `for_s`. Raises `GeneratorFailed` if the generator exits meanwhile."""
+        """Keep the load running for a time. Raises `GeneratorFailed` if the generator exits."""
         until_ms = self._cluster.now_ms() + for_s * 1000
         while (left_ms := until_ms - self._cluster.now_ms()) > 0:
             self.generator.check()

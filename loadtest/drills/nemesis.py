@@ -127,7 +127,7 @@ class Nemesis:
             raise StepCheckFailed(f"a process did not recover: {problem}") from problem
 
     def _heal_selected(self, target: str, *, everything: bool) -> None:
-        """Heal the faults that `heal` selects.
+        """Undo the latest active fault, all active faults, or those on one target.
 
         A role that an active fault was aimed at means that fault's processes, although the role
         may have moved since.

@@ -235,7 +235,10 @@ class CutoverRehearsal:
         self._planned = True
 
     def go(self, to: str) -> None:
-        """Run the migration cutover up to step `to`, or roll it back. Raises `ClusterError`."""
+        """Run the steps of the migration from the legacy system up to a given one, or undo it.
+
+        If `to` is `BACK`, rolls the cutover back. Raises `ClusterError`.
+        """
         if not self._planned:
             self.plan(_build_cutover_window())
         if to == BACK:
@@ -258,7 +261,7 @@ class CutoverRehearsal:
             self._log.add(CutoverStepDone(step, taken.took_ms, taken.said))
 
     def _cutover_runner(self, who: str) -> CutoverRunner:
-        """Return a cutover runner that acts as the operator `who`."""
+        """Return the object that runs the migration's steps under a given operator's name."""
         return CutoverRunner(self._cluster, by=who, sell=self._sell)
 
 

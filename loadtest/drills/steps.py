@@ -449,7 +449,7 @@ def last_snapshot_index(log: bytes) -> int:
 
 
 def _if_required(required: bool, context: StepContext, wait: Callable[[], None]) -> None:
-    """Run a drill step's `wait`. A timeout is raised if `required`, and otherwise only logged."""
+    """Wait for a drill step's condition; on a timeout, raise if it is required, or else log."""
     try:
         wait()
     except WaitTimeout as problem:

@@ -235,7 +235,7 @@ def _pick_one(role: str, names: Iterable[str], snapshot: RoleSnapshot) -> tuple[
 
 
 def _require_known(name: str, what: str) -> str:
-    """Return a role's resolved `name`, or raise `NoTarget` if it is empty."""
+    """Return the name that a fault target resolved to, or raise `NoTarget` if there is none."""
     if not name:
         raise NoTarget(f"cannot determine {what}")
     return name

@@ -227,7 +227,7 @@ def _attributed_request(
 
 
 def _add_scaled(causes: Causes, shares: Causes, total_ms: float) -> None:
-    """Distribute `total_ms` of latency over `causes`, in the proportions of `shares`."""
+    """Add a latency to the per-cause totals, split in the given proportions."""
     if total_ms > 0 and (whole := sum(shares.values())):
         for cause, share in shares.items():
             causes[cause] = causes.get(cause, 0.0) + total_ms * share / whole

@@ -167,7 +167,7 @@ class _Totals:
 
     @classmethod
     def merge(cls, groups: Iterable[_Totals], at_least: float = math.inf) -> _Totals:
-        """Sum the latency totals of groups, in order, until they cover `at_least` requests."""
+        """Sum groups of latency totals in order, stopping once they cover enough requests."""
         merged = cls()
         for group in groups:
             if merged.requests >= at_least:

@@ -191,7 +191,7 @@ AnyEvent = (
 
 
 def sentence(event: AnyEvent) -> str:
-    """Format an event as a log message."""
+    """Format a drill event, such as an injected fault, as a one-line log message."""
     match event:
         case Noted(what, detail):
             return f"{what}: {detail}" if detail else what

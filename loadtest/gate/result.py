@@ -76,8 +76,9 @@ class LoadResult:
 
 
 def evaluate(folder: Path, criteria: Criteria, evidence_format: int = bundle.FORMAT) -> LoadResult:
-    """Compute a load test's result by the rules of `evidence_format`.
+    """Compute a load test's metrics and pass/fail checks from its evidence folder.
 
+    Applies the rules of `evidence_format`.
     Raises `EvidenceError` if the directory has no measurable history.
     """
     verify = criteria.verify and not criteria.interrupted

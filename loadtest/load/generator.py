@@ -165,8 +165,9 @@ class Generator:
         self._send_command(RollOver())
 
     def ask(self, requests: Sequence[Request], history: Path, within_s: float) -> None:
-        """Make the generator send extra requests, and wait for their results in `history`.
+        """Make Locust send extra requests, and wait until their results are recorded.
 
+        The results go to the file `history`.
         Waits at most a little over `within_s`.
         """
         self._send_command(SendBatch(tuple(requests), str(history.resolve()), within_s))
@@ -203,6 +204,7 @@ class Generator:
         self._reader.join(timeout=5)
 
     def _close_stdin(self) -> None:
+        """Close the pipe that carries commands to Locust, ignoring a broken pipe."""
         assert self._process.stdin is not None
         with contextlib.suppress(BrokenPipeError):  # it has already exited
             self._process.stdin.close()

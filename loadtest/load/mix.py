@@ -54,7 +54,7 @@ class MixedTraffic(TrafficGenerator):
         return self._amount(service, kind)
 
     def _refill(self, service: Service, token: str, needed: int) -> Request | None:
-        """Build a stored-value top-up large enough for many purchases of `needed`."""
+        """Build a stored-value top-up large enough for many purchases of the given amount."""
         return self._top_up(service, token, needed * _PURCHASES_PER_TOP_UP)
 
     def _customer_token(self, service: Service) -> str:

@@ -61,7 +61,10 @@ class _MixFile(msgspec.Struct, forbid_unknown_fields=True):
 def read_mix(
     path: Path, warn: Callable[[str], None] = lambda text: None, *, replay: bool = False
 ) -> Mix:
-    """Read a mix file or, if it is a table or with `replay`, a replay file. Raises `InputError`."""
+    """Read the shares of each payment type from a mix file, or derive them from transactions.
+
+    A table, or any file with `replay`, is read as a replay file. Raises `InputError`.
+    """
     if replay or is_table(path):
         file = ReplayFile(path)
         mix = _fit(file)

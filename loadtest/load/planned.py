@@ -98,6 +98,7 @@ def _read_commands(obey: Callable[[Order], None], abandon: Callable[[], None]) -
 
 
 def _print_progress_every_second(pool: TerminalPool) -> None:
+    """Print the load's statistics to standard output once per second, forever."""
     while True:
         gevent.sleep(1.0)
         _print_progress(pool.progress())

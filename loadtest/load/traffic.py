@@ -85,7 +85,10 @@ class RequestBuilder:
         return Request(self.merchant, self.terminal, self._date, call=Call.INTERIM)
 
     def close(self, expected: tuple[Total, ...] = ()) -> Request:
-        """Build an end-of-day close (日計). `expected` is the terminal's own total."""
+        """Build the request that closes a terminal's business day and reconciles its totals.
+
+        This is 日計. `expected` is the terminal's own total.
+        """
         return Request(
             self.merchant,
             self.terminal,
@@ -201,7 +204,7 @@ class TrafficGenerator(RequestBuilder):
         return Action(request)
 
     def roll_over(self) -> None:
-        """Queue a close of all services, followed by the next business date.
+        """Queue the terminal's end-of-day close, and advance to the next business date.
 
         A sequence in progress finishes first. STANs continue, and earlier sales stay refundable.
         """
@@ -227,7 +230,7 @@ class TrafficGenerator(RequestBuilder):
         return self._charge(service, kind)
 
     def _non_payment_request(self, call: Call) -> Request:
-        """Build an interim total, an inquiry or a close."""
+        """Build a request for running totals, a payment's status or an end-of-day close."""
         if call is Call.INTERIM:
             return self.interim()
         if call is Call.INQUIRE and self._recent_requests:
@@ -340,7 +343,10 @@ class TrafficGenerator(RequestBuilder):
         return request
 
     def _interrupted_sale(self, service: Service) -> Request:
-        """Build a sale whose card left the reader early (処理未了), and queue its advices."""
+        """Build a sale whose card left the reader early, and queue the reports of its outcome.
+
+        This is 処理未了; the reports are advices.
+        """
         sale = self._spend(service, Type.SALE)
         if not self._payments or self._payments[-1].request is not sale:
             return sale

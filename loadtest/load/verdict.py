@@ -68,7 +68,7 @@ def declined_percent(figures: Figures) -> float:
 
 
 def served_share(history: History, figures: Figures, profile: Profile) -> float:
-    """Return the share of the requests due at the profile's peak that were served in time.
+    """Return the fraction of the requests due at peak load that were served in time.
 
     A backlog that is worked off after the peak, or after the run, does not count. A file has no
     single peak, so its share is the lowest of several periods.

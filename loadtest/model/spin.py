@@ -89,8 +89,9 @@ class SpinResult:
 
 
 def explore(instance: Instance, spin: Path, *bugs: str) -> SpinResult:
-    """Model-check `instance` with Spin and the `bugs` macros, until the first violation.
+    """Model-check one cluster configuration with Spin, stopping at the first violation.
 
+    `bugs` names the macros that enable deliberate bugs.
     Takes seconds to minutes and up to `MEMORY_MB`. Raises `SpinFailed`, `ToolMissing`.
     """
     # Mutants fail early, so compile time dominates search time.

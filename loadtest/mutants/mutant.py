@@ -36,10 +36,13 @@ class Mutant:
     simulated: bool = True
 
     def also(self, name: str, *owners: object) -> Callable[[object], object]:
-        """Return a decorator that adds another patch, of `name` on `owners`, to this mutant."""
+        """Return a decorator that makes this deliberate bug replace one more attribute.
+
+        The patch replaces `name` on each of `owners`.
+        """
 
         def add_patch(into: object) -> object:
-            """Add the decorated object to the mutant as the replacement for `name`."""
+            """Register the decorated object as one more monkey patch of this mutant."""
             self.changes.extend(Patch(owner, name, into) for owner in owners)
             return into
 
@@ -55,8 +58,9 @@ def mutant(
     checker: str = "",
     simulated: bool = True,
 ) -> Callable[[object], Mutant]:
-    """Turn the decorated function into a mutant that replaces `name` on each of `owners`.
+    """Return a decorator that turns a function into a deliberate bug to monkey-patch in.
 
+    The mutant replaces `name` on each of `owners`.
     The function's name and docstring become the mutant's name and description. The docstring's
     prefix "Mutant: ", which tells readers that the code is wrong on purpose, is left out.
     """

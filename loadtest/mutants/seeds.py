@@ -80,7 +80,10 @@ def _candidate_seeds(mutant: Mutant, first: int, budget: int) -> Iterable[int]:
 
 
 def search(names: Iterable[str], *, first: int, budget: int, jobs: int) -> Iterator[SearchResult]:
-    """Search for a detecting seed for each named mutant, trying at most `budget` seeds each."""
+    """For each deliberate bug, search for a simulator seed that detects it.
+
+    Tries at most `budget` seeds for each.
+    """
     one = partial(search_seeds, first=first, budget=budget)
     if jobs == 1:
         yield from map(one, names)
@@ -90,5 +93,5 @@ def search(names: Iterable[str], *, first: int, budget: int, jobs: int) -> Itera
 
 
 def table(rows: Sequence[SearchResult]) -> list[str]:
-    """Format the results as a Markdown table."""
+    """Format a Markdown table of each deliberate bug's search for a seed that detects it."""
     return markdown(_HEADS, [row.cells for row in rows])

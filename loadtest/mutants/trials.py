@@ -98,7 +98,7 @@ def evaluate(trial: Trial, verdict: DrillVerdict, seconds: float) -> TrialResult
 
 
 def table(rows: Sequence[TrialResult]) -> list[str]:
-    """Format the results as a Markdown table."""
+    """Format a Markdown table that shows whether the drills detected each deliberate bug."""
     return markdown(_HEADS, [_table_cells(row) for row in rows])
 
 

@@ -86,7 +86,7 @@ def compare(
     columns: Sequence[str] = (),
     lacking: Mapping[tuple[str, str], str] = {},
 ) -> Comparison:
-    """Tabulate reports with one row per drill and one column per topology in `columns`.
+    """Arrange drill reports in a table with one row per drill and one column per topology.
 
     Without `columns`, all reports share one column. `lacking` maps (drill, topology) to the missing
     equipment for which the drill was skipped.

@@ -157,8 +157,9 @@ class RecordingFinder:
         self._open: dict[Path, Recording] = {}
 
     def look(self) -> tuple[Recording, ...]:
-        """Reload and return the latest drill, plus its run on the old or new system, if any.
+        """Load the newest drill's recording, and one of the same drill on the other system.
 
+        The two systems are the legacy one and its replacement. The second run may be absent.
         The old system comes first. The result is empty if no drill has run.
         """
         kept = self._kept.glob("[0-9]*-[0-9]*-*/" + record.TOPOLOGY)

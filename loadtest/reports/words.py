@@ -36,7 +36,7 @@ TABLE: Final[dict[str, BilingualText]] = {
 
 
 def filled(name: str, *values: object) -> BilingualText:
-    """Return the bilingual text for the key `name`, with `values` in its placeholders."""
+    """Look up a report text in English and Japanese, and fill in its placeholders."""
     words = word(name)
     return BilingualText(words.en.format(*values), words.ja.format(*values))
 
@@ -66,5 +66,5 @@ def _target_label(name: str) -> BilingualText:
 
 
 def word(name: str) -> BilingualText:
-    """Return the bilingual text for the key `name`. Raises `KeyError`."""
+    """Look up a report text in English and Japanese by its key. Raises `KeyError`."""
     return TABLE[name]

@@ -14,7 +14,7 @@ from loadtest.review.yearly import measurements
 
 
 def subjects(review: Review) -> list[MeasuredTopology]:
-    """Return the topologies whose availability is estimated, plus a majority quorum."""
+    """Return the reviewed topologies and a majority-quorum one, for availability estimates."""
     measured = measurements(review)
     return [*measured, majority_alternative(majority.DEFAULT_NAME, majority.layout(), measured)]
 

@@ -241,4 +241,5 @@ def _was_forced(events: Sequence[AnyEvent]) -> bool:
 
 
 def _events_of_type(kind: type[_E], events: Sequence[AnyEvent]) -> list[_E]:
+    """Return the drill events that are instances of one event class."""
     return [each for each in events if isinstance(each, kind)]

@@ -184,7 +184,7 @@ _SEQUENCES: Final = (
 
 
 def batches(wanted: Collection[Scenario], topology: Topology) -> Iterator[tuple[Scenario, ...]]:
-    """Groups scenarios so that each group can run on one cluster, which saves its start-up."""
+    """Group failure scenarios into batches that share one cluster, to save start-up time."""
     for sequence in _SEQUENCES:
         batch: list[Scenario] = []
         for scenario in (each for each in sequence if each in wanted):

@@ -92,8 +92,9 @@ class System:
         return len(self.failures) + len(self.not_measured)
 
     def longest_tolerated(self, *, wait: bool) -> tuple[float, str] | None:
-        """Return the worst downtime (or latency, if `wait`) among the tolerated failures.
+        """Return the worst downtime or latency among tolerated failures, and its scenario.
 
+        `wait` selects latency.
         Returns milliseconds and the scenario's name, or None if nothing was measured.
         """
         spreads = {
@@ -211,7 +212,7 @@ def summarise(plan: Plan, runs: Sequence[Run]) -> Review:
 
 
 def samples(runs: Sequence[Run], scenario: Scenario, kind: type[_T]) -> list[_T]:
-    """Return one scenario's measurements from all runs."""
+    """Collect one failure or load scenario's measurements from all of a review's runs."""
     return [each for run in runs if isinstance(each := run.observations.get(scenario.name), kind)]
 
 

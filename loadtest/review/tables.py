@@ -198,7 +198,7 @@ def as_markdown(review: Review, estimates: Mapping[str, Estimate]) -> list[str]:
 
 
 def reliable_servers_position(review: Review) -> int:
-    """Return after which design change's table the server reliability table is shown.
+    """Return the index of the design change that the server reliability table follows.
 
     That change is the third node.
     """
@@ -273,7 +273,7 @@ def _longest_tolerated_cell(system: System, *, wait: bool) -> Cell:
 
 
 def worst_cases(system: System) -> list[Cell]:
-    """Return the cells for failures tolerated, worst downtime and worst loss."""
+    """Build one topology's table cells for failures tolerated, worst downtime and worst loss."""
     found, everything = system.failures, anchor(system.name, "evidence")
     if not found:
         return [Cell(text("not_measured"), everything)] * 3

@@ -24,7 +24,7 @@ _OPEN_ENDED: Final = {DowntimeEnd.REPAIR: "until_repair", DowntimeEnd.NEVER: "ne
 
 
 def text(key: str, *values: object) -> BilingualText:
-    """The text for `key` with its placeholders filled in."""
+    """Look up a design review text in English and Japanese, and fill in its placeholders."""
     english, japanese = _TABLE[key]
     return BilingualText(
         english.format(*(each.en if isinstance(each, BilingualText) else each for each in values)),

@@ -77,7 +77,7 @@ def contradictions(system: System) -> Iterator[str]:
 
 
 def model_recovers(rules: Rules, scenario: Scenario) -> bool:
-    """Whether the model serves again, unaided, after the scenario's faults."""
+    """Whether the availability model predicts recovery from a scenario without an operator."""
     state = rules.healthy()
     for fault in scenario.faults:
         state = rules.react(_state_after_failure(fault.target, rules, state))

@@ -202,8 +202,9 @@ def _out_of_sync_reason(status: NodeStatus, leader: NodeStatus) -> str:
 def _await_convergence(
     cluster: Cluster, *, idle: bool
 ) -> tuple[Mapping[str, NodeStatus | None], NodeStatus, int]:
-    """Wait for the in-sync replicas to apply the leader's log; unless `idle`, it may keep growing.
+    """Wait until the in-sync replicas have applied the leader's log.
 
+    Unless `idle`, the log may keep growing.
     Returns all statuses, the leader's, and the index that was reached.
     """
     end_of_epoch: dict[int, int] = {}

@@ -70,7 +70,7 @@ class ClusterObserver:
         )
 
     def epoch(self) -> int:
-        """The highest epoch that any node has promised."""
+        """Return the highest leader epoch (election term) that a reachable node reports."""
         return max((each.epoch for each in self.statuses().values() if each), default=0)
 
     def reasons(self) -> dict[str, str]:
@@ -84,7 +84,10 @@ class ClusterObserver:
     def await_leader(
         self, within_s: float, unmet_condition: Callable[[NodeStatus], str]
     ) -> NodeStatus:
-        """Wait until `unmet_condition(leader)` is empty. Raises `WaitTimeout` with its value."""
+        """Poll until the leader's status meets a condition, and return that status.
+
+        `unmet_condition(leader)` is empty once it does. Raises `WaitTimeout` with its value.
+        """
         until_ms = self._cluster.now_ms() + within_s * 1000
         missing, seen = "a leader", "no leader"
         while self._cluster.now_ms() < until_ms:

@@ -274,6 +274,7 @@ class SimulatedCluster(Cluster):
         self.world.nodes[node].clock_error_ms = offset_s * 1000.0
 
     def is_paused(self, name: str) -> bool:
+        """Whether a simulated node, coordinator or etcd member is suspended."""
         if name in self._etcd:
             return name in self._etcd_paused
         loop = self._programs[name].loop
@@ -327,7 +328,7 @@ class SimulatedCluster(Cluster):
         return links <= impaired if links else None
 
     def _hosts_at(self, name: str) -> Collection[str]:
-        """Resolve one end of an impairment to host names."""
+        """Return the names of the hosts at one end of a network fault, such as a whole site."""
         return (name,) if name == TERMINALS else self._resolve_names([name])
 
     def _is_unplugged(self, host: str) -> bool:

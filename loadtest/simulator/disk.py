@@ -154,7 +154,10 @@ class SimDisk:
     # -- writes ------------------------------------------------------------------------------------
 
     def begin_sync(self, effect: Callable[[], None], profile: DiskProfile) -> float:
-        """Start a sync that will apply `effect`, and return its duration in seconds."""
+        """Start a simulated fsync of a pending write, and return its duration in seconds.
+
+        The sync will apply `effect`.
+        """
         self._syncing = effect
         rng = self._rng
         if rng.random() < profile.stall and not self._stalls_disabled:
@@ -179,7 +182,10 @@ class SimDisk:
         effect()
 
     def set_high_water(self, promised: int, index: int, chain: bytes) -> None:
-        """Write the high-water record: the promised epoch and the end of the log."""
+        """Record the promised epoch and the log's end, so that lost writes can be detected.
+
+        This is the high-water record.
+        """
         self.mark = Mark(self.disk_id, promised, index, chain)
         self.vouched = self.landed
 
@@ -216,7 +222,7 @@ class SimDisk:
         self._emit(EventKind.INSTALLED, self.name, f"index {install.offer.index}")
 
     def stamp_at(self, index: int) -> int:
-        """Return the newest timestamp in the log up to `index` (C3)."""
+        """Return the newest timestamp of the log entries up to a given index (C3)."""
         known = self.entries[self.meta.prune_index : index]
         return newest_stamp(reversed(known), self.meta.prune_stamp_ms)
 
@@ -283,7 +289,7 @@ class SimDisk:
             self._emit(EventKind.DISK_FULL, self.name, "")
 
     def slow(self, ms: float) -> None:
-        """Add `ms` to every sync; 0 clears the fault."""
+        """Set the extra delay of every fsync, in milliseconds; 0 clears the fault."""
         self.slow_ms = ms
         if ms:
             self._emit(EventKind.DISK_SLOW, self.name, f"{ms:.0f} ms")

@@ -258,7 +258,7 @@ class SimEtcdClient:
     async def request(
         self, what: str, work: Callable[[], T], within_s: float, *, write: bool = False
     ) -> T:
-        """Run `work` on the server and return its result or raise its error.
+        """Send an operation to the simulated etcd, and return its result or raise its error.
 
         Raises `TimeoutError` without a response and `Unavailable` if the connection is refused.
         """

@@ -139,7 +139,7 @@ class SimEtcd:
         *,
         write: bool,
     ) -> None:
-        """Schedule host `who`'s etcd request `work`, and pass its result to `reply`.
+        """Schedule a client's etcd request after a simulated delay, and reply with its result.
 
         The request or its response may be lost.
         """
@@ -226,6 +226,7 @@ class SimEtcd:
         self._emit(EventKind.LEASE_EXPIRED, lease.owner, f"lease {number}")
 
     def _delete_lease_keys(self, who: str, number: int) -> None:
+        """Delete all etcd keys attached to a lease, in one transaction."""
         self.transact(who, (), [Delete(key) for key in self.keyspace.keys_of_lease(number)])
 
     # -- compaction --------------------------------------------------------------------------------

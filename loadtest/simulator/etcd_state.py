@@ -166,7 +166,7 @@ class Lessor:
         self._cancel_expiry(self._leases.pop(number))
 
     def expire(self, which: Callable[[Lease], bool]) -> None:
-        """Expire every lease that matches `which`."""
+        """Expire at once every etcd lease that matches a predicate."""
         for number, lease in list(self._leases.items()):
             # An expiry callback may remove another lease.
             if number in self._leases and which(lease):
@@ -244,7 +244,7 @@ class Watches:
         self._watches: dict[Watch, None] = {}
 
     def follow(self, watch: Watch) -> None:
-        """Register `watch` and send the changes that it has missed."""
+        """Register an etcd watch, and send it the key changes that it has missed."""
         if not self._available:
             return
         # The real client starts a watch one revision early, so that revision must still exist.
@@ -256,7 +256,10 @@ class Watches:
         self._send_changes(watch)
 
     def progress(self, watch: Watch, have: int) -> None:
-        """Resend the changes after revision `have`, or an empty response if there are none."""
+        """Resend an etcd watch the key changes after the last revision that it received.
+
+        Sends an empty response if there are none after `have`.
+        """
         if not self._available:
             return
         if watch in self._watches:
@@ -266,7 +269,7 @@ class Watches:
             watch.deliver(WatchResponse(have, have, error=Unavailable("etcd knows no such watch")))
 
     def forget(self, watch: Watch) -> None:
-        """Unregister `watch`."""
+        """Unregister an etcd watch, so that it receives no more key changes."""
         self._watches.pop(watch, None)
 
     def changed(self, changes: tuple[Changed, ...]) -> None:

@@ -202,7 +202,7 @@ _POINT_BY_EVENT: Final = {
 
 
 def points_reached(observed: Observation) -> tuple[ProtocolPoint, ...]:
-    """Return the fault injection points that a replica step or event reaches, if any.
+    """Return the protocol milestones in a simulation step or event that can trigger faults.
 
     A point is reached at the end of the step: messages are sent, but writes are not yet durable.
     """

@@ -56,7 +56,7 @@ def collect_evidence(world: World) -> Evidence:
 
 
 def window_violation(world: World) -> str:
-    """Describe a transaction that a service window should have blocked, or return ""."""
+    """Describe a transaction that a maintenance window should have blocked, or return ""."""
     for name, node in world.nodes.items():
         if node.running is None:
             continue
@@ -141,7 +141,7 @@ def _settlement_of(line: ResultRecord) -> Settlement | None:
 
 
 def _audit(node: str, frozen: FrozenLedger) -> Audit:
-    """Audit a replica's ledger as `node.storage` does, and return the result as evidence."""
+    """Run the node's real ledger audit on a simulated replica, and return it as evidence."""
     report = audit.audit_ledger(frozen)
     return Audit(
         node=node,

@@ -226,7 +226,7 @@ def generate_plan(seed: int) -> Plan:
 def _scenario_faults(
     rng: random.Random, timings: Timings, point: ProtocolPoint, from_ms: float
 ) -> Iterable[Fault]:
-    """Yield faults that steer the cluster to the protocol step `point`, and then strike there."""
+    """Yield faults that drive the cluster to a given protocol step, then hit it at that step."""
     yield from rng.choice(scenarios(point))(rng, timings, from_ms)
     yield random_fault(rng, timings, _random_trigger(rng, point, from_ms))
     if rng.random() < 0.35:
@@ -241,7 +241,7 @@ def _scenario_faults(
 
 
 def _random_trigger(rng: random.Random, point: ProtocolPoint, from_ms: float) -> Trigger:
-    """Return a fault trigger at protocol point `point`, or a short random time after it.
+    """Return a trigger that fires a fault at a given protocol step, or shortly after it.
 
     The delay lets an fsync or a message complete first.
     """

@@ -87,7 +87,7 @@ def settlement(path: str, data: bytes) -> Callable[[SettlementProcess, _Context]
 
 
 def service(engine: Engine) -> grpc.GenericRpcHandler:
-    """Build the real settlement service's gRPC handler."""
+    """Build the production gRPC handler for payment requests, on a simulated node's engine."""
     return SettlementService(engine, _Observer()).handler()
 
 
@@ -149,6 +149,7 @@ class SimRpcServer(Generic[P]):
         task.result()  # an unexpected exception fails the run
 
     def _send_response(self, attempt: Attempt[P], response: object) -> None:
+        """Send an RPC's response or error status to its caller over the simulated network."""
         self._network.send(
             self._node.name,
             attempt.caller,

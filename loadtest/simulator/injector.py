@@ -78,7 +78,10 @@ def _running_nodes(world: World, site: str, *but: str) -> Names:
 
 
 def _pick_one(names: Sequence[str], pick: int = 0) -> Names:
-    """Choose the name at position `pick`, wrapping around; empty if there are none."""
+    """Select one fault target from the candidates by index, wrapping around.
+
+    The result is empty if there are none.
+    """
     return (names[pick % len(names)],) if names else ()
 
 
@@ -205,6 +208,7 @@ class FaultInjector:
             timeline.after(2 * for_ms, pause_hosts)
 
         def resume_hosts() -> None:
+            """Resume the hosts that were paused to simulate CPU starvation."""
             for host in hosts:
                 host.wake()
 
@@ -290,13 +294,14 @@ class FaultInjector:
             node.running.store.schedule_scan()
 
     def _shift_wall_clock(self, node: SimNode, ms: float) -> None:
+        """Move a node's wall clock forward or back, and emit an event."""
         node.clock_error_ms += ms
         self._world.emit(EventKind.CLOCK, node.name, f"wall clock set by {ms:+.0f} ms")
 
     # -- links -----------------------------------------------------------------------------------
 
     def links(self, what: FaultKind, mine: Names) -> Links:
-        """Return the network links that a fault of kind `what` on the hosts `mine` cuts."""
+        """Return the network links to cut for a given kind of partition of the given hosts."""
         world, between = self._world, self._world.network.between
         nodes = [name for name in world.nodes if name not in mine]
         outside = [coordinator.name for coordinator in world.coordinators.values()]

@@ -68,7 +68,7 @@ def check(replica: Replica, *, chain: bool = True) -> None:
 
 
 def check_integrity(replica: ReplicaId, output: Output, corrupt: Collection[Entry]) -> None:
-    """Raise `Violation` if a step applies or sends one of the `corrupt` entries on its disk."""
+    """Raise `Violation` if a replica applies or sends a log entry that is corrupt on its disk."""
     uses = [("applies", entry) for entry in output.apply]
     for send in output.send:
         if isinstance(send.message, Append | Entries):
@@ -191,7 +191,7 @@ class InvariantChecker:
     def check_takeover_quorum(
         self, name: str, epoch: int, configuration: Configuration, promised: Mapping[ReplicaId, int]
     ) -> None:
-        """Check that a takeover quorum durably promised the new leader's epoch (T4)."""
+        """Check that enough replicas recorded a new leader's epoch on disk to elect it (T4)."""
         promisers = [
             replica for replica, promised_epoch in promised.items() if promised_epoch >= epoch
         ]
@@ -203,8 +203,9 @@ class InvariantChecker:
     def check_change_request(
         self, leader: str, cover: int, chain: bytes, change: ChangeConfiguration, disks: Disks
     ) -> None:
-        """Check that a proposed in-sync set has a write quorum holding log index `cover` (S2).
+        """Check that a write quorum of a proposed membership stores the required log (S2).
 
+        The log must reach the index `cover`.
         `chain` is that entry's hash.
         """
         holders = _holders(cover, chain, disks)
@@ -215,7 +216,7 @@ class InvariantChecker:
             )
 
     def check_change_author(self, held: int, revision: int, configuration: Configuration) -> None:
-        """Check that a membership change in epoch `held` came from that epoch's leader (E4)."""
+        """Check that a membership change was requested by the leader of its epoch (E4)."""
         change = self.changes.get(held)
         if change is None or change.configuration != configuration:
             raise Violation(
@@ -279,7 +280,10 @@ class InvariantChecker:
         output: Output,
         promised: int = 0,
     ) -> None:
-        """Record and check one replica step. `promised` and `disk` are its durable state."""
+        """Check the safety invariants after a replica handles one input, and record its effects.
+
+        `promised` and `disk` are its durable state.
+        """
         role = replica.role
         for request in output.etcd_requests:
             if isinstance(request, ChangeConfiguration) and not request.switches:

@@ -61,14 +61,17 @@ class Timeline:
         self._trace = hashlib.blake2b(digest_size=16)
 
     def at(self, when_ms: float, run: Callable[[], None]) -> Event:
-        """Schedule `run` at `when_ms`, or now if that has passed. Ties run in FIFO order."""
+        """Schedule a callback at a virtual time, or now if that time has passed.
+
+        Ties run in FIFO order.
+        """
         event = Event(run)
         self._order += 1
         heappush(self._heap, (max(when_ms, self.now), self._order, event))
         return event
 
     def after(self, ms: float, run: Callable[[], None]) -> Event:
-        """Schedule `run` in `ms` milliseconds."""
+        """Schedule a callback after a delay in virtual milliseconds."""
         return self.at(self.now + ms, run)
 
     def run(self, until_ms: float) -> None:
@@ -95,12 +98,12 @@ class Timeline:
         self._halted = True
 
     def fail(self, failure: Exception) -> None:
-        """Halt, and make `run` raise the first reported failure."""
+        """Halt the simulation with an error; `Timeline.run` raises the first one reported."""
         self._failure = self._failure or failure
         self.halt()
 
     def note(self, what: str) -> None:
-        """Add `what` to the trace hash."""
+        """Add a text to the hash that shows whether two simulations ran identically."""
         self._trace.update(what.encode())
 
     @property
@@ -121,7 +124,7 @@ class SeededRandom:
         self._streams: dict[str, random.Random] = {}
 
     def of(self, purpose: str) -> random.Random:
-        """Return the random number generator for `purpose`, creating it on first use."""
+        """Return the seeded random number generator for one named use, creating it if needed."""
         stream = self._streams.get(purpose)
         if stream is None:
             stream = self._streams[purpose] = random.Random(f"{self.seed}/{purpose}")
@@ -177,7 +180,10 @@ class VirtualLoop(asyncio.BaseEventLoop):
             self._timeline.after(0.0, partial(self.enter, run))
 
     def enter(self, run: Callable[[], object]) -> None:
-        """Call `run` in this process: now, on resume if it is paused, or never if it is dead."""
+        """Run a callback in this simulated process, deferring it while the process is paused.
+
+        If the process is dead, the callback never runs.
+        """
         if not self.alive:
             return
         if self.paused:

@@ -151,7 +151,7 @@ class Network:
     # -- link faults -------------------------------------------------------------------------------
 
     def between(self, some: Iterable[str], others: Iterable[str]) -> set[tuple[str, str]]:
-        """Return every directed link from a host in `some` to a host in `others`."""
+        """Return every directed network link from one group of hosts to another."""
         others = list(others)
         return {(one, other) for one in some for other in others if one != other}
 
@@ -172,7 +172,10 @@ class Network:
         self.emit(EventKind.MENDED, why, "")
 
     def degrade(self, links: Iterable[tuple[str, str]], **profile: float) -> None:
-        """Override fields of the given links' profiles until `recover` is called."""
+        """Override the latency, loss or duplication of network links.
+
+        The override lasts until `recover` is called.
+        """
         for link in links:
             self.special[link] = replace(self.special.get(link, self.profile), **profile)
 

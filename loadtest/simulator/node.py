@@ -83,7 +83,10 @@ class RestartableHost:
             self.loop.wake()
 
     def _new_incarnation_loop(self, rate: float = 1.0) -> VirtualLoop:
-        """Create the next incarnation's event loop, with its clock running at `rate`."""
+        """Create a new event loop for each start of the host's simulated process.
+
+        Its clock runs at `rate`.
+        """
         self.incarnation += 1
         sim = self._sim
         rng = sim.rngs.of(f"loop {self.name}")
@@ -449,7 +452,7 @@ async def call(
     work: Callable[[NodeIncarnation], Awaitable[T]],
     within_s: float,
 ) -> T:
-    """Run `work` in the process of `node` through a simulated RPC and return its result.
+    """Run a function in a node's process through a simulated RPC, and return its result.
 
     Call from the process of host `caller`. Raises `CallFailed`.
     """

@@ -96,17 +96,20 @@ class SimOperator(ExternalHost):
         self._start_command("handover", self._handover)
 
     def switch(self, to: str) -> None:
-        """Make `to` the active site without loss, through the leader (H2) or without one (E5)."""
+        """Queue an operator command that makes a site active without losing data.
+
+        It works through the leader (H2) or without one (E5).
+        """
         self._start_command(f"switch to site {to}", partial(self._switch, to))
 
     def stop_services(self, for_ms: int) -> None:
-        """Ask the leader to suspend services for `for_ms`, in a window that starts now."""
+        """Queue an operator command that suspends payment services for a time, starting now."""
         self._start_command(
             f"a service window of {for_ms} ms", partial(self._stop_services, for_ms)
         )
 
     def promote(self, to: str) -> None:
-        """Make `to` the active site, accepting data loss (X4)."""
+        """Queue an operator command that forces a failover to a site, accepting data loss (X4)."""
         self._start_command(f"promotion of site {to}", partial(self._promote, to))
 
     def _start_command(self, what: str, work: Callable[[], Awaitable[None]]) -> None:
@@ -159,13 +162,16 @@ class SimOperator(ExternalHost):
             raise SwitchRefused(f"{leader.node} refuses: {begun.reason}")
 
     async def _stop_services(self, for_ms: int) -> None:
-        """Ask the leader to add a service window that starts now and lasts `for_ms`."""
+        """Ask the leader to add a maintenance window that starts now.
+
+        The window lasts `for_ms`.
+        """
         leader = await self._leader()
         if leader is None:
             raise SwitchRefused("there is no leader")
 
         async def add_window(process: NodeIncarnation) -> WindowsReply:
-            """Add a service window that starts now to the leader's list of windows."""
+            """Add a maintenance window that starts now to the leader's schedule."""
             reply = await process.engine.read_windows()
             now = decode_windows(reply.windows)
             stops = (Stop(reply.now_ms, TERMINAL_ACTS, STOPPED),)
@@ -216,7 +222,7 @@ class SimOperator(ExternalHost):
         await self._check_loss_report(promoted)
 
     async def _fence(self, to: str, off: bool, epoch: int) -> dict[str, FenceReply]:
-        """Fence all nodes at `epoch`, and record each node's log at the time of its promise.
+        """Make the nodes reject leaders of older epochs, and record each node's log then.
 
         Later entries cannot be in the loss report. If the old site is `off`, its logs are read
         directly.

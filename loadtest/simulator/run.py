@@ -193,7 +193,7 @@ def _expendable_groups(world: World) -> Iterator[tuple[str, ...]]:
 
 
 def _wait_for_recovery(world: World, missing: Callable[[float], str]) -> None:
-    """Simulate until `missing` reports no unmet condition. Raises `Violation` on timeout."""
+    """Run the simulation until a recovery condition holds. Raises `Violation` on timeout."""
     began = world.timeline.now
     end = began + world.setup.liveness_ms
     while words := missing(began):
@@ -246,7 +246,10 @@ def run_seed(seed: int) -> RunResult:
 def run_many(
     seeds: Iterable[int], *, jobs: int, minutes: float | None = None
 ) -> Iterator[RunResult]:
-    """Run seeds on `jobs` processes, yielding results in order. Start none after `minutes`."""
+    """Run one simulation per seed on a pool of processes, and yield the results in order.
+
+    Uses `jobs` processes. Starts no seed after `minutes`.
+    """
     began = time.monotonic()
     wanted = takewhile(
         lambda seed: minutes is None or time.monotonic() - began < minutes * 60, seeds
@@ -269,4 +272,5 @@ def worker_pool(jobs: int) -> ProcessPoolExecutor:
 
 
 def _ignore_sigint() -> None:
+    """Make this worker process ignore Ctrl-C, which its parent handles."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)

@@ -116,7 +116,7 @@ def slow_admission(rng: random.Random, timings: Timings, from_ms: float) -> list
 
 
 def unconfirmed_change(rng: random.Random, timings: Timings, from_ms: float) -> list[Fault]:
-    """Return faults that make the leader miss etcd's response to a set change (S4)."""
+    """Return faults that make the leader miss etcd's response to a membership change (S4)."""
     ms = duration_near(rng, timings.etcd_deadline_ms * 2)
     trigger = Trigger(ProtocolPoint.SENT, 1, rng.choice((0.0, 2.0, 6.0)), from_ms)
     unheard = Fault(trigger, FaultKind.DEAF_TO_ETCD, Target.CUED, ms)
@@ -203,7 +203,7 @@ def etcd_gone(rng: random.Random, timings: Timings, from_ms: float) -> list[Faul
 
 
 def scenarios(point: ProtocolPoint) -> tuple[Scenario, ...]:
-    """Return the fault scenarios that can drive the replication protocol to `point`."""
+    """Return the fault scenarios that can drive the replication protocol to a given step."""
     match point:
         case ProtocolPoint.PLACED | ProtocolPoint.COMMITTED | ProtocolPoint.READING:
             return (normal_traffic,)

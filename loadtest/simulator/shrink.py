@@ -30,8 +30,9 @@ def minimise(plan: Plan, invariant: str, budget: int) -> Plan:
 
 
 def shrink(plan: Plan, fails: Callable[[Plan], bool], budget: int) -> Plan:
-    """Return the smallest failing fault plan found in `budget` calls of `fails`.
+    """Reduce a failing fault plan to the smallest one found that still fails.
 
+    Calls `fails` at most `budget` times.
     Assumes that `plan` itself fails.
     """
     tried = [plan]

@@ -186,7 +186,7 @@ class SimTerminal(ExternalHost):
         self._start_next_request()
 
     def _reverse(self, call: RecordedCall, request: Request | None) -> None:
-        """Replace `call` with a call that sends the reversal `request`, unless that is None."""
+        """Stop retrying a payment and send its reversal instead, if there is one."""
         if request is not None:
             self._open.pop(call.call_id, None)
             reversal = call.reversal(request)

@@ -70,7 +70,10 @@ class OpenLoopClient:
         self._schedule = random.Random(0)  # every target gets the same arrivals
 
     async def offer(self, rate: float, start_s: float, seconds: float) -> list[Arrival]:
-        """Send Poisson arrivals for an interval, and return them before all have completed."""
+        """Send sales at random times at a fixed mean rate, without waiting for responses.
+
+        Returns the interval's Poisson arrivals before all have completed.
+        """
         arrivals: list[Arrival] = []
         end_s, total = start_s + seconds, math.ceil(rate * seconds)
         # A Poisson process conditioned on its count, so that short runs have the exact rate too.

@@ -17,8 +17,9 @@ from loadtest.runs.progress import CurrentStep, ProgressReporter
 def withhold(
     options: RunOptions, reporter: ProgressReporter
 ) -> Iterator[tuple[RunOptions, ProgressReporter]]:
-    """Yield run options and a reporter that show only the load's statistics.
+    """Hide a drill's messages and evidence during the block, so its faults are a surprise.
 
+    Yields run options and a reporter that show only the load's statistics.
     The evidence is written to a hidden directory, where the live page and `latest` do not look.
     However the block ends, the evidence then moves to its usual place and the messages are
     reported, each with its local time.
@@ -26,7 +27,7 @@ def withhold(
     messages: list[str] = []
 
     def keep(message: str) -> None:
-        """Keep a message for the end."""
+        """Buffer a timestamped drill message until the drill ends, instead of showing it."""
         messages.append(f"{datetime.datetime.now():%H:%M:%S} {message}")
 
     options.evidence.mkdir(parents=True, exist_ok=True)

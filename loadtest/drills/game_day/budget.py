@@ -53,7 +53,7 @@ def has_synchronous_standby(topology: Topology) -> bool:
 
 
 def _has_stable_roles(losses: Sequence[Loss], topology: Topology) -> bool:
-    """Whether no fault names a role that an earlier one may have moved.
+    """Whether no fault targets a role, such as leader, that an earlier fault may have moved.
 
     After a site failover, for example, "standby-node" would be a node of the lost site.
     """
@@ -70,7 +70,7 @@ def _has_stable_roles(losses: Sequence[Loss], topology: Topology) -> bool:
 
 
 def _is_tolerated_with(active: Site, losses: Sequence[Loss], topology: Topology) -> bool:
-    """Whether the losses are tolerated if they begin while the site `active` is active."""
+    """Whether the cluster keeps serving after these failures, starting from one active site."""
     standby = next((site for site in topology.sites if site is not active), None)
     if standby is None and set(losses) & {*_IN_STANDBY_SITE, Loss.STANDBY_SITE}:
         return False

@@ -141,7 +141,10 @@ class _StepGenerator:
         return faults
 
     def _draw_usable(self, loss: Loss) -> list[Fault]:
-        """Return the faults for `loss` that the topology and the backend support."""
+        """Return random faults for one kind of failure that this cluster can inject.
+
+        Both the topology and the backend must support them.
+        """
         return list(filter(self._is_usable, draw_candidates(loss, self._topology, self._rng)))
 
     def _is_usable(self, fault: Fault) -> bool:

@@ -42,7 +42,10 @@ _CLOCK_OFFSETS_S: Final = (-240, -30, 30, 3600)  # further behind, new certifica
 
 
 def draw_candidates(loss: Loss, topology: Topology, rng: random.Random) -> list[Fault]:
-    """Return the faults that cause at most `loss`, with random parameters."""
+    """Return faults with random parameters that cause one kind of failure, like a lost leader.
+
+    None of them costs more than `loss`.
+    """
     match loss:
         case Loss.LEADER:
             return _draw_node_faults("leader", topology, rng)

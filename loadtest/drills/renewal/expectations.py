@@ -52,7 +52,7 @@ def compress(window: Window, start_ms: int, phase_ms: int) -> Window:
 
 
 def is_stopped(stops: Sequence[Stop], act: Act, services: Collection[int]) -> bool:
-    """Whether an active service stop blocks the action `act` for any of `services`."""
+    """Whether a maintenance stop blocks an action for any of the given payment services."""
     return any(
         act in stop.acts and (not stop.services or any(each in services for each in stop.services))
         for stop in stops

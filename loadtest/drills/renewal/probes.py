@@ -88,7 +88,7 @@ def check_status_page(page: httpx.Client, stops: Sequence[Stop]) -> Iterator[str
 
 
 def check_sales_site(site: httpx.Client, key: str, stops: Sequence[Stop]) -> Iterator[str]:
-    """Yield a problem unless the sales site shows the payment `key`, or 503 while stopped."""
+    """Yield a problem unless a payment's web page returns 200, or 503 during maintenance."""
     expected = 503 if is_stopped(stops, Act.WEB, ()) else 200
     if (status := site.get(f"/transactions/{key}").status_code) != expected:
         yield f"the sales site returned {status} instead of {expected}"

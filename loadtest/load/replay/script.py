@@ -64,7 +64,7 @@ class ReplayedTraffic(TrafficGenerator):
         return Action(self._build(next(self._steps)))
 
     def after_slip(self, request: Request) -> Request | None:
-        """Return None, so that a timed-out payment is retried instead of reversed.
+        """Return no reversal for a timed-out payment, so that the replay retries it.
 
         The replay file says that the payment was made.
         """
