@@ -86,7 +86,7 @@ class Directories:
         return read_revocation_lists(self._topology, copies, on_damage, self._report)
 
     def replaced_disks(self) -> list[Path] | None:
-        """Always empty: a restore into directories replaces no disk."""
+        """Lists the node databases that a restore would archive: none for plain directories."""
         return []
 
     def install(self, image: Path, state: RetainedState) -> None:
@@ -137,7 +137,10 @@ class LocalNodes:
         return state
 
     def replaced_disks(self) -> list[Path] | None:
-        """The databases that `--replace` would archive; None while the cluster runs."""
+        """Lists the local node databases that a restore would archive; None if they are in use.
+
+        The databases that `--replace` would archive; None while the cluster runs.
+        """
         if not self._replace:
             return []
         return None if self._cluster.running() else sorted(self._data.glob(f"*/{DISK}/{DATABASE}"))
@@ -188,7 +191,10 @@ class HostNodes:
         return read_revocation_lists(topology, copies, on_damage, self._report)
 
     def replaced_disks(self) -> list[Path] | None:
-        """Returns None if a restore would archive remote (unreadable) disks; else empty."""
+        """Tells whether a restore would archive data on remote hosts: None if so, else [].
+
+        Returns None if a restore would archive remote (unreadable) disks; else empty.
+        """
         return None if self._replace and self._processes_with_data() else []
 
     def install(self, image: Path, state: RetainedState) -> None:

@@ -48,7 +48,7 @@ class Timeline(NamedTuple):
 
     @property
     def path(self) -> str:
-        """The folder that holds this unbroken run of log history in the backup."""
+        """Returns the backup folder that holds this timeline (one unbroken log history)."""
         position = f"{self.number:06d}-{self.start_index:012d}"
         return f"{TIMELINES}/{position}-{self.cluster_id}-{self.discarded}-{self.keys}"
 

@@ -187,7 +187,10 @@ class Repository:
     def put_revocations(
         self, timeline: Timeline, content: bytes, keys: Encryptor, *, overwrite: bool = False
     ) -> str:
-        """Uploads a revocation list if it is new or `overwrite` is set, and returns its name."""
+        """Uploads a certificate revocation list to the backup, and returns its object name.
+
+        Uploads a revocation list if it is new or `overwrite` is set, and returns its name.
+        """
         name = f"{timeline.path}/revocations/{hashlib.sha256(content).hexdigest()[:16]}.gz.age"
         if overwrite or self.target.get(name) is None:
             self.target.put(name, keys.encrypt(content))
@@ -205,7 +208,7 @@ class Repository:
         return {each[2]: int(each[1]) for each in found if each}
 
     def record_restore(self, cluster_id: str, index: int) -> None:
-        """Records in the backup that a cluster was restored from it, starting at `index`."""
+        """Records in the backup a restored cluster's id and the log index at which it starts."""
         self.target.put(f"{layout.RESTORES}/{index:012d}-{cluster_id}", b"")
 
     def _is_finished(self, snapshot: Snapshot) -> bool:

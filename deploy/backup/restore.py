@@ -49,8 +49,9 @@ class Restored:
 
 
 def from_snapshot_file(file: Path, folder: Path, used_serial: int = 0) -> Restored:
-    """Restores an unencrypted snapshot in `folder`. Raises `StoreRefused`, `OSError`.
+    """Creates a new cluster's ledger from an unencrypted snapshot file.
 
+    Restores an unencrypted snapshot in `folder`. Raises `StoreRefused`, `OSError`.
     New reference numbers are above `used_serial` (node/ledger/references.py).
     """
     try:
@@ -106,8 +107,9 @@ class BackupReader:
         record: bool,
         used_serial: int = 0,
     ) -> Restored:
-        """Creates a new cluster's ledger in `folder`. `record` reserves its reference numbers.
+        """Restores a backup's snapshot and log into a ledger file with a new cluster id.
 
+        Creates a new cluster's ledger in `folder`. `record` reserves its reference numbers.
         They are above all that the backup knows of, and above `used_serial`.
         """
         snapshots = self.choose(number, until_ms)
@@ -170,8 +172,9 @@ class BackupReader:
     def rebuild(
         self, snapshots: list[Snapshot], until_ms: int | None, folder: Path
     ) -> Iterator[LedgerImage]:
-        """Rebuilds the ledger as of `until_ms` from the first intact snapshot and the log.
+        """Rebuilds the ledger at a point in time by replaying the log onto a backup snapshot.
 
+        Rebuilds the ledger as of `until_ms` from the first intact snapshot and the log.
         The ledger is written in `folder`.
         """
         timeline = snapshots[0].timeline
@@ -192,8 +195,9 @@ class BackupReader:
             yield image
 
     def revocations_since(self, first: Timeline) -> dict[str, datetime]:
-        """Merges the certificate revocation lists backed up in timeline `first` and later ones.
+        """Merges the certificate revocations backed up in a given log history and later ones.
 
+        Merges the certificate revocation lists backed up in timeline `first` and later ones.
         Restoring to an earlier time must not readmit a stolen terminal.
         """
         merged: dict[str, datetime] = {}
@@ -262,7 +266,7 @@ class BackupReader:
     def _download_first_intact_snapshot(
         self, snapshots: list[Snapshot], until_ms: int | None, file: Path
     ) -> LedgerImage:
-        """Downloads the first of `snapshots` that is undamaged, and warns of those it skips."""
+        """Downloads the first undamaged backup snapshot, and warns of those that it skips."""
         for snapshot in snapshots[:-1]:
             try:
                 return self.download(snapshot, until_ms, file)
@@ -293,7 +297,7 @@ class BackupReader:
         return image
 
     def _entries(self, timeline: Timeline, last: Entry, end: int) -> Iterator[Entry]:
-        """Yields the timeline's log entries after `last`, up to the first gap.
+        """Yields the backed-up log entries after a given entry, up to the first gap.
 
         Reports a gap as damage, also if the entries stop before index `end`.
         """
@@ -317,7 +321,7 @@ class BackupReader:
             self._on_damage(damage or self.repository.missing(gap.path))
 
     def continuation(self, segment: Segment, last: Entry | None) -> list[Entry]:
-        """Reads the entries of a backup log segment that follow the entry `last`.
+        """Reads the entries of a backup log segment that come after a given entry.
 
         Returns all of its new entries if it does not include `last`.
         """

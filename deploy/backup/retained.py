@@ -100,7 +100,7 @@ def read_stopped_etcd(
         )
 
     async def read(client: KeyValueStore) -> None:
-        """Copies the revocations and the failover pause from etcd into `state`."""
+        """Saves etcd's certificate revocations and failover pause, to keep across a restore."""
         pairs = (await client.list(keys.revoked)).pairs
         state.add_revocations(
             {p.key.removeprefix(keys.revoked): parse_time(p.value) for p in pairs}

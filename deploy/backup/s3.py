@@ -50,7 +50,7 @@ class S3Target:
         options = _client_options()
 
         def open_store(config: S3Config) -> S3Store:
-            """Creates an S3 client for the backup bucket, with the extra settings in `config`."""
+            """Creates an S3 client for the backup bucket, with extra client settings."""
             with self._translating_errors("open", ""):
                 return S3Store(
                     bucket,
@@ -112,11 +112,13 @@ class S3Target:
             self._has_bulk_delete = False
 
     def delete_folder(self, folder: str) -> None:
+        """Deletes every S3 object below a folder of the backup."""
         with self._translating_errors("list", folder):
             names = [each["path"] for page in self._store.list(folder) for each in page]
         self.delete(names)
 
     def _put_without_checksum(self, name: str, content: bytes) -> None:
+        """Uploads a backup object to S3 without a checksum, for servers that lack support."""
         with self._translating_errors("write", name):
             self._plain.put(name, content, use_multipart=False)
 

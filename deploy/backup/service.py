@@ -217,7 +217,10 @@ class BackupService:
         snapshot = Snapshot(timeline, header.index, taken_ms, secrets.token_hex(4))
 
         def verify() -> tuple[int, bool]:
-            """Verifies the snapshot. Returns the time it covers, and whether it was checked."""
+            """Checks the snapshot copied from a node for damage, and returns the time it covers.
+
+            Verifies the snapshot. Returns the time it covers, and whether it was checked.
+            """
             try:
                 meta = check.verify(header.index, logged, self._stop)
             except ValueError as problem:

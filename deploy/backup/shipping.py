@@ -81,7 +81,7 @@ class LogShipper:
         return "forced failover" if discarded != newest.discarded else ""
 
     def _extend(self, timeline: Timeline, head: Head, source: ClusterSource) -> Head:
-        """Uploads log batches until the timeline reaches the cluster's commit index."""
+        """Uploads log batches until the backup has caught up with the cluster's committed log."""
         batch = source.read_log(head)
         goal = batch.committed
         while True:

@@ -60,8 +60,9 @@ class SnapshotCheck:
             yield part
 
     def verify(self, index: int, logged: Entry | None, stop: threading.Event) -> Meta | None:
-        """Checks the snapshot's pages, row checksums, tallies and keys, and its log `index`.
+        """Checks the temporary copy of a backup snapshot for damage, and returns its metadata.
 
+        Checks the snapshot's pages, row checksums, tallies and keys, and its log `index`.
         `logged` is that entry of the verified log, if available. Returns None if there is a
         `problem`. Raises `ValueError` for a damaged snapshot, and `BackupError` after `stop`.
         """
@@ -88,9 +89,11 @@ class SnapshotCheck:
         return meta
 
     def close(self) -> None:
+        """Releases the temporary files used to verify the snapshot."""
         self._cleanup.close()
 
     def _read_metadata(self) -> Meta:
+        """Opens the snapshot's temporary copy as a ledger, and returns its metadata."""
         with closing(LedgerImage(self._file)) as image:
             return image.meta
 

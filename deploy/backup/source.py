@@ -134,14 +134,20 @@ class ClusterSource:
         raise kind("; ".join(map(str, problems)))
 
     def report_complete(self, at_ms: int) -> None:
-        """Reports the backup's time to the in-sync nodes, for `kessai status`. Ignores failures."""
+        """Tells the nodes up to what time the backup is complete.
+
+        Reports the backup's time to the in-sync nodes, for `kessai status`. Ignores failures.
+        """
         request = pb.BackupRequest(complete_ms=at_ms)
         for node in self.nodes:
             with suppress(NodeError), self._translating_errors(node):
                 list(self._stubs[node].Backup(request, timeout=_REPORT_TIMEOUT_S))
 
     def find_entry(self, after: Head, index: int) -> Entry | None:
-        """Follows the hash chain from `after` to entry `index`. None if no node has that log."""
+        """Fetches the log entry at an index from the cluster, verifying the hash chain to it.
+
+        Follows the hash chain from `after` to entry `index`. None if no node has that log.
+        """
         while True:
             try:
                 entries = self.read_log(after).entries
@@ -171,6 +177,7 @@ class ClusterSource:
         return header, self._parts(node, chunks, header.snapshot_bytes)
 
     def close(self) -> None:
+        """Closes the backup service's gRPC connections to the nodes."""
         for channel in self._channels.values():
             channel.close()
 

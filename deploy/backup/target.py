@@ -88,11 +88,13 @@ class DirectoryTarget:
         return []
 
     def delete(self, names: Sequence[str]) -> None:
+        """Deletes the named files from the backup directory, ignoring missing ones."""
         for name in names:
             with self._translating_errors("delete", name):
                 (self._root / name).unlink(missing_ok=True)
 
     def delete_folder(self, folder: str) -> None:
+        """Deletes a folder of the backup directory with its contents, if it exists."""
         with self._translating_errors("delete", folder), suppress(FileNotFoundError):
             shutil.rmtree(self._root / folder)
 

@@ -23,6 +23,7 @@ class DaemonCall(Generic[T]):
         self._thread = threading.Thread(target=self._run, args=(function,), daemon=True)
 
     def start(self) -> None:
+        """Starts running the wrapped function in a background thread."""
         self._thread.start()
 
     def wait(self, timeout_s: float) -> bool:
@@ -37,7 +38,7 @@ class DaemonCall(Generic[T]):
         return self._future.result()
 
     def _run(self, function: Callable[[], T]) -> None:
-        """Calls `function` in the thread, and stores its result or exception."""
+        """Runs the wrapped function in the thread, and stores its result or exception."""
         try:
             self._future.set_result(function())
         except BaseException as problem:

@@ -135,7 +135,7 @@ class Verifier:
         self._check_gap(Segment(timeline, covered + 1, end))
 
     def _check_gap(self, gap: Segment) -> None:
-        """Reports the entries in `gap` as missing, unless the range is empty."""
+        """Reports a range of log entries as missing from the backup, unless it is empty."""
         if gap.first <= gap.last:
             self._add_problem(self._repository.missing(gap.path))
 

@@ -181,7 +181,7 @@ def run(
 def _call_until_signal(
     work: Callable[[], T], service: BackupService, on_abandon: Callable[[], int] = lambda: 1
 ) -> T:
-    """Runs `work` in a thread until it returns or a signal interrupts the wait.
+    """Runs a backup task in a thread, and cancels the backup service on a stop signal.
 
     The thread is needed because a `KeyboardInterrupt` inside gRPC can leave a channel stuck.
 

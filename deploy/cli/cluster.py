@@ -160,7 +160,10 @@ def up(topology: Topology, new_ledger: bool, as_json: bool) -> None:
 
 
 def _start_cluster(cluster: ProcessCluster | SshCluster, new_ledger: bool) -> None:
-    """Starts the stopped processes. With `new_ledger`, records an abandoned ledger as an event."""
+    """Starts the cluster's stopped processes, optionally allowing a new, empty ledger.
+
+    Starts the stopped processes. With `new_ledger`, records an abandoned ledger as an event.
+    """
     if not new_ledger:
         cluster.start()
         return
@@ -245,7 +248,7 @@ def down(topology: Topology | None, yes: bool, as_json: bool) -> None:
 
 
 def _as_started(topology: Topology) -> Topology:
-    """Returns the topology that the local cluster was started with, or else `topology`.
+    """Returns the topology that the local cluster was started with, or else the given one.
 
     An edited file may lack some of the cluster's processes.
     """

@@ -163,7 +163,10 @@ def _outbox_folder(topology: Topology, state: Path | None) -> Path:
 
 
 def _broadcasts(outbox: Outbox, window: str, *, delivered: bool = False) -> list[Broadcast]:
-    """Returns the outbox's notices for one service window or all. Raises if `window` has none."""
+    """Lists the merchant notices and their delivery state, for one maintenance window or all.
+
+    Returns the outbox's notices for one service window or all. Raises if `window` has none.
+    """
     found = outbox.broadcasts(window, delivered=delivered)
     if window and not found:
         raise ClusterError(f"there are no notices for window {window!r}")

@@ -66,7 +66,10 @@ def _option(
     *,
     must_run: Callable[[Topology], bool] = lambda _: False,
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Builds a `--topology` option that rejects a stopped cluster if `must_run` is true for it."""
+    """Builds the `--topology` command-line option, which selects the cluster to act on.
+
+    Builds a `--topology` option that rejects a stopped cluster if `must_run` is true for it.
+    """
 
     def callback(
         ctx: click.Context, param: click.Parameter, given: Topology | None

@@ -367,8 +367,9 @@ def _open_journal(name: str) -> Iterator[TerminalJournal]:
 def _with_original_date(
     journal: TerminalJournal, request: Request, today: datetime.date
 ) -> Request:
-    """Give `--stan` without `--date` the date of the timed-out request that it retries, if any.
+    """Gives a retried payment the business date of the timed-out request that it repeats.
 
+    Give `--stan` without `--date` the date of the timed-out request that it retries, if any.
     Scripts may use the same STANs every day, so only an unresolved request of yesterday with the
     same content is taken for a retry. A doubtful case is refused: a wrong guess would charge twice,
     or answer a new sale with an earlier approval.

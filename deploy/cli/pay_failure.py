@@ -27,7 +27,10 @@ class FailureCause(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def find_cause(topology: Topology, result: ResultRecord, call: RecordedCall) -> FailureCause:
-    """Explain a refused or unknown result. Any other has an empty cause."""
+    """Works out why a payment was refused or has an unknown outcome.
+
+    Explain a refused or unknown result. Any other has an empty cause.
+    """
     if result.result is Result.REFUSED:
         return FailureCause(call.attempt.response_code, call.attempt.reason)
     if result.result is not Result.UNKNOWN:
@@ -39,8 +42,9 @@ def find_cause(topology: Topology, result: ResultRecord, call: RecordedCall) -> 
 
 
 def _ask_why_not_serving(topology: Topology) -> dict[str, str]:
-    """Return each stopped node's reason, or nothing without an operator's certificate.
+    """Asks the nodes why they are not serving payments, and returns the reasons by node.
 
+    Return each stopped node's reason, or nothing without an operator's certificate.
     Nodes do not tell terminals, because a database's error names hosts and roles.
     """
     with suppress(CertificateError, ClusterError, OSError):

@@ -137,5 +137,5 @@ def _request_lines(request: Request, tr: Translate) -> list[str]:
 
 
 def _colon_suffix(words: str) -> str:
-    """Returns `words` after a colon and a space, or an empty string if `words` is empty."""
+    """Prefixes a text with a colon and a space; an empty text stays empty."""
     return f": {words}" if words else ""

@@ -74,6 +74,7 @@ class RootGroup(click.Group):
 
 
 def _print_json_error(message: str, exit_code: int) -> None:
+    """Prints a failed command's error message and exit code as a JSON object."""
     click.echo(json.dumps({"error": {"message": message, "exit_code": exit_code}}))
 
 

@@ -39,7 +39,10 @@ def check_service_commands(root: click.Command, topology: Topology) -> None:
 def _check_command(
     command: click.Command, name: str, words: Sequence[str], service: HostService
 ) -> None:
-    """Parses `words` for a command and its subcommands. Raises `click.UsageError`."""
+    """Validates the `kessai` command line of a host's service, without running it.
+
+    Parses `words` for a command and its subcommands. Raises `click.UsageError`.
+    """
     settings = dict(command.context_settings)
     if isinstance(command, click.Group):
         settings.update(allow_extra_args=True, allow_interspersed_args=False)
@@ -65,7 +68,10 @@ def _check_command(
 
 
 def _without_effects(parameter: click.Parameter) -> click.Parameter:
-    """Copies a parameter, so that parsing it runs no callback and reads nothing on this machine."""
+    """Copies a click option or argument, so that parsing it has no side effects.
+
+    Copies a parameter, so that parsing it runs no callback and reads nothing on this machine.
+    """
     inert = copy.copy(parameter)
     inert.callback = inert.envvar = None
     inert.required = parameter.required and not parameter.envvar  # its environment may set it
@@ -87,7 +93,10 @@ def _input_files(command: click.Command, context: click.Context) -> Iterator[Pat
 
 
 def _is_provided(path: Path, service: HostService) -> bool:
-    """Whether a path is in the service's working directory, or outside it and so not known here."""
+    """Whether a file that a host's service needs is installed with it, or cannot be checked.
+
+    Whether a path is in the service's working directory, or outside it and so not known here.
+    """
     if path.is_absolute() or not path.parts:
         return True
     return path.parts[0] in ("..", *_PROVIDED, *(Path(each).name for each in service.files))

@@ -78,7 +78,7 @@ def health(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> str:
 
 
 def headline(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> str:
-    """Formats the status headline: leader, replication mode, failover pause and open windows."""
+    """Formats the first line of `kessai status`: leader, replication mode, pause, maintenance."""
     parts = [_translate_term("no leader")]
     if database := cluster.database:
         parts = _database_headline(cluster, database)
@@ -117,7 +117,10 @@ def _database_headline(cluster: ClusterStatus, database: DatabaseStatus) -> list
 
 
 def tables(cluster: ClusterStatus) -> Iterator[Table]:
-    """Builds the `kessai status` tables that apply to the cluster."""
+    """Yields the `kessai status` tables of sites, nodes, coordinators and installed builds.
+
+    Builds the `kessai status` tables that apply to the cluster.
+    """
     if database := cluster.database:
         yield _database_nodes(cluster, database)
     else:
@@ -131,7 +134,10 @@ def tables(cluster: ClusterStatus) -> Iterator[Table]:
 
 
 def installations(cluster: ClusterStatus) -> Table:
-    """The status table of each reachable node's build, CAs, free space and pending settings."""
+    """Builds the `kessai status` table of each node's software build, CAs and free disk space.
+
+    The status table of each reachable node's build, CAs, free space and pending settings.
+    """
     result = _empty_table("node", "build", "cluster CA", "merchant CA", "disk free")
     result.add_column(_translate_term("pending restart"), overflow="fold")
     for name, each in cluster.statuses.items():

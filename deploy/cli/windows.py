@@ -51,7 +51,7 @@ def apply(topology: Topology, file: Path, **options: bool) -> None:
 
     @cache  # apply what was confirmed, even if the file changes meanwhile
     def read(current: Windows) -> tuple[Window, ...]:
-        """Reads the service window file as the next revision of the maintenance schedule."""
+        """Reads the maintenance windows from the operator's file, as the next schedule revision."""
         return service_windows.read(file, current.revision + 1, current.windows).windows
 
     _submit(topology, lambda current, _: read(current), **options)
@@ -67,7 +67,7 @@ def end(topology: Topology, name: str, **options: bool) -> None:
     """End an active window now, or cancel a scheduled one."""
 
     def change(current: Windows, now_ms: int) -> tuple[Window, ...]:
-        """Returns the service windows with the named one ended now, or cancelled if not begun."""
+        """Returns the maintenance schedule with one window ended now, or cancelled if not begun."""
         by_id = {each.id: each for each in current.windows}
         if (found := by_id.get(name)) is None:
             raise ClusterError(f"no window {name!r}; windows: {', '.join(by_id) or 'none'}")
@@ -98,7 +98,10 @@ def _submit(
         changes = list(_describe_window_changes(before, after, reply.now_ms))
 
         def confirmed_change(current: Windows, now_ms: int) -> tuple[Window, ...]:
-            """Returns the edited service windows. Raises if they have changed since the preview."""
+            """Applies the confirmed edit to the maintenance schedule, if still current.
+
+            Returns the edited service windows. Raises if they have changed since the preview.
+            """
             if current != before:
                 raise ClusterError("another operator changed the windows; run the command again")
             return change(current, now_ms)
@@ -145,19 +148,19 @@ def _print_windows(windows: Windows, now_ms: int, as_json: bool, **extra: object
 
 
 def _window_state(each: Window, now_ms: int) -> str:
-    """Returns "scheduled", "active" or "ended" for a service window at `now_ms`."""
+    """Returns whether a maintenance window is "scheduled", "active" or "ended"."""
     return "active" if each.is_open(now_ms) else "scheduled" if now_ms < each.start_ms else "ended"
 
 
 def line(each: Window, now_ms: int) -> str:
-    """Formats a service window as one line."""
+    """Formats a maintenance window's id, state, times and blocked operations as one line."""
     start, ends = map(service_windows.local, (each.start_ms, each.end_ms))
     stops = "; ".join(_describe_stop(stop, each) for stop in each.stops)
     return f"{each.id}: {_window_state(each, now_ms)}, {start} to {ends}, stops {stops}"
 
 
 def _describe_stop(stop: Stop, within: Window) -> str:
-    """Describes which operations and services a service window's stop blocks, and from when."""
+    """Describes which operations and services a maintenance window blocks, and from when."""
     text = " ".join(stop.acts)
     if set(stop.acts) != {Act.WEB}:
         text += f" of {' '.join(service.name for service in stop.services) or 'all services'}"

@@ -44,7 +44,10 @@ class ReconfigurationProgress(msgspec.Struct, frozen=True):
 
     @classmethod
     def from_json(cls, stored: bytes) -> ReconfigurationProgress:
-        """Parses a stored plan. An unreadable one still counts as an unfinished change."""
+        """Parses the stored progress of a change to the cluster's topology.
+
+        Parses a stored plan. An unreadable one still counts as an unfinished change.
+        """
         try:
             return msgspec.json.decode(stored, type=cls)
         except (msgspec.MsgspecError, UnicodeDecodeError):
@@ -72,6 +75,7 @@ def with_etcd(
     """Runs `request` on a temporary etcd connection and returns its result."""
 
     async def connect_and_request() -> _Result:
+        """Connects to etcd, runs the caller's request, and closes the connection."""
         asyncio.get_running_loop().set_exception_handler(ignore_late_completion)
         etcd = etcd_client.connect(topology, role)
         try:
@@ -225,7 +229,7 @@ class ClusterStatus:
         return "batches" if any(self.batch_every_ms(site.name) for site in standby) else "degraded"
 
     def batch_every_ms(self, site: str) -> int:
-        """The batch interval if `site` is an asynchronous standby, else 0."""
+        """Returns the interval between replication batches to an asynchronous standby, else 0."""
         is_standby = self.active_site not in ("", site)
         return self.topology.site(site).batch_every_ms if is_standby else 0
 

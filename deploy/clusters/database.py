@@ -38,6 +38,7 @@ class PatroniMember(msgspec.Struct, frozen=True):
 
     @property
     def is_primary(self) -> bool:
+        """Whether this PostgreSQL server is running as the primary."""
         return self.state == "running" and self.role == "primary"
 
     @property

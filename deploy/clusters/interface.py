@@ -188,7 +188,7 @@ class Cluster(ABC):
 
     @abstractmethod
     def read_log(self, name: str, from_byte: int = 0) -> bytes:
-        """A process's log from offset `from_byte`; empty if there is no log yet."""
+        """Reads a process's log from a byte offset; empty if there is no log yet."""
 
     @abstractmethod
     def handover(self, leader: str) -> MoveReply:
@@ -213,7 +213,7 @@ class Cluster(ABC):
         time.sleep(seconds)
 
     def wait(self, look: Callable[[], T], within_s: float, every_s: float) -> T:
-        """Polls the function `look` until it is truthy or `within_s` passes; returns its result."""
+        """Polls a condition until it is truthy or the timeout passes; returns its last result."""
         until_ms = self.now_ms() + within_s * 1000
         while not (seen := look()) and self.now_ms() < until_ms:
             self.sleep(every_s)

@@ -43,6 +43,7 @@ class LiveCluster(Cluster):
         return cluster_status.fetch_status(self.topology)
 
     def etcd_leader(self) -> str:
+        """Returns the name of the etcd member that is etcd's leader; empty if none reports it."""
         return etcd_health.leader(self.topology.etcd, self.topology.credentials())
 
     def handover(self, leader: str) -> MoveReply:

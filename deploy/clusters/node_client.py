@@ -269,14 +269,17 @@ class Control:
         return reply
 
     def switch_site(self, site: str) -> MoveReply:
-        """Ask the leader to finish pending payments and make `site` the active site (H2)."""
+        """Ask the leader to finish pending payments and switch over to another site (H2)."""
         request = control_pb2.SwitchSiteRequest(site=site)
         with _rpc_errors(self.endpoint):
             reply: MoveReply = self._stub.SwitchSite(request, timeout=5.0)
         return reply
 
     def finish_upgrade(self, copies_min: int = 0) -> control_pb2.FinishUpgradeReply:
-        """Ask the leader to enable the newest log format and raise `copies_min` (E6)."""
+        """Ask the leader to finish an upgrade by enabling the newest log format.
+
+        Ask the leader to enable the newest log format and raise `copies_min` (E6).
+        """
         request = control_pb2.FinishUpgradeRequest(copies_min=copies_min)
         reply: control_pb2.FinishUpgradeReply
         with _rpc_errors(self.endpoint):
@@ -291,7 +294,7 @@ class Control:
         return reply
 
     def windows(self) -> control_pb2.WindowsReply:
-        """Fetch the scheduled service windows and the node's current time."""
+        """Fetch the scheduled maintenance windows and the node's current time."""
         reply: control_pb2.WindowsReply
         with _rpc_errors(self.endpoint):
             reply = self._stub.Windows(control_pb2.WindowsRequest(), timeout=5.0)
@@ -331,7 +334,7 @@ class Control:
                 call.cancel()
 
     def fence(self, epoch: int, timeout_s: float = 5.0) -> FenceReply:
-        """Ask this replica for a durable promise to reject leaders below `epoch` (X4)."""
+        """Ask this replica to durably promise to reject leaders older than an epoch (X4)."""
         request = control_pb2.FenceRequest(epoch=epoch)
         with _rpc_errors(self.endpoint):
             reply: FenceReply = self._stub.Fence(request, timeout=timeout_s)
@@ -340,8 +343,9 @@ class Control:
     def begin_audit(
         self, at_index: int, timeout_s: float | None = None, *, incremental: bool = False
     ) -> Any:
-        """Starts an audit at `at_index` (0: the applied index). Pass the future to `audited`.
+        """Starts a consistency check of the node's ledger, and returns a future of its result.
 
+        Starts an audit at `at_index` (0: the applied index). Pass the future to `audited`.
         The node waits for a future index and rejects a past one.
         """
         request = control_pb2.AuditRequest(at_index=at_index, incremental=incremental)
@@ -360,7 +364,7 @@ class Control:
                 yield from chunk.lines
 
     def since(self, after_index: int, timeout_s: float = 60.0) -> Iterator[str]:
-        """Stream the transactions committed above log index `after_index`, as JSON lines."""
+        """Stream the transactions committed after a given log index, as JSON lines."""
         request = control_pb2.SinceRequest(after_index=after_index)
         with _rpc_errors(self.endpoint):
             for chunk in self._stub.Since(request, timeout=timeout_s):

@@ -17,7 +17,7 @@ _UNKNOWN_ISSUER: Final = frozenset({2, 7, 18, 19, 20, 21})
 
 
 def diagnose_handshakes(topology: Topology, tls: Credentials, timeout_s: float) -> dict[str, str]:
-    """Returns, by node, why a running node and the certificates in `tls` do not fit together.
+    """Explains, for each node, why TLS handshakes with the caller's certificates fail.
 
     gRPC reports a failed handshake like a closed port, so this connects again without it.
     """
@@ -27,7 +27,7 @@ def diagnose_handshakes(topology: Topology, tls: Credentials, timeout_s: float) 
 
 
 def _diagnose(address: str, tls: Credentials, timeout_s: float) -> str:
-    """Describes the caller's fault in a TLS handshake with a control port; empty if it has none."""
+    """Tries a TLS handshake with a node, and describes any fault in our own certificates."""
     host, port = split_address(address)
     try:
         with (

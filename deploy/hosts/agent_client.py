@@ -36,7 +36,10 @@ class AgentClient(LiveCluster):
     # Status ---------------------------------------------------------------------------------------
 
     def running(self) -> tuple[str, ...]:
-        """The running processes. Outside a drill, those of a broken host do not count."""
+        """Lists the processes that are running or suspended on the remote hosts.
+
+        The running processes. Outside a drill, those of a broken host do not count.
+        """
         states = self._states(self.topology.hosts)
         return tuple(name for name, state in states.items() if state in ("running", "paused"))
 
@@ -60,7 +63,10 @@ class AgentClient(LiveCluster):
         return self._ssh.command(host, words + ["--follow"] * follow, root=True)
 
     def clock_offsets_ms(self) -> dict[str, int]:
-        """Returns each program's host clock minus ours, to within one SSH round trip."""
+        """Measures how far the clock of each process's host is ahead of this machine's.
+
+        Returns each program's host clock minus ours, to within one SSH round trip.
+        """
         offsets = on_each(self.topology.hosts, partial(clock_offset_ms, self._ssh))
         return {name: offset for host, offset in offsets.items() for name in host.programs}
 
@@ -88,7 +94,10 @@ class AgentClient(LiveCluster):
 
     @property
     def _status_program(self) -> str:
-        """The agent that reports status: a drill's user may have sudo only for `fault`."""
+        """Returns the name of the remote helper program to ask for process states.
+
+        The agent that reports status: a drill's user may have sudo only for `fault`.
+        """
         return "fault" if self._drilling else "admin"
 
     def _host(self, name: str) -> Host:
@@ -96,7 +105,7 @@ class AgentClient(LiveCluster):
         return self.topology.host_of(self._resolve([name])[0])
 
     def _for_names(self, program: str, words: Sequence[str], names: Sequence[str]) -> list[Any]:
-        """Calls `program` on the hosts of `names` in parallel, each with its own names."""
+        """Runs a remote helper command for the given processes, on their hosts in parallel."""
         grouped = by_host(self.topology, names)
         results = on_each(grouped, lambda host: self._call(host, program, *words, *grouped[host]))
         return list(results.values())

@@ -100,8 +100,9 @@ def _program_files(topology: Topology, name: str) -> Files:
 
 
 def _relocate(topology: Topology, name: str) -> Generator[tuple[str, bytes], None, Topology]:
-    """Yields an external etcd's credential files for a host, and returns a topology using them.
+    """Yields external etcd credential files to copy to a host, and rewrites their paths.
 
+    Yields an external etcd's credential files for a host, and returns a topology using them.
     The paths are those that process `name` uses on its host.
     """
     if external := topology.external_etcd:

@@ -89,7 +89,10 @@ class SshCluster(FaultInjector):
     # Starting and stopping ------------------------------------------------------------------------
 
     def start(self, names: Sequence[str] = (), *, wait_s: float = 60.0) -> None:
-        """Starts processes and enables them at boot. With names, `wait_s=0` does not wait."""
+        """Starts cluster processes on their hosts over SSH, and enables them at boot.
+
+        Starts processes and enables them at boot. With names, `wait_s=0` does not wait.
+        """
         if names:
             self._start(self._resolve(names), wait_s)
             return
@@ -244,7 +247,10 @@ class SshCluster(FaultInjector):
         condition: Callable[[], object],
         involved: Sequence[str] = (),
     ) -> None:
-        """Waits for `condition` or a `needed` crash. A timeout names any `involved` crash."""
+        """Waits for a condition on the remote hosts; raises on a timeout or a process crash.
+
+        Waits for `condition` or a `needed` crash. A timeout names any `involved` crash.
+        """
         timed_out = (
             f"timed out after {wait_s:.0f} s waiting for {what}: see `kessai logs NAME`, "
             f"and check host names, clocks and the ports in {doc_path('install.md')}"
@@ -270,12 +276,15 @@ class SshCluster(FaultInjector):
 
     @contextmanager
     def _reachable(self) -> Iterator[Callable[[str], list[str]]]:
-        """Yields a lookup of reachable processes by kind, then raises for any failed host."""
+        """Lets a block act on reachable hosts' processes, then raises if any host failed.
+
+        Yields a lookup of reachable processes by kind, then raises for any failed host.
+        """
         names = self._states(self.topology.hosts)
         self._failures = list(self._unobserved.values())
 
         def failure(last: str) -> ClusterError:
-            """Combines the hosts' earlier errors and the message `last` into one error."""
+            """Combines the hosts' earlier errors and a final message into one `ClusterError`."""
             new = [line for line in last.splitlines() if line not in self._failures]
             return ClusterError("\n".join([*dict.fromkeys(self._failures), *new]))
 
@@ -287,7 +296,10 @@ class SshCluster(FaultInjector):
             raise failure("The command succeeded on the other hosts.")
 
     def _where_possible(self, action: str, names: Sequence[str]) -> None:
-        """Runs an admin action on the processes' hosts, and saves errors for `_reachable`."""
+        """Runs an admin command on the processes' hosts, and saves any errors to raise later.
+
+        Runs an admin action on the processes' hosts, and saves errors for `_reachable`.
+        """
         try:
             self._for_names("admin", [action], names)
         except ClusterError as problem:
@@ -317,7 +329,7 @@ class SshCluster(FaultInjector):
         """Runs an admin agent command on every reachable host whose release supports it."""
 
         def call(host: Host) -> str:
-            """Returns one host's response, or an empty string if it fails."""
+            """Runs the admin command on one host, and returns its output; empty if it fails."""
             try:
                 return str(self._call(host, "admin", *words) or "")
             except ClusterError as problem:

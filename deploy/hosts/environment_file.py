@@ -21,7 +21,7 @@ _ENTRY: Final = re.compile(
 
 
 def read_environment(file: Path) -> bytes:
-    """Returns a file's assignments, without comments or `export`.
+    """Returns an environment file's NAME=value lines, without comments or `export`.
 
     Raises `OSError` or `ClusterError`. An error names the line, but never quotes it.
     """

@@ -56,7 +56,7 @@ def by_host(topology: Topology, names: Collection[str]) -> dict[Host, list[str]]
 
 
 def _ports_used(topology: Topology, clients: Sequence[str], servers: Sequence[str]) -> list[int]:
-    """The ports of `servers` to which `clients` connect."""
+    """Lists the TCP ports on which one group of processes connects to another."""
     members, ports = {member.name for member in topology.etcd}, []
     etcd_servers = [each for each in topology.etcd if each.name in servers]
     if members.intersection(clients):

@@ -201,6 +201,7 @@ class CsvTable:
         return 0
 
     def _records_after_header(self) -> Iterator[Record]:
+        """Returns an iterator over the file's records below the header row."""
         records = self._source.records(self._header.record.line)
         next(records, None)
         return records
@@ -307,7 +308,10 @@ class CsvTable:
             raise InputError(f"line {line}: {problem}put quotes around a value that contains ','")
 
     def _shape(self, at: int | None) -> _Shape:
-        """Collects statistics on column `at`, to detect a number like 12,800 split in two."""
+        """Collects statistics on a CSV column, to detect a number like 12,800 split at its comma.
+
+        Collects statistics on column `at`, to detect a number like 12,800 split in two.
+        """
         if at not in self._shapes:
             usual, whole, widths = set(), set(), set()
             ids = [self.found[each.name] for each in self._columns if each.free_text]

@@ -68,7 +68,7 @@ def resolve(name: str, base: Path) -> Path:
 
 @contextmanager
 def naming(where: Path | str) -> Iterator[None]:
-    """Re-raise a `ValueError` as an `InputError` that starts with `where`, a file or a key."""
+    """Prefix a `ValueError` in the block with a file name or key, and raise it as `InputError`."""
     try:
         yield
     except ValueError as problem:

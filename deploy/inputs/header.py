@@ -108,6 +108,7 @@ class HeaderFinder:
                 yield column, rank or 1, parts[2]
 
     def _missing_required_columns(self, header: Header) -> list[Column]:
+        """Lists the required columns that a candidate header row lacks."""
         return [each for each in self._columns if each.required and each.name not in header.matches]
 
     def _not_found(self, rows: list[Header]) -> HeaderError:

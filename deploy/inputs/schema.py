@@ -53,7 +53,7 @@ _EXPECTED: Final[Mapping[type, str]] = {
 
 
 def convert(raw: object, kind: type[_T], key: str = "") -> _T:
-    """Convert a raw TOML value to the type `kind`. Raises `InputError` that names its `key`."""
+    """Convert a raw TOML value to a declared type. Raises `InputError` that names its key."""
     try:
         return msgspec.convert(_coerce(raw, _type_info(kind), key), kind)
     except msgspec.ValidationError as problem:

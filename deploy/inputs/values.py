@@ -270,7 +270,7 @@ def split_time_range(text: str) -> tuple[str, str] | None:
 
 
 def split_date(text: str, order: DateOrder | None = None) -> tuple[date | None, str]:
-    """Split `text` into its leading date, if any, and the normalised remainder.
+    """Split an input text into its leading date, if any, and the normalised remainder.
 
     Raises `InputError` for a date that is impossible or has two readings.
     """
@@ -344,6 +344,7 @@ def _parse_time_zone(name: str | None) -> timezone:
 
 
 def _parse_decimal(text: str, expected: str) -> Decimal:
+    """Parses a user's number, which may have thousands commas, into a `Decimal`."""
     found = _match(_NUMBER, text)
     if found is None:
         raise _invalid_number(expected, text)

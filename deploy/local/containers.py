@@ -166,7 +166,7 @@ class DockerCluster(ProcessCluster):
         return None if pid is None else ["nsenter", f"--net=/proc/{pid}/ns/net", "--"]
 
     def _drop_rules_of(self, host: str, impairments: Collection[Impairment]) -> Iterator[str]:
-        """Yields the nftables rules that `host` needs to drop packets for these impairments."""
+        """Yields the nftables rules with which a container emulates partitions and packet loss."""
         for each in impairments:
             if isinstance(each, Cut | Loss) and host in self._receiving_hosts(each):
                 sources = ", ".join(self.addresses[name] for name in self._hosts(each.src))
@@ -219,7 +219,7 @@ class DockerCluster(ProcessCluster):
 
 
 def remove(client: DockerClient, root: Path) -> None:
-    """Removes the containers and networks of the cluster under `root`."""
+    """Removes a local cluster's Docker containers and networks."""
     filters = {"label": f"{OWNER}={root}"}
     for container in client.containers.list(all=True, filters=filters, sparse=True):
         with suppress(APIError):  # auto-removal is already in progress

@@ -113,7 +113,7 @@ def command(
 
 
 def has_data(data: Path) -> bool:
-    """Whether an etcd member has a write-ahead log in `data`, and so needs no bootstrap."""
+    """Whether an etcd member's data directory has a write-ahead log, and so needs no bootstrap."""
     return (data / "member" / "wal").exists()
 
 

@@ -152,7 +152,10 @@ class EtcdPeerMigration:
         self._backup.rmdir()
 
     def _update_urls(self, member: EtcdMember) -> bool:
-        """Updates outdated peer URLs through the etcd `member`; True if none was outdated."""
+        """Switches etcd's stored peer URLs between http and https; True if none needed it.
+
+        Updates outdated peer URLs through the etcd `member`; True if none was outdated.
+        """
         listed = self._call_member_api(member, "list").get("members", [])
         done = bool(listed)
         for each in listed:
@@ -197,7 +200,10 @@ class EtcdPeerMigration:
         return command
 
     def _wait(self, member: EtcdMember, what: str, done: Callable[[], bool]) -> None:
-        """Waits until `done`. Raises `ProgramFailed` on timeout or if the member exits."""
+        """Waits for an etcd member to complete a step of the peer URL migration.
+
+        Waits until `done`. Raises `ProgramFailed` on timeout or if the member exits.
+        """
         program = self._programs[member.name]
 
         def describe_failure() -> str:
@@ -218,6 +224,7 @@ class EtcdPeerMigration:
 
 
 def _fsync_path(path: Path) -> None:
+    """Flushes a file or directory to disk."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)

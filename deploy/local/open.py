@@ -50,8 +50,9 @@ PATRONI_KINDS: Final[dict[Kind, type[ProcessCluster]]] = {
 
 
 def choose(who: str, needs: Collection[Ability], kind: Kind | None = None) -> Kind:
-    """Returns the first cluster backend that supports `needs`, trying only `kind` if given.
+    """Picks the first way to run a local cluster that can inject the required faults.
 
+    Returns the first cluster backend that supports `needs`, trying only `kind` if given.
     Raises `NotAble`.
     """
     if kind is Kind.SSH:
@@ -69,8 +70,9 @@ def enter(
     report: Callable[[str], None],
     topologies: Iterable[Topology] = (),
 ) -> None:
-    """Prepares this process to run local clusters on the backend `kind`. Raises `ClusterError`.
+    """Sets up the tools and environment that this process needs to run local test clusters.
 
+    Prepares this process to run local clusters on the backend `kind`. Raises `ClusterError`.
     This may re-execute the current command in a network namespace, so call it first.
     """
     os.environ.pop("KESSAI_TLS", None)  # exported for another cluster; ours has its own CA

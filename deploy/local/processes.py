@@ -245,6 +245,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
         return tuple(name for name, program in self._programs.items() if program.running())
 
     def pid(self, name: str) -> int | None:
+        """Returns the named process's id, or None if it is not running."""
         return self._program(name).pid()
 
     def log(self, name: str) -> Path:
@@ -311,6 +312,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
         self._folder.write(self._folder.clock(self._node(node)), faketime.moved_by(offset_s))
 
     def is_paused(self, name: str) -> bool:
+        """Whether the named process is suspended by a signal."""
         pid = self.pid(name)
         return pid is not None and observe.is_suspended(pid)
 
@@ -364,7 +366,10 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
             raise ClusterError(f"not running: {', '.join(chosen)}")
 
     def _launch(self, name: str, *, bootstrap: bool = False) -> None:
-        """Start a process unless it is running. `bootstrap`: etcd is known to be new."""
+        """Start one etcd member, coordinator or node, unless it is running.
+
+        Start a process unless it is running. `bootstrap`: etcd is known to be new.
+        """
         folder, settings = PROJECT, self._folder.settings(name)
         if name in self._etcd:
             folder = self.root
@@ -442,7 +447,10 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
     def _await(
         self, what: str, names: Iterable[str], wait_s: float, condition: Callable[[], bool]
     ) -> None:
-        """Waits for `condition`. Raises `ProgramFailed` on timeout or if a named process exits."""
+        """Waits for a condition on local processes; raises on timeout or if one of them exits.
+
+        Waits for `condition`. Raises `ProgramFailed` on timeout or if a named process exits.
+        """
         needed = [self._programs[name] for name in names]
         logs = ", ".join(str(program.log) for program in needed) or self.root / "log"
         wait_for_process(

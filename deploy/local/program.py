@@ -89,6 +89,7 @@ class Program:
         return self._child.pid
 
     def _write_pid_file(self, pid: int, command: Sequence[str]) -> None:
+        """Atomically saves the process's pid, start time, boot id and command in its pid file."""
         started = _started(pid)
         if started is not None:
             record = ProcessRecord(pid, started, _boot_id(), tuple(command))
@@ -165,6 +166,7 @@ class Program:
         return "\n".join(f"  {line}" for line in tail) or "  (an empty log)"
 
     def _read_pid_file(self) -> ProcessRecord | None:
+        """Reads the process's pid file; None if it is missing or invalid."""
         try:
             return msgspec.json.decode(self._record.read_bytes(), type=ProcessRecord)
         except (FileNotFoundError, msgspec.MsgspecError):

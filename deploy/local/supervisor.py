@@ -36,7 +36,10 @@ def main(command: Sequence[str]) -> int:
 
 
 def supervise(command: Sequence[str], folder: str) -> int:
-    """Runs `command` with `folder` as TMPDIR, in a new session so it gets each signal once."""
+    """Runs a command, then kills its leftover processes and deletes its temporary folder.
+
+    Runs `command` with `folder` as TMPDIR, in a new session so it gets each signal once.
+    """
     if ctypes.CDLL(None).prctl(_ADOPT_ORPHANS, 1, 0, 0, 0):
         raise OSError("prctl(PR_SET_CHILD_SUBREAPER) failed")
     signals = {signal.SIGHUP, signal.SIGINT, signal.SIGTERM}

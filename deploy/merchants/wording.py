@@ -29,7 +29,7 @@ def hours(start_ms: int, end_ms: int) -> str:
 
 
 def stopped(stop: Stop) -> Text:
-    """Describe in both languages the operations and services that a service window stops."""
+    """Describe in English and Japanese the operations and services that maintenance blocks."""
     acts = ", ".join(ACT_NAMES[act][0] for act in stop.acts).capitalize()
     acts_ja = "・".join(ACT_NAMES[act][1] for act in stop.acts)
     if set(stop.acts) == {Act.WEB}:
@@ -59,7 +59,10 @@ def instructions(stop: Stop) -> list[Text]:
 
 
 def partial_stop(services: Collection[Service]) -> Text:
-    """Explain, without final punctuation, that closes are stopped for `services` only."""
+    """Tell merchants that maintenance blocks the end-of-day close for some services only.
+
+    Explain, without final punctuation, that closes are stopped for `services` only.
+    """
     names, combined = _bilingual_service_names(services), _close_of_all(services)
     return Text(
         f"stopped for {names.en} only. {combined.en.removesuffix('.')}",
@@ -68,7 +71,7 @@ def partial_stop(services: Collection[Service]) -> Text:
 
 
 def _close_of_all(services: Collection[Service]) -> Text:
-    """Describe when a stop of `services` blocks the combined daily close of all services."""
+    """Tell merchants when maintenance on some services blocks their combined end-of-day close."""
     e_money = Service.E_MONEY in services
     exempt = Text(", other than transit IC", "（交通系ICを除く）") if e_money else Text("", "")
     return Text(
@@ -79,17 +82,21 @@ def _close_of_all(services: Collection[Service]) -> Text:
 
 
 def fallback(service: Service) -> Text:
-    """Return the advice to merchants, in both languages, for while `service` is stopped."""
+    """Return English and Japanese advice on what merchants can do while a service is stopped."""
     return Text(WORDINGS[service].fallback, WORDINGS[service].fallback_ja)
 
 
 def _bilingual_service_names(services: Collection[Service]) -> Text:
+    """Join the display names of payment services into an English and a Japanese list."""
     words = [WORDINGS[each] for each in services]
     return Text(", ".join(each.name for each in words), "・".join(each.name_ja for each in words))
 
 
 def public_fields(window: Window) -> dict[str, object]:
-    """Return a service window's public JSON fields, without its exempt terminal prefixes."""
+    """Return the JSON fields of a maintenance window that merchants may see.
+
+    Return a service window's public JSON fields, without its exempt terminal prefixes.
+    """
     return {
         "id": window.id,
         "start_ms": window.start_ms,

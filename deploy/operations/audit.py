@@ -120,7 +120,7 @@ def compare(found: Mapping[str, NodeAudit]) -> tuple[str, ...]:
 
 
 def _statuses(controls: Mapping[str, Control], silent: dict[str, str]) -> dict[str, NodeStatus]:
-    """Fetch each node's status for an audit, and add unresponsive nodes to `silent`."""
+    """Fetch each node's status for an audit, and record the errors of unresponsive nodes."""
     statuses = {}
     for name, control in controls.items():
         try:
@@ -136,7 +136,10 @@ def _highest_applied_index(controls: Mapping[str, Control]) -> int:
 
 
 def _choose_index(controls: Mapping[str, Control], ahead: int) -> int:
-    """Pick a log index to audit that no replica has passed; `ahead` scales the margin."""
+    """Pick a log index at which to compare the replicas, that none of them has passed yet.
+
+    Pick a log index to audit that no replica has passed; `ahead` scales the margin.
+    """
     before = _highest_applied_index(controls)
     time.sleep(_POLL_INTERVAL_S)
     after = _highest_applied_index(controls)

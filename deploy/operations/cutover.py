@@ -120,7 +120,7 @@ class Cutover(msgspec.Struct, frozen=True):
 
 
 def old_system_within(new: Topology, old: Topology) -> Topology:
-    """Build a stand-in for the old system on the `new` topology's nodes, to rehearse a cutover.
+    """Build a topology that imitates the old system on the new nodes, to rehearse a migration.
 
     Sites correspond by role, and nodes by name or else by position. Raises `ClusterError`.
     """
@@ -209,7 +209,10 @@ def check_window(window: Window) -> None:
 
 
 def carry_over(now: Topology, new: Topology) -> Topology:
-    """Return a cutover's `new` topology with the running name, certificates and gateways added."""
+    """Copy the running cluster's name, TLS, SSH, etcd and gateway settings to a new topology.
+
+    Return a cutover's `new` topology with the running name, certificates and gateways added.
+    """
     gateways = {each.name: each for each in (*now.gateways, *new.gateways)}
     return msgspec.structs.replace(
         new,

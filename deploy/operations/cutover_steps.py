@@ -231,14 +231,17 @@ class CutoverRunner:
         return f"{', '.join(node.name for node in site.nodes)} are in sync"
 
     def _dry_run(self, to: str) -> str:
-        """The dry-run step: check that site `to` could take over now."""
+        """Check that a site could become the active site now, without switching to it."""
         configuration = cluster_status.read(self.cluster.topology).configuration
         if configuration is None or (refused := switch_refusal(configuration, to)):
             raise ClusterError(refused if configuration else "etcd has no configuration")
         return f"site {to} could take over now"
 
     def _compare(self, cutover: Cutover, rounds: int) -> str:
-        """Audit the new site's and the originally active nodes for agreement, `rounds` times."""
+        """Check that the new site's ledgers match those of the originally active nodes.
+
+        Audit the new site's and the originally active nodes for agreement, `rounds` times.
+        """
         found: ClusterAudit | None = None
         names = [node.name for node in cutover.topology.site(cutover.new_site).nodes]
         names += _nodes(cutover.old_disks)
@@ -253,7 +256,7 @@ class CutoverRunner:
         return f"{len(names)} replicas agree at entry {found.index:,}"
 
     def _switch(self, to: str) -> str:
-        """Make `to` the active site, unless it already is."""
+        """Switch payments over to the given site, unless it is already the active one."""
         leader = leader_of(self.cluster.statuses())
         if leader is not None and leader.active_site == to:
             return f"site {to} is already active"
@@ -317,7 +320,10 @@ class CutoverRunner:
     # Internals ----------------------------------------------------------------------------------
 
     def _planned(self) -> tuple[Cutover, int]:
-        """Read the cutover plan and its etcd revision, with its service window's current times."""
+        """Read the migration plan from etcd, with its maintenance window's current times.
+
+        Read the cutover plan and its etcd revision, with its service window's current times.
+        """
         cutover, revision = self._read()
         if cutover is None:
             raise ClusterError("no cutover is planned: `kessai cutover plan`")
@@ -343,7 +349,10 @@ class CutoverRunner:
         return bool(cluster_status.with_etcd(topology, lambda etcd: etcd.transact((), [get])).found)
 
     def _check_owner(self, cutover: Cutover, instead: bool) -> None:
-        """Refuse to act while another operator's cutover step runs, unless `instead` is set."""
+        """Refuse to act while another operator runs a migration step, unless taking it over.
+
+        Refuse to act while another operator's cutover step runs, unless `instead` is set.
+        """
         if cutover.begun not in ("", self.by) and not instead:
             what = "rolling back" if cutover.returning else f"running the step {cutover.next}"
             raise ClusterError(
@@ -366,13 +375,14 @@ class CutoverRunner:
         return found
 
     def _connect_to_leader(self) -> Control:
+        """Open a control connection to the cluster's current leader."""
         return Control(self.cluster.topology.control_endpoints[self._leader().node])
 
     def _await(self, what: str, condition: Callable[[NodeStatus], bool]) -> None:
         """Wait until the leader's status satisfies `condition`. Raises `ClusterError`."""
 
         def reached() -> bool:
-            """Whether a leader serves and satisfies `condition`."""
+            """Whether a leader is serving and its status meets the awaited condition."""
             leader = leader_of(self.cluster.statuses())
             return leader is not None and condition(leader)
 
@@ -394,20 +404,20 @@ class CutoverRunner:
         change: Callable[[Windows, int], tuple[Window, ...]],
         rolled_back: Window | None = None,
     ) -> None:
-        """Ask the leader to apply `change` to the service windows, and to announce any rollback."""
+        """Ask the leader to edit the maintenance schedule, and to announce any rollback."""
         with self._connect_to_leader() as control:
             notifies = rolled_back is not None and _has_registry(control)
             service_windows.order(control, change, rolled_back if notifies else None)
 
     def _withdraw(self, window: Window, *, rolling_back: bool = False) -> None:
-        """End the cutover's service window if it is open, or cancel it if it has not started."""
+        """End the migration's maintenance window if it is open, or cancel it if not yet started."""
         now_ms, windows = self._clock()
         due = [each for each in _scheduled(windows, window) if each.end_ms > now_ms]
         if not due:
             return
 
         def change(now: Windows, now_ms: int) -> tuple[Window, ...]:
-            """Return the service windows, with the cutover's own window ended or removed."""
+            """Return the maintenance schedule with the migration's window ended or removed."""
             if due[0].is_open(now_ms):
                 return _with_window(now, msgspec.structs.replace(due[0], end_ms=now_ms))
             return _without_window(now, window)
@@ -454,7 +464,7 @@ def _nodes(replicas: Iterable[str]) -> list[str]:
 
 
 def _scheduled(windows: Windows, window: Window) -> list[Window]:
-    """Return the scheduled service windows that have the id of `window`: one or none."""
+    """Look up a maintenance window by id in the schedule; return a list of one or none."""
     return [each for each in windows.windows if each.id == window.id]
 
 
@@ -465,10 +475,10 @@ def _caught_up(leader: NodeStatus, site: str) -> bool:
 
 
 def _with_window(now: Windows, window: Window) -> tuple[Window, ...]:
-    """Return the service windows with `window` added, replacing any that has the same id."""
+    """Return the maintenance schedule with a window added, replacing any with the same id."""
     return (*_without_window(now, window), window)
 
 
 def _without_window(now: Windows, window: Window) -> tuple[Window, ...]:
-    """Return the service windows except the one that has the id of `window`."""
+    """Return the maintenance schedule without the given window, which is matched by id."""
     return tuple(each for each in now.windows if each.id != window.id)

@@ -29,7 +29,7 @@ BACKUP_STALE_S: Final = 360.0
 
 
 def refusal_conditions(cluster: ClusterStatus) -> Iterator[Condition]:
-    """Yields a condition if nodes are running, but none accepts the caller's certificates."""
+    """Yields an alarm if nodes are running, but none accepts the caller's certificates."""
     if cluster.is_locked_out:
         reason = Counter(cluster.refusals.values()).most_common(1)[0][0]
         yield (
@@ -41,7 +41,7 @@ def refusal_conditions(cluster: ClusterStatus) -> Iterator[Condition]:
 
 
 def topology_conditions(cluster: ClusterStatus) -> Iterator[Condition]:
-    """Yields a condition if a reconfiguration is unfinished, or the nodes have another topology."""
+    """Yields an alarm if a reconfiguration is unfinished, or the nodes run another topology."""
     if change := cluster.records.reconfiguration if cluster.records else None:
         yield (
             "reconfiguration-unfinished",
@@ -72,8 +72,9 @@ def _topology_differences(cluster: ClusterStatus) -> Iterator[str]:
 
 
 def _reference_node(cluster: ClusterStatus) -> NodeStatus | None:
-    """Returns the leader or, without one, a node with the most common list of members.
+    """Picks the node whose member list best represents the running topology.
 
+    Returns the leader or, without one, a node with the most common list of members.
     A replaced node that still runs has an outdated list. Nodes of earlier releases have none.
     """
     if cluster.leader and cluster.leader.members and not cluster.topology.postgres:
@@ -84,7 +85,7 @@ def _reference_node(cluster: ClusterStatus) -> NodeStatus | None:
 
 
 def host_conditions(cluster: ClusterStatus) -> Iterator[Condition]:
-    """Yields the conditions for full disks, rejected nodes, invalid settings and a stale backup."""
+    """Yields alarms for almost full disks, rejected nodes, invalid settings and a stale backup."""
     nodes = {name: each for name, each in cluster.statuses.items() if each}
     for name, node in nodes.items():
         if is_disk_low(cluster.topology, node):
@@ -113,7 +114,7 @@ def describe_free(node: NodeStatus) -> str:
 
 
 def _backup_conditions(cluster: ClusterStatus, nodes: list[NodeStatus]) -> Iterator[Condition]:
-    """Yields a condition if the topology has a backup service, and the backup is out of date."""
+    """Yields an alarm if the topology has a backup service, and the backup is out of date."""
     services = [
         service
         for host in cluster.topology.hosts

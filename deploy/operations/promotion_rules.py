@@ -36,7 +36,7 @@ class Survivors:
     commit_index: int
 
     def shared_with(self, other: FenceReply) -> int:
-        """Return the index up to which the survivors' log is known to equal another replica's log.
+        """Return the last log index known to match between the promoted site and an old replica.
 
         `other` describes where that replica's log ends. If both logs end in the same epoch, they
         differ only in length, so the result is the end of the shorter one. Otherwise only committed
@@ -50,8 +50,9 @@ class Survivors:
 def choose_survivors(
     replies: Mapping[str, FenceReply], given_up: frozenset[ReplicaId]
 ) -> Survivors | None:
-    """Select the replicas of the promoted site that may form its in-sync set; None if none may.
+    """Select the standby replicas whose logs are complete enough to serve after a failover.
 
+    Select the replicas of the promoted site that may form its in-sync set; None if none may.
     `replies` are that site's fence replies.
 
     A survivor must hold every entry that any replica knows to be committed, or its election could
@@ -96,8 +97,9 @@ class FenceReplies:
         return is_takeover_quorum(configuration, configuration.active_site, fenced)
 
     def donors(self) -> list[tuple[str, FenceReply]]:
-        """List the old site's replicas, most complete log first, as a takeover would (T5).
+        """List the old site's replicas that can supply lost payments, most complete log first.
 
+        List the old site's replicas, most complete log first, as a takeover would (T5).
         If the fence holds, the first one has every entry that the old site committed.
         """
         return sorted(
@@ -108,8 +110,9 @@ class FenceReplies:
 
 
 def check_loss(configuration: Configuration | None, to: str) -> Configuration:
-    """Return the cluster configuration if site `to` can be promoted, but only with data loss.
+    """Check that a failover with data loss is allowed and needed; return the configuration.
 
+    Return the cluster configuration if site `to` can be promoted, but only with data loss.
     Raises `SwitchRefused` if it is not allowed, or if a lossless switchover is possible.
     """
     if configuration is None:
@@ -144,8 +147,9 @@ def reference_warning(configuration: Configuration, lost_entries: int) -> str:
 def split_by_site(
     replies: Mapping[str, FenceReply], sites: Mapping[str, str], to: str
 ) -> FenceReplies:
-    """Split fence replies into the old site and site `to`. `sites` maps nodes to sites.
+    """Group the replicas' replies to a fencing request into old site and promoted site.
 
+    Split fence replies into the old site and site `to`. `sites` maps nodes to sites.
     Raises `ConcurrentChange` if a replica has already promised a later epoch.
     """
     if not all(each.promised for each in replies.values()):

@@ -11,8 +11,9 @@ from deploy.operations.alarms import faults, tolerates_node_loss
 
 
 def restart_order(status: ClusterStatus, names: Iterable[str]) -> list[str]:
-    """Sorts `names`: standby nodes, followers, the leader, then coordinators and etcd members.
+    """Orders processes for a rolling restart, after checking that the cluster is healthy.
 
+    Sorts `names`: standby nodes, followers, the leader, then coordinators and etcd members.
     Raises `ClusterError` unless the cluster can spare a process now.
     """
     if found := faults(status):

@@ -114,7 +114,7 @@ def _window_from_table(table: FileWindow) -> Window:
 
 
 def _next(after: datetime, clock: time) -> datetime:
-    """Return the first moment at or after `after` whose time of day in Japan is `clock`."""
+    """Return the next occurrence of a time of day in Japan, at or after a given moment."""
     found = datetime.combine(after.date(), clock, JST)
     return found if found >= after else found + timedelta(days=1)
 
@@ -129,7 +129,7 @@ def order(
     change: Callable[[Windows, int], tuple[Window, ...]],
     rolled_back: Window | None = None,
 ) -> control_pb2.WindowsReply:
-    """Ask the leader to replace the maintenance schedule with what `change` returns.
+    """Edit the maintenance schedule, and ask the leader to commit it as the next revision.
 
     `change` gets the current windows and the leader's time in ms.
 
@@ -178,7 +178,10 @@ def notice(window: Window) -> str:
 
 
 def postponed(window: Window) -> Window:
-    """Return the service window moved to its fallback date. Raises `ClusterError` without one."""
+    """Return a copy of a maintenance window moved to its fallback date.
+
+    Return the service window moved to its fallback date. Raises `ClusterError` without one.
+    """
     if not window.reserve_ms:
         raise ClusterError(f"{window.id} has no reserve date")
     later_ms = window.reserve_ms - window.start_ms

@@ -134,7 +134,7 @@ class SalesSource:
                 self._idle.popitem()[1].close()
 
     def read(self, merchant: str, day: date, consume: Callable[[Day], T], wait_s: float = 0) -> T:
-        """Stream a merchant's sales of one day from a node to `consume`, and return its result.
+        """Stream one day of a merchant's sales from a node to a callback, and return its result.
 
         The day is marked as incomplete if no leader confirms a node's view within `wait_s`.
         If a node fails in mid-stream, `consume` is called again with the next node.
@@ -150,8 +150,9 @@ class SalesSource:
             time.sleep(_LEADER_POLL_S)
 
     def _acknowledged_index(self) -> int | None:
-        """Ask the leader which log index a complete view needs; None if no leader serves.
+        """Ask the leader which log index a node must have applied to show up-to-date sales.
 
+        Ask the leader which log index a complete view needs; None if no leader serves.
         It is 0 with PostgreSQL, where each node compares its standby with the primary.
         """
         for _ in range(2):  # the cached leader may have been replaced
@@ -167,8 +168,9 @@ class SalesSource:
     def _read_from_any(
         self, merchant: str, day: date, consume: Callable[[Day], T], index: int | None
     ) -> T:
-        """Read from the first node that has applied `index`, or with None, that responds.
+        """Read a merchant's sales of one day from the first node that is up to date enough.
 
+        Read from the first node that has applied `index`, or with None, that responds.
         Raises `_Behind` or, with None, another `ClusterError`.
         """
         problem, tried = ClusterError("no node is reachable"), set[str]()
@@ -228,7 +230,7 @@ class SalesSource:
 
 
 def _catches_up(control: Control, index: int, deadline: float) -> bool:
-    """Wait until `deadline` at most, and return whether a node has applied log entry `index`."""
+    """Wait until a node has applied a given log entry; return False if the deadline passes."""
     while index and control.status(_CONFIRM_TIMEOUT_S).applied_index < index:
         if time.monotonic() >= deadline:
             return False

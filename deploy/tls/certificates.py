@@ -68,7 +68,7 @@ SALES_SITE: Final = Holder(Role.SALES, ALL, other_hosts=("localhost", "127.0.0.1
 
 
 def holders(topology: Topology) -> Iterator[Holder]:
-    """Yield a certificate holder for every process of the topology and for each default client."""
+    """Yield each process and default client of the topology that needs a TLS certificate."""
     for node in topology.nodes:
         required = (_host(node.terminals), _host(node.peers), *node.paths)
         yield Holder(Role.NODE, node.name, required, (_host(node.replication), _host(node.metrics)))
@@ -162,7 +162,10 @@ def new_servers(folder: Path, topology: Topology) -> list[Holder]:
 
 
 def add_new_servers(folder: Path, topology: Topology) -> None:
-    """Issue certificates to `new_servers`, changing no existing file. Raises `CertificateError`."""
+    """Issue TLS certificates to the topology's servers that have none yet.
+
+    Issue certificates to `new_servers`, changing no existing file. Raises `CertificateError`.
+    """
     for holder in new_servers(folder, topology):
         _issue(folder, load_ca(folder / bundle_for(holder.role)), topology.cluster, holder)
 

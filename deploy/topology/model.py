@@ -267,7 +267,10 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return tuple(dict.fromkeys(found))
 
     def at(self, place: str) -> tuple[str, ...]:
-        """Names the nodes, etcd members and coordinators at a site or the witness, or raises."""
+        """List the processes in one failure domain: a site, or the witness.
+
+        Names the nodes, etcd members and coordinators at a site or the witness, or raises.
+        """
         if place not in self.places():
             raise KeyError(place)
         found = [node.name for site in self.sites if site.name == place for node in site.nodes]
@@ -294,7 +297,10 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         raise KeyError(node)
 
     def settings(self, node: str, folder: Path) -> Settings:
-        """The process settings of `node`, with its data in `folder`. Raises `KeyError`."""
+        """Build the settings with which one node's process is started.
+
+        The process settings of `node`, with its data in `folder`. Raises `KeyError`.
+        """
         site = self._site_of(node)
         own = next(each for each in site.nodes if each.name == node)
         return Settings(
@@ -388,7 +394,10 @@ def with_certificates(topology: Topology, root: Path) -> Topology:
 
 
 def readdressed(topology: Topology, hosts: Mapping[str, Sequence[str]]) -> Topology:
-    """Move each host to the IP addresses in `hosts` (main address first), keeping the ports."""
+    """Return a copy of the topology with new IP addresses for its hosts and the same ports.
+
+    Move each host to the IP addresses in `hosts` (main address first), keeping the ports.
+    """
 
     def moved(shape: msgspec.Struct, name: str, *fields: str) -> dict[str, object]:
         """Return a server's address fields, rewritten for its host's new IP addresses."""

@@ -46,7 +46,10 @@ class TrafficHistory:
                 bisect.insort(self._entries, (stamp_ms, settled))
 
     def sample_latency(self, now_ms: int, node: str, waits: Sequence[int]) -> None:
-        """Samples the latency histogram of the serving `node` or nodes, and drops expired data."""
+        """Adds a p50 and p99 latency sample to the console's chart, and drops expired data.
+
+        Samples the latency histogram of the serving `node` or nodes, and drops expired data.
+        """
         before, self._counts = self._counts.get(node), {node: waits}
         if before and len(before) == len(waits):
             new = [now - then for now, then in zip(waits, before, strict=True)]
@@ -95,7 +98,7 @@ class TrafficHistory:
     # Charts ------ ------------------------------------------------------------------------------
 
     def plots(self, now_ms: int, pause: Outage | None) -> dict[str, Any]:
-        """Builds the console's throughput and latency charts, with the outage `pause` marked."""
+        """Builds the console's throughput and latency charts, with a given outage marked."""
         seconds = self._requests_per_second(now_ms)
         most = top_of(seconds, 100)
         first = now_ms // 1000 - SECONDS
@@ -149,7 +152,10 @@ def _axis(now_ms: int) -> list[tuple[float, str, str]]:
 
 
 def steps(values: Sequence[float], most: float) -> str:
-    """The SVG path of a step area chart, in a box of len(values) by 100."""
+    """Builds the SVG path that draws a series of values as a step area chart.
+
+    The SVG path of a step area chart, in a box of len(values) by 100.
+    """
     path = "M0 100"
     for offset, value in enumerate(values, start=1):
         path += f"V{100 - 100 * min(value, most) / most:.0f}H{offset}"

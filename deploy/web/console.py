@@ -120,7 +120,7 @@ def _leader_banner(
 
 
 def _restricted_until_ms(snapshot: ConsoleSnapshot) -> int:
-    """End time of the service window that is blocking payments, or 0."""
+    """Returns when the maintenance that now blocks payments ends; 0 if there is none."""
     now_ms = snapshot.cluster.at_ms
     return max(
         (
@@ -253,7 +253,10 @@ def _node(
 
 
 def _control_plane(cluster: ClusterStatus, places: set[str]) -> list[tuple[Pair, str, str]]:
-    """The etcd members and coordinators in `places`, as (kind, name, CSS class)."""
+    """Lists some failure domains' etcd members and coordinators for the console's cluster map.
+
+    The etcd members and coordinators in `places`, as (kind, name, CSS class).
+    """
     reports = {report.source for report in fresh(cluster)}
     found = [
         (

@@ -138,6 +138,7 @@ class ClusterPoller:
         return replace(self.snapshot, cluster=cluster, events=found)
 
     async def _check_etcd_health(self) -> dict[str, etcd_health.Health]:
+        """Runs the health check of every etcd member concurrently; returns the results by name."""
         members, tls = self._topology.etcd, self._topology.credentials()
         checks = (asyncio.to_thread(etcd_health.health, each.client, tls) for each in members)
         return dict(
@@ -145,7 +146,7 @@ class ClusterPoller:
         )
 
     def _query_node(self, node: NodeStatus, source: str) -> tuple[CourseReply, tuple[Window, ...]]:
-        """Fetches a node's recent traffic and, on a full poll, the service windows."""
+        """Fetches a node's recent traffic and, on every few polls, the maintenance schedule."""
         with Control(self._topology.control_endpoints[node.node]) as control:
             course = control.course(self.history.last_index.get(source, 0))
             if self.polls % _FULL_POLL_EVERY:

@@ -138,7 +138,10 @@ def _longest_pause(commits: Commits, from_ms: float, to_ms: float) -> Outage:
 
 
 def _is_steady(commits: Commits, from_ms: float, to_ms: float) -> bool:
-    """Whether payments arrived steadily until `from_ms`, so that one was due before `to_ms`."""
+    """Whether traffic before a pause was steady enough that a payment was due during it.
+
+    Whether payments arrived steadily until `from_ms`, so that one was due before `to_ms`.
+    """
     recent = _between(commits, from_ms - _RECENT_MS, from_ms)
     requests = sum(count for _, count in recent)
     if requests < _MIN_STEADY_REQUESTS:
@@ -155,6 +158,7 @@ def _between(commits: Commits, from_ms: float, to_ms: float) -> Commits:
 
 
 def _count_requests_between(commits: Commits, from_ms: float, to_ms: float) -> int:
+    """Count the requests committed between two times, inclusive."""
     return sum(count for _, count in _between(commits, from_ms, to_ms))
 
 

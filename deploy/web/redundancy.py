@@ -51,7 +51,10 @@ class ReplicaCounts:
 
 
 def can_elect_leader(cluster: ClusterStatus, without: str = "") -> bool:
-    """Whether etcd has a quorum for leader election, excluding the failure domain `without`."""
+    """Whether etcd has the quorum to elect a leader, optionally assuming that a site is lost.
+
+    Whether etcd has a quorum for leader election, excluding the failure domain `without`.
+    """
     left = [
         each
         for each in cluster.topology.etcd
@@ -103,7 +106,7 @@ def forecast_failure_impact(
 
 
 def _row(cluster: ClusterStatus, what: Pair, drill: str, stops: Pair) -> Row:
-    """Build the console's row for one possible failure, with the downtime `drill` measured.
+    """Build the console's row for one possible failure, with the downtime that a drill measured.
 
     If `drill` is empty, the row shows `stops` instead.
     """
@@ -158,7 +161,10 @@ def _entries_missing_from_standby(
 
 
 def measured_downtime_ms(drill: str, topology: Topology) -> float | None:
-    """The downtime in the latest conclusive local run of `drill` on this topology, if any."""
+    """Read the downtime that the latest conclusive run of a failure drill measured, if any.
+
+    The downtime in the latest conclusive local run of `drill` on this topology, if any.
+    """
     wanted = [[node.name for node in site.nodes] for site in topology.sites]
     for folder in sorted((STATE / "evidence").glob(f"*-{drill}"), reverse=True):
         with suppress(OSError, ValueError, KeyError, TypeError):

@@ -25,7 +25,7 @@ def reloading_context(certificate: Path, client_ca: Path | None = None) -> ssl.S
         return context
 
     def version() -> list[int]:
-        """Return the change times of the files."""
+        """Return the change times of the certificate and CA files, to detect a renewal."""
         return [file.stat().st_ctime_ns for file in (certificate, client_ca) if file]
 
     try:

@@ -109,7 +109,7 @@ def _refuse_foreign_ca(files: Mapping[Path, bytes]) -> None:
 
 
 def _retire_removed_processes(before: Manifest, after: Manifest, *, force: bool) -> None:
-    """Stops the processes that the new manifest drops, and deletes their configuration."""
+    """Stops the processes no longer assigned to this host, and deletes their configuration."""
     gone = [name for name, kind in before.kinds.items() if after.kinds.get(name) != kind]
     for name in () if force else gone:
         if before.kinds[name] != "service" and states(before)[name] != "stopped":

@@ -88,7 +88,7 @@ def _require_drills_allowed(cluster: str) -> None:
 
 @_locked()
 def _interrupt(manifest: Manifest, action: str, names: Sequence[str], seconds: int) -> list[str]:
-    """Kills, stops or pauses processes, and schedules their repair.
+    """Kills, stops or pauses processes as a test fault, and schedules their automatic recovery.
 
     Returns the processes that were running. No other is started by the repair.
     """

@@ -45,7 +45,7 @@ def installed(config: Path) -> dict[str, list[str]]:
 
 
 def conflict(current: Fingerprints, offered: Fingerprints) -> str:
-    """Returns an error message if an `offered` CA file shares no CA with the `current` one.
+    """Returns an error message if new CA files share no CA with those installed on the host.
 
     The message is empty if each file keeps at least one CA.
     """

@@ -55,7 +55,10 @@ def main(interface: str, delay_ms: str) -> None:
 def forward_delayed(
     source: socket.socket, target: socket.socket, wait_s: float, until: int
 ) -> None:
-    """Forwards packets after `wait_s`, until EOF on descriptor `until` and an empty queue."""
+    """Forwards packets between two sockets after a fixed delay, to emulate network latency.
+
+    Forwards packets after `wait_s`, until EOF on descriptor `until` and an empty queue.
+    """
     waiting: deque[tuple[float, bytes]] = deque()
     files: list[socket.socket | int] = [source, until]
     while waiting or until in files:
@@ -85,10 +88,12 @@ def _open_packet_socket(interface: str, protocol: int) -> socket.socket:
 
 
 def _run_ip_command(*words: str) -> None:
+    """Runs the Linux `ip` command with the given arguments, and raises if it fails."""
     subprocess.run(["ip", *words], check=True)
 
 
 def _apply_nft_rules(rules: str) -> None:
+    """Loads a script of firewall rules into nftables, and raises if that fails."""
     subprocess.run([*nft.command(nft.find()), "-f", "-"], input=rules, text=True, check=True)
 
 

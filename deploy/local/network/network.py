@@ -198,7 +198,7 @@ class Network:
                 )
 
     def _set_delays(self, wanted: NetworkFaultState) -> None:
-        """Starts and stops the packet delay processes to match `wanted`."""
+        """Starts and stops packet delay processes so that each link has the requested latency."""
         for end, running in list(self._delays.items()):
             if wanted.slow.get(end) != running.delay_ms:
                 self._delays.pop(end).stop()
@@ -362,7 +362,7 @@ def _filtering_hosts(layout: Layout, src: str, dst: str) -> tuple[str, ...]:
 
 
 def _match_source(layout: Layout, src: str) -> str:
-    """An nftables match for all source addresses of `src`."""
+    """Builds an nftables expression that matches packets sent by a host or group of hosts."""
     addresses = (each for name in layout.members(src) for each in layout.hosts[name].addresses)
     return f"ip saddr {{ {', '.join(addresses)} }}"
 

@@ -48,6 +48,7 @@ def find(report: Callable[[str], None] = lambda line: None, tools: Path = TOOLS)
 
 
 def _install_patroni_packages(folder: Path) -> None:
+    """Installs Patroni's pinned Python packages into a folder with pip. Raises `ToolMissing`."""
     with tempfile.TemporaryDirectory(prefix=".", dir=folder.parent) as work:
         target = Path(work, "packages")
         pip = [sys.executable, "-m", "pip", "install", "--no-deps", "--require-hashes"]

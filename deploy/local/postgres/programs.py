@@ -78,6 +78,7 @@ def _non_root_wrapper() -> list[str]:
 
 
 def _check_postgres_version(postgres: Path) -> None:
+    """Raises `ToolMissing` unless a binary is PostgreSQL of a supported version."""
     output = version_of(*_library_wrapper(postgres.resolve().parent), postgres)
     version = re.search(r"\(PostgreSQL\) (\d+)", output)
     if version is None or int(version[1]) < MIN_VERSION:

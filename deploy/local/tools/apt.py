@@ -62,7 +62,7 @@ def fetch(
     too_old: Collection[str] = (),
     dependencies: str = "",
 ) -> None:
-    """Download `packages` and unpack them into `root`; nothing of them is run.
+    """Download Debian packages and unpack them into a folder; nothing of them is run.
 
     Tries the machine's own suite first, unless that is `too_old`, then newer ones, until one has
     the first package. Dependencies whose names match the regular expression `dependencies` are

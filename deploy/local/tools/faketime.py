@@ -49,8 +49,9 @@ def check(library: Path) -> None:
 
 
 def under(library: Path, clock: Path) -> Sequence[str]:
-    """Builds the command prefix that runs a process with the clock offset in the file `clock`.
+    """Builds the command prefix that runs a process with its clock shifted by libfaketime.
 
+    Builds the command prefix that runs a process with the clock offset in the file `clock`.
     The prefix execs the command, so the pid is kept. Changes take effect within two seconds.
     """
     return (

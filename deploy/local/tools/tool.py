@@ -126,7 +126,7 @@ class Tool:
 
 @contextmanager
 def install_lock(tools: Path) -> Iterator[None]:
-    """Holds a file lock so that only one process at a time installs into `tools`.
+    """Holds a file lock so that only one process at a time installs into the tools folder.
 
     A second process waits, and then finds what the first one installed.
     """

@@ -36,8 +36,9 @@ def with_dependencies(names: Iterable[str]) -> set[str]:
 
 
 def requirements(names: Collection[str], python: str) -> str:
-    """The pinned requirements for `names` on Python `python`, such as "3.13".
+    """Builds pip requirements, with pinned versions and hashes, for the named packages.
 
+    The pinned requirements for `names` on Python `python`, such as "3.13".
     Version markers are evaluated here, because pip would apply them to its own interpreter.
     """
     minor, lines = int(python.partition(".")[2]), []

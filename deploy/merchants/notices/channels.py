@@ -76,7 +76,10 @@ class Channels:
         self._http_tls = _tls_context(settings.ca_file)
 
     def connections(self, channel: Channel) -> int:
-        """Return how many first attempts, and as many retries, a channel may send at once."""
+        """Return the limit on concurrent deliveries for a channel: mail, fax or webhook.
+
+        Return how many first attempts, and as many retries, a channel may send at once.
+        """
         table = self.settings.webhooks if channel is Channel.WEBHOOK else self.settings.smtp
         return table.connections if table else 1
 
@@ -147,7 +150,7 @@ class Channels:
         timeout_s, steps = self.settings.retry.timeout_s, set[str]()
 
         async def trace(step: str, details: object) -> None:
-            """Record how far the request got."""
+            """Record each stage that the webhook's HTTP request reaches."""
             steps.add(step)
 
         # A client per request keeps merchants' cookies apart. The response body is never read.

@@ -33,7 +33,10 @@ class Event(msgspec.Struct, frozen=True):
 
     @property
     def key(self) -> str:
-        """A stable id for this service window event, identical for every notice sender."""
+        """Return a stable id for this announcement, start, end or change of a maintenance window.
+
+        A stable id for this service window event, identical for every notice sender.
+        """
         return f"{self.window.id}.{self.kind}.{self.revision}.{self.at_ms}"
 
 
@@ -45,7 +48,7 @@ class Cursor(msgspec.Struct, frozen=True):
 
 
 def advance(cursor: Cursor, later: Iterable[Revision], now_ms: int) -> tuple[Cursor, list[Event]]:
-    """Return the service window events between `cursor` and `now_ms`, and the new cursor.
+    """List the maintenance starts, ends and schedule changes since the cursor, and advance it.
 
     `later` are the schedule's revisions after the cursor.
     """
@@ -61,7 +64,7 @@ def advance(cursor: Cursor, later: Iterable[Revision], now_ms: int) -> tuple[Cur
 
 
 def _start_and_end_events(cursor: Cursor, until_ms: int) -> list[Event]:
-    """List the service window starts and ends after the cursor, up to `until_ms`, in order."""
+    """List the maintenance windows' starts and ends between the cursor and a time, in order."""
     found = [
         Event(kind, at_ms, cursor.schedule.revision, window)
         for window in cursor.schedule.windows
@@ -72,7 +75,7 @@ def _start_and_end_events(cursor: Cursor, until_ms: int) -> list[Event]:
 
 
 def _schedule_change_events(before: Windows, revision: Revision, at_ms: int) -> Iterator[Event]:
-    """Yield an event for each service window that a schedule revision changes or rolls back."""
+    """Yield an event for each maintenance window that a schedule edit changes or rolls back."""
     after, rolled_back = revision.schedule, revision.schedule.rolled_back
     old = {each.id: each for each in before.windows if each.end_ms > at_ms}
     new = {each.id: each for each in after.windows}
@@ -86,7 +89,10 @@ def _schedule_change_events(before: Windows, revision: Revision, at_ms: int) -> 
 
 
 def _classify(old: Window | None, new: Window | None, at_ms: int) -> Kind | None:
-    """Return the kind of event for a change to a service window. None means absent or ended."""
+    """Classify a change to a maintenance window, such as announced, extended or cancelled.
+
+    Return the kind of event for a change to a service window. None means absent or ended.
+    """
     was_open = old is not None and old.is_open(at_ms)
     if new is None:
         return Kind.ENDED if was_open else Kind.CANCELLED if old else None

@@ -24,7 +24,10 @@ class Feed:
         self._head = Head()
 
     def poll(self, cursor: Cursor, control: Control) -> tuple[Cursor, list[Event]]:
-        """Fetch new service window events, and the next `cursor`. Raises `ControlError`."""
+        """Fetch from the cluster the maintenance starts, ends and changes since the last poll.
+
+        Fetch new service window events, and the next `cursor`. Raises `ControlError`.
+        """
         # Read first, so that a contact registered before an event is certain to receive it.
         reply = control.windows()
         if read_head(control.read_rows) != self._head:
@@ -51,7 +54,7 @@ class Feed:
 
 
 def _revisions(control: Control, after: Windows, last: Windows) -> list[Revision]:
-    """Fetch the revisions of the service window schedule after `after`, up to `last`."""
+    """Fetch the past revisions of the maintenance schedule after one revision, up to another."""
     keys = [revision_key(each) for each in range(after.revision + 1, last.revision + 1)]
     rows = control.read_rows(Table.HISTORY, keys)
     return [decode_revision(rows[key]) for key in keys if key in rows]

@@ -123,7 +123,7 @@ class Outbox:
         self.cluster: str = self._execute_sql("SELECT cluster FROM meta")[0][0]
 
     def cursor(self) -> Cursor:
-        """Return the position in the service window history up to which notices are queued."""
+        """Return the position in the maintenance history up to which notices are queued."""
         return msgspec.json.decode(self._execute_sql("SELECT cursor FROM meta")[0][0], type=Cursor)
 
     def external_version(self) -> int:
@@ -137,7 +137,10 @@ class Outbox:
         merchants: Mapping[str, Merchant],
         now_ms: int,
     ) -> None:
-        """Queue a notice per service window event and merchant contact, and save the cursor."""
+        """Queue a notice of each maintenance start, end or change for every merchant contact.
+
+        Queue a notice per service window event and merchant contact, and save the cursor.
+        """
         insert = "INSERT OR IGNORE INTO events (key, event) VALUES (?, ?) RETURNING number"
         with self._connection:
             self._execute_sql("UPDATE meta SET cursor = ?", msgspec.json.encode(cursor))
@@ -150,7 +153,7 @@ class Outbox:
     def _add_messages(
         self, number: int, event: Event, merchants: Mapping[str, Merchant], now_ms: int
     ) -> None:
-        """Queue one message about `event` for each contact of `merchants`."""
+        """Queue one message about a maintenance event for each contact of the given merchants."""
         for name, merchant in merchants.items():
             for contact in merchant.contacts:
                 key = message_id(self.cluster, event, name, contact)
@@ -159,7 +162,7 @@ class Outbox:
                 self._execute_sql(_INSERT, key, number, *who, *where, now_ms)
 
     def update_contacts(self, merchants: Mapping[str, Merchant], now_ms: int) -> None:
-        """Drop notices to removed merchant contacts; tell new contacts of unfinished windows.
+        """Drop notices to removed merchant contacts; tell new ones of unfinished maintenance.
 
         That of a recent window goes only to the merchants with a removed contact that missed it.
         """
@@ -220,7 +223,10 @@ class Outbox:
         error: str = "",
         due_ms: int | None = None,
     ) -> None:
-        """Record a delivery attempt's outcome. A message that stays pending needs `due_ms`."""
+        """Save the outcome of an attempt to deliver a notice to a merchant.
+
+        Record a delivery attempt's outcome. A message that stays pending needs `due_ms`.
+        """
         update = """UPDATE messages SET state = ?, attempts = attempts + 1, attempted_ms = ?,
         error = ?, due_ms = ? WHERE id = ? AND state = 'pending'"""
         with self._connection:
@@ -249,7 +255,7 @@ class Outbox:
         return len(contacts)
 
     def broadcasts(self, window: str = "", *, delivered: bool = False) -> list[Broadcast]:
-        """List each service window event with its delivery counts and undelivered messages.
+        """List each maintenance notice with its delivery counts and undelivered messages.
 
         The oldest event comes first. With `delivered`, all its messages are listed.
         """
@@ -271,6 +277,7 @@ class Outbox:
         return found
 
     def _execute_sql(self, statement: str, *bindings: str | int | bytes | None) -> list[Any]:
+        """Run one SQL statement on the outbox's SQLite database, and return all its rows."""
         return self._connection.execute(statement, bindings).fetchall()
 
 
@@ -305,6 +312,7 @@ def open_outbox(folder: Path, *, sender_of: str = "") -> Iterator[Outbox]:
 
 
 def _create_outbox_schema(connection: apsw.Connection, cluster: str) -> None:
+    """Create the SQLite tables of a new merchant notice outbox, and record its cluster."""
     connection.pragma("journal_mode", "wal")
     with connection:
         connection.execute(_SCHEMA)

@@ -16,15 +16,16 @@ class ChannelPause:
     until_ms: int = 0
 
     def start_attempt(self, retry: Retry, now_ms: int) -> None:
-        """Make the next attempt of a paused channel wait for another delay."""
+        """Push back the next delivery on a failing channel, because an attempt is starting now."""
         if self.failures:
             self._wait(retry, now_ms)
 
     def record(
         self, failure: Failure | None, failures_before: int, retry: Retry, now_ms: int
     ) -> None:
-        """Pause or resume the channel after an attempt; `failure` is None if it succeeded.
+        """Back off or resume a notice delivery channel, depending on an attempt's outcome.
 
+        Pause or resume the channel after an attempt; `failure` is None if it succeeded.
         `failures_before` is `failures` when it started, so that concurrent attempts count once.
         """
         if failure is Failure.CHANNEL_DOWN:
@@ -38,5 +39,5 @@ class ChannelPause:
             self.failures = self.until_ms = 0
 
     def _wait(self, retry: Retry, now_ms: int) -> None:
-        """Allow no attempt until the current delay has passed."""
+        """Block deliveries on the channel for a backoff delay based on its failure count."""
         self.until_ms = now_ms + round(1000 * retry.delay_s(self.failures))

@@ -31,7 +31,7 @@ Log = Callable[[str], None]
 
 
 async def run(leader: LeaderConnection, outbox: Outbox, channels: Channels, log: Log) -> None:
-    """Queue and deliver service window notices until cancelled or the outbox fails.
+    """Queue and deliver maintenance notices to merchants until cancelled or the outbox fails.
 
     Deliveries continue while the cluster is down.
     """
@@ -44,7 +44,7 @@ async def run(leader: LeaderConnection, outbox: Outbox, channels: Channels, log:
 
 
 async def _follow(leader: LeaderConnection, outbox: Outbox, log: Log) -> None:
-    """Poll the cluster for window events, and queue their notices in the outbox."""
+    """Poll the cluster for maintenance starts, ends and changes, and queue merchant notices."""
     feed, reported = Feed(), ""
     merchants = feed.merchants
     while True:
@@ -82,7 +82,10 @@ class Dispatcher:
         self._unconfirmed = Counter[str]()
 
     def start(self, tasks: asyncio.TaskGroup) -> None:
-        """Start a delivery task per channel in `tasks`, and replace the loop's default executor."""
+        """Start a background task that delivers notices for each channel: mail, fax and webhook.
+
+        Start a delivery task per channel in `tasks`, and replace the loop's default executor.
+        """
         # A DNS lookup holds a thread of the default executor, even after its attempt has timed out.
         attempts = 2 * sum(map(self._channels.connections, Channel))
         asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(2 * attempts))

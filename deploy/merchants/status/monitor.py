@@ -66,13 +66,14 @@ class Monitor:
         self._leader.close()
 
     def _fetch_snapshot(self) -> Snapshot:
-        """Fetch the service window schedule and the active site's services from the leader."""
+        """Fetch the maintenance schedule and the active site's payment services from the leader."""
         control, status = self._leader.connect()
         schedule = decode_windows(control.windows().windows)
         offered = {site.name: site.services for site in self._topology().sites}
         return Snapshot(at_ms=wall_ms(), schedule=schedule, services=offered.get(status.site, ()))
 
     def _save_snapshot(self) -> None:
+        """Atomically write the status page's latest cluster data to its file."""
         self._file.parent.mkdir(parents=True, exist_ok=True)
         draft = self._file.with_suffix(".new")
         draft.write_bytes(msgspec.json.encode(self.snapshot))

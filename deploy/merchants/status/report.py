@@ -56,7 +56,10 @@ class Report:
 
     @property
     def state(self) -> State:
-        """The worst state of any component. A partial stop counts as maintenance."""
+        """Return the overall state for the status page: the worst of its components' states.
+
+        The worst state of any component. A partial stop counts as maintenance.
+        """
         worst = max((each.state for each in self.components), key=list(State).index)
         return State.MAINTENANCE if worst is State.LIMITED else worst
 

@@ -148,7 +148,7 @@ def _without_members(topology: Topology, names: Collection[str]) -> Topology:
 
 
 def _with_nodes(old: Topology, new: Topology, names: Collection[str]) -> Topology:
-    """Return the topology `old` with the named nodes of `new`, and their hosts, added."""
+    """Return the old topology with some of the new topology's nodes, and their hosts, added."""
     sites = []
     for site in old.sites:
         added = (node for node in new.site(site.name).nodes if node.name in names)

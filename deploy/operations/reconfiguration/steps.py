@@ -74,7 +74,7 @@ class StepRunner:
             self.report(f"warning: {name} could not be stopped: {problem}")
 
     def _describe_pending_eviction(self, name: str) -> str:
-        """A message while node `name` is still in the in-sync set; otherwise empty."""
+        """Return a waiting message while a node still counts as an in-sync replica; else empty."""
         topology = self.cluster.topology
         if name not in topology.terminal_endpoints or topology.postgres:
             return ""
@@ -117,7 +117,7 @@ class StepRunner:
         others = [each.client for each in topology.etcd if each.name != name]
 
         def attempt() -> str:
-            """Try the change once. Returns the error message, or an empty string."""
+            """Try the etcd membership change once; return the error message, or an empty string."""
             try:
                 change(EtcdAdmin(others, topology.credentials()), peers)
             except Unavailable as problem:  # also for 5 s after the previous change
@@ -143,17 +143,20 @@ class StepRunner:
             self._await(obstacle, needed=name)
 
     def _await(self, obstacle: Callable[[], str], needed: str = "") -> None:
-        """Poll until `obstacle()` returns an empty string. Fail if the process `needed` exits."""
+        """Wait until nothing blocks a reconfiguration step, reporting each reason for waiting.
+
+        Poll until `obstacle()` returns an empty string. Fail if the process `needed` exits.
+        """
         why = reported = ""
 
         def is_clear() -> bool:
-            """Whether `obstacle()` gives no reason to keep waiting. Saves any reason for later."""
+            """Whether nothing blocks the step any longer. Saves any reason to keep waiting."""
             nonlocal why
             why = obstacle()
             return not why
 
         def check_and_report() -> str:
-            """Return an error if process `needed` exited; else report any new reason to wait."""
+            """Return an error if the awaited process exited; else report any new reason to wait."""
             nonlocal reported
             if needed and needed not in self.cluster.running():
                 return f"{needed} exited: see `kessai logs {needed}`"
