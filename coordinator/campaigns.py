@@ -105,7 +105,10 @@ class Campaigns:
             self._send(attempt, out)
 
     def put_failed(self, nonce: str, unknown: bool, reason: str, now_ms: int, out: Output) -> None:
-        """Handle a failed etcd write of the leader key; if `unknown`, it may still commit."""
+        """Retry an election attempt after its etcd write of the leader key has failed.
+
+        If `unknown`, the write may still commit, so the key is read first.
+        """
         attempt = self._pending.get(nonce)
         if attempt is None:
             return

@@ -73,7 +73,7 @@ class Configuration(msgspec.Struct, frozen=True):
         return frozenset().union(*self.in_sync.values())
 
     def with_set(self, site: str, members: Collection[ReplicaId]) -> Configuration:
-        """Return a copy of this configuration with `members` as the in-sync replicas of `site`."""
+        """Return a copy of this configuration with one site's in-sync replicas replaced."""
         return msgspec.structs.replace(self, in_sync={**self.in_sync, site: frozenset(members)})
 
     @property
@@ -174,7 +174,7 @@ def quorum_index(configuration: Configuration, durable: Mapping[ReplicaId, int])
 
 
 def switch_refusal(configuration: Configuration, to: str) -> str:
-    """The reason why a switchover to `to` is not allowed now, or "" (E5)."""
+    """Explain why a standby site cannot become the active site now, or return "" (E5)."""
     refusal = target_refusal(configuration, to)
     if refusal:
         return refusal
@@ -210,7 +210,7 @@ class SwitchRefused(Exception):
 
 
 def plan_switchover(configuration: Configuration, to: str) -> Configuration:
-    """Return the cluster configuration after a switchover that makes site `to` active.
+    """Return the cluster configuration in which the given standby site is the active one.
 
     Raises `SwitchRefused` if that site is unknown, already active or not in sync.
     """
@@ -226,7 +226,7 @@ def plan_forced_failover(
     survivors: Set[ReplicaId],
     others: Set[ReplicaId] = frozenset(),
 ) -> Configuration:
-    """Return the configuration after a forced failover to the `survivors` in site `to`.
+    """Return the configuration after a forced failover to a standby site's surviving replicas.
 
     The old site's members are discarded, and so are `others`, its non-members that may have lost
     entries. With too few survivors for `copies_min`, writes wait until more catch up (S6). Raises

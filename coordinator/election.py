@@ -232,7 +232,7 @@ class Election:
     # --- Having won (T3) ----------------------------------------------------------------------
 
     def _on_confirmed(self, epoch: int, out: Output) -> None:
-        """Report the election win if this replica is still a member; otherwise resign (T3)."""
+        """Announce an election win that etcd confirmed, or resign if no longer in sync (T3)."""
         win = self._wins.get(epoch)
         if win is None:
             return  # it is over already

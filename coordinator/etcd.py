@@ -91,12 +91,15 @@ class EtcdClient:
         return self._selector.in_use.endpoint
 
     def set_health_checks(self, enabled: bool) -> None:
+        """Turn the continuous health checks of the etcd members on or off."""
         self._selector.set_health_checks(enabled)
 
     async def run_health_checks(self) -> None:
+        """Health-check the etcd members until cancelled."""
         await self._selector.run_health_checks()
 
     async def close(self) -> None:
+        """Stop searching for a healthy etcd member, and close the channels to all members."""
         await self._selector.close()
         await asyncio.gather(*(member.channel.close() for member in self._members))
 
@@ -120,7 +123,10 @@ class EtcdClient:
         then: Sequence[Operation],
         otherwise: Sequence[Operation] = (),
     ) -> Outcome:
-        """Run `then` atomically if all guards hold, else `otherwise`. It is sent at most once."""
+        """Send an etcd transaction that runs one of two operation lists, by key revisions.
+
+        Run `then` atomically if all guards hold, else `otherwise`. It is sent at most once.
+        """
         request = rpc.TxnRequest(
             compare=[
                 rpc.Compare(
@@ -148,11 +154,13 @@ class EtcdClient:
         )
 
     async def put(self, key: str, value: bytes, lease: int = 0) -> int:
+        """Write a key to etcd unconditionally, and return the new revision."""
         request = rpc.PutRequest(key=(self._namespace + key).encode(), value=value, lease=lease)
         response = await self._call(lambda member: member.kv.Put, request, repeat=False)
         return int(response.header.revision)
 
     async def list(self, prefix: str) -> Listing:
+        """Read all etcd keys and values under a prefix, with the revision of the read."""
         prefix = self._namespace + prefix
         request = rpc.RangeRequest(key=prefix.encode(), range_end=range_end(prefix))
         response = await self._call(lambda member: member.kv.Range, request, repeat=True)
@@ -247,7 +255,10 @@ class EtcdClient:
         member.checked = True
 
     async def _call(self, method: Callable[[Member], Any], request: Any, *, repeat: bool) -> Any:
-        """Call a healthy member, retrying on another only if that is safe or `repeat` is set."""
+        """Send an RPC to a healthy etcd member, retrying on another member where that is safe.
+
+        With `repeat`, a request whose outcome is unknown is also retried.
+        """
         error: EtcdRequestError = Unavailable("no etcd member was asked")
         for _ in range(_TRIES):
             member = await self._selector.healthy_member()

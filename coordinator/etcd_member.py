@@ -123,7 +123,7 @@ class Stream:
         return Unavailable(f"etcd at {self._member.endpoint}: {why}")
 
     def close(self) -> None:
-        """Cancel the call."""
+        """Cancel this gRPC stream to etcd."""
         self._call.cancel()
 
 
@@ -181,6 +181,7 @@ class WatchStream(Stream):
         self._selector.record_failure(self._member)
 
     def close(self) -> None:
+        """Cancel the etcd watch stream and any read in progress."""
         super().close()
         if self._reading is not None:
             self._reading.add_done_callback(lambda task: task.cancelled() or task.exception())

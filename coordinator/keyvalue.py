@@ -156,7 +156,9 @@ class KeyValueStore(Protocol):
         then: Sequence[Operation],
         otherwise: Sequence[Operation] = (),
     ) -> Outcome:
-        """Run `then` atomically if all guards hold, else `otherwise`. It is sent at most once.
+        """Send an etcd transaction that runs one of two operation lists, by key revisions.
+
+        Run `then` atomically if all guards hold, else `otherwise`. It is sent at most once.
 
         Raises `Unavailable` or `Refused` (definitely not done), or `OutcomeUnknown`. One that only
         reads never ends in `OutcomeUnknown`.

@@ -16,7 +16,9 @@ BACKUPS: Final = 4
 
 
 def rotate_stderr(log: Path) -> None:
-    """Once standard error has reached `MAX_MIB`, renames `log` to `log.1` and starts a new file.
+    """Rotate the log file that standard error writes to, once it reaches its size limit.
+
+    At `MAX_MIB`, `log` is renamed to `log.1` and a new file is started.
 
     It replaces the descriptors, so tracebacks and output of C libraries follow, which
     `logging.handlers` cannot do. On an error, output continues to go to the old file.
@@ -37,7 +39,10 @@ def rotate_stderr(log: Path) -> None:
 
 
 def etcd_options(log: Path) -> list[str]:
-    """Options that make etcd rotate `log`, which is relative to its working directory."""
+    """Return the command-line flags that make etcd write and rotate its own log file.
+
+    `log` is relative to etcd's working directory.
+    """
     limits = json.dumps({"maxsize": MAX_MIB, "maxbackups": BACKUPS})
     return [
         f"--log-outputs={log}",

@@ -57,7 +57,7 @@ class Publisher:
             self._changed.set()
 
     def bind(self, lease: int) -> None:
-        """Republish the node's etcd record under `lease`, or pause publishing if `lease` is 0."""
+        """Set the etcd lease under which this node's record is published; 0 pauses publishing."""
         self._lease = lease
         self._changed.set()
 
@@ -187,7 +187,9 @@ class Session:
         self._step(request)
 
     async def promotion_epoch(self) -> int:
-        """The epoch at which a forced failover holds the leader key now (X4); 0 for none.
+        """Read from etcd the epoch of a forced failover in progress; 0 if there is none (X4).
+
+        Such a failover holds the leader key.
 
         Raises `EtcdRequestError`.
         """
@@ -323,4 +325,5 @@ class Session:
                 task.cancel()
 
     def _now_ms(self) -> int:
+        """Return the event loop's monotonic time in milliseconds."""
         return int(self._loop.time() * 1000)

@@ -55,12 +55,15 @@ def _to_builtins(value: object) -> object:
 
 
 def path_addresses(address: str, paths: Iterable[str]) -> tuple[str, ...]:
-    """`address`, followed by the same port at each other IP address of a multi-homed host."""
+    """Return a host's main address, followed by the same port at each of its other IPs."""
     return (address, *(join_address(path, split_address(address)[1]) for path in paths))
 
 
 def bind_addresses(address: str, paths: Iterable[str], listen: str) -> tuple[str, ...]:
-    """The addresses to bind for the advertised `address`. `listen`, if set, replaces its host."""
+    """Return the local addresses that a server must bind to serve its advertised address.
+
+    `listen`, if set, replaces the host of `address`.
+    """
     if listen:
         address = join_address(listen, split_address(address)[1])
     return path_addresses(address, () if listen in WILDCARDS else paths)

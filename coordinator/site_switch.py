@@ -51,7 +51,7 @@ async def switch_active_site(
     revision: int = 0,
     automatic: bool = False,
 ) -> Switched:
-    """Make `to` the active site in etcd, and record an event for the switch (E5).
+    """Make a standby site the active site in etcd, and record an event for the switch (E5).
 
     The event names `by` (no slash), `place` and `why`.
     `stamp` is a new one: where the answer is lost, the event under it tells that this switch was

@@ -209,7 +209,7 @@ class Credentials:
                 end()
 
     def register_stream(self, holder: Identity, end: Callable[[], None]) -> None:
-        """Register a stream, so that `end` is called if its holder's certificate is revoked."""
+        """Register a callback that closes an open stream if its peer's certificate is revoked."""
         self._open[end] = holder
 
     def unregister_stream(self, end: Callable[[], None]) -> None:

@@ -61,7 +61,7 @@ class Batcher(CommandQueue):
         self._tickets = 0
 
     def _may_change(self, pending: Pending, answer: Refusal) -> bool:
-        """Whether a command in flight could invalidate the ledger's rejection of `pending` (C5)."""
+        """Whether a command in flight on the same payment could make a refused one valid (C5)."""
         original = pending.command.original_key
         return answer.may_change and (original in self._by_key or self._follow_ups[original] > 1)
 
@@ -133,7 +133,7 @@ class Batcher(CommandQueue):
             self._admitted.append(Batch([], self._loop.time()))
 
     def propose_admitted(self) -> None:
-        """Propose the encoded batches in order, unless a transfer is in progress (H1, H2)."""
+        """Submit the waiting batches for replication, unless leadership is moving (H1, H2)."""
         while self._admitted and self._may_propose():
             batch = self._admitted.popleft()
             self._tickets += 1

@@ -31,7 +31,7 @@ class ExpiryMonitor:
         tls.on_peer = self._track_client_expiry
 
     def add_to(self, status: NodeStatus) -> NodeStatus:
-        """Fill in the certificate fields of `status`, and return it."""
+        """Add the certificate expiry report to a node status message, and return the message."""
         if (now := self._clock()) >= self._refresh_at:
             self._refresh_at = now + REFRESH_S
             self._report = self._build_report(now)

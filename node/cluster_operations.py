@@ -53,7 +53,10 @@ class ClusterOperations:
         return MoveReply(reason=leader.move_refused or self._replica.state.last_change)
 
     async def finish_upgrade(self, copies_min: int) -> FinishUpgradeReply:
-        """Raise `copies_min` and the log format, if every node supports the newest (E6)."""
+        """Switch the cluster to the newest log format once every node supports it (E6).
+
+        Also raise `copies_min`, the fewest disks that must hold a commit.
+        """
         state, leader = self._replica.state, self._replica.role
         if not isinstance(leader, Leader) or self._driver.session is None:
             return FinishUpgradeReply(refused=not_leader_message(self._replica))

@@ -44,7 +44,7 @@ class Pending:
         return any(not future.done() for future in self.futures)
 
     def resolve(self, answer: Answer) -> None:
-        """Give `answer` to each caller waiting for this command; duplicates get it as a replay."""
+        """Give this command's result to each waiting caller, marked as a replay for duplicates."""
         first = True
         for future in self.futures:
             if not future.done():
@@ -190,7 +190,7 @@ class CommandQueue(ABC):
         return bool(self._waiting)
 
     def _must_batch_alone(self) -> bool:
-        """Whether the next command is or follows a control command, which is batched alone."""
+        """Whether the next command needs its own batch, as it is or follows an admin command."""
         return self._last_was_control or self._waiting[0].command.type == Type.ORDER
 
     def _has_enough_for_batch(self) -> bool:

@@ -65,7 +65,7 @@ class CpuPacer:
         return inf if self._is_saturated() else self._gap_s
 
     def run(self, start_batch: Callable[[], None]) -> None:
-        """Start a batch, and update `gap_s` from the CPU time that this took."""
+        """Start a batch of commands, and adapt the delay between batches to its CPU cost."""
         before_s = self._cpu_s()
         start_batch()
         self._costs_s.append(self._cpu_s() - before_s)

@@ -187,7 +187,10 @@ class Driver:
         return self.replica.fail(f"{type(problem).__name__} at {type(input).__name__}: {problem}")
 
     def propose(self, ticket: int, payload: bytes) -> None:
-        """Propose a batch for the log. The response carries `ticket` and an index or a refusal."""
+        """Ask the replica to append a batch of commands to the replicated log.
+
+        The response carries `ticket` and an index or a refusal.
+        """
         if self._inbox and isinstance(previous := self._inbox[-1], Proposed):
             self._inbox[-1] = Proposed(previous.ticket, previous.payload, more=True)
         self.process(Proposed(ticket, payload))
@@ -205,7 +208,7 @@ class Driver:
             self._loop.call_soon_threadsafe(self._run_store_callbacks)
 
     def persisted(self, number: int) -> None:
-        """Notify the replica that every store write up to `number` is on disk."""
+        """Notify the replica that the store's writes up to a sequence number are on disk."""
         self._persisted = number
         self._reports.append(partial(self.process, Persisted(number)))
         self._loop.call_soon_threadsafe(self._run_store_callbacks)

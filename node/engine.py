@@ -170,7 +170,10 @@ class Engine(Protocol):
         ...
 
     async def finish_upgrade(self, copies_min: int = 0) -> FinishUpgradeReply:
-        """Raise `copies_min` and the log format, if every node supports the newest (E6)."""
+        """Switch the cluster to the newest log format once every node supports it (E6).
+
+        Also raise `copies_min`, the fewest disks that must hold a commit.
+        """
         ...
 
     async def recent_batches(self, after_index: int) -> CourseReply:
@@ -178,7 +181,7 @@ class Engine(Protocol):
         ...
 
     async def read_windows(self) -> WindowsReply:
-        """Return this replica's copy of the service windows in force. Raises `StorageDown`."""
+        """Return this replica's copy of the maintenance windows in force. Raises `StorageDown`."""
         ...
 
     async def read_rows(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
@@ -186,7 +189,7 @@ class Engine(Protocol):
         ...
 
     async def replace_windows(self, text: bytes) -> WindowsReply:
-        """Replace the service windows, or reply with the reason for rejecting them."""
+        """Replace the maintenance windows, or reply with the reason for rejecting them."""
         ...
 
 
@@ -203,7 +206,7 @@ class QuorumLog(Protocol):
         ...
 
     async def fence(self, epoch: int) -> FenceReply:
-        """Durably promise to reject leaders older than `epoch` (X4).
+        """Durably promise to reject leaders from before a forced failover's epoch (X4).
 
         The promise is made only if a forced failover holds the leader key at that epoch.
         Raises `StorageDown`, `EtcdUnavailable`.

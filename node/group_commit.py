@@ -33,7 +33,7 @@ class Pacer(Protocol):
         """The minimum time between the starts of two batches, in seconds."""
 
     def run(self, start_batch: Callable[[], None]) -> None:
-        """Call `start_batch`, and adapt the gap between batches to its cost."""
+        """Start a batch through a callback, and adapt the gap between batches to its cost."""
         ...
 
 
@@ -44,7 +44,7 @@ class FixedPacer:
         self.gap_s = gap_s
 
     def run(self, start_batch: Callable[[], None]) -> None:
-        """Call `start_batch` without changing the gap between batches."""
+        """Start a batch through a callback, without changing the gap between batches."""
         start_batch()
 
 
@@ -78,7 +78,7 @@ class GroupCommit:
         return self._last_start + min(self._max_interval_s, SPACING * self._commit_s)
 
     def start(self, now: float, start_batch: Callable[[], None]) -> None:
-        """Record the start of a batch, and call `start_batch`."""
+        """Record the start time of a batch of commands, and start it through a callback."""
         self._last_start = now
         start_batch()
 

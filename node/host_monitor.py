@@ -37,7 +37,7 @@ class HostMonitor:
         status.uptime_ms = int((time.monotonic() - self._started_s) * 1000)
 
     async def run(self) -> None:
-        """Refresh the report until cancelled."""
+        """Periodically reread the settings file and the free disk space, until cancelled."""
         while True:
             await asyncio.to_thread(self.refresh)
             await asyncio.sleep(REFRESH_S)

@@ -234,7 +234,7 @@ class ReplicatedLedger:
         return await self._read_for_client(self._store.read_rows, table, keys)
 
     async def replace_windows(self, text: bytes) -> WindowsReply:
-        """Replace the service windows, or reply with the reason for rejecting them."""
+        """Replace the maintenance windows, or reply with the reason for rejecting them."""
         now_ms = self.batcher.stamps.next()
         if not self._serving:
             return WindowsReply(refused=not_leader_message(self._replica))
@@ -250,7 +250,10 @@ class ReplicatedLedger:
         return await self.read_windows(why)
 
     async def read_windows(self, refused: str = "") -> WindowsReply:
-        """Return the service window schedule and the ledger's time, with any `refused` reason."""
+        """Return the maintenance window schedule and the ledger's current time.
+
+        The reply also carries any `refused` reason.
+        """
         windows = await self._read(self._store.windows)
         now_ms = self.batcher.stamps.next()
         return WindowsReply(windows=encode_windows(windows), now_ms=now_ms, refused=refused)
@@ -264,7 +267,10 @@ class ReplicatedLedger:
         return self._operations.start_transfer(core.SwitchRequested(site))
 
     async def finish_upgrade(self, copies_min: int = 0) -> FinishUpgradeReply:
-        """Raise `copies_min` and the log format, if every node supports the newest (E6)."""
+        """Switch the cluster to the newest log format once every node supports it (E6).
+
+        Also raise `copies_min`, the fewest disks that must hold a commit.
+        """
         return await self._operations.finish_upgrade(copies_min)
 
     async def recent_batches(self, after_index: int) -> CourseReply:
@@ -272,7 +278,7 @@ class ReplicatedLedger:
         return recent_batches_reply(self._recent_batches, after_index, self.waits())
 
     async def fence(self, epoch: int) -> FenceReply:
-        """Durably promise to reject leaders older than `epoch`, during a forced failover (X4)."""
+        """Durably promise to reject leaders from before a forced failover's epoch (X4)."""
         if isinstance(self._replica.role, Halted):
             raise StorageDown(self._replica.role.reason)
         if not await self._operations.is_forced_failover_epoch(epoch):
@@ -374,14 +380,17 @@ class ReplicatedLedger:
         self.batcher.on_receipts(receipts)
 
     def _on_control_entry(self, key: str) -> None:
-        """Reload windows and registry after a control entry, before later requests are checked."""
+        """Reload the maintenance schedule and merchant registry after an admin command.
+
+        This happens before later requests are checked.
+        """
         self.registry = self.registry.refreshed()
         before, self.windows = self.windows, self._store.windows()
         for kind, detail in schedule_events(self.windows, key, changed=self.windows != before):
             self._on_event(core.Event(kind, detail))
 
     def _log_window_boundary(self) -> None:
-        """Submit a marker command when a service window has begun or ended."""
+        """Submit a marker command when a maintenance window has begun or ended."""
         edge_ms = self.windows.last_edge_ms(self.batcher.stamps.next())
         if edge_ms > self._edge_ms:
             with suppress(Overloaded):  # tried again at the next look
@@ -391,7 +400,7 @@ class ReplicatedLedger:
                 self._edge_ms = edge_ms
 
     def _retry_boundary_on_failure(self, marked: asyncio.Future[Answer]) -> None:
-        """Schedule another attempt to log a service window's start or end if this one failed."""
+        """Schedule a retry if logging a maintenance window's start or end has failed."""
         if marked.cancelled() or marked.exception() is not None:
             self._edge_ms = 0  # this leader, if it still is one, tries again
 
@@ -407,7 +416,10 @@ class ReplicatedLedger:
         )
 
     def _needs_padding(self) -> bool:
-        """Whether a forced failover could revive an earlier leader's uncommitted entries (N3)."""
+        """Whether a new leader must log empty entries to skip indexes possibly used before (N3).
+
+        A forced failover could revive an earlier leader's uncommitted entries.
+        """
         role, log = self._replica.role, self._replica.state.log
         if not isinstance(role, Leader) or role.configuration.standby_site is None:
             return False

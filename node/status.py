@@ -28,7 +28,10 @@ def node_status(
     reason: str,
     settled: int,
 ) -> NodeStatus:
-    """Build the current status. `terminals` maps node names to payment addresses."""
+    """Build this node's status message: its role, leader, log positions and peers.
+
+    `terminals` maps node names to payment addresses.
+    """
     replica, state = driver.replica, driver.replica.state
     configuration, role = state.configuration, replica.role
     serial = state.log.last_index + failover_offset(state.discarded_replicas, state.log_format)
@@ -145,7 +148,10 @@ def fence_reply(replica: Replica, *, promised: bool) -> FenceReply:
 
 
 def upgrade_blocker(node: str, log_format: int) -> str:
-    """Explain why `node` blocks an upgrade; `log_format` is its newest, or 0 if it is down."""
+    """Explain that a node blocks a log format upgrade because it is outdated or down.
+
+    `log_format` is the node's newest format, or 0 if it is down.
+    """
     if log_format:
         return f"{node} reads log entries up to format {log_format} only: upgrade it"
     return f"{node} is down, so its supported log format is unknown: start it"

@@ -35,7 +35,7 @@ class TimestampSource:
         self.last_ms = 0
 
     def next(self) -> int:
-        """Return the timestamp for a new entry."""
+        """Return a new log entry's timestamp, which never decreases and ignores clock jumps."""
         wall_ms, steady_ms = self._clock_ms(), self._steady_ms()
         if self._offset_ms == -inf:
             self._offset_ms = max(

@@ -50,7 +50,7 @@ def make_replica(
     random: Callable[[], float],
     build: Callable[..., Replica] = Replica,
 ) -> Replica:
-    """Build a replica from its recovered state.
+    """Build the replication state machine from the settings and the state read from disk.
 
     `now` is the loop's time in milliseconds, `incarnation` a random id, and `random` draws
     from [0, 1).

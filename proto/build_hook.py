@@ -57,7 +57,7 @@ def generate(target: Path) -> list[Path]:
 
 
 def _compile(work: Path) -> dict[str, str]:
-    """Return the text of each stub by file name."""
+    """Run protoc on every .proto file, and return the generated source code by file name."""
     stubs = {}
     descriptors = work / "descriptors"
     for source in sorted(SOURCES.glob("*.proto")):

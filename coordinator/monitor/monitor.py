@@ -356,6 +356,7 @@ class Monitor:
 
 
 def _now_ms() -> float:
+    """Return the event loop's monotonic time in milliseconds."""
     return asyncio.get_running_loop().time() * 1000
 
 

@@ -75,6 +75,7 @@ class GrpcProbeChannel:
         return ProbeResult(Reach.SERVES)
 
     async def accepts_connections(self, within_s: float) -> bool:
+        """Whether a TCP connection to the node's port succeeds within the timeout."""
         host, port = split_address(self._endpoint)
         try:
             async with asyncio.timeout(within_s):
@@ -85,10 +86,12 @@ class GrpcProbeChannel:
         return True
 
     async def reconnect(self) -> None:
+        """Replace the gRPC channel to the node, cancelling the probes in flight."""
         former, self._channel = self._channel, dial(self._endpoint, self._tls, _OPTIONS)
         await former.close()
 
     async def close(self) -> None:
+        """Close the gRPC channel to the probed node."""
         await self._channel.close()
 
 
@@ -238,7 +241,10 @@ class Probe:
     async def _inquire(
         self, path: _Path, number: int, response: asyncio.Future[ProbeResult]
     ) -> None:
-        """Send one probe request, and pass its result to `response`, or to the callback if late."""
+        """Send one health probe to the node, record its latency, and deliver the result.
+
+        The result goes to `response`, or to the callback if it is late.
+        """
         loop = asyncio.get_running_loop()
         begun_s = loop.time()
         result = await path.channel.inquire(PROBE_KEY, self._least_s * _LATE)

@@ -193,7 +193,7 @@ class Access(grpc.aio.ServerInterceptor):
         return holder
 
     def _limits_for(self, holder: Identity) -> _Caller | None:
-        """Return the scope and rate limit of a certificate holder, or None if it has none."""
+        """Return a terminal's or gateway's permitted terminals and rate limit, or None."""
         if holder.role is Role.GATEWAY:
             return self._gateways.get(holder.name, None if holder.name == ALL else _UNKNOWN_GATEWAY)
         if holder.role is not Role.TERMINAL:

@@ -30,7 +30,7 @@ Request = TypeVar("Request", bound=Message)
 
 
 def build_handler(engine: Engine) -> grpc.GenericRpcHandler:
-    """Build the gRPC handler for the Control service of `engine`."""
+    """Build the gRPC handler for the operator API (`Control`): status, audit, export and more."""
 
     def require_embedded_engine() -> QuorumLog:
         """Return the engine, or raise `Unsupported` if PostgreSQL replicates the ledger."""
@@ -100,7 +100,7 @@ def build_handler(engine: Engine) -> grpc.GenericRpcHandler:
 
 
 async def _read_rows(engine: Engine, table: Table, request: pb.RowsRequest) -> pb.RowsReply:
-    """Handle a request for ledger rows: return those of `table` with the requested keys."""
+    """Serve an RPC that reads the rows with the requested keys from one ledger table."""
     return pb.RowsReply(rows=await engine.read_rows(table, set(request.keys)))
 
 
@@ -120,7 +120,7 @@ async def _update_registry(
 def _unary_handler(
     message: type[Request], serve: Callable[[Request], Awaitable[Message]]
 ) -> grpc.RpcMethodHandler[Any, Any]:
-    """Wrap `serve` in a unary RPC handler that maps engine errors to statuses."""
+    """Wrap a coroutine function as a unary gRPC handler that maps engine errors to statuses."""
 
     async def handle_call(request: Request | None, context: Context) -> Message:
         """Serve one call, and abort it on a malformed request or an engine error."""
@@ -139,7 +139,7 @@ def _unary_handler(
 def _json_lines_handler(
     message: type[Request], serve: Callable[[Request], AsyncIterator[list[str]]]
 ) -> grpc.RpcMethodHandler[Any, Any]:
-    """A handler that streams JSON lines in chunks."""
+    """Wrap a generator of JSON lines as a gRPC handler that streams them in chunks."""
 
     async def handle_call(
         request: Request | None, context: Context

@@ -88,7 +88,9 @@ class Relay:
         request: bytes,
         context: grpc.aio.ServicerContext[Any, Any],
     ) -> bytes:
-        """Forward the call of `context` with its deadline and certificate; return the raw reply.
+        """Forward a client's RPC to the leader, and return the leader's serialized reply.
+
+        The call keeps the deadline and the certificate of `context`.
 
         Raises `NotLeader` if nothing was sent (no capacity or time left), `OutcomeUnknown` if no
         response came, or the leader's error as `grpc.aio.AioRpcError`.

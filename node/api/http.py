@@ -83,10 +83,10 @@ class _Application(Collector):
             return False
 
     def _call_on_loop(self, read: Callable[[], T]) -> T:
-        """Call `read` on the event loop, and wait for its result in this thread."""
+        """Run a function on the event loop, and block this HTTP thread until it returns."""
 
         async def call_read() -> T:
-            """Wrap `read` in a coroutine, so that it can be scheduled on the event loop."""
+            """Call the given function from a coroutine, so that it runs on the event loop."""
             return read()
 
         return asyncio.run_coroutine_threadsafe(call_read(), self._loop).result(TIMEOUT_S)

@@ -140,10 +140,12 @@ def inquire_reply(current: InquiryResult, merchant: str = "") -> pb.InquireReply
 
 
 def _totals_to_proto(totals: Iterable[ServiceTotal]) -> list[pb.ServiceTotal]:
+    """Convert the ledger's per-service payment totals to protobuf messages."""
     return [pb.ServiceTotal(**asdict(total)) for total in totals]
 
 
 def _totals_from_proto(totals: Sequence[pb.ServiceTotal]) -> tuple[ServiceTotal, ...]:
+    """Convert protobuf per-service payment totals to the ledger's type."""
     return tuple(
         ServiceTotal(*(getattr(total, name) for name in ServiceTotal.__struct_fields__))
         for total in totals

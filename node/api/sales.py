@@ -30,7 +30,9 @@ _IDLE_TIMEOUT_S: Final = 30.0
 def build_handler(
     open_day: OpenDay, errors: tuple[type[Exception], ...], tls: Credentials | None
 ) -> grpc.GenericRpcHandler:
-    """Build the gRPC handler for `Control.Sales`. `open_day` may raise `errors`.
+    """Build the gRPC handler that streams a merchant's sales for one business day.
+
+    It serves `Control.Sales`. `open_day` may raise `errors`.
 
     All calls share one thread, which bounds what the sales site can take from payments.
     """

@@ -68,7 +68,9 @@ def build_server(
     access: Access | None = None,
     admission: AdmissionQueue[Any] | None = None,
 ) -> grpc.aio.Server:
-    """A server with these handlers, reflection for `services`, and health where given.
+    """Build an unstarted gRPC server with the given handlers, reflection and health checks.
+
+    The health service is added only if `health` is given.
 
     `services` are full names ("kessai.settlement.v1.Settlement"). `message_bytes` bounds one
     incoming message (RESOURCE_EXHAUSTED). With `admission` the server sheds load; without, it is

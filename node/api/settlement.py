@@ -288,7 +288,7 @@ class SettlementService:
         message: type[Request],
         serve: Callable[[Request, Context], Awaitable[Message]],
     ) -> grpc.RpcMethodHandler[Any, Any]:
-        """Wrap `serve` in an RPC handler that maps its exceptions to statuses."""
+        """Wrap a payment method as a unary gRPC handler that maps its exceptions to statuses."""
 
         async def handle_call(request: Request | None, context: Context) -> Message | bytes:
             """Serve or relay one unary call, and convert any error to a gRPC status."""
@@ -316,7 +316,7 @@ class SettlementService:
     async def _relay_or_redirect(
         self, error: NotLeader, method: str, request: Message, context: Context
     ) -> bytes:
-        """Relay the call to the leader if the caller requested that; otherwise raise `error`."""
+        """Forward an RPC to the leader if the client asked for that, or raise `NotLeader`."""
         leader = error.leader_endpoint
         if self._relay is None or not leader or not relay_requested(context.invocation_metadata()):
             raise error

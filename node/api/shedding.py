@@ -91,6 +91,7 @@ class AdmissionQueue(Generic[Call]):
         return admitted, shed
 
     def clear(self) -> None:
+        """Drop all RPCs that are waiting to be served or rejected."""
         self._calls.clear()
         self._rejected.clear()
 

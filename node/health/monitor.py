@@ -97,6 +97,7 @@ class HealthMonitor:
             status.slow_detail = str(diagnosis)
 
     def _now_ms(self) -> float:
+        """Return the event loop's monotonic time in milliseconds."""
         return self._loop.time() * 1000
 
     async def _run_cpu_probe(self) -> None:

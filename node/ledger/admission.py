@@ -113,7 +113,7 @@ class Refusal(msgspec.Struct, frozen=True):
 
     @property
     def may_change(self) -> bool:
-        """Whether another in-flight command on the same original could invalidate this refusal."""
+        """Whether another in-flight command on the same payment could invalidate this refusal."""
         return self.kind in MAY_CHANGE and not self.final
 
     @property
@@ -381,7 +381,7 @@ Admit = Callable[[Sequence[Command]], list[Answer]]
 
 
 def with_log_format_check(log_format: Callable[[], int], admit: Admit) -> Admit:
-    """Wrap `admit` to refuse commands that the cluster's log format does not support yet (E6)."""
+    """Extend a command pre-check to refuse what the cluster's log format cannot store (E6)."""
 
     def admit_supported(commands: Sequence[Command]) -> list[Answer]:
         """Admit the commands, and refuse those that need a newer log format."""
@@ -409,13 +409,16 @@ def _refuse_if_needs_format_4(command: Command) -> Refusal | None:
 
 
 def with_offered_check(site: str, services: Sequence[str], admit: Admit) -> Admit:
-    """Wrap `admit` to reject services that `site` does not offer; no `services` means all."""
+    """Extend a command pre-check to refuse payment services that this site does not offer.
+
+    Empty `services` means that all are offered.
+    """
     if not services:
         return admit
     refusals = _not_offered_refusals(site, {Service[name] for name in services})
 
     def refuse_if_not_offered(command: Command, answer: Answer) -> Answer:
-        """Refuse a command for a service that this site lacks; else return `answer` unchanged.
+        """Refuse a command for a payment service that this site lacks, or keep its result.
 
         `answer` is the command's admission result. It is also returned unchanged if it is a stored
         receipt, or if the command's type is in `ALWAYS`.

@@ -187,7 +187,10 @@ def _add_to_period_total(books: AuditSums, place: _Place, record: Record) -> Non
 
 
 def check_record(books: AuditSums, key: str, record: Record) -> None:
-    """Check a record against the sums of its follow-ups, and drop those sums from the audit."""
+    """Audit a payment record against the sums of its captures, refunds and cancellations.
+
+    Those sums are then dropped from the audit.
+    """
     acts = books.acts.pop(key, FollowUpSums())
     if record.type not in BEGINS or record.receipt.outcome != Outcome.APPROVED:
         if acts.captured_minor or acts.refunded_minor or acts.undone > (not record.type):
@@ -353,7 +356,9 @@ def replay_and_compare(
 def compare_with_entries(
     storage: LedgerStorage, index: int, entries: Iterable[tuple[int, bytes]]
 ) -> list[str]:
-    """Compare the records created after `index` with `entries`, and return the differences.
+    """Compare recent ledger records with the log entries that created them; list mismatches.
+
+    Only the records created after `index` are compared.
 
     Used for a pruned log, which cannot be replayed. `verify` checks the other tables against the
     records. Raises `PayloadError`.
@@ -416,7 +421,10 @@ _SUMS: Final = (
 
 
 def add_total(sums: dict[str, dict[str, int]], total: ServiceTotal, net: str) -> None:
-    """Add `total` to per-service sums, with its net amount in the column named `net`."""
+    """Add one payment service's count and amounts to the audit report's running sums.
+
+    The net amount goes in the column named `net`.
+    """
     row = sums[Service(total.service).name]
     for name in ("count", "captured_minor", "voided_minor", "refunded_minor"):
         row[name] += getattr(total, name)

@@ -34,7 +34,7 @@ class RegistryView:
         self._contracts: dict[str, tuple[Contract, ...]] = {}
 
     def refreshed(self) -> RegistryView:
-        """Return this view if the registry is unchanged, or else a view of the new revision."""
+        """Return an up-to-date view of the merchant registry, reusing this one if it is current."""
         view = RegistryView(self._read)
         return self if view.head == self.head else view
 
@@ -92,7 +92,10 @@ class RegistryView:
 
 
 def with_registry_check(view: Callable[[], RegistryView], admit: Admit) -> Admit:
-    """Wrap `admit` to reject what the registry forbids. Replays still get their receipt."""
+    """Extend a command pre-check to refuse what the merchant registry forbids.
+
+    Replays still get their receipt.
+    """
 
     def admit_contracted(commands: Sequence[Command]) -> list[Answer]:
         """Admit the commands, and refuse those that the merchant registry forbids."""
@@ -108,7 +111,7 @@ def with_registry_check(view: Callable[[], RegistryView], admit: Admit) -> Admit
 
 
 def interim_refusal(rows: LedgerStorage, terminal: str, service: int, at_ms: int) -> Refusal | None:
-    """Return a refusal if a service window blocks reading a terminal's interim totals."""
+    """Return a refusal if a maintenance window blocks reading a terminal's interim totals."""
     windows = read_schedule(rows)
     if not windows.open_at(at_ms):
         return None

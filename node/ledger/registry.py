@@ -77,7 +77,7 @@ class Head(msgspec.Struct, frozen=True):
     slots: bytes = bytes(2 * SHARDS // 8)
 
     def key(self, shard: int, *, spare: bool = False) -> str:
-        """Return the ledger key of a registry shard's live row, or of its spare row."""
+        """Return the ledger key of a merchant registry shard's live copy, or of its spare copy."""
         return f"{shard}.{(self.slots[shard // 8] >> shard % 8 & 1) ^ spare}"
 
 

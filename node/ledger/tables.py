@@ -171,13 +171,16 @@ class MemoryStorage:
         }
 
     def get(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
+        """Return the in-memory rows of a ledger table that exist for the given keys."""
         rows = self._tables[table]
         return {key: rows[key] for key in keys if key in rows}
 
     def put(self, table: Table, rows: Sequence[tuple[str, bytes]]) -> None:
+        """Insert or replace rows of a ledger table in memory."""
         self._tables[table].update(rows)
 
     def scan(self, table: Table) -> Iterator[tuple[str, bytes]]:
+        """Iterate over all in-memory rows of a ledger table in key order."""
         return iter(sorted(self._tables[table].items()))
 
 

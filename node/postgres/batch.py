@@ -61,7 +61,7 @@ class Work:
     def _admit(
         self, rows: LedgerStorage, registry: RegistryView, stamp_ms: int, log_format: int
     ) -> list[Answer]:
-        """Run the admission checks: log format, contracts, offered services and windows."""
+        """Pre-check commands against log format, contracts, offered services and maintenance."""
         supported = with_log_format_check(lambda: log_format, partial(admit, rows))
         offered = with_offered_check(
             self.site, self.services, with_registry_check(lambda: registry, supported)

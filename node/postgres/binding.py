@@ -54,7 +54,10 @@ class LedgerBinding:
         self._accepted, self._saved = cluster_id, bool(bound)
 
     def save(self) -> None:
-        """Bind the directory to the ledger that `check` accepted last."""
+        """Record in the data directory the id of the PostgreSQL ledger that this node serves.
+
+        That is the ledger that `check` accepted last.
+        """
         if not self._saved:
             self._saved = True
             with suppress(OSError):  # a full disk must not stop payments
@@ -84,7 +87,10 @@ class HighWaterMark:
         return self._index if cluster_id == self._cluster_id else 0
 
     def advance(self, cluster_id: str, index: int) -> None:
-        """Remember an index that a confirmed commit has seen. Event loop only."""
+        """Raise the highest committed batch index seen, and save it to disk from time to time.
+
+        Call it on the event loop only.
+        """
         self._cluster_id, self._index = cluster_id, max(index, self.get(cluster_id))
         unsaved = abs(self._index - self._saved_index)
         due = unsaved >= SKIP_MARGIN // 2 or (unsaved and steady_ms() >= self._save_at_ms)

@@ -98,6 +98,7 @@ def route_of(info: psycopg.ConnectionInfo) -> dict[str, str]:
 
 
 def _is_local_host(host: str) -> bool:
+    """Whether a PostgreSQL host is this machine: a loopback address or a Unix socket."""
     try:
         return ip_address(host).is_loopback
     except ValueError:
@@ -212,6 +213,7 @@ def _shut_down_on_timeout(connection: Connection, timeout_s: float) -> Iterator[
     with socket.socket(fileno=os.dup(connection.fileno())) as line:
 
         def shut_down_socket() -> None:
+            """Flag the timeout, and shut down the PostgreSQL socket to unblock the waiting call."""
             expired.set()
             with suppress(OSError):
                 line.shutdown(socket.SHUT_RDWR)

@@ -99,12 +99,12 @@ class PostgresLedger:
         return InquiryResult(self._decode(seen, lambda: apply.inquire(seen.rows, key)), seen.index)
 
     async def read_interim_totals(self, terminal: str, service: int) -> apply.Interim | Refusal:
-        """Return a terminal's totals since its last close, unless a window blocks the read."""
+        """Return a terminal's totals since its last daily close, unless maintenance blocks it."""
 
         def read_totals(
             rows: LedgerStorage, stamp_ms: int, index: int = 0
         ) -> apply.Interim | Refusal:
-            """Read a terminal's open totals from fetched rows, unless a window blocks it."""
+            """Read a terminal's running totals from fetched rows, unless maintenance blocks it."""
             return interim_refusal(rows, terminal, service, stamp_ms) or apply.Interim(
                 apply.read_interim_totals(rows, terminal, service),
                 index,
@@ -125,13 +125,13 @@ class PostgresLedger:
             raise damaged() from problem
 
     async def read_windows(self, refused: str = "") -> WindowsReply:
-        """Return the service window schedule and the ledger's current time."""
+        """Return the maintenance window schedule and the ledger's current time."""
         seen = await self.committer.fetch()
         text = windows.encode_windows(windows.read_schedule(seen.rows))
         return WindowsReply(windows=text, now_ms=seen.stamp_ms, refused=refused)
 
     async def replace_windows(self, text: bytes) -> WindowsReply:
-        """Replace the service windows, or reply with the reason for rejecting them."""
+        """Replace the maintenance windows, or reply with the reason for rejecting them."""
         try:
             wanted = windows.decode_windows(text)
         except msgspec.MsgspecError as problem:
@@ -240,7 +240,7 @@ class PostgresLedger:
             self._record("database", f"not serving: {problem}")
 
     def _on_commit(self, transaction: Transaction, seconds: float) -> None:
-        """Update metrics, recent batches and window events after a committed transaction."""
+        """Update metrics and batch statistics, and log maintenance events, after a commit."""
         self.metrics.transactions.observe(seconds)
         resumed, self._last = self._last is None or bool(self._reported), transaction
         if resumed:
@@ -263,7 +263,7 @@ class PostgresLedger:
         self._log_window_boundary(schedule.last_edge_ms(transaction.stamp_ms))
 
     def _log_window_boundary(self, edge_ms: int) -> None:
-        """Record a service window's start or end in the ledger; duplicates are replayed."""
+        """Record a maintenance window's start or end in the ledger; duplicates are replayed."""
         if edge_ms > self._edge_ms:
             with suppress(Overloaded):  # retried after the next commit
                 self.submit(windows.boundary_command(edge_ms)).add_done_callback(

@@ -83,7 +83,9 @@ def _mark_disk_imported(folder: Path, cluster_id: str) -> None:
 
 
 def dump_ledger(dsn: str, cluster: str, file: Path, *, retire: bool = False) -> Moved:
-    """Write a new snapshot file. `retire` first stops all payments on the database for good.
+    """Audit the PostgreSQL ledger and export it to a new snapshot file.
+
+    `retire` first stops all payments on the database for good.
 
     Raises `DatabaseError`, also if the ledger fails its audit, and `StoreRefused`.
     """

@@ -79,4 +79,5 @@ def _iso_date(digits: str) -> str | None:
 
 @lru_cache(maxsize=64)
 def _iso_timestamp(stamp_ms: int) -> str:
+    """Format Unix milliseconds as an ISO 8601 timestamp."""
     return (_EPOCH + timedelta(milliseconds=stamp_ms)).isoformat()

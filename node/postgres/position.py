@@ -35,7 +35,10 @@ class Position(ServerSettings, frozen=True):
         return max(self.last_index, self.marker.floor)
 
     def stamp_ms(self, node_clock_ms: int) -> int:
-        """Return the database's time, clamped between the last timestamp and the node's (C3)."""
+        """Return a batch timestamp from the database's clock, bounded against clock jumps (C3).
+
+        It is at least the last timestamp, and otherwise limited by the node's clock.
+        """
         return max(self.last_stamp_ms, min(self.clock_ms, node_clock_ms + MAX_CLOCK_AHEAD_MS))
 
     def may_be_restored(self, highest_seen: int) -> bool:

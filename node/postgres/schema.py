@@ -173,7 +173,10 @@ def start_numbering(connection: Connection, index: int) -> None:
 
 
 def retire(connection: Connection, cluster: str) -> None:
-    """Stop the payments of `cluster` on all nodes. Raises `DatabaseError`."""
+    """Mark the PostgreSQL ledger as retired, so that no node accepts payments on it.
+
+    Raises `DatabaseError`.
+    """
     with _with_exclusive_lock(connection):
         read_meta(connection).check_owner(cluster)
         # A repetition writes too, so that it also waits for the standbys.

@@ -155,7 +155,10 @@ class Snapshot:
         return int(max(self.index, Marker.decode(marker).floor))
 
     def to_frozen_ledger(self, chain_hash: bytes, index: int = 0) -> FrozenLedger:
-        """Return this snapshot as a `FrozenLedger` with an empty log that ends at `index`."""
+        """Wrap this PostgreSQL snapshot in the embedded store's read-only ledger view.
+
+        The `FrozenLedger` has an empty log that ends at `index`.
+        """
         last = Entry(index or self.index, 0, b"", chain_hash)
         meta = Meta("", cluster_id=self.meta.cluster_id, applied_index=last.index)
         return FrozenLedger(

@@ -271,7 +271,7 @@ class Writer:
             yield b"EXECUTE lock_all('{%b}')" % locks
 
     def _check_meta(self, text: bytes) -> schema.DatabaseMeta:
-        """Decode the `meta` row, and check that this node may serve that ledger."""
+        """Decode the ledger's metadata row, and check that this node may serve that ledger."""
         meta = schema.decode_meta(text)
         meta.check_owner(self._cluster)
         meta.check_ready()

@@ -16,7 +16,9 @@ from node.replication.state import PeerViolation, ProtocolViolation, State
 
 
 def on_offer(state: State, sender: ReplicaId, offer: Offer) -> None:
-    """Download an offered snapshot if this replica needs it and it is of the promised epoch.
+    """Start downloading a snapshot that the current leader offers, if this replica needs it.
+
+    The offer must be of the promised epoch.
 
     The offer is ignored while another snapshot is downloading or installing.
     """
@@ -87,7 +89,7 @@ STAGGER = 0.25
 
 
 def handle_append(state: State, leader: str, append: Append) -> None:
-    """Validate an Append (M1, M2), persist its new entries, and reply once they are durable.
+    """Validate and store the log entries that the leader sent, and reply once durable (M1, M2).
 
     The caller has rejected lower epochs and promised a higher one in memory; the same write
     persists that promise. Raises `PeerViolation` for an invalid message, before changing anything.
@@ -143,7 +145,10 @@ def _log_conflict_error(state: State, what: str) -> PeerViolation | ProtocolViol
 def _send_mismatch(
     state: State, leader: str, append: Append, hint: int, promise_is_new: bool
 ) -> None:
-    """Reject an Append with a retry hint, after persisting any new promise."""
+    """Tell the leader that its entries do not fit our log, and from which index to retry.
+
+    Any new promise is persisted first.
+    """
     if promise_is_new:
         state.write()
     state.send_when_durable(leader, Mismatch(append.epoch, append.round, hint))

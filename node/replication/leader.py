@@ -141,7 +141,7 @@ class Leader(msgspec.Struct):
         self.advance_commit(now)
 
     def on_applied(self, now: float) -> None:
-        """Start serving once EpochStart is applied, and release the reads that are ready."""
+        """Start serving once this leader's first entry is applied, and release ready reads."""
         if not self.serving and self.state.applied >= self.start_index:
             self.serving = True
             description = f"epoch {self.epoch} from index {self.start_index}"
@@ -189,7 +189,10 @@ class Leader(msgspec.Struct):
     # -- planned moves: one at a time, and none while the in-sync sets are being changed ----------
 
     def transfer(self, now: float, *, wanted: str = "", site: str | None = None) -> None:
-        """Start a handover (H1) or a switchover to `site` (H2), or set `move_refused`."""
+        """Start moving leadership to another node (H1) or site (H2), or record why it cannot.
+
+        The reason is stored in `move_refused`.
+        """
         avoid = self.slow_nodes.health.on_probation
         target = self._transfer_refusal() or transfer.choose_target(
             self.state, self.configuration, self.peers.values(), wanted, site, avoid
@@ -227,7 +230,10 @@ class Leader(msgspec.Struct):
         self.move.advance(now)
 
     def upgrade(self, request: UpgradeRequested, now: float) -> None:
-        """Start changing the log format and `copies_min` (E6), or set `move_refused`."""
+        """Start raising the cluster's log format and minimum copy count, unless refused (E6).
+
+        The reason for a refusal is stored in `move_refused`.
+        """
         target = msgspec.structs.replace(
             self.configuration, log_format=request.log_format, copies_min=request.copies_min
         )

@@ -95,7 +95,10 @@ class Log:
         return count
 
     def between(self, first: int, last: int) -> Sequence[Entry]:
-        """Return the entries `first .. last`, which must be in memory. The range may be empty."""
+        """Return the in-memory log entries in an inclusive index range, which may be empty.
+
+        All of them must be in memory.
+        """
         return self._entries[first - self.base_index : last - self.base_index + 1]
 
     def from_index(self, first: int, max_bytes: int) -> tuple[Entry, ...]:

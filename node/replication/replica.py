@@ -144,7 +144,7 @@ class Replica:
 
     @property
     def serving(self) -> bool:
-        """Whether this is the leader and its EpochStart entry is committed and applied (T6)."""
+        """Whether this replica is the leader and has applied its epoch's first log entry (T6)."""
         return isinstance(self.role, Leader) and self.role.serving
 
     @property
@@ -322,7 +322,7 @@ class Replica:
                 follower.on_offer(state, sender, message)
 
     def _on_fence(self, sender: ReplicaId, fence: Fence, now: float) -> None:
-        """Reply to a Fence with a promise or a refusal (T4)."""
+        """Accept or refuse a new leader's request to stop following older leaders (T4)."""
         if not takeover.may_promise(self.state, fence):
             takeover.send_refusal(self.state, sender, fence.epoch)
         elif self.follow_leader(sender, fence.epoch, now) is not None:
@@ -371,7 +371,7 @@ class Replica:
     # -- transitions ----------------------------------------------------------------------------
 
     def follow_leader(self, sender: ReplicaId, epoch: int, now: float) -> Follower | None:
-        """Become a follower of `sender`, and promise its `epoch` in memory.
+        """Become a follower of a message's sender, and adopt its leader epoch in memory.
 
         Return None if `epoch` is this replica's own.
         """

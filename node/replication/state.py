@@ -70,7 +70,10 @@ class Identity(msgspec.Struct, frozen=True):
     batches: Mapping[str, int] = msgspec.field(default_factory=dict)
 
     def batch_every_ms(self, node: str) -> int:
-        """The replication interval to `node` while our site is active; 0 if synchronous."""
+        """Return the interval between log batches sent to a standby peer; 0 if synchronous.
+
+        It applies while our site is active.
+        """
         site = self.peers.get(node, self.site)
         return 0 if site == self.site else self.batches.get(site, 0)
 
@@ -259,7 +262,10 @@ class State(msgspec.Struct):
                 self.out.send.append(reply)
 
     def promise(self, epoch: int) -> None:
-        """Promise `epoch` in memory; the caller issues the write that makes it durable."""
+        """Raise, in memory, the lowest leader epoch that this replica accepts.
+
+        The caller issues the write that makes it durable.
+        """
         if epoch < self.promised:
             raise ProtocolViolation(f"promise of epoch {epoch} after {self.promised}")
         self.promised = epoch

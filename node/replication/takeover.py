@@ -23,7 +23,7 @@ from node.replication.state import ProtocolViolation, State
 
 
 def may_promise(state: State, fence: Fence) -> bool:
-    """Whether to accept a new leader's Fence: a retry, or a newer epoch that is not stale.
+    """Whether to accept a new leader's epoch: it is already accepted, or newer and not stale.
 
     A higher epoch is stale if its configuration is older than this replica's (W2).
     """
@@ -33,7 +33,7 @@ def may_promise(state: State, fence: Fence) -> bool:
 
 
 def make_promise(state: State) -> Promise:
-    """Build the reply to a new leader's Fence from this replica's promised epoch and log."""
+    """Build the reply that accepts a new leader's epoch and reports this replica's log end."""
     log, floor = state.log, state.floor.index
     return Promise(
         state.promised, log.last.epoch, log.last_index, state.commit, state.pruned, floor
@@ -41,7 +41,7 @@ def make_promise(state: State) -> Promise:
 
 
 def send_promise(state: State, leader: str) -> None:
-    """Send `leader` a Promise once the promised epoch and the log are durable (D3)."""
+    """Tell a new leader that its epoch is accepted, once that and the log are durable (D3)."""
     if state.promised > state.writes_promised:
         state.write()
     state.send_when_durable(leader, make_promise(state))
@@ -129,14 +129,14 @@ class Takeover(msgspec.Struct):
     role = "takeover"
 
     def begin(self, now: float) -> None:
-        """Promise the new epoch locally, and send Fence to all peers (T4)."""
+        """Persist the epoch just won, and ask all peers to reject older leaders (T4)."""
         self.state.promise(self.epoch)
         self.own_write = self.state.write()
         self.state.emit_event("takeover", f"won epoch {self.epoch}, fencing the previous leader")
         self._send_fences(now)
 
     def on_tick(self, now: float) -> None:
-        """Resend the new epoch's Fence message as a heartbeat (T2), and retry a slow log fetch."""
+        """Repeat the new epoch's announcement as a heartbeat (T2), and retry a slow log fetch."""
         if now - self.fenced_at >= self.state.timings.heartbeat_ms:
             self._send_fences(now)
         if self.donor is not None and now - self.fetch_at >= self.state.timings.retransmit_ms:
@@ -231,7 +231,7 @@ class Takeover(msgspec.Struct):
             self._send_fetch(now)
 
     def _send_fences(self, now: float) -> None:
-        """Send Fence for the new epoch to every peer."""
+        """Ask every peer to accept the new epoch and to reject older leaders."""
         self.fenced_at = now
         for node in self.state.identity.peers:
             # Those who have promised hear it too: it keeps them from suspecting us.

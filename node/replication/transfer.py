@@ -47,7 +47,7 @@ class Transfer(msgspec.Struct):
         return "draining" if self.requested_at is None else "asking etcd"
 
     def advance(self, now: float) -> None:
-        """Send Handover to the next leader once the whole log is committed and on that node.
+        """Tell the next leader to take over once the whole log is committed and on that node.
 
         A slow leader asks at once, because draining may need its own disk or link. The target
         obtains any committed entry that it lacks as in every takeover (T5).

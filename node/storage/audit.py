@@ -131,7 +131,10 @@ def compare_with_log(
     entries: Iterable[Entry],
     compare: Callable[[Iterable[tuple[int, bytes]]], list[str]],
 ) -> list[str]:
-    """Verify the log's hash chain after `base`, and run `compare` on its payloads."""
+    """Verify the log's hash chain, compare its payloads by a callback, and list the problems.
+
+    The chain is verified from the entry after `base`.
+    """
     broken: list[str] = []
 
     def verified_payloads() -> Iterator[tuple[int, bytes]]:

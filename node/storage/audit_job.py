@@ -62,7 +62,7 @@ class AuditJob:
         self._cancelled = True
 
     def run(self, view: ReadView, release_flushes: Callable[[], None]) -> AuditReport:
-        """Audits the ledger at the index of `view`, and closes `view`.
+        """Audit a point-in-time view of the ledger, close the view, and return the report.
 
         Raises `AuditFailed` or `IndexPassed`; for a damaged ledger `StoreDamaged` or `apsw.Error`.
         """

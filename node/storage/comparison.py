@@ -38,7 +38,7 @@ class LedgerFile:
         return self._view.rows.get(Table.RECORD, keys).keys()
 
     def records_missing_from(self, other: LedgerFile) -> Iterator[Record]:
-        """The records whose key is unknown to `other`, or was settled there as another payment."""
+        """Yield our records that another ledger lacks or holds with a different receipt."""
         connection = self._view.connection
         for after in range(0, ledger_tables.last_rowid(connection), _BATCH_ROWS):
             rows = ledger_tables.read_range(connection, after, after + _BATCH_ROWS)

@@ -93,7 +93,7 @@ class Database:
 
     @property
     def mark(self) -> Mark:
-        """The promised epoch and log position that are recorded in the high-water file."""
+        """Return the epoch and log position saved outside the database to detect data loss."""
         return self.high_water.mark
 
     @property
@@ -110,7 +110,10 @@ class Database:
         return log_table.log_after(self.connection, index)
 
     def set_high_water(self, promised: int, index: int, chain: bytes) -> None:
-        """Durably update the high-water mark, and count the time as commit time."""
+        """Durably save the leader epoch and log position that later reveal lost writes.
+
+        The time taken counts as commit time.
+        """
         started = time.perf_counter()
         self.high_water.record_mark(promised, index, chain)
         self.commit_seconds += time.perf_counter() - started
@@ -181,7 +184,10 @@ class Database:
         self._retry_at = time.monotonic() + CHECKPOINT_RETRY_S * self.has_unprotected_rows
 
     def roll_back_after_error(self, *, doubted: bool) -> None:
-        """Roll back after an error. With `doubted`, try to force a full check at the next start."""
+        """Roll back the open transaction, and optionally force a full check at the next start.
+
+        The check is requested with `doubted`, on a best-effort basis.
+        """
         with contextlib.suppress(apsw.Error):
             if self.connection.in_transaction:
                 self.connection.execute("ROLLBACK").fetchall()
@@ -190,7 +196,10 @@ class Database:
                 self.high_water.record_state(DOUBTED)
 
     def close(self, *, tidy: bool) -> None:
-        """Closes the files. Without `tidy`, the write-ahead log is kept for diagnosis."""
+        """Close the SQLite database, and record a clean shutdown if requested and safe.
+
+        Without `tidy`, the write-ahead log is kept for diagnosis.
+        """
         if tidy and self._is_wal_intact():
             self.connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 0)
             self.connection.close()

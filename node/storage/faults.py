@@ -35,7 +35,10 @@ class DiskFault(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def hit_marker(modified_ns: int) -> str:
-    """The text that a node logs when the fault file with this mtime first affects its I/O."""
+    """Return the log text that confirms that an injected disk fault has taken effect.
+
+    The fault is identified by its fault file's mtime.
+    """
     return f"injected disk fault {modified_ns} took effect"
 
 

@@ -104,7 +104,7 @@ class HighWater:
 
     @property
     def mark(self) -> Mark:
-        """The promised epoch and log position that the disk must still contain."""
+        """Return the saved leader epoch and log position below which the disk has lost data."""
         return self._slot.mark
 
     @property
@@ -166,7 +166,10 @@ class HighWater:
 
 
 def create(file: Path, mark: Mark, state: State = DOUBTED, *, has_checksums: bool = True) -> None:
-    """Create and sync a high-water file with `mark` in both slots."""
+    """Create and sync the file that records the log position used to detect lost writes.
+
+    This is the high-water file, with `mark` in both slots.
+    """
     descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
         for sequence in (0, 1):

@@ -168,7 +168,7 @@ class Storage(ABC):
             return inquire(rows, key)
 
     def read_interim_totals(self, terminal: str, service: int) -> Interim | Refusal:
-        """Return a terminal's totals since its last close, unless a service window blocks it."""
+        """Return a terminal's totals since its last daily close, unless maintenance blocks it."""
         rounds = self._rounds
         with rounds.changing, self._open_rows() as rows:
             as_of_ms = rounds.stamp_ms
@@ -186,7 +186,7 @@ class Storage(ABC):
             return rows.get(table, keys)
 
     def windows(self) -> Windows:
-        """Read the ledger's schedule of service windows, during which operations are blocked."""
+        """Read the schedule of maintenance windows, during which operations are blocked."""
         with self._open_rows() as rows:
             return read_schedule(rows)
 

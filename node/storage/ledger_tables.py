@@ -99,7 +99,10 @@ def read_range(
 def read_prefix(
     connection: apsw.Connection, table: Table, prefix: str
 ) -> Iterator[tuple[str, bytes]]:
-    """The rows whose keys extend `prefix`, in order. Raises `StoreDamaged`."""
+    """Yield a ledger table's verified rows whose keys extend a prefix, in key order.
+
+    Raises `StoreDamaged`.
+    """
     after, end = prefix, prefix + "\U0010ffff"
     while True:
         ((answer,),) = connection.execute(_RANGE, (TABLE_NUMBER[table], after, end, _RANGE_ROWS))

@@ -51,7 +51,9 @@ def has_checksums(connection: apsw.Connection) -> bool:
 
 
 def find_mismatches(connection: apsw.Connection, blocks: Sequence[bytes]) -> list[int]:
-    """The positions of the blocks that do not end with the checksum of their other bytes.
+    """Return the list positions of the page-sized byte blocks whose checksum is wrong.
+
+    A block ends with the checksum of its other bytes.
 
     Each block's size must be a power of two from 512 to 65,536. The GIL is released once.
     """

@@ -169,7 +169,10 @@ def highest_serial(folder: Path) -> int:
 
 
 def install_disk(image: IO[bytes], folder: Path) -> None:
-    """Creates a stopped node's disk from a forked `LedgerImage`. Raises `StoreRefused`."""
+    """Create a stopped node's data files from a ledger image restored from a backup.
+
+    The image is a forked `LedgerImage`. Raises `StoreRefused`.
+    """
     unfinished = folder / "disk.new"
     with ExitStack() as cleanup:
         cleanup.callback(Lock(folder).release)

@@ -90,7 +90,7 @@ class Disk(Protocol):
 
     @property
     def mark(self) -> Mark:
-        """The promised epoch and log position that are recorded in the high-water file."""
+        """Return the epoch and log position saved outside the database to detect data loss."""
         ...
 
     @property
@@ -301,7 +301,10 @@ class WriteScheduler:
         self._unneeded = 0
 
     def work(self, requests: Iterable[Request]) -> Generator[Step]:
-        """Yield the disk steps that serve `requests` in order, then any due flush or prune."""
+        """Yield the disk operations for queued storage requests, then any due flush or prune.
+
+        The requests are served in order.
+        """
         self._backlog.extend(requests)
         while self._backlog and not self.stopped:
             yield from self._run_next_transaction()

@@ -151,7 +151,7 @@ class Scrubber(Scanner):
         self._used_s = 0.0
 
     def _scan(self, connection: apsw.Connection) -> None:
-        """Verify the log, the ledger's rows and the tallies, within the CPU budget."""
+        """Verify the log and the ledger's rows, row counts and checksums, within the CPU budget."""
         verify_database(connection, self._sleep_for_cpu_budget)
 
     def _sleep_for_cpu_budget(self, seconds: float, share: float) -> None:

@@ -61,7 +61,10 @@ class SnapshotFile(msgspec.Struct, frozen=True):
     checksums: tuple[int, ...] = ()
 
     def read(self, file: IO[bytes], offset: int) -> bytes:
-        """Read from `offset` to the end of its chunk. Raises `StoreDamaged`, `OSError`."""
+        """Read the snapshot file from an offset to the end of that chunk, verifying its checksum.
+
+        Raises `StoreDamaged`, `OSError`.
+        """
         if offset >= self.size:
             return b""
         number, skipped = divmod(offset, CHUNK_BYTES)
@@ -204,7 +207,10 @@ def prepare_download(disk: Path, index: int, chain: bytes) -> Path:
 
 
 def delete_leftovers(disk: Path, applied: int | None = None) -> None:
-    """Deletes leftover snapshot files, except partial downloads beyond `applied` if given."""
+    """Delete leftover snapshot files, optionally keeping partial downloads still needed.
+
+    If `applied` is given, partial downloads beyond that index are kept.
+    """
     for file in disk.glob(f"{FOLDER}/*"):
         found = _PART.fullmatch(file.name)
         if applied is None or found is None or int(found[1]) <= applied:

@@ -95,6 +95,7 @@ class WriteAheadLog:
         return {int.from_bytes(header[_PAGE_NUMBER], "big") for header in headers}
 
     def _read_header(self) -> bytes:
+        """Read the header bytes of SQLite's write-ahead log file."""
         return os.pread(self._descriptor, _HEADER_BYTES, 0)
 
     def _read_at_frame(self, after: int, size: int) -> bytes:
@@ -130,7 +131,9 @@ class WriteAheadLog:
 
 
 def _checksum_block(before: bytes, header: bytes, page: bytes, after: bytes) -> bytes:
-    """Pack a frame as a block whose checksum `find_mismatches` can verify.
+    """Repack a write-ahead log frame so that SQLite's page checksum code can verify it.
+
+    The result is a block for `find_mismatches`.
 
     Pages and frames use the same running checksum, so SQLite can do the arithmetic: leading zeros
     keep it at zero, and the next two words set it to `before`.

@@ -82,7 +82,7 @@ ANSWER: Final[Codec[Welcome | Refusal]] = Codec(Welcome | Refusal)
 
 
 def wire_format_error(theirs: int, who: str, us: str) -> str:
-    """The error message for a wire format mismatch between `who` and `us`."""
+    """Build the error message for two nodes with different replication protocol versions."""
     older = us if theirs > WIRE_FORMAT else who
     return (
         f"{who} speaks wire format {theirs}, {us} speaks {WIRE_FORMAT}: upgrade {older}, "

@@ -95,7 +95,10 @@ class Listener:
         await asyncio.gather(*self.sending, return_exceptions=True)
 
     def report_rejection(self, subject: Hashable, description: str) -> None:
-        """Report a rejected peer, rate-limited per `subject`."""
+        """Report that a peer's connection was rejected, rate-limiting repeated reports.
+
+        The limit applies per `subject`.
+        """
         if self._log_limiter.allow(subject):
             self._on_stranger(description)
 

@@ -161,6 +161,7 @@ class PeerLink:
             self._on_rejected(self.node, reason)
 
     def _now_ms(self) -> float:
+        """Return this link's clock time in milliseconds."""
         return self._now_s() * 1000.0
 
 
@@ -264,7 +265,7 @@ class Connection(asyncio.Protocol):
     # -- called by the transport ----------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Send the preface and our Hello."""
+        """Enable TCP keepalive and send the opening handshake to the newly connected peer."""
         self._opened = cast(asyncio.Transport, transport)
         enable_keepalive(self._opened, TCP_USER_TIMEOUT_MS)
         self._opened.write(PREFACE + OPENING.encode(self._hello()))

@@ -128,7 +128,7 @@ async def fetch(
     on_received: Callable[[int], None],
     tls: Credentials | None = None,
 ) -> None:
-    """Download a snapshot from `address` into `part`, resuming at its current size.
+    """Download a snapshot from a peer into a file, resuming a partial download.
 
     After each chunk, `progress` gets the received and total bytes, and `on_received` the chunk's
     size. Raises `OSError`, `SnapshotRefused` or `FrameError`.
@@ -150,7 +150,7 @@ async def _fetch(
     on_received: Callable[[int], None],
     tls: Credentials | None,
 ) -> None:
-    """Request the rest of the snapshot, and append its chunks to `part`."""
+    """Request the rest of a snapshot from a peer, and append it to the partial file."""
     host, port = split_address(address)
     secured = tls.client_context() if tls else None
     async with asyncio.timeout(STALLED_S):

@@ -111,7 +111,9 @@ class RecordedCall:
         return self._selector.endpoints
 
     def hedge(self, send: Send, budget: HedgeBudget | None = None) -> HedgedAttempt:
-        """Start and return a hedged attempt for `send`, limited by `budget` or the default one.
+        """Start an attempt that also sends the request to other nodes if its reply is late.
+
+        The hedges for `send` are limited by `budget` or the default one.
 
         Pass its one result to `on_attempt`.
         """
@@ -161,7 +163,7 @@ class RecordedCall:
         self._step(GiveUp())
 
     def _step(self, event: Event) -> Send | WaitUntil | None:
-        """Advance the retry state by `event`, record any result, and return the next action."""
+        """Feed an event to the retry logic, record any result, and return the next send or wait."""
         retry, overdue = self._retry, self._retry.overdue
         if retry.done:
             return None

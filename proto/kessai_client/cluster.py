@@ -156,7 +156,7 @@ class ClusterView:
         return call
 
     def _report_replacement(self, listed: NodeList | None, responder: str) -> bool:
-        """Warn and return True if `listed` has another cluster ID than the one last seen."""
+        """Warn and return True if a node list comes from a different cluster than before."""
         old, new = (each and each.cluster_id for each in (self._listed or self._remembered, listed))
         if not old or not new or old == new:
             return False

@@ -57,7 +57,7 @@ class NodeList(msgspec.Struct, frozen=True):
         return not set(self.nodes.addresses).isdisjoint(addresses)
 
     def is_same_cluster(self, other: NodeList) -> bool:
-        """Whether `other` has this list's cluster ID or, if this list has none, the same nodes."""
+        """Whether another node list has the same cluster ID or, if we have none, the same nodes."""
         if self.cluster_id:
             return self.cluster_id == other.cluster_id
         return self.nodes == other.nodes
@@ -121,7 +121,7 @@ def probe(nodes: Directory, policy: RetryPolicy) -> Operation[RecordedCall]:
 def can_call_directly(
     listed: NodeList, seeds: tuple[str, ...], channels: BasePool, policy: RetryPolicy
 ) -> Operation[bool]:
-    """Whether the listed addresses lead to the cluster that the seeds lead to."""
+    """Whether the nodes' advertised addresses reach the same cluster as the configured ones."""
     if listed.includes_any(seeds):
         return True
     found = NodeList.from_call((yield from probe(listed.nodes, policy)))
@@ -153,7 +153,10 @@ def discover(seeds: tuple[str, ...], channels: ChannelPool, within_ms: float) ->
 
 
 def detect_proxy(nodes: Directory, channels: ChannelPool, policy: RetryPolicy) -> Directory:
-    """Probe `nodes`, and return them marked as proxied unless direct calls look possible."""
+    """Test whether the nodes are behind a proxy, and return their directory marked accordingly.
+
+    They count as proxied unless direct calls look possible.
+    """
     call = run_operation(probe(nodes, policy), channels)
     if call.attempt.result is None:  # relaying is safe either way, but following a hint is not
         return msgspec.structs.replace(nodes, proxied=True)

@@ -38,7 +38,10 @@ class Directory(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return (*self.endpoints, *(each for paths in self.paths.values() for each in paths))
 
     def selector(self, first: int = 0) -> EndpointSelector:
-        """Return a new selector for these nodes; see `EndpointSelector.create`."""
+        """Create the object that chooses which of these nodes each request is sent to.
+
+        See `EndpointSelector.create`.
+        """
         selector = EndpointSelector.create(self.endpoints, first, self.sites, self.paths)
         selector.proxied = self.proxied
         return selector
@@ -72,7 +75,10 @@ class HedgeBudget:
         return now_ms >= self.paused_until_ms and missing + 1 <= burst
 
     def spend(self, now_ms: float, per_s: float, burst: float) -> bool:
-        """Take one token if possible. The bucket holds `burst` and gains `per_s` a second."""
+        """Take a token for one hedged request from the rate limiter; return whether there was one.
+
+        The bucket holds `burst` and gains `per_s` a second.
+        """
         if now_ms < self.next_at_ms or not self.is_available(now_ms, per_s, burst):
             return False
         self.full_at_ms = max(self.full_at_ms, now_ms) + 1000.0 / per_s
@@ -196,7 +202,10 @@ class EndpointSelector:
         self.relay_until_ms = 0.0
 
     def record_relayed_response(self, endpoint: str, now_ms: float, for_ms: float) -> None:
-        """Keep relaying through this node for `for_ms` after its first relayed response."""
+        """Keep sending through a node that relayed a request to the leader, for a limited time.
+
+        That time is `for_ms` from its first relayed response.
+        """
         self.preferred = endpoint if for_ms else self.leader or endpoint
         if now_ms >= self.relay_until_ms:
             self.relay_until_ms = now_ms + for_ms

@@ -106,7 +106,7 @@ class HedgedAttempt:
         )
 
     def on_result(self, send: Send, result: AttemptResult, now_ms: float) -> AttemptResult | None:
-        """Handle the end of one `Send`. Return the result of the whole attempt, once it is known.
+        """Record one node's response or failure; return the attempt's result once it is decided.
 
         A response decides at once. A refusal waits for every other `Send`, which may yet settle.
         """

@@ -43,11 +43,11 @@ class _Checkpoint(msgspec.Struct, tag="checkpoint", tag_field="kind"):
     used: dict[int, list[tuple[int, int]]] = {}
 
     def is_used(self, date: int, stan: int) -> bool:
-        """Whether `stan` is already taken on the business date `date`."""
+        """Whether a transaction sequence number (STAN) is already taken on a business date."""
         return any(first <= stan <= last for first, last in self.used.get(date, ()))
 
     def use(self, date: int, stan: int) -> None:
-        """Mark `stan` as taken on the business date `date`."""
+        """Mark a transaction sequence number (STAN) as taken on a business date."""
         if not self.is_used(date, stan):
             ranges = self.used.setdefault(date, [])
             first = ranges.pop()[0] if ranges and ranges[-1][1] == stan - 1 else stan
@@ -86,12 +86,15 @@ class TerminalJournal:
         self._reset()
 
     def begin(self, request: Request) -> Intent:
-        """Journal a request without assigning a STAN: a retry, a read, or one that has a STAN."""
+        """Journal a request that needs no new sequence number (STAN), before it is sent.
+
+        That is a retry, a read, or a request that has a STAN.
+        """
         with self._lock_and_catch_up() as file:
             return self._begin(file, request)
 
     def begin_new(self, request: Request) -> Intent:
-        """Journal a request under the next free STAN of its business date."""
+        """Journal a request under its business date's next free sequence number (STAN)."""
         with self._lock_and_catch_up() as file:
             return self._begin(file, self._with_next_stan(request))
 
@@ -154,11 +157,13 @@ class TerminalJournal:
         return self._search(key).is_reversed
 
     def refusal(self, key: str) -> ResultRecord | None:
-        """The last refusal of `key`, if every call under it was refused."""
+        """Return the last refusal for an idempotency key, if every call with it was refused."""
         return self._search(key).refusal
 
     def may_become_valid(self, intent: Intent) -> bool:
-        """Whether a delayed attempt of a refused request could settle after its prerequisite.
+        """Whether a refused request could still succeed, since one that it depends on may settle.
+
+        This concerns a delayed attempt of the refused request.
 
         The prerequisite is pending, or has ended since the call began. Call this before recording
         the call's result.
@@ -183,7 +188,7 @@ class TerminalJournal:
         return list(dict.fromkeys(request for request, _ in ranked if request.type in REVERSIBLE))
 
     def _search(self, key: str) -> _KeyHistory:
-        """Return the calls, reversal state and refusal of `key`, reading archives if needed."""
+        """Look up an idempotency key's calls, reversal and refusal in the journal and archives."""
         with self._lock_and_catch_up():
             sent, is_reversed = self._calls(self._by_key, key), bool(self._reversal_results(key))
             refusal, number = self._refusal(key), self._checkpoint.archives
@@ -230,7 +235,10 @@ class TerminalJournal:
         return set(dict(self._calls(self._by_original, key)).values()).difference(_FAILED)
 
     def _with_next_stan(self, request: Request) -> Request:
-        """Return `request` with the next free STAN of its date, or raise `JournalError`."""
+        """Return a copy of the request with its date's next free sequence number (STAN).
+
+        Raises `JournalError` if none is left.
+        """
         last_stan = self._checkpoint.last_stan
         for previous in range(last_stan, last_stan + STAN_MAX):
             stan = previous % STAN_MAX + 1
@@ -239,7 +247,7 @@ class TerminalJournal:
         raise JournalError(f"{request.terminal} has used every STAN of {request.business_date}")
 
     def _begin(self, file: int, request: Request) -> Intent:
-        """Append an intent for `request` under a new call ID, and return it."""
+        """Journal that a request is about to be sent, under a new call ID; return that record."""
         now_ms = round(time.monotonic() * 1000.0, 3)
         intent = Intent(f"{request.terminal}/{uuid.uuid4()}", request.key, now_ms, now_ms, request)
         self._append(file, intent)
@@ -412,7 +420,9 @@ class TerminalJournal:
 
 
 def _enables(other: Request, request: Request) -> bool:
-    """Whether settling `other` could make `request` valid, as a capture does for a refund.
+    """Whether settling one request could make another valid, as a capture does for a refund.
+
+    `other` is the request that settles.
 
     The relation has no cycles, so two refused requests never keep each other pending.
     """

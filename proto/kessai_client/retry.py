@@ -168,7 +168,10 @@ class RetryState:
     def step(
         self, event: Event, now_ms: float, random: Callable[[], float]
     ) -> Send | WaitUntil | None:
-        """Return the next action, or None when done. `random` draws from [0, 1)."""
+        """Advance the retry state machine by one event; return a send, a wait, or None if done.
+
+        `random` draws from [0, 1).
+        """
         if self.done:
             return None
         match event:

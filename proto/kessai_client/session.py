@@ -37,7 +37,10 @@ class Session:
         self._journal = TerminalJournal(journal)
 
     def submit(self, request: Request) -> Operation[Receipt]:
-        """Send a new request under the next STAN."""
+        """Validate, number, journal and send a new payment request, and return its receipt.
+
+        It gets the next STAN.
+        """
         validate(request)
         yield from self._cluster.connect()
         return (yield from self._settle(self._journal.begin_new(request), resumed=False))

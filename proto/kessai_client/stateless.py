@@ -95,7 +95,9 @@ def resume(cluster: ClusterView, request: Request, original_is_final: bool) -> O
 
 
 def reverse(cluster: ClusterView, payment: Request, stan: int | None) -> Operation[Receipt]:
-    """Reverse a payment, by default under its own STAN.
+    """Send a reversal that undoes a payment, and return the reversal's receipt.
+
+    By default it uses the payment's own STAN.
 
     A reversal has its own message class, so the keys differ. Every process derives the same
     reversal from a stored payment, and none has to store it.

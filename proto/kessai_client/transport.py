@@ -83,7 +83,7 @@ class BasePool:
         return self._channels.pop(address, None)
 
     def _switch_tls_name(self, address: str, used_server_name: bool) -> None:
-        """Switch the TLS name expected at `address` between its own host and the server name.
+        """Toggle the certificate name expected of a node: its host, or the shared server name.
 
         Do nothing if a concurrent call has switched already.
         """
@@ -159,7 +159,7 @@ class ChannelPool(BasePool):
         self.close()
 
     def send(self, call: RecordedCall, send: Send, within_ms: float) -> AttemptResult:
-        """Make one attempt, and hedge it if it is late."""
+        """Send a request to one node, and to others too if the reply is late; return the result."""
         used_server_name = send.address in self._by_server_name
         result = self._send(call, send, within_ms)
         if result.is_name_mismatch:
@@ -260,7 +260,7 @@ class AsyncChannelPool(BasePool):
         self._discarded: list[Any] = []
 
     async def send(self, call: RecordedCall, send: Send, within_ms: float) -> AttemptResult:
-        """Make one attempt, and hedge it if it is late."""
+        """Send a request to one node, and to others too if the reply is late; return the result."""
         await self._close_discarded()
         used_server_name = send.address in self._by_server_name
         result = await self._send(call, send, within_ms)
@@ -336,7 +336,9 @@ def run_call(
     on_result: Callable[[RecordedCall], None] = lambda call: None,
     within_ms: float = math.inf,
 ) -> None:
-    """Run a call until it is done, or give up after `within_ms`. The result is `call.last`.
+    """Send a request with retries, blocking until it has a result or the time limit passes.
+
+    The limit is `within_ms`. The result is `call.last`.
 
     `on_result` is called for the final result, and before that if the policy's deadline passes.
     """

@@ -44,7 +44,10 @@ def holds_card_number(text: str) -> bool:
 
 
 def passes_luhn(digits: str) -> bool:
-    """The check digit of ISO/IEC 7812-1, annex B. `digits` are decimal digits of any script."""
+    """Whether a digit string passes the Luhn checksum that card numbers use.
+
+    See ISO/IEC 7812-1, annex B. `digits` are decimal digits of any script.
+    """
     total = 0
     for place, digit in enumerate(reversed(digits)):
         value = int(digit)
@@ -291,7 +294,7 @@ def _check_key_fields(
 
 
 def _is_valid_receipt_key(key: str, latest_date: int) -> bool:
-    """Whether `key` can name an earlier purchase: well-formed and dated by `latest_date`."""
+    """Whether a purchase's idempotency key is well-formed and not dated after a given day."""
     purchased = business_date_of(key)
     return bool(_KEY(key)) and _is_date(purchased) and purchased <= latest_date
 

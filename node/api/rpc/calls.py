@@ -127,6 +127,7 @@ class UnaryCall:
         return self._metadata
 
     def set_trailing_metadata(self, trailers: Metadata) -> None:
+        """Set the trailers to send with this RPC's final status."""
         self._trailers = trailers
 
     def auth_context(self) -> dict[str, list[bytes]]:

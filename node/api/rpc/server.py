@@ -79,6 +79,7 @@ class RpcServer(grpc.aio.Server):
         self._stopped = asyncio.Event()
 
     def add_generic_rpc_handlers(self, generic_rpc_handlers: Any) -> None:
+        """Register gRPC service handlers with this server."""
         self._services.extend(generic_rpc_handlers)
 
     def add_insecure_port(self, address: str) -> int:
@@ -121,6 +122,7 @@ class RpcServer(grpc.aio.Server):
         return not self._stopped.is_set()
 
     def _bind_port(self, address: str, credentials: Any) -> int:
+        """Bind an address for gRPC and return its port number. Raises `RuntimeError`."""
         port: int = self._core.add_http2_port(address.encode(), credentials)
         if not port:
             raise RuntimeError(f"cannot bind {address}")

@@ -50,7 +50,7 @@ class ConnectionThrottle:
         return len(self._held)
 
     def record_rejection(self, call: Any) -> None:
-        """Count a rejected call, and hold it if its connection is flooding the node."""
+        """Count a rejected RPC, and keep it open to slow its connection if that floods the node."""
         peer = call.peer()
         if (
             peer in self._flooding
