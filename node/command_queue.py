@@ -95,6 +95,7 @@ class CommandQueue(ABC):
         self._batching_scheduled = False
         self._last_was_control = False
         self.on_batch: Callable[[int], None] = lambda commands: None
+        self.on_answers: Callable[[Sequence[Pending], Sequence[Answer]], None] = lambda *_: None
 
     def __len__(self) -> int:
         return len(self._by_key)
@@ -225,6 +226,7 @@ class CommandQueue(ABC):
         for pending, answer in zip(batch.pending, answers, strict=True):
             self._forget(pending)
             pending.resolve(answer)
+        self.on_answers(batch.pending, answers)
 
     def _fail(self, batch: Batch, error: Callable[[], EngineError]) -> None:
         """Fail every command of a batch with a new instance of `error`."""

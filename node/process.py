@@ -15,6 +15,7 @@ from pathlib import Path
 
 import grpc.aio
 
+from coordinator.certificate_changes import log_certificate_changes
 from coordinator.clocks import steady_ms, wall_ms
 from coordinator.configuration import ReplicaId
 from coordinator.election_messages import ConfigurationSeen, ElectionEvent
@@ -36,6 +37,7 @@ from node.api.server import ListenError
 from node.certificate_expiry import ExpiryMonitor
 from node.cpu_pressure import CpuPacer
 from node.driver import Progress
+from node.first_payment import FirstPaymentReporter
 from node.host_monitor import HostMonitor
 from node.ledger.commands import newest_format
 from node.metrics import DiskMetrics, Metrics
@@ -94,6 +96,7 @@ class Node:
         self._store = store
         self._recovered = recovered
         self._log = StructuredLog("node", settings.node)
+        self._first_payment = FirstPaymentReporter(self._log.write)
         self._expiry = ExpiryMonitor(tls) if tls else None
         self._host = HostMonitor(settings, settings_file)
         self._damage = ""
@@ -152,6 +155,7 @@ class Node:
         engine.batcher.on_batch = metrics.record_batch
         engine.on_serving = metrics.record_takeover
         engine.waits = metrics.latency_bucket_counts
+        engine.batcher.on_answers = self._first_payment.observe_commit
         stages = None
         if settings.limits.stage_timing:
             stages = StageRecorder(settings.node, metrics.stages)
@@ -225,9 +229,11 @@ class Node:
             following = asyncio.create_task(self._follow_moved_peers())
             rebuilding = asyncio.create_task(self._rebuild_when_damaged())
             monitoring = asyncio.create_task(self._host.run())
+            watching = asyncio.create_task(log_certificate_changes(self._tls, self._log.write))
             try:
                 await self._wait_for_stop(session)
             finally:
+                watching.cancel()
                 monitoring.cancel()
                 rebuilding.cancel()
                 following.cancel()
@@ -332,6 +338,7 @@ class Node:
     def _on_event(self, event: Event) -> None:
         """Log a replica event, record important ones in etcd, and react to a halt."""
         self._log.write(event.kind, event.detail, event.facts)
+        self._first_payment.observe_event(event.kind)
         if event.kind in RECORDED:
             state = self._driver.replica.state
             self._session.record(event.kind, event.detail, state.promised, state.commit)

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import uvloop
 
+from coordinator.certificate_changes import log_certificate_changes
 from coordinator.clocks import new_event_stamp, wall_ms
 from coordinator.etcd import EtcdClient
 from coordinator.etcd_credentials import EtcdCredentials
@@ -63,9 +64,10 @@ async def _run(settings: CoordinatorSettings, tls: Credentials | None) -> int:
         settings, etcd, recorder, log.write, lambda at: GrpcProbeChannel(at, tls), new_event_stamp
     )
     stop_signal = asyncio.ensure_future(stopping.wait())
+    certificates = log_certificate_changes(tls, log.write)
     work = [
         asyncio.ensure_future(each)
-        for each in (etcd.run_health_checks(), recorder.run(), monitor.run())
+        for each in (etcd.run_health_checks(), recorder.run(), monitor.run(), certificates)
     ]
     started = (
         f"in {settings.place}, {settings.switching.mode}, monitoring {len(settings.nodes)} nodes"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import socket
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
@@ -17,13 +18,21 @@ _CLOCK_SAMPLES: Final = 3
 
 def clock_offset_ms(ssh: Ssh, host: Host) -> int:
     """Measures the host's wall clock minus ours, to within one SSH round trip."""
+    return measure_clock(lambda: float(ssh.run(host, ["date", "+%s.%N"]).split()[-1]))[0]
+
+
+def measure_clock(read_s: Callable[[], float], samples: int = _CLOCK_SAMPLES) -> tuple[int, int]:
+    """Returns a remote clock's offset from ours and its largest possible error, in milliseconds.
+
+    `read_s` requests the remote clock's Unix time.
+    """
     lowest, highest = -math.inf, math.inf
-    for _ in range(_CLOCK_SAMPLES):
+    for _ in range(samples):
         sent = time.time()
-        theirs = float(ssh.run(host, ["date", "+%s.%N"]).split()[-1])
+        theirs = read_s()
         lowest, highest = max(lowest, theirs - time.time()), min(highest, theirs - sent)
     # The possible offset nearest to zero: NTP is more accurate than this measurement.
-    return round(1000 * max(lowest, min(0.0, highest)))
+    return round(1000 * max(lowest, min(0.0, highest))), math.ceil(1000 * abs(highest - lowest))
 
 
 def ip_addresses(ssh: Ssh, topology: Topology, host: Host) -> list[str]:

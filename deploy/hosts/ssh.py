@@ -85,7 +85,7 @@ class Ssh:
             raise HostUnreachable(f"{host.name}: no response within {TIMEOUT_S:.0f} s") from None
         if done.returncode:
             stderr = done.stderr.decode(errors="replace").strip()
-            error = _error_for_failed_command(host, done.returncode, stderr)
+            error = error_for_failed_command(host, done.returncode, stderr)
             if isinstance(error, HostUnreachable) and any(each in stderr for each in _NO_GREETING):
                 error = HostUnreachable(f"{error}{self._advise_on_jump_host(host)}")
             raise error
@@ -141,7 +141,7 @@ def by_machine(machine_ids: dict[Host, str]) -> dict[str, Host]:
     return found
 
 
-def _error_for_failed_command(host: Host, status: int, stderr: str) -> ClusterError:
+def error_for_failed_command(host: Host, status: int, stderr: str) -> ClusterError:
     """Builds the exception for a failed SSH command from its exit status and stderr."""
     reason = stderr.splitlines()[-1].rstrip(".") if stderr else f"exit status {status}"
     reason += next((f": {advice}" for text, advice in _ADVICE.items() if text in stderr), "")

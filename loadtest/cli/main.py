@@ -51,6 +51,12 @@ SECTIONS: Final = {
             "プロセスのログを表示します。",
         ),
         Entry(
+            "incident",
+            "loadtest.cli.incident",
+            "Collect logs and events into one timeline.",
+            "障害時のログを 1 つのタイムラインに集めます。",
+        ),
+        Entry(
             "console",
             "loadtest.cli.console",
             "Serve the live web console.",

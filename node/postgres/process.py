@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from coordinator.certificate_changes import log_certificate_changes
 from coordinator.clocks import wall_ms
 from coordinator.etcd import EtcdClient
 from coordinator.event_log import EventRecorder
@@ -25,6 +26,7 @@ from node.api.access import Access
 from node.api.errors import REASONS
 from node.api.server import ListenError
 from node.certificate_expiry import ExpiryMonitor
+from node.first_payment import FirstPaymentReporter
 from node.host_monitor import HostMonitor
 from node.metrics import Metrics
 from node.postgres.errors import DatabaseError
@@ -57,6 +59,7 @@ class PostgresNode:
         self._tls = tls
         self._keys = Keys(settings.cluster)
         self._log = StructuredLog("node", settings.node)
+        self._first_payment = FirstPaymentReporter(self._log.write)
         self._cleanup = AsyncExitStack()
         self._tasks: list[asyncio.Task[object]] = []
         self._recorder: EventRecorder | None = None
@@ -96,6 +99,7 @@ class PostgresNode:
         )
         engine.committer.on_batch = metrics.record_batch
         engine.waits = metrics.latency_bucket_counts
+        engine.committer.on_answers = self._first_payment.observe_commit
         if settings.limits.stage_timing:
             engine.stages = StageRecorder(settings.node, metrics.stages)
         engine.extend_status = self._extend_status
@@ -113,6 +117,7 @@ class PostgresNode:
         http.serve(metrics, engine.status, settings.addresses_to_bind(settings.metrics)[0], tls)
         self._spawn(report_overload(engine.admission, self._log_event))
         self._spawn(self._publish_liveness())
+        self._spawn(log_certificate_changes(tls, self._log.write))
         self._log.write("started", "PostgreSQL engine")
 
     def _extend_status(self, status: NodeStatus) -> None:
@@ -146,6 +151,7 @@ class PostgresNode:
     def _log_event(self, kind: str, detail: str) -> None:
         """Write an event to the node's log and, once connected, to the event log in etcd."""
         self._log.write(kind, detail)
+        self._first_payment.observe_event(kind)
         if self._recorder is not None:
             self._recorder.record(kind, detail)
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from deploy.hosts.agent import firewall
+from deploy.hosts.agent.fault_log import run_and_log
 from deploy.hosts.agent.system import (
     BIN,
     CONFIG,
@@ -46,7 +47,7 @@ def main() -> None:
     network.add_argument("seconds", type=int)
     add_action("repair", help="end some or all faults").add_argument("names", nargs="*")
     add_action("dropped", help="show which drop rules have matched")
-    print_result(lambda: _dispatch(parser.parse_args()))
+    print_result(lambda: run_and_log(_dispatch, parser.parse_args()))
 
 
 def _dispatch(arguments: argparse.Namespace) -> object:

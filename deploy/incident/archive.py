@@ -1,0 +1,113 @@
+"""Writes an incident as a tar archive, with its HTML timeline inside and beside it."""
+
+from __future__ import annotations
+
+import io
+import os
+import tarfile
+import tempfile
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from importlib import metadata
+from pathlib import Path
+from typing import IO, Any, Final
+
+import msgspec
+
+from deploy.incident.model import Entry, Gap, Incident
+from deploy.incident.page import format_time
+from deploy.incident.redaction import Redactor
+from deploy.incident.scan import scan_file
+from deploy.incident.timeline import find_recoveries
+
+FORMAT: Final = 1
+SUFFIX: Final = ".tar.gz"
+PAGE: Final = "timeline.html"
+SUMMARY: Final = "incident.json"
+
+
+def page_beside(archive: Path) -> Path:
+    """Returns the path of the HTML timeline that is written next to an archive."""
+    return archive.with_name(f"{archive.name.removesuffix(SUFFIX)}.html")
+
+
+def summarise(incident: Incident) -> dict[str, Any]:
+    """Builds the archive's `incident.json`: the range, hosts, gaps and recoveries."""
+    return {
+        "format": FORMAT,
+        "kessai": metadata.version("kessai"),
+        "cluster": incident.cluster,
+        "since_ms": incident.since_ms,
+        "until_ms": incident.until_ms,
+        "collected_ms": incident.collected_ms,
+        "entries": len(incident.entries),
+        "hosts": incident.hosts,
+        "gaps": incident.gaps,
+        "recoveries": [each.steps for each in find_recoveries(incident.entries)],
+    }
+
+
+def write_archive(
+    incident: Incident, archive: Path, render: Callable[[Incident], str], redactor: Redactor
+) -> Incident:
+    """Writes the archive and its page, each completely or not at all. Raises `OSError`.
+
+    Every file is scanned first. One that still has a secret is left out, and the returned incident
+    has a gap for it.
+    """
+    incident = replace(incident, gaps=list(incident.gaps))
+    folder = archive.name.removesuffix(SUFFIX)
+
+    def add_if_clean(name: str, content: bytes) -> bool:
+        """Adds a file to the archive, or a gap if it has a secret. Returns whether it was added."""
+        if findings := scan_file(name, io.BytesIO(content), redactor):
+            why = f"left out, because line {findings[0].line} may have a {findings[0].kind}"
+            incident.gaps.append(Gap("archive", name, why))
+            return False
+        member = tarfile.TarInfo(f"{folder}/{name}")
+        member.size, member.mode, member.mtime = len(content), 0o600, incident.collected_ms // 1000
+        tar.addfile(member, io.BytesIO(content))
+        return True
+
+    with _replacing(archive) as file, tarfile.open(fileobj=file, mode="w:gz") as tar:
+        for name, content in _encode_files(incident):
+            add_if_clean(name, content)
+        page = render(incident).encode()
+        if not add_if_clean(PAGE, page):
+            page = b"<p>The timeline was left out, because it may have a secret.</p>\n"
+        add_if_clean(SUMMARY, _encode_json(summarise(incident)))
+        with _replacing(page_beside(archive)) as beside:
+            beside.write(page)
+    return incident
+
+
+@contextmanager
+def _replacing(path: Path) -> Iterator[IO[bytes]]:
+    """Yields a temporary file that only its owner can read, and renames it to `path` if done."""
+    descriptor, temporary = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
+    try:
+        with os.fdopen(descriptor, "wb") as file:
+            yield file
+        os.replace(temporary, path)
+    finally:
+        Path(temporary).unlink(missing_ok=True)
+
+
+def _encode_files(incident: Incident) -> Iterator[tuple[str, bytes]]:
+    """Yields the name and content of each file but the summary and the page."""
+    yield "timeline.ndjson", msgspec.json.Encoder().encode_lines(incident.entries)
+    logs: dict[str, list[Entry]] = defaultdict(list)
+    for entry in incident.entries:
+        if entry.origin not in ("etcd", "file", "inferred"):
+            logs[f"logs/{entry.host}/{entry.process}.log"].append(entry)
+    for name, entries in sorted(logs.items()):
+        lines = (f"{format_time(e.at_ms)}\t[{e.event}]\t{e.message}\n" for e in entries)
+        yield name, "".join(lines).encode()
+    for name, content in sorted(incident.files.items()):
+        yield name, content.encode() if isinstance(content, str) else _encode_json(content)
+
+
+def _encode_json(document: object) -> bytes:
+    return msgspec.json.format(msgspec.json.encode(document), indent=2) + b"\n"

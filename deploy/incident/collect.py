@@ -1,0 +1,184 @@
+"""Runs an incident's sources in parallel under one deadline, and redacts what they return."""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import closing, suppress
+from copy import copy
+from dataclasses import fields
+from functools import partial
+from pathlib import Path
+from threading import Thread
+from typing import Any, Final
+from urllib.parse import unquote
+
+import msgspec
+
+from coordinator.clocks import wall_ms
+from coordinator.settings import dump
+from deploy.clusters.cluster_status import ClusterStatus
+from deploy.hosts.ssh import Ssh
+from deploy.incident import live, timeline
+from deploy.incident.hosts import read_host
+from deploy.incident.known_secrets import secrets_in_file, secrets_in_variables
+from deploy.incident.local import local_processes, read_local
+from deploy.incident.model import LOCAL_HOST, Collected, Entry, Gap, HostSummary, Incident, Request
+from deploy.incident.redaction import Redactor
+from deploy.topology import Topology
+
+Source = Callable[[Collected], None]
+"""Adds what it reads to a collection. Any exception becomes a gap."""
+
+_GRACE_S: Final = 2.0  # for a source to notice the deadline and report it
+_MAX_TIME_MS: Final = 2**44
+_CONTROL_CHARACTERS: Final = re.compile(
+    "[\x00-\x1f\x7f-\x9f\u2028\u2029\u202a-\u202e\u2066-\u2069\ud800-\udfff]"
+)
+_SECRET_VARIABLE: Final = re.compile(r"(KESSAI_|AWS_|PG)\w*(PASSWORD|KEY|KEY_ID|TOKEN|SECRET)")
+_PASSFILE: Final = re.compile(r"passfile\s*=\s*(?:'([^']*)'|([^\s&]+))")
+
+
+def processes_by_host(topology: Topology) -> dict[str, tuple[str, ...]]:
+    """Returns the processes that have logs, by host. A local cluster has one host."""
+    hosts = {host.name: host.processes for host in topology.hosts}
+    return hosts or {LOCAL_HOST: tuple(local_processes(topology))}
+
+
+def public_names(topology: Topology) -> list[str]:
+    """Returns the names and addresses of a cluster, without which its logs could not be read."""
+    hosts = [each for host in topology.hosts for each in (host.name, host.ssh, *host.processes)]
+    addresses = [*topology.terminal_endpoints.values(), *topology.etcd_endpoints]
+    return [topology.cluster, *topology.places(), *topology.programs, *hosts, *addresses]
+
+
+def configured_secrets(topology: Topology) -> Iterator[str]:
+    """Yields the secrets that this machine has for a cluster, from its files and environment."""
+    services = (service for host in topology.hosts for service in host.services)
+    paths = [path for each in services for path in each.files if path.endswith(".env")]
+    paths += [unquote(a or b) for a, b in _PASSFILE.findall(topology.database_dsn)]
+    if topology.external_etcd:
+        paths.append(topology.external_etcd.password_file)
+    for path in filter(None, paths):
+        with suppress(OSError):  # a host removes its own secrets in any case
+            yield from secrets_in_file(Path(path))
+    names = filter(_SECRET_VARIABLE.fullmatch, os.environ)
+    yield from secrets_in_variables((name, os.environ[name]) for name in names)
+
+
+def collect(
+    topology: Topology,
+    root: Path,
+    request: Request,
+    redactor: Redactor,
+    encode_status: Callable[[ClusterStatus], bytes],
+    more_sources: Mapping[tuple[str, str], Source],
+) -> Incident:
+    """Collects a time range from a cluster whose state directory is `root`.
+
+    A source is keyed by where it reads and what. One that fails or hangs becomes a gap.
+    """
+    sources = dict(more_sources)
+    with closing(Ssh(topology.ssh_config)) as ssh:
+        for host in topology.hosts:
+            read = partial(read_host, ssh, topology.cluster, host, request)
+            sources[host.name, "logs and settings"] = read
+        if not topology.hosts:
+            sources[LOCAL_HOST, "logs and settings"] = partial(read_local, topology, root, request)
+        sources["cluster", "status"] = partial(live.read_status, topology, encode_status)
+        if topology.etcd_endpoints:
+            sources["etcd", "events"] = partial(live.read_events, topology, request)
+        addresses = {node.name: node.metrics for node in topology.nodes}
+        for name, address in (addresses | {m.name: m.client for m in topology.etcd}).items():
+            sources[name, "metrics"] = partial(live.read_metrics, topology, name, address)
+        collected = run_sources(sources, request)
+    collected.files["topology.json"] = msgspec.json.decode(dump(topology))
+    return assemble(topology, request, collected, redactor)
+
+
+def run_sources(sources: Mapping[tuple[str, str], Source], request: Request) -> Collected:
+    """Runs all sources in parallel, and returns what they have read by the deadline."""
+    collected = Collected()
+
+    def run(where: str, what: str) -> None:
+        """Runs one source, and records its failure as a gap."""
+        try:
+            sources[where, what](collected)
+        except Exception as problem:  # one broken source must not cost the others' evidence
+            why = str(problem).removeprefix(f"{where}: ") or type(problem).__name__
+            collected.gaps.append(Gap(where, what, why))
+
+    # Daemon threads, because a read from a hung disk cannot be interrupted.
+    threads = {key: Thread(target=run, args=key, daemon=True) for key in sources}
+    try:
+        for thread in threads.values():
+            thread.start()
+        for thread in threads.values():
+            thread.join(request.remaining_s)
+    finally:
+        request.cancelled.set()
+        grace_ends = time.monotonic() + _GRACE_S
+        for thread in filter(Thread.is_alive, threads.values()):
+            thread.join(max(0.0, grace_ends - time.monotonic()))
+    hung = [key for key, thread in threads.items() if thread.is_alive()]
+    # A copy, because a hung source may still wake up.
+    result = Collected(*(copy(getattr(collected, each.name)) for each in fields(collected)))
+    result.gaps += [Gap(*key, "no complete response before --timeout") for key in hung]
+    return result
+
+
+def assemble(
+    topology: Topology, request: Request, collected: Collected, redactor: Redactor
+) -> Incident:
+    """Merges what the sources have read into one timeline, and removes the secrets."""
+
+    def clean(text: str) -> str:
+        """Makes text one printable line without secrets."""
+        return redactor.redact(_CONTROL_CHARACTERS.sub(" ", redactor.redact(text)))
+
+    def clean_entries(entries: Iterable[Entry]) -> Iterator[Entry]:
+        """Yields the entries of the time range, with their text cleaned."""
+        for each in entries:
+            if request.since_ms <= each.at_ms <= request.until_ms:
+                yield msgspec.structs.replace(
+                    each,
+                    process=clean(each.process),
+                    event=clean(each.event),
+                    message=clean(each.message),
+                    logged_ms=min(max(0, each.logged_ms), _MAX_TIME_MS),
+                )
+
+    hosts = processes_by_host(topology)
+    host_of = {name: host for host, names in hosts.items() for name in names}
+    events = live.collected_events(collected)
+    merged = timeline.merge(collected.entries, events, host_of, collected.clocks)
+    summaries = [
+        HostSummary(
+            host,
+            tuple(place for place in topology.places() if set(topology.at(place)) & set(names)),
+            names,
+            collected.clocks.get(host),
+            redactor.redact_document(collected.facts.get(host, {})),
+        )
+        for host, names in hosts.items()
+    ]
+    gaps = [Gap(gap.source, clean(gap.what), clean(gap.why)) for gap in collected.gaps]
+    return Incident(
+        topology.cluster,
+        request.since_ms,
+        request.until_ms,
+        wall_ms(),
+        summaries,
+        list(clean_entries(merged)),
+        sorted(gaps, key=lambda gap: (gap.source not in hosts, gap.source, gap.what)),
+        {path: _redact_file(content, redactor) for path, content in collected.files.items()},
+    )
+
+
+def _redact_file(content: Any, redactor: Redactor) -> Any:
+    """Redacts a text file line by line, or a JSON document field by field."""
+    if isinstance(content, str):
+        return "\n".join(map(redactor.redact, content.split("\n")))
+    return redactor.redact_document(content)

@@ -1,0 +1,218 @@
+"""Reads a host's versions, settings and system log for an incident. Runs there, as root.
+
+It changes nothing. On standard input it gets `clock` lines, which it answers with its time, and
+then one JSON request. It prints one JSON record per line, with the host's own secrets removed.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from types import FrameType
+from typing import Any, Final
+
+from deploy.incident.known_secrets import KnownSecrets, secrets_in_file
+from deploy.incident.log_buffer import Line, LogBuffer
+
+CONFIG = Path("/etc/kessai")
+SYSTEM: Final = "system"
+"""The process name of the lines about a host as a whole."""
+
+SETTINGS_FILES: Final = ("settings.json", "etcd.env", ".command")
+CERTIFICATE_FILES: Final = ("certificate.pem", "cluster-ca.pem", "shops-ca.pem")
+MAX_FILE_BYTES: Final = 2**18
+
+_SECRET_FILES: Final = ("*/environment", "*/.environment", "*/*/passfile", "*/etcd/password_file")
+_CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
+_UNIT: Final = re.compile(r"kessai-[a-z]+@([a-z][a-z0-9-]*)\.service")
+_HOST_MESSAGES: Final = {  # by systemd's MESSAGE_ID
+    "b07a249cd024414a82dd00cd181378ff": "boot",
+    "98268866d1d54a499c4e98921d93bc40": "shutdown",
+}
+_FIELDS: Final = "MESSAGE,MESSAGE_ID,UNIT,SYSLOG_IDENTIFIER,_SYSTEMD_UNIT,_PID,_TRANSPORT"
+_CLOCK_STEP_MS: Final = 500
+_STEP_MARGIN_S: Final = 3600  # lines stamped by a clock that was this wrong are still found
+_MAX_RECORD_BYTES: Final = 2**20
+
+
+class _OutOfTime(Exception):
+    """The request's time limit has passed."""
+
+
+def main() -> None:
+    """Answers clock requests, then the request for the host's records."""
+    while (line := sys.stdin.readline()) == "clock\n":
+        _send("clock", time_s=time.time())
+    request = json.loads(line)
+    signal.signal(signal.SIGALRM, lambda *_: sys.exit(f"reading {CONFIG} timed out"))
+    signal.alarm(math.ceil(request["timeout_s"]))
+    manifest = json.loads((CONFIG / "host.json").read_text())
+    if manifest["cluster"] != request["cluster"]:
+        sys.exit(f"this host belongs to cluster {manifest['cluster']}, not {request['cluster']}")
+    paths = (path for pattern in _SECRET_FILES for path in CONFIG.glob(pattern))
+    known = KnownSecrets(value for path in paths for value in secrets_in_file(path))
+    logs: dict[str, LogBuffer] = defaultdict(
+        lambda: LogBuffer(request["bytes_per_log"], request["key_events"])
+    )
+    signal.signal(signal.SIGALRM, _raise_out_of_time)
+    try:
+        for name in manifest["kinds"]:
+            _send_files(name, known)
+        units = [f"kessai-{kind}@{name}.service" for name, kind in manifest["kinds"].items()]
+        try:
+            _read_system_log(units, request["since_ms"], request["until_ms"], logs)
+        except OSError as problem:
+            _send("gap", what="logs", why=str(problem))
+        _send("facts", facts=_read_facts(units))
+        signal.alarm(0)
+    except _OutOfTime:
+        _send("gap", what="some logs or versions", why="the host did not read them in time")
+    for name, log in logs.items():
+        for each in log.lines():
+            _send("line", process=name, line=each._replace(text=known.redact(each.text)))
+        if log.omitted:
+            _send("omitted", process=name, count=log.omitted)
+    _send("end")
+
+
+def _raise_out_of_time(number: int, frame: FrameType | None) -> None:
+    raise _OutOfTime
+
+
+def _send(record: str, **fields: object) -> None:
+    """Prints one record for the operator's machine."""
+    print(json.dumps({"record": record, **fields}), flush=record != "line")
+
+
+def _send_files(process: str, known: KnownSecrets) -> None:
+    """Sends a process's settings and the public part of its certificates."""
+    folder = CONFIG / process
+    paths = [folder / name for name in SETTINGS_FILES]
+    paths += [path for name in CERTIFICATE_FILES for path in folder.glob(f"certificates/**/{name}")]
+    for path in filter(Path.is_file, paths):
+        text, changed_ms = read_public_file(path)
+        text = text if path.name in CERTIFICATE_FILES else known.redact(text)
+        name = str(path.relative_to(folder))
+        _send("file", process=process, name=name, text=text, changed_ms=changed_ms)
+
+
+def read_public_file(path: Path) -> tuple[str, int]:
+    """Returns a settings file's text, or a PEM file's certificates without its key.
+
+    Also returns the time of its last change, in Unix milliseconds. Raises `OSError`.
+    """
+    with path.open("rb") as file:
+        text = file.read(MAX_FILE_BYTES).decode(errors="replace")
+    if path.name in CERTIFICATE_FILES:
+        text = "\n".join(_CERTIFICATE.findall(text))
+    return text, path.stat().st_mtime_ns // 1_000_000
+
+
+def _read_facts(units: list[str]) -> dict[str, Any]:
+    """Reads the package version, kernel, load, free space and the state of each unit."""
+    facts: dict[str, Any] = {
+        "package": _output_of("dpkg-query", "--show", "--showformat=${Version}", "kessai"),
+        "kernel": os.uname().release,
+        "load": os.getloadavg(),
+        "units": {},
+    }
+    with suppress(OSError):
+        disk = shutil.disk_usage("/var/lib/kessai")
+        facts["disk"] = {"total_bytes": disk.total, "free_bytes": disk.free}
+    for unit in units:
+        shown = _output_of("systemctl", "show", "-pActiveState,SubState,NRestarts", unit)
+        facts["units"][unit] = dict(line.split("=", 1) for line in shown.splitlines())
+    return facts
+
+
+def _output_of(*command: str) -> str:
+    """Runs a program and returns its output, which is empty if it is missing."""
+    try:
+        return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
+    except OSError:
+        return ""
+
+
+def _read_system_log(
+    units: list[str], since_ms: int, until_ms: int, logs: dict[str, LogBuffer]
+) -> None:
+    """Adds the lines of the time range to `logs`, by process.
+
+    A line of the current boot is placed by the monotonic clock, so that setting the wall clock
+    since does not move it.
+    """
+    boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip().replace("-", "")
+    booted_ms = (time.time() - time.monotonic()) * 1000
+    last_step_ms = 0.0
+    for record in _run_journalctl(units, since_ms // 1000, until_ms // 1000):
+        at_ms = stamped_ms = int(record["__REALTIME_TIMESTAMP"]) // 1000
+        if record.get("_BOOT_ID") == boot:
+            step_ms = booted_ms + int(record["__MONOTONIC_TIMESTAMP"]) / 1000 - stamped_ms
+            step_ms = step_ms if abs(step_ms) >= _CLOCK_STEP_MS else 0.0
+            at_ms += round(step_ms)
+            moved_ms, last_step_ms = last_step_ms - step_ms, step_ms
+            # The first line only shows how the clock differed then, not that it was set.
+            if abs(moved_ms) >= _CLOCK_STEP_MS and logs and since_ms <= at_ms <= until_ms:
+                text = f"the host's clock was set by {moved_ms / 1000:+.1f} s before this time"
+                logs[SYSTEM].add(Line(at_ms, stamped_ms, "clock", text))
+        if since_ms <= at_ms <= until_ms:
+            process, origin = _attribute(record)
+            logs[process].add(Line(at_ms, stamped_ms, origin, _message_of(record)))
+
+
+def _run_journalctl(units: list[str], since_s: int, until_s: int) -> Iterator[dict[str, Any]]:
+    """Yields the system log's records about Kessai's units, faults, boots and the kernel."""
+    former = _output_of("journalctl", "--quiet", "--field=_SYSTEMD_UNIT").split()
+    units = sorted({*units, *filter(_UNIT.fullmatch, former)})
+    alternatives = [
+        ["SYSLOG_IDENTIFIER=kessai.fault", "_UID=0"],
+        ["_TRANSPORT=kernel", *(f"PRIORITY={level}" for level in range(5))],
+        ["_UID=0", *(f"MESSAGE_ID={each}" for each in _HOST_MESSAGES)],
+        *([f"_SYSTEMD_UNIT={unit}"] for unit in units),
+        *(["_PID=1", f"UNIT={unit}"] for unit in units),
+    ]
+    command = ["journalctl", "--quiet", "--all", "--output=json", f"--output-fields={_FIELDS}"]
+    command += [f"--since=@{max(0, since_s - _STEP_MARGIN_S)}"]
+    command += [f"--until=@{until_s + _STEP_MARGIN_S}"]
+    command += [word for each in alternatives for word in ("+", *each)][1:]
+    process = subprocess.Popen(command, stdout=subprocess.PIPE)
+    assert process.stdout is not None
+    try:
+        while line := process.stdout.readline(_MAX_RECORD_BYTES):
+            with suppress(ValueError):  # a piece of an oversized record
+                if isinstance(record := json.loads(line), dict):
+                    yield record
+        if process.wait():
+            raise OSError(f"journalctl exited with status {process.returncode}")
+    finally:
+        process.kill()
+
+
+def _attribute(record: dict[str, Any]) -> tuple[str, str]:
+    """Returns the process that a system log record is about, and what wrote the record."""
+    if unit := _UNIT.fullmatch(str(record.get("_SYSTEMD_UNIT"))):
+        return unit[1], "process"
+    if unit := _UNIT.fullmatch(str(record.get("UNIT"))):
+        return unit[1], "systemd"
+    if record.get("SYSLOG_IDENTIFIER") == "kessai.fault":
+        return SYSTEM, "drill"
+    return SYSTEM, _HOST_MESSAGES.get(str(record.get("MESSAGE_ID")), "kernel")
+
+
+def _message_of(record: dict[str, Any]) -> str:
+    """Returns a record's text. journalctl prints one that is not plain UTF-8 as a list of bytes."""
+    message = record.get("MESSAGE") or ""
+    with suppress(TypeError, ValueError):
+        return bytes(message).decode(errors="replace") if isinstance(message, list) else message
+    return str(message)

@@ -1,0 +1,70 @@
+"""Reads the status, events and metrics of a cluster from its running processes."""
+
+from __future__ import annotations
+
+import http.client
+from collections.abc import Callable
+from contextlib import closing
+from typing import Final
+
+import msgspec
+
+from coordinator import event_log
+from coordinator.records import EventRecord
+from deploy.clusters import ClusterError
+from deploy.clusters.cluster_status import ClusterStatus, fetch_status, with_etcd
+from deploy.incident.model import Collected, Gap, Request
+from deploy.topology import Topology
+
+STATUS: Final = "status.json"
+EVENTS: Final = "events.json"
+
+_TIMEOUT_S: Final = 5.0
+_MAX_METRICS_BYTES: Final = 2**20
+
+
+def read_status(
+    topology: Topology, encode: Callable[[ClusterStatus], bytes], collected: Collected
+) -> None:
+    """Adds the cluster's status as `encode` formats it, and a gap for each silent node."""
+    status = fetch_status(topology, _TIMEOUT_S)
+    collected.files[STATUS] = msgspec.json.decode(encode(status))
+    for name, node in status.statuses.items():
+        if node is None:
+            collected.gaps.append(Gap(name, "status", "no response"))
+
+
+def read_events(topology: Topology, request: Request, collected: Collected) -> None:
+    """Adds all events that etcd has. Raises `EtcdRequestError`."""
+    events = with_etcd(topology, lambda etcd: event_log.events(etcd, topology.cluster))
+    collected.files[EVENTS] = msgspec.to_builtins(events)
+    if len(events) >= event_log.EVENTS_KEPT and events[0].at_ms > request.since_ms:
+        why = f"etcd keeps only the newest {event_log.EVENTS_KEPT}"
+        collected.gaps.append(Gap("etcd", "the oldest events of the range", why))
+
+
+def collected_events(collected: Collected) -> list[EventRecord]:
+    """Returns the events that `read_events` added; none if etcd was unavailable."""
+    return msgspec.convert(collected.files.get(EVENTS, []), list[EventRecord])
+
+
+def read_metrics(topology: Topology, name: str, address: str, collected: Collected) -> None:
+    """Adds one scrape of a node or etcd member. Raises `ClusterError` or `OSError`."""
+    tls = topology.credentials()
+    connection = (
+        http.client.HTTPSConnection(address, timeout=_TIMEOUT_S, context=tls.to_connect())
+        if tls
+        else http.client.HTTPConnection(address, timeout=_TIMEOUT_S)
+    )
+    try:
+        with closing(connection):
+            connection.request("GET", "/metrics")
+            response = connection.getresponse()
+            body = response.read(_MAX_METRICS_BYTES + 1)
+    except http.client.HTTPException as problem:
+        raise ClusterError(f"{address}: {problem!r}") from problem
+    if response.status != http.HTTPStatus.OK:
+        raise ClusterError(f"{address}: HTTP status {response.status}")
+    if len(body) > _MAX_METRICS_BYTES:
+        raise ClusterError(f"{address}: more than {_MAX_METRICS_BYTES} bytes")
+    collected.files[f"metrics/{name}.prom"] = body.decode(errors="replace")

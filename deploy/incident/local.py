@@ -1,0 +1,114 @@
+"""Reads the logs, settings and certificates of a local cluster from its state directory."""
+
+from __future__ import annotations
+
+import os
+import platform
+import re
+import shutil
+from collections.abc import Iterator
+from contextlib import suppress
+from importlib import metadata
+from pathlib import Path
+from typing import Final
+
+from deploy.clusters import ClusterError
+from deploy.incident.host_reader import CERTIFICATE_FILES, read_public_file
+from deploy.incident.log_buffer import MAX_LINE_CHARACTERS, Line, LogBuffer
+from deploy.incident.log_lines import KEY_EVENTS, parse_line, parse_time_ms
+from deploy.incident.model import LOCAL_HOST, Clock, Collected, Entry, Gap, Kind, Request
+from deploy.incident.process_files import add_file, add_omission
+from deploy.local.folder import Folder
+from deploy.local.program import Program
+from deploy.topology import Topology
+
+_MAX_LINE_BYTES: Final = 4 * MAX_LINE_CHARACTERS + 4
+
+
+def local_processes(topology: Topology) -> list[str]:
+    """Returns the names of a local cluster's logs: its programs and database servers."""
+    databases = [f"{each.name}.db" for each in topology.database_servers]
+    return [*topology.programs, *databases]
+
+
+def read_local(topology: Topology, root: Path, request: Request, collected: Collected) -> None:
+    """Adds what the state directory `root` has to `collected`. Raises `ClusterError`."""
+    if not (root / "log").is_dir() or Folder(root).is_compose_twin(topology):
+        raise ClusterError("`kessai up` did not start this cluster here, and it has no [[hosts]]")
+    collected.clocks[LOCAL_HOST] = Clock(0, 0)
+    disk = shutil.disk_usage(root)
+    collected.facts[LOCAL_HOST] = {
+        "package": metadata.version("kessai"),
+        "kernel": platform.release(),
+        "load": os.getloadavg(),
+        "disk": {"total_bytes": disk.total, "free_bytes": disk.free},
+    }
+    # etcd last: its logs are the longest, and matter least if time runs out.
+    for name in reversed(local_processes(topology)):
+        try:
+            _add_files(topology, root, name, collected)
+            _add_log(root, name, request, collected)
+            _add_crash(root, name, collected)
+        except OSError as problem:
+            collected.gaps.append(Gap(LOCAL_HOST, f"the log or settings of {name}", str(problem)))
+
+
+def _add_crash(root: Path, node: str, collected: Collected) -> None:
+    """Adds a fault if a node is gone, and its log does not end with a stop.
+
+    The time is its last sign of life: a node touches a file every second.
+    """
+    program, alive = Program(node, root), Folder(root).data(node) / "alive"
+    if program.running() or not alive.exists():
+        return
+    if '"stopped"' not in program.log_tail().rpartition("\n")[2]:
+        at_ms = alive.stat().st_mtime_ns // 1_000_000
+        message = "last sign of life; it exited without a clean stop"
+        collected.entries.append(
+            Entry(at_ms, LOCAL_HOST, node, Kind.FAULT, "exited", message, "file", at_ms)
+        )
+
+
+def _add_files(topology: Topology, root: Path, process: str, collected: Collected) -> None:
+    """Adds a process's settings and certificates, where it has them."""
+    paths = {"settings.json": Folder(root).settings(process)}
+    if folder := topology.certificate(process):
+        paths |= {name: Path(folder, name) for name in CERTIFICATE_FILES}
+    for name, path in paths.items():
+        with suppress(FileNotFoundError):
+            add_file(collected, LOCAL_HOST, process, name, *read_public_file(path))
+
+
+def _add_log(root: Path, process: str, request: Request, collected: Collected) -> None:
+    """Adds the lines of the time range from a process's log and its rotated files."""
+    log = LogBuffer(request.bytes_per_log, KEY_EVENTS)
+    rotated = re.compile(rf"{re.escape(process)}(\.log(\.\d+)?|-\d{{4}}-[\dT.-]+\.log)")
+    paths = [path for path in (root / "log").iterdir() if rotated.fullmatch(path.name)]
+    if not paths:
+        raise FileNotFoundError(f"{root / 'log'} has no log of {process}")
+    try:
+        for changed_s, path in sorted((path.stat().st_mtime, path) for path in paths):
+            for at_ms, text in _read_lines(path) if changed_s * 1000 >= request.since_ms else ():
+                if not request.remaining_s:
+                    raise TimeoutError("not read completely before --timeout")
+                if request.since_ms <= at_ms <= request.until_ms:
+                    log.add(Line(at_ms, at_ms, "process", text))
+    finally:
+        collected.entries += [parse_line(line, LOCAL_HOST, process) for line in log.lines()]
+        if log.omitted:
+            add_omission(collected, LOCAL_HOST, process, log.omitted)
+
+
+def _read_lines(path: Path) -> Iterator[tuple[int, str]]:
+    """Yields each line of a log file with its time. A line without one has the previous line's.
+
+    Lines before the first time get the file's modification time.
+    """
+    at_ms, is_continued = path.stat().st_mtime_ns // 1_000_000, False
+    with path.open("rb") as file:
+        while piece := file.readline(_MAX_LINE_BYTES):
+            text = piece.decode(errors="replace").rstrip("\r\n")
+            if text and not is_continued:
+                at_ms = parse_time_ms(text) or at_ms
+                yield at_ms, text
+            is_continued = not piece.endswith(b"\n")

@@ -1,0 +1,72 @@
+"""Renders an incident's timeline as one self-contained HTML page."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
+from datetime import datetime
+from pathlib import Path
+from typing import Final
+
+import jinja2
+
+from deploy.incident.live import STATUS
+from deploy.incident.model import OPERATOR_HOST, Entry, Gap, Incident, Kind
+from deploy.incident.timeline import find_recoveries, group_key_moments
+from deploy.inputs.values import JST
+
+TEMPLATES: Final = Path(__file__).parent / "templates"
+MAX_ROWS: Final = 5000
+_MAX_MOMENTS: Final = 200
+_MAX_RECOVERIES: Final = 20
+
+
+def format_time(at_ms: int) -> str:
+    """Formats Unix milliseconds as an ISO 8601 time in Japan."""
+    return datetime.fromtimestamp(at_ms / 1000, JST).isoformat(timespec="milliseconds")
+
+
+def group_gaps(gaps: Iterable[Gap]) -> list[Gap]:
+    """Joins the gaps that differ only in their source, as those of a lost site's nodes do."""
+    sources = defaultdict(list)
+    for gap in gaps:
+        sources[gap.what, gap.why].append(gap.source)
+    return [Gap(", ".join(names), what, why) for (what, why), names in sources.items()]
+
+
+def render(environment: jinja2.Environment, incident: Incident) -> str:
+    """Renders the page. `environment` has the reports' `base.html`, and searches `TEMPLATES`."""
+    rows = select_rows(incident.entries)
+    reached = {host.name for host in incident.hosts if host.clock} | {OPERATOR_HOST}
+    moments = group_key_moments(rows)
+    return environment.get_template("incident.html").render(
+        incident=incident,
+        status=incident.files.get(STATUS),
+        recoveries=find_recoveries(incident.entries),
+        max_recoveries=_MAX_RECOVERIES,
+        gaps=group_gaps(incident.gaps),
+        moments=moments[:_MAX_MOMENTS],
+        more_moments=max(0, len(moments) - _MAX_MOMENTS),
+        rows=rows,
+        row_numbers={id(entry): number for number, entry in enumerate(rows)},
+        hosts=sorted(Counter(entry.host for entry in rows).items()),
+        kinds=[(kind, n) for kind in Kind if (n := sum(row.kind is kind for row in rows))],
+        reached=reached,
+        iso=format_time,
+        identity=id,
+    )
+
+
+def select_rows(entries: Sequence[Entry], limit: int = MAX_ROWS) -> list[Entry]:
+    """Returns at most `limit` entries in time order, preferring the rarer kinds.
+
+    Of a kind with too many entries, the first and the last are kept.
+    """
+    by_kind = defaultdict(list)
+    for number, entry in enumerate(entries):
+        by_kind[entry.kind].append(number)
+    chosen: list[int] = []
+    for done, numbers in enumerate(sorted(by_kind.values(), key=len)):
+        share = min(len(numbers), (limit - len(chosen)) // (len(by_kind) - done))
+        chosen += numbers[: share - share // 2] + numbers[len(numbers) - share // 2 :]
+    return [entries[number] for number in sorted(chosen)]

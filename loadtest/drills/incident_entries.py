@@ -1,0 +1,49 @@
+"""Adds the faults of this machine's drills on hosts to an incident's timeline."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+
+from deploy.incident.model import OPERATOR_HOST, Collected, Entry, Gap, Kind, Request
+from deploy.topology import Topology
+from loadtest.client.history import Header
+from loadtest.drills import record
+from loadtest.evidence import events
+from loadtest.evidence.bundle import EvidenceError
+from loadtest.runs.seal import EVENTS
+
+
+def read_drills(evidence: Path, topology: Topology, request: Request, collected: Collected) -> None:
+    """Adds the events of each drill in `evidence` that ran on the cluster's hosts in the range.
+
+    Hosts log their own faults too, but an unreachable host or an older package does not.
+    """
+    for path in evidence.glob(f"*/{EVENTS}"):
+        if path.stat().st_mtime * 1000 < request.since_ms:
+            continue
+        try:
+            drilled = record.read_topology(path.parent)
+            if drilled.hosts and drilled.cluster == topology.cluster:
+                collected.entries += _read_entries(path.parent)
+        except (EvidenceError, OSError, msgspec.MsgspecError) as problem:
+            collected.gaps.append(Gap(OPERATOR_HOST, f"drill {path.parent.name}", str(problem)))
+
+
+def _read_entries(folder: Path) -> Iterator[Entry]:
+    """Yields a drill's events in Unix time. A drill that sent no load injected no fault."""
+    history = folder / "history-load.ndjson"
+    if not history.exists():
+        return
+    with history.open("rb") as file:
+        zero_ms = msgspec.json.decode(file.readline(), type=Header).unix_at_zero_ms
+    for event in record.read_events(folder):
+        kind, name = Kind.LOG, "drill"
+        if isinstance(event, events.Injected):
+            kind, name = Kind.FAULT, "fault-injected"
+        elif isinstance(event, events.Healed):
+            kind, name = Kind.REPAIR, "fault-repaired"
+        at_ms, text = round(zero_ms + event.at_ms), events.sentence(event)
+        yield Entry(at_ms, OPERATOR_HOST, "drill", kind, name, text, "drill", at_ms)

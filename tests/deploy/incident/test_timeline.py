@@ -1,0 +1,121 @@
+"""Log lines become entries, and entries become key moments and recoveries."""
+
+import json
+import random
+
+import pytest
+
+from coordinator.records import EventRecord
+from deploy.incident.log_buffer import Line, LogBuffer
+from deploy.incident.log_lines import KEY_EVENTS, parse_line, parse_time_ms
+from deploy.incident.model import Clock, Kind
+from deploy.incident.page import select_rows
+from deploy.incident.timeline import find_recoveries, group_key_moments, merge
+
+OUTAGE = "site a is unavailable from this location for 2.5 s: a1 silent"
+
+
+def line(at_ms, event, detail="", **facts):
+    text = json.dumps({"at_ms": at_ms, "event": event, "detail": detail, "facts": facts})
+    return Line(at_ms, at_ms, "process", text)
+
+
+def entry(at_ms, event, detail="", process="b1", **facts):
+    return parse_line(line(at_ms, event, detail, **facts), "h", process)
+
+
+def failover(at_ms):
+    events = ("fault-injected", "unserved", "site-switch", "serving", "first-payment")
+    return [entry(at_ms + 100 * number, event) for number, event in enumerate(events)]
+
+
+def step_times(entries):
+    found = find_recoveries(entries)
+    return [[step and step.at_ms for step in each.steps.values()] for each in found]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        '{"at_ms":1798275600250,"event":"x"}',
+        '{"level":"warn","ts":"2026-12-26T18:00:00.250000+0900","msg":"x"}',
+        "2026-12-26 09:00:00.250 UTC [7] LOG:  x",
+    ],
+)
+def test_time_of_each_log_format_is_read(text):
+    assert parse_time_ms(text) == 1798275600250
+
+
+def test_line_is_corrected_by_its_host_clock_even_if_its_process_clock_is_wrong():
+    received = line(50_000, "serving")._replace(at_ms=50_300, stamped_ms=50_300)
+    assert parse_line(received, "h", "a1", 40_000).at_ms == 10_000
+    wrong = received._replace(text=line(950_000, "serving").text)
+    assert parse_line(wrong, "h", "a1", 40_000).at_ms == 10_300
+
+
+def test_damaged_lines_never_fail_to_parse():
+    rng = random.Random(1)
+    samples = [line(5, "campaign", cause="silent").text, '{"level":"warn","msg":"x","a":[1]}']
+    samples += ["2026-12-26 09:00:00,250 INFO: promoted self to leader", "{" + '"a":{' * 2000]
+    for _ in range(700):
+        text = list(rng.choice(samples))
+        for _ in range(rng.randrange(3)):
+            text[rng.randrange(len(text))] = rng.choice(['"', "9", "{", "", "\ud800", "null"])
+        parse_time_ms("".join(text))
+        assert parse_line(Line(5, 5, "process", "".join(text)), "h", "a1").kind in Kind
+
+
+def test_etcd_event_is_corrected_and_shown_only_if_no_log_has_it():
+    events = [
+        EventRecord(1001, "b1", "b", "serving", 0, 0, "epoch 2"),
+        EventRecord(9000, "cw", "w", "site-switch", 0, 0, "a to b"),
+    ]
+    logged = [entry(1000, "serving", "epoch 2")]
+    merged = merge(logged, events, {"cw": "w1"}, {"w1": Clock(8500, 1)})
+    assert [(each.at_ms, each.origin) for each in merged] == [(500, "etcd"), (1000, "process")]
+
+
+def test_fault_is_inferred_only_if_none_was_logged():
+    detection = entry(10_000, "unserved", OUTAGE)
+    first, _ = merge([detection], [], {}, {})
+    assert (first.at_ms, first.kind, first.origin) == (7500, Kind.FAULT, "inferred")
+    assert len(merge([entry(7400, "fault-injected"), detection], [], {}, {})) == 2
+
+
+def test_two_outages_in_quick_succession_stay_apart():
+    entries = [*failover(0), entry(450, "unserved"), *failover(2000)]
+    assert step_times(entries) == [[0, 100, 200, 400], [2000, 2100, 2200, 2400]]
+    kinds = [group[0].kind for group in group_key_moments(entries)]
+    assert kinds == 2 * ["fault", "detection", "failover", "leader", "payment"]
+
+
+def test_outage_without_a_recovery_has_no_later_steps():
+    assert step_times(failover(0)[:2]) == [[0, 100, None, None]]
+
+
+@pytest.mark.parametrize(
+    "entries",
+    [
+        [],
+        [entry(0, "campaign", cause="no leader", previous=""), *failover(0)[3:]],
+        [entry(0, "unserved"), entry(9, "served"), *failover(0)[3:]],
+    ],
+    ids=["no logs", "first start", "false alarm, then a handover"],
+)
+def test_no_recovery_is_reported_without_an_outage(entries):
+    assert find_recoveries(entries) == []
+
+
+def test_flooded_log_keeps_its_ends_and_key_events_within_the_limit():
+    log = LogBuffer(20_000, KEY_EVENTS)
+    for at_ms in range(5000):
+        log.add(line(at_ms, "serving" if at_ms == 2500 else "stranger", "x" * 50))
+    kept = log.lines()
+    assert {0, 2500, 4999} <= {each.at_ms for each in kept}
+    assert sum(len(each.text) for each in kept) < 20_000
+    assert len(kept) + log.omitted == 5000
+
+
+def test_page_keeps_rare_entries_when_it_cannot_show_all():
+    entries = [entry(at_ms, "first-payment" if at_ms == 50 else "x") for at_ms in range(100)]
+    assert [each.at_ms for each in select_rows(entries, 5)] == [0, 1, 50, 98, 99]
