@@ -95,6 +95,9 @@ class HostDrills:
         """Return the built-in drills that can run on this SSH cluster."""
         names = []
         for each in catalogue():
+            if reason := preflight.reason_to_omit(each, self._topology):
+                log(f"left out: {each.name}: {reason}")
+                continue
             try:
                 preflight.require_supported(find(each.name, self._source), self._topology)
                 names.append(each.name)

@@ -51,7 +51,7 @@ from loadtest.drills.steps import (
     Step,
     describe_step,
 )
-from loadtest.drills.targets import missing
+from loadtest.drills.targets import NoTarget, missing, resolve_site
 from loadtest.evidence.metrics import MAX_REFUSED_PERCENT
 from loadtest.load.mix import Mix
 from loadtest.load.mix_file import read_mix
@@ -400,9 +400,13 @@ def _unsupported_reason(step: Step | Fault, topology: Topology) -> str:
         case Heal(target=target) if target:
             found = [missing([target], topology, site) for site in sites]
             return found[0] if all(found) else ""
+        case Await(active=""):
+            return ""
         case ExpectNoCommits(place=site) | Await(active=site):
-            known = not site or site in sites
-            return "" if known else f"unknown site {site!r}; available: {', '.join(sites)}"
+            try:
+                resolve_site(site, topology, topology.active_site)
+            except NoTarget as problem:
+                return str(problem)
         case Fault():
             found = [missing(step.targets, topology, site) for site in sites]
             return (

@@ -7,7 +7,7 @@ import itertools
 import signal
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from types import FrameType
 from typing import Any, Final
@@ -116,7 +116,7 @@ def _run_steps(
     try:
         with time_limit(within_s), guard():
             context.load.fit()
-            _log_leader(context)
+            context = replace(context, initial_site=_log_leader(context))
             for number, step in enumerate(steps, start=1):
                 context.load.generator.check()
                 on_step(CurrentStep(describe_step(step), number, len(steps)))
@@ -134,11 +134,12 @@ def _run_steps(
         context.log.add(Stopped(str(problem)))
 
 
-def _log_leader(context: StepContext) -> None:
-    """Record the current leader and epoch in the event log."""
+def _log_leader(context: StepContext) -> str:
+    """Record the current leader and epoch in the event log; return the active site, or ""."""
     leader = context.cluster.wait(context.observer.leader, _LEADER_WITHIN_S, POLL_INTERVAL_S)
     epoch = leader.epoch if leader else context.observer.epoch()
     context.log.add(LeaderObserved(leader.node if leader else "", epoch))
+    return leader.active_site if leader else ""
 
 
 _TO_HEAL_S: Final = 120.0  # the load continues while a timed-out drill is healed

@@ -21,6 +21,7 @@ from loadtest.drills.load_control import LoadControl
 from loadtest.drills.nemesis import Nemesis
 from loadtest.drills.old_drill_files import alarm_contains
 from loadtest.drills.operators import CutoverRehearsal, ScriptedOperator
+from loadtest.drills.targets import resolve_site
 from loadtest.evidence.events import (
     CapacityMeasured,
     DateEnded,
@@ -50,7 +51,8 @@ _SHORTEST_MS: Final = 50.0
 class StepContext:
     """The cluster, load and helpers that steps act on.
 
-    `survey` sends one payment per service, with a timeout in seconds.
+    `survey` sends one payment per service, with a timeout in seconds. `initial_site` is the site
+    that was active when the drill began; by default, the topology's.
     """
 
     cluster: Cluster
@@ -61,6 +63,12 @@ class StepContext:
     log: EventLog
     survey: Callable[[float], ServicesProbed]
     rehearsal: CutoverRehearsal | None = None
+    initial_site: str = ""
+
+    def resolve_site(self, site: str) -> str:
+        """Resolve a site's name or initial role to its name. Raises `NoTarget`."""
+        topology = self.cluster.topology
+        return resolve_site(site, topology, self.initial_site or topology.active_site)
 
 
 class Step(msgspec.Struct, frozen=True, tag_field="do", forbid_unknown_fields=True):
@@ -158,9 +166,9 @@ class AwaitInSync(Step, frozen=True, tag="whole"):
 class Await(Step, frozen=True, tag="await"):
     """Wait until the leader reports all of the given values.
 
-    `mode`: "in sync", "degraded", "batches" or "one site". `active`: the active site. `in_sync`,
-    `standby_in_sync`: the exact size of the active and the standby site's in-sync set, with all
-    members caught up.
+    `mode`: "in sync", "degraded", "batches" or "one site". `active`: the active site, as
+    "initial-active-site", "initial-standby-site" or a name. `in_sync`, `standby_in_sync`: the exact
+    size of the active and the standby site's in-sync set, with all members caught up.
     """
 
     mode: str = ""
@@ -171,11 +179,12 @@ class Await(Step, frozen=True, tag="await"):
 
     def __call__(self, context: StepContext) -> None:
         """Wait until the leader reports the expected site, in-sync set sizes and mode."""
+        active = self.active and context.resolve_site(self.active)
 
         def unmet_condition(leader: NodeStatus) -> str:
             """Describe the first expected value that the leader does not report, or return ""."""
-            if self.active not in ("", leader.active_site):
-                return f"site {self.active} to be active"
+            if active not in ("", leader.active_site):
+                return f"site {active} to be active"
             for site, size, replicas in (
                 ("active", self.in_sync, leader.in_sync),
                 ("standby", self.standby_in_sync, leader.standby_in_sync),
@@ -369,7 +378,8 @@ class ExpectSwitchoverRefused(Step, frozen=True, tag="refused"):
 class ExpectNoCommits(Step, frozen=True, tag="frozen"):
     """Require that no node of the isolated site `place` commits anything for `for_s`.
 
-    The drill is inconclusive if a node does not report its commit index in `within_s`.
+    `place`: "initial-active-site", "initial-standby-site" or a name. The drill is inconclusive if a
+    node does not report its commit index in `within_s`.
     """
 
     place: str
@@ -378,7 +388,8 @@ class ExpectNoCommits(Step, frozen=True, tag="frozen"):
 
     def __call__(self, context: StepContext) -> None:
         """Check that no node of the site advances its commit index for `for_s`."""
-        nodes = [node.name for node in context.cluster.topology.site(self.place).nodes]
+        site = context.resolve_site(self.place)
+        nodes = [node.name for node in context.cluster.topology.site(site).nodes]
         at_start = context.observer.committed(nodes, self.within_s)
         context.cluster.sleep(self.for_s)
         at_end = context.observer.committed(nodes, self.within_s)
@@ -391,10 +402,10 @@ class ExpectNoCommits(Step, frozen=True, tag="frozen"):
         silent = [node for node in nodes if node not in at_start or node not in at_end]
         if silent:
             raise DrillFailed(
-                f"{', '.join(silent)} did not respond: cannot tell whether {self.place} commits"
+                f"{', '.join(silent)} did not respond: cannot tell whether {site} commits"
             )
         seen = ", ".join(f"{node} at {at_start[node]}" for node in nodes)
-        context.log.note(f"site {self.place} commits nothing", seen)
+        context.log.note(f"site {site} commits nothing", seen)
 
 
 class AwaitPruned(Step, frozen=True, tag="pruned"):

@@ -6,13 +6,16 @@ drill has not targeted yet.
 Other processes: etcd-leader, etcd-member (not the leader, if that is known), all-etcd and
 coordinator.
 
-Sites, with their nodes, etcd member and coordinator: active-site, standby-site, site:NAME and
-everything.
+Sites, with their nodes, etcd member and coordinator: active-site, standby-site, site:witness,
+site:NAME and everything.
 
 Links: between-sites, terminals-link (of the active site) and terminals-link:SITE.
 
 Network switches: switch-1, switch-2 and all-switches in the active site, the same with the prefix
 "standby-", and switch:SITE/NUMBER.
+
+The steps `await` and `frozen` take a site's name, or the role that the site had when the drill
+began: initial-active-site or initial-standby-site.
 """
 
 from __future__ import annotations
@@ -32,6 +35,9 @@ BETWEEN_SITES: Final = "between-sites"
 
 TERMINALS_LINK: Final = "terminals-link:"
 """Before a site's name: the link between that site and the terminals."""
+
+INITIAL_ACTIVE_SITE: Final = "initial-active-site"
+INITIAL_STANDBY_SITE: Final = "initial-standby-site"
 
 _SWITCHES: Final = re.compile(r"(standby-)?(?:switch-([1-9][0-9]*)|all-(switches))")
 _NAMED_SWITCH: Final = re.compile(SWITCH + r"([a-z0-9-]+)/([1-9][0-9]*)")
@@ -97,6 +103,19 @@ def find(roles: Iterable[str], snapshot: RoleSnapshot) -> tuple[str, ...]:
             found[name] = None
             snapshot = replace(snapshot, down=snapshot.down | within(name, snapshot.topology))
     return tuple(found)
+
+
+def resolve_site(site: str, topology: Topology, initially_active: str) -> str:
+    """Resolve a step's site, given by name or by its initial role, to a name. Raises `NoTarget`."""
+    names = [each.name for each in topology.sites]
+    if site in names:
+        return site
+    if site == INITIAL_ACTIVE_SITE:
+        return initially_active
+    if site == INITIAL_STANDBY_SITE:
+        return _standby_site(RoleSnapshot(topology, active=initially_active))
+    known = ", ".join((*names, INITIAL_ACTIVE_SITE, INITIAL_STANDBY_SITE))
+    raise NoTarget(f"unknown site {site!r}; available: {known}")
 
 
 def missing(roles: Iterable[str], topology: Topology, active: str) -> str:

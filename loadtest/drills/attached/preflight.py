@@ -11,12 +11,14 @@ from deploy.clusters.interface import Ability, Cluster, NotAble
 from deploy.clusters.node_client import leader_of
 from deploy.operations.alarms import alarms
 from deploy.topology import Topology
+from deploy.topology import find as find_topology
 from loadtest.drills import targets
 from loadtest.drills.drill import Drill
 from loadtest.drills.faults import Fault
+from loadtest.drills.faults.network import Cut
 from loadtest.drills.overload import Overload
 from loadtest.drills.renewal.step import Renewal
-from loadtest.drills.steps import Await, ExpectNoCommits, describe_step
+from loadtest.drills.steps import Await, ExpectNoCommits, MeasureCapacity, Step, describe_step
 
 _SELF_REPAIRING: Final = frozenset({Ability.KILL, Ability.PAUSE, Ability.CUT, Ability.LOSS})
 _ALARMS_CLEAR_WITHIN_S: Final = 20.0  # those of the previous drill
@@ -33,6 +35,15 @@ def require_supported(drill: Drill, topology: Topology) -> None:
         raise NotAble(f"{drill.name} cannot run with --on ssh: it needs {', '.join(needs)}")
 
 
+def reason_to_omit(drill: Drill, topology: Topology) -> str:
+    """Return why `--all` omits a built-in drill that these hosts could run, or ""."""
+    if find_topology(drill.topology).postgres and not topology.postgres:
+        return "it is for the PostgreSQL engine"
+    if any(isinstance(step, MeasureCapacity) for step in drill.steps):
+        return "it saturates the cluster; name it to run it"
+    return ""
+
+
 def require_ready(drill: Drill, cluster: Cluster) -> None:
     """Raise `ClusterError` if the cluster has an alarm or the wrong site is active."""
     active: list[str] = []
@@ -44,15 +55,22 @@ def require_ready(drill: Drill, cluster: Cluster) -> None:
 
     if not cluster.wait(has_no_alarms, _ALARMS_CLEAR_WITHIN_S, 1.0):
         raise ClusterError(f"a drill needs a cluster without alarms: {'; '.join(active)}")
-    names_site = any(
-        isinstance(step, ExpectNoCommits) or (isinstance(step, Await) and step.active)
-        for step in drill.steps
-    )
+    names_site = any(_assumes_configured_site(step, cluster.topology) for step in drill.steps)
     home, leader = cluster.topology.active_site, leader_of(cluster.statuses())
     if names_site and leader and leader.active_site != home:
         raise ClusterError(
             f"{drill.name} assumes that site {home} is active: run `kessai site switch --to {home}`"
         )
+
+
+def _assumes_configured_site(step: Step | Fault, topology: Topology) -> bool:
+    """Whether a step is right only if the drill begins with the topology's `active_site` active."""
+    match step:
+        case ExpectNoCommits(place=site) | Await(active=site):
+            return any(site == each.name for each in topology.sites)
+        case Cut(target=targets.BETWEEN_SITES, way=way):
+            return way != "both"
+    return False
 
 
 def preview(drill: Drill, cluster: Cluster) -> Iterator[str]:
