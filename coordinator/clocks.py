@@ -9,10 +9,18 @@ from collections.abc import Callable
 
 import msgspec
 
+_wall_offset_ms = 0
+
+
+def set_wall_offset(offset_s: int) -> None:
+    """Shift `wall_ms` in this process only, for a drill's clock fault."""
+    global _wall_offset_ms
+    _wall_offset_ms = offset_s * 1000
+
 
 def wall_ms() -> int:
     """This machine's wall clock, in Unix milliseconds."""
-    return time.time_ns() // 1_000_000
+    return time.time_ns() // 1_000_000 + _wall_offset_ms
 
 
 def steady_ms() -> float:

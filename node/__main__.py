@@ -27,6 +27,7 @@ from coordinator.settings import SettingsError
 from coordinator.structured_log import print_error
 from coordinator.tls import CertificateError, Credentials, checked_credentials
 from node.damaged_process import DamagedNode
+from node.drill_faults import watch_fault_files
 from node.process import DISK_FULL, REBUILD, Node
 from node.settings import Postgres, Settings, load
 from node.storage import Recovered, Store, StoreCorrupt, StoreFull, StoreRefused, set_aside
@@ -55,6 +56,7 @@ def main() -> int:
     arguments = parser.parse_args()
     # Until the node runs and takes it: without a handler it never ends process 1 of a container.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+    watch_fault_files()
     try:
         settings = load(arguments.settings)
         tls = checked_credentials(settings.tls)

@@ -51,6 +51,7 @@ class SshCluster(FaultInjector):
 
     ABLE: ClassVar = frozenset(
         {Ability.KILL, Ability.PAUSE, Ability.CUT, Ability.LOSS, Ability.NEW_DISK, Ability.BECOME}
+        | {Ability.CLOCK, Ability.DELAY, Ability.DISK_FAULTS}  # of disk faults, only a slow disk
     )
 
     def __init__(

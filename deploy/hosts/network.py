@@ -11,8 +11,9 @@ from functools import partial
 from typing import Final
 
 from coordinator.addresses import split_address
-from deploy.clusters.interface import TERMINALS, Cut, Loss
+from deploy.clusters.interface import TERMINALS, Cut, Delay, Loss
 from deploy.clusters.live import resolve_names
+from deploy.hosts.agent.delay import DelayRule
 from deploy.hosts.agent.firewall import DropRule
 from deploy.hosts.archive import ports_of
 from deploy.topology import Host, Topology
@@ -45,6 +46,37 @@ def drop_rules(
                 yield target, rule("input", "dport", requests, peers)
             if responses := _ports_used(topology, receivers, senders):
                 yield target, rule("input", "sport", responses, peers)
+
+
+def delayed_link(fault: Delay) -> Cut:
+    """Returns the ends between which the hosts delay packets for this fault.
+
+    A host can delay only what it sends, so the terminals' delay is added to the responses.
+    """
+    return Cut(fault.dst, fault.src) if fault.src == TERMINALS else Cut(fault.src, fault.dst)
+
+
+def delay_rules(
+    topology: Topology,
+    addresses: Mapping[Host, Sequence[str]],
+    link: Cut,
+    delay_ms: float,
+    counter: int,
+) -> Iterator[tuple[Host, DelayRule]]:
+    """Yields each sending host's rules that delay the packets that cutting `link` would drop."""
+    if link.dst == TERMINALS:
+        for host, drop in drop_rules(topology, addresses, link, counter):
+            yield (
+                host,
+                DelayRule(counter, drop.field, drop.ports, drop.peers, delay_ms, invert=True),
+            )
+        return
+    for source, senders in by_host(topology, [link.src]).items():
+        for target, receivers in by_host(topology, [link.dst]).items():
+            if requests := _ports_used(topology, senders, receivers):
+                yield source, DelayRule(counter, "dport", requests, addresses[target], delay_ms)
+            if responses := _ports_used(topology, receivers, senders):
+                yield source, DelayRule(counter, "sport", responses, addresses[target], delay_ms)
 
 
 def by_host(topology: Topology, names: Collection[str]) -> dict[Host, list[str]]:

@@ -63,7 +63,7 @@ Maintainer: Kessai
 Section: database
 Priority: optional
 Depends: python{python}, systemd (>= 247), libc6 (>= 2.34), libstdc++6, tzdata
-Recommends: nftables, sudo
+Recommends: iproute2, nftables, sudo
 Description: high-availability payment settlement cluster
  Settlement nodes, coordinators, etcd and the kessai command.
 """

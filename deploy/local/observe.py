@@ -25,11 +25,13 @@ def disk_fault_hit(fault_file: Path, log: bytes) -> bool:
     return fault_file.exists() and hit_marker(fault_file.stat().st_mtime_ns).encode() in log
 
 
-def clock_is_offset(poll: StatusPoll, node: str, offset_s: int) -> bool:
+def clock_is_offset(
+    poll: StatusPoll, node: str, offset_s: float, tolerance_s: float = _CLOCK_TOLERANCE_S
+) -> bool:
     """Whether a node responds with a wall clock that differs from ours by `offset_s`."""
     sent_s = time.time()
     wall_ms = poll.wall_ms(node)
     if wall_ms is None:
         return False
     corrected_s = wall_ms / 1000 - offset_s
-    return sent_s - _CLOCK_TOLERANCE_S <= corrected_s <= time.time() + _CLOCK_TOLERANCE_S
+    return sent_s - tolerance_s <= corrected_s <= time.time() + tolerance_s

@@ -94,12 +94,15 @@ class HostDrills:
     def built_in(self, log: Callable[[str], None]) -> list[str]:
         """Return the built-in drills that can run on this SSH cluster."""
         names = []
+        with _hosts_of(self._topology) as cluster:
+            unsupported = cluster.unsupported_faults()
         for each in catalogue():
             if reason := preflight.reason_to_omit(each, self._topology):
                 log(f"left out: {each.name}: {reason}")
                 continue
             try:
                 preflight.require_supported(find(each.name, self._source), self._topology)
+                preflight.require_host_support(each, unsupported)
                 names.append(each.name)
             except (DrillError, NotAble) as problem:
                 log(f"left out: {problem}")
@@ -125,6 +128,10 @@ class HostDrills:
             self._confirm()
         with _hosts_of(self._topology) as cluster:
             cluster.require_drills_allowed()
+            unsupported = cluster.unsupported_faults()
+            for drill in drills:
+                preflight.require_host_support(drill, unsupported)
+                preflight.require_prometheus_ready(drill, self._topology)
             DrillLock(self._topology).require_free()
             preflight.require_ready(drills[0], cluster)
             plans = {each.name: list(preflight.preview(each, cluster)) for each in drills}

@@ -28,11 +28,13 @@ from deploy.topology import FOLDER as TOPOLOGIES
 from deploy.topology import Topology, TopologyError, fit_defaults, rules
 from deploy.topology import find as find_topology
 from loadtest.client.services import OFFERED
+from loadtest.drills.alert_steps import check_alert_steps
 from loadtest.drills.faults import FAULTS, Fault
 from loadtest.drills.load_control import DEFAULT_MIN_RATE, HEADROOM
 from loadtest.drills.old_drill_files import migrate
 from loadtest.drills.operators import BACK
 from loadtest.drills.overload import Overload  # noqa: F401 (registers the step)
+from loadtest.drills.prometheus import PrometheusSettings
 from loadtest.drills.recovery import AwaitRecovery  # noqa: F401 (registers the step)
 from loadtest.drills.renewal.step import Renewal
 from loadtest.drills.steps import (
@@ -167,7 +169,7 @@ class Drill(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `copies_min` and `overrides` replace the topology's settings. A file needs only one of `title`
     and `title_ja`. `begins_as`: the old topology from which a cutover starts. `on`: the kind of
     cluster, by default the first that supports all steps. `longest_s`: a timeout, after which the
-    drill is healed and inconclusive.
+    drill is healed and inconclusive. `prometheus`: the server for alert steps and abort queries.
     """
 
     title: str
@@ -183,6 +185,7 @@ class Drill(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     overrides: Overrides = Overrides()
     longest_s: float = 300.0
     name: str = ""
+    prometheus: PrometheusSettings | None = None
 
     @property
     def needs(self) -> frozenset[Ability]:
@@ -315,6 +318,10 @@ def _check_values(drill: Drill) -> None:
     ):
         if value <= 0:
             raise ValueError(f"{key}: expected more than 0, not {value:g}")
+    if drill.prometheus:
+        with files.naming("prometheus"):
+            drill.prometheus.check()
+    check_alert_steps(drill.steps, drill.prometheus)
     with files.naming("thresholds"):
         _check_non_negative(drill.thresholds, Thresholds.__struct_fields__)
         if (services := drill.thresholds.services or 0) > len(OFFERED):

@@ -21,12 +21,15 @@ from deploy.local.open import choose, opened
 from deploy.topology import Topology, find
 from loadtest.client.request import JST, date_of
 from loadtest.drills import record
+from loadtest.drills.alert_steps import start_alert_watch
+from loadtest.drills.alert_watch import AlertWatch
 from loadtest.drills.drill import Drill
 from loadtest.drills.faults import Fault
 from loadtest.drills.file_traffic import FileTraffic, FileTrafficSender
 from loadtest.drills.load_control import LoadControl
 from loadtest.drills.nemesis import Nemesis
 from loadtest.drills.operators import CutoverRehearsal, ScriptedOperator
+from loadtest.drills.query_guard import QueryGuard
 from loadtest.drills.steps import Steady, Step, StepContext, describe_step
 from loadtest.drills.survey import probe_services, sell_and_reverse, service_probes
 from loadtest.drills.targets import NoTarget
@@ -119,6 +122,8 @@ def _run_steps(
             context = replace(context, initial_site=_log_leader(context))
             for number, step in enumerate(steps, start=1):
                 context.load.generator.check()
+                if context.cluster.before_sleep:  # consecutive faults have no wait between them
+                    context.cluster.before_sleep()
                 on_step(CurrentStep(describe_step(step), number, len(steps)))
                 if isinstance(step, Step):
                     step(context)
@@ -200,6 +205,7 @@ class DrillRunner:
         self._tag = ""  # only a ledger with earlier runs needs one
         self._start_index: int | None = None
         self._file_sender: FileTrafficSender | None = None
+        self._alerts: AlertWatch | None = None
         self._rounds = itertools.count(1)
         self._rehearsal: CutoverRehearsal | None = None
         if drill.begins_as:
@@ -216,6 +222,7 @@ class DrillRunner:
         nemesis = Nemesis(cluster, observer, self._log, self._run_options.seed)
         try:
             self._set_up()
+            self._start_alert_watch()
             self._run_under_load(cluster, observer, nemesis)
             self._collect_evidence()
         except BaseException as problem:
@@ -234,6 +241,24 @@ class DrillRunner:
     def _abort_guard(self) -> AbstractContextManager[None]:
         """Return the context that wraps the steps. A temporary cluster needs no guard."""
         return nullcontext()
+
+    def _start_alert_watch(self) -> None:
+        """Check that the expected alerts exist and are inactive. Raises `ClusterError`."""
+        if settings := self._drill.prometheus:
+            try:
+                name = self._cluster.topology.cluster
+                self._alerts = start_alert_watch(self._drill.steps, settings, name)
+            except DrillFailed as problem:
+                raise ClusterError(str(problem)) from problem
+
+    @contextmanager
+    def _all_guards(self) -> Iterator[None]:
+        """Run the block under the cluster's abort guard and the drill's abort queries."""
+        with ExitStack() as stack:
+            stack.enter_context(self._abort_guard())
+            if (settings := self._drill.prometheus) and settings.abort:
+                stack.enter_context(QueryGuard(settings, self._cluster, self._log).armed())
+            yield
 
     def _tear_down(self) -> None:
         """Stop the cluster, and copy its logs into the evidence."""
@@ -284,8 +309,9 @@ class DrillRunner:
                 log=log,
                 survey=self._probe_services,
                 rehearsal=self._rehearsal,
+                alerts=self._alerts,
             )
-            run_steps(drill.steps, context, drill.longest_s, self._begin_step, self._abort_guard)
+            run_steps(drill.steps, context, drill.longest_s, self._begin_step, self._all_guards)
             if self._file_sender:
                 self._finish_file_traffic(self._file_sender)
             log.note(ENDED)
@@ -296,7 +322,7 @@ class DrillRunner:
         """Send the rest of the traffic file unless the drill has already failed, then stop."""
         try:
             if not any(isinstance(each, CheckFailed | Stopped) for each in self._log.events):
-                with self._abort_guard():
+                with self._all_guards():
                     sender.finish(self._drill.thresholds)
         except StepCheckFailed as broken:
             self._log.add(CheckFailed(str(broken)))

@@ -17,6 +17,7 @@ from deploy.clusters import ClusterError
 from deploy.clusters.interface import SITE, Ability, Cluster
 from deploy.clusters.node_client import NodeStatus
 from deploy.operations.alarms import alarms
+from loadtest.drills.alert_watch import AlertWatch
 from loadtest.drills.load_control import LoadControl
 from loadtest.drills.nemesis import Nemesis
 from loadtest.drills.old_drill_files import alarm_contains
@@ -64,6 +65,7 @@ class StepContext:
     survey: Callable[[float], ServicesProbed]
     rehearsal: CutoverRehearsal | None = None
     initial_site: str = ""
+    alerts: AlertWatch | None = None
 
     def resolve_site(self, site: str) -> str:
         """Resolve a site's name or initial role to its name. Raises `NoTarget`."""
@@ -476,7 +478,7 @@ def describe_step(step: msgspec.Struct) -> str:
     settings = [
         str(value) if name == "target" else f"{name} {_format_value(value)}"
         for name, value in keys.items()
-        if name != "do" and value != usual[name]
+        if name != "do" and value not in (usual[name], {})
     ]
     return " ".join([keys["do"], ", ".join(settings)]).strip()
 

@@ -17,7 +17,7 @@ from node.replication.interface import Install
 from node.replication.log import Entry
 from node.storage import log_table, pages, snapshot
 from node.storage.errors import StoreDamaged, as_store_refused
-from node.storage.faults import DiskFaults, FaultyVfs
+from node.storage.faults import SYNC_DELAY, DiskFaults, FaultyVfs
 from node.storage.hard_state import CLOSED, DOUBTED, HighWater, Mark
 from node.storage.ledger_tables import Changes, WriteRows
 from node.storage.rounds import MAX_DEFERRAL_FACTOR, TransactionPlan
@@ -231,6 +231,7 @@ class Database:
 
     def _record_commit(self, started: float, page_count: int) -> None:
         """Add a finished commit to the commit count, commit time and write-ahead log size."""
+        SYNC_DELAY.wait()
         self.commit_seconds += time.perf_counter() - started
         self.commits += 1
         self._pages += page_count

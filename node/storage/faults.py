@@ -42,6 +42,38 @@ def hit_marker(modified_ns: int) -> str:
     return f"injected disk fault {modified_ns} took effect"
 
 
+def _log_hit(modified_ns: int) -> None:
+    """Log that the fault file with this mtime has affected the node's I/O."""
+    at_ms = time.time_ns() // 1_000_000
+    line = {"at_ms": at_ms, "event": "disk-fault", "detail": hit_marker(modified_ns)}
+    os.write(_STDERR, msgspec.json.encode(line) + b"\n")
+
+
+class SyncDelay:
+    """A delay of each durable write, which a drill can set on a running node without the VFS."""
+
+    def __init__(self) -> None:
+        self._fault = (0, 0)
+        self._reported_ns = 0
+
+    def set(self, delay_ms: int, modified_ns: int) -> None:
+        """Set the delay, from any thread. `modified_ns` identifies the fault in the log."""
+        self._fault = delay_ms, modified_ns
+
+    def wait(self) -> None:
+        """Sleep for the delay, if there is one, and log each fault once."""
+        delay_ms, modified_ns = self._fault
+        if delay_ms > 0:
+            if modified_ns != self._reported_ns:
+                self._reported_ns = modified_ns
+                _log_hit(modified_ns)
+            time.sleep(delay_ms / 1000)
+
+
+SYNC_DELAY: Final = SyncDelay()
+"""This process's delay, which `node.drill_faults` sets on an installed host."""
+
+
 class DiskFaults:
     """Injects the faults in the fault file into I/O calls; none if it is absent or empty."""
 
@@ -83,9 +115,7 @@ class DiskFaults:
         stamp = self._stamp
         if stamp is not None and stamp != self._reported:
             self._reported = stamp
-            at_ms = time.time_ns() // 1_000_000
-            line = {"at_ms": at_ms, "event": "disk-fault", "detail": hit_marker(stamp[0])}
-            os.write(_STDERR, msgspec.json.encode(line) + b"\n")
+            _log_hit(stamp[0])
 
     def _current_fault(self) -> DiskFault:
         """Return the injected fault, rereading the fault file at most every `CHECK_MS`."""

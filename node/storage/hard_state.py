@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from node.storage import pages
 from node.storage.errors import StoreDamaged, as_store_refused, check_format
-from node.storage.faults import DiskFaults
+from node.storage.faults import SYNC_DELAY, DiskFaults
 
 SLOT_BYTES: Final = 4096
 _MAGIC: Final = b"KESSAIHW"
@@ -140,6 +140,7 @@ class HighWater:
         slot = replace(slot, sequence=slot.sequence + 1)
         self._faults.before_write()
         self._faults.before_sync()
+        SYNC_DELAY.wait()
         os.pwrite(self._descriptor, _encode_slot(slot), slot.sequence % 2 * SLOT_BYTES)
         self._slot = slot
 

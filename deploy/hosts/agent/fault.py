@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from deploy.hosts.agent import firewall
+from deploy.hosts.agent import delay, firewall, node_faults
 from deploy.hosts.agent.fault_log import run_and_log
 from deploy.hosts.agent.system import (
     BIN,
@@ -28,7 +28,8 @@ from deploy.hosts.agent.system import (
 
 MAX_FAULT_S: Final = 6 * 3600
 NETWORK: Final = "NETWORK"
-"""The name of the network fault. No process name has capitals."""
+DELAY: Final = "DELAY"
+"""The names of the faults that drop and delay packets. No process name has capitals."""
 
 _ALIVE: Final = ("running", "paused")
 _ALLOWED: Final = CONFIG / "drills-allowed"
@@ -43,8 +44,19 @@ def main() -> None:
         process = add_action(action, help=f"{action} processes for some seconds")
         process.add_argument("seconds", type=int)
         process.add_argument("names", nargs="+")
-    network = add_action("network", help="apply the drop rules on standard input")
-    network.add_argument("seconds", type=int)
+    for action, rules in (("network", "drop"), ("delay", "delay")):
+        network = add_action(action, help=f"apply the {rules} rules on standard input")
+        network.add_argument("seconds", type=int)
+    for action, text in (
+        ("disk", "delay a node's durable writes by VALUE ms"),
+        ("clock", "shift a node's wall clock, not the host's, by VALUE s"),
+    ):
+        node = add_action(action, help=text)
+        node.add_argument("seconds", type=int)
+        node.add_argument("value", type=int)
+        node.add_argument("name")
+    add_action("unsupported", help="show which faults this host cannot inject, and why")
+    add_action("delayed", help="show which delay rules have matched")
     add_action("repair", help="end some or all faults").add_argument("names", nargs="*")
     add_action("dropped", help="show which drop rules have matched")
     print_result(lambda: run_and_log(_dispatch, parser.parse_args()))
@@ -58,8 +70,17 @@ def _dispatch(arguments: argparse.Namespace) -> object:
     match action:
         case "dropped" if _active([NETWORK]):
             return firewall.counters_hit(run("nft", "--json", f"list table {firewall.TABLE}"))
-        case "dropped":
+        case "delayed" if _active([DELAY]):
+            return firewall.counters_hit(run("nft", "--json", f"list table {delay.TABLE}"))
+        case "dropped" | "delayed":
             return []
+        case "unsupported":
+            return {"delay": reason} if (reason := delay.unsupported_reason()) else {}
+        case "delay":
+            return _delay_packets(manifest, sys.stdin.buffer.read(), arguments.seconds)
+        case "disk" | "clock":
+            kind = node_faults.BY_KIND[action]
+            return _impair_node(manifest, kind, arguments.name, arguments.value, arguments.seconds)
         case "repair":
             return repair(manifest, arguments.names)
         case "network":  # read before locking: a caller that hangs must not block the timers
@@ -109,11 +130,39 @@ def _interrupt(manifest: Manifest, action: str, names: Sequence[str], seconds: i
 @_locked()
 def _filter_packets(manifest: Manifest, rules: bytes, seconds: int) -> list[str]:
     """Installs packet drop rules, and schedules their removal."""
-    script = firewall.ruleset(rules, [port for each in manifest.ports.values() for port in each])
+    script = firewall.ruleset(rules, _cluster_ports(manifest))
     run("nft", "--check", "--file", "-", stdin=script)
     _schedule_repair(manifest, NETWORK, seconds)
     run("nft", "--file", "-", stdin=script)
     return [NETWORK]
+
+
+@_locked()
+def _delay_packets(manifest: Manifest, rules: bytes, seconds: int) -> list[str]:
+    """Installs packet delay rules, and schedules their removal."""
+    if reason := delay.unsupported_reason():
+        raise AgentError(reason)
+    setup = delay.plan_setup(rules, _cluster_ports(manifest), delay.ethernet_interfaces())
+    _schedule_repair(manifest, DELAY, seconds)
+    delay.install(setup)
+    return [DELAY]
+
+
+def _cluster_ports(manifest: Manifest) -> list[int]:
+    """Lists the ports of the cluster's servers, the only ones that a network fault may affect."""
+    return [port for each in manifest.ports.values() for port in each]
+
+
+@_locked()
+def _impair_node(
+    manifest: Manifest, kind: node_faults.NodeFault, node: str, value: int, seconds: int
+) -> int:
+    """Gives a node a disk or clock fault, and schedules its repair. Returns the file's mtime."""
+    if manifest.kinds.get(node) != "node":
+        raise AgentError(f"{node!r} is not a node of this host")
+    kind.check_value(value)
+    _schedule_repair(manifest, kind.name_for(node), seconds)
+    return kind.write(node, value)
 
 
 def _schedule_repair(manifest: Manifest, name: str, seconds: int) -> None:
@@ -139,10 +188,16 @@ def _schedule_repair(manifest: Manifest, name: str, seconds: int) -> None:
 @_locked()
 def repair(manifest: Manifest, names: Sequence[str]) -> list[str]:
     """Undoes the named injected faults, or all of them, and returns those that were active."""
-    active = _active(each for each in (NETWORK, *manifest.kinds) if not names or each in names)
+    on_nodes = node_faults.possible_faults(manifest)
+    possible = (NETWORK, DELAY, *on_nodes, *manifest.kinds)
+    active = _active(each for each in possible if not names or each in names)
+    for kind, node in (on_nodes[name] for name in active if name in on_nodes):
+        kind.delete(node)
     if NETWORK in active:
         run("nft", "--file", "-", stdin=firewall.DELETE_TABLE)
-    processes = [name for name in active if name != NETWORK]
+    if DELAY in active:
+        delay.remove()
+    processes = [name for name in active if name in manifest.kinds]
     state = states(manifest) if processes else {}
     # Not only the paused ones: a process acts on SIGSTOP only after its disk I/O returns.
     alive = [name for name in processes if state[name] in _ALIVE]

@@ -16,6 +16,19 @@ _RESOLUTION: Final = 1_000_000
 
 
 @dataclass(frozen=True, slots=True)
+class PacketMatch:
+    """Selects the TCP packets whose `field` is one of `ports`.
+
+    It matches the remote networks in `peers` or, with `invert`, every other address.
+    """
+
+    field: str
+    ports: Sequence[int]
+    peers: Sequence[str]
+    invert: bool
+
+
+@dataclass(frozen=True, slots=True)
 class DropRule:
     """Drops a `share` of the TCP packets whose `field` is one of `ports`.
 
@@ -50,7 +63,7 @@ def ruleset(request: bytes, allowed_ports: Collection[int]) -> str:
 
 
 def counters_hit(listing: str) -> list[int]:
-    """Lists the counters of rules that have dropped a packet, from `nft --json list table`."""
+    """Lists the counters of rules that have matched a packet, from `nft --json list table`."""
     rules = [each["rule"] for each in json.loads(listing)["nftables"] if "rule" in each]
     return [
         int(rule["comment"])
@@ -61,19 +74,32 @@ def counters_hit(listing: str) -> list[int]:
 
 def _render_drop_rule(rule: DropRule, allowed_ports: Collection[int]) -> Iterator[str]:
     """Validates a drop rule, and yields its nft command for each IP version."""
-    if rule.hook not in ("input", "output") or rule.field not in ("sport", "dport"):
-        raise ValueError("unknown hook or field")
-    if not rule.ports or any(port not in allowed_ports for port in rule.ports):
-        raise ValueError(f"expected ports of this cluster, not {rule.ports}")
+    if rule.hook not in ("input", "output"):
+        raise ValueError("unknown hook")
     if not 0 < rule.share <= 1:
         raise ValueError(f"expected a share above 0 and up to 1, not {rule.share}")
-    action = f"tcp {rule.field} {{ {', '.join(str(int(port)) for port in rule.ports)} }}"
+    action = f'counter drop comment "{int(rule.counter)}"'
     if rule.share < 1:
-        action += f" numgen random mod {_RESOLUTION} < {int(rule.share * _RESOLUTION)}"
-    action += f' counter drop comment "{int(rule.counter)}"'
-    remote = ("saddr" if rule.hook == "input" else "daddr") + (" !=" if rule.invert else "")
+        action = f"numgen random mod {_RESOLUTION} < {int(rule.share * _RESOLUTION)} {action}"
+    packets = PacketMatch(rule.field, rule.ports, rule.peers, rule.invert)
+    remote = "saddr" if rule.hook == "input" else "daddr"
+    for match in render_matches(packets, remote, allowed_ports):
+        yield f"add rule {TABLE} {rule.hook} {match} {action}"
+
+
+def render_matches(rule: PacketMatch, remote: str, allowed_ports: Collection[int]) -> Iterator[str]:
+    """Validates a rule's ports and peers, and yields its nft expression for each IP version.
+
+    `remote` is the header field with the peer's address. Raises `TypeError`, `ValueError`.
+    """
+    if rule.field not in ("sport", "dport"):
+        raise ValueError("unknown field")
+    if not rule.ports or any(port not in allowed_ports for port in rule.ports):
+        raise ValueError(f"expected ports of this cluster, not {rule.ports}")
+    ports = f"tcp {rule.field} {{ {', '.join(str(int(port)) for port in rule.ports)} }}"
+    remote += " !=" if rule.invert else ""
     # An IPv6 zone is free text.
     peers = [ipaddress.ip_network(str(each).partition("%")[0]) for each in rule.peers]
     for version, family in ((4, "ip"), (6, "ip6")):
         if networks := ", ".join(str(each) for each in peers if each.version == version):
-            yield f"add rule {TABLE} {rule.hook} {family} {remote} {{ {networks} }} {action}"
+            yield f"{family} {remote} {{ {networks} }} {ports}"

@@ -25,7 +25,7 @@ READY: Final = "ready"
 _MARK: Final = 75
 _BUFFER_BYTES: Final = 16 << 20
 _MAX_PACKET_BYTES: Final = 1 << 17
-_ALL: Final = 3  # ETH_P_ALL
+ALL_PROTOCOLS: Final = 3  # ETH_P_ALL
 _OUTGOING: Final = 4  # PACKET_OUTGOING
 
 # Of linux/if_packet.h and asm-generic/socket.h; Python has no names for them.
@@ -40,7 +40,10 @@ def main(interface: str, delay_ms: str) -> None:
     _run_ip_command("link", "add", into, "up", "type", "veth", "peer", "name", out)
     try:
         _run_ip_command("link", "set", out, "up")
-        with _open_packet_socket(out, _ALL) as source, _open_packet_socket(interface, 0) as target:
+        with (
+            open_packet_socket(out, ALL_PROTOCOLS) as source,
+            open_packet_socket(interface, 0) as target,
+        ):
             _apply_nft_rules(
                 f"table netdev {into} {{ chain leaving {{\n"
                 f"type filter hook egress device {interface} priority 0\n"
@@ -76,12 +79,12 @@ def forward_delayed(
                 target.send(waiting.popleft()[1])
 
 
-def _open_packet_socket(interface: str, protocol: int) -> socket.socket:
+def open_packet_socket(interface: str, protocol: int, mark: int = _MARK) -> socket.socket:
     """Opens a raw socket on `interface` that also handles packets with pending offloads."""
     made = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(protocol))
     made.bind((interface, protocol))
     made.setsockopt(_SOL_PACKET, _PACKET_VNET_HDR, 1)
-    made.setsockopt(socket.SOL_SOCKET, _SO_MARK, _MARK)
+    made.setsockopt(socket.SOL_SOCKET, _SO_MARK, mark)
     with suppress(PermissionError):  # older kernels grant it to the machine's own root alone
         made.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER_BYTES)
     return made

@@ -2,37 +2,66 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Final
 
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import Ability, Cluster, NotAble
 from deploy.clusters.node_client import leader_of
+from deploy.hosts.agent import node_faults
+from deploy.hosts.agent.system import AgentError
 from deploy.operations.alarms import alarms
 from deploy.topology import Topology
 from deploy.topology import find as find_topology
 from loadtest.drills import targets
+from loadtest.drills.alert_steps import start_alert_watch
 from loadtest.drills.drill import Drill
 from loadtest.drills.faults import Fault
+from loadtest.drills.faults.cpu import LimitCpu
+from loadtest.drills.faults.machine import SlowDisk, WrongClock
 from loadtest.drills.faults.network import Cut
+from loadtest.drills.faults.patroni import KillPatroni
 from loadtest.drills.overload import Overload
+from loadtest.drills.query_guard import find_breach
 from loadtest.drills.renewal.step import Renewal
 from loadtest.drills.steps import Await, ExpectNoCommits, MeasureCapacity, Step, describe_step
+from loadtest.runs.watch import DrillFailed
 
-_SELF_REPAIRING: Final = frozenset({Ability.KILL, Ability.PAUSE, Ability.CUT, Ability.LOSS})
+_SELF_REPAIRING: Final = frozenset(
+    {Ability.KILL, Ability.PAUSE, Ability.CUT, Ability.LOSS, Ability.CLOCK, Ability.DELAY}
+)
 _ALARMS_CLEAR_WITHIN_S: Final = 20.0  # those of the previous drill
 
 
 def require_supported(drill: Drill, topology: Topology) -> None:
     """Raise `NotAble` if the drill cannot run safely on a live cluster over SSH."""
-    needs = sorted(map(str, drill.needs - _SELF_REPAIRING))
+    # Of the disk faults, hosts have only this one.
+    others = (step for step in drill.steps if not isinstance(step, SlowDisk))
+    needs = sorted({str(need) for step in others for need in step.needs - _SELF_REPAIRING})
     if drill.begins_as or drill.changed(topology) != topology:
         needs.append("other cluster settings")
-    if any(isinstance(step, Overload | Renewal) for step in drill.steps):
+    if any(isinstance(step, KillPatroni | LimitCpu | Overload | Renewal) for step in drill.steps):
         needs.append("a cluster of its own")
+    if topology.postgres and drill.needs & {Ability.CLOCK, Ability.DISK_FAULTS}:
+        needs.append("the embedded engine")
     if needs:
         raise NotAble(f"{drill.name} cannot run with --on ssh: it needs {', '.join(needs)}")
+
+    try:
+        for step in drill.steps:
+            if isinstance(step, SlowDisk):
+                node_faults.DISK.check_value(step.delay_ms)
+            elif isinstance(step, WrongClock):
+                node_faults.CLOCK.check_value(step.offset_s)
+    except AgentError as problem:
+        raise NotAble(f"{drill.name} cannot run with --on ssh: {problem}") from problem
+
+
+def require_host_support(drill: Drill, unsupported: Mapping[Ability, str]) -> None:
+    """Raise `NotAble` if the drill has a fault that some host's kernel or package lacks."""
+    for need in sorted(drill.needs.intersection(unsupported)):
+        raise NotAble(f"{drill.name} cannot run on {unsupported[need]}")
 
 
 def reason_to_omit(drill: Drill, topology: Topology) -> str:
@@ -61,6 +90,19 @@ def require_ready(drill: Drill, cluster: Cluster) -> None:
         raise ClusterError(
             f"{drill.name} assumes that site {home} is active: run `kessai site switch --to {home}`"
         )
+
+
+def require_prometheus_ready(drill: Drill, topology: Topology) -> None:
+    """Raise `ClusterError` unless the drill's alerts are inactive and its queries in bounds."""
+    if drill.prometheus is None:
+        return
+    try:
+        start_alert_watch(drill.steps, drill.prometheus, topology.cluster)
+        breach = find_breach(drill.prometheus)
+    except DrillFailed as problem:
+        raise ClusterError(f"{drill.name}: {problem}") from problem
+    if breach:
+        raise ClusterError(f"{drill.name} would abort at once: {breach}")
 
 
 def _assumes_configured_site(step: Step | Fault, topology: Topology) -> bool:

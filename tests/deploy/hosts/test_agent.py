@@ -10,7 +10,7 @@ import tarfile
 
 import pytest
 
-from deploy.hosts.agent import admin, configure, fault, system
+from deploy.hosts.agent import admin, configure, fault, node_faults, system
 from deploy.hosts.agent.system import AgentError, Manifest
 from node.postgres.binding import LEDGER_ID_FILE
 
@@ -51,6 +51,7 @@ def systemd(tmp_path, monkeypatch):
         monkeypatch.setattr(module, "CONFIG", tmp_path / "etc")
     monkeypatch.setattr(configure, "_UNITS", tmp_path / "units")
     monkeypatch.setattr(fault, "_ACTIVE", tmp_path)
+    monkeypatch.setattr(node_faults, "_FOLDER", tmp_path / "node-faults")
     configure.configure("c", archive(a1="node", extra="service"))
     return subprocess.run
 
@@ -73,6 +74,41 @@ def test_failed_fault_repair_keeps_its_timer_and_can_be_repeated(systemd):
     systemd.failing = None
     assert [fault.repair(manifest, []) for _ in range(2)] == [["a1"], []]
     assert systemd.ran("stop kessai-repair")
+
+
+@pytest.mark.parametrize("kind", node_faults.BY_KIND.values(), ids=node_faults.BY_KIND)
+def test_node_fault_exists_only_while_it_has_a_repair_timer(systemd, tmp_path, kind):
+    manifest, file = Manifest.installed("c"), tmp_path / f"node-faults/a1.{kind.kind}"
+    for node, value in (("extra", 1), ("a9", 1), ("a1", kind.highest + 1)):
+        with pytest.raises(AgentError):
+            fault._impair_node(manifest, kind, node, value, 5)
+    systemd.failing = "systemd-run"
+    with pytest.raises(AgentError):
+        fault._impair_node(manifest, kind, "a1", 100, 5)
+    assert not file.exists()
+    systemd.failing = None
+    fault._impair_node(manifest, kind, "a1", 100, 5)
+    assert fault.repair(manifest, ["a1"]) == []  # restarting the node leaves the fault
+    assert file.read_text() == "100"
+    assert fault.repair(manifest, []) == [kind.name_for("a1")]
+    assert not file.exists()
+
+
+@pytest.mark.parametrize("words", ["disk 5 100 a1", "clock 5 -100 a1", "delay 5"])
+def test_disk_clock_and_latency_faults_need_the_hosts_consent(
+    systemd, tmp_path, monkeypatch, words
+):
+    monkeypatch.setattr(fault, "_ALLOWED", tmp_path / "drills-allowed")
+    monkeypatch.setattr(sys, "argv", ["fault", "c", *words.split()])
+    with pytest.raises(SystemExit, match="drills are not allowed"):
+        fault.main()
+
+
+def test_latency_fault_is_refused_if_the_kernel_rejects_its_rules(systemd):
+    systemd.failing = "nft"
+    with pytest.raises(AgentError, match=r"Linux 5\.16.*Job failed"):
+        fault._delay_packets(Manifest.installed("c"), b"[]", 5)
+    assert not systemd.ran("systemd-run")
 
 
 def test_host_agent_error_is_printed_on_one_line(systemd):

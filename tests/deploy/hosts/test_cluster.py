@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from coordinator.keyvalue import Unavailable
 from deploy import topology
 from deploy.clusters import ClusterError, etcd_health
+from deploy.clusters.interface import Ability
 from deploy.hosts import cluster as module
 from deploy.hosts.cluster import SshCluster
 from deploy.operations.cutover_steps import CutoverRunner
@@ -182,6 +183,13 @@ def test_drill_is_refused_unless_every_host_allows_drills(hosts):
     hosts.errors["nagoya-1"] = "drills are not allowed"
     with pytest.raises(ClusterError, match="nagoya-1: drills"):
         hosts.require_drills_allowed()
+
+
+def test_host_with_an_older_package_is_reported_as_lacking_the_newer_faults(hosts):
+    hosts.errors = {host.name: "invalid choice: 'unsupported'" for host in hosts.topology.hosts}
+    unsupported = hosts.unsupported_faults()
+    assert set(unsupported) == {Ability.CLOCK, Ability.DELAY, Ability.DISK_FAULTS}
+    assert "upgrade" in unsupported[Ability.CLOCK]
 
 
 @pytest.mark.parametrize("etcd_error", [None, Unavailable("no quorum")])

@@ -12,14 +12,14 @@ from coordinator.keyvalue import Put
 from coordinator.records import Keys
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import with_etcd
-from deploy.clusters.interface import Cluster, NotAble
+from deploy.clusters.interface import Ability, Cluster, NotAble
 from deploy.topology import PLAIN, EtcdMember
 from deploy.topology import find as find_topology
 from loadtest.cli.drill import run
 from loadtest.drills import drill, record
 from loadtest.drills.attached.guard import AbortGuard, SafetyLimits
 from loadtest.drills.attached.lock import DrillLock
-from loadtest.drills.attached.preflight import require_supported
+from loadtest.drills.attached.preflight import require_host_support, require_supported
 from loadtest.drills.survey import service_probes
 from loadtest.evidence.events import EventLog, Healed, Injected, OperatorCommand
 from loadtest.load.mix_file import read_mix
@@ -119,11 +119,29 @@ def test_drill_on_hosts_never_forces_a_failover_that_loses_data(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "name", ["disk-lost", "cutover", "overload", "long-absence", "switch-down"]
+    "name",
+    [
+        "disk-lost",
+        "cutover",
+        "overload",
+        "long-absence",
+        "switch-down",
+        "leader-full-disk",
+        "leader-starved-cpu",
+    ],
 )
 def test_drill_is_refused_if_the_hosts_cannot_undo_its_faults(name):
     with pytest.raises(NotAble, match="cannot run with --on ssh"):
         require_supported(drill.find(name), RENEWED)
+
+
+def test_only_latency_drills_are_refused_on_a_host_that_cannot_delay_packets():
+    unsupported = {Ability.DELAY: "tokyo-1: an old kernel"}
+    for name in ("clock-wrong", "leader-slow-disk"):
+        require_supported(drill.find(name), RENEWED)
+        require_host_support(drill.find(name), unsupported)
+    with pytest.raises(NotAble, match="tokyo-1: an old kernel"):
+        require_host_support(drill.find("intersite-slow"), unsupported)
 
 
 @pytest.mark.parametrize(
