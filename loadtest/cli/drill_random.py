@@ -35,9 +35,8 @@ from loadtest.cli.params import refuse_options
 from loadtest.drills.attached.preflight import require_supported
 from loadtest.drills.drill import Drill, Load, load
 from loadtest.drills.faults import Fault
-from loadtest.drills.faults.cpu import LimitCpu
+from loadtest.drills.faults.machine import WrongClock
 from loadtest.drills.faults.network import Cut
-from loadtest.drills.faults.patroni import KillPatroni
 from loadtest.drills.game_day.drill_file import format_drill, save_drill
 from loadtest.drills.game_day.generator import GameDaySettings, generate
 from loadtest.drills.runner import DrillResult
@@ -191,10 +190,11 @@ def supported_by(kind: Kind, topology: Topology) -> Callable[[Fault], bool]:
             require_supported(Drill("", "", (fault,)), topology)
         except NotAble:
             return False
-        is_local = isinstance(fault, LimitCpu | KillPatroni)  # these signal local processes
+        # Clocks that are ahead while nodes restart could leave a lasting ledger's timestamps ahead.
+        may_outlast_drill = isinstance(fault, WrongClock) and fault.offset_s > 0
         assumes_active_site = isinstance(fault, Cut) and fault.way != "both"
         depends_on_kernel = Ability.DELAY in fault.needs
-        return not (is_local or assumes_active_site or depends_on_kernel)
+        return not (may_outlast_drill or assumes_active_site or depends_on_kernel)
 
     return is_supported
 
