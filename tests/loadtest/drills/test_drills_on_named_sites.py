@@ -16,7 +16,7 @@ from tests.loadtest.drills.test_site_roles import with_other_names
 from tests.waiting import TIMED, until
 
 pytestmark = pytest.mark.soak
-RUN = ("drill", "run", "--on=ssh", "--rate=10", "--confirm=staging")
+RUN = ("drill", "run", "--on=ssh", "--rate=5", "--confirm=staging")
 LEFTOVERS = (
     "ls /run/kessai-fault /run/kessai-node-faults 2>/dev/null | grep -v -e : -e '^$'; "
     "nft list tables; ip -o link | grep kdelay; systemctl list-timers -q 'kessai-*'"
