@@ -28,9 +28,9 @@ title = "A lost node pages"
 steps = [
   {{ do = "steady", for_s = 1 }},
   {{ do = "kill", target = "standby-node" }},
-  {{ do = "alert-fires", name = "KessaiTargetDown" }},
+  {{ do = "alert-fires", name = "KessaiTargetDown", labels.job = "staging/kessai-node" }},
   "heal",
-  {{ do = "alert-clears", name = "KessaiTargetDown" }},
+  {{ do = "alert-clears", name = "KessaiTargetDown", labels.job = "staging/kessai-node" }},
   "whole",
   {{ do = "steady", for_s = 1 }},
 ]
