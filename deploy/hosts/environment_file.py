@@ -12,8 +12,9 @@ from typing import Final
 from deploy.clusters import ClusterError
 
 _QUOTED: Final = r"""'[^']*'|"(?:[^"\\]|\\.)*\""""
-# A value is any number of quoted parts, then unquoted text in which quotes are literal.
-_VALUE: Final = rf"""(?:[ \t]*(?:{_QUOTED}))*+[ \t]*+(?!['"])(?:[^\n\\]|\\.)*+"""
+# A value is any number of quoted parts, then unquoted text in which quotes are literal. A shell
+# ends that text at " #", but systemd would make the comment part of the secret.
+_VALUE: Final = rf"""(?:[ \t]*(?:{_QUOTED}))*+(?![ \t]*['"])(?:(?![ \t]#)[^\n\\]|\\.)*+"""
 _ENTRY: Final = re.compile(
     rf"[ \t]*(?:[#;][^\n]*|(?:export[ \t]+)?(?P<assignment>[A-Za-z_]\w*[ \t]*={_VALUE}))?\n",
     re.ASCII | re.DOTALL,
@@ -35,7 +36,9 @@ def read_environment(file: Path) -> bytes:
     while position < len(text):
         if not (entry := _ENTRY.match(text, position)):
             line = text.count("\n", 0, position) + 1
-            raise ClusterError(f"{file}, line {line}: expected NAME=value, with any quotes closed")
+            raise ClusterError(
+                f"{file}, line {line}: expected NAME=value, with any quotes closed and no comment"
+            )
         if entry["assignment"]:
             assignments.append(entry["assignment"] + "\n")
         position = entry.end()

@@ -80,7 +80,16 @@ def test_service_environment_has_the_assignments_of_its_files_without_export(tmp
 
 @pytest.mark.parametrize(
     "line",
-    ["s3cret", "MY-KEY=s3cret", "set KEY=s3cret", "KEY: s3cret", 'KEY="s3cret', "A=s3cret\\"],
+    [
+        "s3cret",
+        "MY-KEY=s3cret",
+        "set KEY=s3cret",
+        "KEY: s3cret",
+        "KEY=s3cret # old",
+        "KEY='s3cret'  # old",
+        'KEY="s3cret',
+        "A=s3cret\\",
+    ],
 )
 def test_invalid_environment_line_is_named_but_not_quoted(tmp_path, line):
     (file := tmp_path / "a.env").write_text(f"A=1\n{line}\n")
