@@ -25,6 +25,7 @@ def run_and_log(
     is_repair = arguments.action == "repair"
     if result and (is_repair or "seconds" in arguments):
         targets = ", ".join(map(str, result)).lower() if isinstance(result, list) else str(result)
+        targets = getattr(arguments, "name", targets)  # a disk or clock fault returns no names
         detail = targets if targets == arguments.action else f"{arguments.action} {targets}"
         detail += f" ({arguments.value})" if "value" in arguments else ""
         event = "fault-repaired" if is_repair else "fault-injected"

@@ -6,6 +6,7 @@ import os
 import shutil
 import subprocess
 import sys
+import syslog
 import tarfile
 
 import pytest
@@ -102,6 +103,15 @@ def test_disk_clock_and_latency_faults_need_the_hosts_consent(
     monkeypatch.setattr(sys, "argv", ["fault", "c", *words.split()])
     with pytest.raises(SystemExit, match="drills are not allowed"):
         fault.main()
+
+
+def test_clock_fault_is_logged_with_its_node_and_offset(systemd, tmp_path, monkeypatch):
+    (tmp_path / "drills-allowed").write_text("c")
+    monkeypatch.setattr(fault, "_ALLOWED", tmp_path / "drills-allowed")
+    monkeypatch.setattr(sys, "argv", ["fault", "c", "clock", "5", "-100", "a1"])
+    monkeypatch.setattr(syslog, "syslog", (lines := []).append)
+    fault.main()
+    assert [json.loads(each)["detail"] for each in lines] == ["clock a1 (-100)"]
 
 
 def test_latency_fault_is_refused_if_the_kernel_rejects_its_rules(systemd):
