@@ -36,7 +36,7 @@ def read_status(
 
 def read_events(topology: Topology, request: Request, collected: Collected) -> None:
     """Adds all events that etcd has. Raises `EtcdRequestError`."""
-    events = with_etcd(topology, lambda etcd: event_log.events(etcd, topology.cluster))
+    events = with_etcd(topology, lambda etcd: event_log.read_events(etcd, topology.cluster))
     collected.files[EVENTS] = msgspec.to_builtins(events)
     if len(events) >= event_log.EVENTS_KEPT and events[0].at_ms > request.since_ms:
         why = f"etcd keeps only the newest {event_log.EVENTS_KEPT}"
@@ -52,7 +52,7 @@ def read_metrics(topology: Topology, name: str, address: str, collected: Collect
     """Adds one scrape of a node or etcd member. Raises `ClusterError` or `OSError`."""
     tls = topology.credentials()
     connection = (
-        http.client.HTTPSConnection(address, timeout=_TIMEOUT_S, context=tls.to_connect())
+        http.client.HTTPSConnection(address, timeout=_TIMEOUT_S, context=tls.client_context())
         if tls
         else http.client.HTTPConnection(address, timeout=_TIMEOUT_S)
     )

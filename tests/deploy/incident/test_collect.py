@@ -147,6 +147,7 @@ def test_stopped_cluster_yields_its_rotated_logs_and_names_the_rest(stopped, tmp
     assert messages == [MARKUP, "", " [truncated]", "", "Trace [2J: [redacted]"]
     missing = {(gap["source"], gap["what"]) for gap in result["gaps"]}
     assert {("etcd", "events"), ("a1", "status"), ("local", "the log or settings of a3")} <= missing
+    assert "127.0.0.1" in next(gap["why"] for gap in result["gaps"] if gap["source"] == "etcd")
     assert Path(result["timeline"]).read_bytes() == read_files(result["archive"])["timeline.html"]
     assert Path(result["archive"]).stat().st_mode & 0o077 == 0
     assert stopped("scan", result["archive"], "--secrets=tokens").exit_code == 0
