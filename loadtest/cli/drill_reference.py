@@ -128,4 +128,5 @@ def _describe_field(field: msgspec.structs.FieldInfo) -> str:
     """Format a drill step's key for the help listing, with its default value if it has one."""
     if field.required or field.default is None:
         return field.name
-    return f"{field.name} = {msgspec.json.encode(field.default).decode()}"
+    default = field.default_factory() if callable(field.default_factory) else field.default
+    return f"{field.name} = {msgspec.json.encode(default).decode()}"
