@@ -34,8 +34,9 @@ def child_environment() -> dict[str, str]:
 
 
 def drop_grpc_variables() -> None:
-    """Apply the allowlist to this process's gRPC library. Call before importing `grpc`.
+    """Delete this process's `GRPC_*` environment variables, except the allowed ones.
 
+    Call before importing `grpc`.
     No channel option overrides variables such as `GRPC_SSL_CIPHER_SUITES`.
     """
     for name in os.environ.keys() - child_environment().keys():

@@ -54,7 +54,7 @@ class Destination(Protocol):
         """Refuses to restore a backup over a cluster or data that is in use."""
 
     def retained_state(self, on_damage: OnDamage, *, start_etcd: bool) -> RetainedState:
-        """Reads the revocations and etcd settings that must survive the restore.
+        """Reads the revoked certificates and etcd settings to reapply after the restore.
 
         Without `start_etcd`, it only reads files.
         """
@@ -63,7 +63,7 @@ class Destination(Protocol):
         """Lists the node databases that a restore would archive; None if they are unreadable."""
 
     def install(self, image: Path, state: RetainedState) -> None:
-        """Copies the restored ledger file `image` to every node."""
+        """Copies the restored payments database file `image` to every node."""
 
 
 class Directories:
@@ -81,12 +81,12 @@ class Directories:
             check_unused(folder)
 
     def retained_state(self, on_damage: OnDamage, *, start_etcd: bool) -> RetainedState:
-        """Reads the revocation lists that must survive the restore."""
+        """Reads the existing lists of revoked certificates, to keep them across the restore."""
         copies = read_local_copies(self._root)
         return read_revocation_lists(self._topology, copies, on_damage, self._report)
 
     def replaced_disks(self) -> list[Path] | None:
-        """Lists the node databases that a restore would archive: none for plain directories."""
+        """Returns an empty list: restoring into plain directories replaces no existing database."""
         return []
 
     def install(self, image: Path, state: RetainedState) -> None:
@@ -124,7 +124,7 @@ class LocalNodes:
                 raise BackupError(f"etcd member {member.name} holds data: {_ADVICE}")
 
     def retained_state(self, on_damage: OnDamage, *, start_etcd: bool) -> RetainedState:
-        """Reads the revocations and etcd settings that must survive the restore."""
+        """Reads the local cluster's revoked certificates and etcd settings, to reapply later."""
         cluster, copies = self._cluster, read_local_copies(self._data)
         if not copies:  # an interrupted restore may have archived them already
             archives = list(itertools.takewhile(Path.exists, self._archive_paths()))
@@ -178,7 +178,7 @@ class HostNodes:
             raise BackupError(f"there is data on {', '.join(used)}: {_ADVICE}")
 
     def retained_state(self, on_damage: OnDamage, *, start_etcd: bool) -> RetainedState:
-        """Reads the revocations that must survive the restore from the hosts."""
+        """Reads each remote node's list of revoked certificates, to keep it across the restore."""
         topology = self._cluster.topology
         copies: dict[str, bytes | None] = {}
         for node in topology.nodes:
@@ -191,9 +191,9 @@ class HostNodes:
         return read_revocation_lists(topology, copies, on_damage, self._report)
 
     def replaced_disks(self) -> list[Path] | None:
-        """Tells whether a restore would archive data on remote hosts: None if so, else [].
+        """Returns None if the restore would replace data on remote hosts, else an empty list.
 
-        Returns None if a restore would archive remote (unreadable) disks; else empty.
+        None means that the replaced databases cannot be read from this machine.
         """
         return None if self._replace and self._processes_with_data() else []
 

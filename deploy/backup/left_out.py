@@ -103,7 +103,10 @@ class LeftOut:
                 return
 
     def _missing_records(self, kept: LedgerFile, file: Path) -> Iterator[str]:
-        """Yields the records in `file` that the restored ledger lacks, each once."""
+        """Yields as JSON the payments in database `file` that the restored database lacks.
+
+        Each payment is yielded only once, even across files.
+        """
         with open_ledger(file) as ledger:
             for record in ledger.records_missing_from(kept):
                 receipt = record.receipt
@@ -114,7 +117,10 @@ class LeftOut:
             self._add_possible(kept, ledger.unapplied_entries())
 
     def _add_possible(self, kept: LedgerFile, entries: Iterable[Entry]) -> None:
-        """Notes backed-up payment requests that may have settled but are not in the restore."""
+        """Remembers the payment requests in log `entries` that the restored database lacks.
+
+        They may have settled, so they are reported as possibly lost.
+        """
         for entry in entries:
             lines = {
                 msgspec.json.decode(line)["key"]: line for line in unapplied_command_lines(entry)
@@ -123,7 +129,10 @@ class LeftOut:
             self._possible.update((key, line) for key, line in lines.items() if key not in known)
 
     def _uncertain(self) -> Iterator[str]:
-        """Yields the payment requests that may have settled and are not yet listed as lost."""
+        """Yields a JSON line per backed-up request whose outcome is unknown.
+
+        Requests that are already listed as lost payments are skipped.
+        """
         yield from (line for key, line in self._possible.items() if key not in self._listed)
 
     def _add_gap(self, problem: object) -> None:

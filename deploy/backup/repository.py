@@ -36,7 +36,7 @@ class Repository:
             self.target.put(layout.LABEL, msgspec.json.encode(Label(layout.FORMAT, cluster)))
 
     def label(self) -> Label:
-        """Reads the backup's format marker, and rejects a format that this release cannot read."""
+        """Reads the file with the backup's format version; raises if it is unsupported."""
         with self._reading(layout.LABEL) as content:
             label = msgspec.json.decode(content, type=Label)
         if label.format != layout.FORMAT:
@@ -47,7 +47,7 @@ class Repository:
         return label
 
     def missing(self, name: str) -> ObjectDamaged:
-        """Builds the error that reports a backup object as missing."""
+        """Returns an `ObjectDamaged` exception saying that the backup file `name` is missing."""
         return ObjectDamaged(f"{self.url}/{name} is missing")
 
     def timelines(self) -> list[Timeline]:
@@ -104,7 +104,7 @@ class Repository:
             return layout.decode_record(content, Manifest)
 
     def complete_ms(self, snapshot: Snapshot) -> int:
-        """Returns the time up to which a backup snapshot contains every payment.
+        """Returns the timestamp before which every payment is included in this snapshot.
 
         If the manifest does not say, the snapshot's own time counts as far as the head confirms it.
         """
@@ -223,7 +223,7 @@ class Repository:
 
     @contextmanager
     def _reading(self, name: str) -> Iterator[bytes]:
-        """Yields an object's content, and reports a parse error in the block as damage."""
+        """Downloads a backup file for a `with` block; raises if it is missing or unparsable."""
         content = self.target.get(name)
         if content is None:
             raise self.missing(name)

@@ -66,7 +66,7 @@ def from_snapshot_file(file: Path, folder: Path, used_serial: int = 0) -> Restor
 def _assign_new_identity(
     image: LedgerImage, used_serial: int, end_ms: int, revoked: RevocationList
 ) -> Restored:
-    """Gives a restored ledger a new cluster id and an unused range of reference numbers.
+    """Writes a new cluster id into a restored database, and skips used payment reference numbers.
 
     `end_ms` is the newest time that the restore's source knows, or 0.
     """
@@ -148,9 +148,9 @@ class BackupReader:
         )
 
     def check_no_later_log(self, chosen: Timeline) -> None:
-        """Reports damage if the backup has newer log history that no snapshot makes restorable.
+        """Reports an error for each log in the backup that is newer than the one being restored.
 
-        Without a snapshot, their payments cannot be restored.
+        Such a log has no complete snapshot, so its payments cannot be restored.
         """
         for timeline in self.repository.timelines():
             if timeline > chosen and self.repository.segments(timeline):
@@ -195,9 +195,9 @@ class BackupReader:
             yield image
 
     def revocations_since(self, first: Timeline) -> dict[str, datetime]:
-        """Merges the certificate revocations backed up in a given log history and later ones.
+        """Returns the revoked certificates in the backup, each with its revocation time.
 
-        Merges the certificate revocation lists backed up in timeline `first` and later ones.
+        Only the lists of timeline `first` and later ones are read.
         Restoring to an earlier time must not readmit a stolen terminal.
         """
         merged: dict[str, datetime] = {}
@@ -233,9 +233,9 @@ class BackupReader:
         return ""
 
     def _high_water(self) -> tuple[int, int]:
-        """Returns the highest payment reference serial and the newest timestamp in the backup.
+        """Returns upper bounds for the payment reference numbers and timestamps in the backup.
 
-        The serial covers every timeline and every recorded restore.
+        The first is a serial number that covers every timeline and every recorded restore.
         """
         repository = self.repository
         serials, times = [0, *repository.restores().values()], [0]
@@ -258,7 +258,10 @@ class BackupReader:
             self._on_damage(problem)
 
     def _newest_revocation_list(self, timeline: Timeline) -> str:
-        """Returns the revocation list name in a timeline's head record; empty if unreadable."""
+        """Returns the file name of the latest backed-up list of revoked certificates, or "".
+
+        The name comes from the timeline's head record, and is empty if that is unreadable.
+        """
         with suppress(ObjectDamaged):
             return self.repository.head(timeline).revocations
         return ""

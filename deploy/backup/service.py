@@ -147,7 +147,7 @@ class BackupService:
         return None
 
     def _maintain(self, shipped: tuple[Timeline, Head] | None) -> None:
-        """Takes a snapshot and applies retention, if they are due."""
+        """Uploads a new snapshot and deletes expired backups, each only if it is due."""
         with self._reporting():
             if shipped and time.monotonic() >= self._retry_at and self._is_snapshot_due(shipped[0]):
                 self._snapshot_with_backoff(*shipped)
@@ -217,10 +217,7 @@ class BackupService:
         snapshot = Snapshot(timeline, header.index, taken_ms, secrets.token_hex(4))
 
         def verify() -> tuple[int, bool]:
-            """Checks the snapshot copied from a node for damage, and returns the time it covers.
-
-            Verifies the snapshot. Returns the time it covers, and whether it was checked.
-            """
+            """Checks the copied snapshot for corruption; returns (its time, was it checked)."""
             try:
                 meta = check.verify(header.index, logged, self._stop)
             except ValueError as problem:

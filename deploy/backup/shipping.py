@@ -62,7 +62,7 @@ class LogShipper:
         return timeline, head
 
     def _reason_to_fork(self, newest: Timeline, source: ClusterSource) -> str:
-        """Returns why the backup must start a separate log history; empty if it can append."""
+        """Returns why uploads must go to a new backup folder, such as a restore; else ""."""
         url, (cluster_id, discarded) = self._repository.url, source.lineage
         if cluster_id != newest.cluster_id:
             # Otherwise a cluster that was wiped and started empty would supersede its own backup.

@@ -60,8 +60,9 @@ class LogBatch(NamedTuple):
 
 
 def lineage_of(status: pb.NodeStatus) -> tuple[str, int]:
-    """Returns the values that change when a restore or forced failover rewrites the log.
+    """Returns a node's cluster id and how many replicas forced failovers have discarded.
 
+    These change when a restore or forced failover rewrites the log.
     See `Timeline`.
     """
     return status.cluster_id, len(status.given_up)
@@ -93,7 +94,10 @@ class ClusterSource:
         self.lineage = ("", 0)
 
     def discover(self) -> None:
-        """Finds the in-sync replicas of the newest configuration. Raises `NodeError`."""
+        """Polls the nodes, and saves the leader and the in-sync nodes to back up from.
+
+        Raises `NodeError`.
+        """
         statuses = self._statuses()
         newest = max(statuses.values(), key=lambda s: (len(s.given_up), s.configuration_revision))
         self.lineage, members = lineage_of(newest), {*newest.in_sync, *newest.standby_in_sync}
@@ -134,9 +138,9 @@ class ClusterSource:
         raise kind("; ".join(map(str, problems)))
 
     def report_complete(self, at_ms: int) -> None:
-        """Tells the nodes up to what time the backup is complete.
+        """Sends the timestamp of the latest backup to the nodes, for `kessai status` to show.
 
-        Reports the backup's time to the in-sync nodes, for `kessai status`. Ignores failures.
+        Only in-sync nodes get it. Failures are ignored.
         """
         request = pb.BackupRequest(complete_ms=at_ms)
         for node in self.nodes:
@@ -144,7 +148,7 @@ class ClusterSource:
                 list(self._stubs[node].Backup(request, timeout=_REPORT_TIMEOUT_S))
 
     def find_entry(self, after: Head, index: int) -> Entry | None:
-        """Fetches the log entry at an index from the cluster, verifying the hash chain to it.
+        """Fetches the log entry with this index from the cluster; None if no node has it.
 
         Follows the hash chain from `after` to entry `index`. None if no node has that log.
         """
@@ -193,7 +197,10 @@ class ClusterSource:
         return LogBatch(entries, chunk.index, chunk.revocations)
 
     def _parts(self, node: str, chunks: Iterator[pb.BackupChunk], left: int) -> Iterator[bytes]:
-        """Regroups a node's snapshot stream into parts, and detects truncation."""
+        """Joins a node's streamed snapshot chunks into larger blocks for upload.
+
+        Raises `NodeError` if the stream ends early.
+        """
         part = bytearray()
         with self._translating_errors(node):
             for chunk in chunks:
@@ -223,7 +230,7 @@ class ClusterSource:
         return statuses
 
     def _check_lineage(self, chunk: pb.BackupChunk) -> None:
-        """Raises `ValueError` if a restore or forced failover changed the node's history."""
+        """Raises `ValueError` if the node was restored or force-failed-over during the read."""
         if lineage_of(chunk.status) != self.lineage:
             raise ValueError("its history changed during the call")
 

@@ -53,7 +53,7 @@ class Verifier:
         return self._attempt(number, folder)
 
     def _oldest_objects(self) -> list[tuple[list[Snapshot], list[Segment]]]:
-        """The backup objects that retention would delete next.
+        """Returns the oldest snapshot and the oldest log file of each backup folder.
 
         What retention deletes first. To a check that has listed them, they look lost.
         """
@@ -109,7 +109,7 @@ class Verifier:
                     self._repository.read_part(snapshot, number, digest, self._keys)
 
     def _check_rows(self, snapshot: Snapshot, file: Path) -> None:
-        """Checks a snapshot's rows, and that the log continues from it."""
+        """Downloads a snapshot, verifies its rows, and compares its log hash with the backup's."""
         with closing(self._reader.download(snapshot, None, file)) as image:
             base = image.meta.base
         for segment in self._repository.segments(snapshot.timeline):

@@ -168,7 +168,7 @@ def run(
             service.run()
 
         def report_stop() -> int:
-            """Reports that the backup service has stopped, and returns exit status 0."""
+            """Logs "stopped", prints the backup's URL if JSON is requested, and returns 0."""
             log("stopped", "")
             print_result(as_json, {"target": repository.url})
             return 0

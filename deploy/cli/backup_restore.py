@@ -232,7 +232,7 @@ def _abort_on_damage(damage: ObjectDamaged) -> None:
 
 
 def _warn_of_damage(damage: ObjectDamaged) -> None:
-    """Warns that the restore continues without a damaged backup object."""
+    """Prints a warning that the restore skips a missing or corrupt backup file."""
     click.echo(f"Warning: {damage}; restoring without it", err=True)
 
 

@@ -232,7 +232,7 @@ def _writable_folder(topology: Topology, folder: Path | None) -> Path:
 
 
 def _report(results: list[tuple[Holder, bool, str]], as_json: bool) -> None:
-    """Prints a result per certificate, and exits with 1 unless all are ok."""
+    """Prints each certificate's check result, then exits: 0 if all passed, else 1."""
     print_result(
         as_json,
         [{"holder": str(holder), "ok": ok, "message": text} for holder, ok, text in results],

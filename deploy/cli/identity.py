@@ -24,14 +24,14 @@ new_ledger_option: Final = click.option(
 
 
 def cluster_with_record(topology: Topology, as_json: bool) -> ProcessCluster | SshCluster:
-    """Returns the cluster object that stores this machine's record of the cluster id."""
+    """Returns a local or SSH cluster handle for reading and changing the saved cluster id."""
     if _is_compose(topology):
         return ProcessCluster(topology, _cluster_directory(topology))
     return options.cluster_of(topology, as_json)
 
 
 def record_observed_id(topology: Topology, leader: NodeStatus | None) -> str:
-    """Record the serving cluster's id on this machine if possible, and return it.
+    """Returns the cluster id that the leader reports, and tries to save it in a local file.
 
     This protects a cluster that an earlier release has initialised.
     """

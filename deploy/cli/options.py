@@ -74,7 +74,7 @@ def _option(
     def callback(
         ctx: click.Context, param: click.Parameter, given: Topology | None
     ) -> Topology | None:
-        """Applies the default topology, and rejects a cluster that is down or unsupported."""
+        """Resolves `--topology` or its default; raises if the command cannot use that cluster."""
         if given is None and not ctx.resilient_parsing:
             with cli_errors():
                 given = default()

@@ -357,7 +357,10 @@ def _exit_if_invalid(problems: list[FieldProblem], as_json: bool) -> None:
 
 @contextmanager
 def _open_journal(name: str) -> Iterator[TerminalJournal]:
-    """Open a terminal's journal. A journal error in the block means that nothing was sent."""
+    """Open the file that logs a payment terminal's requests, for use in a `with` block.
+
+    A journal error in the block is reported as a request that was not sent.
+    """
     try:
         yield TerminalJournal(STATE / "terminals" / f"{name}.ndjson")
     except JournalError as problem:
@@ -367,7 +370,7 @@ def _open_journal(name: str) -> Iterator[TerminalJournal]:
 def _with_original_date(
     journal: TerminalJournal, request: Request, today: datetime.date
 ) -> Request:
-    """Gives a retried payment the business date of the timed-out request that it repeats.
+    """Returns the request, with yesterday's date if it retries one that timed out then.
 
     Give `--stan` without `--date` the date of the timed-out request that it retries, if any.
     Scripts may use the same STANs every day, so only an unresolved request of yesterday with the
@@ -410,7 +413,7 @@ def _send(
     results: list[ResultRecord] = []
 
     def record(line: Intent | ResultRecord) -> None:
-        """Journal an intent or result, and only warn if the journal cannot be written."""
+        """Appends a request or its result to the terminal's journal file; warns on failure."""
         try:
             if isinstance(line, ResultRecord):
                 results.append(line)
@@ -435,7 +438,10 @@ def _send(
 
 
 def _may_still_settle(journal: TerminalJournal, intent: Intent, call: RecordedCall) -> bool:
-    """Whether a payment refused for its original transaction's state may yet settle late."""
+    """Whether a declined request could still succeed through an earlier, unanswered attempt.
+
+    This applies only if it was declined because of its original transaction's state.
+    """
     if not call.attempt.depends_on_state:
         return False
     earlier_unknown = journal.requests().count((intent.request, Result.UNKNOWN)) > 1

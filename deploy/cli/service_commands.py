@@ -68,9 +68,9 @@ def _check_command(
 
 
 def _without_effects(parameter: click.Parameter) -> click.Parameter:
-    """Copies a click option or argument, so that parsing it has no side effects.
+    """Returns a copy of a click parameter without its callback, env variable or file checks.
 
-    Copies a parameter, so that parsing it runs no callback and reads nothing on this machine.
+    Parsing the copy therefore has no side effects.
     """
     inert = copy.copy(parameter)
     inert.callback = inert.envvar = None
@@ -93,7 +93,7 @@ def _input_files(command: click.Command, context: click.Context) -> Iterator[Pat
 
 
 def _is_provided(path: Path, service: HostService) -> bool:
-    """Whether a file that a host's service needs is installed with it, or cannot be checked.
+    """Returns False if a relative path is not among the files deployed with the service.
 
     Whether a path is in the service's working directory, or outside it and so not known here.
     """

@@ -198,7 +198,7 @@ def sites(cluster: ClusterStatus) -> Table:
 
 
 def _member(cluster: ClusterStatus, replica: str) -> str:
-    """Returns a replica's node name, marked "(old disk)" if the node now has another disk."""
+    """Formats a `node/disk` id as the node name, adding "(old disk)" if the disk was replaced."""
     name, _, disk_id = replica.partition("/")
     node = cluster.statuses.get(name)
     replaced = node and disk_id and node.disk_id not in ("", disk_id)

@@ -98,10 +98,7 @@ def _submit(
         changes = list(_describe_window_changes(before, after, reply.now_ms))
 
         def confirmed_change(current: Windows, now_ms: int) -> tuple[Window, ...]:
-            """Applies the confirmed edit to the maintenance schedule, if still current.
-
-            Returns the edited service windows. Raises if they have changed since the preview.
-            """
+            """Returns the edited maintenance schedule; raises if someone changed it meanwhile."""
             if current != before:
                 raise ClusterError("another operator changed the windows; run the command again")
             return change(current, now_ms)

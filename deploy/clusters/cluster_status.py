@@ -176,7 +176,7 @@ class ClusterStatus:
 
     @property
     def is_locked_out(self) -> bool:
-        """Whether the caller's certificates, not an outage, explain why no node has responded."""
+        """Whether no node returned its status and some refused our TLS certificate."""
         return bool(self.refusals) and not any(self.statuses.values())
 
     @property
@@ -186,7 +186,10 @@ class ClusterStatus:
 
     @property
     def serving(self) -> list[NodeStatus]:
-        """The nodes that commit payments: the leader or, with PostgreSQL, all that serve."""
+        """The statuses of the nodes that are accepting payments now.
+
+        That is the leader or, with PostgreSQL, every node that serves.
+        """
         nodes = self.statuses.values() if self.topology.postgres else [self.leader]
         return [each for each in nodes if each and each.serving]
 
@@ -199,7 +202,7 @@ class ClusterStatus:
 
     @property
     def pause(self) -> PauseRecord | None:
-        """The pause of automatic site failover, if etcd reports one."""
+        """The etcd record saying that automatic failover is paused; None if there is none."""
         return self.records.pause if self.records else None
 
     @property
@@ -214,7 +217,10 @@ class ClusterStatus:
 
     @property
     def mode(self) -> str:
-        """The replication mode: in sync, degraded, batches or one site; empty if unknown."""
+        """How the standby site is replicated: "in sync", "degraded", "batches" or "one site".
+
+        Empty if unknown.
+        """
         if len(self.topology.sites) == 1:
             return "one site"
         if database := self.database:
@@ -229,7 +235,7 @@ class ClusterStatus:
         return "batches" if any(self.batch_every_ms(site.name) for site in standby) else "degraded"
 
     def batch_every_ms(self, site: str) -> int:
-        """Returns the interval between replication batches to an asynchronous standby, else 0."""
+        """Returns how often data is sent to an asynchronous standby site, in ms; else 0."""
         is_standby = self.active_site not in ("", site)
         return self.topology.site(site).batch_every_ms if is_standby else 0
 
@@ -254,12 +260,15 @@ class ClusterStatus:
         return tuple(found)
 
     def report_of(self, place: str) -> ReportRecord | None:
-        """Returns the latest health report of the coordinator at the site or witness `place`."""
+        """Returns the last health report from the failover coordinator at a location, or None.
+
+        `place` is a site or the witness.
+        """
         reports = self.records.reports if self.records else ()
         return next((report for report in reports if report.place == place), None)
 
     def given_up(self) -> frozenset[str]:
-        """The replicas, as `node/disk`, whose data a forced failover discarded."""
+        """The `node/disk` ids of the replicas that were abandoned in a forced failover."""
         configuration = self.records.configuration if self.records else None
         if configuration is not None:
             return frozenset(map(str, configuration.given_up))

@@ -48,7 +48,7 @@ class PatroniMember(msgspec.Struct, frozen=True):
 
     @property
     def streaming(self) -> frozenset[str]:
-        """The standbys that have caught up with this server."""
+        """The names of the PostgreSQL standbys that are streaming WAL from this server."""
         return frozenset(
             row.application_name for row in self.replication if row.state == "streaming"
         )

@@ -151,7 +151,7 @@ class Cluster(ABC):
             self.take_away()
 
     def take_away(self) -> None:  # noqa: B027 - optional hook
-        """Releases backend resources, such as networks, after the processes have stopped."""
+        """Cleans up what the stopped cluster leaves behind, such as containers and networks."""
 
     # Required operations  -----------------------------------------------------------------------
 
@@ -238,14 +238,17 @@ class Cluster(ABC):
         self._lacks(Ability.NEW_DISK)
 
     def become(self, topology: Topology) -> None:
-        """Switches the cluster to a new topology, and stops the processes that it omits.
+        """Applies a new cluster layout, and stops the processes that are no longer in it.
 
         The other processes keep their old settings until restarted.
         """
         self._lacks(Ability.BECOME)
 
     def set_disk(self, node: str, fault: DiskFault | None) -> None:
-        """Injects a disk fault that persists across restarts. None clears it; the data is kept."""
+        """Simulates a faulty disk on a node for a test; None ends the fault.
+
+        The fault persists across restarts. The data is kept.
+        """
         self._lacks(Ability.DISK_FAULTS)
 
     def corrupt_disk(self, node: str, rng: random.Random) -> str:

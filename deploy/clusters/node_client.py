@@ -133,7 +133,7 @@ class NodeStatus:
 
     @property
     def counted(self) -> tuple[str, ...]:
-        """The replicas, as `node/disk`, that are in sync in either site and so vote on commits."""
+        """The `node/disk` ids of all in-sync replicas, in the active and standby sites."""
         return (*self.in_sync, *self.standby_in_sync)
 
     @property
@@ -165,7 +165,7 @@ class NodeAudit:
 
 
 def is_in_sync(statuses: Mapping[str, NodeStatus | None], name: str) -> bool:
-    """Whether the serving leader's in-sync sets contain the disk that node `name` reports."""
+    """Whether the leader lists node `name`, with its current disk, as an in-sync replica."""
     leader, node = leader_of(statuses), statuses.get(name)
     return leader is not None and node is not None and node.replica in leader.counted
 
@@ -176,7 +176,7 @@ def node_status(reply: control_pb2.NodeStatus) -> NodeStatus:
 
 
 def _field_values(kind: type[Any], reply: Any) -> dict[str, Any]:
-    """Extracts the fields of the dataclass `kind` from a protobuf message.
+    """Returns a protobuf message's values as keyword arguments for the dataclass `kind`.
 
     Bytes become hex strings, and lists become tuples.
     """
@@ -287,7 +287,10 @@ class Control:
         return reply
 
     def course(self, after_index: int) -> control_pb2.CourseReply:
-        """Fetch the node's recent log entries above `after_index`, and its latency histogram."""
+        """Fetch recent traffic statistics from the node: log entries and a latency histogram.
+
+        Only entries above `after_index` are returned.
+        """
         request = control_pb2.CourseRequest(after_index=after_index)
         with _rpc_errors(self.endpoint):
             reply: control_pb2.CourseReply = self._stub.Course(request, timeout=1.0)
@@ -318,7 +321,7 @@ class Control:
         return rows
 
     def update_registry(self, part: bytes) -> str:
-        """Ask the leader to commit one part of a registry update. Returns why it was refused."""
+        """Send one chunk of a merchant list update to the leader; return any refusal, or ""."""
         request = control_pb2.UpdateRegistryRequest(part=part)
         with _rpc_errors(self.endpoint):
             return str(self._stub.UpdateRegistry(request, timeout=10.0).refused)
@@ -334,7 +337,10 @@ class Control:
                 call.cancel()
 
     def fence(self, epoch: int, timeout_s: float = 5.0) -> FenceReply:
-        """Ask this replica to durably promise to reject leaders older than an epoch (X4)."""
+        """Tell the node to reject writes from any leader elected before term `epoch`.
+
+        The node stores this promise durably (X4).
+        """
         request = control_pb2.FenceRequest(epoch=epoch)
         with _rpc_errors(self.endpoint):
             reply: FenceReply = self._stub.Fence(request, timeout=timeout_s)

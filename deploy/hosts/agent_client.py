@@ -48,7 +48,10 @@ class AgentClient(LiveCluster):
         return self._states([self._host(name)]).get(name) == "paused"
 
     def read_log(self, name: str, from_byte: int = 0) -> bytes:
-        """A process's log. Offsets count from the first line that this object fetched."""
+        """Fetches a process's log from its remote host, and returns it from `from_byte` on.
+
+        Offsets count from the first line that this object fetched.
+        """
         text, cursor = self._logs.get(name, (b"", ""))
         more = self._call(self._host(name), self._status_program, "journal", name, cursor)
         text += str(more["text"]).encode()
@@ -94,9 +97,9 @@ class AgentClient(LiveCluster):
 
     @property
     def _status_program(self) -> str:
-        """Returns the name of the remote helper program to ask for process states.
+        """The remote helper to run for status queries: "fault" in a failure test, else "admin".
 
-        The agent that reports status: a drill's user may have sudo only for `fault`.
+        A drill's user may have sudo only for `fault`.
         """
         return "fault" if self._drilling else "admin"
 

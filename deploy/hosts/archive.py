@@ -29,7 +29,7 @@ Files = Iterator[tuple[str, bytes]]
 
 
 def kind_of(topology: Topology, name: str) -> str:
-    """Returns a process's systemd unit template: node, etcd, coordinator or service."""
+    """Returns the type of the named process: "node", "etcd", "coordinator" or "service"."""
     kinds = {each.name: "node" for each in topology.nodes}
     kinds |= {each.name: "etcd" for each in topology.etcd}
     kinds |= {each.name: "coordinator" for each in topology.coordinators}
@@ -100,9 +100,8 @@ def _program_files(topology: Topology, name: str) -> Files:
 
 
 def _relocate(topology: Topology, name: str) -> Generator[tuple[str, bytes], None, Topology]:
-    """Yields external etcd credential files to copy to a host, and rewrites their paths.
+    """Yields the etcd credential files for a host; returns the topology with on-host paths.
 
-    Yields an external etcd's credential files for a host, and returns a topology using them.
     The paths are those that process `name` uses on its host.
     """
     if external := topology.external_etcd:
@@ -122,7 +121,7 @@ def _etcd_variables(topology: Topology, name: str) -> Iterator[str]:
 
 
 def _service_files(topology: Topology, service: HostService) -> Files:
-    """Yields the files that an auxiliary service on a host needs."""
+    """Yields (path, content) for the certificates and config of a service such as backup."""
     for holder in dict.fromkeys(service.certificates):
         if holder.partition("/")[0] not in set(Role) - SERVER_ROLES:
             roles = ", ".join(sorted(set(Role) - SERVER_ROLES))
@@ -145,7 +144,7 @@ def _service_files(topology: Topology, service: HostService) -> Files:
 
 
 def _certificate_files(topology: Topology, holder: str) -> Files:
-    """Yields the files in a certificate holder's directory."""
+    """Yields (archive path, content) for each TLS file of one server or client."""
     folder = Path(topology.certificate(holder))
     if not (folder / CERTIFICATE).exists():
         raise ClusterError(f"{folder} has no certificate: issue it with `kessai certificates`")

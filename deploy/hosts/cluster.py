@@ -70,7 +70,7 @@ class SshCluster(FaultInjector):
         self.take_away()
 
     def take_away(self) -> None:
-        """Repairs the faults that this object injected, and closes its connections."""
+        """Undoes the faults that this object injected, and closes its SSH and gRPC connections."""
         try:
             self._repair_faults(self._faulted)
         finally:
@@ -155,7 +155,10 @@ class SshCluster(FaultInjector):
             self._call(host, "admin", "configure", "--force", stdin=archive)
 
         def retire(host: Host) -> None:
-            """Removes a departing host's processes, or warns if it cannot be reached."""
+            """Stops and unconfigures the processes on a host that is leaving the cluster.
+
+            Only warns if the host cannot be reached.
+            """
             try:
                 if self._call(host, "admin", "identify") not in machines:
                     configure(host, host_archive(topology, Host(host.name, host.ssh)))
@@ -192,7 +195,11 @@ class SshCluster(FaultInjector):
             raise ClusterError(crash)
 
     def _initialise(self) -> None:
-        """Initialises etcd, with authentication first so an interruption cannot leave it off."""
+        """Turns on etcd authentication for a new cluster, then writes its initial configuration.
+
+        Authentication comes first, so that an interruption cannot leave it off. With PostgreSQL, no
+        configuration is written.
+        """
         if cluster_status.read(self.topology).configuration is None:
             etcd_auth.enable(self.topology)
         if not self.topology.postgres:
@@ -277,10 +284,7 @@ class SshCluster(FaultInjector):
 
     @contextmanager
     def _reachable(self) -> Iterator[Callable[[str], list[str]]]:
-        """Lets a block act on reachable hosts' processes, then raises if any host failed.
-
-        Yields a lookup of reachable processes by kind, then raises for any failed host.
-        """
+        """Yields a function that lists processes on reachable hosts; raises host errors on exit."""
         names = self._states(self.topology.hosts)
         self._failures = list(self._unobserved.values())
 
@@ -297,9 +301,9 @@ class SshCluster(FaultInjector):
             raise failure("The command succeeded on the other hosts.")
 
     def _where_possible(self, action: str, names: Sequence[str]) -> None:
-        """Runs an admin command on the processes' hosts, and saves any errors to raise later.
+        """Runs an admin command on the processes' hosts, collecting errors instead of raising.
 
-        Runs an admin action on the processes' hosts, and saves errors for `_reachable`.
+        `_reachable` raises them later.
         """
         try:
             self._for_names("admin", [action], names)
@@ -309,7 +313,7 @@ class SshCluster(FaultInjector):
     # Identity -------------------------------------------------------------------------------------
 
     def recorded_id(self) -> str:
-        """The id of the ledger that the cluster should have; empty if it may create one.
+        """Returns the cluster id saved on this machine, or else on the hosts; "" if none.
 
         This machine's record outlives the hosts, and the hosts' records serve other operators.
         """
@@ -317,12 +321,12 @@ class SshCluster(FaultInjector):
         return own or max(self._on_responding_hosts("cluster-id"), default="")
 
     def record_id(self, cluster_id: str) -> None:
-        """Record the id of the ledger that the cluster has, here and on the hosts."""
+        """Save the cluster id in a file on this machine and on every reachable host."""
         Folder(self.root).record_id(self.topology, cluster_id)
         self._on_responding_hosts("record-id", cluster_id)
 
     def allow_new_ledger(self) -> None:
-        """Forget the cluster's ledger, so that a start without data creates an empty one."""
+        """Delete the saved cluster id here and on the hosts, allowing a start with no data."""
         self._on_responding_hosts("forget-id")
         Folder(self.root).record_id(self.topology, "")
 

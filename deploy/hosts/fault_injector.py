@@ -140,7 +140,7 @@ class FaultInjector(AgentClient):
         self._apply_rules(DELAY, delays)
 
     def _counter_of(self, impairment: Impairment) -> int:
-        """Returns the number under which the hosts count the packets of a network fault."""
+        """Returns the id of the packet counter for a network fault, assigning one if it is new."""
         return self._counters.setdefault(impairment, len(self._counters))
 
     def _apply_rules(self, fault: str, rules: _Rules) -> None:
@@ -191,5 +191,5 @@ class FaultInjector(AgentClient):
 
     @property
     def _fault_ttl(self) -> str:
-        """The whole seconds after which a host repairs a fault, as a command argument."""
+        """The number of seconds until an injected fault is undone automatically, as a string."""
         return str(math.ceil(self.repair_after_s))

@@ -49,7 +49,7 @@ def drop_rules(
 
 
 def delayed_link(fault: Delay) -> Cut:
-    """Returns the ends between which the hosts delay packets for this fault.
+    """Returns the sender and receiver whose packets to delay for a simulated latency fault.
 
     A host can delay only what it sends, so the terminals' delay is added to the responses.
     """
@@ -88,7 +88,7 @@ def by_host(topology: Topology, names: Collection[str]) -> dict[Host, list[str]]
 
 
 def _ports_used(topology: Topology, clients: Sequence[str], servers: Sequence[str]) -> list[int]:
-    """Lists the TCP ports on which one group of processes connects to another."""
+    """Returns the TCP ports of the `servers` processes that the `clients` connect to."""
     members, ports = {member.name for member in topology.etcd}, []
     etcd_servers = [each for each in topology.etcd if each.name in servers]
     if members.intersection(clients):

@@ -34,7 +34,7 @@ def page_beside(archive: Path) -> Path:
 
 
 def summarise(incident: Incident) -> dict[str, Any]:
-    """Builds the archive's `incident.json`: the range, hosts, gaps and recoveries."""
+    """Returns the content of `incident.json`: time range, hosts, missing data and outages."""
     return {
         "format": FORMAT,
         "kessai": metadata.version("kessai"),
@@ -52,8 +52,9 @@ def summarise(incident: Incident) -> dict[str, Any]:
 def write_archive(
     incident: Incident, archive: Path, render: Callable[[Incident], str], redactor: Redactor
 ) -> Incident:
-    """Writes the archive and its page, each completely or not at all. Raises `OSError`.
+    """Writes the collected incident data as a .tar.gz file, with an HTML timeline beside it.
 
+    Each is written completely or not at all. Raises `OSError`.
     Every file is scanned first. One that still has a secret is left out, and the returned incident
     has a gap for it.
     """
@@ -85,7 +86,7 @@ def write_archive(
 
 @contextmanager
 def _replacing(path: Path) -> Iterator[IO[bytes]]:
-    """Yields a temporary file that only its owner can read, and renames it to `path` if done."""
+    """Opens a private temporary file that atomically replaces `path` if the block succeeds."""
     descriptor, temporary = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
     try:
         with os.fdopen(descriptor, "wb") as file:
@@ -110,4 +111,5 @@ def _encode_files(incident: Incident) -> Iterator[tuple[str, bytes]]:
 
 
 def _encode_json(document: object) -> bytes:
+    """Returns `document` as indented JSON with a final newline."""
     return msgspec.json.format(msgspec.json.encode(document), indent=2) + b"\n"

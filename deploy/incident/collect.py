@@ -48,7 +48,10 @@ def processes_by_host(topology: Topology) -> dict[str, tuple[str, ...]]:
 
 
 def public_names(topology: Topology) -> list[str]:
-    """Returns the names and addresses of a cluster, without which its logs could not be read."""
+    """Returns the cluster's host, site and process names and addresses, to leave unredacted.
+
+    Its logs could not be read without them.
+    """
     hosts = [each for host in topology.hosts for each in (host.name, host.ssh, *host.processes)]
     addresses = [*topology.terminal_endpoints.values(), *topology.etcd_endpoints]
     return [topology.cluster, *topology.places(), *topology.programs, *hosts, *addresses]
@@ -76,7 +79,7 @@ def collect(
     encode_status: Callable[[ClusterStatus], bytes],
     more_sources: Mapping[tuple[str, str], Source],
 ) -> Incident:
-    """Collects a time range from a cluster whose state directory is `root`.
+    """Gathers a cluster's logs, settings, status and metrics into a redacted `Incident`.
 
     A source is keyed by where it reads and what. One that fails or hangs becomes a gap.
     """
@@ -103,7 +106,7 @@ def run_sources(sources: Mapping[tuple[str, str], Source], request: Request) -> 
     collected = Collected()
 
     def run(where: str, what: str) -> None:
-        """Runs one source, and records its failure as a gap."""
+        """Calls one log or metrics collector; if it raises, notes that its data is missing."""
         try:
             sources[where, what](collected)
         except Exception as problem:  # one broken source must not cost the others' evidence
@@ -132,14 +135,14 @@ def run_sources(sources: Mapping[tuple[str, str], Source], request: Request) -> 
 def assemble(
     topology: Topology, request: Request, collected: Collected, redactor: Redactor
 ) -> Incident:
-    """Merges what the sources have read into one timeline, and removes the secrets."""
+    """Builds the `Incident` from the collected logs, events and files, with secrets redacted."""
 
     def clean(text: str) -> str:
         """Makes text one printable line without secrets."""
         return redactor.redact(_CONTROL_CHARACTERS.sub(" ", redactor.redact(text)))
 
     def clean_entries(entries: Iterable[Entry]) -> Iterator[Entry]:
-        """Yields the entries of the time range, with their text cleaned."""
+        """Yields the log entries within the requested time range, with secrets redacted."""
         for each in entries:
             if request.since_ms <= each.at_ms <= request.until_ms:
                 yield msgspec.structs.replace(

@@ -51,7 +51,10 @@ class _OutOfTime(Exception):
 
 
 def main() -> None:
-    """Answers clock requests, then the request for the host's records."""
+    """Reads a request from stdin, and prints this host's logs and config as JSON lines.
+
+    Before that, it answers each "clock" line with the host's time.
+    """
     while (line := sys.stdin.readline()) == "clock\n":
         _send("clock", time_s=time.time())
     request = json.loads(line)
@@ -87,16 +90,17 @@ def main() -> None:
 
 
 def _raise_out_of_time(number: int, frame: FrameType | None) -> None:
+    """Signal handler that aborts log collection by raising `_OutOfTime`."""
     raise _OutOfTime
 
 
 def _send(record: str, **fields: object) -> None:
-    """Prints one record for the operator's machine."""
+    """Prints one JSON line to stdout, which the incident collector reads over SSH."""
     print(json.dumps({"record": record, **fields}), flush=record != "line")
 
 
 def _send_files(process: str, known: KnownSecrets) -> None:
-    """Sends a process's settings and the public part of its certificates."""
+    """Prints a process's config files and public certificates as JSON lines, without secrets."""
     folder = CONFIG / process
     paths = [folder / name for name in SETTINGS_FILES]
     paths += [path for name in CERTIFICATE_FILES for path in folder.glob(f"certificates/**/{name}")]
@@ -147,7 +151,7 @@ def _output_of(*command: str) -> str:
 def _read_system_log(
     units: list[str], since_ms: int, until_ms: int, logs: dict[str, LogBuffer]
 ) -> None:
-    """Adds the lines of the time range to `logs`, by process.
+    """Reads the journald messages in a time range into `logs`, one buffer per process.
 
     A line of the current boot is placed by the monotonic clock, so that setting the wall clock
     since does not move it.
@@ -172,7 +176,7 @@ def _read_system_log(
 
 
 def _run_journalctl(units: list[str], since_s: int, until_s: int) -> Iterator[dict[str, Any]]:
-    """Yields the system log's records about Kessai's units, faults, boots and the kernel."""
+    """Runs `journalctl`, and yields its Kessai, boot and kernel messages as dictionaries."""
     former = _output_of("journalctl", "--quiet", "--field=_SYSTEMD_UNIT").split()
     units = sorted({*units, *filter(_UNIT.fullmatch, former)})
     alternatives = [
@@ -200,7 +204,7 @@ def _run_journalctl(units: list[str], since_s: int, until_s: int) -> Iterator[di
 
 
 def _attribute(record: dict[str, Any]) -> tuple[str, str]:
-    """Returns the process that a system log record is about, and what wrote the record."""
+    """Returns a journald message's process name and its origin, such as "systemd" or "kernel"."""
     if unit := _UNIT.fullmatch(str(record.get("_SYSTEMD_UNIT"))):
         return unit[1], "process"
     if unit := _UNIT.fullmatch(str(record.get("UNIT"))):

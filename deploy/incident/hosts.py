@@ -70,7 +70,10 @@ def read_host(ssh: Ssh, cluster: str, host: Host, request: Request, collected: C
 
 
 def _add_record(collected: Collected, host: str, record: dict[str, Any]) -> None:
-    """Adds one of `host_reader`'s records. Raises `ValueError` or `KeyError` for a bad one."""
+    """Stores one message from a remote host, such as a log line or a file, in `collected`.
+
+    Raises `ValueError` or `KeyError` for a bad one.
+    """
     process = record.get("process", host_reader.SYSTEM)
     if not _PROCESS_NAME.fullmatch(process):  # it becomes a path in the archive
         raise ValueError("an invalid process name")
@@ -108,7 +111,10 @@ class _Session:
         self._bytes_left = logs * (6 * request.bytes_per_log + _MAX_RECORD_BYTES)
 
     def send(self, line: str) -> None:
-        """Writes a line to the reader. If the session has ended, `receive` reports why."""
+        """Writes one line to the stdin of the log collection script on the remote host.
+
+        If the session has ended, `receive` reports why.
+        """
         rest = f"{line}\n".encode()
         with suppress(BrokenPipeError):
             while rest:
@@ -117,12 +123,12 @@ class _Session:
                     rest = rest[self._input.write(rest) or 0 :]
 
     def read_clock_s(self) -> float:
-        """Requests the host's Unix time."""
+        """Asks the remote host for its current time over SSH, and returns it in Unix seconds."""
         self.send("clock")
         return float(self.receive()["time_s"])
 
     def receive(self) -> dict[str, Any]:
-        """Returns the next record, skipping other output such as a login greeting."""
+        """Returns the next JSON message from the remote host, skipping any other SSH output."""
         while True:
             while (end := self._buffer.find(b"\n")) < 0:
                 self._read_more()
@@ -139,7 +145,10 @@ class _Session:
         self._output.close()
 
     def _read_more(self) -> None:
-        """Waits briefly for more output. Raises `ClusterError` at its end, or at a limit."""
+        """Reads the next chunk of SSH output into the buffer, if one arrives shortly.
+
+        Raises `ClusterError` at the end of the output, or at the time or size limit.
+        """
         self._check_deadline()
         if not select.select([self._output], [], [], _POLL_S)[0]:
             return
@@ -152,6 +161,7 @@ class _Session:
             raise ClusterError("it sent more than the size limit allows")
 
     def _check_deadline(self) -> None:
+        """Raises `ClusterError` if log collection has timed out or was cancelled."""
         if not self._request.remaining_s:
             raise ClusterError("no complete response before --timeout")
 

@@ -52,7 +52,7 @@ def _unquote(value: str) -> str:
 
 
 def is_distinctive(value: str) -> bool:
-    """Whether a value is unlikely to occur in ordinary text, as "kessai" or "3000" would."""
+    """Whether a secret is long enough to search logs for without matching ordinary words."""
     return len(value) >= (12 if re.fullmatch(r"[a-z]+|[\d.]+", value) else 6)
 
 
@@ -65,14 +65,14 @@ class KnownSecrets:
         self._forms = sorted((each for each in forms if each not in REDACTED), key=len)[::-1]
 
     def redact(self, text: str) -> str:
-        """Returns `text` with each known value replaced."""
+        """Returns `text` with every known password or key replaced by a redaction marker."""
         for form in self._forms:
             text = text.replace(form, REDACTED)
         return text
 
 
 def _encodings(value: str) -> Iterator[str]:
-    """Yields the forms in which a program may have logged a value."""
+    """Yields a secret as it is, and as Python, HTML, JSON, URL and base64 would encode it."""
     raw = value.encode(errors="replace")
     yield from (value, repr(value)[1:-1], html.escape(value))
     yield from (json.dumps(value, ensure_ascii=each)[1:-1] for each in (True, False))

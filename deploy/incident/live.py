@@ -26,7 +26,7 @@ _MAX_METRICS_BYTES: Final = 2**20
 def read_status(
     topology: Topology, encode: Callable[[ClusterStatus], bytes], collected: Collected
 ) -> None:
-    """Adds the cluster's status as `encode` formats it, and a gap for each silent node."""
+    """Stores the cluster's current status in `collected`, noting the nodes that do not reply."""
     status = fetch_status(topology, _TIMEOUT_S)
     collected.files[STATUS] = msgspec.json.decode(encode(status))
     for name, node in status.statuses.items():
@@ -35,7 +35,10 @@ def read_status(
 
 
 def read_events(topology: Topology, request: Request, collected: Collected) -> None:
-    """Adds all events that etcd has. Raises `EtcdRequestError`."""
+    """Fetches the cluster's event log from etcd into `collected`.
+
+    Raises `EtcdRequestError`.
+    """
     events = with_etcd(topology, lambda etcd: event_log.read_events(etcd, topology.cluster))
     collected.files[EVENTS] = msgspec.to_builtins(events)
     if len(events) >= event_log.EVENTS_KEPT and events[0].at_ms > request.since_ms:

@@ -32,7 +32,10 @@ def local_processes(topology: Topology) -> list[str]:
 
 
 def read_local(topology: Topology, root: Path, request: Request, collected: Collected) -> None:
-    """Adds what the state directory `root` has to `collected`. Raises `ClusterError`."""
+    """Reads a local cluster's logs, config files and machine details into `collected`.
+
+    Raises `ClusterError`.
+    """
     if not (root / "log").is_dir() or Folder(root).is_compose_twin(topology):
         raise ClusterError("`kessai up` did not start this cluster here, and it has no [[hosts]]")
     collected.clocks[LOCAL_HOST] = Clock(0, 0)
@@ -54,7 +57,7 @@ def read_local(topology: Topology, root: Path, request: Request, collected: Coll
 
 
 def _add_crash(root: Path, node: str, collected: Collected) -> None:
-    """Adds a fault if a node is gone, and its log does not end with a stop.
+    """Adds a crash entry to the incident timeline if a node exited without logging a stop.
 
     The time is its last sign of life: a node touches a file every second.
     """
@@ -80,7 +83,7 @@ def _add_files(topology: Topology, root: Path, process: str, collected: Collecte
 
 
 def _add_log(root: Path, process: str, request: Request, collected: Collected) -> None:
-    """Adds the lines of the time range from a process's log and its rotated files."""
+    """Reads a process's log files, and adds the lines in the time range to `collected`."""
     log = LogBuffer(request.bytes_per_log, KEY_EVENTS)
     rotated = re.compile(rf"{re.escape(process)}(\.log(\.\d+)?|-\d{{4}}-[\dT.-]+\.log)")
     paths = [path for path in (root / "log").iterdir() if rotated.fullmatch(path.name)]

@@ -38,7 +38,7 @@ class _HeadAndTail:
         self._head_room = self._tail_room = max_bytes // 2
 
     def add(self, line: Line) -> None:
-        """Adds a line, and drops the oldest lines of the tail that no longer fit."""
+        """Stores a log line; when full, drops lines from the middle, keeping the first and last."""
         self._head_room -= _size(line)
         if self._head_room >= 0:
             self.head.append(line)
@@ -51,7 +51,7 @@ class _HeadAndTail:
 
 
 def _size(line: Line) -> int:
-    """The bytes that a line takes of the size limit."""
+    """Returns a log line's size in bytes, plus a fixed overhead per line."""
     return len(line.text.encode(errors="replace")) + _OVERHEAD_BYTES
 
 
@@ -80,11 +80,11 @@ class LogBuffer:
 
     @property
     def omitted(self) -> int:
-        """The number of lines that did not fit."""
+        """The number of log lines dropped because the buffer was full."""
         return self._key_lines.omitted + self._other_lines.omitted
 
     def lines(self) -> list[Line]:
-        """Returns the kept lines in time order."""
+        """Returns the buffered log lines, oldest first."""
         parts = (self._key_lines, self._other_lines)
         kept = [line for part in parts for line in (*part.head, *part.tail)]
         return sorted(kept, key=lambda line: line.at_ms)

@@ -75,7 +75,10 @@ def parse_time_ms(text: str) -> int | None:
 
 
 def parse_line(line: Line, host: str, process: str, offset_ms: int = 0) -> Entry:
-    """Builds the timeline entry of any log line. `offset_ms` is its host's clock minus ours."""
+    """Parses a raw log line into an `Entry` with a corrected time, category and message.
+
+    `offset_ms` is its host's clock minus ours.
+    """
     at_ms, logged_ms = line.at_ms - offset_ms, line.stamped_ms
     kind, event, message = _HOST_ORIGINS.get(line.origin, Kind.LOG), "", line.text
     if line.origin not in ("process", "drill"):
@@ -106,7 +109,10 @@ def _decode(text: str, shape: Any) -> Any:
 
 
 def _classify_event(event: str, facts: Mapping[str, int | str]) -> Kind:
-    """Returns the kind of a Kessai event. A first or planned election detects no failure."""
+    """Returns the timeline category, such as fault or failover, of a logged event.
+
+    A first or planned election does not count as the detection of a failure.
+    """
     is_unplanned = facts.get("previous") and facts.get("cause") in _UNPLANNED_CAMPAIGNS
     if event == "campaign" and not is_unplanned:
         return Kind.REPLICATION
@@ -116,7 +122,7 @@ def _classify_event(event: str, facts: Mapping[str, int | str]) -> Kind:
 def _classify_text(
     text: str, rules: tuple[tuple[re.Pattern[str], Kind, str], ...], default: str
 ) -> tuple[Kind, str]:
-    """Returns the kind and event name of the first rule that matches a plain line."""
+    """Matches a log line against regexes, and returns its category and event name."""
     matches = ((kind, event) for pattern, kind, event in rules if pattern.search(text))
     return next(matches, (Kind.LOG, default))
 

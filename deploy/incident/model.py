@@ -81,7 +81,7 @@ class Request:
 
     @property
     def remaining_s(self) -> float:
-        """The time until the deadline; zero once it has passed or the collection is cancelled."""
+        """The seconds left for collecting incident data; 0 after the timeout or a cancellation."""
         return 0.0 if self.cancelled.is_set() else max(0.0, self.deadline - time.monotonic())
 
 

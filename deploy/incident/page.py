@@ -27,7 +27,7 @@ def format_time(at_ms: int) -> str:
 
 
 def group_gaps(gaps: Iterable[Gap]) -> list[Gap]:
-    """Joins the gaps that differ only in their source, as those of a lost site's nodes do."""
+    """Merges notes about missing data that have the same text, listing their sources together."""
     sources = defaultdict(list)
     for gap in gaps:
         sources[gap.what, gap.why].append(gap.source)
@@ -35,7 +35,10 @@ def group_gaps(gaps: Iterable[Gap]) -> list[Gap]:
 
 
 def render(environment: jinja2.Environment, incident: Incident) -> str:
-    """Renders the page. `environment` has the reports' `base.html`, and searches `TEMPLATES`."""
+    """Returns the incident report as an HTML page.
+
+    `environment` has the reports' `base.html`, and searches `TEMPLATES`.
+    """
     rows = select_rows(incident.entries)
     reached = {host.name for host in incident.hosts if host.clock} | {OPERATOR_HOST}
     moments = group_key_moments(rows)
@@ -58,9 +61,10 @@ def render(environment: jinja2.Environment, incident: Incident) -> str:
 
 
 def select_rows(entries: Sequence[Entry], limit: int = MAX_ROWS) -> list[Entry]:
-    """Returns at most `limit` entries in time order, preferring the rarer kinds.
+    """Picks up to `limit` log entries for the HTML report, shared evenly between categories.
 
     Of a kind with too many entries, the first and the last are kept.
+    They stay in time order.
     """
     by_kind = defaultdict(list)
     for number, entry in enumerate(entries):

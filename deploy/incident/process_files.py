@@ -16,7 +16,10 @@ from deploy.incident.model import Collected, Entry, Gap, Kind
 def add_file(
     collected: Collected, host: str, process: str, name: str, text: str, changed_ms: int
 ) -> None:
-    """Adds a settings or PEM file. `changed_ms` is its modification time on its host's clock."""
+    """Adds a config file or a certificate summary to the incident data, with its change time.
+
+    `changed_ms` is its modification time on its host's clock.
+    """
     base = PurePosixPath(name).name
     if base in CERTIFICATE_FILES:
         described = _describe_pem(text)
@@ -36,13 +39,13 @@ def add_file(
 
 
 def add_omission(collected: Collected, host: str, process: str, count: int) -> None:
-    """Records that lines of a process's log did not fit in the size limit."""
+    """Notes in the incident report that `count` log lines were dropped to save space."""
     why = "over the size limit: collect a shorter range, or raise --max-log-mib"
     collected.gaps.append(Gap(host, f"{count} lines from the middle of the log of {process}", why))
 
 
 def _describe_pem(text: str) -> list[str]:
-    """Describes each certificate of a PEM file."""
+    """Returns a one-line summary of each certificate in PEM text."""
     with suppress(ValueError):
         return list(map(describe_certificate, x509.load_pem_x509_certificates(text.encode())))
     return ["no readable certificate"]

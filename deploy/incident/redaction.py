@@ -73,7 +73,7 @@ class Redactor:
         return text
 
     def find(self, text: str) -> list[str]:
-        """Returns the kinds of secret in `text`, without their values."""
+        """Scans `text` for secrets, and returns the types found, such as "card number"."""
         return self._apply_rules(text)[1]
 
     def redact_document(self, value: Any, name: str = "") -> Any:
@@ -101,7 +101,7 @@ class Redactor:
             yield from self.find(value)
 
     def _apply_rules(self, text: str) -> tuple[str, list[str]]:
-        """Applies each rule once. Returns the new text, and the kinds of secret that it had."""
+        """Redacts `text` in one pass; returns the result and the types of secret found."""
         redacted = self._known.redact(text)
         kinds = ["known secret"] if redacted != text else []
         for kind, pattern in _RULES if _MAY_MATCH.search(redacted.lower()) else ():
@@ -116,12 +116,15 @@ class Redactor:
         return redacted, kinds
 
     def _replace_card_token(self, found: re.Match[str]) -> str:
-        """Returns the marker, unless the match is one of the cluster's names."""
+        """Redacts text that looks like a card token, unless it is a name from the topology."""
         return found[0] if found[0] in self._not_tokens else REDACTED
 
 
 def _label_items(items: Sequence[Any], name: str) -> Iterator[tuple[str, Any]]:
-    """Pairs each item of a JSON array with the array's name, or "secret" after `--password`."""
+    """Yields (field name, item) for a JSON array, naming values of password options "secret".
+
+    Other items get the array's name.
+    """
     for before, item in zip(("", *items), items, strict=False):
         is_secret = isinstance(before, str) and _SECRET_OPTION.fullmatch(before)
         yield "secret" if is_secret else name, item
@@ -133,7 +136,7 @@ def _is_secret_field(name: str, value: object) -> bool:
 
 
 def _replace_secret_group(found: re.Match[str]) -> str:
-    """Returns a rule's match with the marker in place of the secret, keeping its label."""
+    """Returns a regex match's text with its `secret` group replaced by a redaction marker."""
     text, (start, end) = found.string, found.span("secret")
     return text[found.start() : start] + REDACTED + text[end : found.end()]
 

@@ -70,7 +70,10 @@ def scan_file(name: str, content: IO[bytes], redactor: Redactor) -> list[Finding
 
 
 def _find_in_piece(piece: str, redactor: Redactor, *, is_json: bool) -> Iterator[str]:
-    """Yields the kinds of secret in a line or JSON document. Invalid JSON is searched as text."""
+    """Scans one text line or JSON document for secrets, and yields the types found.
+
+    Invalid JSON is searched as text.
+    """
     if "\0" in piece:
         yield "binary data, which cannot be searched"
     try:

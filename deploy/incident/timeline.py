@@ -37,7 +37,7 @@ class Recovery:
 
     @property
     def steps(self) -> dict[str, Entry | None]:
-        """The four steps in order, by their names in JSON."""
+        """The outage's fault, detection, failover and first payment entries, as a dictionary."""
         names = ("fault", "detection", "failover", "first_payment")
         return {name: getattr(self, name) for name in names}
 
@@ -48,9 +48,10 @@ def merge(
     hosts: Mapping[str, str],
     clocks: Mapping[str, Clock],
 ) -> list[Entry]:
-    """Returns log entries, the etcd events that no log has, and inferred faults, in time order.
+    """Combines log entries and etcd events into one time-ordered list without duplicates.
 
     `hosts` has each process's host, and `clocks` the offset of each host that was reached.
+    Faults that no log has are inferred and added.
     """
     logged = defaultdict(list)
     for entry in entries:
@@ -65,7 +66,10 @@ def merge(
 
 
 def _is_same_event(entry: Entry, event: EventRecord) -> bool:
-    """Whether a process's log entry and its event of the same name record the same thing."""
+    """Whether a log line and an event stored in etcd are duplicates, by time and message.
+
+    The caller has already matched their process and event name.
+    """
     is_near = abs(entry.logged_ms - event.at_ms) <= _SAME_EVENT_MS
     return is_near and (entry.message == event.why or entry.kind is Kind.RESTART)
 
@@ -73,7 +77,7 @@ def _is_same_event(entry: Entry, event: EventRecord) -> bool:
 def _entry_of_event(
     event: EventRecord, hosts: Mapping[str, str], clocks: Mapping[str, Clock]
 ) -> Entry:
-    """Builds the entry of an etcd event, corrected by the clock of its source's host."""
+    """Converts an event stored in etcd to a timeline entry, correcting for host clock skew."""
     host = hosts.get(event.source, OPERATOR_HOST)
     kind = KIND_OF_EVENT.get(event.kind.removeprefix("coordinator-"), Kind.CHANGE)
     at_ms = event.at_ms - (clocks[host].offset_ms if host in clocks else 0)
@@ -81,7 +85,7 @@ def _entry_of_event(
 
 
 def _infer_faults(entries: Sequence[Entry]) -> list[Entry]:
-    """Returns the start of each outage that has no logged fault, as after a power cut.
+    """Returns estimated fault entries for outages that no log explains, such as power cuts.
 
     A coordinator logs for how long a site has been silent, and a new leader its predecessor.
     """
@@ -95,7 +99,7 @@ def _infer_faults(entries: Sequence[Entry]) -> list[Entry]:
 
 
 def _find_silences(entries: Iterable[Entry]) -> Iterator[Entry]:
-    """Yields a fault at the start of each silence that a coordinator or new leader reported."""
+    """Yields an estimated fault entry for each log message saying a node or site went silent."""
     for entry in entries:
         pattern, unit_ms = (_OUTAGE, 1000) if entry.event == "unserved" else (_SILENCE, 1)
         if entry.event in ("unserved", "failover") and (found := pattern.match(entry.message)):
@@ -110,7 +114,7 @@ def _find_silences(entries: Iterable[Entry]) -> Iterator[Entry]:
 
 
 def find_recoveries(entries: Iterable[Entry]) -> list[Recovery]:
-    """Finds each outage in a timeline: a detection, and the failover and payment that follow it.
+    """Returns each outage's fault, detection, failover and first payment from the log entries.
 
     A detection after which the same leader serves again is no outage of this kind.
     """
@@ -119,7 +123,7 @@ def find_recoveries(entries: Iterable[Entry]) -> list[Recovery]:
     steps: dict[Kind, Entry] = {}
 
     def close(payment: Entry | None) -> None:
-        """Records the open outage, if any, and starts looking for the next."""
+        """Appends the outage being tracked, if any, to the results, and resets the tracking."""
         if detection := steps.get(Kind.DETECTION):
             failover = steps.get(Kind.FAILOVER) or steps.get(Kind.LEADER)
             found.append(Recovery(steps.get(Kind.FAULT), detection, failover, payment))
@@ -152,21 +156,25 @@ def find_recoveries(entries: Iterable[Entry]) -> list[Recovery]:
 
 
 def _is_soon_after(earlier: Entry | None, later: Entry) -> bool:
-    """Whether `later` is close enough to `earlier` to report the same outage."""
+    """Whether the log entry `later` comes at most ten seconds after `earlier`."""
     return earlier is not None and later.at_ms - earlier.at_ms <= _SAME_MOMENT_MS
 
 
 def _find_cause(faults: Sequence[Entry], detection: Entry) -> Entry | None:
-    """Returns the first fault of the last burst before a detection; None if that was long ago."""
+    """Returns the logged fault that probably caused a detected outage; None if none is recent.
+
+    That is the first fault of the last burst before the detection.
+    """
     if not faults or detection.at_ms - faults[-1].at_ms > _FAULT_BEFORE_DETECTION_MS:
         return None
     return next(each for each in faults if _is_soon_after(each, faults[-1]))
 
 
 def group_key_moments(entries: Iterable[Entry]) -> list[list[Entry]]:
-    """Returns the entries that matter most, with those of one kind within ten seconds as a group.
+    """Groups the important log entries by category and time, for the incident summary.
 
     A fault after a payment starts new groups, so that two outages stay apart.
+    A group spans up to ten seconds. Plain log and replication entries are left out.
     """
     groups: list[list[Entry]] = []
     latest: dict[Kind, list[Entry]] = {}

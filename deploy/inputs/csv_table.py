@@ -151,7 +151,7 @@ class CsvTable:
         self._columns = [each for each in self._columns if each.name != column]
 
     def is_fallback(self, column: str) -> bool:
-        """Whether a column was found only under one of its less specific alternative headings."""
+        """Whether a column was matched by a second-choice heading rather than a preferred one."""
         return column in self.found and self._header.matches[column][0].rank > 0
 
     def heading(self, column: str) -> str:
@@ -181,7 +181,7 @@ class CsvTable:
         return {name: each[0].position for name, each in self._header.matches.items()}
 
     def _read_units(self) -> int:
-        """Read an optional row of units below the header; return its line, or 0 without one."""
+        """Parse the row under the header if it gives column units; return its line number or 0."""
         for record in self._source.head():
             if record.line > self._header.record.line and any(record.cells):
                 cells = self._row(record, ()).cells
@@ -234,7 +234,7 @@ class CsvTable:
         return TOTAL if labels and self._cannot_be_data(cells, labels) else ""
 
     def _cannot_be_data(self, cells: list[str], labels: list[int]) -> bool:
-        """Whether a row has a label like "Total" in a value column, or lacks an expected value."""
+        """Whether a row is not a valid record: it has "Total" as a value, or a value is missing."""
         for column in self._columns:
             at = self.found[column.name]
             if at in labels and not column.free_text:
@@ -268,7 +268,10 @@ class CsvTable:
             self._check_split_numbers(record)
 
     def _check_worksheet_cells(self, record: Record) -> None:
-        """Rejects a worksheet row's error cells and merged numbers, and warns of unheaded cells."""
+        """Raises `InputError` if an Excel row has an error value or a number in a merged cell.
+
+        Warns of cells that have no heading.
+        """
         if any(record.cells[self._most :]):
             self.warn(record.line, "a cell without a heading is ignored")
         named = self._row(record, ()).cells
@@ -280,7 +283,10 @@ class CsvTable:
                 raise InputError(f"{where}: a merged number may count once or twice; unmerge it")
 
     def _check_split_numbers(self, record: Record) -> None:
-        """Refuse an unquoted number like `12,800`, unless other rows show that it is two cells."""
+        """Raise `InputError` if a number like `12,800` seems to be split across two CSV cells.
+
+        Other rows may show that it really is two cells.
+        """
         line, cells, _ = record
         is_wide = len(cells) > len(self.headings)
         problem = f"expected {self._most} cells, not {len(cells)}; " if is_wide else ""
@@ -308,9 +314,9 @@ class CsvTable:
             raise InputError(f"line {line}: {problem}put quotes around a value that contains ','")
 
     def _shape(self, at: int | None) -> _Shape:
-        """Collects statistics on a CSV column, to detect a number like 12,800 split at its comma.
+        """Scans all rows for their widths and for how often column `at` looks like a split number.
 
-        Collects statistics on column `at`, to detect a number like 12,800 split in two.
+        This helps to detect a number like 12,800 that was split at its comma.
         """
         if at not in self._shapes:
             usual, whole, widths = set(), set(), set()

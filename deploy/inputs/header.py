@@ -90,7 +90,7 @@ class HeaderFinder:
         return list(first.values())
 
     def _match(self, headings: list[str]) -> dict[str, list[Match]]:
-        """Maps each known column to the headings in a row that may name it, best match first."""
+        """Returns, for each expected column, the matching cells of a header row, best first."""
         matches: dict[str, list[Match]] = {}
         for position, heading in enumerate(headings):
             if 0 < len(heading) <= _MAX_HEADING_CHARS:
@@ -99,7 +99,7 @@ class HeaderFinder:
         return {name: sorted(each, key=lambda m: m.rank) for name, each in matches.items()}
 
     def _readings(self, heading: str) -> Iterator[tuple[Column, int, str]]:
-        """Yields each known column that a table heading may name, with match rank and unit."""
+        """Looks up a heading's text, and yields the matching (column, priority, unit), if any."""
         if heading in self._spellings:
             yield *self._spellings[heading], ""
         elif (parts := _WITH_UNIT.fullmatch(heading)) and parts[1] in self._spellings:
@@ -115,7 +115,7 @@ class HeaderFinder:
         """The error for a missing header, based on the row that resembles one most."""
 
         def closeness(row: Header) -> tuple[int, int]:
-            """Scores how much a row resembles a header: matched columns, then filled cells."""
+            """Sort key for the likeliest header row: (recognised headings, non-empty cells)."""
             return len(row.matches), sum(map(bool, row.record.cells))
 
         closest = max(rows, key=closeness, default=None)

@@ -98,7 +98,7 @@ class CsvSource:
         return Record(line, [_unwrap(each.strip()) for each in cells], warning)
 
     def _holds_row(self, cell: str, width: int) -> bool:
-        """Whether a stray quote seems to have pulled another row into a multi-line CSV cell."""
+        """Whether a multi-line CSV cell looks like it swallowed the next row (unclosed quote)."""
         opened_by_lone_quote = cell.startswith(("\n", self.separator))
         needed = 1 if opened_by_lone_quote else max(1, width - 1)
         return "\n" in cell and cell.count(self.separator) >= needed

@@ -191,7 +191,7 @@ def _duration_unit_of_key(key: str) -> values.Unit | None:
 
 
 def _choices(shape: inspect.EnumType | inspect.LiteralType) -> dict[str, object]:
-    """The allowed values of a literal or enum type, by their spelling."""
+    """Maps each string that a user may write for an enum or literal type to its value."""
     if isinstance(shape, inspect.LiteralType):
         return {str(each): each for each in shape.values}
     return {

@@ -18,7 +18,7 @@ class Lines:
     first: list[int] = field(default_factory=list)
 
     def add(self, line: int) -> None:
-        """Count a line of the file, and keep its number if it is among the first few."""
+        """Count one more input line, and remember the first few line numbers as examples."""
         self.count += 1
         if len(self.first) < _EXAMPLES:
             self.first.append(line)

@@ -110,7 +110,7 @@ def clean(text: str) -> str:
 
 
 def quote(value: object) -> str:
-    """Format a value for an error message: on one line, shortened, and without card numbers."""
+    """Return user input quoted and truncated for an error message, masking card numbers."""
     shown = repr(value) if isinstance(value, str) else str(value)
     if holds_card_number(str(value)[: 2 * _LONGEST]):
         shown = re.sub(r"\d", "*", shown)

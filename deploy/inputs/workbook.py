@@ -149,7 +149,7 @@ class _Layout:
         parser.ParseFile(xml)
 
     def apply(self, records: Iterator[Record]) -> Iterator[Record]:
-        """Apply the worksheet's merged cells, hidden rows and unsaved formulas to its records."""
+        """Yield Excel rows with merged cells filled, and hidden rows and empty formulas marked."""
         filling: dict[int, tuple[int, str]] = {}
         for line, cells, _ in records:
             filling = {at: each for at, each in filling.items() if each[0] >= line}
@@ -185,7 +185,7 @@ class _Layout:
                     self._merged[first].append((column - 1, last))
 
     def _text(self, _: str) -> None:
-        """Notes that a formula has a saved result when the XML parser finds text in its value."""
+        """XML text callback: marks the current Excel formula cell as having a computed value."""
         self._awaits_result &= not self._in_value
 
     def _end(self, tag: str) -> None:

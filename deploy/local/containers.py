@@ -159,7 +159,10 @@ class DockerCluster(ProcessCluster):
         )
 
     def _enter(self, host: str) -> list[str] | None:
-        """Returns the command prefix that enters a container's network; None if it is stopped."""
+        """Returns the `nsenter` prefix to run a command in a container's network namespace.
+
+        None if the container is stopped; empty for the terminals, which run on this host.
+        """
         if host == TERMINALS:
             return []
         pid = self.pid(host)
@@ -174,7 +177,7 @@ class DockerCluster(ProcessCluster):
                 yield f"ip saddr {{ {sources} }} {share}drop"
 
     def _receiving_hosts(self, wrong: Impairment) -> tuple[str, ...]:
-        """Returns the destination hosts of a partition or packet loss; none for other faults."""
+        """Returns the containers that must drop incoming packets to simulate a network fault."""
         return self._hosts(wrong.dst) if isinstance(wrong, Cut | Loss) else ()
 
     def _hosts(self, name: str) -> tuple[str, ...]:
@@ -195,7 +198,7 @@ class DockerCluster(ProcessCluster):
         return ETCD
 
     def _addresses(self, running: Collection[str]) -> Iterator[tuple[str, str]]:
-        """Yields no listen address to check for conflicts: containers use no ports of this host."""
+        """Yields nothing: containers bind no host ports, so none need a conflict check."""
         yield from ()  # ports cannot conflict on a dedicated network
 
     def _make_network(self, root: Path) -> str:

@@ -124,7 +124,7 @@ def archive_data(data: Path) -> None:
 
 
 def awaits_join(topology: Topology, member: EtcdMember) -> bool:
-    """Whether the other etcd members list `member` as added but never started.
+    """Whether `member` has been added to the etcd cluster but has not started yet.
 
     A member that lost its data and was not re-added must not join: it has forgotten its votes.
     """

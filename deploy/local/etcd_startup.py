@@ -40,7 +40,7 @@ class EtcdStartup:
         """The alarm that etcd reported at the last health check, if any."""
 
     def start_quorum(self, launch: Callable[[Sequence[str]], None]) -> None:
-        """Launch all members and wait for a majority; in a new cluster, for all of them."""
+        """Start the etcd servers, and wait until a majority is up (all, in a new cluster)."""
         if self._topology.external_etcd:
             read(self._topology)  # fails now if it is unreachable or rejects the credentials
             return

@@ -43,7 +43,7 @@ class Folder:
         return self.root / "settings" / f"{name}.json"
 
     def data(self, name: str) -> Path:
-        """The data folder of a node or etcd member."""
+        """Returns the path of the directory where a node or etcd server stores its database."""
         return self.root / "data" / name
 
     def id_file(self, topology: Topology) -> ClusterIdFile:
@@ -55,7 +55,10 @@ class Folder:
         return ClusterIdFile(self.identity / name)
 
     def record_id(self, topology: Topology, cluster_id: str) -> None:
-        """Record the cluster id, or delete the record if it is empty. Raises `ClusterError`."""
+        """Save the cluster id to its file; an empty id deletes the file.
+
+        Raises `ClusterError`.
+        """
         file = self.id_file(topology)
         try:
             if cluster_id:
@@ -91,8 +94,9 @@ class Folder:
         return inherit_defaults(topology, stored) == stored
 
     def prepare(self, topology: Topology, *, in_use: bool, faulty_disks: bool = False) -> None:
-        """Writes the topology and each process's settings. `faulty_disks` enables fault files.
+        """Creates the config files, certificates and directories a local cluster needs to start.
 
+        `faulty_disks` enables the files through which tests inject disk faults.
         Raises `ClusterError` if the directory is `in_use` with a different topology.
         """
         written = self.root / "topology.json"
@@ -137,13 +141,13 @@ class Folder:
             (self.root / beside).mkdir(exist_ok=True)
 
     def is_compose_twin(self, topology: Topology) -> bool:
-        """Whether `topology` belongs to the Docker Compose cluster with this cluster's name."""
+        """Whether `topology` describes the Docker Compose cluster of the same name as this one."""
         return (
             Path(topology.tls) == self.root.with_name(f"{self.root.name}-compose") / "certificates"
         )
 
     def check_owner(self, topology: Topology) -> None:
-        """Raise `ClusterError` if `topology` is a Docker Compose cluster that shares this name."""
+        """Raise `ClusterError` if the cluster is managed by Docker Compose, not by `kessai up`."""
         if self.is_compose_twin(topology):
             raise ClusterError(
                 f"{self.root.name}-compose runs in containers: start and stop its processes with "
@@ -160,7 +164,10 @@ class Folder:
             require_usable(Path(topology.tls), topology)
 
     def _issues_certificates(self, topology: Topology) -> bool:
-        """Whether Kessai issues the TLS certificates, as their directory is its own or is empty."""
+        """Whether Kessai should generate the TLS certificates rather than use the user's.
+
+        It does if their directory is the cluster's own, or is new and empty.
+        """
         if not topology.secured:
             return False
         folder = Path(topology.tls).resolve()

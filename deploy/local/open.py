@@ -50,7 +50,7 @@ PATRONI_KINDS: Final[dict[Kind, type[ProcessCluster]]] = {
 
 
 def choose(who: str, needs: Collection[Ability], kind: Kind | None = None) -> Kind:
-    """Picks the first way to run a local cluster that can inject the required faults.
+    """Picks plain processes, network namespaces or Docker, based on the faults a test needs.
 
     Returns the first cluster backend that supports `needs`, trying only `kind` if given.
     Raises `NotAble`.
@@ -70,9 +70,9 @@ def enter(
     report: Callable[[str], None],
     topologies: Iterable[Topology] = (),
 ) -> None:
-    """Sets up the tools and environment that this process needs to run local test clusters.
+    """Downloads tools and sets up Docker or a network namespace for running test clusters.
 
-    Prepares this process to run local clusters on the backend `kind`. Raises `ClusterError`.
+    Raises `ClusterError`.
     This may re-execute the current command in a network namespace, so call it first.
     """
     os.environ.pop("KESSAI_TLS", None)  # exported for another cluster; ours has its own CA
@@ -107,7 +107,7 @@ def enter(
 
 @contextmanager
 def opened(kind: Kind, topology: Topology, root: Path, **options: Any) -> Iterator[ProcessCluster]:
-    """Yields an empty, unstarted temporary cluster that can run alongside other clusters.
+    """Context manager that creates an isolated, empty test cluster without starting it.
 
     `options` are passed to `ProcessCluster`. Raises `ClusterError`.
     """
@@ -131,14 +131,20 @@ def opened(kind: Kind, topology: Topology, root: Path, **options: Any) -> Iterat
 
 
 def _patroni_backend(kind: Kind) -> type[ProcessCluster]:
-    """Returns the Patroni cluster class for the backend `kind`. Raises `NotAble` if it has none."""
+    """Returns the class that runs a local PostgreSQL cluster in the given test environment.
+
+    Raises `NotAble` if `kind` does not support one.
+    """
     if kind not in PATRONI_KINDS:
         raise NotAble(f"a local Patroni cluster runs on {' or '.join(PATRONI_KINDS)}, not {kind}")
     return PATRONI_KINDS[kind]
 
 
 def _with_own_database(topology: Topology) -> Topology:
-    """Removes the topology's DSN, so that a temporary cluster never uses the user's database."""
+    """Returns the topology without its PostgreSQL DSN, so that a local test database is used.
+
+    A temporary cluster must never use the user's database.
+    """
     assert topology.postgres is not None
     replace = msgspec.structs.replace
     topology = replace(topology, postgres=replace(topology.postgres, dsn=""))

@@ -193,7 +193,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
         self._prepare(in_use=False)
 
     def _set_topology(self, topology: Topology) -> None:
-        """Stores the topology, and creates a process handle for each new process in it."""
+        """Sets `self.topology`, and rebuilds the name lists and process handles from it."""
         self.topology = topology
         self._nodes = [node.name for node in topology.nodes]
         self._etcd = [member.name for member in topology.etcd]
@@ -205,7 +205,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
         self._close_poll()
 
     def _check_ledger(self) -> None:
-        """Refuse a start that would put an empty ledger in place of a moved or lost one."""
+        """Raise an error if the cluster once had payment data, but every node is now empty."""
         imported = any(any(self._folder.data(node).glob(f"{IMPORTED}*")) for node in self._nodes)
         if imported and not self.topology.postgres and all(map(self.has_empty_disk, self._nodes)):
             raise ClusterError(
@@ -222,16 +222,16 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
     # Identity -----------------------------------------------------------------------------------
 
     def recorded_id(self) -> str:
-        """The id of the ledger that the cluster should have; empty if it may create one."""
+        """Returns the cluster id saved by an earlier start; "" if there is none."""
         return self._folder.id_file(self.topology).read()
 
     def record_id(self, cluster_id: str) -> None:
-        """Record the id of the ledger that the cluster has. A temporary cluster keeps no record."""
+        """Save the cluster id to a file, unless this is a temporary cluster."""
         if not self._owned:
             self._folder.record_id(self.topology, cluster_id)
 
     def allow_new_ledger(self) -> None:
-        """Forget the cluster's ledger, so that a start without data creates an empty one."""
+        """Delete the saved cluster id, which allows a start with an empty database."""
         self._folder.record_id(self.topology, "")
 
     def _initialise_ledger(self) -> None:
@@ -421,10 +421,10 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
         self._launch_all("the coordinators", self._coordinators)
 
     def _start_storage(self, wait_s: float) -> None:
-        """Starts an external database, if the engine has one. Subclasses override this."""
+        """Does nothing here; subclasses override it to start or prepare PostgreSQL."""
 
     def _await_serving(self, wait_s: float) -> None:
-        """Initialises the cluster if necessary, and waits for a leader."""
+        """Writes the initial configuration if missing, and waits until a leader is elected."""
         self._initialise(self.topology)
         if leader_of(self.statuses()) is None:
             self._report("waiting for a leader")

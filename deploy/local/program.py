@@ -70,7 +70,7 @@ class Program:
             self._write_pid_file(self._run(command, folder, environment), command)
 
     def _run(self, command: Sequence[str], folder: Path, environment: Mapping[str, str]) -> int:
-        """Spawns the process and returns its pid."""
+        """Starts `command` detached, with its output appended to the log; returns its pid."""
         try:
             with self.log.open("ab") as log:
                 self._child = subprocess.Popen(
@@ -185,7 +185,10 @@ def describe_first_exit(programs: Sequence[Program], awaited: str) -> str:
 
 
 def recorded(root: Path) -> list[Program]:
-    """Returns every process with a pid file under `root`, running or not, sorted by name."""
+    """Returns a `Program` for each pid file in a cluster's directory, sorted by name.
+
+    The processes need not be running.
+    """
     return [Program(path.stem, root) for path in sorted((root / "run").glob("*.json"))]
 
 

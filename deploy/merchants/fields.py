@@ -66,7 +66,7 @@ def _parse_id(text: str, max_chars: int) -> str:
 
 
 def parse_terminal_ids(text: str, warn: Callable[[str], None]) -> list[str]:
-    """Parse a list of terminal ids. Text that may also be one id or a range is refused."""
+    """Split text into terminal ids; raise `InputError` for ranges or ambiguous separators."""
     if re.fullmatch(r"\d{1,3}(,\d{3})+", clean(text)):
         raise InputError(f"{quote(text)} may be one id or several: remove or replace the commas")
     ids: list[str] = []

@@ -146,7 +146,7 @@ def split(old: Registry, new: Registry, base: int, message_bytes: int = _PART_BY
 def _changed_shards(
     old: Mapping[str, T], new: Mapping[str, T], shard_of: Callable[[str], int]
 ) -> dict[int, dict[str, T]]:
-    """Return the new content of each shard (hash bucket of the registry) with a changed entry."""
+    """Group the new entries into hash buckets, and return the buckets that differ from `old`."""
     contents: dict[int, dict[str, T]] = defaultdict(dict)
     for name, value in new.items():
         contents[shard_of(name)][name] = value

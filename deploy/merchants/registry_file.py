@@ -173,7 +173,7 @@ def _first_few(items: Sequence[str]) -> str:
 
 
 def _merge(draft: _Draft, where: str, cells: Mapping[str, str]) -> None:
-    """Merge a file row into the merchant's values so far, and reject conflicting values."""
+    """Add one row's values to the merchant being built; raise if they contradict earlier rows."""
     for column, parse in _SINGLE_VALUED.items():
         if text := cells.get(column):
             with files.naming(column):

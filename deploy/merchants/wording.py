@@ -71,7 +71,10 @@ def partial_stop(services: Collection[Service]) -> Text:
 
 
 def _close_of_all(services: Collection[Service]) -> Text:
-    """Tell merchants when maintenance on some services blocks their combined end-of-day close."""
+    """Return the notice sentence on who cannot run end-of-day settlement during maintenance.
+
+    It is about the combined close of all services, and is in English and Japanese.
+    """
     e_money = Service.E_MONEY in services
     exempt = Text(", other than transit IC", "（交通系ICを除く）") if e_money else Text("", "")
     return Text(
@@ -82,7 +85,7 @@ def _close_of_all(services: Collection[Service]) -> Text:
 
 
 def fallback(service: Service) -> Text:
-    """Return English and Japanese advice on what merchants can do while a service is stopped."""
+    """Return the bilingual text telling merchants what to do while a payment service is down."""
     return Text(WORDINGS[service].fallback, WORDINGS[service].fallback_ja)
 
 

@@ -81,7 +81,7 @@ def _services(topology: Topology, command: str, option: str) -> Iterator[str]:
 
 
 def _name(topology: Topology, host: Host) -> str:
-    """Return a host's address for the monitoring configuration, or else its SSH host name."""
+    """Return the host name or IP address at which Prometheus should reach a host."""
     addresses = [each.metrics for each in topology.nodes if each.name in host.programs]
     addresses += [each.client for each in topology.etcd if each.name in host.programs]
     return split_address(addresses[0])[0] if addresses else host.ssh.rpartition("@")[2]

@@ -139,7 +139,7 @@ def _postgres_alarms(cluster: ClusterStatus, database: DatabaseStatus) -> Iterat
 
 
 def fresh(cluster: ClusterStatus) -> list[ReportRecord]:
-    """Return the coordinators' status reports that are recent enough to be trusted."""
+    """Return the failover coordinators' health reports, leaving out stale ones."""
     reports = cluster.records.reports if cluster.records else ()
     return [report for report in reports if cluster.at_ms - report.at_ms <= QUIET_ALARM_MS]
 
@@ -266,7 +266,7 @@ def _failover_proposal_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _nodes(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Yields an alarm for each node that is down or out of sync, then for each node that lags."""
+    """Yields alarms for nodes that are unreachable, halted, discarded, out of sync or lagging."""
     leader, given_up = cluster.leader, cluster.given_up()
     silent_s = {peer.node: peer.silent_ms / 1000 for peer in leader.peers} if leader else {}
     for name, each in cluster.statuses.items():
@@ -308,7 +308,7 @@ def _slow_node_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _catch_up(status: NodeStatus, leader: NodeStatus) -> str:
-    """Describes a lagging node's catch-up progress, as a suffix for its alarm message."""
+    """Returns text on how a lagging node is catching up, to append to an alarm; or ""."""
     if status.snapshot:
         return f": {status.snapshot}"
     feed = next((peer.feed for peer in leader.peers if peer.node == status.node), "")
@@ -316,7 +316,7 @@ def _catch_up(status: NodeStatus, leader: NodeStatus) -> str:
 
 
 def _redundancy(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Yields an alarm if one more failure would stop payments or disable site failover."""
+    """Yields alarms if too few replicas are in sync to survive a node or site failure."""
     leader = cluster.leader
     if leader is None:
         return

@@ -120,7 +120,7 @@ class Cutover(msgspec.Struct, frozen=True):
 
 
 def old_system_within(new: Topology, old: Topology) -> Topology:
-    """Build a topology that imitates the old system on the new nodes, to rehearse a migration.
+    """Return `new` cut down to the node counts and settings of `old`, to rehearse a migration.
 
     Sites correspond by role, and nodes by name or else by position. Raises `ClusterError`.
     """
@@ -129,7 +129,7 @@ def old_system_within(new: Topology, old: Topology) -> Topology:
     by_role = {site.name == old.active_site: site for site in old.sites}
 
     def shrink_to_old_site(site: Site) -> Site:
-        """Copy a site of the new topology, with the node count and settings of the old one."""
+        """Return `site` reduced to the node count and settings of the matching old site."""
         model = by_role[site.name == new.active_site]
         names = {node.name for node in model.nodes}
         nodes = sorted(site.nodes, key=lambda node: node.name not in names)[: len(names)]
@@ -209,9 +209,9 @@ def check_window(window: Window) -> None:
 
 
 def carry_over(now: Topology, new: Topology) -> Topology:
-    """Copy the running cluster's name, TLS, SSH, etcd and gateway settings to a new topology.
+    """Return `new` with the running cluster's name and TLS, SSH, etcd and gateway settings.
 
-    Return a cutover's `new` topology with the running name, certificates and gateways added.
+    A gateway that both topologies define keeps its new definition.
     """
     gateways = {each.name: each for each in (*now.gateways, *new.gateways)}
     return msgspec.structs.replace(

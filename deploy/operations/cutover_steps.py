@@ -155,9 +155,10 @@ class CutoverRunner:
         return taken
 
     def _wrong_site(self, cutover: Cutover) -> str:
-        """Return why the active or standby site's state blocks the next cutover step, or "".
+        """Return an error message if the wrong site is active for the next migration step, or "".
 
         This happens after a failover, for example.
+        The last step also needs the old site to be in sync.
         """
         step, leader = cutover.next, self._leader()
         if step is Step.SWITCH and cutover.begun:
@@ -174,7 +175,10 @@ class CutoverRunner:
         return ""
 
     def _run_step(self, step: Step, cutover: Cutover) -> str:
-        """Run one step. Every step can be repeated, because its command may have been killed."""
+        """Run one step of the migration, and return a message with its result.
+
+        Every step can be repeated, because its command may have been killed.
+        """
         match step:
             case Step.COPY:
                 return self._copy(cutover)
@@ -201,7 +205,7 @@ class CutoverRunner:
                 return self._complete(cutover)
 
     def _copy(self, cutover: Cutover) -> str:
-        """The copy step: start the new site's nodes on empty disks."""
+        """Start the new site's nodes with empty disks, so that they replicate the existing data."""
         cluster, new = self.cluster, cutover.topology
         new_nodes = [node.name for node in new.site(cutover.new_site).nodes]
         # Another machine takes the place of the old standby: it begins with an empty disk.
@@ -218,7 +222,10 @@ class CutoverRunner:
         return f"{', '.join(new_nodes)} started with empty disks"
 
     def _follow(self, cutover: Cutover) -> str:
-        """Wait until the new site is in sync, then restart the coordinators and host services."""
+        """Wait for the new site to catch up, then restart the processes that need its addresses.
+
+        Those are the coordinators and the host services.
+        """
         site = cutover.topology.site(cutover.new_site)
         self._await(f"site {site.name} to be in sync", lambda leader: _caught_up(leader, site.name))
         clients = [each.name for each in cutover.topology.coordinators]
@@ -231,16 +238,16 @@ class CutoverRunner:
         return f"{', '.join(node.name for node in site.nodes)} are in sync"
 
     def _dry_run(self, to: str) -> str:
-        """Check that a site could become the active site now, without switching to it."""
+        """Raise `ClusterError` if a switchover to site `to` would be refused; change nothing."""
         configuration = cluster_status.read(self.cluster.topology).configuration
         if configuration is None or (refused := switch_refusal(configuration, to)):
             raise ClusterError(refused if configuration else "etcd has no configuration")
         return f"site {to} could take over now"
 
     def _compare(self, cutover: Cutover, rounds: int) -> str:
-        """Check that the new site's ledgers match those of the originally active nodes.
+        """Raise `ClusterError` unless the old and new nodes hold identical payment data.
 
-        Audit the new site's and the originally active nodes for agreement, `rounds` times.
+        The new site's and the originally active nodes are audited `rounds` times.
         """
         found: ClusterAudit | None = None
         names = [node.name for node in cutover.topology.site(cutover.new_site).nodes]
@@ -267,7 +274,7 @@ class CutoverRunner:
         return f"{moved.leader} leads in site {to} after {moved.took_ms} ms"
 
     def _complete(self, cutover: Cutover) -> str:
-        """The complete step: replace the old site's servers with the new system's."""
+        """Finish the migration: rebuild the old site's nodes, and set the new `copies_min`."""
         cluster, new = self.cluster, cutover.topology
         names = [node.name for node in new.site(cutover.old_site).nodes]
         for name in names:
@@ -289,8 +296,9 @@ class CutoverRunner:
     # Rollback -----------------------------------------------------------------------------------
 
     def back(self, *, instead: bool = False) -> str:
-        """Roll a cutover back: activate the old site, end maintenance, and reschedule the plan.
+        """Undo a migration: switch payments back to the old site, and end the maintenance.
 
+        An unfinished maintenance window moves to its fallback date, if it has one.
         See `next` for `instead`. Raises `ClusterError` if a rollback is not possible now.
         """
         cutover, revision = self._planned()
@@ -335,7 +343,7 @@ class CutoverRunner:
         return cutover, revision
 
     def _is_due(self, cutover: Cutover) -> bool:
-        """Whether the cutover's service window is scheduled and has not ended."""
+        """Whether the migration's maintenance window is upcoming or in progress."""
         try:
             now_ms, windows = self._clock()
         except ClusterError:  # no leader
@@ -349,9 +357,9 @@ class CutoverRunner:
         return bool(cluster_status.with_etcd(topology, lambda etcd: etcd.transact((), [get])).found)
 
     def _check_owner(self, cutover: Cutover, instead: bool) -> None:
-        """Refuse to act while another operator runs a migration step, unless taking it over.
+        """Raise `ClusterError` if another operator is running a migration step.
 
-        Refuse to act while another operator's cutover step runs, unless `instead` is set.
+        Setting `instead` takes the step over.
         """
         if cutover.begun not in ("", self.by) and not instead:
             what = "rolling back" if cutover.returning else f"running the step {cutover.next}"

@@ -64,7 +64,7 @@ def database_conditions(cluster: ClusterStatus, database: DatabaseStatus) -> Ite
 
 
 def revocation_conditions(cluster: ClusterStatus) -> Iterator[Condition]:
-    """Yield the alarms for etcd failures that could prevent certificate revocation.
+    """Yield an alarm if etcd, which stores revoked certificates, is down or has lost a member.
 
     With the user's database, etcd holds only revocations and events.
     """

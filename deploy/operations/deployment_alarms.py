@@ -29,7 +29,7 @@ BACKUP_STALE_S: Final = 360.0
 
 
 def refusal_conditions(cluster: ClusterStatus) -> Iterator[Condition]:
-    """Yields an alarm if nodes are running, but none accepts the caller's certificates."""
+    """Yields a "certificate-rejected" alarm if the nodes refuse our TLS certificate."""
     if cluster.is_locked_out:
         reason = Counter(cluster.refusals.values()).most_common(1)[0][0]
         yield (
@@ -72,7 +72,7 @@ def _topology_differences(cluster: ClusterStatus) -> Iterator[str]:
 
 
 def _reference_node(cluster: ClusterStatus) -> NodeStatus | None:
-    """Picks the node whose member list best represents the running topology.
+    """Returns the node whose list of cluster members to trust, normally the leader.
 
     Returns the leader or, without one, a node with the most common list of members.
     A replaced node that still runs has an outdated list. Nodes of earlier releases have none.
@@ -85,7 +85,7 @@ def _reference_node(cluster: ClusterStatus) -> NodeStatus | None:
 
 
 def host_conditions(cluster: ClusterStatus) -> Iterator[Condition]:
-    """Yields alarms for almost full disks, rejected nodes, invalid settings and a stale backup."""
+    """Yields alarms for low disk space, rejected peers, bad config files and overdue backups."""
     nodes = {name: each for name, each in cluster.statuses.items() if each}
     for name, node in nodes.items():
         if is_disk_low(cluster.topology, node):
@@ -114,7 +114,7 @@ def describe_free(node: NodeStatus) -> str:
 
 
 def _backup_conditions(cluster: ClusterStatus, nodes: list[NodeStatus]) -> Iterator[Condition]:
-    """Yields an alarm if the topology has a backup service, and the backup is out of date."""
+    """Yields a "backup-stale" alarm if backups are configured and the latest is too old."""
     services = [
         service
         for host in cluster.topology.hosts

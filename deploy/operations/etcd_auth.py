@@ -69,7 +69,7 @@ def add_users(topology: Topology) -> None:
 
 
 def remove_user(topology: Topology, holder: Holder) -> bool:
-    """Take etcd access from `holder`'s certificate, and return whether that was possible.
+    """Delete the etcd user that belongs to a certificate; return False if it cannot be done.
 
     It is not while authentication is off, or if another holder in use has the same common name.
     """

@@ -158,8 +158,9 @@ async def promote(
     """
 
     async def promote_at(epoch: int) -> PromotionResult:
-        """Fence the old active site and promote the standby site, while holding the leader key.
+        """Block writes at the old site, then record the standby site as active in etcd.
 
+        This runs while holding the leader key.
         The key blocks elections, so nothing can commit after the fence and escape the loss report.
         """
         fencing = split_by_site(await fence(epoch), sites, to)
@@ -263,7 +264,7 @@ class Promotion:
         return replace(done, lost=self._report_loss(done))
 
     def _promote(self, *, off: bool) -> PromotionResult:
-        """Fence the old site, and write the new configuration to etcd."""
+        """Block writes at the old site, and make the standby site the active one in etcd."""
         topology = self.topology
         sites = {node.name: site.name for site in topology.sites for node in site.nodes}
         return cluster_status.with_etcd(

@@ -21,10 +21,10 @@ class RecordedCluster(Protocol):
     topology: Topology
 
     def recorded_id(self) -> str:
-        """The id of the ledger that the cluster should have; empty if it may create one."""
+        """Return the cluster id saved by an earlier start; "" if there is none."""
 
     def record_id(self, cluster_id: str) -> None:
-        """Record the id of the ledger that the cluster has."""
+        """Save the cluster id, so that a later start can detect that the data was lost."""
 
     def has_empty_disk(self, node: str) -> bool:
         """Whether a node has no data."""
@@ -41,7 +41,10 @@ class Initialised(NamedTuple):
 
 
 def plan_of(topology: Topology) -> BootstrapPlan:
-    """Build the initial configuration that a new cluster writes to etcd (E1), with a new id."""
+    """Return a new cluster's initial configuration: sites, nodes and a random cluster id.
+
+    It is written to etcd at the first start (E1).
+    """
     return BootstrapPlan(
         sites={site.name: [node.name for node in site.nodes] for site in topology.sites},
         active_site=topology.active_site,
@@ -52,7 +55,7 @@ def plan_of(topology: Topology) -> BootstrapPlan:
 
 
 def refuse_lost_ledger(cluster: RecordedCluster) -> None:
-    """Raise `LedgerLost` if the cluster has had a ledger, and no node has data.
+    """Raise `LedgerLost` if the cluster has run before, but every node's disk is now empty.
 
     Call it before starting anything: a restore needs data directories that are still empty.
     """
@@ -99,7 +102,7 @@ def initialise_database(cluster: RecordedCluster) -> str:
 
 
 def _refuse_replaced_disks(cluster: RecordedCluster, configuration: Configuration) -> None:
-    """Refuse to start if the configuration's members have lost their disks.
+    """Raise `InitialiseError` if all nodes have new, empty disks but etcd lists the old ones.
 
     Without this check, the caller would wait for a leader that can never be elected.
     """

@@ -36,7 +36,7 @@ class Survivors:
     commit_index: int
 
     def shared_with(self, other: FenceReply) -> int:
-        """Return the last log index known to match between the promoted site and an old replica.
+        """Return the last log index up to which an old replica agrees with the new active site.
 
         `other` describes where that replica's log ends. If both logs end in the same epoch, they
         differ only in length, so the result is the end of the shorter one. Otherwise only committed
@@ -92,14 +92,14 @@ class FenceReplies:
     new: Mapping[str, FenceReply]
 
     def holds(self, configuration: Configuration) -> bool:
-        """Whether enough of the active site's replicas reject its leader that it cannot commit."""
+        """Whether enough replicas were fenced that the old leader can no longer commit writes."""
         fenced = {ReplicaId(node, each.disk_id) for node, each in self.old.items()}
         return is_takeover_quorum(configuration, configuration.active_site, fenced)
 
     def donors(self) -> list[tuple[str, FenceReply]]:
-        """List the old site's replicas that can supply lost payments, most complete log first.
+        """Return the fenced replicas of the old active site, the one with the newest log first.
 
-        List the old site's replicas, most complete log first, as a takeover would (T5).
+        A takeover would order them in the same way (T5).
         If the fence holds, the first one has every entry that the old site committed.
         """
         return sorted(
@@ -110,9 +110,8 @@ class FenceReplies:
 
 
 def check_loss(configuration: Configuration | None, to: str) -> Configuration:
-    """Check that a failover with data loss is allowed and needed; return the configuration.
+    """Raise unless site `to` can take over only by losing data; return the configuration.
 
-    Return the cluster configuration if site `to` can be promoted, but only with data loss.
     Raises `SwitchRefused` if it is not allowed, or if a lossless switchover is possible.
     """
     if configuration is None:
@@ -130,7 +129,10 @@ def check_loss(configuration: Configuration | None, to: str) -> Configuration:
 
 
 def reference_warning(configuration: Configuration, lost_entries: int) -> str:
-    """Return a warning if a failover may reuse lost payments' reference numbers (N2), or ""."""
+    """Return a warning if a failover could issue a payment reference number twice, or "".
+
+    New payments may get the reference numbers of lost ones (N2).
+    """
     skipped = failover_offset(len(configuration.active_set), configuration.log_format)
     if not skipped:
         reason = "`kessai upgrade finish` has not been run"
@@ -163,7 +165,7 @@ def split_by_site(
 def plan_promotion(
     configuration: Configuration, to: str, fencing: FenceReplies, disks: Set[ReplicaId]
 ) -> tuple[Survivors, Configuration]:
-    """Return the replicas that stay in sync when site `to` is promoted, and the new configuration.
+    """Compute a forced failover to site `to`: the replicas to keep, and the new configuration.
 
     `disks` are the old site's known replicas. Raises `SwitchRefused` if there is no survivor.
     """

@@ -57,8 +57,9 @@ class WindowFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def read(path: Path, revision: int, in_force: Collection[Window] = ()) -> Windows:
-    """Read and check a service window file, as the next `revision`. Raises `ClusterError`.
+    """Parse and validate a TOML file of maintenance windows, and return the schedule.
 
+    The schedule gets the number `revision`. Raises `ClusterError`.
     A window that differs from one `in_force` only in its end is not checked again: an earlier
     release may have accepted it, and while it is open nothing else about it can be changed.
     """
@@ -129,7 +130,7 @@ def order(
     change: Callable[[Windows, int], tuple[Window, ...]],
     rolled_back: Window | None = None,
 ) -> control_pb2.WindowsReply:
-    """Edit the maintenance schedule, and ask the leader to commit it as the next revision.
+    """Fetch the maintenance schedule, apply `change`, and send the result to the leader.
 
     `change` gets the current windows and the leader's time in ms.
 
@@ -178,9 +179,9 @@ def notice(window: Window) -> str:
 
 
 def postponed(window: Window) -> Window:
-    """Return a copy of a maintenance window moved to its fallback date.
+    """Return a copy of a maintenance window shifted to its prearranged alternative date.
 
-    Return the service window moved to its fallback date. Raises `ClusterError` without one.
+    Raises `ClusterError` if it has none.
     """
     if not window.reserve_ms:
         raise ClusterError(f"{window.id} has no reserve date")

@@ -170,7 +170,7 @@ class SalesSite:
         request.state.expires_ms = round(client.until.timestamp() * 1000)
 
         def checked(day: Day) -> T:
-            """Call `consume`, unless the certificate is revoked or the site is in maintenance."""
+            """Pass a day's sales to `consume`; raise on a revoked certificate or in maintenance."""
             if is_revoked(client, day.revoked):
                 raise CertificateError(f"the certificate of {client} has been revoked")
             self._windows = day.windows
@@ -184,7 +184,7 @@ class SalesSite:
             raise
 
     def _check_windows(self) -> None:
-        """Raise `_Stopped` if a maintenance window has closed the sales site."""
+        """Raise `_Stopped` if the sales website is closed for scheduled maintenance now."""
         if stopped := self._windows.find(Act.WEB, (), "", self._now_ms()):
             raise _Stopped(stopped[1])
 

@@ -34,7 +34,7 @@ class _Protocol(H11Protocol):
     """uvicorn does not put the client's certificate in the ASGI scope."""
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        """Pass the connection's client certificate to each of its requests."""
+        """On a new TLS connection, wrap the ASGI app so requests see the client certificate."""
         super().connection_made(transport)
         der = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
         pem, app = ssl.DER_cert_to_PEM_cert(der) if der else "", self.app

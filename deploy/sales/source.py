@@ -69,7 +69,7 @@ class Day:
         totals: dict[str, TerminalTotals] = {}
 
         def records() -> Iterator[Record]:
-            """Yield the merchant's records from the stream, and collect terminal totals."""
+            """Decode and yield this merchant's payments from the stream; save terminal totals."""
             for chunk in self._chunks:
                 for terminal, row in chunk.totals.items():
                     totals[terminal] = decode_terminal_totals(row)

@@ -51,7 +51,7 @@ def to_transactions(
     """
 
     def booked(record: Record, key: str) -> Transaction:
-        """Convert a ledger record to a sales row, with the signed amount that it adds to totals."""
+        """Build a `Transaction` from a stored payment, with its signed effect on sales totals."""
         terminal = terminal_of(key)
         if not record.close_number:
             return Transaction(record, terminal)
@@ -60,7 +60,10 @@ def to_transactions(
         return Transaction(record, terminal, net_minor, closed)
 
     def unpaired(record: Record, amount_minor: int) -> Transaction:
-        """Convert a record whose counterpart is missing to a sales row that totals exclude."""
+        """Build a `Transaction` that is shown with the given amount but not counted in totals.
+
+        This is for a record whose counterpart is missing.
+        """
         record = msgspec.structs.replace(record, amount_minor=amount_minor, close_number=0)
         return booked(record, record.receipt.key)
 
@@ -170,7 +173,7 @@ def summarise(transactions: Iterable[Transaction], wanted: Filter, before: str =
     summary = Summary()
 
     def candidates() -> Iterator[Transaction]:
-        """Add every transaction to the summary, and yield those that may be on the page."""
+        """Add each transaction to the totals; yield those matching the filter and page cursor."""
         for each in transactions:
             summary.add(each)
             if wanted.matches(each):

@@ -79,7 +79,7 @@ def load_ca(bundle: Path) -> KeyPair:
 
 
 def upgrade_ca(ca: KeyPair, name: str) -> KeyPair:
-    """Add the X.509 extensions that earlier releases left out of the self-signed CA `name`.
+    """Re-sign a CA certificate from an older Kessai release to add missing X.509 extensions.
 
     Any other CA is returned as it is. The key and subject stay, so either version verifies what the
     other issued.
@@ -163,7 +163,7 @@ def _subject(common_name: str, *more: x509.NameAttribute[str]) -> x509.Name:
 
 
 def _key_identifier(certificate: x509.Certificate) -> x509.SubjectKeyIdentifier | None:
-    """Return the certificate's subject key identifier extension, or None if it has none."""
+    """Return a certificate's X.509 Subject Key Identifier, or None if it has none."""
     try:
         return certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
     except x509.ExtensionNotFound:

@@ -56,11 +56,11 @@ class Holder(NamedTuple):
 
     @property
     def required(self) -> bool:
-        """Whether the cluster cannot start without this process's or client's certificate."""
+        """Whether this certificate is mandatory: true for servers and the default operator."""
         return self.role in SERVER_ROLES or (self.role, self.name) == (Role.OPERATOR, ALL)
 
     def file(self, folder: Path) -> Path:
-        """The holder's `certificate.pem` in a cluster's certificate directory."""
+        """Returns the path of this server's or client's `certificate.pem` below `folder`."""
         return folder_of(folder, self.role, self.name) / CERTIFICATE
 
 
@@ -85,7 +85,7 @@ def holders(topology: Topology) -> Iterator[Holder]:
 
 
 def inventory(folder: Path, topology: Topology) -> list[Holder]:
-    """List the required certificate holders, and every client with a certificate in `folder`."""
+    """Return the servers and clients that have, or must have, a certificate in `folder`."""
     found = [each for each in holders(topology) if each.required or each.file(folder).exists()]
     for role in sorted(set(Role) - SERVER_ROLES):
         default = Holder(role, ALL)
@@ -138,7 +138,7 @@ def refuse_other_cluster(folder: Path, cluster: str) -> None:
 
 
 def create(folder: Path, topology: Topology) -> None:
-    """Create any missing CA, and a new key and certificate for each of the topology's holders.
+    """Generate TLS keys and certificates for every server and default client, and missing CAs.
 
     Raises `CertificateError`, also rather than replace a certificate from another CA.
     """
@@ -151,7 +151,7 @@ def create(folder: Path, topology: Topology) -> None:
 
 
 def new_servers(folder: Path, topology: Topology) -> list[Holder]:
-    """List the servers that have no certificate yet and whose CA key is in `folder`."""
+    """Return the servers that still need a TLS certificate and that we can issue one for."""
     return [
         each
         for each in holders(topology)
@@ -230,7 +230,7 @@ def _host(address: str) -> str:
 
 
 def _refuse_foreign(folder: Path, holder: Holder) -> None:
-    """Raise `CertificateError` rather than replace a certificate that another CA issued."""
+    """Raise `CertificateError` if the existing certificate was not signed by the cluster's CA."""
     path, bundle = holder.file(folder), folder / bundle_for(holder.role)
     if not path.exists():
         return

@@ -87,7 +87,10 @@ def _drop_obsolete_key(raw: Mapping[str, object]) -> bool:
 
 
 def fit_defaults(timings: Timings, given: Container[str]) -> Timings:
-    """Raise the default failure detection timeouts if the user's own timings need longer ones."""
+    """Return `timings` with default failure timeouts lengthened to suit a slow heartbeat.
+
+    The eviction timeout also grows to exceed the suspicion timeout. Keys in `given` are kept.
+    """
     suspicion_ms, eviction_ms = timings.suspicion_ms, timings.eviction_ms
     if "suspicion_ms" not in given and suspicion_ms < 3 * timings.heartbeat_ms:
         suspicion_ms = _SLOW_TIMINGS.suspicion_ms
@@ -97,7 +100,7 @@ def fit_defaults(timings: Timings, given: Container[str]) -> Timings:
 
 
 def inherit_defaults(topology: Topology, stored: Topology) -> Topology:
-    """Keep the limit on batches in flight that a cluster got by default in an older release.
+    """Return `topology` with the old default for in-flight batches, if `stored` still uses it.
 
     An unedited file then equals what that release stored. A running cluster must keep the value,
     because all of its nodes need the same `batches_under_way` (N3).

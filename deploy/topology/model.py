@@ -119,7 +119,7 @@ class EtcdMember(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def listen_host(server: Node | EtcdMember) -> str:
-    """The IP address that `server` binds; empty if it binds its advertised addresses.
+    """Returns the IP address a server listens on; "" to use its configured addresses.
 
     With host names, the default is every IPv4 interface: etcd cannot bind a name, and Debian
     resolves a machine's own name to a loopback address.
@@ -227,7 +227,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         )
 
     def local_dsn(self, *servers: DatabaseServer, **options: str) -> str:
-        """A connection string for servers of the local Patroni cluster."""
+        """Builds the PostgreSQL connection string for the given locally run database servers."""
         assert self.patroni is not None
         hosts, ports = zip(*(split_address(each.postgres) for each in servers), strict=True)
         ca = Path(self.certificate(servers[0].name), CLUSTER_CA)
@@ -254,7 +254,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return self.tls not in ("", PLAIN)
 
     def certificate(self, holder: str) -> str:
-        """The directory of `holder`'s certificate; empty without TLS."""
+        """Returns the directory with a process's or client role's TLS files; "" without TLS."""
         if isinstance(holder, Role) and holder in self.programs:
             holder = f"{holder}/all"  # the program of that name has the role's directory
         return str(Path(self.tls) / holder) if self.secured else ""
@@ -400,7 +400,7 @@ def readdressed(topology: Topology, hosts: Mapping[str, Sequence[str]]) -> Topol
     """
 
     def moved(shape: msgspec.Struct, name: str, *fields: str) -> dict[str, object]:
-        """Return a server's address fields, rewritten for its host's new IP addresses."""
+        """Return a server's address settings with the IP address replaced and the ports kept."""
         main, *paths = hosts[name]
         new = {each: join_address(main, split_address(getattr(shape, each))[1]) for each in fields}
         return {**new, "paths": tuple(paths), "listen": ""}

@@ -177,7 +177,7 @@ def _bound_ports(topology: Topology) -> Iterator[str]:
 
 
 def wildcards(topology: Topology) -> Iterator[str]:
-    """Yield a warning per advertised address to which other machines cannot connect."""
+    """Yield a warning for each server that advertises a wildcard address such as 0.0.0.0."""
     servers: tuple[Node | EtcdMember, ...] = (*topology.nodes, *topology.etcd)
     for label, address in (each for server in servers for each in server.addresses()):
         if split_address(address)[0] in WILDCARDS:

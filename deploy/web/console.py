@@ -236,7 +236,7 @@ def _site(cluster: ClusterStatus, name: str) -> dict[str, Any]:
 def _node(
     cluster: ClusterStatus, name: str, in_sync: tuple[str, ...]
 ) -> tuple[str, str, Pair, Pair]:
-    """A node's name, CSS class and labels on the cluster map."""
+    """Returns (name, CSS class, state label, detail label) to draw a node in the web console."""
     status, leader = cluster.statuses.get(name), cluster.leader
     lag = next((peer.lag for peer in leader.peers if peer.node == name), 0) if leader else 0
     if status is None:
@@ -253,10 +253,7 @@ def _node(
 
 
 def _control_plane(cluster: ClusterStatus, places: set[str]) -> list[tuple[Pair, str, str]]:
-    """Lists some failure domains' etcd members and coordinators for the console's cluster map.
-
-    The etcd members and coordinators in `places`, as (kind, name, CSS class).
-    """
+    """Returns (type, name, CSS class) for each etcd server and coordinator at these locations."""
     reports = {report.source for report in fresh(cluster)}
     found = [
         (

@@ -126,7 +126,7 @@ class ClusterPoller:
         self.polls += 1
 
     async def _read(self, etcd: Etcd) -> ConsoleSnapshot:
-        """Returns the last console snapshot, updated with the records and events in etcd."""
+        """Reads cluster state and events from etcd, and returns the updated console data."""
         name = self._topology.cluster
         try:
             records = await read_records(etcd, name)

@@ -70,7 +70,7 @@ class OutageFinder:
         self._leader = leader
 
     def record_slowest(self, from_ms: int, to_ms: int, least_ms: float, most_ms: float) -> None:
-        """Record the latency of the slowest request between two polls, which may reveal a stall."""
+        """Remember a polling interval's slowest request, if slow enough to suggest an outage."""
         if least_ms >= _MIN_SLOW_REQUEST_MS:
             self._slow_requests.append((from_ms, to_ms, least_ms, most_ms))
 
@@ -104,7 +104,7 @@ class OutageFinder:
         return max(filter(None, found), key=lambda each: each.seconds, default=None)
 
     def _during_slow_requests(self, commits: Commits) -> Iterator[Outage]:
-        """Yield the outages revealed by slow requests, from the commit pauses around them."""
+        """Yield an outage for each slow request that coincided with a gap between commits."""
         for from_ms, to_ms, least_ms, most_ms in self._slow_requests:
             pause = _longest_pause(commits, from_ms - most_ms, to_ms)
             # A pause that is longer than the request can have waited includes idle time.
@@ -128,7 +128,7 @@ def _during_interruption(commits: Commits, from_ms: float, to_ms: float) -> Outa
 
 
 def _longest_pause(commits: Commits, from_ms: float, to_ms: float) -> Outage:
-    """Return the longest gap between commits in an interval in which a payment was waiting.
+    """Return the longest period without a commit between two times, as an `Outage`.
 
     The payment must have been waiting throughout the interval.
     """
@@ -138,7 +138,7 @@ def _longest_pause(commits: Commits, from_ms: float, to_ms: float) -> Outage:
 
 
 def _is_steady(commits: Commits, from_ms: float, to_ms: float) -> bool:
-    """Whether traffic before a pause was steady enough that a payment was due during it.
+    """Whether payments were frequent enough that a gap in commits means downtime, not idleness.
 
     Whether payments arrived steadily until `from_ms`, so that one was due before `to_ms`.
     """

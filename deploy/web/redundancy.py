@@ -36,7 +36,7 @@ class ReplicaCounts:
 
     @property
     def copies(self) -> int:
-        """The number of disks that store a payment before it is acknowledged."""
+        """How many replicas must store a payment before it is acknowledged: a majority per site."""
         return majority(self.active) + majority(self.standby)
 
     def survives(self, *, active: int = 0, standby: int = 0) -> bool:
@@ -46,15 +46,12 @@ class ReplicaCounts:
 
     @property
     def can_switch(self) -> bool:
-        """Whether the standby site could take over alone without data loss."""
+        """Whether the standby site has enough in-sync replicas to take over on its own."""
         return self.standby > 0 and majority(self.standby) >= self.least
 
 
 def can_elect_leader(cluster: ClusterStatus, without: str = "") -> bool:
-    """Whether etcd has the quorum to elect a leader, optionally assuming that a site is lost.
-
-    Whether etcd has a quorum for leader election, excluding the failure domain `without`.
-    """
+    """Whether a majority of etcd servers is healthy, not counting those at location `without`."""
     left = [
         each
         for each in cluster.topology.etcd

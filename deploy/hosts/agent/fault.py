@@ -157,7 +157,10 @@ def _cluster_ports(manifest: Manifest) -> list[int]:
 def _impair_node(
     manifest: Manifest, kind: node_faults.NodeFault, node: str, value: int, seconds: int
 ) -> int:
-    """Gives a node a disk or clock fault, and schedules its repair. Returns the file's mtime."""
+    """Injects a disk or clock fault into a node, and sets a timer to undo it.
+
+    Returns the mtime of the fault file.
+    """
     if manifest.kinds.get(node) != "node":
         raise AgentError(f"{node!r} is not a node of this host")
     kind.check_value(value)
@@ -216,7 +219,10 @@ def repair(manifest: Manifest, names: Sequence[str]) -> list[str]:
 
 @_locked()
 def release(names: Iterable[str]) -> None:
-    """Cancels the named faults' repair timers and records, without undoing the faults."""
+    """Stops tracking the named injected faults and cancels their undo timers.
+
+    The faults themselves are not undone.
+    """
     active = _active(names)
     _cancel_repair_timers(active)
     for name in active:

@@ -55,6 +55,6 @@ BY_KIND: Final = {each.kind: each for each in (DISK, CLOCK)}
 
 
 def possible_faults(manifest: Manifest) -> dict[str, tuple[NodeFault, str]]:
-    """Maps the name of every node fault that this host can have to its kind and node."""
+    """Returns every disk or clock fault injectable on this host, as name -> (fault, node)."""
     nodes = [name for name, kind in manifest.kinds.items() if kind == "node"]
     return {fault.name_for(node): (fault, node) for fault in BY_KIND.values() for node in nodes}

@@ -80,7 +80,10 @@ def forward_delayed(
 
 
 def open_packet_socket(interface: str, protocol: int, mark: int = _MARK) -> socket.socket:
-    """Opens a raw socket on `interface` that also handles packets with pending offloads."""
+    """Opens a raw packet socket on a network interface, to capture or resend its traffic.
+
+    It also handles packets with pending offloads.
+    """
     made = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(protocol))
     made.bind((interface, protocol))
     made.setsockopt(_SOL_PACKET, _PACKET_VNET_HDR, 1)

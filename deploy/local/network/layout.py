@@ -121,7 +121,7 @@ class Layout:
     # Looking things up --------------------------------------------------------------------------
 
     def link(self, one: str, other: str) -> Link:
-        """Returns the virtual network link between two hosts. Raises `ClusterError`."""
+        """Looks up the simulated network cable between two hosts; raises `ClusterError` if none."""
         found = self._links.get(frozenset((one, other)))
         if found is None:
             raise ClusterError(f"there is no link between {one} and {other}")
@@ -174,7 +174,7 @@ class Layout:
                 yield Host(name, main, tuple(paths))
 
     def _pairs(self) -> Iterator[tuple[str, str]]:
-        """Yields the pairs of hosts, switches and routers that a virtual link connects.
+        """Yields the two endpoints of each cable in the simulated network.
 
         Hosts connect to the management host and to each switch of their site, or to the router if
         it has none. Switches connect to each other and to the router. Routers form a full mesh,

@@ -67,7 +67,7 @@ def command_on(host: str, command: Sequence[str]) -> list[str]:
 
 
 def check_dropping() -> None:
-    """Raises `ClusterError` unless nftables can drop packets on this machine."""
+    """Installs and removes a trial nftables drop rule; raises `ClusterError` if that fails."""
     command = [*nft.command(nft.find()), "-f", "-"]
     try:
         for rules in ([f"{match_fraction(0.5)} drop"], ()):
@@ -308,7 +308,7 @@ def site_delays(topology: Topology) -> list[Delay]:
 
 
 def translated(layout: Layout, impairments: Iterable[Impairment]) -> NetworkFaultState:
-    """Converts network impairments into packet drop rules, downed links and delays.
+    """Returns the firewall rules, disabled links and delays that simulate these network faults.
 
     Losses apply in sequence, and delays add up.
     Raises `ClusterError` for an unknown name.
@@ -354,7 +354,10 @@ table ip kessai {{
 
 
 def _filtering_hosts(layout: Layout, src: str, dst: str) -> tuple[str, ...]:
-    """The hosts that drop the packets. Traffic into a site is filtered at its router."""
+    """Returns the hosts on which to install firewall rules that block `src` to `dst` traffic.
+
+    Traffic into a site is filtered at its router.
+    """
     place = layout.place(dst)
     if dst == SITE + place and layout.place(src) != place:
         return (layout.routers[place],)
@@ -362,7 +365,7 @@ def _filtering_hosts(layout: Layout, src: str, dst: str) -> tuple[str, ...]:
 
 
 def _match_source(layout: Layout, src: str) -> str:
-    """Builds an nftables expression that matches packets sent by a host or group of hosts."""
+    """Returns an nftables `ip saddr` match for the addresses of the hosts that `src` names."""
     addresses = (each for name in layout.members(src) for each in layout.hosts[name].addresses)
     return f"ip saddr {{ {', '.join(addresses)} }}"
 

@@ -50,7 +50,7 @@ class PostgresCluster(ProcessCluster):
     ABLE: ClassVar = frozenset({Ability.KILL, Ability.PAUSE})
 
     def recorded_id(self) -> str:
-        """The id of the ledger that the cluster should have; empty if it may create one.
+        """Returns the cluster id saved by an earlier start; "" if there is none.
 
         Empty also if the nodes await an import, or were unbound from their ledger by hand.
         """
@@ -63,13 +63,13 @@ class PostgresCluster(ProcessCluster):
         return "" if awaits_import or unbound else super().recorded_id()
 
     def allow_new_ledger(self) -> None:
-        """Forgets the cluster's ledger, so that a start may create an empty one."""
+        """Deletes the saved cluster id files, which allows a start with an empty database."""
         super().allow_new_ledger()
         for name in self._nodes:
             (self._folder.data(name) / LEDGER_ID_FILE).unlink(missing_ok=True)
 
     def _initialise_ledger(self) -> None:
-        """Prepares the database, before the nodes start."""
+        """Creates or migrates the PostgreSQL schema, and saves the cluster id that it holds."""
         self.record_id(initialise_database(self))
 
     def _prepare(self, *, in_use: bool) -> None:

@@ -44,7 +44,7 @@ class PostgresPrograms:
         return self.wrap(self.folder / program, *arguments)
 
     def wrap(self, *command: str | Path) -> list[str]:
-        """Runs `command` with a non-root user id and PostgreSQL's downloaded libraries."""
+        """Returns `command` prefixed to run as non-root with PostgreSQL's library path."""
         return [*_non_root_wrapper(), *_library_wrapper(self.folder), *map(str, command)]
 
 

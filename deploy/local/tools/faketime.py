@@ -49,9 +49,9 @@ def check(library: Path) -> None:
 
 
 def under(library: Path, clock: Path) -> Sequence[str]:
-    """Builds the command prefix that runs a process with its clock shifted by libfaketime.
+    """Returns an `env ...` command prefix that fakes a process's clock with libfaketime.
 
-    Builds the command prefix that runs a process with the clock offset in the file `clock`.
+    The offset is read from the file `clock`.
     The prefix execs the command, so the pid is kept. Changes take effect within two seconds.
     """
     return (

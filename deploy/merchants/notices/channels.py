@@ -150,7 +150,7 @@ class Channels:
         timeout_s, steps = self.settings.retry.timeout_s, set[str]()
 
         async def trace(step: str, details: object) -> None:
-            """Record each stage that the webhook's HTTP request reaches."""
+            """HTTP client callback that notes how far the request got, such as connect or send."""
             steps.add(step)
 
         # A client per request keeps merchants' cookies apart. The response body is never read.
@@ -240,7 +240,7 @@ def _check_webhook_response(response: httpx.Response) -> None:
 
 
 def _describe(problem: Exception, timeout_s: float) -> str:
-    """Describe a failed attempt for the log and the outbox."""
+    """Return a short error message for the exception from a failed notice delivery."""
     if isinstance(problem, aiosmtplib.SMTPResponseException):
         return f"SMTP {problem.code} {problem.message}"
     if isinstance(problem, TimeoutError):

@@ -33,9 +33,9 @@ class Event(msgspec.Struct, frozen=True):
 
     @property
     def key(self) -> str:
-        """Return a stable id for this announcement, start, end or change of a maintenance window.
+        """Return a deduplication key built from the window id, event type, revision and time.
 
-        A stable id for this service window event, identical for every notice sender.
+        It is identical for every notice sender.
         """
         return f"{self.window.id}.{self.kind}.{self.revision}.{self.at_ms}"
 
@@ -48,7 +48,7 @@ class Cursor(msgspec.Struct, frozen=True):
 
 
 def advance(cursor: Cursor, later: Iterable[Revision], now_ms: int) -> tuple[Cursor, list[Event]]:
-    """List the maintenance starts, ends and schedule changes since the cursor, and advance it.
+    """Return the new read position, and the maintenance events that occurred since `cursor`.
 
     `later` are the schedule's revisions after the cursor.
     """
@@ -64,7 +64,7 @@ def advance(cursor: Cursor, later: Iterable[Revision], now_ms: int) -> tuple[Cur
 
 
 def _start_and_end_events(cursor: Cursor, until_ms: int) -> list[Event]:
-    """List the maintenance windows' starts and ends between the cursor and a time, in order."""
+    """Return an event per maintenance start or end after `cursor` and up to `until_ms`."""
     found = [
         Event(kind, at_ms, cursor.schedule.revision, window)
         for window in cursor.schedule.windows
@@ -75,7 +75,7 @@ def _start_and_end_events(cursor: Cursor, until_ms: int) -> list[Event]:
 
 
 def _schedule_change_events(before: Windows, revision: Revision, at_ms: int) -> Iterator[Event]:
-    """Yield an event for each maintenance window that a schedule edit changes or rolls back."""
+    """Compare two maintenance schedules, and yield an event for each window that changed."""
     after, rolled_back = revision.schedule, revision.schedule.rolled_back
     old = {each.id: each for each in before.windows if each.end_ms > at_ms}
     new = {each.id: each for each in after.windows}

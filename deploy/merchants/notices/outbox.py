@@ -123,7 +123,7 @@ class Outbox:
         self.cluster: str = self._execute_sql("SELECT cluster FROM meta")[0][0]
 
     def cursor(self) -> Cursor:
-        """Return the position in the maintenance history up to which notices are queued."""
+        """Return the last maintenance schedule and time for which notices have been queued."""
         return msgspec.json.decode(self._execute_sql("SELECT cursor FROM meta")[0][0], type=Cursor)
 
     def external_version(self) -> int:
@@ -162,9 +162,10 @@ class Outbox:
                 self._execute_sql(_INSERT, key, number, *who, *where, now_ms)
 
     def update_contacts(self, merchants: Mapping[str, Merchant], now_ms: int) -> None:
-        """Drop notices to removed merchant contacts; tell new ones of unfinished maintenance.
+        """Cancel unsent notices to removed addresses, and queue current ones for new addresses.
 
-        That of a recent window goes only to the merchants with a removed contact that missed it.
+        The notice of a recently ended window goes only to the merchants with a removed contact that
+        missed it.
         """
         cursor = self.cursor()
         unfinished = {w.id for w in cursor.schedule.windows if w.end_ms > cursor.through_ms}
@@ -283,7 +284,11 @@ class Outbox:
 
 @contextmanager
 def open_outbox(folder: Path, *, sender_of: str = "") -> Iterator[Outbox]:
-    """Open an outbox; as a cluster's only sender, create it if needed. Raises `ClusterError`."""
+    """Open the SQLite queue of merchant notices for a `with` block.
+
+    With `sender_of`, a cluster name, lock out other senders and create the queue if needed. Raises
+    `ClusterError`.
+    """
     file = folder / FILE
     try:
         with ExitStack() as stack:

@@ -16,7 +16,7 @@ class ChannelPause:
     until_ms: int = 0
 
     def start_attempt(self, retry: Retry, now_ms: int) -> None:
-        """Push back the next delivery on a failing channel, because an attempt is starting now."""
+        """Restart the backoff timer when a delivery begins, if earlier deliveries have failed."""
         if self.failures:
             self._wait(retry, now_ms)
 
@@ -39,5 +39,5 @@ class ChannelPause:
             self.failures = self.until_ms = 0
 
     def _wait(self, retry: Retry, now_ms: int) -> None:
-        """Block deliveries on the channel for a backoff delay based on its failure count."""
+        """Set the time of the next allowed delivery attempt, using exponential backoff."""
         self.until_ms = now_ms + round(1000 * retry.delay_s(self.failures))

@@ -168,6 +168,6 @@ class Dispatcher:
             self._log(f"{what}; retrying")
 
     def _finish(self, message: Message, state: State, error: str = "") -> None:
-        """Record that a message needs no further attempt."""
+        """Save a notice's final delivery state in the outbox, so that it is not retried."""
         self._outbox.record(message, state, wall_ms(), error)
         self._unconfirmed.pop(message.id, None)

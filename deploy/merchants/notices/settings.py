@@ -70,7 +70,10 @@ class Retry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     give_up_s: Seconds = 3 * 86_400.0
 
     def delay_s(self, failures: int) -> float:
-        """Return the wait before the next delivery attempt after this many failures, unjittered."""
+        """Return the exponential backoff in seconds after this many failed deliveries.
+
+        The delay is capped, and has no jitter.
+        """
         return min(self.first_delay_s * 2.0 ** min(failures - 1, 64), self.max_delay_s)
 
 

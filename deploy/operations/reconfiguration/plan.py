@@ -125,7 +125,7 @@ def make_steps(
 
 
 def _configure(change: Difference) -> Iterator[Step]:
-    """Yield the reconfiguration steps that distribute the new topology and add etcd members.
+    """Yield the steps that push the new config to hosts and add new etcd members one by one.
 
     A joining etcd member must be given exactly the current members, so they join in turn.
     """
@@ -148,7 +148,7 @@ def _without_members(topology: Topology, names: Collection[str]) -> Topology:
 
 
 def _with_nodes(old: Topology, new: Topology, names: Collection[str]) -> Topology:
-    """Return the old topology with some of the new topology's nodes, and their hosts, added."""
+    """Return a copy of topology `old` plus the named nodes from `new` and their hosts."""
     sites = []
     for site in old.sites:
         added = (node for node in new.site(site.name).nodes if node.name in names)
@@ -162,7 +162,7 @@ def _with_nodes(old: Topology, new: Topology, names: Collection[str]) -> Topolog
 
 
 def _placements(topology: Topology) -> dict[str, object]:
-    """Map each process name to the process's definition and its host's SSH destination."""
+    """Return {process name: (its settings, its SSH host)} for every process in the topology."""
     hosts = {name: host.ssh for host in topology.hosts for name in host.processes}
     services = tuple(service for host in topology.hosts for service in host.services)
     groups = (topology.etcd, topology.nodes, topology.coordinators, services)

@@ -59,7 +59,7 @@ def make_plan(
 
 
 def _refuse(reasons: Iterable[str]) -> None:
-    """Raise `ClusterError` with the first of `reasons`, if there is one."""
+    """Raise `ClusterError("refused: ...")` with the first reason; do nothing if there is none."""
     for reason in reasons:
         raise ClusterError(f"refused: {reason}")
 
@@ -84,8 +84,9 @@ class Reconfiguration:
             self.unfinished = _with_local_paths(self.unfinished, topology)
 
     def check(self, plan: Plan) -> None:
-        """Refuse a reconfiguration that etcd's state or the certificates rule out.
+        """Raise if a topology change cannot start now, such as during a migration or failure test.
 
+        It also checks the old topology's etcd members and the new topology's certificates.
         Raises `ClusterError` or `CertificateError`.
         """
         if found := self._read_etcd_key(self._keys.cutover):
@@ -116,6 +117,7 @@ class Reconfiguration:
         self._write(Delete(self._keys.reconfiguration))
 
     def _read_etcd_key(self, key: str) -> KeyValue | None:
+        """Fetch one key from etcd; None if it does not exist."""
         return with_etcd(self._patient, lambda etcd: etcd.transact((), [Get(key)])).found.get(key)
 
     def _write(self, write: Put | Delete) -> None:
@@ -128,7 +130,7 @@ class Reconfiguration:
 
     @property
     def _patient(self) -> Topology:
-        """Return the topology with an etcd timeout of at least 10 s, for reconfiguration records.
+        """A copy of the topology whose etcd request timeout is raised to at least 10 s.
 
         The nodes' etcd deadline is tuned for failover; a progress record can wait longer.
         """
@@ -138,7 +140,7 @@ class Reconfiguration:
 
 
 def _with_local_paths(plan: Plan, own: Topology) -> Plan:
-    """Return the reconfiguration plan with this operator's certificate and SSH paths.
+    """Return a copy of the saved steps that uses this machine's TLS, SSH and etcd settings.
 
     Whoever resumes a plan may keep certificates and SSH settings in other places.
     """

@@ -17,7 +17,7 @@ _CHANGEABLE: Final = ("sites", "etcd", "coordinators", "hosts")
 
 
 def ready(status: ClusterStatus) -> set[str]:
-    """Return the names of the etcd members, coordinators and nodes that are fully in service."""
+    """Return the names of the processes that are healthy and, for nodes, replicating."""
     found = {name for name, ok in status.etcd.items() if ok} | {r.source for r in fresh(status)}
     leader = status.leader
     for name, node in status.statuses.items():
@@ -103,7 +103,7 @@ def hazards(steps: Iterable[Step], status: ClusterStatus, *, allow_downtime: boo
 
 
 def _shortage(step: Step, topology: Topology, active: str, up: Collection[str]) -> str:
-    """Describe what the cluster would lack, such as a quorum, if a step's process stopped.
+    """Return what stopping one process would break, such as "etcd without a quorum".
 
     Returns an empty string if the process can be spared.
     """
@@ -125,6 +125,6 @@ def _shortage(step: Step, topology: Topology, active: str, up: Collection[str]) 
 
 
 def _position(topology: Topology, name: str) -> tuple[str, bool, bool]:
-    """Return a process's site (nodes only), whether it is an etcd member, and whether it exists."""
+    """Return (site if a node, is an etcd member, exists) for a process name in a topology."""
     site = topology.site_of(name) if name in topology.terminal_endpoints else ""
     return site, any(member.name == name for member in topology.etcd), name in topology.programs

@@ -150,13 +150,13 @@ class StepRunner:
         why = reported = ""
 
         def is_clear() -> bool:
-            """Whether nothing blocks the step any longer. Saves any reason to keep waiting."""
+            """Check once whether the wait is over; if not, remember the reason for printing."""
             nonlocal why
             why = obstacle()
             return not why
 
         def check_and_report() -> str:
-            """Return an error if the awaited process exited; else report any new reason to wait."""
+            """Print why the step is still waiting; return an error message if its process died."""
             nonlocal reported
             if needed and needed not in self.cluster.running():
                 return f"{needed} exited: see `kessai logs {needed}`"

@@ -127,6 +127,7 @@ def test_reconfigure_replaces_an_unreachable_host_with_a_spare_under_load(tmp_pa
 
 
 def test_a_node_on_postgres_moves_and_gets_a_certificate_for_its_address(tmp_path):
+    """`kessai reconfigure` moves a PostgreSQL-backed node to a new IP address under TLS traffic."""
     with PostgresServer(tmp_path / "database") as server, closing(Checkout(tmp_path)) as checkout:
         text = (tmp_path / "deploy/topologies/postgres-3node.toml").read_text()
         table = f'[postgres]\ndsn = "{server.dsn()}"\ndurability = "provider"'
