@@ -98,7 +98,9 @@ async def initialise(
     *,
     former_id: str = "",
 ) -> Configuration:
-    """Create the initial configuration once all planned nodes are registered and empty.
+    """Write a new cluster's first configuration to etcd once all its nodes have registered.
+
+    The nodes must be empty.
 
     Nodes may instead all have the same restored ledger, whose cluster id then replaces the plan's.
     An existing configuration is returned unchanged; its cluster id shows whether this plan created
@@ -164,7 +166,7 @@ def _initial_configuration(plan: BootstrapPlan, nodes: Mapping[str, NodeRecord])
 
 
 def _restored_cluster_id(nodes: Sequence[NodeRecord]) -> str:
-    """The cluster id on identical restored disks, or "" for empty ones.
+    """Return the cluster id of the backup restored on all nodes, or "" if all nodes are empty.
 
     Raises `InitialiseError` for any other disks.
     """

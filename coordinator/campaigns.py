@@ -80,14 +80,17 @@ class Campaigns:
                 del self._pending[attempt.put.record.nonce]
 
     def take_winner(self, nonce: str) -> Attempt | None:
-        """Remove and return the campaign attempt whose nonce is in the leader key, if any."""
+        """Remove and return our pending election attempt with this unique id, or None.
+
+        The caller found that id (`nonce`) in etcd's leader key, so the attempt has won.
+        """
         attempt = self._pending.pop(nonce, None)
         if attempt is self._awaited:
             self._awaited = None
         return attempt
 
     def on_response(self, nonce: str, seen: EtcdState, out: Output) -> None:
-        """Resend or fail a campaign attempt after an etcd response that does not show a win."""
+        """Retry an election attempt that has not won, or report it lost if etcd has moved on."""
         attempt = self._pending.get(nonce)
         if attempt is None:
             return
@@ -150,12 +153,15 @@ class Campaigns:
             out.events.append(CampaignLost(attempt.name, reason))
 
     def _forget(self, attempt: Attempt) -> None:
-        """Forget a campaign attempt's nonce, unless its transaction may still win (E3)."""
+        """Stop tracking an election attempt, unless its etcd write may still succeed (E3)."""
         if not (attempt.unknown or attempt.in_flight):
             self._pending.pop(attempt.put.record.nonce, None)
 
     def _send(self, attempt: Attempt, out: Output) -> None:
-        """Send the campaign's etcd transaction, or the read that must precede a resend."""
+        """Queue the etcd request that tries to make this node leader, if it has a lease.
+
+        If `attempt.read_next` is set, queue a read of the previous try's outcome instead.
+        """
         attempt.retry_at_ms = None
         if not self._lease:
             attempt.last_error = "there is no lease"

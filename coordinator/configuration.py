@@ -82,7 +82,7 @@ class Configuration(msgspec.Struct, frozen=True):
         return next((site for site in sorted(self.in_sync) if site != self.active_site), None)
 
     def copies(self) -> int:
-        """The number of disks that hold a commit before it is acknowledged (S6)."""
+        """Return how many replicas must store a log entry before it counts as committed (S6)."""
         return sum(majority(len(members)) for members in self.in_sync.values())
 
     def to_json(self) -> bytes:
@@ -138,12 +138,18 @@ def majority(size: int) -> int:
 
 
 def takeover_size(size: int) -> int | None:
-    """Return the fewest members that overlap every majority of `size`; None for an empty set."""
+    """Return how many of `size` replicas are needed to elect a leader; None if `size` is 0.
+
+    It is the smallest number that overlaps every majority.
+    """
     return size - majority(size) + 1 if size else None
 
 
 def is_write_quorum(configuration: Configuration, replicas: Collection[ReplicaId]) -> bool:
-    """Whether `replicas` includes a majority of every site's in-sync set (`W(C)`)."""
+    """Whether `replicas` includes a majority of the in-sync replicas of every site.
+
+    That is enough to commit an entry (`W(C)`).
+    """
     have = frozenset(replicas)
     return all(
         len(members & have) >= majority(len(members)) for members in configuration.in_sync.values()
@@ -153,14 +159,17 @@ def is_write_quorum(configuration: Configuration, replicas: Collection[ReplicaId
 def is_takeover_quorum(
     configuration: Configuration, site: str, replicas: Collection[ReplicaId]
 ) -> bool:
-    """Whether `replicas` intersects every write quorum within `site` (`R_X(C)`)."""
+    """Whether `replicas` includes enough of a site's in-sync replicas to elect a leader.
+
+    They must overlap every write quorum within `site` (`R_X(C)`).
+    """
     members = configuration.in_sync.get(site, frozenset())
     needed = takeover_size(len(members))
     return needed is not None and len(members & frozenset(replicas)) >= needed
 
 
 def quorum_index(configuration: Configuration, durable: Mapping[ReplicaId, int]) -> int:
-    """The highest index that is durable on a write quorum of `configuration`.
+    """Return the highest log index stored by a majority of each site's in-sync replicas.
 
     `durable` gives each replica's matched index; a member without one counts as 0. With both
     sets empty there would be no bound, which `Configuration` forbids.

@@ -86,7 +86,10 @@ class ConfigurationChanges:
     def on_configuration_seen(
         self, epoch: int, revision: int, configuration: Configuration, out: Output
     ) -> None:
-        """Complete each configuration change that etcd applied while its leader held the key."""
+        """Report our pending configuration changes as committed if etcd now shows their value.
+
+        This applies only while their leader still holds the leader key, and not to site switches.
+        """
         for request in list(self._open.values()):
             ours = request.epoch == epoch and not request.switches
             if ours and revision > request.revision and configuration == request.configuration:
@@ -98,12 +101,18 @@ class ConfigurationChanges:
             out.requests.append(ReadBack(request))
 
     def schedule_unknown(self, request: ChangeConfiguration, now_ms: int) -> None:
-        """Schedule a report that a configuration change's outcome is unknown, to cause a retry."""
+        """Set a timer to tell the leader that its configuration write has an unknown outcome.
+
+        The leader then retries the write.
+        """
         if request.change in self._open:
             self._unknown_at_ms[request.change] = now_ms + self._retry_ms
 
     def tick(self, now_ms: int, out: Output) -> None:
-        """Emit `GuardUnknown` for each unresolved configuration change whose retry is due."""
+        """Tell the leader that a configuration write's outcome is unknown, once its timer ends.
+
+        The event is `GuardUnknown`.
+        """
         for number, at_ms in list(self._unknown_at_ms.items()):
             if now_ms >= at_ms:
                 self._finish(GuardUnknown(number), out)
@@ -252,7 +261,7 @@ class Election:
         self._delete_leader_key(epoch, out)
 
     def _delete_leader_key(self, epoch: int, out: Output) -> None:
-        """Request the deletion of the leader key of `epoch` from etcd, and stop holding it."""
+        """Give up leadership of `epoch` by queueing the deletion of its leader key in etcd."""
         if epoch == self._held:
             self._held = 0
         self._deleting[epoch] = None
@@ -280,7 +289,11 @@ class Election:
     def _update_leader(
         self, as_of: int, epoch: int, leader: LeaderRecord | None, out: Output
     ) -> None:
-        """Record the leader key as of revision `as_of`, and drop election wins it supersedes."""
+        """Record who is leader according to etcd, and emit `LeaderSeen` if that has changed.
+
+        Information no newer than the last is ignored. Our unconfirmed wins of other epochs are
+        reported as lost.
+        """
         if as_of <= self._leader_as_of:
             return
         changed = epoch != self.epoch or self._leader_as_of < 0
@@ -298,7 +311,10 @@ class Election:
             out.events.append(LeaderSeen(epoch, node, disk, epoch or as_of))
 
     def _on_own_leader_key(self, epoch: int, nonce: str, out: Output) -> None:
-        """Confirm a new win, or delete a stale leader key that names this node (E3)."""
+        """Handle an etcd leader key that names this node: confirm the win, or delete a stale key.
+
+        See rule E3 in docs/protocol.md.
+        """
         attempt = self._campaigns.take_winner(nonce)
         if attempt is not None:
             deadline_ms = max(attempt.deadline_ms, self._now_ms + self._campaign_ms)

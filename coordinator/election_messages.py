@@ -82,7 +82,7 @@ class LeaderSeen(msgspec.Struct, frozen=True):
     revision: int
 
     def ends_epoch(self, epoch: int) -> bool:
-        """Whether this event shows that the leader of `epoch` has lost the leader key (T8)."""
+        """Whether this etcd event shows that the leader elected in `epoch` no longer leads (T8)."""
         return self.epoch > epoch or (self.epoch == 0 and self.revision > epoch)
 
     @property

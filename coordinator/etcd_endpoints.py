@@ -147,7 +147,10 @@ class MemberSelector(Generic[M]):
             await asyncio.gather(self._search, return_exceptions=True)
 
     async def _join_search(self) -> M:
-        """Wait for the shared search for a healthy etcd member, which outlives its waiters."""
+        """Wait for and return a healthy etcd member, starting a search unless one is running.
+
+        Cancelling a waiter does not cancel the search.
+        """
         if self._search is None or self._search.done():
             self._search = asyncio.ensure_future(self._find_healthy())
             self._search.add_done_callback(_consume_exception)

@@ -110,7 +110,10 @@ def read_identity(certificate: x509.Certificate) -> Identity:
 
 
 def _issued_at(certificate: x509.Certificate) -> datetime:
-    """The exact issue time in the certificate's subject if plausible; otherwise notBefore."""
+    """Return when a certificate was issued: the time in its subject, or else its notBefore.
+
+    The time in the subject is used only if it is consistent with notBefore.
+    """
     start = certificate.not_valid_before_utc
     for attribute in certificate.subject.get_attributes_for_oid(ISSUED_AT):
         with suppress(TypeError, ValueError):

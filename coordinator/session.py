@@ -187,7 +187,7 @@ class Session:
         self._step(request)
 
     async def promotion_epoch(self) -> int:
-        """Read from etcd the epoch of a forced failover in progress; 0 if there is none (X4).
+        """Return the epoch of the forced failover in progress, read from etcd, or 0 if none (X4).
 
         Such a failover holds the leader key.
 
@@ -198,7 +198,10 @@ class Session:
         return seen.epoch if seen.leader is not None and not seen.leader.node else 0
 
     def set_health_checks(self, enabled: bool) -> None:
-        """Health-check etcd continuously, so that a failed member cannot delay an election."""
+        """Turn continuous health checks of the etcd members on or off.
+
+        They keep a failed member from delaying an election.
+        """
         self._etcd.set_health_checks(enabled)
 
     def publish(self, last_index: int, health: str) -> None:
@@ -272,7 +275,10 @@ class Session:
         self._step(LeaseLost(lease))
 
     def _on_watch_events(self, news: Listing | tuple[Changed, ...]) -> None:
-        """Apply a listing or watch events to the node records and the election."""
+        """Update the cached node records and the leader election from changed etcd keys.
+
+        `news` is either a full listing or a batch of watch events.
+        """
         self.on_news(news)
         if isinstance(news, Listing):
             self.nodes = {}

@@ -77,7 +77,9 @@ async def switch_active_site(
 async def seize_leader_key(
     etcd: KeyValueStore, cluster: str, site: str, *, by: str, stamp: EventStamp
 ) -> int:
-    """Overwrite the leader key, and return its revision as the fencing epoch (X4).
+    """Block elections by overwriting etcd's leader key, and return the write's revision (X4).
+
+    A forced failover uses that revision as its epoch.
 
     No leader is elected while the key remains, which `commit_forced_failover` relies on. If
     abandoned, it is replaced like the key of an unresponsive leader. Raises `EtcdRequestError`.
@@ -135,7 +137,9 @@ async def _send(
     stamp: EventStamp,
     *more: Unchanged,
 ) -> Switched:
-    """Send the etcd transaction that switches sites, retrying while its outcome is unknown.
+    """Write the new active site to etcd and delete the leader key, in one transaction.
+
+    The transaction is retried while its outcome is unknown.
 
     At most one attempt commits. If the guard fails, the event key shows whether an earlier one did.
     """

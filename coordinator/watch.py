@@ -55,7 +55,7 @@ class Watcher:
                 self._failures += 1
 
     async def _resume_revision(self) -> int:
-        """The revision to watch from. Lists the keys first if there is none to resume at."""
+        """Return the etcd revision to watch from, first listing all keys if none is known."""
         if self._next is None:
             listing = await self._etcd.list(self._prefix)
             self._deliver(listing)

@@ -124,7 +124,10 @@ def _store_errors() -> Iterator[None]:
 
 
 def unapplied_command_lines(entry: Entry) -> Iterator[str]:
-    """Yield a JSON line of kind "possible" for each command of an unapplied entry."""
+    """Yield one JSON export line per command of a log entry that is not yet in the ledger.
+
+    The lines have the kind "possible".
+    """
     if not entry.payload:
         return
     for command in decode_batch(entry.payload).commands:

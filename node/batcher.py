@@ -61,14 +61,17 @@ class Batcher(CommandQueue):
         self._tickets = 0
 
     def _may_change(self, pending: Pending, answer: Refusal) -> bool:
-        """Whether a command in flight on the same payment could make a refused one valid (C5)."""
+        """Whether a rejected command might become valid after another in flight on its payment.
+
+        See rule C5 in docs/protocol.md.
+        """
         original = pending.command.original_key
         return answer.may_change and (original in self._by_key or self._follow_ups[original] > 1)
 
     # -- the way in -----------------------------------------------------------------------------
 
     def _prepare(self, batch: Batch) -> None:
-        """Resolve a batch's replays and rejections, then propose its remaining commands."""
+        """Answer a batch's duplicate and invalid commands, and queue the rest for replication."""
         stamp_ms = self.stamps.next()
         try:
             answers = self._admit([pending.command for pending in batch.pending], stamp_ms)
@@ -103,7 +106,7 @@ class Batcher(CommandQueue):
         self.propose_admitted()
 
     def _refuse_after_leader_check(self, refused: list[tuple[Pending, Refusal]]) -> None:
-        """Send rejections only after confirming leadership (R1).
+        """Confirm that this node is still the leader, then give the callers their rejections (R1).
 
         A deposed leader could otherwise reject the void of a sale that its successor committed.
         """
@@ -121,7 +124,9 @@ class Batcher(CommandQueue):
         self._prove().add_done_callback(on_leader_check_done)
 
     def pad_log(self) -> None:
-        """Queue empty log entries to cover the indexes that an earlier leader may have used (N3).
+        """Queue empty log entries, so that new payments do not reuse an old leader's log indexes.
+
+        See rule N3 in docs/protocol.md.
 
         Call it before the epoch's first command, and then `propose_admitted`. The entries count as
         batches in flight, which keeps this leader's own uncommitted entries within the same bound.
@@ -133,7 +138,10 @@ class Batcher(CommandQueue):
             self._admitted.append(Batch([], self._loop.time()))
 
     def propose_admitted(self) -> None:
-        """Submit the waiting batches for replication, unless leadership is moving (H1, H2)."""
+        """Pass the validated batches to the replica to append to the log, while it accepts them.
+
+        It accepts none during a leadership transfer (H1, H2).
+        """
         while self._admitted and self._may_propose():
             batch = self._admitted.popleft()
             self._tickets += 1
@@ -184,6 +192,6 @@ class Batcher(CommandQueue):
         self._batches_in_flight = 0
 
     def _not_proposed_factory(self) -> Callable[[], EngineError]:
-        """Return a factory of `NotProposed` errors that name the current leader."""
+        """Return a function that builds a `NotProposed` error with the leader's address."""
         endpoint = self._leader_endpoint()
         return lambda: NotProposed(endpoint)

@@ -36,7 +36,10 @@ class ClusterOperations:
         return self._driver.replica
 
     def on_step(self) -> None:
-        """After a replica step, wake `finish_upgrade` if no configuration change is in flight."""
+        """Wake a waiting log format upgrade if no cluster configuration change is in progress.
+
+        Called after each replica step.
+        """
         role = self._replica.role
         if not isinstance(role, Leader) or role.change is None:
             self._no_change_in_flight.set()

@@ -162,7 +162,10 @@ class CommandQueue(ABC):
             pending.over.set_result(None)
 
     def _schedule_batching(self) -> None:
-        """Defer batching by one loop iteration, so that ready requests can join."""
+        """Schedule the queued commands to be grouped into batches on the next event loop turn.
+
+        The delay lets requests that are ready join the batch.
+        """
         if not self._batching_scheduled:
             self._batching_scheduled = True
             self._loop.call_soon(self._start_due_batches)
@@ -191,7 +194,10 @@ class CommandQueue(ABC):
         return bool(self._waiting)
 
     def _must_batch_alone(self) -> bool:
-        """Whether the next command needs its own batch, as it is or follows an admin command."""
+        """Whether the next queued command or the previous one is an admin command.
+
+        The next command then needs a batch of its own.
+        """
         return self._last_was_control or self._waiting[0].command.type == Type.ORDER
 
     def _has_enough_for_batch(self) -> bool:
@@ -216,7 +222,10 @@ class CommandQueue(ABC):
 
     @abstractmethod
     def _prepare(self, batch: Batch) -> None:
-        """Start committing a batch, which already counts in `_batches_in_flight`."""
+        """Start committing a batch of commands; each storage engine implements this.
+
+        The batch already counts in `_batches_in_flight`.
+        """
 
     def _complete(self, batch: Batch, answers: Sequence[Answer]) -> None:
         """Answer the callers of a committed batch."""

@@ -34,7 +34,10 @@ def _poll(prefix: str) -> None:
 
 
 def apply_fault_files(prefix: str) -> None:
-    """Set this process's clock offset and sync delay from the fault files. Never raises."""
+    """Read the failure drill's files, and apply the clock skew and fsync delay that they set.
+
+    Never raises.
+    """
     offset_s, _ = _read_fault(f"{prefix}.clock")
     set_wall_offset(offset_s)
     SYNC_DELAY.set(*_read_fault(f"{prefix}.disk"))

@@ -152,7 +152,10 @@ class Driver:
         self._tick_sooner_if_urgent()
 
     def receive(self, sender: ReplicaId, messages: Sequence[PeerMessage]) -> None:
-        """Pass a peer's messages to the replica. A follower also runs a tick that is nearly due."""
+        """Pass a peer's messages to the replication state machine or to the health monitor.
+
+        A non-leader also runs a tick that is nearly due.
+        """
         received = []
         for message in messages:
             if isinstance(message, HealthReport):
@@ -198,7 +201,9 @@ class Driver:
     # -- from the store's thread ----------------------------------------------------------------
 
     def applied(self, index: int, receipts: Receipts) -> None:
-        """Queue the receipts of entries that the store has applied but not yet synced to disk.
+        """Queue the receipts of newly applied log entries for delivery on the event loop.
+
+        The store has not yet synced the ledger changes to disk.
 
         Their receipts may leave: the entries are on a write quorum already.
         """
@@ -273,7 +278,7 @@ class Driver:
             self._on_event(event)
 
     def _may_defer_apply(self) -> bool:
-        """Whether applying can wait for the next tick, as on a follower with little backlog."""
+        """Whether this is a follower whose few unapplied entries can wait for the next tick."""
         return (
             isinstance(self.replica.role, Follower)
             and self._ticking is not None

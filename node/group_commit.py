@@ -33,7 +33,7 @@ class Pacer(Protocol):
         """The minimum time between the starts of two batches, in seconds."""
 
     def run(self, start_batch: Callable[[], None]) -> None:
-        """Start a batch through a callback, and adapt the gap between batches to its cost."""
+        """Call `start_batch`, and use its cost to adjust the minimum time between batches."""
         ...
 
 
@@ -78,7 +78,7 @@ class GroupCommit:
         return self._last_start + min(self._max_interval_s, SPACING * self._commit_s)
 
     def start(self, now: float, start_batch: Callable[[], None]) -> None:
-        """Record the start time of a batch of commands, and start it through a callback."""
+        """Call `start_batch`, and remember `now` as the time at which the last batch started."""
         self._last_start = now
         start_batch()
 
@@ -106,7 +106,10 @@ class PipelinedGroupCommit(GroupCommit):
         self._group_answered_at = -inf
 
     def due_at(self, batches_in_flight: int) -> float:
-        """Return when the next batch starts, given the pacer's gap and the batches in flight."""
+        """Return the time at which the next batch of commands should start committing.
+
+        It depends on the pacer's gap, the commit time and the batches in flight.
+        """
         gap_s = min(self._max_interval_s, self._pacer.gap_s)
         if batches_in_flight:
             # Spread the window over a commit, or a slow link would use it up and then stall.
@@ -121,7 +124,11 @@ class PipelinedGroupCommit(GroupCommit):
         self._pacer.run(start_batch)
 
     def record_commit(self, started_at: float, now: float, size: int, outstanding: int) -> None:
-        """Update the batching estimates after a commit, and detect callers that run in lockstep."""
+        """Update the commit time and concurrency estimates after a batch has committed.
+
+        If a large batch answered every waiting caller, remember when, so that the next batch waits
+        for them to return.
+        """
         super().record_commit(started_at, now, size, outstanding)
         if GROUP_SIZE <= size == outstanding:
             self._group_answered_at = now

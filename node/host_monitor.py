@@ -69,7 +69,10 @@ def pending_settings(running: Settings, installed: Settings) -> list[str]:
 
 
 def _without_peer_addresses(settings: Settings) -> Settings:
-    """Blank the peers' addresses, which an embedded node follows without a restart."""
+    """Return a copy of the settings with the peers' addresses blanked and the peers sorted.
+
+    An embedded node follows address changes without a restart.
+    """
     peers = (
         msgspec.structs.replace(peer, replication="", terminals="", paths=())
         for peer in sorted(settings.others, key=lambda peer: peer.node)

@@ -255,7 +255,10 @@ class Node:
     # -- identity ------------------------------------------------------------------------------
 
     def _access_checks(self, session: Session) -> tuple[Access | None, Access | None]:
-        """The access checks for the payment port and the operator port."""
+        """Build the authorisers for the payment and operator ports; (None, None) without TLS.
+
+        Also subscribe to certificate revocations from etcd.
+        """
         if self._tls is None:
             return None, None
         path = Path(self._settings.folder) / REVOKED_FILE
@@ -401,7 +404,10 @@ class Node:
         self._request_stop(REBUILD)
 
     async def _join_cluster(self) -> None:
-        """Save the disk's cluster ID, and finish any rebuild once the replica has caught up."""
+        """Wait for the cluster configuration, save the disk's IDs, and release any rebuild lock.
+
+        The lock is released once the replica has caught up.
+        """
         await self._configured.wait()
         await asyncio.to_thread(save_identity, Path(self._settings.folder), self._disk_identity())
         await self._rebuilder.release_when_caught_up(

@@ -155,7 +155,10 @@ class ReplicatedLedger:
         return self.batcher.submit(command)
 
     def _is_backlogged(self) -> bool:
-        """Whether calls should wait for admission. False without a quorum, so they fail fast."""
+        """Whether commands have been queueing too long; always False without a write quorum.
+
+        Without a quorum, calls should fail fast instead of waiting for admission.
+        """
         return not self._no_quorum and self.batcher.is_backlogged()
 
     def _require_serving(self, *, probe: bool = False) -> None:
@@ -325,7 +328,9 @@ class ReplicatedLedger:
     # -- events from etcd -----------------------------------------------------------------------
 
     def on_election(self, event: ElectionEvent) -> None:
-        """Pass an etcd event to the replica, after binding the disk to the cluster's id (E1).
+        """Pass a leader or configuration change from etcd to the replication state machine (E1).
+
+        A configuration first records its cluster id on the disk.
 
         Raises `StoreRefused` for the configuration of another cluster.
         """
@@ -343,7 +348,7 @@ class ReplicatedLedger:
     # -- callbacks of the driver ----------------------------------------------------------------
 
     def _on_answer(self, answer: core.Answer) -> None:
-        """Route a result from the replica to the batcher, or to the waiting read or fence."""
+        """Deliver the replica's reply to the write, read or failover request that awaits it."""
         match answer:
             case core.Placed():
                 self.batcher.on_placed(answer)
@@ -390,7 +395,7 @@ class ReplicatedLedger:
             self._on_event(core.Event(kind, detail))
 
     def _log_window_boundary(self) -> None:
-        """Submit a marker command when a maintenance window has begun or ended."""
+        """Submit a ledger command that records a maintenance window's start or end, if new."""
         edge_ms = self.windows.last_edge_ms(self.batcher.stamps.next())
         if edge_ms > self._edge_ms:
             with suppress(Overloaded):  # tried again at the next look
@@ -405,7 +410,7 @@ class ReplicatedLedger:
             self._edge_ms = 0  # this leader, if it still is one, tries again
 
     def _is_fresh_entry(self, index: int) -> bool:
-        """Whether the current leader just wrote this entry, as opposed to catch-up traffic."""
+        """Whether this node is an in-sync follower and the current leader wrote entry `index`."""
         role, state = self._replica.role, self._replica.state
         if not isinstance(role, Follower) or state.configuration is None:
             return False
@@ -416,7 +421,7 @@ class ReplicatedLedger:
         )
 
     def _needs_padding(self) -> bool:
-        """Whether a new leader must log empty entries to skip indexes possibly used before (N3).
+        """Whether this new leader must first append empty entries, so no log index is reused (N3).
 
         A forced failover could revive an earlier leader's uncommitted entries.
         """

@@ -40,7 +40,10 @@ class BatchTiming:
     text: str = ""
 
     def format(self, share: float = 1.0) -> str:
-        """Format the batch's stage times as `name=milliseconds` pairs, scaled by `share`."""
+        """Return the batch's timings in ms as text, such as `commit=1.20,apply=0.30`.
+
+        Each time is multiplied by `share`.
+        """
         scale = 1000 * share
         text = f"commit={self.commit_s * scale:.2f},apply={self.apply_s * scale:.2f}"
         if self.fsync_s is None or self.replication_s is None:
@@ -59,7 +62,10 @@ class StageRecorder:
         self._recent: OrderedDict[int, BatchTiming] = OrderedDict()
 
     def record_batch(self, index: int, commands: int, timing: BatchTiming) -> None:
-        """Record a completed batch. Call it before the handlers of its requests resume."""
+        """Add a batch's commit, apply, fsync and replication times to the latency histograms.
+
+        Call it before the handlers of its requests resume.
+        """
         histograms = self._histograms
         histograms["commit"].observe_many(timing.commit_s, commands)
         histograms["apply"].observe_many(timing.apply_s, commands)
@@ -166,5 +172,8 @@ class LogTimer:
 
 
 def _fsync_between(start: tuple[float, float], end: tuple[float, float]) -> float:
-    """Return the fsync time between two (clock, fsync total) samples, at most the elapsed time."""
+    """Return the seconds spent in fsync between two samples, capped at the time between them.
+
+    A sample is a clock reading and the total fsync time so far.
+    """
     return min(end[0] - start[0], end[1] - start[1])

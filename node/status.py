@@ -93,7 +93,9 @@ def add_damage(status: NodeStatus, damage: str, next_step: str) -> None:
 
 
 def replication_mode(configuration: Configuration | None, batches: Collection[str]) -> str:
-    """The replication mode: "in sync", "degraded" (X2), "batches" (X6) or "one site".
+    """Return how the standby site is replicated: "in sync", "degraded", "batches" or "one site".
+
+    See rules X2 and X6 in docs/protocol.md.
 
     Empty until the cluster has a configuration.
     """
@@ -136,7 +138,7 @@ def _role_name(replica: Replica) -> str:
 
 
 def fence_reply(replica: Replica, *, promised: bool) -> FenceReply:
-    """Build the reply to a fence request from the end of the replica's log."""
+    """Build the reply to a forced failover: whether this replica agreed, and where its log ends."""
     state = replica.state
     return FenceReply(
         promised=promised,

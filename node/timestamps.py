@@ -55,7 +55,7 @@ class TimestampSource:
         return self.last_ms
 
     def observe_applied(self, stamp_ms: int) -> None:
-        """Record an applied entry's timestamp as a lower bound."""
+        """Ensure that future timestamps are not earlier than that of an applied log entry."""
         self.last_ms = max(self.last_ms, stamp_ms)
 
     def observe_peer_clock(self, source: str, wall_ms: int) -> None:
@@ -63,7 +63,9 @@ class TimestampSource:
         self._others[source] = wall_ms - self._steady_ms()
 
     def _initial_offset(self, own_ms: float) -> float:
-        """Choose the ledger clock's first offset when no leader's timestamp has been observed.
+        """Return the starting clock offset: ours, or the median with peers' if none is close to it.
+
+        It is used when no leader's timestamp has been observed.
 
         The log's last timestamp is no guide, because the cluster may have been down for days.
         """
@@ -73,5 +75,5 @@ class TimestampSource:
         return median_low([own_ms, *others])  # of two the earlier: time can be put on, not back
 
     def observe_leader(self, stamp_ms: int) -> None:
-        """Use another leader's fresh timestamp as the reference, unless ours is later."""
+        """Move this node's ledger clock forward to a leader's recent timestamp, if it is behind."""
         self._offset_ms = max(self._offset_ms, stamp_ms - self._steady_ms())

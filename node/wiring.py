@@ -77,7 +77,7 @@ def make_replica(
 
 
 def core_timings(timings: node_settings.Timings, limits: Limits) -> Timings:
-    """Extract the settings that the replication core uses."""
+    """Copy the timeouts and size limits that replication needs from the node's settings."""
     return Timings(
         heartbeat_ms=timings.heartbeat_ms,
         suspicion_ms=timings.suspicion_ms,
@@ -92,7 +92,7 @@ def core_timings(timings: node_settings.Timings, limits: Limits) -> Timings:
 
 
 def _standby_intervals_ms(settings: Settings) -> dict[str, int]:
-    """The replication interval of each asynchronous standby site, in milliseconds."""
+    """Return the ms between log shipments for each site that replicates asynchronously."""
     every = {peer.site: peer.batch_every_ms for peer in settings.others}
     every[settings.site] = settings.batch_every_ms
     return {site: every_ms for site, every_ms in every.items() if every_ms}

@@ -121,7 +121,9 @@ def describe_outage(report: View, configuration: Configuration, switching: Switc
 
 
 def site_silence_ms(report: View, configuration: Configuration) -> int:
-    """Return how long the standby has had no heartbeat, if no active-site node responds.
+    """Return how long standby nodes have not heard from the leader, as evidence of an outage.
+
+    It is 0 if any node of the active site responds.
 
     This is the shortest silence among the standby's responding members, which must be a majority.
     It is 0 without such evidence.

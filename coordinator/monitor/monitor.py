@@ -143,7 +143,7 @@ class Monitor:
             await probe.close()
 
     def _is_in_doubt(self, node: MonitoredNode) -> bool:
-        """Whether the node is in the active site while that site is suspected of a fault.
+        """Whether `node` is in the active data centre and an outage is suspected there.
 
         Such a node may have failed together with a leader that is late or unavailable.
         """
@@ -188,7 +188,7 @@ class Monitor:
                 self._urgent.set()
 
     def _has_recent_vote(self) -> bool:
-        """Whether this coordinator voted for a failover within the last `VOTE_RUSH_MS`."""
+        """Whether our first failover vote in this outage is less than `VOTE_RUSH_MS` old."""
         return self._health.since_first_vote_ms(self._awake.now_ms()) < VOTE_RUSH_MS
 
     async def _poll_clock(self) -> None:
@@ -279,7 +279,7 @@ class Monitor:
     # --- Acting -------------------------------------------------------------------------------
 
     async def _act_on_decision(self, decision: Decision, revision: int) -> None:
-        """Perform the failover that the policy decided on, or record why it is not performed."""
+        """Fail over to the standby site if `decision` says so; otherwise log its event if new."""
         self._summary = decision.why
         self._proposal = decision.why if decision.event == "switch-proposed" else ""
         if decision.to:
@@ -291,7 +291,7 @@ class Monitor:
         self._last_event = decision.event
 
     async def _fail_over(self, to: str, evidence: str, revision: int) -> None:
-        """Attempt the guarded failover transaction, and log its outcome."""
+        """Try to make site `to` the active site in etcd, and log whether that succeeded."""
         try:
             done = await switch_active_site(
                 self._etcd,

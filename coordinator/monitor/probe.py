@@ -175,7 +175,7 @@ class Probe:
 
     @property
     def late_s(self) -> float:
-        """The delay after which a probe is also sent over the other network paths."""
+        """Return the seconds to await a probe's reply before trying the node's other addresses."""
         return self._adaptive_timeout_s(LATE_S)
 
     @property

@@ -59,7 +59,7 @@ class SiteHealth:
         return seen.site == self.active_site and seen.result.reach is Reach.SERVES
 
     def record_vote(self, now_ms: float) -> None:
-        """Record that this coordinator votes for a failover."""
+        """Remember when this coordinator first voted for a failover in the current outage."""
         if self._voted_at_ms is None:
             self._voted_at_ms = now_ms
 
@@ -126,7 +126,7 @@ class SiteHealth:
         )
 
     def _advance(self, now_ms: float) -> None:
-        """Add elapsed time to the downtime, the time since failover and each probe result's age."""
+        """Advance the timers for downtime, time since failover and probe age to `now_ms`."""
         step_ms, self._at_ms = now_ms - self._at_ms, now_ms
         if self.active_site and not self.is_site_serving:
             self._unserved_ms += step_ms

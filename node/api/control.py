@@ -33,7 +33,7 @@ def build_handler(engine: Engine) -> grpc.GenericRpcHandler:
     """Build the gRPC handler for the operator API (`Control`): status, audit, export and more."""
 
     def require_embedded_engine() -> QuorumLog:
-        """Return the engine, or raise `Unsupported` if PostgreSQL replicates the ledger."""
+        """Return the built-in replication engine; raise `Unsupported` on a PostgreSQL node."""
         if not isinstance(engine, QuorumLog):
             raise Unsupported(
                 "PostgreSQL replicates this ledger: use the database's own tools, "

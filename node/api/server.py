@@ -23,7 +23,10 @@ Request = TypeVar("Request", bound=Message)
 
 
 def deserializer(message: type[Request]) -> Callable[[bytes], Request | None]:
-    """A deserializer that returns None for malformed bytes, so the handler can report them."""
+    """Return a function that parses bytes as protobuf `message`, giving None if malformed.
+
+    The handler can then report the malformed request.
+    """
 
     def parse_or_none(raw: bytes) -> Request | None:
         """Parse a protobuf message, or return None if the bytes are malformed."""

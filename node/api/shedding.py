@@ -67,7 +67,10 @@ class AdmissionQueue(Generic[Call]):
         self._calls.append((now, affordable_s, call))
 
     def take(self, most: int, now: float) -> tuple[list[Call], list[Call]]:
-        """Dequeue and return up to `most` calls to serve now, and the calls to reject."""
+        """Dequeue waiting RPCs as two lists: up to `most` to serve, and those to shed.
+
+        An RPC is shed if it has waited too long or the queue is over capacity.
+        """
         calls, rejected = self._calls, self._rejected
         admitted: list[Call] = []
         if self.is_backlogged():
@@ -100,7 +103,7 @@ class AdmissionQueue(Generic[Call]):
         return now - self._calls[0][0] if self._calls else 0.0
 
     def is_saturated(self, now: float) -> bool:
-        """Whether calls are being shed, or queue for longer than a small burst explains."""
+        """Whether RPCs were recently rejected for overload, or one has waited over `MIN_WAIT_S`."""
         return self.is_shedding(now) or self.delay_s(now) > MIN_WAIT_S
 
     def is_overloaded(self, now: float) -> bool:

@@ -159,7 +159,10 @@ class SlowNodeDetector:
         )
 
     def assess(self, now: float) -> HealthAssessed:
-        """Return the nodes that are slow or were recently slow, as input for the replica."""
+        """Return the names of the cluster's slow and recently slow nodes.
+
+        If this node is slow, the result also says why, and which peers could take over.
+        """
         reports = dict(self._fresh_reports(now))
         slow = {name for name, report in reports.items() if report.is_slow}
         on_probation = {name for name, report in reports.items() if report.on_probation}
@@ -206,7 +209,7 @@ class SlowNodeDetector:
         return Evidence(cause, delay_ms, faster) if faster else None
 
     def _confirm_starvation(self, lag: Evidence | None, now: float) -> Evidence | None:
-        """Report CPU starvation only after a CPU probe shows that a peer has spare capacity.
+        """Return evidence that this node lacks CPU, once a faster peer proves to have spare CPU.
 
         Until then, request probes and return None.
         """

@@ -40,12 +40,16 @@ class Link:
 
     @property
     def peak_ms(self) -> float | None:
-        """The recent peak delay, or None. A few lucky seconds do not clear a lossy link."""
+        """Return the worst recent network delay to this peer, or None without measurements.
+
+        Recurring peaks of the longer history count, so a few lucky seconds do not clear a lossy
+        link.
+        """
         peak_ms = self.delay.peak
         return None if peak_ms is None else max(peak_ms, self.history.recurring)
 
     def next_header(self, now: float) -> tuple[int, int, int, int]:
-        """Return the sequence number and timing fields of the next health report to this peer.
+        """Number the next health report to this peer; return that and its round-trip timestamps.
 
         They are `sequence`, `sent_ms`, `echo_ms` and `held_ms`.
         """

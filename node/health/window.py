@@ -43,7 +43,10 @@ class Window:
 
     @property
     def sustained(self) -> float:
-        """The lowest measurement in the sliding window, without outliers; 0 until it is full."""
+        """Return the level that nearly all measurements in the window reach; 0 until it is full.
+
+        It is the lowest measurement after dropping the outliers.
+        """
         is_full = len(self._values) == self._values.maxlen
         return sorted(self._values)[self._outliers] if is_full else 0.0
 

@@ -113,7 +113,7 @@ class Refusal(msgspec.Struct, frozen=True):
 
     @property
     def may_change(self) -> bool:
-        """Whether another in-flight command on the same payment could invalidate this refusal."""
+        """Whether this refusal is temporary: a later change to the payment could lift it."""
         return self.kind in MAY_CHANGE and not self.final
 
     @property
@@ -171,7 +171,10 @@ def charges_nothing(original: Record) -> bool:
 
 
 def _check_missing_original(command: Command) -> Refusal | None:
-    """Refuse a command whose original payment is unknown, unless it is an early reversal."""
+    """Return a "not found" refusal for a command that refers to an unknown payment, or None.
+
+    It is None for a terminal's reversal that arrives before its own payment.
+    """
     if (
         command.type == Type.REVERSAL
         and terminal_of(command.original_key) == command.terminal
@@ -313,7 +316,7 @@ def _not_found_refusal(command: Command) -> Refusal:
 
 
 def wrong_state_refusal(original: Record) -> Refusal:
-    """Build the refusal for a follow-up that its original transaction's state does not allow."""
+    """Build the refusal for an operation, such as a refund, on a payment in the wrong state."""
     return Refusal(
         RefusalKind.WRONG_STATE, "original_key", f"the original is {State(original.state).name}"
     )
@@ -360,7 +363,7 @@ def _admit(command: Command, records: dict[str, bytes]) -> Receipt | Refusal | N
 
 
 def _is_hidden_from_advice(command: Command, original: Record | None) -> bool:
-    """Whether an ADVICE (card write report) must be refused as if its payment did not exist.
+    """Whether to answer "not found" to a card write report (ADVICE) on someone else's payment.
 
     Another merchant may only resolve an unknown card write, and must present the card. An absent
     key of another terminal gets the same response as a hidden one.

@@ -217,7 +217,7 @@ def _apply_new_command(ledger: WorkingSet, command: Command, position: int) -> R
 
 
 def _replay_or_decline(ledger: WorkingSet, command: Command, known: Record) -> Receipt:
-    """Replay the stored receipt of a known key, or decline a key reused with other content."""
+    """Return the original receipt for a retried command, or a decline if its content differs."""
     first = replay_receipt(known, command.fingerprint)
     if first is not None:
         return first
@@ -266,7 +266,10 @@ class Interim(msgspec.Struct, frozen=True):
 
 
 def read_terminal_owner(storage: LedgerStorage, terminal: str) -> str:
-    """Return the merchant that last booked at a terminal, or "" if none has since log format 4."""
+    """Return the id of the merchant that last used a terminal, or "" if none is recorded.
+
+    It is recorded only from log format 4 on.
+    """
     return read_texts(storage, Table.OWNER, (terminal,)).get(terminal, "")
 
 

@@ -295,7 +295,7 @@ def _compare_balances(storage: LedgerStorage, books: AuditSums) -> None:
 
 
 def _compare_claims(storage: LedgerStorage, books: AuditSums) -> None:
-    """Check that each receipt marked as having earned points matches its EARN transaction."""
+    """Report mismatches between the table of purchases that earned points and the EARN records."""
     for key, holder in _scan_decoded_rows(storage, Table.CLAIM, decode_text, books):
         recorded = books.claims.pop(key, "")
         if holder != recorded:

@@ -127,7 +127,9 @@ def fingerprint(*content: object) -> bytes:
 
 
 def control_command(key: str, text: str) -> Command:
-    """Build a control command (type ORDER) that carries `text`.
+    """Build an admin (non-payment) ledger command with `text` as its payload.
+
+    Its type is ORDER.
 
     `key` must hold exactly one dot.
     """

@@ -71,7 +71,11 @@ class RegistryView:
         return _NOT_CONTRACTED.get(command.service)
 
     def _is_allowed_for_previous_merchant(self, command: Command) -> bool:
-        """Whether a terminal's previous merchant may send this reversal, advice or close."""
+        """Whether a command is allowed although its terminal now belongs to another merchant.
+
+        Reversals and advices are. A daily close is if its merchant was the last to use the
+        terminal.
+        """
         if command.type != Type.CLOSE:
             return command.type in ALWAYS
         row = self._read(Table.OWNER, (command.terminal,)).get(command.terminal)

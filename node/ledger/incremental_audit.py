@@ -148,7 +148,7 @@ class IncrementalAudit:
             return max((record.receipt.index for record in records.values()), default=0)
 
     def originals_to_recheck(self) -> Iterator[Collection[str]]:
-        """Yield batches of keys of the original payments that this audit must recheck."""
+        """Yield, in batches, the keys of payments to recheck, such as those with a new refund."""
         return self._originals.changed()
 
     def check(self) -> list[str]:
@@ -176,7 +176,7 @@ class IncrementalAudit:
         return self._report.problems
 
     def _add_records(self, records: Mapping[str, Record]) -> None:
-        """Add new records to the running sums, and mark the originals that they refer to."""
+        """Add new transactions to the audit's sums, and flag affected payments for a recheck."""
         books, alone = AuditSums(problems=self._report.problems), AuditSums()
         originals: set[str] = set()
         for key, record in records.items():
@@ -209,7 +209,7 @@ class IncrementalAudit:
                 audit.add_total(self._sums.totals, total, "open_minor")
 
     def _add_closings(self, closings: Mapping[str, tables.Closing]) -> None:
-        """Add new closings to the running sums, moving their amounts from open to closed."""
+        """Add new daily closes to the audit's sums, moving their amounts from open to closed."""
         periods: list[str] = []
         with self._closes.edit({each.key for each in closings.values()}) as closes:
             for key, closing in closings.items():
@@ -226,7 +226,10 @@ class IncrementalAudit:
             pass
 
     def _add_net_amounts(self, changes: Iterable[tuple[Record, int]]) -> None:
-        """Add changes in transactions' net amounts to the service, account and holder sums."""
+        """Add each payment's change in amount to the audit's expected totals and balances.
+
+        Also note which transactions used a coupon or earned a purchase's points.
+        """
         live = self._sums.live_minor
         moved: Counter[str] = Counter()
         taken: dict[Table, dict[str, set[str]]] = {t: defaultdict(set) for t in self._holders}
@@ -250,7 +253,7 @@ class IncrementalAudit:
                     holders[key] |= keys
 
     def _check_originals(self, keys: Collection[str]) -> None:
-        """Check each original transaction against the running sums of its follow-ups."""
+        """Check each payment's stored state against its captures, refunds and cancellations."""
         records = self._read_decoded_rows(Table.RECORD, keys, tables.decode_record)
         changes = []
         with self._originals.edit(keys) as originals:
@@ -270,7 +273,10 @@ class IncrementalAudit:
         self._add_net_amounts(changes)
 
     def _check_periods(self, periods: Mapping[str, list[int]]) -> None:
-        """Compare the stored total of each period between two closes with its running sum."""
+        """Report each terminal total for a settlement period that differs from its payments' sum.
+
+        A period is the time between two daily closes. A missing previous close is reported too.
+        """
         parts = {}
         for key in periods:
             terminal, *numbers = key.rsplit(".", 2)

@@ -30,7 +30,9 @@ OFFSET_FORMAT: Final = 5
 
 
 def failover_offset(discarded_replicas: int, log_format: int = OFFSET_FORMAT) -> int:
-    """Return how far the reference numbers of new entries skip ahead after forced failovers.
+    """Return the amount added to receipt reference numbers so that a failover reuses none.
+
+    It grows with each forced failover.
 
     `discarded_replicas` is the size of the configuration's `given_up` set.
     That set only grows, and does so in the transaction that commits a forced failover. No crash can
@@ -40,7 +42,7 @@ def failover_offset(discarded_replicas: int, log_format: int = OFFSET_FORMAT) ->
 
 
 def restore_index(highest_serial: int, age_ms: int = 0) -> int:
-    """Return the first log index of a restored cluster, above all reference numbers in use.
+    """Return the log index at which a restored cluster starts, so receipt numbers stay unique.
 
     `highest_serial` is the highest known to be used, and `age_ms` the age of the restore's source.
     The age separates two restores that know nothing of each other: the later one starts higher by
@@ -50,7 +52,10 @@ def restore_index(highest_serial: int, age_ms: int = 0) -> int:
 
 
 def serial_of(rrn: str) -> int:
-    """Extract the log serial from a retrieval reference number. Raises `ValueError`."""
+    """Return the number in the first 9 hex digits of a receipt's 12-digit reference number.
+
+    Raises `ValueError`.
+    """
     if not re.fullmatch(r"[0-9A-Fa-f]{12}", rrn):
         raise ValueError(f"a reference number has 12 hexadecimal digits, not {rrn!r}")
     return int(rrn[:9], 16)

@@ -77,7 +77,10 @@ class Head(msgspec.Struct, frozen=True):
     slots: bytes = bytes(2 * SHARDS // 8)
 
     def key(self, shard: int, *, spare: bool = False) -> str:
-        """Return the ledger key of a merchant registry shard's live copy, or of its spare copy."""
+        """Return the row key of a registry shard: of its current copy, or the other if `spare`.
+
+        Each shard has two copies, so that an update can be written before it takes effect.
+        """
         return f"{shard}.{(self.slots[shard // 8] >> shard % 8 & 1) ^ spare}"
 
 
@@ -212,7 +215,7 @@ def apply_part(storage: LedgerStorage, text: str, stamp_ms: int) -> str:
 
 
 def _staged_head(storage: LedgerStorage, part: Part, live: Head, stamp_ms: int) -> Head | None:
-    """Return the registry version staged by an update's earlier parts.
+    """Return the header of the merchant registry version that a multi-part upload is building.
 
     Returns None if `part` is not the next one.
     """
@@ -230,7 +233,7 @@ def _staged_head(storage: LedgerStorage, part: Part, live: Head, stamp_ms: int) 
 def _head_with_updated_shards(
     head: Head, shards: Mapping[int, Mapping[str, object]], before: Mapping[int, bytes]
 ) -> Head:
-    """Return a registry version with the updated shards made live and its counts adjusted."""
+    """Return a merchant registry header that points to the rewritten shards, with new counts."""
     slots, counts = bytearray(head.slots), [head.merchants, head.terminals]
     for shard, entries in shards.items():
         slots[shard // 8] ^= 1 << shard % 8

@@ -74,7 +74,10 @@ _SIGN: Final[dict[int, int]] = {Type.SALE: -1, Type.REDEEM: -1, Type.TOP_UP: 1, 
 
 
 def pay_in_one_step(ledger: WorkingSet, command: Command) -> Verdict:
-    """Approve and capture a one-step payment: a SALE, TOP_UP, REDEEM or valid EARN."""
+    """Approve or decline a payment that needs no separate capture, and update the totals.
+
+    It is a SALE, TOP_UP, REDEEM or valid EARN.
+    """
     if command.card_token.endswith(TEST_ENDINGS):
         return _decline_test_token(command)
     amount = command.amount_minor
@@ -304,7 +307,7 @@ def _update_account(
 
 
 def _original_or_decline(ledger: WorkingSet, command: Command) -> Record | Verdict:
-    """Return the record that a follow-up refers to, or the decline if it is invalid."""
+    """Return the payment that a command such as a refund refers to, or a decline if not allowed."""
     original = ledger.records.get(command.original_key)
     refused = check_follow_up(command, original, ledger.log_format)
     if refused is not None:
@@ -346,7 +349,7 @@ def _open_total(ledger: WorkingSet, terminal: str, service: int) -> OpenTotal:
 
 
 def _decline_test_token(command: Command) -> Verdict:
-    """Return the decline that a test card token's suffix selects."""
+    """Return the simulated decline for a test card, chosen by the suffix of its token."""
     token = command.card_token
     return declined(*TEST_DECLINES[token[token.rindex("-") :]])
 

@@ -101,7 +101,7 @@ class OpenTotal(msgspec.Struct, frozen=True, array_like=True, gc=False):
     refunded_minor: int = 0
 
     def total(self) -> ServiceTotal:
-        """Convert this open total to the `ServiceTotal` that is reported to a terminal."""
+        """Return the count and amounts since the last daily close as a `ServiceTotal`."""
         return ServiceTotal(
             self.service, self.count, self.captured_minor, self.voided_minor, self.refunded_minor
         )
@@ -151,7 +151,9 @@ def claim_key(merchant: str, receipt_key: str) -> str:
 
 
 def replay_receipt(record: Record, fingerprint: bytes) -> Receipt | None:
-    """Return the stored receipt marked as replayed, or None if the fingerprint differs (C1).
+    """Return the stored receipt for a retried request, or None if the request's content differs.
+
+    The receipt is marked as replayed (C1).
 
     A tombstone is replayed for any fingerprint.
     """
@@ -251,7 +253,10 @@ class WorkingSet:
         self._changed_records.add(key)
 
     def terminal_totals(self, terminal: str) -> TerminalTotals:
-        """Return the cached totals, by service, of a terminal's payments since its last close."""
+        """Return a terminal's totals per payment service since its last daily close.
+
+        The result is the cached, mutable dict, which is created if absent.
+        """
         by_service = self._totals.get(terminal)
         if by_service is None:
             by_service = self._totals[terminal] = {}
@@ -269,7 +274,7 @@ class WorkingSet:
         )
 
     def book_open_total(self, terminal: str, merchant: str, line: OpenTotal) -> None:
-        """Store an updated open total, and record `merchant` as the terminal's owner.
+        """Update a terminal's running total for one service, and record which merchant uses it.
 
         Requires that `is_used_by_other_merchant` is false.
         """
@@ -289,7 +294,7 @@ class WorkingSet:
         self._changed_claims.add(key)
 
     def account(self, service: int, card_token: str) -> Account:
-        """The account or coupon of a card token; a new one is empty."""
+        """Return a card's stored-value account or coupon state, or an empty one if it has none."""
         return self._accounts.get(account_key(service, card_token), _EMPTY)
 
     def put_account(self, service: int, card_token: str, account: Account) -> None:

@@ -24,7 +24,9 @@ from kessai_wire.values import Dcc
 def prorate_dcc(
     dcc: Dcc | None, whole_minor: int, before_minor: int, amount_minor: int
 ) -> Dcc | None:
-    """The cardholder's share of a partial DCC capture or refund.
+    """Return the amount in the card's own currency for a partial capture or refund in JPY.
+
+    None if the payment had no dynamic currency conversion (DCC).
 
     The first n of `whole_minor` JPY map to the same fraction of the card amount, rounded down. A
     follow-up gets the increase from `before_minor`, so the parts never exceed the whole and finally

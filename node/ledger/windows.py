@@ -71,7 +71,7 @@ class Window(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return self.start_ms <= at_ms < self.end_ms
 
     def edges_ms(self) -> tuple[int, ...]:
-        """Return when this maintenance window starts, blocks further operations, and ends."""
+        """Return this maintenance window's start, the start of each later phase, and its end."""
         return (self.start_ms, *(stop.start_ms for stop in self.stops), self.end_ms)
 
     def blocks(self, act: Act, services: Collection[int], terminal: str, at_ms: int) -> bool:
@@ -174,7 +174,10 @@ def read_schedule(rows: LedgerStorage) -> Windows:
 
 
 def store_schedule(ledger: WorkingSet, command: Command) -> None:
-    """Store a new maintenance schedule, and the history row that notifiers use to catch up."""
+    """Write a new maintenance schedule to the ledger, and add it to the schedule history.
+
+    Notifiers use the history to catch up. It exists from log format 4 on.
+    """
     text = command.memo.encode()
     ledger.storage.put(Table.WINDOWS, [(WINDOWS_KEY, text)])
     if ledger.log_format >= 4:
@@ -183,7 +186,7 @@ def store_schedule(ledger: WorkingSet, command: Command) -> None:
 
 
 def revision_key(revision: int) -> str:
-    """Return the key of a maintenance schedule revision's command and history row."""
+    """Return the ledger key, `windows.N`, for revision N of the maintenance schedule."""
     return f"windows.{revision}"
 
 
@@ -217,7 +220,7 @@ def schedule_events(windows: Windows, key: str, *, changed: bool) -> Iterator[tu
 
 
 def is_control_entry(receipts: Sequence[Receipt]) -> bool:
-    """Whether a log entry's receipts are those of a control command rather than of payments.
+    """Whether these receipts come from an admin command, such as a schedule update.
 
     A control key has one dot. A terminal's key has three, whatever the terminal is called.
     """

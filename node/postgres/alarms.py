@@ -50,7 +50,7 @@ class Alarms:
             self.log(message)
 
     def log(self, message: str) -> None:
-        """Record an alarm event that does not appear in the node's status."""
+        """Write a one-off alarm to the event log, without adding it to the active alarms."""
         self._record("alarm", message)
 
     def active(self) -> Iterator[tuple[str, str]]:

@@ -31,7 +31,10 @@ class Work:
     services: Sequence[str] = ()
 
     def predict_footprint(self) -> Footprint:
-        """Predict the ledger rows that this batch needs, by a dry run on an empty ledger."""
+        """Return the row keys and lock mode that this batch will probably need.
+
+        They are found by a dry run on an empty ledger.
+        """
         control = [each for each in self.commands if each.type == Type.ORDER]
         footprint = Footprint(exclusive=bool(control))
         empty = TransactionRows(footprint)
@@ -70,7 +73,10 @@ class Work:
         return admit_at(self.commands, stamp_ms)
 
     def _defer_dependent_refusals(self, answers: list[Answer]) -> list[Answer]:
-        """Withdraw the pre-check refusals that another command in the batch may invalidate (C5)."""
+        """Clear each refusal that another command of this batch on the same payment could lift.
+
+        Returns `answers`, changed in place (C5).
+        """
         doubtful = [
             position
             for position, answer in enumerate(answers)
@@ -84,7 +90,7 @@ class Work:
         return answers
 
     def _dry_run_reads(self, rows: LedgerStorage, stamp_ms: int) -> None:
-        """Run the queued reads once, so that the transaction learns which rows to fetch.
+        """Run the queued reads and discard their results, to learn which rows they need.
 
         Callers repeat their read after the commit.
         """

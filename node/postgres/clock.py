@@ -29,7 +29,7 @@ class LedgerClock:
         self._source.observe_leader(now_ms)
 
     def limit(self, proposed_ms: int, last_stamp_ms: int) -> int:
-        """Return a batch's timestamp: the proposed time, unless the clock has jumped ahead."""
+        """Return the timestamp for a batch: `proposed_ms`, corrected if the clock has jumped."""
         self._proposed_ms = proposed_ms
         self._source.observe_leader(last_stamp_ms)
         self._source.last_ms = last_stamp_ms  # the ledger's order counts, also after a restore

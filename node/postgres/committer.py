@@ -54,7 +54,7 @@ class _Calls:
         return len(self.pending) + len(self.reads)
 
     def split(self, damage: DataDamaged) -> list[_Calls]:
-        """Split a batch's commands and reads into groups, to isolate those that need damaged rows.
+        """Split a failed batch into smaller ones, with each command on a damaged row by itself.
 
         If no such command is found, halve the calls.
         """
@@ -132,12 +132,15 @@ class Committer(CommandQueue):
             self._writer.close()
 
     def _prepare(self, batch: Batch) -> None:
-        """Hand a batch to the commit loop."""
+        """Store the batch as the next one to commit, and wake the task that commits batches."""
         self._batch = batch
         self._has_work.set()
 
     async def _commit_next(self) -> None:
-        """Commit the waiting batch and reads, or an empty heartbeat, and resolve their callers."""
+        """Commit the next batch of commands and reads to PostgreSQL, and answer their callers.
+
+        With nothing waiting, commit an empty transaction as a heartbeat.
+        """
         batch, self._batch = self._batch or Batch([]), None
         reads = list(islice(self._reads, self.limits.batch_commands))
         parts = deque([_Calls(batch.pending, reads)])
@@ -180,7 +183,7 @@ class Committer(CommandQueue):
         )
 
     def _isolate(self, calls: _Calls, damage: DataDamaged, parts: deque[_Calls]) -> None:
-        """After a damage error, retry the calls in smaller groups, or fail a single call.
+        """Split a batch that hit corrupt data and requeue the parts; fail it if it is one call.
 
         The last part of a batch must commit. If even an empty one cannot, the damage is in a row
         that every transaction reads, and the node stops serving.

@@ -92,7 +92,7 @@ def check_encryption(info: psycopg.ConnectionInfo) -> None:
 
 
 def route_of(info: psycopg.ConnectionInfo) -> dict[str, str]:
-    """Return the DSN options that select only this connection's server, with its TLS mode."""
+    """Return a connection's host, address, port and TLS mode as connection string options."""
     mode = info.get_parameters().get("sslmode", "prefer")
     return {"host": info.host, "hostaddr": info.hostaddr, "port": str(info.port), "sslmode": mode}
 
@@ -130,7 +130,7 @@ def describe(diagnostic: psycopg.errors.Diagnostic) -> str:
 
 
 def depends_on_data(diagnostic: psycopg.errors.Diagnostic) -> bool:
-    """Whether an error aborted its transaction because of the rows or pages that it used."""
+    """Whether a PostgreSQL error is a data, constraint or corruption error."""
     code = diagnostic.sqlstate or ""
     return (
         diagnostic.severity_nonlocalized == "ERROR"

@@ -53,7 +53,10 @@ class Safeguards(msgspec.Struct, frozen=True):
         return ""
 
     def standby_problem(self) -> str:
-        """Why promoting a named standby might lose payments, or ""."""
+        """Return a warning if a synchronous standby is unpromotable or has a default name, else "".
+
+        Promoting it might then lose payments.
+        """
         _, names = parse_standbys(self.synchronous_standby_names)
         for name in names:
             if name.lower() in map(str.lower, self.unpromotable):

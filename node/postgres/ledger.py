@@ -263,7 +263,10 @@ class PostgresLedger:
         self._log_window_boundary(schedule.last_edge_ms(transaction.stamp_ms))
 
     def _log_window_boundary(self, edge_ms: int) -> None:
-        """Record a maintenance window's start or end in the ledger; duplicates are replayed."""
+        """Submit a ledger command that records a maintenance window's start or end, if it is new.
+
+        The ledger treats another node's copy of the command as a retry.
+        """
         if edge_ms > self._edge_ms:
             with suppress(Overloaded):  # retried after the next commit
                 self.submit(windows.boundary_command(edge_ms)).add_done_callback(

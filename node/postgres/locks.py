@@ -33,7 +33,10 @@ Any other table may be read under the shared `LEDGER_LOCK`, and written under th
 
 
 def node_lock(node: str) -> int:
-    """Return the advisory lock id that makes a node wait for its own abandoned transaction."""
+    """Return the id of the PostgreSQL advisory lock for this node name.
+
+    The lock makes a node wait for its own abandoned transaction.
+    """
     return _NODE_LOCKS | crc32(node.encode())
 
 

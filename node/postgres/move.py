@@ -74,7 +74,10 @@ def _find_disk(folder: Path, replica: ReplicaId, resuming: bool) -> tuple[Path, 
 
 
 def _mark_disk_imported(folder: Path, cluster_id: str) -> None:
-    """Bind a data directory to the imported ledger, and rename its disk to `imported-*`."""
+    """Rename a node's `disk` folder to `imported-*` after its ledger has moved to PostgreSQL.
+
+    The data directory also records the ledger's id, so that its node serves no other ledger.
+    """
     with as_store_refused(folder, "cannot set the disk aside"):
         if (folder / DISK).exists():
             bind(folder, cluster_id)

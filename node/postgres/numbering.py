@@ -50,7 +50,9 @@ class Marker(msgspec.Struct, frozen=True):
 
     @classmethod
     def decode(cls, text: str) -> Marker:
-        """Decode the stored record of the last index skip, as `READ_MARKER` returns it.
+        """Parse a marker, which says where batch numbering resumed, from hex-encoded JSON.
+
+        The text is the result of `READ_MARKER`.
 
         A missing or damaged one matches no incarnation.
         """
@@ -59,16 +61,19 @@ class Marker(msgspec.Struct, frozen=True):
         return cls()
 
     def to_sql(self) -> bytes:
-        """Return the SQL statement that stores this record of a skip in batch indexes."""
+        """Return the SQL that saves this marker, which says where batch numbering resumed."""
         return _WRITE_MARKER % msgspec.json.encode(self).hex().encode()
 
     def has_skipped(self, index: int) -> bool:
-        """Whether batch `index` is in the range that was skipped after a possible restore."""
+        """Whether `index` is one of the batch numbers left unused when numbering jumped ahead.
+
+        Numbering jumps ahead after a possible restore from a backup.
+        """
         return self.resumed_after < index < self.floor
 
 
 def next_floor(known: int, highest_seen: int, age_ms: int) -> int:
-    """Return the index after which a possibly restored database can safely number batches.
+    """Return a batch number safely above any that a database used before it was restored.
 
     `known` is the database's highest index, `age_ms` the time since its last commit, and
     `highest_seen` the highest index that the node remembers. Near the end of the range, a skip

@@ -26,27 +26,35 @@ class Position(ServerSettings, frozen=True):
 
     @property
     def marker(self) -> Marker:
-        """Decode the record of the last time that batch indexes were skipped to stay unique."""
+        """Return the stored marker that says from and to which number batch numbering last jumped.
+
+        Numbering jumps ahead after a possible restore, so that reference numbers stay unique.
+        """
         return Marker.decode(self.encoded_marker)
 
     @property
     def highest_index(self) -> int:
-        """The highest index that the database knows to be used or skipped."""
+        """Return the last batch number used, or the number that numbering jumped to if higher."""
         return max(self.last_index, self.marker.floor)
 
     def stamp_ms(self, node_clock_ms: int) -> int:
-        """Return a batch timestamp from the database's clock, bounded against clock jumps (C3).
+        """Return the database's time for a new batch, capped if far ahead of the node's clock (C3).
 
         It is at least the last timestamp, and otherwise limited by the node's clock.
         """
         return max(self.last_stamp_ms, min(self.clock_ms, node_clock_ms + MAX_CLOCK_AHEAD_MS))
 
     def may_be_restored(self, highest_seen: int) -> bool:
-        """Whether the database may have been restored from a backup, losing issued indexes."""
+        """Whether PostgreSQL was restarted or replaced, or its batch number has gone back.
+
+        Either may mean a restore from a backup, which forgets numbers that were issued.
+        """
         return self.marker.incarnation != self.incarnation or highest_seen > self.highest_index
 
     def next_marker(self, highest_seen: int, node_clock_ms: int) -> Marker:
-        """Plan a jump in batch indexes, so that a restored database repeats no reference numbers.
+        """Return a marker that moves batch numbering past any numbers lost in a database restore.
+
+        This keeps receipt reference numbers unique.
 
         Repeating the call does not skip twice.
         """

@@ -127,7 +127,10 @@ class PostgresNode:
             self._expiry.add_to(status)
 
     def _connect_etcd(self) -> None:
-        """Apply the saved revocations, then follow those in etcd and record events there."""
+        """Connect to etcd, if configured, to log events and watch for revoked certificates.
+
+        The revocations saved on disk are applied first, even without etcd.
+        """
         settings, prefix, revocations = self._settings, self._keys.revoked, None
         if self._tls is not None:
             path = Path(settings.folder) / REVOKED_FILE

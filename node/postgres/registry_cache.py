@@ -21,7 +21,7 @@ class RegistryCache:
         self._view: RegistryView | None = None
 
     def view(self, rows: TransactionRows) -> RegistryView:
-        """Return the merchant registry as a transaction sees it.
+        """Return the cached merchant registry, refreshed from this transaction's rows.
 
         Its lookups may raise `RowsMissing`.
         """
@@ -32,7 +32,7 @@ class RegistryCache:
         return self._view
 
     def _read_or_require_refetch(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
-        """Read registry rows. Raises `RowsMissing` if the transaction has not fetched them."""
+        """Return merchant registry rows, or raise `RowsMissing` if any are not fetched yet."""
         found = self._rows.get(table, keys)
         if not self._rows.is_complete:
             raise RowsMissing  # the view would cache an unfetched shard as empty

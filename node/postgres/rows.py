@@ -56,13 +56,13 @@ class TransactionRows:
         raise TypeError("a transaction reads only by key: use a snapshot")
 
     def _extend_footprint(self, table: Table, keys: Collection[str]) -> None:
-        """Add keys to those to lock and fetch; if any is new, the transaction must be retried."""
+        """Add keys to the rows that this transaction locks and reads; flag a retry if new."""
         covered = self._footprint.keys[table]
         if not covered.issuperset(keys):
             covered.update(keys)
             self.is_complete = False
 
     def _require_exclusive(self) -> None:
-        """Mark the transaction as needing the exclusive ledger lock."""
+        """Request a lock on the whole ledger, and flag a retry if the transaction lacks it."""
         self.is_complete &= self._footprint.exclusive
         self._footprint.exclusive = True

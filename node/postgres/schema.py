@@ -166,7 +166,10 @@ def migrate(connection: Connection, cluster: str) -> DatabaseMeta:
 
 
 def start_numbering(connection: Connection, index: int) -> None:
-    """Make a new or imported ledger number its batches from `index` + 1, without a gap."""
+    """Set the PostgreSQL sequence for batch numbers so that the next batch gets `index` + 1.
+
+    Also store a marker, so that the new or imported ledger is not mistaken for a restored one.
+    """
     connection.execute("SELECT setval('batch_index', %s, false)", (index + 1,))
     ((incarnation,),) = connection.execute(b"SELECT " + INCARNATION)
     connection.execute(Marker(incarnation, index, index, wall_ms()).to_sql())

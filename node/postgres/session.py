@@ -77,7 +77,7 @@ class Session:
         return session
 
     def _on_notice(self, notice: psycopg.errors.Diagnostic) -> None:
-        """Record a server warning as a doubt about the commit, or pass it to `on_warning`."""
+        """Save a PostgreSQL warning that a commit may be unreplicated; pass other notices on."""
         if leaves_commit_in_doubt(notice):
             self.doubts.append(_diagnostic_text(notice))
         else:

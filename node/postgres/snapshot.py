@@ -150,12 +150,15 @@ class Snapshot:
         )
 
     def highest_index(self) -> int:
-        """The highest batch index used or skipped; a copy of the ledger must continue above it."""
+        """Return the last batch number used, or the number that numbering jumped to if higher.
+
+        A copy of the ledger must continue above it.
+        """
         ((marker,),) = self._connection.execute(b"SELECT " + READ_MARKER)
         return int(max(self.index, Marker.decode(marker).floor))
 
     def to_frozen_ledger(self, chain_hash: bytes, index: int = 0) -> FrozenLedger:
-        """Wrap this PostgreSQL snapshot in the embedded store's read-only ledger view.
+        """Return this snapshot as a `FrozenLedger`, the read-only view that the SQLite code uses.
 
         The `FrozenLedger` has an empty log that ends at `index`.
         """

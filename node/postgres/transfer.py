@@ -32,7 +32,7 @@ def reserve(dsn: str, cluster: str) -> str:
 
 
 def _mark_importing(connection: Connection, cluster: str) -> None:
-    """Migrate the schema and mark the ledger as importing. Fails if it has been in use."""
+    """Set up the schema and set its state to "importing"; raise if it already holds a ledger."""
     if migrate(connection, cluster).state != "importing" and Snapshot(connection).index:
         raise DatabaseError("the database already holds a ledger: import into an empty database")
     connection.execute("UPDATE meta SET state = 'importing'")
@@ -61,7 +61,10 @@ def load(dsn: str, cluster: str, source: FrozenLedger, log_format: int, stamp_ms
 
 
 def finish(dsn: str, cluster_id: str, index: int) -> None:
-    """Let nodes serve the ledger that `load` copied. Raises `DatabaseError` if it is gone."""
+    """Complete an import: check that the copied ledger is still there, and mark it ready.
+
+    Nodes may then serve it. Raises `DatabaseError` if the copy is gone.
+    """
     with exclusive_transaction(dsn) as connection:
         found = Snapshot(connection)
         if (found.meta.cluster_id, found.index) != (cluster_id, index):

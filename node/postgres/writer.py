@@ -73,7 +73,7 @@ class Transaction:
 
     @property
     def index(self) -> int:
-        """Return the index of the newest ledger change that this transaction made or could see."""
+        """Return this transaction's batch number, or the last existing one if it wrote nothing."""
         return self.position.index if self.rows.changed else self.position.last_index
 
 
@@ -115,7 +115,7 @@ class Writer:
 
     @property
     def primary_dsn(self) -> str:
-        """Return a DSN that names only the connected server, if there is one.
+        """Return a connection string for only the connected server, or else the configured one.
 
         Another server may be a deposed primary.
         """
@@ -162,7 +162,10 @@ class Writer:
         return transaction
 
     def _update_high_water(self, transaction: Transaction) -> None:
-        """Advance the highest known index after a commit, and raise an alarm on a rollback."""
+        """Remember the highest batch number seen, and raise an alarm if the database lost batches.
+
+        Also raise or clear the alarm for a role that lacks the privilege to skip batch numbers.
+        """
         if self._binding and transaction.index:
             self._binding.save()
         cluster_id, position = transaction.meta.cluster_id, transaction.position
@@ -280,7 +283,10 @@ class Writer:
         return meta
 
     def _check_position(self, text: bytes, meta: schema.DatabaseMeta) -> Position:
-        """Decode the server's state; check its durability settings and that no index repeats."""
+        """Parse and return the database's state; raise if writing to it would be unsafe.
+
+        It is unsafe if the durability settings are too weak, or if batch numbers would repeat.
+        """
         position = _decode_position(text)
         check_durability(position, self._settings)
         check_standbys(position, position.connected, self._settings)
@@ -300,7 +306,7 @@ class Writer:
         return position
 
     async def _make_durable(self, session: Session, transaction: Transaction) -> None:
-        """Commit a transaction, and confirm that the checked durability settings still applied.
+        """Commit a transaction and wait until the synchronous standbys have confirmed it.
 
         A reload can release a waiting COMMIT without its standbys. An empty transaction then checks
         the new settings, and its commit covers all earlier ones.
@@ -337,7 +343,7 @@ class Writer:
 
 
 async def _current_time_ms(session: Session, position: Position) -> int:
-    """Return the reference time for a starting node's ledger clock.
+    """Return the current time at startup, preferring timestamps that other nodes are writing.
 
     It is the ledger's time if other nodes commit, or else that of the clocks.
     """
@@ -355,7 +361,7 @@ async def _current_time_ms(session: Session, position: Position) -> int:
 async def _wait_for_standbys(
     session: Session, position: Position, before: bytes, after: bytes
 ) -> bool:
-    """Wait until the synchronous standbys have a commit; return False if settings were reloaded.
+    """Wait for the synchronous standbys to confirm a commit; False if the settings were reloaded.
 
     The commit lies between the WAL positions `before` and `after`.
     Sessions report a new setting at once, but COMMIT waits only after the checkpointer has read it,

@@ -38,7 +38,7 @@ class ClusterView:
     lock_revision: int = 0
 
     def ready_replica(self, node: str) -> ReplicaId | None:
-        """The node's current replica, if the node is registered and has not halted."""
+        """Return the replica id (node and disk) of `node` if etcd lists it as ready, else None."""
         record = self.nodes.get(node)
         return ReplicaId(node, record.disk) if record and record.health == READY else None
 
@@ -77,7 +77,10 @@ def cluster_blocker(view: ClusterView, node: str, disk: DiskIdentity) -> str:
 
 
 def is_lock_finished(view: ClusterView) -> bool:
-    """Whether the rebuild lock is free because its holder is in sync again with a new disk."""
+    """Whether no rebuild is running: nobody holds the lock, or its holder has finished.
+
+    The holder has finished when it is in sync again with a new disk.
+    """
     if view.lock is None:
         return True
     replica = view.ready_replica(view.lock.holder)
@@ -93,7 +96,7 @@ def is_catching_up(view: ClusterView, node: str) -> bool:
 
 
 def is_caught_up(view: ClusterView, replica: ReplicaId, applied: int, asynchronous: bool) -> bool:
-    """Whether a rebuilt replica has caught up with the leader.
+    """Whether a replica with a rebuilt disk is in sync again, or has applied the leader's log.
 
     A replica of an `asynchronous` standby site is never in sync (X6). It is complete when it has
     `applied` the last index that the leader has published.

@@ -112,7 +112,7 @@ class Rebuilder:
         return blocker
 
     async def _run_disk_operation(self, work: Callable[..., str | None], argument: object) -> str:
-        """Run a data directory operation in a thread, and return why it blocks a rebuild, or "".
+        """Run `work` on the data directory in a thread; return its error message, or "" if none.
 
         The reason is the operation's result or an I/O error. The event loop is not blocked (T10).
         """

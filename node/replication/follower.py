@@ -31,7 +31,7 @@ def on_offer(state: State, sender: ReplicaId, offer: Offer) -> None:
 
 
 def on_snapshot_fetched(state: State, fetched: SnapshotFetched, *, follows: bool) -> None:
-    """Install a downloaded snapshot, unless its epoch is over or the log has caught up."""
+    """Install a downloaded snapshot, unless the leader has changed or it is no longer needed."""
     offer = fetched.offer
     if state.fetching != offer:
         return
@@ -56,13 +56,13 @@ def on_snapshot_missed(state: State, missed: SnapshotMissed) -> None:
 
 
 def _log_download_event(state: State, description: str) -> None:
-    """Log a snapshot download event, with exponential backoff after repeated failures."""
+    """Log a snapshot download event, but only after 0, 1, 2, 4, 8, ... failed downloads."""
     if not state.missed & (state.missed - 1):
         state.emit_event("snapshot", description)
 
 
 def _needs_snapshot(state: State, offer: Offer) -> bool:
-    """Whether the offered snapshot ends beyond the commit index, at an entry that we lack.
+    """Whether the leader's snapshot is ahead of our commit index and ends at an entry we lack.
 
     Any local entry at that index is then an uncommitted one of an older epoch, and safe to drop.
     """
@@ -128,7 +128,7 @@ def handle_append(state: State, leader: str, append: Append) -> None:
 
 
 def _log_conflict_error(state: State, what: str) -> PeerViolation | ProtocolViolation:
-    """Return the error for a forbidden log conflict, blaming the leader or this replica.
+    """Build the error for a leader's log that conflicts with entries this replica must keep.
 
     A member with an intact log blames the leader. A non-member may have entries that a forced
     failover discarded (X4), and must halt.
@@ -204,7 +204,7 @@ class Follower(msgspec.Struct):
     # -- what it hears --------------------------------------------------------------------------
 
     def on_leader_contact(self, leader: str, epoch: int, now: float) -> None:
-        """Reset the failure detector after a Fence or Append from the leader of `epoch`."""
+        """Record that the leader was just heard from, and clear any suspicion that it failed."""
         if epoch < self.leader_epoch:
             return  # says nothing about the liveness of the newer leader (T2)
         if epoch != self.leader_epoch or leader != self.leader:
@@ -296,7 +296,7 @@ class Follower(msgspec.Struct):
             self._back_off(now)
 
     def on_handover(self, epoch: int, now: float) -> None:
-        """Campaign without votes or delay, because the leader requested a handover (H1).
+        """Try to become leader at once, because the current leader asked this replica to (H1).
 
         In the other site there is nothing to campaign for before the site is switched (H2).
         """
@@ -313,7 +313,7 @@ class Follower(msgspec.Struct):
                 )  # the etcd event may have arrived before this message
 
     def delay_campaign(self, now: float) -> None:
-        """Delay the next campaign after a failed takeover, so that another replica goes first."""
+        """Postpone this replica's next election attempt, so that another replica can go first."""
         self.backoff_until = now + self.state.timings.suspicion_ms * self.stagger_factor
 
     def on_tick(self, now: float) -> None:
@@ -364,7 +364,7 @@ class Follower(msgspec.Struct):
         return configuration.active_set if configuration is not None else frozenset()
 
     def _campaign_if_due(self, now: float) -> None:
-        """Campaign if the leader key is absent or a takeover quorum suspects the leader."""
+        """Try to become leader if there is none, or if enough replicas agree that it has failed."""
         if self.campaigning or now < self.backoff_until or not self.state.is_member():
             return
         if self.state.is_disk_hung(now):
@@ -405,7 +405,7 @@ class Follower(msgspec.Struct):
             self._campaign_if_due(now)
 
     def _campaign(self, suspected: int, why: str, cause: str, now: float) -> None:
-        """Start a campaign: log its reason, and request the leader key from etcd."""
+        """Try to become leader: log the reason, and queue an election request for etcd."""
         identity = self.state.identity
         self.campaigning = f"{self.state.me}/{identity.incarnation}/{self.state.next_attempt()}"
         silent_ms = round(now - self.last_contact_at)
@@ -424,7 +424,7 @@ class Follower(msgspec.Struct):
         self.votes.clear()
 
     def _follow_epoch(self, leader: str, epoch: int) -> None:
-        """Start monitoring a new leader, and discard the votes about the previous one."""
+        """Record a new leader's name and epoch, and reset failure detection for it."""
         self.leader, self.leader_epoch = leader, epoch
         self.refused = False
         if epoch > self.key_absent_at:  # otherwise a late message about a deleted key

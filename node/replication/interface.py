@@ -172,7 +172,7 @@ class Loaded(msgspec.Struct, frozen=True):
 
     @property
     def valid_entries(self) -> tuple[Entry, ...]:
-        """Return the loaded log entries that no pending truncation can have replaced.
+        """Return the entries read from disk, dropping any beyond the last requested index.
 
         These are the entries up to `load.last`.
         """

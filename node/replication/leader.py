@@ -183,7 +183,7 @@ class Leader(msgspec.Struct):
         self.state.prune(min([floor, *self._snapshot_prune_floors(floor, now)]))
 
     def is_urgent(self, now: float) -> bool:
-        """Whether timers must run faster, because a pending read awaits the next heartbeat."""
+        """Whether a read is waiting for the next heartbeat, so that ticks should come sooner."""
         return bool(self.reads) and self.reads[-1].round > self.round
 
     # -- planned moves: one at a time, and none while the in-sync sets are being changed ----------
@@ -230,7 +230,7 @@ class Leader(msgspec.Struct):
         self.move.advance(now)
 
     def upgrade(self, request: UpgradeRequested, now: float) -> None:
-        """Start raising the cluster's log format and minimum copy count, unless refused (E6).
+        """Start changing the cluster's log format and minimum number of replicas per write (E6).
 
         The reason for a refusal is stored in `move_refused`.
         """
@@ -272,7 +272,7 @@ class Leader(msgspec.Struct):
     # -- the in-sync sets -----------------------------------------------------------------------
 
     def _advance_membership(self, now: float) -> None:
-        """Advance the membership change in progress, or start one that is due."""
+        """Continue the current change of in-sync replicas, or start adding or removing one."""
         change = self.change
         if change is not None:
             if change.is_expired_unsent(now):
@@ -300,7 +300,7 @@ class Leader(msgspec.Struct):
             self._begin_change(*due, now)
 
     def _begin_async_batches(self, now: float) -> None:
-        """Start sending the log batches that are due for asynchronous standbys (X6)."""
+        """Let each asynchronous standby receive the committed log once its interval is up (X6)."""
         for peer in self.peers.values():
             every_ms = self.state.identity.batch_every_ms(peer.node)
             if not every_ms:
@@ -311,14 +311,14 @@ class Leader(msgspec.Struct):
                 peer.until, peer.batch_at = self.state.commit, now + every_ms
 
     def on_guard_passed(self, passed: GuardPassed, now: float) -> None:
-        """Adopt a membership change that etcd committed (S4), or step down after a switchover."""
+        """After our etcd write commits, adopt the new members (S4) or finish a site switch."""
         if self.change is not None and passed.change == self.change.number:
             self._adopt_configuration(self.change.target, passed.revision, now)
         elif self.move is not None and passed.change == self.move.number:
             self.deposed = f"site {self.move.site} is active now"
 
     def on_guard_failed(self, change: int) -> None:
-        """Step down after a rejected membership change (S4), or abort a switchover (H2)."""
+        """Act on our rejected etcd write: step down (S4), or abort the site switch (H2)."""
         if self.change is not None and change == self.change.number:
             self.deposed = "etcd rejected a membership change"
         elif self.move is not None and change == self.move.number:
@@ -347,7 +347,7 @@ class Leader(msgspec.Struct):
         }
 
     def missing_quorum(self, now: float) -> str:
-        """The reason why nothing can commit now, or "" if a write quorum is responsive."""
+        """Return a message saying why writes cannot commit (hung disk, too few replicas), or ""."""
         if self.state.is_disk_hung(now):
             return self.state.describe_disk_hang(now)
         live = self.responsive_replicas(now, self.state.timings.eviction_ms)
@@ -372,7 +372,7 @@ class Leader(msgspec.Struct):
     # -- inside ---------------------------------------------------------------------------------
 
     def _configurations(self) -> Iterable[Configuration]:
-        """The current configuration and, during a membership change, its target (S1)."""
+        """Return the current configuration, plus the proposed one if a change is underway (S1)."""
         return (
             (self.configuration,)
             if self.change is None
@@ -380,7 +380,7 @@ class Leader(msgspec.Struct):
         )
 
     def durable_indexes(self) -> dict[ReplicaId, int]:
-        """Each replica's acknowledged index in this epoch, including our own (D4)."""
+        """Return the last log index that each replica, including this one, has on disk (D4)."""
         durable = {
             peer.replica: peer.match for peer in self.peers.values() if peer.replica is not None
         }
@@ -388,7 +388,7 @@ class Leader(msgspec.Struct):
         return durable
 
     def advance_commit(self, now: float) -> None:
-        """Commit what is durable on a write quorum, then advance any change or transfer (T7)."""
+        """Raise the commit index to what a quorum has stored, and resume dependent work (T7)."""
         durable = self.durable_indexes()
         index = min(quorum_index(c, durable) for c in self._configurations())
         # T7: an older epoch's entry is committed only by an entry of the own epoch after it.
@@ -400,7 +400,7 @@ class Leader(msgspec.Struct):
             self.move.advance(now)
 
     def _prune_floor(self) -> int:
-        """Return the highest log index durable on all members and caught-up replicas (M5)."""
+        """Return the highest log index stored by all in-sync and caught-up replicas (M5)."""
         durable = self.durable_indexes()
         members = frozenset().union(*(c.members for c in self._configurations()))
         members |= {p.replica for p in self.peers.values() if p.caught_up and p.replica is not None}
@@ -409,7 +409,7 @@ class Leader(msgspec.Struct):
         return floor
 
     def _snapshot_prune_floors(self, floor: int, now: float) -> Iterable[int]:
-        """Return the log indexes after which entries are kept for snapshot receivers.
+        """Yield a limit on log pruning for each peer that is catching up from a snapshot.
 
         Otherwise it could need new snapshots forever. The values compensate for the normal
         retention, and keep the snapshot's last entry, which the next Append refers to (M1).
@@ -446,20 +446,20 @@ class Leader(msgspec.Struct):
                 peer.send_heartbeat(self.round, floor, now)
 
     def _may_be_discarded(self, peer: Progress) -> bool:
-        """Whether the peer runs, or may run, on a disk discarded by a forced failover (X4)."""
+        """Whether the peer might still be using a disk that a forced failover excluded (X4)."""
         given_up = self.configuration.given_up
         return (peer.replica is None or peer.replica in given_up) and any(
             disk.node == peer.node for disk in given_up
         )
 
     def _confirm_reads(self, now: float) -> None:
-        """Start one heartbeat round for all pending reads, at most once per millisecond (R1)."""
+        """Send heartbeats to confirm our leadership for waiting reads, at most once per ms (R1)."""
         if self.is_urgent(now) and now - self.heartbeat_at >= READ_ROUND_MS:
             self._send_heartbeats(self.peers.values(), now)
         self._release_reads()
 
     def _release_reads(self) -> None:
-        """Release the pending reads whose leadership check is complete and index is applied."""
+        """Let reads proceed once a quorum confirms our leadership and the ledger is current."""
         if not self.reads:
             return
         rounds = {
@@ -475,7 +475,7 @@ class Leader(msgspec.Struct):
             self.state.out.responses.append(ReadReady(self.reads.popleft().read))
 
     def _begin_change(self, target: Configuration, why: str, now: float) -> None:
-        """Start a membership change; commits need both write quorums until it ends (S1)."""
+        """Start changing the cluster configuration, such as its members, to `target` (S1)."""
         # Unique per incarnation, so a late response from an earlier epoch cannot match.
         number = self.state.next_attempt()
         self.change = membership.Change(

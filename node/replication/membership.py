@@ -36,7 +36,9 @@ class Change(msgspec.Struct):
         return "covering" if self.sent_at is None else "sent"
 
     def advance(self, durable: Mapping[ReplicaId, int], cover: int, now: float) -> None:
-        """Send the membership change to etcd once the new write quorum has caught up (S2, S3).
+        """Send the membership change to etcd once a quorum of the new members has caught up.
+
+        See rules S2 and S3 in docs/protocol.md.
 
         That is, once index `cover` is durable on `W(target)`.
         """
@@ -54,7 +56,7 @@ class Change(msgspec.Struct):
         return self.sent_at is None and now - self.started_at > self.state.timings.eviction_ms
 
     def _send(self, now: float) -> None:
-        """Request the guarded etcd transaction that stores the target configuration."""
+        """Queue the etcd write of the new configuration, conditional on our epoch and revision."""
         self.sent_at = now
         self.state.out.etcd_requests.append(
             ChangeConfiguration(self.number, self.epoch, self.revision, self.target)
@@ -131,7 +133,9 @@ def next_change(state: State, seen: MembershipView, now: float) -> tuple[Configu
 def _plan_admission(
     state: State, seen: MembershipView, peer: Progress, now: float
 ) -> Configuration | None:
-    """The configuration that admits `peer`, if it is live and caught up in this epoch (S6).
+    """Return the configuration with `peer` added as an in-sync replica, or None if not eligible.
+
+    It must be responsive, and caught up in this epoch (S6).
 
     It must have every entry that others may have pruned. S2 covers the rest.
     """
@@ -150,7 +154,10 @@ def _plan_admission(
 
 
 def report_standby_mode(state: State, before: Configuration, after: Configuration) -> None:
-    """Emit an event if the standby site has left or rejoined the write quorum (X2, X6)."""
+    """Emit an event when the standby site loses its last in-sync replica or regains one.
+
+    See rules X2 and X6 in docs/protocol.md.
+    """
     standby = after.standby_site
     if standby is None:
         return

@@ -117,7 +117,9 @@ class Progress(msgspec.Struct):
         return True
 
     def is_unresponsive(self, member: ReplicaId, now: float) -> bool:
-        """Whether the peer's replica `member` has been silent past the eviction timeout (S6).
+        """Whether replica `member` has been silent long enough to be removed from the in-sync set.
+
+        See rule S6 in docs/protocol.md.
 
         A rolled-back replica is treated as permanently unresponsive (D5).
         """
@@ -126,7 +128,7 @@ class Progress(msgspec.Struct):
         return self.rolled_back or now - self.last_contact_at > self.state.timings.eviction_ms
 
     def _record_contact(self, sender: ReplicaId, now: float) -> None:
-        """Record a reply from the peer, and reset its progress if it has a different disk."""
+        """Record when the peer last replied, and reset its progress if its disk has changed."""
         self.last_contact_at = now
         if sender != self.replica:
             # Another disk is another replica: what the former one had counts for nothing.
@@ -155,7 +157,7 @@ class Progress(msgspec.Struct):
         return last if self.until is None else min(last, self.until)
 
     def update_catch_up(self, commit: int, now: float) -> None:
-        """Mark the peer as caught up if it reaches a recent commit index within a timeout (S6).
+        """Update `caught_up`: whether the peer reached a recent commit index quickly enough (S6).
 
         Under load only quorum members have the current commit index, so catch-up is measured in
         rounds (Ongaro 2014, 4.2.1). An asynchronous standby is never close.
@@ -171,7 +173,7 @@ class Progress(msgspec.Struct):
             self.retain_after = None
 
     def on_snapshot_made(self, offer: Offer, now: float) -> None:
-        """Offer the snapshot if the peer still needs it."""
+        """Tell the peer that a snapshot is ready to download, if it still needs one."""
         if self.wants_snapshot:
             self.offer, self.offered_at, self.retain_after = offer, now, offer.index
             self.state.send(self.node, offer)
@@ -183,14 +185,14 @@ class Progress(msgspec.Struct):
             self.state.out.make_snapshot.append(self.node)
 
     def _cancel_unneeded_snapshot(self, index: int) -> None:
-        """Stop offering a snapshot once the peer, now at `index`, can be served from the log."""
+        """Cancel the snapshot for this peer if it has it already or can catch up from the log."""
         # A peer that has what it is offered does not answer: what it needs may just be at hand.
         has_it = self.offer is not None and index >= self.offer.index
         if self.wants_snapshot and (has_it or self.next > self.state.log.base_index):
             self.wants_snapshot, self.offer = False, None
 
     def check_stall(self, now: float) -> None:
-        """Stop pipelining Appends and rewind to the match index if the peer's acks time out."""
+        """If the peer has stopped acknowledging entries, pause and rewind to its last ack."""
         timings = self.state.timings
         patience = min(
             max(timings.retransmit_ms, self.retransmit_timeout_ms), 2 * timings.eviction_ms
@@ -202,7 +204,9 @@ class Progress(msgspec.Struct):
             self.next = self.match + 1
 
     def replicate(self, next_round: int, floor: int, now: float) -> int:
-        """Send the peer its missing log entries, and return the last heartbeat round used.
+        """Send the peer the log entries that it lacks; return the last message number used.
+
+        That number is the heartbeat round.
 
         Sending is subject to flow control.
         `floor` is the index that is durable on every member, and permits pruning.
@@ -233,7 +237,10 @@ class Progress(msgspec.Struct):
         self._send(round_, self.last_acked if self.rollback_check_round else before, (), floor, now)
 
     def send_probe(self, round_: int, now: float) -> None:
-        """Send an empty Append at index 0 to learn the peer's disk id, changing no log (X4)."""
+        """Send the peer an empty replication message, only to learn its disk id from the reply.
+
+        See rule X4 in docs/protocol.md.
+        """
         self._send(round_, BEGINNING, (), 0, now)
 
     def on_loaded(self, entries: tuple[Entry, ...], round_: int, floor: int, now: float) -> None:
@@ -255,7 +262,7 @@ class Progress(msgspec.Struct):
             self._send(round_, previous, entries, floor, now)
 
     def _sendable(self, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
-        """Return the leading `entries` that may be sent now, up to `last_sendable_index`."""
+        """Return `entries` without those beyond the last index that this peer may receive now."""
         beyond = entries[-1].index - self.last_sendable_index if entries else 0
         return entries[:-beyond] if beyond > 0 else entries
 

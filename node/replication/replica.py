@@ -79,7 +79,7 @@ class Halted:
         return False
 
     def refuse(self, input: Input) -> None:
-        """Reject requests, resign a late election win, and ignore everything else."""
+        """Handle an input on a halted replica: reject requests, and resign any election win."""
         match input:
             case Proposed(ticket, _):
                 self.state.out.responses.append(NotProposed(ticket, ""))
@@ -163,7 +163,7 @@ class Replica:
         return ""
 
     def is_urgent(self, now: float) -> bool:
-        """Whether a timeout is pending that needs ticks more frequent than heartbeats."""
+        """Whether the replica needs more frequent timer ticks now, as during a leader change."""
         starting = isinstance(self.role, Leader) and not self.role.serving
         return starting or self.role.is_urgent(now)
 
@@ -177,7 +177,7 @@ class Replica:
         )
 
     def has_late_peer(self, now: float) -> bool:
-        """Whether the leader or a member is overdue, so an election or eviction may follow."""
+        """Whether the leader or an in-sync peer is unusually silent, or we are taking over."""
         role, watchful_ms = self.role, self.state.timings.watchful_ms
         if isinstance(role, Leader):
             return any(
@@ -371,7 +371,7 @@ class Replica:
     # -- transitions ----------------------------------------------------------------------------
 
     def follow_leader(self, sender: ReplicaId, epoch: int, now: float) -> Follower | None:
-        """Become a follower of a message's sender, and adopt its leader epoch in memory.
+        """Accept `sender` as the leader of `epoch`, stepping down if needed; return our new role.
 
         Return None if `epoch` is this replica's own.
         """
@@ -387,7 +387,7 @@ class Replica:
         return self.role
 
     def on_won(self, won: Won, now: float) -> None:
-        """Start the takeover after an election win; resign on a stale win or as a non-member."""
+        """Start becoming leader after an election win, or resign if the win is no longer valid."""
         role, state = self.role, self.state
         expected = isinstance(role, Follower) and role.campaigning == won.attempt
         state.update_configuration(won.configuration, won.revision)
@@ -403,7 +403,7 @@ class Replica:
         self.role.begin(now)
 
     def _resign_if_disk_hangs(self, role: Leader | Takeover, now: float) -> None:
-        """Resign once per disk hang, if the responsive peers can take over without us (T10).
+        """Ask etcd to end our leadership if our disk hangs and peers can elect a new leader (T10).
 
         The role ends only when etcd confirms it (T8). During an etcd outage no peer could take
         over, and the disk may recover first (W1).
@@ -423,7 +423,7 @@ class Replica:
             state.out.etcd_requests.append(Resign(role.epoch))
 
     def _step_down_for_fence(self, epoch: int, now: float) -> None:
-        """Step down because a forced failover has fenced this replica.
+        """Become a follower because an operator is forcing a failover to the other site.
 
         Our own epoch then times out, so an aborted failover ends in a new election.
         """
@@ -449,14 +449,14 @@ class Replica:
             self.resign(role.epoch, role.deposed, now)
 
     def resign(self, epoch: int, why: str, now: float) -> None:
-        """Release the leader key of `epoch`, and step down unless we hold a later epoch."""
+        """Give up leadership of `epoch` in etcd, and become a follower unless re-elected since."""
         self.state.out.etcd_requests.append(Resign(epoch))
         if isinstance(self.role, Leader | Takeover) and epoch < self.role.epoch:
             return  # late news of an attempt before the one that won
         self.become_follower(now, f"resigned epoch {epoch}: {why}")
 
     def become_follower(self, now: float, why: str) -> None:
-        """Step down or stop campaigning. An ended epoch is never resumed (T8)."""
+        """Switch to the follower role, ending any leadership or election attempt (T8)."""
         role = self.role
         if isinstance(role, Leader):
             self._end_leadership(role)
@@ -481,7 +481,7 @@ class Replica:
         self.role = Halted(self.state, reason)
 
     def _end_leadership(self, leader: Leader) -> None:
-        """Abandon pending proposals and refuse pending reads (T9)."""
+        """Fail the writes and reads that were waiting on this replica as leader (T9)."""
         self.state.out.abandon = True
         for waiting in leader.reads:
             self.state.out.responses.append(ReadRefused(waiting.read, ""))

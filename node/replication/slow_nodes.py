@@ -34,7 +34,10 @@ class SlowNodes(msgspec.Struct):
     def choose_successor(
         self, configuration: Configuration, peers: Iterable[Progress], now: float
     ) -> Progress | None:
-        """Choose a healthy member to take over leadership now, if any, and start the back-off."""
+        """Return the most up-to-date healthy peer to replace this slow leader, or None.
+
+        A choice starts an exponential back-off, during which the result is None.
+        """
         if now < self.retry_at:
             return None
         fit = [
@@ -84,7 +87,7 @@ class SlowNodes(msgspec.Struct):
         peers: Mapping[str, Progress],
         responsive: Set[ReplicaId],
     ) -> Mapping[str, Progress]:
-        """Return `peers` without the recently slow ones whose admission would delay commits.
+        """Return `peers` minus the recently slow ones that should not rejoin the in-sync set yet.
 
         These are the non-members on probation that every commit would wait for.
         Admission is not deferred if the cluster needs the replica to commit or to fail over.
@@ -99,7 +102,7 @@ class SlowNodes(msgspec.Struct):
         fast = {replica for replica in responsive if replica.node not in on_probation}
 
         def is_deferred(peer: Progress) -> bool:
-            """Whether the peer was recently slow and its admission would delay every commit."""
+            """Whether to keep a recently slow peer out of the quorum, as it would slow commits."""
             site = peer.state.identity.peers[peer.node]
             members = configuration.in_sync.get(site, frozenset())
             return (
@@ -112,7 +115,7 @@ class SlowNodes(msgspec.Struct):
         return {node: peer for node, peer in peers.items() if not is_deferred(peer)}
 
     def replicas_with_entry(self, durable: Mapping[ReplicaId, int], index: int) -> set[ReplicaId]:
-        """Return the replicas that have log entry `index`; empty if no node was recently slow.
+        """Return the replicas that have stored entry `index`, or none if no node was recently slow.
 
         Unresponsive replicas are included.
         They satisfy S2, so an evicted node can be readmitted after the standby site has failed.
@@ -124,7 +127,9 @@ class SlowNodes(msgspec.Struct):
 
 
 def _allows_failover(configuration: Configuration, site: str) -> bool:
-    """Whether the in-sync sets still allow a failover once `site` has lost its slow nodes.
+    """Whether another replica or site could still take over from the leader in `configuration`.
+
+    `configuration` is the one without the slow nodes of `site`.
 
     The standby site must be able to take over. The active site needs that or a follower.
     """

@@ -49,7 +49,7 @@ class Timings(msgspec.Struct, frozen=True):
 
     @property
     def watchful_ms(self) -> float:
-        """Return how long a peer may be silent before it is checked more often.
+        """Return the silence after which a peer counts as late, though not yet as failed.
 
         This comes ahead of suspicion.
         """
@@ -124,7 +124,10 @@ class State(msgspec.Struct):
 
     @property
     def stable_disk_index(self) -> int:
-        """The highest index that can safely be read from disk; later entries may be stale there."""
+        """Return the highest log index to read from disk; newer entries are read from memory.
+
+        Later entries may be stale on disk.
+        """
         return min(self.log.base_index, self.durable_index)
 
     def check_log(self) -> None:
@@ -141,7 +144,10 @@ class State(msgspec.Struct):
 
     @property
     def discarded_replicas(self) -> int:
-        """The number of replicas that forced failovers have discarded (X4)."""
+        """Return how many replicas forced failovers have permanently excluded from the cluster.
+
+        See rule X4 in docs/protocol.md.
+        """
         return len(self.configuration.given_up) if self.configuration is not None else 0
 
     def is_member(self) -> bool:
@@ -169,15 +175,21 @@ class State(msgspec.Struct):
         self.out.send.append(Send(node, message))
 
     def send_when_durable(self, node: str, message: Promise | Ack | Mismatch) -> None:
-        """Send a message once every write issued so far is on disk (D2, D3)."""
+        """Send a message to a peer after this replica's pending disk writes have been synced.
+
+        See rules D2 and D3 in docs/protocol.md.
+        """
         self._hold_until_durable(Send(node, message))
 
     def respond_when_durable(self, fenced: Fenced) -> None:
-        """Reply to a forced failover's fence once all earlier writes are durable (X4)."""
+        """Answer a forced failover's request to reject the old leader, after pending writes sync.
+
+        See rule X4 in docs/protocol.md.
+        """
         self._hold_until_durable(fenced)
 
     def _hold_until_durable(self, reply: Send | Fenced) -> None:
-        """Queue a reply until every write issued so far is durable."""
+        """Hold a reply back until this replica's pending disk writes have been synced."""
         self._withheld.append((self.writes_issued, reply))
         self._release_replies()
 
@@ -213,7 +225,9 @@ class State(msgspec.Struct):
         self.write(truncate_after=cut, entries=entries)
 
     def install(self, offer: Offer) -> None:
-        """Request the disk write that replaces the log and ledger with a snapshot (M4).
+        """Reset the in-memory log to a downloaded snapshot, and queue its installation on disk.
+
+        See rule M4 in docs/protocol.md.
 
         The caller has checked that the log diverges or ends before the snapshot's index. As after a
         truncation, entries beyond the commit index no longer count as durable.
@@ -238,7 +252,10 @@ class State(msgspec.Struct):
         self._release_replies()
 
     def watch_disk(self, now: float) -> None:
-        """Reset the hung-disk timer if the disk is idle. Called on every tick."""
+        """Restart the timer that detects a hung disk, if no disk work is outstanding.
+
+        Called on every tick.
+        """
         if self.writes_persisted == self.writes_issued and self.applied == self.apply_requested:
             self.disk_done_at = now
 
@@ -252,7 +269,7 @@ class State(msgspec.Struct):
         return f"the disk of {self.me.node} hangs: nothing was written for {waited_ms:.0f} ms"
 
     def _release_replies(self) -> None:
-        """Emit the withheld replies whose writes are now durable."""
+        """Send the replies that were held back for disk writes which have now been synced."""
         while self._withheld and self._withheld[0][0] <= self.writes_persisted:
             reply = self._withheld.popleft()[1]
             if isinstance(reply, Fenced):
@@ -262,7 +279,7 @@ class State(msgspec.Struct):
                 self.out.send.append(reply)
 
     def promise(self, epoch: int) -> None:
-        """Raise, in memory, the lowest leader epoch that this replica accepts.
+        """Record in memory that this replica rejects leaders from epochs before `epoch`.
 
         The caller issues the write that makes it durable.
         """
@@ -302,7 +319,9 @@ class State(msgspec.Struct):
             self.log.trim(min(surplus, self.applied, self.durable_index))
 
     def prune(self, floor: int) -> None:
-        """Record the log index that all members have, and request pruning if worthwhile (M5).
+        """Request deletion of old log entries that all members have, once enough have built up.
+
+        `floor` is the highest index that all members have (M5).
 
         No member needs entries up to the floor, and non-members get a snapshot (M4). Unapplied
         entries and `log_keep_entries` more are always retained.

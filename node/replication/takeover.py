@@ -23,7 +23,9 @@ from node.replication.state import ProtocolViolation, State
 
 
 def may_promise(state: State, fence: Fence) -> bool:
-    """Whether to accept a new leader's epoch: it is already accepted, or newer and not stale.
+    """Whether this replica may accept the epoch that a new leader announces.
+
+    It may if it has accepted that epoch already, or if the epoch is higher and not stale.
 
     A higher epoch is stale if its configuration is older than this replica's (W2).
     """
@@ -48,7 +50,7 @@ def send_promise(state: State, leader: str) -> None:
 
 
 def on_fence_asked(state: State, request: FenceRequested) -> None:
-    """Durably promise the epoch of a forced failover, which fences the old leader (X4).
+    """Handle a forced failover's request to reject the old leader: save its epoch, then reply (X4).
 
     That epoch has no leader. The replica rejects its old leader and accepts only a later epoch.
     """
@@ -94,7 +96,7 @@ def on_fetch_loaded(state: State, loaded: Loaded) -> None:
 
 
 def send_refusal(state: State, sender: ReplicaId, epoch: int) -> None:
-    """Reject a message from a stale epoch, reporting the promised epoch (T8)."""
+    """Tell a sender that its leader epoch is rejected, and which epoch this replica is on (T8)."""
     state.send(sender.node, Refuse(epoch, state.promised, state.revision))
 
 
@@ -136,7 +138,10 @@ class Takeover(msgspec.Struct):
         self._send_fences(now)
 
     def on_tick(self, now: float) -> None:
-        """Repeat the new epoch's announcement as a heartbeat (T2), and retry a slow log fetch."""
+        """Re-announce this new leader to its peers, and retry a timed-out request for log entries.
+
+        See rule T2 in docs/protocol.md.
+        """
         if now - self.fenced_at >= self.state.timings.heartbeat_ms:
             self._send_fences(now)
         if self.donor is not None and now - self.fetch_at >= self.state.timings.retransmit_ms:
@@ -152,7 +157,9 @@ class Takeover(msgspec.Struct):
         return self.promises.keys()
 
     def silent_since(self) -> dict[str, float]:
-        """Return the eviction timer's start for each node that failed before the takeover (S5).
+        """Return, per node lost with the old leader, the time from which it counts as silent (S5).
+
+        That time starts the node's eviction timer.
 
         These are the previous leader and, after a site failover, the rest of its site, if no write
         quorum remains without them. Each has at least one heartbeat interval to respond to Fence.
@@ -172,7 +179,10 @@ class Takeover(msgspec.Struct):
         return dict.fromkeys(lost, max(last_contact_at, earliest))
 
     def on_persisted(self, now: float) -> None:
-        """Count this replica's own promise once it is durable (D3, D4)."""
+        """Count this new leader's own vote once its epoch is on disk, and check for a quorum.
+
+        See rules D3 and D4 in docs/protocol.md.
+        """
         if self.state.me in self.promises or self.state.writes_persisted < self.own_write:
             return
         self.promises[self.state.me] = make_promise(self.state)
@@ -269,7 +279,10 @@ class Takeover(msgspec.Struct):
         self._send_fetch(now)
 
     def _needs_second_promise(self, now: float) -> bool:
-        """Whether a new leader must await a peer's reply, which could reveal data loss (D5)."""
+        """Whether a new leader that has heard from no peer should wait a little longer for one.
+
+        A peer's reply could reveal that this replica has lost data (D5).
+        """
         alone = len(self.promises) == 1 < len(self.configuration.members)
         waited = now - self.started_at
         return alone and not self.state.floor.index and waited < self.state.timings.suspicion_ms
@@ -298,12 +311,12 @@ class Takeover(msgspec.Struct):
             self._send_fetch(now)
 
     def _has_quorum_without_donor(self) -> bool:
-        """Whether a takeover quorum remains without the replica whose log is being fetched."""
+        """Whether enough replicas back this new leader without the one whose log it is copying."""
         others = {replica for replica in self.promises if replica != self.donor}
         return is_takeover_quorum(self.configuration, self.state.identity.site, others)
 
     def _reject_donor(self, what: str, now: float) -> None:
-        """Reject the peer whose log we fetch, because it sent invalid entries.
+        """Stop copying the log from a peer that sent invalid entries, and report that peer.
 
         Raises `ProtocolViolation` if our own log is bad.
         """

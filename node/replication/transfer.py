@@ -38,7 +38,7 @@ class Transfer(msgspec.Struct):
 
     @property
     def kind(self) -> str:
-        """Return this leadership transfer's event kind: "switch" between sites, or "handover"."""
+        """Return "switch" if leadership is moving to another site, or "handover" within a site."""
         return "switch" if self.site else "handover"
 
     @property

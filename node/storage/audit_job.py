@@ -141,7 +141,10 @@ def _wal_has_grown(view: ReadView) -> bool:
 
 
 def _drain_wal(view: ReadView) -> None:
-    """Checkpoint the write-ahead log after a long audit, which would otherwise stall the writer."""
+    """Copy SQLite's write-ahead log into the database if it grew large during an audit.
+
+    The writer would otherwise stall on that checkpoint.
+    """
     if _wal_has_grown(view) and view.connection.in_transaction:
         with suppress(
             apsw.BusyError, apsw.LockedError, apsw.FullError, apsw.CantOpenError, OSError

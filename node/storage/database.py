@@ -93,7 +93,7 @@ class Database:
 
     @property
     def mark(self) -> Mark:
-        """Return the epoch and log position saved outside the database to detect data loss."""
+        """Return the epoch and log end last saved in the separate file that detects lost writes."""
         return self.high_water.mark
 
     @property
@@ -110,7 +110,7 @@ class Database:
         return log_table.log_after(self.connection, index)
 
     def set_high_water(self, promised: int, index: int, chain: bytes) -> None:
-        """Durably save the leader epoch and log position that later reveal lost writes.
+        """Save the current epoch and log end in a separate file, to detect lost writes at startup.
 
         The time taken counts as commit time.
         """
@@ -167,7 +167,7 @@ class Database:
             file.unlink()
 
     def checkpoint(self, *, is_idle: bool) -> None:
-        """Copy the write-ahead log into the database if it is long, or holds ledger pages.
+        """Run a SQLite checkpoint if the write-ahead log is long or contains ledger changes.
 
         Raises `StoreDamaged` if a frame that was copied is damaged.
         """

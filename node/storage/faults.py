@@ -43,7 +43,10 @@ def hit_marker(modified_ns: int) -> str:
 
 
 def _log_hit(modified_ns: int) -> None:
-    """Log that the fault file with this mtime has affected the node's I/O."""
+    """Log a `disk-fault` event to stderr, confirming that an injected fault took effect.
+
+    `modified_ns` is the mtime of the fault file, and identifies the fault.
+    """
     at_ms = time.time_ns() // 1_000_000
     line = {"at_ms": at_ms, "event": "disk-fault", "detail": hit_marker(modified_ns)}
     os.write(_STDERR, msgspec.json.encode(line) + b"\n")
@@ -61,7 +64,10 @@ class SyncDelay:
         self._fault = delay_ms, modified_ns
 
     def wait(self) -> None:
-        """Sleep for the delay, if there is one, and log each fault once."""
+        """Sleep for the injected fsync delay, if any, to simulate a slow disk.
+
+        Each fault is logged once.
+        """
         delay_ms, modified_ns = self._fault
         if delay_ms > 0:
             if modified_ns != self._reported_ns:

@@ -62,7 +62,7 @@ class _Slot(msgspec.Struct, frozen=True):
 
 
 def in_use_state(database: Path) -> State:
-    """Return the shutdown state that marks this database file as open in this boot.
+    """Return the 16 bytes that are saved to mean "this database is open during this boot".
 
     Its first half identifies the `database` file and differs for a copy. Its second half identifies
     this boot of the machine. Raises `OSError`.
@@ -74,7 +74,7 @@ def in_use_state(database: Path) -> State:
 
 
 def is_from_earlier_boot(state: State, database: Path) -> bool:
-    """Whether a shutdown state shows that this database was open when the machine restarted."""
+    """Whether the saved `state` shows that the machine rebooted while this database was open."""
     now = in_use_state(database)
     return state[:8] == now[:8] and state != now
 
@@ -104,7 +104,7 @@ class HighWater:
 
     @property
     def mark(self) -> Mark:
-        """Return the saved leader epoch and log position below which the disk has lost data."""
+        """Return the last saved epoch and log end; a database behind them has lost writes."""
         return self._slot.mark
 
     @property
@@ -122,7 +122,10 @@ class HighWater:
         self._write_slot(replace(self._slot, mark=Mark(self.mark.disk_id, promised, index, chain)))
 
     def record_state(self, state: State) -> None:
-        """Durably updates the shutdown state if it has changed. Raises `OSError`."""
+        """Durably save whether the database is open, cleanly closed or in need of a full check.
+
+        Raises `OSError`.
+        """
         self._write_slot(replace(self._slot, state=state))
 
     def record_checksums(self, state: State) -> None:
@@ -134,7 +137,7 @@ class HighWater:
         os.close(self._descriptor)
 
     def _write_slot(self, slot: _Slot) -> None:
-        """Durably write a changed high-water record over the older of the file's two slots."""
+        """Save a changed record to the high-water file, overwriting the older of its two copies."""
         if slot == self._slot:
             return
         slot = replace(slot, sequence=slot.sequence + 1)
@@ -167,7 +170,7 @@ class HighWater:
 
 
 def create(file: Path, mark: Mark, state: State = DOUBTED, *, has_checksums: bool = True) -> None:
-    """Create and sync the file that records the log position used to detect lost writes.
+    """Create and sync the file that keeps a copy of the log's end, to detect lost writes.
 
     This is the high-water file, with `mark` in both slots.
     """
@@ -184,7 +187,7 @@ def create(file: Path, mark: Mark, state: State = DOUBTED, *, has_checksums: boo
 
 
 def _encode_slot(slot: _Slot) -> bytes:
-    """Encode one of the high-water file's two records, with its CRC and trailer."""
+    """Serialise a record of the disk id, epoch, log end and shutdown state, with checksums."""
     mark = slot.mark
     fields = (mark.disk_id.encode(), mark.promised, mark.index, mark.hash)
     body = _BODY.pack(_MAGIC, FORMAT_VERSION, slot.sequence, *fields, slot.state)
@@ -192,7 +195,7 @@ def _encode_slot(slot: _Slot) -> bytes:
 
 
 def _encode_trailer(body: bytes, checksum_format: int) -> bytes:
-    """Encode the slot trailer that records the format of the page checksums."""
+    """Return the last bytes of a high-water record: the page checksum format and a CRC."""
     return _TRAILER.pack(checksum_format, zlib.crc32(body + _CRC.pack(checksum_format)))
 
 

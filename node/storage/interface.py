@@ -94,7 +94,7 @@ class Storage(ABC):
         return False
 
     def prune(self, index: int) -> None:
-        """Allows the log to be pruned up to `index`.
+        """Queue the deletion of log entries up to `index`.
 
         Pruning runs in chunks when idle, never beyond the durable applied index; `prune_index`
         shows its progress. Each chunk is a commit, so advance `index` in large steps.
@@ -111,7 +111,9 @@ class Storage(ABC):
         self._enqueue(InstallFile(install, path))
 
     def bind_cluster(self, cluster_id: str) -> None:
-        """Permanently binds this disk to `cluster_id`, ahead of any later write (E1).
+        """Permanently record on this disk which cluster it belongs to (E1).
+
+        The record is written ahead of any later write.
 
         Raises `StoreRefused` when it is another cluster's.
         """
@@ -213,13 +215,16 @@ class Storage(ABC):
 
     @property
     def is_in_maintenance(self) -> bool:
-        """Whether an audit, a snapshot or a `bulk_read` is loading this node."""
+        """Whether an audit, snapshot, backup or export is running on this node."""
         is_copying = self._snapshot is not None and not self._snapshot.done()
         return is_copying or bool(self._audits or self._bulk_reads)
 
     @contextmanager
     def bulk_read(self) -> Iterator[None]:
-        """Mark this node as busy with a backup or an export during the block. Event loop only."""
+        """Count a backup or export as running for the duration of the `with` block.
+
+        Use it only on the event loop.
+        """
         self._bulk_reads += 1
         try:
             yield
@@ -227,7 +232,7 @@ class Storage(ABC):
             self._bulk_reads -= 1
 
     def export(self, at_index: int) -> Future[Generator[str]]:
-        """Export the log and the ledger at exactly `at_index` (0: now) as JSON lines.
+        """Return a future of the log and ledger as JSON lines, as of log index `at_index` (0: now).
 
         `node.storage.export` defines the format.
         A later index is waited for; the future fails, and is cancelled, as that of `audit`. Close
@@ -267,7 +272,7 @@ class Storage(ABC):
 
     @property
     def _snapshot_index(self) -> float:
-        """The index of the last completed snapshot, or minus infinity if there is none."""
+        """Return the log index that the latest finished snapshot covers, or -inf without one."""
         made = self._snapshot
         if made is None or not made.done() or made.cancelled() or made.exception() is not None:
             return -math.inf
@@ -308,7 +313,7 @@ class Storage(ABC):
 
     @abstractmethod
     def _run_in_background(self, work: Callable[[], None]) -> None:
-        """Runs slow work off the writer thread."""
+        """Start `work` in the background, so that it does not block the writer thread."""
 
     @contextmanager
     def halt_on_read_error(self) -> Iterator[None]:
@@ -339,7 +344,7 @@ class Storage(ABC):
                 done.set_result(found)
 
         def freeze_and_start_read() -> None:
-            """Open the ledger view, and start reading it in the background."""
+            """Open a point-in-time view of the ledger, and read it on a background thread."""
             try:
                 with self.halt_on_read_error():
                     frozen = freeze()

@@ -127,7 +127,7 @@ def check_index(connection: apsw.Connection, after: int, last: int) -> None:
 
 
 def check_tallies(connection: apsw.Connection, tallies: Mapping[str, Tally]) -> None:
-    """Compare each table's row count and checksum sum with `tallies`. Raises `StoreDamaged`."""
+    """Raise `StoreDamaged` unless each table has its expected row count and sum of checksums."""
     ((rows, *found),) = connection.execute(_TALLIES)
     if rows != sum(found[::2]):
         raise StoreDamaged("ledger: some rows have an unknown table number")

@@ -63,7 +63,10 @@ def ledger_at_end_of_log(disk: Path) -> Iterator[FrozenLedger]:
 
 
 def write_snapshot(ledger: FrozenLedger, file: Path) -> None:
-    """Durably fill an empty file with a ledger that has no log. Raises `StoreRefused`."""
+    """Write all rows of a ledger, with checksums, to a new SQLite snapshot file.
+
+    The file must be empty, and the ledger must have no log. Raises `StoreRefused`.
+    """
     tallies: dict[str, schema.Tally] = {}
 
     def checksummed_rows(table: Table) -> Iterator[tuple[int, str, bytes, int]]:

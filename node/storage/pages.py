@@ -38,7 +38,7 @@ with closing(apsw.Connection(":memory:")) as _loader:
 
 
 def reserve_checksums(connection: apsw.Connection) -> None:
-    """Enable checksums for an empty database.
+    """Reserve space for a checksum in each page of a new, empty SQLite database.
 
     Keep its first transaction small: pages that are written before the header get no checksum.
     """

@@ -140,7 +140,7 @@ class Recovered(msgspec.Struct, frozen=True):
 
     @property
     def restored(self) -> tuple[str, int] | msgspec.UnsetType:
-        """The cluster id and last index if the disk was just restored from a backup, else unset.
+        """Return (cluster id, last log index) if this disk is a newly restored backup, else UNSET.
 
         Only a restore creates an entry of epoch 0.
         """
@@ -180,7 +180,7 @@ def lost_power(database: Database) -> bool:
 
 
 def check_recent_rows(database: Database) -> None:
-    """Verifies the number of ledger rows, and the newest rows with their index entries.
+    """Check at startup that the ledger's row count is right and its newest rows are intact.
 
     This is a defence against a device that lost writes it had reported as synced. D1 to D5 rest on
     `check_log` alone. Raises `StoreRefused`.
@@ -208,7 +208,7 @@ def verify(database: Database, entries_in_memory: int, *notes: str) -> Recovered
 
 
 def make_durable(database: Database, recovered: Recovered) -> None:
-    """Syncs the recovered state, updates the high-water record and marks the disk in use.
+    """Sync the database to disk at startup, record where its log ends, and mark it as open.
 
     After a crash, readable data may not be durable yet, and it is about to be acknowledged. A test
     write exposes an unwritable disk before the first payment does. Raises `StoreRefused` or
@@ -226,7 +226,7 @@ def make_durable(database: Database, recovered: Recovered) -> None:
 
 
 def check_log(disk: Disk, entries_in_memory: int) -> Recovered:
-    """Verify the hash chain of the log's tail, and return that tail as the recovered state.
+    """Check at startup that the log is intact; return its newest entries and the metadata.
 
     Raises `StoreDamaged` where it is broken, or lacks what was acknowledged (D5).
     """

@@ -93,7 +93,7 @@ class LedgerImage:
                 raise StoreRefused(self.file, str(problem)) from problem
 
     def fork(self, highest_index: int = 0, age_ms: int = 0) -> None:
-        """Turn the restored ledger into the first state of a new cluster, and close its file.
+        """Give the restored ledger a new cluster id and a higher log index, and close its file.
 
         The file is then ready for `install_disk`.
         `highest_index` is the highest serial that any cluster with this ledger is known to have
@@ -148,7 +148,7 @@ def check_unused(folder: Path) -> None:
 
 
 def highest_serial(folder: Path) -> int:
-    """Return the highest reference number serial used in a stopped node's log.
+    """Return the highest sequence number that a stopped node's log can have put on a receipt.
 
     See node/ledger/references.py.
     A restore often replaces damaged disks, so this reads up to the first damage and ignores it.

@@ -53,7 +53,9 @@ class Listener(Protocol):
     """
 
     def persisted(self, number: int) -> None:
-        """Report that every write up to `number` and the high-water record are durable (D2, D5).
+        """Receive the notice that all writes up to sequence `number` are synced to disk (D2, D5).
+
+        The high-water record is durable too.
 
         Where it was an installation, the ledger is at the offer's index from now on.
         """
@@ -85,12 +87,12 @@ class Disk(Protocol):
 
     @property
     def meta(self) -> Meta:
-        """The replica's stored metadata."""
+        """Return the stored disk and cluster ids, epoch, and applied and pruned log indexes."""
         ...
 
     @property
     def mark(self) -> Mark:
-        """Return the epoch and log position saved outside the database to detect data loss."""
+        """Return the epoch and log end last saved in the separate file that detects lost writes."""
         ...
 
     @property
@@ -112,7 +114,7 @@ class Disk(Protocol):
         ...
 
     def set_high_water(self, promised: int, index: int, chain: bytes) -> None:
-        """Record the promised epoch and the log position that the disk must still contain."""
+        """Save the epoch and log end in a separate file, to detect lost writes at startup."""
         ...
 
     def commit(self, plan: TransactionPlan) -> None:
@@ -128,7 +130,10 @@ class Disk(Protocol):
         ...
 
     def install(self, install: Install, file: Path) -> None:
-        """Atomically replace the ledger and the log with the snapshot in `file` (M4)."""
+        """Atomically replace the ledger and the log on disk with the contents of a snapshot file.
+
+        See rule M4 in docs/protocol.md.
+        """
         ...
 
 
@@ -301,7 +306,9 @@ class WriteScheduler:
         self._unneeded = 0
 
     def work(self, requests: Iterable[Request]) -> Generator[Step]:
-        """Yield the disk operations for queued storage requests, then any due flush or prune.
+        """Queue storage requests, and yield the disk operations for the caller to run for them.
+
+        Any ledger flush or log pruning that is due follows.
 
         The requests are served in order.
         """
@@ -311,7 +318,10 @@ class WriteScheduler:
         yield from self._flush_and_prune()
 
     def apply_only(self, entries: Iterable[Entry]) -> bool:
-        """Apply entries in memory without a sync; return False if an earlier request is pending."""
+        """Apply committed entries to the in-memory ledger; return False if other work is queued.
+
+        Nothing is synced. After False, nothing has been applied.
+        """
         if self._backlog or self._reads or self.stopped:
             return False
         plan = self.plan = TransactionPlan(self.disk.meta, self.plan.end, self.applied)
@@ -323,7 +333,10 @@ class WriteScheduler:
 
     @property
     def prunable(self) -> int:
-        """The number of entries that can be pruned now, all of them flushed to the ledger."""
+        """Return how many old log entries can be deleted now.
+
+        Only entries whose ledger changes are on disk count.
+        """
         meta = self.disk.meta
         return max(0, min(self._unneeded, meta.applied_index) - meta.prune_index)
 
@@ -335,7 +348,7 @@ class WriteScheduler:
         return left
 
     def _run_next_transaction(self) -> Generator[Step]:
-        """Run one transaction from the head of the backlog, then the reads that are due."""
+        """Merge queued storage requests into one transaction, run it, then serve waiting reads."""
         plan = self.plan = TransactionPlan(self.disk.meta, self.plan.end, self.applied)
         alone: InstallFile | Fail | Stop | None = None
         while (
@@ -375,7 +388,7 @@ class WriteScheduler:
         yield from self._serve_due_reads()
 
     def _has_due_read(self, plan: TransactionPlan) -> bool:
-        """Whether a queued read waits for a log index that this transaction reaches."""
+        """Whether a waiting read can run once the entries planned so far have been applied."""
         return any(read.index <= plan.applied for read in self._reads)
 
     def _apply(self, plan: TransactionPlan) -> None:
@@ -392,7 +405,7 @@ class WriteScheduler:
             self.listener.applied(plan.applied, receipts)
 
     def _perform(self, plan: TransactionPlan) -> Generator[Step]:
-        """Carry out a transaction plan: apply its entries, then commit and report its writes."""
+        """Apply a transaction's committed entries, then yield the disk operations that save it."""
         self._apply(plan)
         if plan.rows or plan.cut is not None or plan.meta is not self.disk.meta:
             # The high-water record goes down before a cut and up after the commit: a crash in
@@ -411,7 +424,10 @@ class WriteScheduler:
             self.listener.persisted(plan.number)
 
     def _install(self, install: Install, file: Path) -> Generator[Step]:
-        """Install a snapshot. Raises `InvalidWrite` if it lowers the promise or applied index."""
+        """Yield the disk operations that replace the ledger and log with a downloaded snapshot.
+
+        Raises `InvalidWrite` if it lowers the promised epoch or does not raise the applied index.
+        """
         disk, offer = self.disk, install.offer
         if install.promised < disk.meta.promised:
             raise InvalidWrite(
@@ -435,7 +451,7 @@ class WriteScheduler:
         self.listener.persisted(install.number)
 
     def _serve_due_reads(self) -> Generator[Step]:
-        """Flush the ledger, and start the reads that were waiting for the applied index."""
+        """Start each waiting read whose log index has been applied, after flushing the ledger."""
         due = [read for read in self._reads if read.index <= self.applied]
         if due:
             yield from self._flush()

@@ -57,7 +57,9 @@ class _Position(msgspec.Struct):
 
 
 def audit_changes(view: ReadView, progress: Progress) -> AuditReport:
-    """Audit the ledger's changes since the last checkpoint, and advance it if they pass.
+    """Audit only what changed in the ledger since the last good audit, and return the report.
+
+    If the audit passes, the next one starts from here.
 
     Raises `AuditFailed` or `IndexPassed`; for a damaged ledger `StoreDamaged` or `apsw.Error`.
     """
@@ -120,7 +122,7 @@ class _RoutineAudit:
         )
 
     def _load_position(self) -> _Position:
-        """Load where the last audit ended, or start over if the checkpoint is stale."""
+        """Return where the previous audit stopped, or the beginning if its saved state is stale."""
         position = _Position()
         with suppress(KeyError, msgspec.MsgspecError):
             stored = self._checkpoint.get(_POSITION, [_POSITION])[_POSITION]
@@ -135,13 +137,16 @@ class _RoutineAudit:
         return _Position()
 
     def _rowid_fingerprint(self, rowid: int) -> str:
-        """Return text that changes when rows are renumbered, as by installing a snapshot."""
+        """Return a string that identifies this database and the row that now has `rowid`.
+
+        It changes when rows are renumbered, as by installing a snapshot.
+        """
         version = self._connection.pragma("schema_version")
         row = self._connection.execute("SELECT tab, key FROM ledger WHERE rowid = ?", (rowid,))
         return f"{CHECKPOINT_FORMAT} {self._view.meta.disk_id} {version} {row.fetchall()}"
 
     def _read(self, after: int, last: int) -> dict[Table, list[tuple[str, bytes]]]:
-        """Read the new ledger rows in a rowid range, verifying checksums and index entries."""
+        """Verify the ledger rows in a rowid range, count them, and return them grouped by table."""
         inserted = defaultdict(list)
         for table, row in ledger_tables.read_range(self._connection, after, last):
             inserted[table].append(row)
@@ -153,7 +158,7 @@ class _RoutineAudit:
         return inserted
 
     def _sum_blocks(self, blocks: Collection[int]) -> None:
-        """Recompute the checksum sums of these rowid blocks, and update the running total."""
+        """Add up the row checksums in each given block of rows, and update the grand total."""
         ranges = [(block * _BLOCK_ROWS, (block + 1) * _BLOCK_ROWS) for block in blocks]
         sums = [b"%d" % total for (total,) in self._connection.executemany(_CRC_SUM, ranges)]
         keys = [f"{block:010x}" for block in blocks]
@@ -162,7 +167,7 @@ class _RoutineAudit:
         self._checkpoint.put("block", dict(zip(keys, sums, strict=True)))
 
     def _check_tallies(self) -> Iterator[str]:
-        """Compare the row counts and checksum sum read so far with the stored tallies."""
+        """Yield a message for each table whose row count or checksum sum is not as recorded."""
         for table in Table:
             written = self._view.meta.tallies.get(table, Tally())
             if (found := self._position.rows.get(table, 0)) != written.rows:
@@ -179,6 +184,6 @@ class _NewRows(ReadRows):
         self._after = after
 
     def scan(self, table: Table) -> Iterator[tuple[str, bytes]]:
-        """Yield a table's rows that were inserted after the starting rowid."""
+        """Yield the key and value of each row of `table` that is newer than the starting rowid."""
         rows = ledger_tables.read_range(self._connection, self._after)
         return (row for each, row in rows if each is table)

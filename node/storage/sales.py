@@ -112,7 +112,10 @@ class SalesReader:
             yield MerchantDay(view.rows, max(as_of_ms, view.meta.prune_stamp_ms), records)
 
     def _index_new_rows(self, view: ReadView) -> None:
-        """Map the terminals of newly added rows to merchants, or reset after a snapshot."""
+        """Update the cache of each merchant's terminals from the rows added since the last call.
+
+        The cached days are dropped if the rows may have been renumbered, or too many are new.
+        """
         last = last_rowid(view.connection)
         # Installing a snapshot renumbers the rows, and always prunes beyond what was applied.
         may_be_renumbered = view.meta.prune_index > self._applied_index
@@ -140,6 +143,9 @@ class SalesReader:
 def _query_batch(
     connection: apsw.Connection, query: str, **arguments: int | str
 ) -> tuple[Any, ...]:
-    """Run a query with the batch size and table number bound, and return its first row."""
+    """Run an SQL query over one batch of payment records, and return its first result row.
+
+    The parameters `rows` (batch size) and `record` (table number) are bound automatically.
+    """
     bindings = {"rows": _BATCH_ROWS, "record": TABLE_NUMBER[Table.RECORD], **arguments}
     return connection.execute(query, bindings).fetchall()[0]

@@ -214,7 +214,10 @@ def check_header(file: Path, application_id: int) -> None:
 
 
 def _was_written_in_this_format(first_page: bytes) -> bool:
-    """Whether a database's first page passes its checksum once its version is `FORMAT_VERSION`."""
+    """Whether a database has the current format, even if its version field is corrupt.
+
+    The first page's checksum is tested with that field set to `FORMAT_VERSION`.
+    """
     page = bytearray(first_page)
     page[_USER_VERSION] = FORMAT_VERSION.to_bytes(4, "big")
     with closing(apsw.Connection(":memory:")) as connection:

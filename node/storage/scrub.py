@@ -125,7 +125,7 @@ class PageScanner(Scanner):
             )
 
     def _after_chunk(self, connection: apsw.Connection, page_count: int) -> None:
-        """Throttle the scan, and recheck the write-ahead log if it holds ledger pages."""
+        """Sleep to limit the scan's read rate, then verify the write-ahead log if that is due."""
         self._sleep_for_io_budget(page_count)
         if self._database.has_unprotected_rows and time.monotonic() >= self._wal_due:
             self._check_wal(connection)
@@ -155,7 +155,10 @@ class Scrubber(Scanner):
         verify_database(connection, self._sleep_for_cpu_budget)
 
     def _sleep_for_cpu_budget(self, seconds: float, share: float) -> None:
-        """Sleep at least `seconds`, and long enough to use at most `share` of one CPU."""
+        """Sleep long enough to keep this thread's CPU use within the fraction `share`.
+
+        The sleep lasts at least `seconds`.
+        """
         used_s = time.thread_time() - self._used_s
         self._used_s += used_s
         self._sleep(max(seconds, used_s * (1 / share - 1)))
@@ -202,7 +205,10 @@ def verify_database(
 
 
 def _verify_log(connection: apsw.Connection, throttle: Throttle) -> None:
-    """Verify the log's hash chain up to the applied index. Startup verified the rest."""
+    """Verify the hash chain of all applied log entries; raise `StoreDamaged` if it is broken.
+
+    Startup has verified the later entries.
+    """
     last = read_meta(connection).applied_index
     at = None
     while at is None or at.index < last:
@@ -236,7 +242,7 @@ def _check_tallies(connection: apsw.Connection) -> None:
 def _run_long_check(
     connection: apsw.Connection, throttle: Throttle, check: Callable[[], None]
 ) -> None:
-    """Runs a long read; retries later if it makes the write-ahead log grow too large.
+    """Run a slow database check, aborting and retrying it if the write-ahead log gets too big.
 
     After a few attempts it is left to the next scan, so that it cannot hold up the other checks.
     """

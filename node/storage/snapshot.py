@@ -88,7 +88,10 @@ class FrozenLedger(msgspec.Struct, frozen=True):
     close: Callable[[], None]
 
     def snapshot_meta(self, stamp_ms: int) -> Meta:
-        """The meta row for a snapshot of this view, without a disk id or log."""
+        """Return the metadata to store in a snapshot file made from this view of the ledger.
+
+        It has no disk id and no log.
+        """
         meta = Meta(
             "",
             cluster_id=self.meta.cluster_id,
@@ -182,7 +185,9 @@ def _copy_rows_and_meta(view: ReadView, file: Path, check_open: Callable[[], Non
 
 
 def release(file: IO[bytes]) -> None:
-    """Shrink an unlinked, writable snapshot file in steps, and close it.
+    """Free a deleted snapshot file's disk space by truncating it in steps, then close it.
+
+    The file must be writable.
 
     Freeing it all at once would stall the log's syncs.
     """
@@ -315,7 +320,7 @@ def replace(connection: apsw.Connection, install: Install, file: Path, meta: Met
 
 
 def meta_after_install(install: Install, fetched: Meta, meta: Meta) -> Meta:
-    """Return the replica's meta row as it must be after installing a downloaded snapshot.
+    """Return the metadata that a replica must store when it installs a downloaded snapshot.
 
     `fetched` is the snapshot's meta row, and `meta` is the replica's current one.
     Raises `StoreDamaged` where the snapshot is not the one offered.

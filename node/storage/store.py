@@ -218,7 +218,7 @@ class Store(Storage):
         """
 
         def open_view_with_timestamp() -> tuple[snapshot.ReadView, int]:
-            """Open a point-in-time view of the ledger, and return it with its newest timestamp."""
+            """Return a point-in-time view of the ledger, and the time of its last change."""
             return snapshot.freeze(self._file, self._database.vfs), self._rounds.stamp_ms
 
         return self._read_at(0, open_view_with_timestamp, lambda frozen: frozen)
@@ -236,7 +236,10 @@ class Store(Storage):
         running, holds = job or AuditJob(), self._rounds.flush_holds
 
         def open_view_and_hold_flushes() -> snapshot.ReadView:
-            """Open a point-in-time ledger view, and pause ledger flushes until the audit has it."""
+            """Return a point-in-time view of the ledger, and pause ledger flushes for the audit.
+
+            They resume once the audit has the view.
+            """
             view = snapshot.freeze(self._file, self._database.vfs, readonly=False)
             holds.add(running)
             return view
@@ -281,7 +284,7 @@ class Store(Storage):
                 rounds.listener.failed(self._failure)
 
     def _await_request(self) -> None:
-        """Wait for the next request, unless pruning or a checkpoint is waiting for idle time."""
+        """Block the writer thread until a request arrives or background disk work is due."""
         retry_s = CHECKPOINT_RETRY_S if self._database.has_unprotected_rows else None
         with suppress(Empty):
             self._wake_ups.get(not self._rounds.prunable, retry_s)

@@ -89,7 +89,10 @@ class WriteAheadLog:
         return False
 
     def page_numbers(self, connection: apsw.Connection) -> set[int]:
-        """The pages that a checkpoint would overwrite. No other thread may write meanwhile."""
+        """Return the numbers of the database pages that have changes in the write-ahead log.
+
+        A checkpoint would overwrite them. No other thread may write meanwhile.
+        """
         frames = range(frame_counts(connection)[0])
         headers = (self._read_at_frame(frame, _FRAME_HEADER_BYTES) for frame in frames)
         return {int.from_bytes(header[_PAGE_NUMBER], "big") for header in headers}
@@ -131,7 +134,7 @@ class WriteAheadLog:
 
 
 def _checksum_block(before: bytes, header: bytes, page: bytes, after: bytes) -> bytes:
-    """Repack a write-ahead log frame so that SQLite's page checksum code can verify it.
+    """Return a write-ahead log frame laid out like a database page, to verify its checksum.
 
     The result is a block for `find_mismatches`.
 

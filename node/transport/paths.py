@@ -62,7 +62,7 @@ class Path(msgspec.Struct):
         self.slowest, self.slowest_at = max(took, self._decayed_latency_ms(now)), now
 
     def _decayed_latency_ms(self, now: float) -> float:
-        """The slowest recent round trip, decayed exponentially with its age."""
+        """Return the slowest recent round-trip time, halved for every `HALF_LIFE_MS` since then."""
         return self.slowest * math.exp2((self.slowest_at - now) / HALF_LIFE_MS)
 
 
@@ -105,7 +105,9 @@ class PathSelector:
             path.ping_sent_at = None
 
     def record_refusal(self, now: float) -> bool:
-        """Record a refused connection, and return whether it shows that the peer is down.
+        """Record a refused connection; return True if no other route to the peer is responding.
+
+        True means that the peer is down.
 
         It does not while another path may respond. Idle paths are pinged now, and the next refusal
         decides.

@@ -27,7 +27,10 @@ from kessai_client.wire import AttemptResult
 
 
 def describe_resolution(result: Result, reply: Reply | None) -> str:
-    """Describe how an overdue request was resolved, for `ResultRecord.resolved`."""
+    """Return a label saying whether a timed-out request was refused, replayed or newly settled.
+
+    It is stored in `ResultRecord.resolved`.
+    """
     if result is Result.REFUSED:
         return "same key: refused"
     replayed = reply is not None and reply.replayed
@@ -128,7 +131,7 @@ class RecordedCall:
         return self._hedged
 
     def on_attempt(self, attempt: AttemptResult) -> Send | WaitUntil | None:
-        """Process one attempt's result, and return the next action, or None when done."""
+        """Take one send's result; return the next send or wait, or None if the call is done."""
         self.attempt = attempt
         # The deadline cuts the last attempt short, which must not hide the cause.
         if attempt.code and (attempt.code != "DEADLINE_EXCEEDED" or not self.last_error):
@@ -163,7 +166,7 @@ class RecordedCall:
         self._step(GiveUp())
 
     def _step(self, event: Event) -> Send | WaitUntil | None:
-        """Feed an event to the retry logic, record any result, and return the next send or wait."""
+        """Decide whether to send, wait or finish (None) after an event, and record any result."""
         retry, overdue = self._retry, self._retry.overdue
         if retry.done:
             return None
@@ -199,7 +202,7 @@ class RecordedCall:
             self._last_sent_ms = sent_ms
 
     def _write_intent(self) -> None:
-        """Record the request before sending it, and stop retrying any call that it replaces."""
+        """Record that this request is about to be sent, and abandon any call that it replaces."""
         self._context.record(
             Intent(
                 ask=self.call_id,

@@ -198,7 +198,10 @@ class ClusterView:
         return (yield from probe(Directory(self._seeds), self._policy))
 
     def _update_routing(self, listed: NodeList | None, responder: str) -> None:
-        """Choose whether calls go to the listed nodes or only the seeds, and update the cache."""
+        """Set the addresses to call: the discovered nodes if reachable, else only the configured.
+
+        The node cache file is updated too.
+        """
         if listed is None:
             nodes = Directory(self._seeds, proxied=bool(self._proxy))
         elif self._direct:

@@ -164,7 +164,7 @@ class AsyncConnection(Connection[AsyncChannelPool]):
 
 
 def advance(operation: Operation[T]) -> Step | list[T]:
-    """Run a client operation's generator one step; return the step, or its result in a list.
+    """Return the next item that the generator yields, or `[result]` once it has returned.
 
     The list is needed because a future cannot carry `StopIteration`.
     """

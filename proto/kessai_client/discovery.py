@@ -78,7 +78,9 @@ class _Probe(RecordedCall):
     _rounds = 1
 
     def on_attempt(self, attempt: AttemptResult) -> Send | WaitUntil | None:
-        """Choose the probe's next retry step; give up after as many failures as addresses.
+        """Return the next retry of a reachability test, or None on a result or too many failures.
+
+        The limit is the number of addresses.
 
         A certificate name mismatch doubles that limit.
         """
@@ -121,7 +123,7 @@ def probe(nodes: Directory, policy: RetryPolicy) -> Operation[RecordedCall]:
 def can_call_directly(
     listed: NodeList, seeds: tuple[str, ...], channels: BasePool, policy: RetryPolicy
 ) -> Operation[bool]:
-    """Whether the nodes' advertised addresses reach the same cluster as the configured ones."""
+    """Whether the client can reach the listed nodes at their own addresses, without a proxy."""
     if listed.includes_any(seeds):
         return True
     found = NodeList.from_call((yield from probe(listed.nodes, policy)))

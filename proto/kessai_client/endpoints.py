@@ -159,12 +159,19 @@ class EndpointSelector:
             self.path_failures[endpoint] = self.path_failures.get(endpoint, 0) + 1
 
     def mark_unreachable(self, endpoint: str, until_ms: float) -> None:
-        """Record that a node must be reached via a relay, unless only one address has failed."""
+        """Stop calling a node directly until `until_ms`, unless it has had just one failure.
+
+        Requests then reach it through another node. One failure may concern only one of its
+        addresses.
+        """
         if self.path_failures.get(endpoint, 0) != 1:
             self.unreachable_until_ms[endpoint] = until_ms
 
     def mark_suspect(self, endpoint: str, until_ms: float) -> None:
-        """Avoid a failed node and its site until `until_ms`, unless only one address has failed."""
+        """Avoid a node and its site until `until_ms`, unless the node has had just one failure.
+
+        One failure may concern only one of its addresses.
+        """
         if self.path_failures.get(endpoint, 0) == 1:
             return
         self.suspect_until_ms[endpoint] = until_ms
@@ -197,12 +204,12 @@ class EndpointSelector:
             self.leader, self.relay_until_ms = hint, 0.0
 
     def record_response(self, endpoint: str) -> None:
-        """Record `endpoint` as the leader after it responded directly, and stop relaying."""
+        """Remember the node that just answered as the leader, and send to it directly."""
         self.preferred = self.last_responder = self.leader = endpoint
         self.relay_until_ms = 0.0
 
     def record_relayed_response(self, endpoint: str, now_ms: float, for_ms: float) -> None:
-        """Keep sending through a node that relayed a request to the leader, for a limited time.
+        """Note that `endpoint` forwarded a request to the leader, and keep using it for `for_ms`.
 
         That time is `for_ms` from its first relayed response.
         """
@@ -211,7 +218,10 @@ class EndpointSelector:
             self.relay_until_ms = now_ms + for_ms
 
     def is_reachable(self, hint: str, now_ms: float) -> bool:
-        """Whether to call the hinted leader directly instead of through a relay."""
+        """Whether the reported leader `hint` is plausible and not marked as unreachable.
+
+        If not, requests reach the leader through another node.
+        """
         return self.trusts_hint(hint, now_ms) and now_ms >= self.unreachable_until_ms.get(hint, 0.0)
 
     def should_relay(self, endpoint: str, now_ms: float) -> bool:
@@ -219,7 +229,7 @@ class EndpointSelector:
         return self.proxied or (endpoint != self.leader and now_ms < self.relay_until_ms)
 
     def trusts_hint(self, hint: str, now_ms: float) -> bool:
-        """Whether to follow a leader hint.
+        """Whether to believe a node's report that `hint` is the leader, given recent timeouts.
 
         A hint into a suspect site is probably stale, unless it names a new leader there.
         """
@@ -232,7 +242,10 @@ class EndpointSelector:
         ) == self._site(hint)
 
     def next_endpoint(self, endpoint: str, now_ms: float) -> str:
-        """Return the next endpoint in the ring, avoiding suspect nodes, then suspect sites."""
+        """Return the node to try after `endpoint`, preferring those with no recent timeout.
+
+        Among those, prefer a node whose site has had none either.
+        """
         ring = self.endpoints
         start = ring.index(endpoint) if endpoint in ring else -1
         order = [ring[(start + step) % len(ring)] for step in range(1, len(ring) + 1)]
@@ -245,7 +258,7 @@ class EndpointSelector:
         )
 
     def _only_site_is_suspect(self, endpoint: str, now_ms: float) -> bool:
-        """Whether another node of this endpoint's site timed out recently, but it did not."""
+        """Whether this node has no recent timeout, but another node in its data centre has."""
         return not self.is_suspect(endpoint, now_ms) and self.is_site_suspect(endpoint, now_ms)
 
     def _addresses(self, endpoint: str) -> tuple[str, ...]:

@@ -147,7 +147,7 @@ class HedgedAttempt:
             self.due_ms = min(self.due_ms, now_ms + (0.0 if at_once else self._interval_ms(now_ms)))
 
     def _learn_leader(self, endpoint: str, now_ms: float) -> None:
-        """Adopt a leader hint, unless that node is stalled, suspect or hidden behind a proxy."""
+        """Remember `endpoint` as the leader, unless it is unresponsive or hidden behind a proxy."""
         selector = self._selector
         if selector.proxied and endpoint not in selector.endpoints:
             return
@@ -183,5 +183,8 @@ class HedgedAttempt:
         )
 
     def _interval_ms(self, now_ms: float) -> float:
-        """The pause between hedges. It grows, so that it adds about a tenth to any wait."""
+        """Return the delay before sending another copy of a slow request to another node.
+
+        It grows with the wait, so that it adds about a tenth to it.
+        """
         return max(self._policy.hedge_after_ms / 4, (now_ms - self._began_ms) / 10)

@@ -55,7 +55,10 @@ class _Checkpoint(msgspec.Struct, tag="checkpoint", tag_field="kind"):
             self.last_stan = stan
 
     def succeeds(self, earlier: _Checkpoint) -> bool:
-        """Whether this checkpoint comes from a later rotation of the same journal as `earlier`."""
+        """Whether this journal header is a later version of `earlier`, written by file rotation.
+
+        It must count more archives, and cover all sequence numbers that `earlier` has used.
+        """
         return self.archives > earlier.archives and all(
             any(start <= first and last <= end for start, end in self.used.get(date, ()))
             for date, ranges in earlier.used.items()
@@ -86,7 +89,9 @@ class TerminalJournal:
         self._reset()
 
     def begin(self, request: Request) -> Intent:
-        """Journal a request that needs no new sequence number (STAN), before it is sent.
+        """Write to the journal that a request is about to be sent, and return that record.
+
+        The request must need no new sequence number (STAN).
 
         That is a retry, a read, or a request that has a STAN.
         """
@@ -122,7 +127,7 @@ class TerminalJournal:
                 self._append(file, line)
 
     def record_if_only_call(self, record: ResultRecord) -> bool:
-        """Journal a call's result and return True, unless another call has used the same key."""
+        """Write a result only if no other call used its idempotency key; return whether written."""
         with self._lock_and_catch_up() as file:
             if [each.ask for each in self._by_key.get(record.key, ())] != [record.ask]:
                 return False
@@ -138,7 +143,10 @@ class TerminalJournal:
             return [(each.request, self._result(each)) for each in reversed(self._intents.values())]
 
     def pending(self) -> list[Request]:
-        """The requests of unknown outcome, oldest first. A reversal replaces its payment."""
+        """Return the requests whose outcome is unknown, oldest first.
+
+        A payment with a reversal that has not failed is left out.
+        """
         with self._lock_and_catch_up():
             return [
                 intents[-1].request
@@ -161,7 +169,7 @@ class TerminalJournal:
         return self._search(key).refusal
 
     def may_become_valid(self, intent: Intent) -> bool:
-        """Whether a refused request could still succeed, since one that it depends on may settle.
+        """Whether a refused request might yet succeed, like a refund whose capture is pending.
 
         This concerns a delayed attempt of the refused request.
 
@@ -231,7 +239,7 @@ class TerminalJournal:
         return self._is_unknown(key) and Result.OK not in self._reversal_results(key)
 
     def _reversal_results(self, key: str) -> set[Result]:
-        """The latest results of the reversals of `key` that have not failed."""
+        """Return the latest outcome of each attempt to reverse payment `key`, omitting failures."""
         return set(dict(self._calls(self._by_original, key)).values()).difference(_FAILED)
 
     def _with_next_stan(self, request: Request) -> Request:
@@ -375,7 +383,9 @@ class TerminalJournal:
         _sync_directory(self.path.parent)
 
     def _keys_to_carry(self) -> set[str]:
-        """Return the keys that a rotation keeps: recent, unresolved and lately timed-out ones.
+        """Return the idempotency keys whose records are copied to the new file on rotation.
+
+        They are the recent, unresolved and lately timed-out ones.
 
         The keys of their reversals are included.
         """
@@ -420,7 +430,7 @@ class TerminalJournal:
 
 
 def _enables(other: Request, request: Request) -> bool:
-    """Whether settling one request could make another valid, as a capture does for a refund.
+    """Whether `request` may depend on `other` settling first, as a refund does on a capture.
 
     `other` is the request that settles.
 

@@ -195,16 +195,19 @@ class RetryState:
 
     @property
     def deadline_ms(self) -> float:
-        """The time by which the current attempt must end; infinite once the call is overdue."""
+        """Return the call's deadline, or infinity once it has been missed and retries continue."""
         return math.inf if self.overdue else self._began_ms + self._policy.deadline_ms
 
     def adopt(self, hedge: Send, sent_ms: float) -> None:
-        """Make a hedged request the current attempt, because its result decided the call."""
+        """Make the duplicate request that got the answer the current one, and prefer its node."""
         self._endpoint = self._selector.preferred = hedge.endpoint
         self._address, self._relay, self._sent_ms = hedge.address, hedge.relay, sent_ms
 
     def _record_response(self, now_ms: float) -> None:
-        """Record the responding node's latency and reachability, and whether to keep relaying."""
+        """Record a response's latency, and make the node that answered the next one to call.
+
+        After a slow relayed response, prefer the leader itself.
+        """
         took_ms = now_ms - self._sent_ms
         self._selector.record_latency(took_ms)
         self._selector.mark_reachable(self._endpoint, self._address)

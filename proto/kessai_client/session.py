@@ -88,7 +88,7 @@ class Session:
         )
 
     def _finish_reversal(self, key: str) -> Operation[bool]:
-        """Return whether `key` is reversed, after completing a reversal that is pending."""
+        """Resend any unfinished reversal of payment `key`; return whether it is now reversed."""
         if not self._journal.is_reversed(key):
             return False
         if any(each.type == Type.REVERSAL and each.original_key == key for each in self.pending()):
@@ -124,7 +124,10 @@ class Session:
     def _record(
         self, intent: Intent, record: ResultRecord, attempt: AttemptResult, in_doubt: bool
     ) -> Result:
-        """Journal and return the result. A refusal is UNKNOWN if the request may still settle."""
+        """Write a call's outcome to the journal and return it; an uncertain refusal is UNKNOWN.
+
+        A refusal is uncertain if the request may still settle.
+        """
         try:
             if record.result is Result.REFUSED:
                 if not in_doubt and self._journal.record_if_only_call(record):
@@ -143,7 +146,7 @@ class Session:
 
 
 def _predates_call(record: ResultRecord) -> bool:
-    """Whether a replayed receipt was settled before this call, so that its key was reused."""
+    """Whether the reply is the receipt of an older payment that used the same idempotency key."""
     if record.reply is None or not record.reply.replayed:
         return False
     sent_at_ms = time.time() * 1000.0 - (monotonic_ms() - record.sent_ms)

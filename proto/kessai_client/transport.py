@@ -83,7 +83,9 @@ class BasePool:
         return self._channels.pop(address, None)
 
     def _switch_tls_name(self, address: str, used_server_name: bool) -> None:
-        """Toggle the certificate name expected of a node: its host, or the shared server name.
+        """Switch the name expected in a node's certificate between its host and the shared name.
+
+        The channel is dropped, so that it reconnects.
 
         Do nothing if a concurrent call has switched already.
         """
@@ -93,7 +95,7 @@ class BasePool:
                 self._discard(address)
 
     def _start(self, request: Request, send: Send, until_ms: float, *, future: bool = False) -> Any:
-        """Invoke the RPC for one attempt; return its response, awaitable or future."""
+        """Send one gRPC request to a node, and return its response, an awaitable or a future."""
         stubs = self._stubs.get(send.address) or self._connect(send.address)
         stub = stubs[request.call]
         return (stub.future if future else stub.with_call if self._metadata else stub)(
@@ -167,7 +169,7 @@ class ChannelPool(BasePool):
         return result
 
     def _drive_reconnect(self, address: str, result: AttemptResult) -> None:
-        """After a failure to connect, keep one ListNodes call waiting until the channel is ready.
+        """Make gRPC reconnect to an unreachable node, by leaving a ListNodes request waiting.
 
         Attempts on a failed channel end at once. With an older grpcio nothing would then complete
         its handshakes, and a restarted node would stay unreachable.
@@ -226,7 +228,10 @@ class ChannelPool(BasePool):
                 rpc.cancel()
 
     def _await_future(self, rpc: Any) -> Any:
-        """Wait for an RPC's response; with timing enabled, return the RPC object too."""
+        """Block until a gRPC future completes, and return its response.
+
+        With timing enabled, return the response and the RPC object as a pair.
+        """
         return (rpc.result(), rpc) if self._metadata else rpc.result()
 
     def _receive(self, address: str, wait: Callable[[], Any]) -> AttemptResult:
@@ -375,7 +380,10 @@ async def run_call_async(call: RecordedCall, channels: AsyncChannelPool, within_
 
 
 def _begin_attempt(call: RecordedCall, send: Send) -> HedgedAttempt:
-    """Start a hedged attempt that draws on this process's hedge budget for the cluster."""
+    """Return the object that tracks one send and the duplicates sent if its reply is slow.
+
+    The duplicates draw on this process's hedge budget for the cluster.
+    """
     return call.hedge(send, _process_budget(frozenset(call.endpoints)))
 
 

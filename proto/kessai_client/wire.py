@@ -120,7 +120,7 @@ class AttemptResult:
 
     @property
     def depends_on_state(self) -> bool:
-        """Whether this refusal depends on the current state of the original transaction."""
+        """Whether the request was refused for its payment's absence, state or amount."""
         return self.code == "NOT_FOUND" or self.reason in _STATE_DEPENDENT
 
     @property

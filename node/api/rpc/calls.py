@@ -274,7 +274,7 @@ class StreamingCall(UnaryCall):
         self._queue_for_sending(status)
 
     def _queue_for_sending(self, item: bytes | Status) -> None:
-        """Queue a response or the final status, and schedule the stream's writer if it is idle."""
+        """Add a response or the final status to the send queue, and start sending if idle."""
         self._outbox.append(item)
         if not self._writing:
             self._writing = True
@@ -296,7 +296,10 @@ class StreamingCall(UnaryCall):
 
 
 async def run_stream_handler(responses: Any, context: Any) -> None:
-    """Run a streaming handler that either yields its responses or writes them itself."""
+    """Run a streaming RPC handler to its end, sending the client each response that it yields.
+
+    A handler that writes its own responses is only awaited.
+    """
     if isasyncgen(responses):
         async for response in responses:
             await context.write(response)

@@ -50,7 +50,7 @@ class ConnectionThrottle:
         return len(self._held)
 
     def record_rejection(self, call: Any) -> None:
-        """Count a rejected RPC, and keep it open to slow its connection if that floods the node."""
+        """Count a rejected RPC; if its client causes many rejections, hold it open as a brake."""
         peer = call.peer()
         if (
             peer in self._flooding
@@ -66,7 +66,7 @@ class ConnectionThrottle:
             self._recent.clear()
 
     def record_served(self, calls: int) -> None:
-        """Count served RPCs, and release one throttled call per `SERVED_PER_RELEASE` of them."""
+        """Count served RPCs, and let go of one held-open rejected RPC per `SERVED_PER_RELEASE`."""
         due, self._served = divmod(self._served + calls, SERVED_PER_RELEASE)
         self.release(due)
 
