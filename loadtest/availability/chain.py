@@ -137,7 +137,11 @@ def _group_by_longest_fault(states: list[State], values: Values) -> list[int]:
     longest = max(kinds, key=lambda kind: values[f"{kind}.duration_s"], default="")
 
     def group_key(state: State) -> Hashable:
-        """Return a state's group: its longest-lasting faults, active site and awaited servers."""
+        """Return a key that is equal for states with the same long-lasting faults and site.
+
+        During an outage, the key also holds the sites of the in-sync servers. It is empty for a
+        state without such faults.
+        """
         faults = tuple(each for each in state.faults if each.kind == longest)
         awaited = () if state.serving else tuple(s.site for s in state.servers if s.in_sync)
         return faults and (faults, state.active, awaited)
@@ -155,7 +159,7 @@ def _yearly_rate(driver: str, values: Values) -> float:
 
 
 def _failure_odds(failure: Failure, values: Values) -> float:
-    """Return a failure's odds of being in effect: its rate times its repair time."""
+    """Return failures per year times repair time in years: roughly the share of time down."""
     repair = "node" if failure.kind == "rack" else failure.kind
     per_year = failure.weight * _yearly_rate(f"{failure.kind}.per_year", values)
     return per_year * values[f"{repair}.duration_s"] / YEAR_S

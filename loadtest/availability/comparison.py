@@ -14,7 +14,7 @@ from loadtest.availability.measurements import MeasuredTopology
 def majority_alternative(
     name: str, layout: Topology, stored: Sequence[MeasuredTopology]
 ) -> MeasuredTopology:
-    """Return a majority-quorum topology to compare with, reusing measured failover times.
+    """Return the majority-quorum `layout` with the failover times measured on Kessai's design.
 
     The times are those of the reviewed design.
     Patroni's times are not lent to it, because they are those of a lease and not of an election.
@@ -27,7 +27,10 @@ def majority_alternative(
 
 
 def assumptions_for(subject: MeasuredTopology, assumptions: Assumptions) -> Assumptions:
-    """Return a topology's assumptions: the shared ones, then its design's and own overrides."""
+    """Return the assumed failure rates and durations with this topology's overrides applied.
+
+    Its own overrides take precedence over those of the design that it derives from.
+    """
     return assumptions.for_topologies(*_topology_aliases(subject))
 
 
@@ -43,5 +46,8 @@ def unused_overrides(
 
 
 def _topology_aliases(subject: MeasuredTopology) -> tuple[str, ...]:
-    """Return the names that select a topology's overrides: as given, and its file's stem."""
+    """Return the names under which an assumptions file can override values for a topology.
+
+    They are its design's name, its file name without `.toml`, and its name as given.
+    """
     return subject.design, PurePath(subject.name).name.removesuffix(".toml"), subject.name

@@ -60,12 +60,12 @@ class Estimate(msgspec.Struct, frozen=True):
 
     @property
     def usable(self) -> bool:
-        """Whether the estimate is reliable: unmodelled time does not exceed its downtime."""
+        """Whether the time in states left out of the model is at most the estimated downtime."""
         return self.omitted_s <= self.downtime_s
 
     @property
     def silent_unknown(self) -> list[str]:
-        """List the failover kinds whose duration is unknown if a server hangs, not crashes.
+        """List the kinds of failover that lack a duration for when a server hangs.
 
         The duration is neither measured nor assumed.
         The model counts their silent failures as crashes.
@@ -167,7 +167,7 @@ class Model:
         return float(shares[reduced].sum()) * YEAR_S
 
     def single_copy_s(self, shares: Vector) -> float:
-        """Seconds per year in which payments are approved on a single disk."""
+        """Return the seconds per year spent serving payments with only one in-sync server."""
         alone = [
             not _is_down(state) and sum(each.in_sync for each in state.servers) == 1
             for state in self.chain.states
@@ -175,7 +175,7 @@ class Model:
         return float(shares[alone].sum()) * YEAR_S
 
     def lost_payments(self, counts: Vector, values: Values) -> float:
-        """Approved payments per year that forced failovers and restores discard."""
+        """Return the expected number of approved payments lost per year by failover or restore."""
         losses, lags_s = self._losses_per_transition(counts, values)
         return float(losses @ lags_s) * values["traffic.payments_per_s"]
 
@@ -185,7 +185,7 @@ class Model:
         return float(losses[lags_s > 0].sum())
 
     def _losses_per_transition(self, counts: Vector, values: Values) -> tuple[Vector, Vector]:
-        """Return each transition's data losses per year, and the seconds of payments in each."""
+        """Return two arrays by state transition: data losses per year, and seconds lost in each."""
         lags_s = [
             each.lag_s + (values[f"{each.stale}.duration_s"] if each.stale else 0)
             for each in self.chain.transitions
@@ -208,7 +208,10 @@ def _is_down(state: State) -> bool:
 
 
 def _outages_by_cause(chain: Chain) -> dict[tuple[str, ...], list[int]]:
-    """Group the down states by the smallest set of faults that starts their outage."""
+    """Map each combination of fault kinds to the indexes of the outage states that it causes.
+
+    A state's cause is the smallest set of faults that starts its outage.
+    """
     causes: dict[int, tuple[Fault, ...]] = {}
     fatal: set[tuple[Fault, ...]] = set()
     groups = defaultdict(list)

@@ -40,12 +40,12 @@ def parse_layout(name: str) -> Topology | None:
 
 
 def name_of(topology: Topology) -> str:
-    """Return a majority layout's name, such as `majority-2+2+1`, which selects its overrides."""
+    """Return a name made of the number of servers in each site, such as `majority-2+2+1`."""
     return "majority-" + "+".join(str(len(site.nodes)) for site in topology.sites)
 
 
 def layout(counts: Sequence[int] = DEFAULT_COUNTS) -> Topology:
-    """Build a three-location topology with these numbers of servers and no etcd."""
+    """Build a majority-quorum topology of three sites sized by `counts`, without etcd."""
     sites = tuple(
         Site(place, tuple(Node(f"{place}{number + 1}", "", "", "") for number in range(count)))
         for place, count in zip(_LOCATIONS, counts, strict=True)
@@ -71,8 +71,9 @@ class MajorityRules(Rules):
     forces_failover = False
 
     def adjust_failover_times(self, inputs: dict[str, Input]) -> None:
-        """Rewrite the failover times in `inputs` for a majority layout, and mark them as assumed.
+        """Set site failover times to an election's, and follower and standby ones to 0.
 
+        `inputs` is changed in place, and its failover times are marked as assumed, not measured.
         Only an election or a path change pauses payments.
         """
         inputs["failover.site_s"] = inputs["failover.leader_s"]
@@ -103,5 +104,5 @@ class MajorityRules(Rules):
         return with_roles(state, leader, reached, serving=True)
 
     def _standby_outage(self, state: State, network: Connectivity) -> str:
-        """Return "": a majority layout has no standby that can fall behind."""
+        """Always return "" (no outage), because a majority-quorum cluster has no standby site."""
         return ""  # there is no standby to promote

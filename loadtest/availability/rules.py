@@ -52,7 +52,7 @@ class Rules(ABC):
         return self._normalise(state, network)
 
     def switch(self, state: State, *, force: bool = False) -> State | None:
-        """Return the state after a manual site failover; None if the standby cannot serve."""
+        """Return the model state after a manual failover to the standby site; None if it fails."""
         network = Connectivity(self.topology, state)
         switched = self._switch(state, network, force) if self.standby(state) else None
         return self._normalise(switched, network) if switched and switched.serving else None
@@ -62,7 +62,7 @@ class Rules(ABC):
         return {}
 
     def adjust_failover_times(self, inputs: dict[str, Input]) -> None:
-        """Raise each unmeasured failover time to at least the timeout that triggers it."""
+        """Increase each assumed failover time in `inputs` to at least its detection timeout."""
         for kind, timeout_s in self.timeouts_s().items():
             given = inputs[f"failover.{kind}_s"]
             if not given.measured and given.value < timeout_s:
@@ -70,11 +70,17 @@ class Rules(ABC):
 
     @abstractmethod
     def _recover(self, state: State, network: Connectivity) -> State:
-        """Return the state after automatic elections and failover, without reordering servers."""
+        """Return the model state after any automatic leader election or site failover.
+
+        The servers keep their order.
+        """
 
     @abstractmethod
     def _switch(self, state: State, network: Connectivity, force: bool) -> State | None:
-        """Move the leader to the standby site, with `force` even if that loses payments."""
+        """Return the model state with the leader in the standby site; None if that is refused.
+
+        With `force`, the move is allowed even if it loses payments.
+        """
 
     def _normalise(self, state: State, network: Connectivity) -> State:
         """Return a model state in canonical form, so that equivalent states compare equal."""
@@ -82,7 +88,7 @@ class Rules(ABC):
         return state._replace(servers=tuple(sorted(state.servers)), stale=stale)
 
     def _standby_outage(self, state: State, network: Connectivity) -> str:
-        """Return the kind of fault that stops replication to the standby site, or ""."""
+        """Return the kind of fault that cuts the standby site off from the active one, or ""."""
         standby = self.standby(state)
         reached = (state.servers[index].site for index in network.visible(state.active))
         if not standby or standby in reached:
@@ -101,7 +107,10 @@ def leader_index(state: State) -> int | None:
 
 
 def with_roles(state: State, leader: int, in_sync: Container[int], serving: bool) -> State:
-    """Return a model state with this leader and these in-sync servers, given by index."""
+    """Return a copy of `state` with a new leader, in-sync servers and `serving` flag.
+
+    Servers are given by index. The leader's site becomes the active one.
+    """
     servers = tuple(
         Server(each.site, each.hosts_etcd, each.down, index in in_sync, index == leader)
         for index, each in enumerate(state.servers)
@@ -135,7 +144,10 @@ class QuorumLogRules(Rules):
         return votes >= quorums.majority(len(topology.sites) + 1)
 
     def _switch(self, state: State, network: Connectivity, force: bool) -> State | None:
-        """Activate the standby site, with data loss if `force`; None if that is refused."""
+        """Return the model state with the standby site made active; None if that is refused.
+
+        With `force`, the move is allowed even if it loses payments.
+        """
         current, to = self._configuration(state), self.standby(state)
         with suppress(quorums.SwitchRefused):
             if not force:
@@ -147,7 +159,7 @@ class QuorumLogRules(Rules):
         return None
 
     def _configuration(self, state: State) -> Configuration:
-        """Convert a model state to the protocol's `Configuration` of in-sync sets."""
+        """Build a `Configuration` with the state's active site and each site's in-sync replicas."""
         in_sync = {
             site.name: frozenset(
                 replica
@@ -180,7 +192,11 @@ class QuorumLogRules(Rules):
     def _next_set_change(
         self, current: Configuration, live: Mapping[ReplicaId, str]
     ) -> Configuration | None:
-        """Return the configuration after the next replica eviction or admission, if any."""
+        """Return the membership after dropping dead replicas or adding a live one; else None.
+
+        Replicas that replicate in batches are dropped too. `live` must hold a write quorum of the
+        result.
+        """
         members = current.members
         batched = {
             replica
@@ -242,7 +258,7 @@ class PatroniRules(Rules):
         return self._sort_by_priority(state, running)
 
     def _lead(self, state: State, network: Connectivity, primary: int) -> State:
-        """Make a server the primary, with as many synchronous standbys as Patroni would name."""
+        """Return the model state with `primary` as leader and its synchronous standbys chosen."""
         streaming = (i for i in network.visible(state.servers[primary].site) if i != primary)
         standbys = self._sort_by_priority(state, streaming)[: synchronous_count(self.topology)]
         in_sync = {primary, *standbys}

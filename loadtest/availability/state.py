@@ -41,7 +41,7 @@ class State(NamedTuple):
     stale: str = ""
 
     def all_faults(self) -> tuple[Fault, ...]:
-        """Return the component faults plus one fault for each server that is down, sorted."""
+        """Return a sorted tuple of all current faults, including one per server that is down."""
         down = (Fault(each.down, each.site) for each in self.servers if each.down)
         return tuple(sorted((*self.faults, *down)))
 
@@ -55,7 +55,7 @@ class State(NamedTuple):
         return self._replace(faults=self.faults[:index] + self.faults[index + 1 :])
 
     def with_down(self, chosen: Iterable[Server], down: str) -> State:
-        """Return this state with the chosen servers down, or up again if `down` is empty."""
+        """Return a copy with the `chosen` servers marked as failed by `down`, or as up if ""."""
         servers = list(self.servers)
         for each in chosen:
             servers[servers.index(each)] = each._replace(down=down, leader=False)
@@ -116,6 +116,9 @@ class Connectivity:
         )
 
     def can_vote(self, place: str, standby: str) -> bool:
-        """Whether the coordinator at `place`, on its etcd member's host, can vote for failover."""
+        """Whether the failover coordinator at `place` is up and reaches etcd and the standby.
+
+        A coordinator is assumed to share the host of its etcd member.
+        """
         running = self._etcd_up.get(place, 1) > 0
         return running and self.connected(place, standby) and self.has_etcd(place)

@@ -61,7 +61,7 @@ def failures(topology: Topology, state: State) -> Iterator[Failure]:
 
 
 def _working_components(topology: Topology, state: State) -> Counter[Fault]:
-    """Count the components other than servers that can still fail, by kind and place."""
+    """Count the non-server parts that can fail (etcd, switches, sites), by kind and location."""
     found = Counter(Fault("etcd", place) for place in etcd_places(topology))
     found.subtract(Fault("etcd", each.site) for each in state.servers if each.hosts_etcd)
     found[Fault("software")] = found[Fault("planned_stop")] = 1
@@ -74,7 +74,7 @@ def _working_components(topology: Topology, state: State) -> Counter[Fault]:
 
 
 def fail(rules: Rules, state: State, failure: Failure) -> Transition:
-    """Return the Markov transition for a component failure and the cluster's reaction to it."""
+    """Return the model's transition for one failure: next state, rate, pause and data loss."""
     target = rules.react(failure.after)
     pause = _failover_kind(state, failure, target) if target.serving else ""
     transition = Transition(target, f"{failure.kind}.per_year", failure.weight, pause)
@@ -95,9 +95,11 @@ def fail(rules: Rules, state: State, failure: Failure) -> Transition:
 
 
 def _disks_holding_last_copies(state: State) -> int | None:
-    """How many failed servers may hold the only copies of the latest payments.
+    """Count the surviving sites' in-sync servers (one disk each) if all have failed; else None.
 
-    None if a copy is certain to exist, on a server that has not failed and was not destroyed.
+    Their disks then have the only copies of the latest payments. Sites destroyed by a disaster are
+    not counted. None if a copy is certain to exist, on a server that has not failed and was not
+    destroyed.
     """
     holders = [
         each
@@ -121,7 +123,7 @@ def _failover_kind(before: State, failure: Failure, after: State) -> str:
 
 
 def recoveries(rules: Rules, state: State) -> Iterator[Transition]:
-    """Yield a transition for each pending repair, and for a manual failover during an outage."""
+    """Yield the model's transitions that repair one fault or end an outage by manual failover."""
     for server, count in Counter(each for each in state.servers if each.down).items():
         yield _repair(rules, state.with_down([server], ""), server.down, count)
     for fault, count in Counter(state.faults).items():
@@ -131,7 +133,7 @@ def recoveries(rules: Rules, state: State) -> Iterator[Transition]:
 
 
 def _repair(rules: Rules, repaired: State, kind: str, count: int) -> Transition:
-    """Return a repair's transition, with a failback once the primary site is in sync."""
+    """Return the model's transition for one repair, moving back to the primary site if it can."""
     target, primary = rules.react(repaired), rules.topology.active_site
     due = target.active != primary and all(each.place != primary for each in target.all_faults())
     if due and target.serving and (back := rules.switch(target)):
@@ -140,7 +142,7 @@ def _repair(rules: Rules, repaired: State, kind: str, count: int) -> Transition:
 
 
 def _manual_failover(rules: Rules, state: State) -> Transition | None:
-    """Return the transition for an operator's site failover; None if there can be none.
+    """Return the model's transition for a manual failover to the standby site, or None.
 
     Operators accept the loss of one replication batch, and more only after a disaster.
     """

@@ -84,7 +84,7 @@ class _Replica:
         self._random = random.Random(0)
 
     def settle(self, count: int) -> None:
-        """Writes and applies `count` payments, and waits until their rows are on disk."""
+        """Write `count` generated payments to the store, and wait until their rows are on disk."""
         numbers = range(self._records, self._records + count)
         for start in range(0, count, _BATCH):
             commands = tuple(map(self._command, numbers[start : start + _BATCH]))

@@ -108,7 +108,10 @@ class BackupBenchmark:
         return rates
 
     def _measure_rate(self, mode: str, seconds: float) -> float:
-        """Measure requests/s, repeating the measurement if a leader change fails it."""
+        """Run load for `seconds` and return requests/s, retrying a few times on `BenchError`.
+
+        A leader change is the usual cause of such an error.
+        """
         while True:
             server = self._ready()
             try:
@@ -187,6 +190,6 @@ class BackupBenchmark:
 
 
 def _newest_timeline(target: Path) -> list[TimelineSummary]:
-    """Return the summary of the target's latest backup timeline, as a list of at most one."""
+    """Return a list with the summary of the newest backup timeline in a directory, or []."""
     repository = Repository(DirectoryTarget(target))
     return [summarise(repository, each) for each in repository.timelines()[-1:]]

@@ -31,9 +31,9 @@ _READY_TIMEOUT_S: Final = 60.0
 
 
 def enter_namespace(topologies: Sequence[Topology], log: Callable[[str], None]) -> None:
-    """Continues in a private network namespace, where clusters can have a delay between sites.
+    """Re-execute this command in a private network namespace, and bring its loopback up.
 
-    This re-executes the command, so call it first. Raises `ClusterError`.
+    There, clusters can have a delay between sites. Call it first. Raises `ClusterError`.
     """
     enter(Kind.NETNS, (), log, topologies)
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)  # for the echo
@@ -200,7 +200,7 @@ def _database_parts(cluster: PatroniCluster, primary: str) -> Mapping[str, Seque
 
 
 def parts(cluster: ProcessCluster, leader: str) -> Mapping[str, Sequence[int]]:
-    """Group the cluster's pids for CPU accounting: leader, nodes by site and other processes."""
+    """Return the pids of the running processes, keyed by CPU report group, such as "leader"."""
     found: dict[str, list[int]] = {}
     for name in cluster.running():
         pid = cluster.pid(name)
@@ -237,7 +237,7 @@ def _starting_coordinators(cluster: ProcessCluster) -> str:
 
 
 def named(topologies: Sequence[Topology]) -> dict[str, Topology]:
-    """Return the topologies keyed by a unique display label, such as "3 replicas"."""
+    """Map a unique label, such as "3 replicas", to each topology; `BenchError` on a clash."""
     found: dict[str, Topology] = {}
     for topology in topologies:
         name = f"{len(topology.nodes)} {'nodes on PostgreSQL' if topology.postgres else 'replicas'}"

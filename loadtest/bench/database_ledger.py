@@ -82,7 +82,7 @@ def _without_indexes(connection: Connection) -> Iterator[None]:
 
 
 def _checkpoint(dsn: str) -> None:
-    """Wait until a server has the preloaded ledger, then force a checkpoint."""
+    """Wait until the ledger's tables reach a PostgreSQL server, then run CHECKPOINT on it."""
     deadline = time.monotonic() + _REPLAY_TIMEOUT_S
     with connect(dsn, primary=False) as connection:
         while connection.execute(HAS_META).fetchone() != (True,):

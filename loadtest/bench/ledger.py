@@ -87,7 +87,10 @@ def fill(disks: Sequence[Path], payments: int) -> None:
 
 
 def _create_ledger_database(file: Path, payments: int) -> tuple[Entry, dict[str, Tally]]:
-    """Create a ledger database of `payments` sales; return its last log entry and table tallies."""
+    """Fill a new SQLite ledger with generated sales; return the last log entry and row counts.
+
+    The counts are one `Tally` per table, with the sum of its rows' checksums.
+    """
     file.unlink()
     schema.create(file, disk_id="")
     rows = _Rows(file)
@@ -116,7 +119,7 @@ class _Rows(MemoryStorage):
         self.tallies: dict[str, Tally] = {}
 
     def get(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
-        """Read ledger rows from memory, treating every payment record as absent."""
+        """Return the in-memory rows for `keys`; always empty for the table of payment records."""
         return {} if table is Table.RECORD else super().get(table, keys)
 
     def put(self, table: Table, rows: Sequence[tuple[str, bytes]]) -> None:

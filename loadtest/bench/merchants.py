@@ -113,7 +113,7 @@ class ImportBenchmark:
         return uvloop.run(self._load(lambda: perf_counter() >= end))
 
     def _measure_import(self, parts: Sequence[bytes]) -> Phase:
-        """Measure payment throughput while a registry upload runs."""
+        """Upload a merchant registry under payment load, and return the load's measurements."""
         stopped = threading.Event()
 
         def abort_if_load_stopped(sent: int) -> None:

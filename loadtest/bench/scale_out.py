@@ -16,7 +16,7 @@ def scaled_targets(target: Target, topology: Topology, node_cpu: float) -> list[
     running: list[Ready] = []
 
     def server_with_nodes(count: int) -> Server:
-        """Return the server that spreads load over `count` CPU-limited nodes."""
+        """Return connection details that send load to the leader and `count` - 1 other nodes."""
         server = running[0]()
         assert server.cluster is not None
         addresses = server.cluster.topology.terminal_endpoints.values()
@@ -25,7 +25,7 @@ def scaled_targets(target: Target, topology: Topology, node_cpu: float) -> list[
 
     @contextmanager
     def start(count: int) -> Iterator[Ready]:
-        """Start the shared cluster, or reuse it if another target has started it."""
+        """Start or reuse the shared cluster; yield a function giving `count` nodes' addresses."""
         if running:
             yield partial(server_with_nodes, count)
             return

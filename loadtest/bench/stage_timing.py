@@ -33,10 +33,13 @@ class TimingChannel:
 def timing_targets(
     name: str, topology: Topology, target_of: Callable[[str, Topology], Target]
 ) -> Iterator[Target]:
-    """Yield three benchmark targets: stage timing off, on, and requested by every unary call."""
+    """Yield three clusters to benchmark, to measure the overhead of per-stage latency timing.
+
+    Timing is off in the first, on in the second, and requested by every unary call in the third.
+    """
 
     def build_target(label: str, *, enabled: bool) -> Target:
-        """Return a cluster target with stage timing enabled or disabled."""
+        """Return a cluster to benchmark, with per-stage latency timing switched on or off."""
         limits = replace(topology.limits, stage_timing=enabled)
         changed = replace(topology, cluster=f"{topology.cluster}-{label}", limits=limits)
         return target_of(f"{name}, timing {label}", changed)

@@ -60,7 +60,10 @@ def check(evidence: Evidence) -> CheckResult:
 
 
 def _totals_delta(record: Record, by_key: dict[str, Record]) -> _Line | None:
-    """Return what an approved record adds to its totals; None if no value moved."""
+    """Return (count, captured, voided, refunded) that a record adds to its terminal's totals.
+
+    Returns None if the record was not approved or adds nothing.
+    """
     amount = record.amount_minor
     if record.outcome != APPROVED:
         return None
@@ -80,7 +83,7 @@ def _totals_delta(record: Record, by_key: dict[str, Record]) -> _Line | None:
 
 
 def _booking_terminal(record: Record) -> str:
-    """Return the ID of the terminal whose totals include a ledger record.
+    """Return the ID of the terminal whose sales totals should count this transaction.
 
     For an advice, that is the terminal of its original transaction.
     """
@@ -89,7 +92,10 @@ def _booking_terminal(record: Record) -> str:
 
 
 def _check_totals(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
-    """Check that the closed and open totals count each transaction exactly once."""
+    """Yield a message for each terminal's stored total that differs from its records' sum.
+
+    Closed and open totals together must count each transaction exactly once.
+    """
     sums: dict[tuple[str, int, int], _Line] = defaultdict(lambda: (0, 0, 0, 0))
     for record in ledger.records:
         moved = _totals_delta(record, by_key)
@@ -196,7 +202,11 @@ def _check_points_per_receipt(ledger: Ledger) -> Iterator[str]:
 
 
 def _check_dcc_amounts(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
-    """Check that follow-ups to a currency-converted (DCC) payment stay within its offer."""
+    """Yield a message for each foreign-currency refund or the like that breaks the agreed terms.
+
+    A follow-up must use the original payment's currency and rate, and those of one type must not
+    add up to more than its amount.
+    """
     sums: dict[tuple[str, int], int] = defaultdict(int)
     for record in ledger.records:
         original = by_key.get(record.original_key)
@@ -259,7 +269,7 @@ def _balance_change(record: Record, by_key: dict[str, Record]) -> int:
 
 
 def _check_coupons(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
-    """Check that no coupon is redeemed while in use, and that its row names the redemption."""
+    """Yield a message for each coupon redeemed twice, or stored with the wrong redemption key."""
     users: dict[str, str] = {}
     settled = sorted(
         (record for record in ledger.records if record.service == Service.COUPON and record.type),

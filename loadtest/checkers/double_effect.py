@@ -83,7 +83,7 @@ def reissued_references(history: History, ledgers: Iterable[Ledger]) -> list[str
 
 
 def _keys_only_refused(history: History) -> set[str]:
-    """Return the idempotency keys that must have no effect, as every request was refused."""
+    """Return the idempotency keys for which the cluster refused every request."""
     final = history.final()
     refused, others = set(), set()
     for intent in history.intents:
@@ -128,7 +128,10 @@ def _find_duplicates(ledger: Ledger) -> Iterator[str]:
 
 
 def _compare_with_log(ledger: Ledger) -> Iterator[str]:
-    """Check that each record comes from the first log entry that holds its key."""
+    """Yield a message for each ledger record that is missing or disagrees with the log.
+
+    Each record must come from the first log entry that holds its key.
+    """
     first: dict[str, tuple[int, Command]] = {}
     for entry in ledger.entries:
         for command in entry.commands:

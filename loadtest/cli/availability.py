@@ -84,13 +84,16 @@ def availability(
 
 
 def _reviewed_names(stored: Sequence[MeasuredTopology]) -> list[str]:
-    """Return the default topologies to estimate: those reviewed, and a majority quorum."""
+    """Return the names of the topologies in `stored`, plus the default majority-quorum one.
+
+    The latter is added only if some stored topology names a design.
+    """
     alternatives = [majority.DEFAULT_NAME] if any(each.design for each in stored) else []
     return [*(each.name for each in stored), *alternatives]
 
 
 def _select(name: str, stored: Sequence[MeasuredTopology]) -> MeasuredTopology:
-    """Return the named topology with its measured failover times, if a review has any."""
+    """Look up a topology by name or path, and attach its failover times from `stored`, if any."""
     for each in stored:
         if each.name == name:
             return each

@@ -268,7 +268,7 @@ def _with_round_trip(topologies: list[Topology], rtt_ms: float) -> list[Topology
 
 
 def _add_plaintext_copies(topologies: list[Topology]) -> list[Topology]:
-    """Add a copy of each topology without TLS."""
+    """Return the topologies followed by a copy of each that has TLS turned off."""
     return topologies + [replace(t, cluster=f"{t.cluster}-plain", tls=PLAIN) for t in topologies]
 
 
@@ -294,7 +294,11 @@ def _cluster_targets(
     scale_out: float | None,
     kind: Kind,
 ) -> Iterator[Target]:
-    """Yield the benchmark targets for the topologies, their baselines and their variants."""
+    """Yield every cluster setup to benchmark: each topology, and the variations asked for.
+
+    The variations are another checkout (`baseline`), no TLS, a preloaded ledger and load spread
+    over several nodes.
+    """
     if baseline:
         for (name, topology), source in zip(
             clusters.named(topologies).items(), sources, strict=True

@@ -25,7 +25,7 @@ def _forward_planted(
     """
 
     def decorate(callback: Callback) -> Callback:
-        """Add the hidden options to a command, and forward it when `--planted` is given."""
+        """Wrap a command so that the deprecated `--planted` flag runs `kessai mutants` instead."""
 
         @click.option("--planted", is_flag=True, hidden=True)
         @click.option(selector, "names", multiple=True, hidden=True)

@@ -65,7 +65,7 @@ junit_option: Final = click.option(
 
 
 def write_junit(path: Path, runs_json: str, elapsed_s: float) -> None:
-    """Write the result of one drill, given as its JSON document."""
+    """Convert one drill's JSON result to JUnit XML, and write it to `path`."""
     document = {**json.loads(runs_json), "elapsed_s": elapsed_s}
     path.write_text(junit_xml([document]), encoding="utf-8")
 

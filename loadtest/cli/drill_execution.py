@@ -34,7 +34,10 @@ _ROOT: Final = STATE / "runs" / "drill"
 def runs_as_json(
     drill: Drill, results: Sequence[DrillResult], ruling: Ruling, **extra: object
 ) -> str:
-    """The JSON document of a drill's runs. `ruling` is the worst; `extra` adds keys."""
+    """Return a JSON string with each run's verdict and the downtime range over all runs.
+
+    `ruling` is the worst of the runs' results. `extra` adds keys.
+    """
     figures = [each.verdict.figures for each in results if each.verdict.figures]
     document = {
         "drill": drill.name,

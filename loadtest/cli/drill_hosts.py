@@ -84,7 +84,7 @@ class HostDrills:
 
     @property
     def child_options(self) -> dict[str, object]:
-        """Return the confirmation and time-limit options for a batch's child processes."""
+        """Return the `--confirm`, `--abort-after` and `--repair-after` values for a subprocess."""
         return {
             "confirm": self._topology.cluster,
             "abort-after": self._limits.abort_after_s,
@@ -92,7 +92,7 @@ class HostDrills:
         }
 
     def built_in(self, log: Callable[[str], None]) -> list[str]:
-        """Return the built-in drills that can run on this SSH cluster."""
+        """Return the names of the built-in drills that these hosts support; log those left out."""
         names = []
         with _hosts_of(self._topology) as cluster:
             unsupported = cluster.unsupported_faults()

@@ -183,7 +183,7 @@ def supported_by(kind: Kind, topology: Topology) -> Callable[[Fault], bool]:
     """Return a function that tells whether the backend `kind` can inject a fault."""
 
     def is_supported(fault: Fault) -> bool:
-        """Whether the backend can inject and heal this fault."""
+        """Whether a random drill can safely inject and undo this fault on this kind of cluster."""
         if kind is not Kind.SSH:
             return fault.needs <= _local_abilities(kind, topology)
         try:
@@ -200,7 +200,7 @@ def supported_by(kind: Kind, topology: Topology) -> Callable[[Fault], bool]:
 
 
 def _local_abilities(kind: Kind, topology: Topology) -> frozenset[Ability]:
-    """Return the capabilities that a temporary local cluster offers for injecting faults.
+    """Return the fault injection features, such as network delay, of a local test cluster.
 
     They depend on the topology's engine.
     """
@@ -208,7 +208,10 @@ def _local_abilities(kind: Kind, topology: Topology) -> frozenset[Ability]:
 
 
 def _require_hold_within_repair_time(hold_s: float | None, repair_after_s: float) -> None:
-    """Raise a usage error if the hosts would undo a round's faults before the drill does."""
+    """Raise a usage error if `--repair-after` is too short for faults that last `hold_s`.
+
+    The hosts would then undo the faults before the drill does.
+    """
     if (needed_s := (hold_s or 0.0) + _REPAIR_MARGIN_S) > repair_after_s:
         raise click.UsageError(
             f"the hosts would undo the faults too early: set --repair-after to {needed_s:g} or more"
@@ -222,7 +225,10 @@ def _locate_topology(name: str) -> str:
 
 
 def _default_path(drill: Drill, seed: int) -> Path:
-    """Return a file path for a random drill, named by seed and hash to hide its faults."""
+    """Return the path `game-days/game-day-SEED-HASH.toml` at which to save a random drill.
+
+    The name does not reveal the drill's faults.
+    """
     digest = hashlib.sha256(format_drill(drill).encode()).hexdigest()[:6]
     return STATE / "game-days" / f"game-day-{seed}-{digest}.toml"
 

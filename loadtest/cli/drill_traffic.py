@@ -56,7 +56,7 @@ class TrafficFiles:
         return mix, FileTraffic(file, at_s)
 
     def for_capacity(self, peak: float) -> tuple[Mix | None, float]:
-        """Return the traffic mix and the planned peak rate for a capacity test.
+        """Return (payment type mix, peak requests/s) for a capacity test, from the given files.
 
         A replay supplies both, and a rate table the peak.
         """
@@ -85,7 +85,7 @@ class TrafficFiles:
 def adapt_drills(
     drills: dict[str, Drill], traffic: FileTraffic, required: tuple[str, ...]
 ) -> dict[str, Drill]:
-    """Adapt the drills to a replay or rate table, skipping those that cannot follow it.
+    """Return the drills adjusted to run under a traffic file's load, dropping incompatible ones.
 
     Raises `DrillError` instead of skipping a drill that is `required`.
     """

@@ -175,7 +175,7 @@ def scan(
 
 
 def _choose_path(out: Path, cluster: str, now_ms: int) -> Path:
-    """Returns the archive's path. Raises `click.UsageError` now if it could not be written."""
+    """Return the path for the incident archive; a usage error if it exists or is unwritable."""
     if out.is_dir():
         stamp = f"{datetime.fromtimestamp(now_ms / 1000, values.JST):%Y%m%d-%H%M%S}"
         out /= f"incident-{cluster}-{stamp}{archive.SUFFIX}"
@@ -207,7 +207,7 @@ def _build_redactor(topology: Topology | None, secret_files: Sequence[Path]) -> 
 
 
 def _describe(found: Incident) -> Iterator[str]:
-    """Yields the lines that summarise a collection: its latest outages, gaps and size."""
+    """Yield text lines on an incident: its latest recoveries, missing data and entry count."""
     for recovery in find_recoveries(found.entries)[-_SHOWN_RECOVERIES:]:
         for name, entry in recovery.steps.items():
             text = "not in the collected logs"

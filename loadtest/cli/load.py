@@ -187,7 +187,7 @@ def _refuse_unused_options(sending: TrafficOptions, *, web: bool, baseline: bool
 
 
 def _reachable_nodes(topology: Topology) -> Directory:
-    """Return the cluster's node directory after checking reachability and the certificate."""
+    """Return the nodes' addresses, after checking that the cluster and client certificate work."""
     require_reachable(topology)
     nodes = directory(topology)
     tls = os.environ.get("KESSAI_TLS", nodes.tls)

@@ -41,7 +41,7 @@ def warn(text: str) -> None:
 
 
 def print_understood(path: Path, summary: TrafficSummary | None) -> None:
-    """Print the traffic summary and warnings of a replay file or rate table."""
+    """Print a summary of a parsed traffic file, and any warnings about it, to standard error."""
     if summary:
         click.echo("\n  ".join([f"{path}:", *summary.describe()]), err=True)
         report_warnings(path, summary, warn)
@@ -84,7 +84,10 @@ class TrafficOptions:
 
     @property
     def exact_rate(self) -> bool:
-        """Whether the user set the request rate explicitly, so the test must reach it."""
+        """Whether `--rate`, `--peak`, a rate table or a replay file sets the request rate.
+
+        The test must then reach that rate.
+        """
         return bool(self.rate or self.peak or self.rate_table or self.replay)
 
     def read(self, script: Path) -> Traffic:
@@ -104,7 +107,7 @@ class TrafficOptions:
         return Traffic(file.profile, replay=file.replay, summary=file.summary)
 
     def schedule(self) -> Profile:
-        """Return the load profile (rate over time) of a run without a replay.
+        """Return the request rate over time that the options select, when no file is replayed.
 
         Raises `InputError`.
         """
@@ -127,7 +130,7 @@ class TrafficOptions:
         return self._with_rates(profile), summary
 
     def _with_rates(self, profile: Profile) -> Profile:
-        """Apply `--rate` and `--peak` to a load profile."""
+        """Return a copy of a load profile with its rates set from `--rate` and `--peak`."""
         rate, peak = self.rate, self.peak
         if profile.name == ramp.RAMP.name:
             peak = peak or profile.rate
@@ -223,7 +226,7 @@ class WorkerOptions:
     master_port: int | None
 
     def resolve(self, terminals: int) -> Workers | None:
-        """Return the Locust worker counts and a free master address; None for a single process."""
+        """Return the Locust worker counts and the master's host and port; None if no workers."""
         if not self.remote_workers and self.processes <= 1:
             return None
         if self.processes + self.remote_workers > terminals:

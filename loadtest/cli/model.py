@@ -88,7 +88,7 @@ def _check_instances(spin: Path, quick: bool, names: Sequence[str], as_json: boo
 
 
 def _check_mutants(spin: Path, quick: bool, names: Sequence[str]) -> _Results:
-    """Model-check each known bug, and return the results and their table."""
+    """Run Spin on each deliberately broken protocol model; return results and a Markdown table."""
     rows, results = [], []
     for bug in MODEL_MUTANTS:
         if (quick and not bug.quick) or (names and bug.instance.name not in names):

@@ -231,7 +231,7 @@ def _read_drill(file: Path, warn: _Warn) -> _Understood:
 
 
 def _counts(**counts: int) -> _Understood:
-    """Return named counts as a JSON summary and as a line of text."""
+    """Return keyword counts twice: as a dict with plural keys, and as a list of one text line."""
     line = ", ".join(count_of(number, noun) for noun, number in counts.items())
     return {f"{noun}s": number for noun, number in counts.items()}, [line]
 

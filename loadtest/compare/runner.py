@@ -73,7 +73,7 @@ class ComparisonPlan:
         ]
 
     def on(self, system: str, drill: Drill) -> Drill:
-        """Return a copy of a drill set to one compared topology and the common request rate."""
+        """Return a copy of `drill` set to the topology `system` and the shared request rate."""
         load = replace(drill.load, rate=self.rate)
         return replace(drill, on=Kind.NETNS, topology=system, load=load)
 
@@ -101,12 +101,12 @@ class ComparisonPlan:
 
     @property
     def whole_command(self) -> str:
-        """The command that reproduces the whole comparison."""
+        """Return the command line that reruns all of the comparison's drills with the same seed."""
         return self.command([drill.name for drill in self.drills], self.seed, self.repeat)
 
 
 def comparable(drills: Sequence[Drill]) -> tuple[Drill, ...]:
-    """Select the drills that include manual recovery, so that they suit the legacy system too."""
+    """Return the drills that have an operator step, which the legacy system needs to recover."""
     return tuple(each for each in drills if any(isinstance(step, Operators) for step in each.steps))
 
 

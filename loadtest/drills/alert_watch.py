@@ -21,7 +21,7 @@ class AlertWatch:
         self._initial_targets = self._fetch_live_targets()
 
     def require_targets(self, faulted: Collection[str]) -> None:
-        """Require the remembered targets to be up, except for the `faulted` processes.
+        """Raise `NoData` if Prometheus no longer scrapes a process that is not in `faulted`.
 
         An alert also ends when the metrics that it depends on are no longer scraped.
         """

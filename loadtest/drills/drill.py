@@ -149,7 +149,7 @@ class ShortForm(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     whole: bool = True
 
     def around(self, method: Sequence[Step | Fault]) -> tuple[Step | Fault, ...]:
-        """Wrap a drill's own steps and faults in the standard warm-up and recovery steps."""
+        """Return the steps in `method`, with standard warm-up before and recovery checks after."""
         return (
             Steady(self.steady_s),
             *method,
@@ -280,7 +280,7 @@ def _read_steps(key: str, raw: object) -> tuple[Step | Fault, ...]:
 
 
 def _read_step(raw: object) -> Step | Fault:
-    """Parse a drill file's TOML table as the step or fault that its `do` key names."""
+    """Convert one TOML table, such as `{do = "kill", ...}`, to a drill step or fault object."""
     kinds: Mapping[str, type[Step | Fault]] = {**STEPS, **FAULTS}
     if not isinstance(raw, dict) or not isinstance(raw.get("do"), str):
         raise ValueError(f"expected a step, such as {_EXAMPLE_STEP}")
@@ -341,7 +341,7 @@ def _check_values(drill: Drill) -> None:
 
 
 def likely_mistakes(drill: Drill) -> Iterator[str]:
-    """Yield a warning for each setting that is valid, but keeps the drill from passing."""
+    """Yield a warning if the drill's fixed waits add up to its timeout or more."""
     waits_s = sum(getattr(step, "for_s", 0) for step in drill.steps if not isinstance(step, Fault))
     if waits_s >= drill.longest_s:
         yield (

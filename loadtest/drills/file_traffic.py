@@ -44,7 +44,7 @@ class FileTraffic:
         )
 
     def adapt(self, drill: Drill) -> Drill:
-        """Adapt a drill to replay a traffic file: minimum own load and a longer timeout.
+        """Return a copy of `drill` with minimal load of its own and time to send the whole file.
 
         Raises `DrillError` if one of its steps controls the load.
         """
@@ -132,7 +132,7 @@ class FileTrafficSender:
             self._generator.wait()
 
     def _note_missed_steps(self, stopped_ms: float) -> None:
-        """Log how many cutover steps ran after the file's traffic had ended."""
+        """Log a note if the traffic file ran out before some of the migration's steps finished."""
         steps = [each for each in self._log.events if isinstance(each, CutoverStepDone)]
         if missed := sum(each.at_ms > stopped_ms for each in steps):
             self._log.note(
@@ -150,7 +150,7 @@ class FileTrafficSender:
             self._load.hold(POLL_INTERVAL_S)
 
     def _record_progress(self, second: Progress) -> None:
-        """Estimate when the file's traffic began, and flag a second in which it lagged."""
+        """Update the traffic's start time, and tell the load control if median latency is high."""
         if second.at_s:
             self._began_ms = min(self._began_ms, now_ms() - 1000 * second.at_s)
         if second.p50_ms > SLOW_MS:

@@ -17,7 +17,7 @@ from loadtest.runs.seal import EVENTS
 
 
 def read_drills(evidence: Path, topology: Topology, request: Request, collected: Collected) -> None:
-    """Adds the events of each drill in `evidence` that ran on the cluster's hosts in the range.
+    """Add to `collected` the events of the drills run on this cluster since `request.since_ms`.
 
     Hosts log their own faults too, but an unreachable host or an older package does not.
     """
@@ -33,7 +33,7 @@ def read_drills(evidence: Path, topology: Topology, request: Request, collected:
 
 
 def _read_entries(folder: Path) -> Iterator[Entry]:
-    """Yields a drill's events in Unix time. A drill that sent no load injected no fault."""
+    """Yield a drill's events as incident timeline entries; none if the drill sent no load."""
     history = folder / "history-load.ndjson"
     if not history.exists():
         return

@@ -115,7 +115,10 @@ class LoadControl:
             self._recent.append(progress)
 
     def mark_added_load_lagging(self) -> None:
-        """Record that the traffic file's load is behind schedule, so the load is not yet steady."""
+        """Note the current time as the last at which the traffic file's requests were slow.
+
+        The load does not count as steady while they are.
+        """
         self._lagged_ms = self._cluster.now_ms()
 
     # Orders -------------------------------------------------------------------------------------
@@ -126,13 +129,13 @@ class LoadControl:
         return self._rate
 
     def roll_over(self) -> int:
-        """End the business date and return the next one."""
+        """Move the load generator to the next business date, and return that date."""
         self.business_date = following(self.business_date)
         self.generator.roll_over()
         return self.business_date
 
     def fit(self) -> None:
-        """Ramp the load to the drill's request rate, or lower if this machine is too slow.
+        """Bring the load up to the requested rate, or to a lower one that this machine sustains.
 
         Raises `DrillFailed` if an exact rate, or the minimum rate, is not sustained.
         """
@@ -161,7 +164,7 @@ class LoadControl:
             served, rate = min(served, rate), max(self._min_rate, rate / 2)
 
     def _reach_exactly(self) -> None:
-        """Set the requested rate. Raises `DrillFailed` if the cluster does not sustain it."""
+        """Run the load at exactly the requested rate; raise `DrillFailed` if it is not reached."""
 
         def is_rate_reached(second: Progress) -> bool:
             """Whether this second sustained the requested rate with normal latency."""
@@ -189,7 +192,10 @@ class LoadControl:
         return f"{last.rate:.0f} served and {last.refused} refused in the last second"
 
     def _calibrate(self) -> float:
-        """Measure the cluster's capacity, up to the drill's rate times the headroom factor."""
+        """Ramp the load up, and return the highest requests/s that the cluster served in time.
+
+        The ramp ends at the drill's rate times the headroom factor.
+        """
         top = self._headroom * self.requested_rate
         times = (top / self.first) ** (1 / _RAMP_S)
         served = self._ramp_up(self.first, times, top)

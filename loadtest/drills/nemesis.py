@@ -100,7 +100,10 @@ class Nemesis:
                 self._record_observation(fault, name, False)
 
     def _observe(self) -> None:
-        """Check once, without waiting, whether each unconfirmed fault has taken effect."""
+        """Poll once whether each newly injected fault has taken effect, and log those that have.
+
+        A fault that cannot be observed is logged too.
+        """
         for fault, name in tuple(self._unconfirmed):
             try:
                 took_effect = fault.took_effect(self._cluster, name)
@@ -158,7 +161,10 @@ class Nemesis:
                 self._active_faults.pop()
 
     def find(self, roles: Sequence[str]) -> tuple[str, ...]:
-        """Resolve fault targets such as `leader` to names. Raises `NoTarget`, `DrillFailed`."""
+        """Return the process or site names that roles such as `leader` refer to right now.
+
+        Waits briefly for a role to be filled. Raises `NoTarget`, `DrillFailed`.
+        """
         absent = targets.missing(roles, self._cluster.topology, self._active)
         if absent:
             raise NoTarget(absent)
@@ -172,7 +178,7 @@ class Nemesis:
             self._cluster.sleep(POLL_INTERVAL_S)
 
     def down(self) -> frozenset[str]:
-        """Return the names of the targets that an active fault affects."""
+        """Return the names of the processes, sites and links that currently have a fault."""
         topology = self._cluster.topology
         hit = (within(name, topology) for each in self._active_faults for name in each.names)
         return frozenset().union(*hit)

@@ -111,7 +111,7 @@ def _observation(what: str, detail: str) -> AnyEvent:
 
 
 def merge_summary(sealed: RunSummary, from_events: RunSummary) -> RunSummary:
-    """Combine the run summary stored in a drill's verdict with the one from its event log.
+    """Return an old drill's stored summary, with failures and operator steps from its events.
 
     Leaders and measurement intervals are only in the sealed verdict. A failure counts if either
     source has it.
@@ -131,7 +131,7 @@ def rename_rows(verdict: DrillVerdict) -> DrillVerdict:
 
 
 def add_facts(entry: Entry) -> Entry:
-    """Add structured fields, such as the epoch, to an old log entry by parsing its message."""
+    """Return an old-format log entry with fields such as the epoch parsed out of its message."""
     facts: dict[str, int | str] = {}
     if entry.event == "serving" and (found := re.match(r"epoch (\d+) ", entry.detail)):
         facts["epoch"] = int(found[1])

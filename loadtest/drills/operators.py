@@ -53,7 +53,10 @@ class RecoveryPath(enum.StrEnum):
 
 
 def recovery_path(topology: Topology, done: Sequence[Fault]) -> RecoveryPath:
-    """Choose how a cluster with the given topology recovers from the injected faults."""
+    """Return which kind of recovery to expect: automatic, manual failover, or only by repair.
+
+    PostgreSQL and single-site clusters each have a kind of their own.
+    """
     if topology.postgres:
         return RecoveryPath.DATABASE
     if len(topology.sites) < 2:
@@ -91,7 +94,7 @@ class ScriptedOperator:
         self._allow_data_loss = allow_data_loss
 
     def act(self, within_s: float, done: Sequence[Fault]) -> None:
-        """Run any manual recovery that the runbooks require after the injected faults `done`.
+        """Act as the operator: if payments have stopped, fail over where the runbooks say so.
 
         Raises `ClusterError`, or the cluster's own error if a process cannot be restarted.
         """
@@ -110,7 +113,7 @@ class ScriptedOperator:
     # An outage ----------------------------------------------------------------------------------
 
     def _makes_progress(self, until_ms: float) -> bool:
-        """Whether payments are seen to make progress by `until_ms`."""
+        """Poll the leader; return whether its payment count keeps rising before `until_ms`."""
         before: tuple[str, int, int] | None = None
         found = 0
         while True:
@@ -126,7 +129,7 @@ class ScriptedOperator:
             self._cluster.sleep(_POLL_INTERVAL_S)
 
     def _fail_over(self, decided_ms: float) -> None:
-        """Switch to the standby site, unless payments resume before `decided_ms`."""
+        """Wait until `decided_ms`; if payments are still stopped, fail over to the standby site."""
         if self._makes_progress(decided_ms):
             self._note("payments resumed before the manual failover")
             return
@@ -158,7 +161,7 @@ class ScriptedOperator:
         """Force a failover, accepting data loss, and return a log message."""
 
         def confirmed(question: str, site: str) -> bool:
-            """Answer a failover prompt: yes to promoting, yes to "site is off" only if true."""
+            """Answer yes to a prompt about the new site, or about a site whose nodes are down."""
             return site == to or self.is_off(site)
 
         promotion = Promotion(
@@ -235,7 +238,7 @@ class CutoverRehearsal:
         self._planned = True
 
     def go(self, to: str) -> None:
-        """Run the steps of the migration from the legacy system up to a given one, or undo it.
+        """Run the legacy-to-Kessai migration up to and including the step `to`, or roll it back.
 
         If `to` is `BACK`, rolls the cutover back. Raises `ClusterError`.
         """
@@ -261,12 +264,12 @@ class CutoverRehearsal:
             self._log.add(CutoverStepDone(step, taken.took_ms, taken.said))
 
     def _cutover_runner(self, who: str) -> CutoverRunner:
-        """Return the object that runs the migration's steps under a given operator's name."""
+        """Return a `CutoverRunner` that runs migration steps as the operator named `who`."""
         return CutoverRunner(self._cluster, by=who, sell=self._sell)
 
 
 def _build_cutover_window() -> Window:
-    """Build a maintenance window that starts now and stops all terminals except the load's.
+    """Build a maintenance window, already in effect, that blocks all but the drill's terminals.
 
     It is active on its fallback date too.
     """

@@ -48,7 +48,11 @@ class QueryGuard:
 
     @contextmanager
     def armed(self) -> Iterator[None]:
-        """Run `check` during every cluster sleep in the block, and require data at both ends."""
+        """Within the block, poll the Prometheus abort conditions and raise if one is breached.
+
+        `check` runs before every cluster sleep. The queries must return data at the start and at
+        the end.
+        """
         other_check, finished = self._cluster.before_sleep, threading.Event()
 
         def check_both() -> None:

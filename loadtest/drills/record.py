@@ -153,7 +153,10 @@ def copy_log(folder: Path, cluster: Cluster, name: str, from_byte: int = 0) -> N
 def evaluate_folder(
     folder: Path, thresholds: Thresholds, evidence_format: int = bundle.FORMAT
 ) -> DrillVerdict:
-    """Compute a drill's verdict from its evidence folder, by the rules of `evidence_format`."""
+    """Read a drill's recorded files, and compute its pass, fail or inconclusive verdict.
+
+    `evidence_format` selects the version of the rules.
+    """
     logged = read_events(folder)
     summary = summarise_events(logged)
     if old_layout.is_first_release(folder):

@@ -239,7 +239,7 @@ class DrillRunner:
         self._cluster.start()
 
     def _abort_guard(self) -> AbstractContextManager[None]:
-        """Return the context that wraps the steps. A temporary cluster needs no guard."""
+        """Return a no-op context manager; a subclass overrides it to enforce safety limits."""
         return nullcontext()
 
     def _start_alert_watch(self) -> None:
@@ -253,7 +253,7 @@ class DrillRunner:
 
     @contextmanager
     def _all_guards(self) -> Iterator[None]:
-        """Run the block under the cluster's abort guard and the drill's abort queries."""
+        """Within the block, abort the drill if a safety limit or Prometheus condition is hit."""
         with ExitStack() as stack:
             stack.enter_context(self._abort_guard())
             if (settings := self._drill.prometheus) and settings.abort:

@@ -184,7 +184,7 @@ class Await(Step, frozen=True, tag="await"):
         active = self.active and context.resolve_site(self.active)
 
         def unmet_condition(leader: NodeStatus) -> str:
-            """Describe the first expected value that the leader does not report, or return ""."""
+            """Name what is still awaited (active site, replica count or mode), or return ""."""
             if active not in ("", leader.active_site):
                 return f"site {active} to be active"
             for site, size, replicas in (
@@ -462,7 +462,7 @@ def last_snapshot_index(log: bytes) -> int:
 
 
 def _if_required(required: bool, context: StepContext, wait: Callable[[], None]) -> None:
-    """Wait for a drill step's condition; on a timeout, raise if it is required, or else log."""
+    """Call `wait`; re-raise its `WaitTimeout` if `required`, or else log it and continue."""
     try:
         wait()
     except WaitTimeout as problem:

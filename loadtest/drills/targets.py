@@ -106,7 +106,10 @@ def find(roles: Iterable[str], snapshot: RoleSnapshot) -> tuple[str, ...]:
 
 
 def resolve_site(site: str, topology: Topology, initially_active: str) -> str:
-    """Resolve a step's site, given by name or by its initial role, to a name. Raises `NoTarget`."""
+    """Return the site name for `site`: a name already, or the initial active or standby site.
+
+    Raises `NoTarget`.
+    """
     names = [each.name for each in topology.sites]
     if site in names:
         return site
@@ -119,7 +122,7 @@ def resolve_site(site: str, topology: Topology, initially_active: str) -> str:
 
 
 def missing(roles: Iterable[str], topology: Topology, active: str) -> str:
-    """Return why a fault target would not exist in a healthy cluster, or "" if all would.
+    """Return an error message if the topology has nothing for a role such as `follower`, or "".
 
     `active` names the cluster's active site.
     """
@@ -149,19 +152,22 @@ def kind_of(role: str, topology: Topology) -> TargetKind | None:
 
 
 def _healthy_snapshot(topology: Topology, active: str) -> RoleSnapshot:
-    """Return the leader and etcd leader that a healthy cluster with this active site could have."""
+    """Return made-up roles for a healthy cluster, in which the first node and etcd member lead."""
     etcd_leader = topology.etcd[0].name if topology.etcd else ""
     return RoleSnapshot(topology, topology.site(active).nodes[0].name, active, etcd_leader)
 
 
 def within(name: str, topology: Topology) -> frozenset[str]:
-    """Return a fault target's name and, for a site, the names of all the site's processes."""
+    """Return a set with `name` and, if it names a site, all the processes in that site."""
     place = name.removeprefix(SITE)
     return frozenset((name, *(topology.at(place) if place != name else ())))
 
 
 def _resolve_role(role: str, snapshot: RoleSnapshot) -> tuple[str, ...]:
-    """Resolve a fault target, such as `leader` or `a1`, to concrete names. Raises `NoTarget`."""
+    """Return the processes, sites, links or switches that a role such as `leader` stands for.
+
+    Raises `NoTarget`.
+    """
     topology = snapshot.topology
     if role in _literal_names(topology):
         return (role,)
@@ -245,7 +251,7 @@ def _standby_site(snapshot: RoleSnapshot) -> str:
 
 
 def _pick_one(role: str, names: Iterable[str], snapshot: RoleSnapshot) -> tuple[str, ...]:
-    """Pick the first target in `names` that is not down, preferring one not yet targeted."""
+    """Return a 1-tuple with the first of `names` that is up, preferring one not faulted before."""
     there = list(names)
     up = [name for name in there if name not in snapshot.down]
     if not up:

@@ -117,7 +117,7 @@ class RunSummary:
 
     @property
     def disturbed(self) -> tuple[float, float]:
-        """Return the period from first fault to final recovery, in ms; infinity if unknown."""
+        """Return the times (ms) of the first fault and the final recovery; infinity if unknown."""
         first_ms, last_ms = self.disturbed_from_ms, self.disturbed_to_ms
         return (
             math.inf if first_ms is None else first_ms,
@@ -197,7 +197,7 @@ def compute_verdict(
     findings: tuple[Finding, ...],
     evidence_format: int = FORMAT,
 ) -> DrillVerdict:
-    """Compute a drill's verdict by the rules of `evidence_format`. It needs metrics to pass."""
+    """Decide pass, fail or inconclusive from a drill's metrics, thresholds and checker findings."""
     rows = _rows(thresholds, figures, summary, findings, evidence_format > 1) if figures else ()
     proven = combine_verdicts(findings)
     # A cluster cannot be blamed for not reacting to a fault that had no effect.
@@ -226,7 +226,7 @@ def _rows(
     """
 
     def require_data(row: Row, has_data: bool) -> Row:
-        """Return the verdict row, marked "no data" and failing any threshold if data is missing."""
+        """Return `row`, or, if its data is missing, a copy that shows "no data" and cannot pass."""
         if has_data or not strict:
             return row
         return replace(row, value="no data", good=None if row.good is None else False)
@@ -423,7 +423,7 @@ def _overload_rows(thresholds: Thresholds, overloads: Sequence[OverloadResult]) 
 
 
 def _capacity_rows(summary: RunSummary) -> Iterator[Row]:
-    """Yield the drill verdict's rows for the chosen request rate and the measured capacities."""
+    """Yield result table rows for the request rate used and each maximum throughput measured."""
     if summary.fit:
         yield Row("load", "負荷", sentence(summary.fit).removeprefix("load: "))
     for each in summary.carried:
@@ -438,7 +438,7 @@ def _capacity_rows(summary: RunSummary) -> Iterator[Row]:
 
 
 def _service_rows(thresholds: Thresholds, summary: RunSummary) -> list[Row]:
-    """Return the verdict rows for service availability and operator commands."""
+    """Return result table rows that count the working payment services and operator commands."""
     rows = []
     if summary.services is not None or thresholds.services is not None:
         known = "not asked" if summary.services is None else f"{summary.services} of {len(OFFERED)}"
@@ -464,7 +464,7 @@ def _duration_row(what: str, what_ja: str, value_ms: float, limit_ms: float | No
 def _check_limit(
     value: float | None, limit: float | None, unit: str = ""
 ) -> tuple[str, bool | None]:
-    """Return an upper limit as text, and whether `value` is within it; None without a limit."""
+    """Return (`limit` as text, whether `value` is at most `limit`); ("", None) without a limit."""
     if limit is None:
         return "", None
     return f"<= {limit:,.0f}{unit}" if limit else "0", is_at_most(value, limit)

@@ -86,7 +86,7 @@ class _Terminal:
     service: Causes = field(default_factory=dict)
 
     def attribute_wait(self, record: ResultRecord) -> Causes:
-        """Split by cause the time that a request queued at its terminal before being sent.
+        """Return the milliseconds that a request waited to be sent, broken down by cause.
 
         A backlog keeps the causes that built it. Only its growth is charged to the last request.
         """
@@ -141,7 +141,7 @@ class _Attributor:
     def _split_service(
         self, record: ResultRecord, previous_node: str
     ) -> tuple[dict[Stage, float], Causes, bool]:
-        """Split the time from a request's first attempt to its result by stage and by cause.
+        """Break down a request's response time into milliseconds per stage and per cause.
 
         Also returns whether that time was abnormally long.
         """
@@ -218,7 +218,7 @@ def _batch_causes(node: NodeStages) -> Causes:
 def _attributed_request(
     record: ResultRecord, wait: Causes, stages: dict[Stage, float], service: Causes
 ) -> AttributedRequest:
-    """Combine the causes of a request's queueing time and service time into one result."""
+    """Return a request's full latency breakdown: its wait to be sent plus its response time."""
     stages[Stage.GENERATOR] = max(0.0, record.sent_ms - record.intended_ms)
     causes = dict(service)
     for cause, ms in wait.items():

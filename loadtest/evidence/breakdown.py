@@ -167,7 +167,7 @@ class _Totals:
 
     @classmethod
     def merge(cls, groups: Iterable[_Totals], at_least: float = math.inf) -> _Totals:
-        """Sum groups of latency totals in order, stopping once they cover enough requests."""
+        """Return the sum of `groups`, taken in order until it includes `at_least` requests."""
         merged = cls()
         for group in groups:
             if merged.requests >= at_least:

@@ -55,7 +55,7 @@ def ends_in_outage(payments: Sequence[Payment], stopped_ms: float) -> bool:
 
 
 def downtime_horizon(history: History, payments: Sequence[Payment], stopped_ms: float) -> float:
-    """Return the end of the downtime measurement: when the load's last payments completed.
+    """Return the time up to which downtime is counted: when the load's last payments completed.
 
     If the run ends in an outage, that is its last result.
     """
@@ -65,7 +65,7 @@ def downtime_horizon(history: History, payments: Sequence[Payment], stopped_ms: 
 
 
 def _latest_completed(payments: Sequence[Payment]) -> list[Payment]:
-    """Return the completed payments that were scheduled in the last moments of the load.
+    """Return the completed payments scheduled within `SLOW_MS` of the last completed one.
 
     An older one that is only resolved after the load shows no outage: later payments overtook it.
     """

@@ -132,7 +132,7 @@ class CapacityMeasured(Event, frozen=True, tag="carried"):
 
     @property
     def inconclusive(self) -> bool:
-        """Whether the load generator hit its own limit before reaching the required peak rate."""
+        """Whether the load generator, not the cluster, capped the rate below the required peak."""
         return self.lower_bound and self.rate < self.peak
 
 

@@ -47,7 +47,10 @@ class FaultLatency:
 
 
 def latency_between(payments: Iterable[Payment], from_ms: float, to_ms: float) -> Latency | None:
-    """The latency of the payments scheduled in an interval, including those that timed out."""
+    """Return p50 and p99 latency of the payments due in an interval; None if none completed.
+
+    Payments that timed out and were reversed are included.
+    """
     due = [each for each in payments if from_ms <= each.due_ms < to_ms]
     if not any(each.completed for each in due):
         return None

@@ -264,7 +264,7 @@ def longest_gap(heard_ms: list[float], began_ms: float, stopped_ms: float) -> tu
 
 
 def _load_interval(history: History) -> tuple[float, float]:
-    """Return when the load began and when arrivals stopped, over all load processes."""
+    """Return the times (ms) at which the load generators started and stopped sending requests."""
     began = [mark.at_ms for mark in history.marks if mark.name == "load began"]
     if not began:
         raise NothingMeasured("no load began")

@@ -130,7 +130,7 @@ def sustained_rate(steps: Sequence[RampStep]) -> float:
 def check_ramp(
     steps: Sequence[RampStep], figures: Figures, limits: LoadThresholds
 ) -> Iterator[Check]:
-    """Yield the pass/fail checks of a load test that raises its rate until saturation.
+    """Yield checks of a ramp test: its highest sustained rate, then the user's other thresholds.
 
     Errors beyond saturation fail no default threshold.
     """

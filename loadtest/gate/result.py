@@ -125,7 +125,7 @@ def evaluate(folder: Path, criteria: Criteria, evidence_format: int = bundle.FOR
 
 
 def _check_ledgers(folder: Path, evidence_format: int) -> tuple[tuple[Finding, ...], list[Check]]:
-    """Run the checkers on the evidence, and return their findings and checks."""
+    """Run the ledger consistency checkers; return their findings and a pass/fail check for each."""
     gaps = [each.why for each in _read_events(folder) if isinstance(each, Stopped)]
     try:
         findings = run_checkers(replace(bundle.read(folder), before_format_3=evidence_format < 3))
@@ -152,7 +152,7 @@ def _describe(finding: Finding) -> str:
 
 
 def _approved_totals(history: History) -> Totals:
-    """Sum the approved transactions by service and type, without set-up requests."""
+    """Return the count and amount of approved customer transactions per service and type."""
     totals: Totals = {}
     final = history.final()
     for intent in history.customers():

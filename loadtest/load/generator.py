@@ -33,7 +33,7 @@ _PROJECT: Final = Path(__file__).resolve().parents[2]
 
 
 def environment(folder: Path) -> dict[str, str]:
-    """The environment for Locust, isolated from the caller's other load tests.
+    """Return environment variables for Locust, with `HOME` at `folder` to hide user settings.
 
     Locust reads `LOCUST_*`, `~/.locust.conf`, and configuration files in its working directory.
     """
@@ -165,7 +165,7 @@ class Generator:
         self._send_command(RollOver())
 
     def ask(self, requests: Sequence[Request], history: Path, within_s: float) -> None:
-        """Make Locust send extra requests, and wait until their results are recorded.
+        """Have Locust send these requests once, and wait until their results are recorded.
 
         The results go to the file `history`.
         Waits at most a little over `within_s`.

@@ -30,7 +30,7 @@ class LocustRun:
             count_failure(self._environment, "none", "never sent", "still queued at the end")
 
     def _add(self, request: Request, record: ResultRecord) -> None:
-        """Count a final result in Locust's statistics, or hold a timeout until it is resolved."""
+        """Add a request's result to Locust's statistics; set a timeout aside until it is final."""
         if record.ask.endswith("/reversal"):  # sent after a timeout, not scheduled
             return
         if record.result is Result.UNKNOWN:

@@ -58,5 +58,5 @@ class MixedTraffic(TrafficGenerator):
         return self._top_up(service, token, needed * _PURCHASES_PER_TOP_UP)
 
     def _customer_token(self, service: Service) -> str:
-        """Return the token of this terminal's single account for the service."""
+        """Return the card token, `SERVICE-TERMINAL`, that this terminal uses for a service."""
         return f"{service.name}-{self.terminal}"

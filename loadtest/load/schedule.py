@@ -104,7 +104,10 @@ class Profile:
 
     @property
     def tempo(self) -> tuple[tuple[float, float], ...]:
-        """Return each interval's start time in seconds and its fraction of the peak rate."""
+        """Return (start in seconds, fraction of the peak rate) for each step of the load.
+
+        A pause has the fraction `_PAUSED` instead of 0.
+        """
         return tuple((start, share or _PAUSED) for start, _, share in self.intervals)
 
 

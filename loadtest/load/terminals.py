@@ -93,7 +93,7 @@ Begin = Callable[[RecordedCall, Callable[[RecordedCall], None]], object]
 
 
 def serve(asking: RecordedCall, till: TrafficGenerator, begin: Begin) -> ResultRecord:
-    """Send a terminal's request, and return the first result, which may be a timeout.
+    """Send one payment terminal request, and block until its first response or timeout.
 
     After a timeout, retries continue in the background, or the payment is reversed if the customer
     paid by another method.
@@ -101,7 +101,7 @@ def serve(asking: RecordedCall, till: TrafficGenerator, begin: Begin) -> ResultR
     first_result: gevent.event.AsyncResult[ResultRecord] = gevent.event.AsyncResult()
 
     def reverse(request: Request | None) -> None:
-        """Send a reversal in the background, if there is one to send."""
+        """Start sending the reversal `request` without waiting for it; do nothing for None."""
         if request is not None:
             begin(asking.reversal(request), lambda reversal: None)
 
@@ -229,7 +229,10 @@ class TerminalPool:
         self._recorder.close()
 
     def _record_stalls(self) -> None:
-        """Record in the history whenever the load generator itself is starved of CPU."""
+        """Loop until stopped, writing a `Stall` record whenever a short sleep wakes up late.
+
+        That shows that the load generator itself is starved of CPU.
+        """
         while not self._stopping.is_set():
             before_ms = monotonic_ms()
             gevent.sleep(_STALL_CHECK_MS / 1000.0)
@@ -291,7 +294,7 @@ class TerminalPool:
         return create(seed=plan.seed, number=number, tag=plan.tag, business_date=plan.business_date)
 
     def _wait_for(self, begin_ms: float, slot: float) -> bool:
-        """Sleep until a request is due to be sent; return False if the load ended first."""
+        """Sleep until the send time of the request scheduled at `slot`; False if the load ends."""
         while (intended_ms := begin_ms + self._clock.when(slot)) <= self._stop_ms:
             left_ms = intended_ms - monotonic_ms()
             if left_ms <= 0:
@@ -334,7 +337,10 @@ class TerminalPool:
             self._recorder.write(Unsent(terminal, unsent))
 
     def _scheduled_times_ms(self, number: int) -> Iterator[float]:
-        """Return a terminal's scheduled request times in milliseconds, before rate changes."""
+        """Return an iterator of terminal `number`'s send times, in ms from the load's start.
+
+        Later rate changes are not applied.
+        """
         plan = self.plan
         if self._script:
             return (step.at_ms for step in self._script.steps(number))

@@ -118,7 +118,7 @@ class IgnoredDates:
         self._first: dict[int, str] | None = None  # the first row's text in each such column
 
     def add(self, row: Row) -> None:
-        """Warn if a traffic file's ignored column looks like a date and changes in this row."""
+        """Warn if an unused column that looks like a date differs from its first row's value."""
         headings = self._table.headings
         if self._first is None:
             self._first = {

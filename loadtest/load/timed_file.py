@@ -30,7 +30,10 @@ class TimedFile:
     def of_replay(
         cls, path: Path, speed: float, script: Path | None = None, terminals: int | None = None
     ) -> TimedFile:
-        """Check a replay file, and compile it to `script` if given. Raises `InputError`."""
+        """Parse a file of transactions to replay, and return its duration, rate and summary.
+
+        If `script` is given, the compiled requests are written there. Raises `InputError`.
+        """
         replay = compile_replay(path, script, speed, terminals)
         duration_s = replay.duration_s + _REPLAY_TAIL_S
         about = (

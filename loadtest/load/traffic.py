@@ -59,7 +59,7 @@ class RequestBuilder:
         )
 
     def follow(self, original: Request, kind: Type, amount: int, *, card_write: int = 0) -> Request:
-        """Build a transaction that refers to an earlier one, such as a refund."""
+        """Build a refund, void or other request of type `kind` against the payment `original`."""
         return Request(
             self.merchant,
             self.terminal,
@@ -212,7 +212,7 @@ class TrafficGenerator(RequestBuilder):
         self._date = following(self._date)
 
     def pay(self, service: Service, kind: Type = Type.SALE) -> Request:
-        """Build a payment for a service, or a follow-up such as a refund, as `kind` selects.
+        """Build the next request of type `kind` (sale, refund, top-up, ...) for a service.
 
         If there is nothing to refund, capture or spend yet, it returns the prerequisite instead.
         """
@@ -292,7 +292,7 @@ class TrafficGenerator(RequestBuilder):
     # --- after a fault slip ----------------------------------------------------------------------
 
     def after_slip(self, request: Request) -> Request | None:
-        """Return the reversal for a timed-out payment, or None if the terminal keeps retrying.
+        """Return the reversal to send after a payment times out, or None to keep retrying.
 
         Half of the customers pay by another method (別手段で支払済), which requires the reversal.
         """
@@ -302,7 +302,10 @@ class TrafficGenerator(RequestBuilder):
         return self.take_back(request)
 
     def take_back(self, request: Request) -> Request | None:
-        """Build a payment's reversal and exclude it from follow-ups; None for other requests."""
+        """Return the request that reverses `request`, or None if its type cannot be reversed.
+
+        The payment is forgotten, so that it is not refunded or repeated later.
+        """
         if request.type not in REVERSIBLE:
             return None
         self._payments = [each for each in self._payments if each.request is not request]
@@ -327,7 +330,7 @@ class TrafficGenerator(RequestBuilder):
         return self._random.choice(service.facts.top_ups)
 
     def _refill(self, service: Service, token: str, needed: int) -> Request | None:
-        """Build a top-up for a customer whose balance is too low; None if the top-up is skipped."""
+        """Return a top-up request for a prepaid card 97% of the time, and otherwise None."""
         return self._top_up(service, token) if self._random.random() < 0.97 else None
 
     def _spend(self, service: Service, kind: Type) -> Request:

@@ -68,7 +68,7 @@ def declined_percent(figures: Figures) -> float:
 
 
 def served_share(history: History, figures: Figures, profile: Profile) -> float:
-    """Return the fraction of the requests due at peak load that were served in time.
+    """Return the fraction of the busiest period's requests that were answered without backlog.
 
     A backlog that is worked off after the peak, or after the run, does not count. A file has no
     single peak, so its share is the lowest of several periods.
@@ -94,7 +94,7 @@ def served_share(history: History, figures: Figures, profile: Profile) -> float:
 
 
 def _busiest(times_ms: Sequence[float], span_ms: float) -> tuple[float, float]:
-    """Return the start and end of the earliest `span_ms` period with the most requests due.
+    """Return the start and end of the first `span_ms` window that contains the most timestamps.
 
     `times_ms` must be sorted.
     """

@@ -74,7 +74,7 @@ def search_seeds(name: str, first: int, budget: int) -> SearchResult:
 
 
 def _candidate_seeds(mutant: Mutant, first: int, budget: int) -> Iterable[int]:
-    """Yield up to `budget` seeds whose fault profile suits the mutant."""
+    """Yield up to `budget` simulator seeds whose mix of faults can expose this deliberate bug."""
     fits = mutant.profiles
     return islice((s for s in count(first) if not fits or profile_of(s).name in fits), budget)
 

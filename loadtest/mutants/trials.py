@@ -77,7 +77,7 @@ class TrialResult:
 
     @property
     def as_expected(self) -> bool:
-        """Whether a mutant failed its expected checker, or a control passed."""
+        """Whether the intended checker caught the deliberate bug, or a bug-free run passed."""
         mutant = self.trial.mutant
         if mutant is None:
             return self.ruling is Ruling.PASS
@@ -136,7 +136,7 @@ class TrialSettings:
 
 
 def trials(mutants: Iterable[Mutant]) -> Iterator[Trial]:
-    """Yield one drill run per mutant, then one unmutated control run per drill used."""
+    """Yield the drill runs to do: one per deliberate bug, then each drill once without a bug."""
     mutated = [Trial(each, each.drill) for each in mutants]
     yield from mutated
     yield from (Trial(None, drill) for drill in dict.fromkeys(each.drill for each in mutated))

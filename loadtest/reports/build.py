@@ -85,7 +85,10 @@ def gap_ended(figures: Figures, events: Sequence[AnyEvent]) -> DowntimeEnd:
 def leader_terms(
     log_entries: Sequence[Entry], done: Sequence[Span], topology: Topology
 ) -> tuple[LeaderTerm, ...]:
-    """Each leader's term, until it stepped down, was killed or was superseded."""
+    """Return the start, end, node and epoch of each period of leadership in the logs.
+
+    A period ends when the leader steps down, is killed or is superseded.
+    """
     starts = [
         (entry, epoch)
         for entry in log_entries
@@ -113,7 +116,7 @@ def leader_terms(
 
 
 def hit(target: str, topology: Topology) -> tuple[str, ...]:
-    """Return the names that a fault affects: its target and, for a site, all its processes."""
+    """Return `target` and, if it names a site, the names of all the processes in that site."""
     place = target.removeprefix(SITE)
     if place == target or place not in topology.places():
         return (target,)
@@ -359,7 +362,7 @@ _CLOCK_MS: Final = 2.0
 def recoveries(
     done: Sequence[Span], log_entries: Sequence[Entry], history: History
 ) -> tuple[Recovery, ...]:
-    """Return the failover phases of each fault that led to an election before the next fault."""
+    """Return a timeline, from fault to resumed payments, for each fault that changed the leader."""
     found = []
     moments = sorted({span.from_s for span in done})
     for at_ms, until_ms in pairwise([*moments, math.inf]):
@@ -379,7 +382,7 @@ def _entries_between(log_entries: Sequence[Entry], from_ms: float, until_ms: flo
 def _failover_phases(
     at_ms: float, log_entries: Sequence[Entry], history: History
 ) -> tuple[FailoverPhase, ...]:
-    """Derive the phases of one failover from the process logs and the history."""
+    """Return the timed milestones of a failover, from detection to a cleared backlog, or ()."""
     serving = next((entry for entry in log_entries if entry.event == "serving"), None)
     if serving is None:
         return ()
@@ -416,7 +419,7 @@ def _starts_planned_move(entry: Entry) -> bool:
 
 
 def _terminal_phases(at_ms: float, from_ms: float, history: History) -> list[FailoverPhase]:
-    """Return the failover phases that terminals see: first response, and end of the backlog."""
+    """Return two failover milestones: the first payment answered, and the backlog cleared."""
     first_ms = next((heard for heard in acknowledgements(history) if heard >= from_ms), None)
     if first_ms is None:
         return []
@@ -433,6 +436,6 @@ def _terminal_phases(at_ms: float, from_ms: float, history: History) -> list[Fai
 
 
 def _phase_from_entry(stage: FailoverStage, entry: Entry, at_ms: float) -> FailoverPhase:
-    """Build a failover phase from the log entry that marks it."""
+    """Build a failover milestone from a log entry: its message and its delay since `at_ms`."""
     words = f"{entry.who}: {entry.event}" + (f", {entry.detail}" if entry.detail else "")
     return FailoverPhase(stage, max(0.0, entry.at_ms - at_ms), words)

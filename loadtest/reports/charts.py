@@ -94,7 +94,7 @@ def round_step(rough: float) -> float:
 
 
 def lanes_of(timeline: Timeline) -> Iterator[Lane]:
-    """Yield the timeline chart's rows for leaders, replication and faults, from top to bottom."""
+    """Yield the rows of bars in the timeline chart: leaders, warm-up, replication mode, faults."""
     epoch = word("epoch")
     yield Lane(
         word("lane_leader"),

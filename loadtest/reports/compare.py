@@ -25,7 +25,7 @@ _LONGER_MS: Final = 300.0
 
 
 def gap_ended(cell: ComparisonCell) -> BilingualText | None:
-    """Describe what ended a drill's downtime; None if it was brief or recovery was automatic."""
+    """Return text on what ended an outage, such as an operator; None if brief or automatic."""
     if (
         cell.gap_ms is None
         or cell.gap_ms.greatest < OUTAGE_MS
@@ -106,7 +106,7 @@ def before_after(
     lacking: Mapping[tuple[str, str], str] = {},
     unplayed: Sequence[tuple[str, str]] = (),
 ) -> Comparison:
-    """Compare a topology with its replacement, adding a summary and the regressions.
+    """Build the table of drill results on an old and a new topology, with any regressions.
 
     `decide_s` is the assumed operator response time of the old system.
     """

@@ -54,7 +54,7 @@ class LatencyPlot:
         return round(100 * min(max(share, 0.0), 1.0), 2)
 
     def group_starts(self, starts_s: Iterable[float]) -> dict[float, int]:
-        """Assign label numbers to fault start times; faults too close to label apart share one.
+        """Map each fault's start time to a label number; faults close together share a number.
 
         The numbers start at 1.
         """

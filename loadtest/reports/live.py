@@ -105,7 +105,7 @@ class Recording:
                     self._add_line(_decode(line))
 
     def _add_line(self, line: Line) -> None:
-        """Update the pending and completed payments from one history record."""
+        """Mark a request as pending or finished, given one line of the request history."""
         if isinstance(line, Intent):
             self.waiting.add(line.ask)
             if is_new_payment(line):
@@ -119,7 +119,7 @@ class Recording:
 
     @property
     def playing(self) -> record.RunStatus | None:
-        """Return the pid and current step of the running drill; None once it has ended."""
+        """Return the drill's pid and current step while it is running, and otherwise None."""
         return record.run_status(self.folder)
 
     @property
@@ -135,7 +135,7 @@ class Recording:
         return ended or max(self.settled_ms, default=0.0)
 
     def silent(self) -> set[str]:
-        """The drill's fault targets that are currently killed, stopped or paused."""
+        """Return the names of the processes and sites that are now killed, stopped or paused."""
         away = [each for each in faults(self.events) if each.until_s is None]
         hurt = [each.who for each in away if each.kind in (*TERMINATING_FAULTS, "pause")]
         return {name for target in hurt for name in hit(target, self.topology)}
@@ -157,7 +157,7 @@ class RecordingFinder:
         self._open: dict[Path, Recording] = {}
 
     def look(self) -> tuple[Recording, ...]:
-        """Load the newest drill's recording, and one of the same drill on the other system.
+        """Return the newest drill run, plus the same drill's run on the other topology, if any.
 
         The two systems are the legacy one and its replacement. The second run may be absent.
         The old system comes first. The result is empty if no drill has run.

@@ -46,7 +46,7 @@ def add_old_keys(comparison: _Json) -> _Json:
 
 
 def _old_comparison_label(before: _Json, after: _Json) -> str:
-    """Classify a before-and-after pair of verdicts with the first release's labels."""
+    """Return the label that the first release's JSON gave to an old and new topology's verdicts."""
     if before["absent"] or after["absent"]:
         return "no_equipment"
     return _BESIDE.get((before["ruling"], after["ruling"]), "not_known")

@@ -72,13 +72,16 @@ def both(words: BilingualText) -> Markup:
 
 
 def _new_system_verdicts(comparison: Comparison) -> Counter[Ruling]:
-    """Count only the new system's verdicts: the old one is expected to fail some drills."""
+    """Count the drills by result (pass, fail, inconclusive) on the last, new topology only.
+
+    The old topology is expected to fail some drills.
+    """
     column = [line.cells[-1] for line in comparison.lines]
     return Counter(cell.ruling for cell in column if cell.reports)
 
 
 def _first_report_per_topology(comparison: Comparison) -> list[DrillReport]:
-    """Return the first drill report of each topology, from which the page describes it."""
+    """Return one drill report per topology (its first), in the order of the table's columns."""
     found = {report.system: report for report in reversed(comparison.reports)}
     return [found[column] for column in comparison.columns if column in found]
 

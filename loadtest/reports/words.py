@@ -50,7 +50,7 @@ def fault_label(kind: str, names: str) -> BilingualText:
 
 
 def _target_label(name: str) -> BilingualText:
-    """The label of a process, site, link or network switch."""
+    """Return the English and Japanese display name of a process, site, link or network switch."""
     if name == BETWEEN_SITES:
         return BilingualText("the link between the sites", "サイト間回線")
     if name.startswith(TERMINALS_LINK):

@@ -14,7 +14,7 @@ from loadtest.review.yearly import measurements
 
 
 def subjects(review: Review) -> list[MeasuredTopology]:
-    """Return the reviewed topologies and a majority-quorum one, for availability estimates."""
+    """Return the topologies to estimate downtime for: those measured, plus a majority quorum."""
     measured = measurements(review)
     return [*measured, majority_alternative(majority.DEFAULT_NAME, majority.layout(), measured)]
 
@@ -39,7 +39,7 @@ def estimates(review: Review, assumptions: Assumptions) -> dict[str, Estimate]:
 
 
 def server_comparison(review: Review) -> Iterator[str]:
-    """Yield the topologies to estimate a second time with the legacy servers' failure rate.
+    """Yield the names of the topologies to estimate again with the old servers' failure rate.
 
     They are the two-node variant, if any, and the design.
     """
@@ -49,5 +49,5 @@ def server_comparison(review: Review) -> Iterator[str]:
 
 
 def with_old_servers(name: str) -> str:
-    """Return the key of a topology's estimate that assumes the legacy servers' failure rate."""
+    """Return `NAME-old-servers`, the key of an estimate made with the old servers' failure rate."""
     return f"{name}-old-servers"

@@ -142,7 +142,10 @@ def violations(evidence: DrillEvidence) -> tuple[str, ...]:
 
 
 def failed_checks(evidence: DrillEvidence) -> str:
-    """Describe a drill's failed step checks, ignoring those after a fault that had no effect."""
+    """Return the message of a drill's failed step checks, or "" if none failed.
+
+    Checks after a fault that had no effect are ignored.
+    """
     starts = [each.at_ms for each in _events_of_type(Injected, evidence.events)]
     ineffective = [
         e.at_ms for e in _events_of_type(Observed, evidence.events) if e.took_effect is False
@@ -163,7 +166,7 @@ def _ledgers_checked(evidence: DrillEvidence) -> bool:
 def _measure_impacts(
     evidence: DrillEvidence, batch: Sequence[Scenario]
 ) -> Iterator[tuple[str, Impact]]:
-    """Yield the name and measured impact of each failure scenario in a drill."""
+    """Yield (scenario name, its downtime and losses) for each failure that a drill measured."""
     starts = [each.at_ms for each in _events_of_type(Injected, evidence.events)]
     first = 0
     for scenario in (each for each in batch if each.faults):
@@ -178,7 +181,7 @@ def _measure_impacts(
 
 
 def _has_result(events: Sequence[AnyEvent]) -> bool:
-    """Whether a scenario is usable: its faults took effect, then it recovered or failed a check."""
+    """Whether the events show effective faults followed by a recovery or a failed check."""
     if any(each.took_effect is False for each in _events_of_type(Observed, events)):
         return False
     if summarise_events(events).broken:
@@ -190,7 +193,7 @@ def _has_result(events: Sequence[AnyEvent]) -> bool:
 
 
 def _measure_impact(evidence: DrillEvidence, events: Sequence[AnyEvent], end_ms: float) -> Impact:
-    """Measure one scenario's downtime and losses, up to the next scenario at `end_ms`."""
+    """Compute the downtime, latency and lost payments of one injected failure, up to `end_ms`."""
     history, fault = evidence.history, _events_of_type(Injected, events)[-1]
     stopped_ms, everything = measure(history).stopped_ms, payments_of(history)
     # A probe that an earlier outage left unanswered would turn idle time into downtime.

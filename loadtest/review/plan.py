@@ -55,7 +55,7 @@ class Plan(msgspec.Struct, frozen=True):
     chosen_scenarios: tuple[str, ...] = ()
 
     def with_topologies(self, sources: Sequence[str], design: str | None) -> Plan:
-        """Adds or updates topologies, given as built-in names or files.
+        """Return a copy with topologies added from built-in names or files, and `design` chosen.
 
         Raises `ReviewError`, `TopologyError`.
         """
@@ -79,7 +79,7 @@ class Plan(msgspec.Struct, frozen=True):
         return plan
 
     def command(self) -> str:
-        """Return the `kessai review` command line that reproduces this design review."""
+        """Return the `kessai review` command line that has these topologies and options."""
         words = ["kessai", "review", *self.sources.values(), "--design", self.design]
         words += ["--quick"] * self.quick + ["--no-attribution"] * (not self.attribution)
         words += ["--crashes-only"] * self.crashes_only
@@ -92,7 +92,7 @@ class Plan(msgspec.Struct, frozen=True):
         return shlex.join([*words, "--repeat", str(self.repeat), "--rate", f"{self.rate:g}"])
 
     def columns(self) -> dict[str, Topology]:
-        """Return the topologies that the design review compares, one per table column."""
+        """Return the topologies to compare side by side, by name, with `--nodes` sizes added."""
         columns: dict[str, Topology] = {}
         for name, given in self.topologies.items():
             keep = self.rtt_ms is None or len(given.sites) == 1
@@ -104,19 +104,19 @@ class Plan(msgspec.Struct, frozen=True):
         return columns
 
     def variants(self) -> tuple[Variant, ...]:
-        """Return copies of the reviewed topology that each lack one improvement, to rate it."""
+        """Return copies of the proposed topology, each without one feature such as a third node."""
         found = variants(self.design, self.columns()[self.design]) if self.attribution else ()
         return tuple(each for each in found if any(map(self._includes_scenario, each.scenarios)))
 
     def all_topologies(self) -> dict[str, Topology]:
-        """Return every topology that the design review runs drills on, by name."""
+        """Return all topologies to run drills on, by name: those compared and weakened copies."""
         topologies = self.columns()
         for variant in self.variants():
             _add_topology(topologies, variant.name, variant.topology)
         return topologies
 
     def scenarios(self, name: str) -> tuple[Scenario, ...]:
-        """Return the failure and load scenarios selected for the topology `name`."""
+        """Return the failures and load tests to run on the topology `name`, after user filters."""
         wanted = tuple(SCENARIOS.values())
         if name not in self.columns():
             wanted = next(each.scenarios for each in self.variants() if each.name == name)
@@ -129,12 +129,15 @@ class Plan(msgspec.Struct, frozen=True):
         return (scenario.quick or not self.quick) and (scenario.basic or not self.crashes_only)
 
     def current(self, runs: Sequence[Run]) -> list[Run]:
-        """Return the stored review runs whose topology and request rate still match this plan."""
+        """Return the `runs` that used the same topology and request rate as are now configured."""
         topologies = self.all_topologies()
         return [r for r in runs if (r.topology, r.rate) == (topologies.get(r.name), self.rate)]
 
     def missing(self, runs: Sequence[Run]) -> Iterator[Job]:
-        """Yield the review jobs left to run. Every topology runs once before any is repeated."""
+        """Yield a job per batch of scenarios that has no result in `runs` yet, seed by seed.
+
+        Every topology runs once before any is repeated.
+        """
         done = {(r.name, r.seed, each) for r in self.current(runs) for each in r.observations}
         for seed in range(1, self.repeat + 1):
             for name, topology in self.all_topologies().items():

@@ -124,7 +124,7 @@ def _complete_run(job: Job, run: Run, evidence: DrillEvidence | DrillNotRun) -> 
 
 
 def _retry_jobs(job: Job, run: Run) -> Iterator[Job]:
-    """Split a failed batch of scenarios in two for retry, isolating the one that likely failed.
+    """Return up to two jobs that rerun a job's unmeasured scenarios, the suspect one on its own.
 
     That is the first one without a result, or the last one if no ledger could be checked.
     """

@@ -197,7 +197,7 @@ def batches(wanted: Collection[Scenario], topology: Topology) -> Iterator[tuple[
 
 
 def _forces_site_failover(scenario: Scenario, topology: Topology) -> bool:
-    """Whether a scenario moves this topology to its standby site."""
+    """Whether this failure is expected to make the cluster fail over to its standby site."""
     site = topology.site(topology.active_site)
     if scenario is SWITCH:
         waits = (RecoveryPath.REPAIR, RecoveryPath.ONE_SITE)
@@ -210,7 +210,10 @@ def _forces_site_failover(scenario: Scenario, topology: Topology) -> bool:
 
 
 def drill_of(batch: Sequence[Scenario], name: str, topology: Topology, rate: float) -> Drill:
-    """Build one drill that runs a batch of review scenarios, without a downtime threshold."""
+    """Build a drill that runs the given failure or load scenarios in turn on one cluster.
+
+    It has no downtime threshold.
+    """
     steps: list[Step | Fault] = [] if batch[0] is STEADY else [Steady(_BASELINE_S)]
     for scenario in batch:
         steps += _scenario_steps(
@@ -241,7 +244,7 @@ def _capacity_terminals(topology: Topology) -> int:
 
 
 def _failover_timeout_s(topology: Topology) -> float:
-    """How long a fault is left in place before the outage counts as lasting until repair."""
+    """Return the seconds to wait for an automatic failover before giving up on it."""
     if topology.postgres:
         return _PATRONI_FAILOVER_S
     timings = topology.timings
@@ -249,7 +252,10 @@ def _failover_timeout_s(topology: Topology) -> float:
 
 
 def _scenario_steps(scenario: Scenario, failover_s: float, *, last: bool) -> Iterator[Step | Fault]:
-    """Yield the drill steps of a review scenario, which end in a steady state."""
+    """Yield one scenario's drill steps: inject its faults, wait, repair and await recovery.
+
+    The steady-state and capacity scenarios only measure.
+    """
     if scenario is STEADY:
         yield Steady(STEADY_STATE_S)
         return

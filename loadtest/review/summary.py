@@ -131,7 +131,7 @@ class Attribution:
 
     @property
     def decisive(self) -> str:
-        """Return the name of the failure scenario in which this design change helps most."""
+        """Return the name of the failure scenario in which this topology feature helps most."""
         return min(self.benefits, key=lambda name: list(Benefit).index(self.benefits[name]))
 
 
@@ -165,7 +165,7 @@ class Review:
 
     @property
     def check_failed(self) -> bool:
-        """Whether any run failed a consistency check, or a design's run failed a step check."""
+        """Whether any run broke ledger consistency, or the proposed topology failed a step."""
         return self.violated or any(run.failed_checks for run in self.systems[self.design].runs)
 
     @property
@@ -212,12 +212,12 @@ def summarise(plan: Plan, runs: Sequence[Run]) -> Review:
 
 
 def samples(runs: Sequence[Run], scenario: Scenario, kind: type[_T]) -> list[_T]:
-    """Collect one failure or load scenario's measurements from all of a review's runs."""
+    """Return one scenario's measurement from each run that has one of the type `kind`."""
     return [each for run in runs if isinstance(each := run.observations.get(scenario.name), kind)]
 
 
 def benefit(present: Outcome | None, absent: Outcome | None) -> Benefit:
-    """Classify a design change's benefit from one failure's outcomes with and without it."""
+    """Return how a topology feature helps or hurts in a failure, from runs with and without it."""
     if present is None or absent is None:
         return Benefit.UNKNOWN
     gain, cost = _advantage(present, absent), _advantage(absent, present)
@@ -227,7 +227,7 @@ def benefit(present: Outcome | None, absent: Outcome | None) -> Benefit:
 
 
 def _advantage(one: Outcome, other: Outcome) -> Benefit:
-    """Classify how one topology's outcome of a failure is better than another's, if at all."""
+    """Return the main way in which `one` beats `other`, such as no data loss; else `NOTHING`."""
     if other.lost.greatest and not one.lost.greatest:
         return Benefit.NO_LOSS
     if _SEVERITY.index(one.ended_by) < _SEVERITY.index(other.ended_by):
@@ -248,7 +248,7 @@ def _advantage(one: Outcome, other: Outcome) -> Benefit:
 def _attribute_benefits(
     variant: Variant, design: System, without: System, failures: Sequence[str]
 ) -> Attribution:
-    """Determine the benefit of one design change in each failure."""
+    """Compare a topology with and without one feature, and return its benefit in each failure."""
     compared = {each.name for each in variant.scenarios} - design.not_applicable.keys()
     benefits = {
         name: benefit(design.failures.get(name), without.failures.get(name))

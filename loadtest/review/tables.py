@@ -105,7 +105,7 @@ def failures(review: Review) -> Iterator[Row]:
 def attribution(
     review: Review, change: Attribution, estimates: Mapping[str, Estimate]
 ) -> Iterator[Row]:
-    """Yield table rows that compare the reviewed topology without and with one improvement."""
+    """Yield table rows of downtime and latency without and with one feature, like a third node."""
     old_and_new_estimates = review.systems[change.without], review.systems[review.design]
     for name, benefit in change.benefits.items():
         yield Row(
@@ -127,7 +127,7 @@ def attribution(
 
 
 def reliable_servers(review: Review, estimates: Mapping[str, Estimate]) -> Iterator[Row]:
-    """Yield table rows that compare yearly downtime at the old and new server failure rates.
+    """Yield table rows of yearly downtime with the old and with the new servers' failure rate.
 
     The review must include attribution.
     """
@@ -168,7 +168,7 @@ def against_majority(review: Review, estimates: Mapping[str, Estimate]) -> Itera
 
 
 def unavoidable(estimates: Mapping[str, Estimate]) -> BilingualText | None:
-    """Return the note on yearly downtime that no topology prevents, if there is any."""
+    """Return a sentence giving the yearly downtime that all topologies share; None if it is 0."""
     common_s = min(each.unavoidable_s for each in estimates.values())
     return text("unavoidable", format_duration(float(f"{common_s:.2g}"))) if common_s else None
 
@@ -198,9 +198,9 @@ def as_markdown(review: Review, estimates: Mapping[str, Estimate]) -> list[str]:
 
 
 def reliable_servers_position(review: Review) -> int:
-    """Return the index of the design change that the server reliability table follows.
+    """Return the index in `review.attribution` of the last third-node comparison, or 0.
 
-    That change is the third node.
+    The server reliability table is shown after that comparison. That change is the third node.
     """
     return max(0, sum(each.change.startswith("third_node") for each in review.attribution) - 1)
 
@@ -328,7 +328,7 @@ def _failure_cell(system: System, name: str) -> Cell:
 
 
 def _cost_cell(system: System, scenario: Scenario, spread: Spread | None, unit: str) -> Cell:
-    """Build the cell for a latency or capacity figure, with its range."""
+    """Build a table cell with the median and range of a latency or throughput measurement."""
     if spread is None:
         return Cell(text("not_measured"), anchor(system.name, "evidence"))
     value = same(f"{spread.median:,.0f}{unit}")

@@ -34,7 +34,7 @@ class Variant:
 
 
 def resized(name: str, topology: Topology, count: int) -> tuple[str, Topology]:
-    """Return the name and topology of a variant with `count` nodes in every site.
+    """Return a derived name and a copy of the topology with `count` nodes in every site.
 
     `copies_min` is kept unless one site alone could no longer meet it.
     """
@@ -53,7 +53,7 @@ def resized(name: str, topology: Topology, count: int) -> tuple[str, Topology]:
 
 
 def _extendable_nodes(site: Site, topology: Topology) -> Iterator[Node]:
-    """Yield a site's nodes, followed by an endless series of generated ones."""
+    """Yield a site's existing nodes, then endless new ones with generated names and addresses."""
     yield from site.nodes
     for number in itertools.count(len(site.nodes) + 1):
         name, host = f"{site.name[:28]}{number}", f"127.1.{topology.sites.index(site)}.{number}"
@@ -62,7 +62,7 @@ def _extendable_nodes(site: Site, topology: Topology) -> Iterator[Node]:
 
 
 def variants(name: str, design: Topology) -> Iterator[Variant]:
-    """Yield one variant per design change, with that change removed."""
+    """Yield copies of a topology that each lack one feature, like a third node or second switch."""
     active = design.site(design.active_site)
     if len(active.nodes) > 2:
         yield from _two_node_variants(name, design)
@@ -75,7 +75,7 @@ def variants(name: str, design: Topology) -> Iterator[Variant]:
 
 
 def _two_node_variants(name: str, design: Topology) -> Iterator[Variant]:
-    """Yield two-node variants: one that keeps availability, one that keeps two copies."""
+    """Yield the topology cut to two nodes per site, then also with `copies_min` lowered to 1."""
     name, pair = resized(name, design, 2)
     affected = (
         scenarios.LEADER,

@@ -57,7 +57,7 @@ def downtime_extent(outcome: Outcome) -> str:
 
 
 def consequences(outcome: Outcome) -> Iterator[BilingualText]:
-    """Describe a failure's effects other than downtime, such as lost payments."""
+    """Yield short texts on a failure's side effects: longest wait, lost payments, failover, etc."""
     if (wait := outcome.longest_wait_ms) and outcome.ended_by not in _OPEN_ENDED:
         yield text("longest_wait", seconds(wait.median) + extent(wait, 1000, 2))
     if outcome.ledgers_checked or outcome.lost.greatest:
@@ -79,7 +79,7 @@ def consequences(outcome: Outcome) -> Iterator[BilingualText]:
 
 
 def describe(result: Observation | Outcome) -> BilingualText:
-    """Describe one failure's outcome in a single line."""
+    """Return one bilingual line for a measurement: latency, throughput, or downtime and losses."""
     if isinstance(result, SteadyState):
         return same(f"p50 / p99: {result.latency}")
     if isinstance(result, Capacity):
@@ -97,7 +97,7 @@ def headline(system: System) -> BilingualText:
 
 
 def worst_case(system: System) -> Iterator[BilingualText]:
-    """Describe the longest downtime and wait, and each failure that was not tolerated."""
+    """Yield sentences on a topology's longest downtime and wait, and each untolerated failure."""
     for key, wait in (("worst_downtime", False), ("worst_wait", True)):
         if longest := system.longest_tolerated(wait=wait):
             yield text(key, seconds(longest[0]), SCENARIOS[longest[1]].title)
@@ -107,7 +107,7 @@ def worst_case(system: System) -> Iterator[BilingualText]:
 
 
 def provenance(review: Review) -> BilingualText:
-    """Describe how the review was measured: date, version, round-trip time, runs and load."""
+    """Return a line with the measurements' dates, version, round-trip time, runs and rate."""
     runs = [run for run in review.runs if run.observations]
     dates = sorted({run.date for run in runs if run.date})
     versions = sorted({run.version for run in runs if run.version})
@@ -132,7 +132,7 @@ def _format_range(ordered: Sequence[object]) -> BilingualText:
 
 
 def warnings(review: Review) -> Iterator[BilingualText]:
-    """Return the warnings that limit the review's conclusion."""
+    """Yield caveats about the measurements, such as missing or failed runs or a busy machine."""
     if review.missing:
         yield text("incomplete", review.missing)
     if review.crashes_only:
@@ -157,5 +157,5 @@ def warnings(review: Review) -> Iterator[BilingualText]:
 
 
 def conditions(review: Review) -> BilingualText:
-    """Describe the load and hardware with which the review ran."""
+    """Return a sentence that gives the request rate and the machines used for the measurements."""
     return text("method_load", review.rate, "; ".join(sorted({r.machine for r in review.runs})))

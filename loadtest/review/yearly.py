@@ -26,7 +26,7 @@ from loadtest.review.summary import Review, System, samples
 
 
 def anchor(system: str, subject: str) -> str:
-    """Return the HTML id of the review page's details on one system's scenario or topology."""
+    """Return the HTML id `SUBJECT.SYSTEM`, which links a table cell to its details."""
     return f"{subject}.{quote(system, safe='')}"
 
 
@@ -48,7 +48,7 @@ def measurements(review: Review) -> list[MeasuredTopology]:
 
 
 def _automatic_failovers(system: System) -> dict[str, Measurement]:
-    """Return the measured pauses of the failures that a system recovered from by itself.
+    """Return the measured payment pauses, by failure name, that ended without an operator.
 
     The model adds repair times, operator response times and site failovers by itself.
     """
@@ -67,7 +67,7 @@ def _automatic_failovers(system: System) -> dict[str, Measurement]:
 
 
 def contradictions(system: System) -> Iterator[str]:
-    """Yield the failure scenarios in which the drill and the model disagree on self-recovery."""
+    """Yield the failures where the drill and the Markov model disagree on automatic recovery."""
     rules = rules_for(replace(system.topology, hosts=()))  # drills kill processes, not hosts
     for name, outcome in system.failures.items():
         if SCENARIOS[name] in (HANDOVER, LOSSY_SWITCH, SLOW_DISK):
@@ -85,7 +85,7 @@ def model_recovers(rules: Rules, scenario: Scenario) -> bool:
 
 
 def _state_after_failure(target: str, rules: Rules, state: State) -> State:
-    """The model's state once a drill's target has failed."""
+    """Return the availability model's state with `target` (a node, site, switch or link) failed."""
     components = {
         "switch-1": Fault("switch", state.active),
         "between-sites": Fault("link"),

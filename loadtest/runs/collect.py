@@ -75,7 +75,7 @@ def resolve(folder: Path, topology: Topology, seed: int) -> int:
 
 
 def attach(cluster: Cluster) -> int:
-    """Return the leader's applied log index, to mark where this test's ledger entries begin.
+    """Wait for a leader and return its applied log index, after which this run's entries begin.
 
     Raises `ClusterError` if no leader responds.
     """
@@ -91,7 +91,7 @@ def attach(cluster: Cluster) -> int:
 def gather(
     folder: Path, cluster: Cluster, log: EventLog, seed: int, start_index: int | None = None
 ) -> None:
-    """Resolve unknown outcomes and export the ledgers into the evidence after the load.
+    """After the load, retry the unanswered requests and export the nodes' ledgers to `folder`.
 
     `start_index` is the result of `attach`, if used.
     """
@@ -106,7 +106,7 @@ def gather(
 def take_ledgers(
     folder: Path, cluster: Cluster, log: EventLog, start_index: int | None = None
 ) -> None:
-    """Export each reachable replica's ledger, and audit the in-sync ones at one log index.
+    """Save each reachable replica's ledger to `folder`, and audit the replicas that are in sync.
 
     Other replicas are exported as they are. With `start_index`, other traffic may continue, and
     only the rows of the folder's histories are kept. Raises `DrillFailed` if the in-sync replicas
@@ -118,7 +118,10 @@ def take_ledgers(
 
 
 def _run_filter(folder: Path, start_index: int | None, end_index: int) -> LineFilter:
-    """Return a filter that keeps only this run's lines of a ledger export."""
+    """Return a function that drops other clients' rows from a ledger export.
+
+    It keeps every row if `start_index` is None.
+    """
     if start_index is None:
         return iter
     history = history_file.read(sorted(folder.glob("history-*.ndjson")))
@@ -131,7 +134,7 @@ def _export_database(
     """Export and audit the ledger of the PostgreSQL engine."""
 
     def find_serving_node() -> NodeStatus | None:
-        """Return the status of any node that serves payments, or None."""
+        """Poll the nodes once, and return the status of the first that is serving, or None."""
         return next((each for each in cluster.statuses().values() if each and each.serving), None)
 
     node = cluster.wait(find_serving_node, _DATABASE_FAILOVER_S, 0.25)

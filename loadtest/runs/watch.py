@@ -115,7 +115,7 @@ class ClusterObserver:
 
 
 def replication_gaps(leader: NodeStatus, topology: Topology, down: Collection[str] = ()) -> str:
-    """Describe what keeps the cluster from full replication without the nodes `down`, or "".
+    """Return the conditions still unmet for full replication, such as "a2 in sync", or "".
 
     Every other node must be in sync and caught up, or just connected if it is an asynchronous
     standby. No node in `down` may be in an in-sync set.

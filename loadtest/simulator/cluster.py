@@ -285,7 +285,7 @@ class SimulatedCluster(Cluster):
         return not self.world.nodes[node].disk.entries
 
     def disk_fault_hit(self, node: str) -> bool:
-        """Whether the node has tried to sync since its disk became full or slow."""
+        """Whether the node's disk is full or slow, and has had a write since the fault began."""
         disk = self.world.nodes[node].disk
         return (disk.is_full or disk.slow_ms > 0) and disk.commits > self._commits_before[node]
 
@@ -344,7 +344,7 @@ class SimulatedCluster(Cluster):
         return False
 
     def _links(self, pairs: Iterable[tuple[str, str]]) -> set[tuple[str, str]]:
-        """Return the simulated network links for the given pairs of topology hosts."""
+        """Translate (source, destination) process names to pairs of simulated host names."""
         world = self.world
         names = {name: [program.name] for name, program in self._programs.items()}
         names[TERMINALS] = [each.name for each in (*world.terminals, *world.probes)]

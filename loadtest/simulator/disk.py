@@ -222,7 +222,7 @@ class SimDisk:
         self._emit(EventKind.INSTALLED, self.name, f"index {install.offer.index}")
 
     def stamp_at(self, index: int) -> int:
-        """Return the newest timestamp of the log entries up to a given index (C3)."""
+        """Return the latest timestamp in the log at or before the entry `index` (rule C3)."""
         known = self.entries[self.meta.prune_index : index]
         return newest_stamp(reversed(known), self.meta.prune_stamp_ms)
 
@@ -311,7 +311,10 @@ class SimDisk:
         return self._hanging and self.is_syncing
 
     def ignore_fsync(self) -> None:
-        """Make fsync lie: the next crash loses later writes, except the high-water record."""
+        """Start faking fsync, so that the next crash rolls the disk back to its current state.
+
+        The high-water record is not rolled back.
+        """
         if self._before is None:
             self.ignored_fsync = True
             rows = PagedRows(self.rows)
@@ -333,7 +336,7 @@ class SimDisk:
             raise self._io_error()
 
     def _is_mark_current(self) -> bool:
-        """Whether the disk's high-water mark has reached the log's end and the promised epoch."""
+        """Whether the separately saved log length and epoch have caught up with the disk's."""
         return self.mark.index >= len(self.entries) and self.mark.promised >= self.promised
 
     def _io_error(self) -> OSError:

@@ -217,7 +217,7 @@ class SimEtcdClient:
             watching.close()
 
     def _describe_keys(self, keys: Sequence[str]) -> str:
-        """Describe the kinds of key written, for the run log."""
+        """Return the keys' distinct top-level names below the etcd prefix, joined by "and"."""
         prefix = self.etcd.keys.prefix
         kinds = dict.fromkeys(key.removeprefix(prefix).partition("/")[0] for key in keys)
         return " and ".join(kinds)

@@ -170,7 +170,7 @@ EventSink = Callable[[EventKind, str, str], None]
 
 
 def summarise(replica: Replica) -> ReplicaSummary:
-    """Summarise a replica's role, epoch, phase and any set change or handover in progress."""
+    """Return a snapshot of a replica's role, epoch, log positions and operations in progress."""
     role, state = replica.role, replica.state
     epoch, phase, change, move = 0, None, None, None
     if isinstance(role, Takeover):
@@ -202,9 +202,10 @@ _POINT_BY_EVENT: Final = {
 
 
 def points_reached(observed: Observation) -> tuple[ProtocolPoint, ...]:
-    """Return the protocol milestones in a simulation step or event that can trigger faults.
+    """Return the protocol moments, such as an election won, that a step or event has reached.
 
-    A point is reached at the end of the step: messages are sent, but writes are not yet durable.
+    Faults can be triggered at these moments. A point is reached at the end of the step: messages
+    are sent, but writes are not yet durable.
     """
     if isinstance(observed, SimEvent):
         point = _POINT_BY_EVENT.get(observed.kind)
@@ -267,7 +268,7 @@ def _has_read_response(output: Output) -> bool:
 
 
 def _output_points(step: Step, found: list[ProtocolPoint]) -> None:
-    """Append to `found` the fault injection points that a replica step's output reaches."""
+    """Append to `found` the protocol moments shown by a replica's outgoing messages and writes."""
     output = step.output
     for send in output.send:
         message = send.message

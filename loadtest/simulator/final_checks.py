@@ -115,7 +115,7 @@ def settlements(entries: Iterable[Entry]) -> frozenset[Settlement]:
     """Return the idempotency key, index and timestamp of each payment in the log `entries`."""
 
     def yield_settlements() -> Iterator[Settlement]:
-        """Yield each command's key and original key, with its log index and timestamp."""
+        """Yield (key, log index, timestamp) for each logged command and the one it refers to."""
         for entry in entries:
             if entry.payload:
                 batch = decode_batch(entry.payload)
@@ -135,7 +135,7 @@ def without_settlements(history: History, lost: Collection[Settlement]) -> Histo
 
 
 def _settlement_of(line: ResultRecord) -> Settlement | None:
-    """The key, log index and timestamp in a response; None if there was no reply."""
+    """Return a response's (idempotency key, log index, timestamp); None without a reply."""
     reply = line.reply
     return (reply.key, reply.index, reply.settled_at_ms) if reply is not None else None
 

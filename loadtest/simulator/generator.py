@@ -226,7 +226,7 @@ def generate_plan(seed: int) -> Plan:
 def _scenario_faults(
     rng: random.Random, timings: Timings, point: ProtocolPoint, from_ms: float
 ) -> Iterable[Fault]:
-    """Yield faults that drive the cluster to a given protocol step, then hit it at that step."""
+    """Yield faults that bring about the protocol moment `point`, plus one that fires then."""
     yield from rng.choice(scenarios(point))(rng, timings, from_ms)
     yield random_fault(rng, timings, _random_trigger(rng, point, from_ms))
     if rng.random() < 0.35:
@@ -256,7 +256,10 @@ def _random_trigger(rng: random.Random, point: ProtocolPoint, from_ms: float) ->
 
 
 def random_fault(rng: random.Random, timings: Timings, when: When) -> Fault:
-    """Choose a fault, with a duration close to one of the protocol's timeouts."""
+    """Return a fault of random kind and victim that fires at `when`.
+
+    Unless it is instantaneous, it lasts about as long as one of the protocol's timeouts.
+    """
     what, part = rng.choice(
         [(what, part) for what in FAULT_TARGETS for part in FAULT_TARGETS[what]]
     )
@@ -272,14 +275,14 @@ def random_fault(rng: random.Random, timings: Timings, when: When) -> Fault:
 
 
 def _service_window_faults(rng: random.Random, end_ms: float) -> Iterable[Fault]:
-    """Yield one to three faults that suspend payment services; they may overlap."""
+    """Yield one to three maintenance windows of random start and length that stop payments."""
     for _ in range(rng.randint(1, 3)):
         at, lasts = round(rng.uniform(_FIRST_MS, end_ms)), round(rng.uniform(100, 2_500))
         yield Fault(At(at), FaultKind.WINDOW, Target.EVERYTHING, lasts)
 
 
 def _corruption_fault(rng: random.Random, end_ms: float, target: Target) -> Fault:
-    """Choose damage to the log or the ledger of `target`."""
+    """Return a fault that corrupts either the log or the ledger of `target` at a random time."""
     at = At(round(rng.uniform(_FIRST_MS, end_ms)))
     if rng.random() < 0.5:
         return Fault(at, FaultKind.CORRUPT_LEDGER, target)
@@ -289,7 +292,7 @@ def _corruption_fault(rng: random.Random, end_ms: float, target: Target) -> Faul
 def _corruption_before_catch_up(
     rng: random.Random, timings: Timings, end_ms: float
 ) -> Iterable[Fault]:
-    """Yield damage to the leader's disk, and a follower that returns just then to catch up."""
+    """Yield two faults: crash a follower, then corrupt the leader's disk just before it returns."""
     damage = _corruption_fault(rng, end_ms, Target.LEADER)
     at = earliest(damage.when)
     crash_ms = max(_FIRST_MS, at - 3 * timings.eviction_ms)
@@ -303,7 +306,7 @@ def _corruption_before_catch_up(
 def _random_sites(
     rng: random.Random, points: Iterable[ProtocolPoint]
 ) -> Mapping[str, tuple[str, ...]]:
-    """Choose a random layout of sites and nodes in which the protocol steps `points` can occur."""
+    """Return random node names per site; two sites of 2+ nodes if any of `points` needs them."""
     sizes: list[tuple[int, ...]] = [(3, 3), (3, 3), (3, 3), (2, 2)]
     if not {ProtocolPoint.COVERING, *_SWITCHING, *_PROMOTION} & set(points):
         sizes += [(3,), (3, 1), (2, 1)]
@@ -320,7 +323,7 @@ def _random_setup(
     stressed: Iterable[str],
     safety_ms: float,
 ) -> Setup:
-    """Choose a run's limits, load and latencies, with harsher values for `stressed` parts."""
+    """Return random cluster settings, with worse links, disks or etcd if named in `stressed`."""
     links, disk, etcd = (
         LinkProfile(loss=0.01, repeat=0.02),
         DiskProfile(install_ms=3_000),

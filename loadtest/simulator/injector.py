@@ -59,7 +59,7 @@ def resolve_target(world: World, target: Target, pick: int, triggering: str = ""
 
 
 def sites(world: World) -> tuple[str, str]:
-    """Return the active and standby site ("" if none) from etcd, or else from the setup."""
+    """Return the names of the active and the standby site; the latter is "" with only one site."""
     configuration = world.etcd.configuration
     every = list(world.setup.sites)
     active = configuration.active_site if configuration is not None else every[0]
@@ -67,7 +67,7 @@ def sites(world: World) -> tuple[str, str]:
 
 
 def _first_node(world: World, *names: str) -> Names:
-    """Return the first of `names` that is a settlement node, as a tuple; empty if none is."""
+    """Return a 1-tuple with the first of `names` that is a Kessai node, or () if none is."""
     return tuple(name for name in names if name in world.nodes)[:1]
 
 
@@ -121,7 +121,10 @@ class FaultInjector:
         return advance_injections
 
     def _injections(self, fault: Fault, names: Names) -> Iterator[Injection]:
-        """Yield a generator per effect of `fault`; each applies its effect, then reverts it."""
+        """Yield generators that apply `fault` on their first `next()` and undo it on the second.
+
+        A fault with nothing to undo, such as a handover, is applied directly.
+        """
         world = self._world
         match fault.what:
             case FaultKind.ETCD_AWAY:
@@ -301,7 +304,7 @@ class FaultInjector:
     # -- links -----------------------------------------------------------------------------------
 
     def links(self, what: FaultKind, mine: Names) -> Links:
-        """Return the network links to cut for a given kind of partition of the given hosts."""
+        """Return the (source, destination) pairs to block for partition `what` of hosts `mine`."""
         world, between = self._world, self._world.network.between
         nodes = [name for name in world.nodes if name not in mine]
         outside = [coordinator.name for coordinator in world.coordinators.values()]

@@ -33,7 +33,7 @@ class Violation(AssertionError):
 
 
 def check(replica: Replica, *, chain: bool = True) -> None:
-    """Raise `Violation` if the replica's state is inconsistent.
+    """Raise `Violation` if one replica's log indexes, epochs or role contradict each other.
 
     `chain` also verifies the last log hashes, which is slow and only needed after a write.
     """
@@ -203,10 +203,9 @@ class InvariantChecker:
     def check_change_request(
         self, leader: str, cover: int, chain: bytes, change: ChangeConfiguration, disks: Disks
     ) -> None:
-        """Check that a write quorum of a proposed membership stores the required log (S2).
+        """Raise `Violation` unless a quorum of the proposed members has the log up to `cover`.
 
-        The log must reach the index `cover`.
-        `chain` is that entry's hash.
+        `chain` is the hash of the entry at that index. This is rule S2.
         """
         holders = _holders(cover, chain, disks)
         if cover and not is_write_quorum(change.configuration, holders):
@@ -257,7 +256,7 @@ class InvariantChecker:
                 raise Violation("M4", f"{replica} would drop {entry.index}, which is committed")
 
     def check_promotion(self, kept: Set[bytes], listed: Iterable[Entry], revision: int) -> None:
-        """Check that a forced promotion's loss report has every committed entry it lost (X4).
+        """Raise `Violation` if a forced failover lost a committed entry unreported (X4).
 
         `kept` holds the hashes of the surviving entries, and `listed` the reported entries.
         """
@@ -355,7 +354,7 @@ class InvariantChecker:
                 raise Violation("durability", f"{name} leads epoch {role.epoch} without {index}")
 
     def _check_pending_change(self, name: str, role: Leader) -> None:
-        """Check that a leader does not drop a membership change before etcd answers (S4)."""
+        """Raise `Violation` if a leader abandons a membership change already sent to etcd (S4)."""
         sent, change = self.changes.get(role.epoch), role.change
         if sent is None or role.revision != sent.revision:
             return
@@ -379,7 +378,7 @@ class InvariantChecker:
     def _check_promised_log(
         self, sender: ReplicaId, promise: Promise, promised: int, entries: Sequence[Entry]
     ) -> None:
-        """Check that a promise and the log end that it reports are both on disk (D3)."""
+        """Raise `Violation` if a replica's vote claims an epoch or log not yet on its disk (D3)."""
         self._check_promise(sender, promise.epoch, promised)
         disk = (entries[-1].epoch, entries[-1].index) if entries else (0, 0)
         end = promise.last_epoch, promise.last_index

@@ -180,7 +180,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
             self._timeline.after(0.0, partial(self.enter, run))
 
     def enter(self, run: Callable[[], object]) -> None:
-        """Run a callback in this simulated process, deferring it while the process is paused.
+        """Call `run` now with this loop as the running one; queue it if the process is paused.
 
         If the process is dead, the callback never runs.
         """

@@ -76,7 +76,7 @@ class FaultScheduler:
 
     @property
     def met(self) -> Counter[CoveragePair]:
-        """Count the injected faults by protocol step and fault kind, for the coverage report."""
+        """Count the injected faults by (protocol moment that triggered them, kind of fault)."""
         return Counter(
             (each.fault.when.point, each.fault.what)
             for each in self.injected
@@ -125,7 +125,7 @@ class FaultScheduler:
             timeline.after(fault.for_ms, revert)
 
     def _is_fatal(self, names: Collection[str]) -> bool:
-        """Whether losing these disks would make recovery impossible and waste the run."""
+        """Whether too few intact disks would remain to recover if these nodes lost theirs."""
         configuration = self._world.etcd.configuration
         surviving = {
             disk

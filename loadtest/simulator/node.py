@@ -243,14 +243,14 @@ class NodeIncarnation:
         }
 
     def _on_election(self, event: ElectionEvent) -> None:
-        """Pass a leader election event to the engine; report a violation if its store refuses."""
+        """Forward an etcd election event to the node's engine; `StoreRefused` fails the run."""
         try:
             self.engine.on_election(event)
         except StoreRefused as problem:
             self._sim.report_violation("E1", f"{self.me}: {problem}")
 
     def _on_event(self, event: Event) -> None:
-        """Log a replica event, and report a violation for an unexplained halt or rollback."""
+        """Log a replica's event, and fail the run on a halt or rollback that no fault explains."""
         self._node.log.append((self._node.wall_ms(), event))
         if event.kind in RECORDED:
             state = self.replica.state
@@ -273,7 +273,7 @@ class NodeIncarnation:
                 )
 
     def _is_expected_halt(self, why: str) -> bool:
-        """Whether an injected disk fault or a promotion with loss explains a halt.
+        """Whether an injected disk fault or a forced failover explains the halt reason `why`.
 
         A replica that missed a promotion may legitimately conflict with the new leader's log (X4).
         """
@@ -354,7 +354,10 @@ class SimNode(RestartableHost):
         return disk
 
     def start(self) -> None:
-        """Start a process from the disk's state. A rejected disk is replaced (D6)."""
+        """Start the node's process on its current disk, unless it is already running.
+
+        A disk that the store rejects is replaced (D6).
+        """
         if self.up:
             return
         loop = self._new_incarnation_loop(self.clock_rate)
@@ -440,7 +443,10 @@ class SimNode(RestartableHost):
         timeline.after(50.0, exit_process)
 
     def has_ignored_fsync(self, disk_id: str) -> bool:
-        """Whether this disk ever ignored fsync. Only then may peers report a rollback (D5)."""
+        """Whether this node's disk `disk_id` ever acknowledged an fsync without writing.
+
+        Only then may peers report a rollback (D5).
+        """
         return any(disk.ignored_fsync for disk in self.disks if disk.meta.disk_id == disk_id)
 
 

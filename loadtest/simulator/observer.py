@@ -126,7 +126,7 @@ def _check_configuration(sim: SimContext) -> None:
 
 
 def _quorum_checks_apply(sim: SimContext, leader: Leader) -> bool:
-    """Whether `leader` holds etcd's leader key and no disk has ignored fsync.
+    """Whether `leader` is the current leader in etcd and no disk has ever faked an fsync.
 
     The quorum checks apply only then.
     """

@@ -222,10 +222,10 @@ class SimOperator(ExternalHost):
         await self._check_loss_report(promoted)
 
     async def _fence(self, to: str, off: bool, epoch: int) -> dict[str, FenceReply]:
-        """Make the nodes reject leaders of older epochs, and record each node's log then.
+        """Tell all nodes to reject leaders older than `epoch`, and return their replies by name.
 
-        Later entries cannot be in the loss report. If the old site is `off`, its logs are read
-        directly.
+        Each node's log is recorded at that moment. Later entries cannot be in the loss report. If
+        the old site is `off`, its logs are read directly.
         """
         logs: dict[ReplicaId, Sequence[Entry]] = {}
         if off:
@@ -267,7 +267,10 @@ class SimOperator(ExternalHost):
             self._sim.report_violation(violation.invariant, violation.words)
 
     def _surviving_log(self, configuration: Configuration) -> Sequence[Entry]:
-        """Return the log that any new leader is sure to recover after a forced failover."""
+        """Return the most up-to-date log that a majority of the active replicas match or exceed.
+
+        Any new leader is sure to recover it after a forced failover.
+        """
         logs = [self._logs.get(each, ()) for each in configuration.active_set]
         logs.sort(key=lambda log: (log[-1].epoch, len(log)) if log else (0, 0), reverse=True)
         return logs[majority(len(logs)) - 1]
@@ -321,7 +324,7 @@ class SimOperator(ExternalHost):
         return await call(self._sim, self.name, node, what, work, within_s)
 
     def _next_event_stamp(self) -> EventStamp:
-        """Return the wall-clock time and a new sequence number for a recorded event."""
+        """Return the simulated wall-clock time and the next value of this operator's counter."""
         self._stamps += 1
         return EventStamp(self._sim.wall_ms(), f"{self._stamps:08d}")
 

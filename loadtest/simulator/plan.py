@@ -85,7 +85,10 @@ class Setup:
 
     @property
     def places(self) -> tuple[str, ...]:
-        """The failure domains that run a coordinator; none in a single-site cluster."""
+        """Return the names of the sites and the witness location; empty with only one site.
+
+        Each of them runs a coordinator.
+        """
         return (*self.sites, self.witness) if len(self.sites) > 1 else ()
 
 
@@ -235,5 +238,5 @@ def in_order(faults: Iterable[Fault]) -> list[Fault]:
 
 
 def earliest(when: When) -> float:
-    """Return the earliest virtual time at which a fault can fire."""
+    """Return a fault's fixed start time in ms, or the time from which its trigger is armed."""
     return when.ms if isinstance(when, At) else when.since_ms

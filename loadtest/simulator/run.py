@@ -159,7 +159,7 @@ def _check_liveness(world: World, excused: str) -> None:
 
 
 def _inject_partial_outage(world: World) -> bool:
-    """In some runs, disable one node or the standby site. Return whether this run does.
+    """Sometimes disable a node or site that the cluster can spare; return whether it did.
 
     The remaining nodes form a quorum, so they must keep serving payments (invariant 6).
     """
@@ -178,7 +178,7 @@ def _inject_partial_outage(world: World) -> bool:
 
 
 def _expendable_groups(world: World) -> Iterator[tuple[str, ...]]:
-    """Yield each node, and the standby site, if the cluster can serve payments without it."""
+    """Yield the node names of each single node or standby site that the cluster can spare."""
     configuration = world.etcd.configuration
     if configuration is None:
         return

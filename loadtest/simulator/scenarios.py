@@ -43,7 +43,7 @@ def leader_gone(rng: random.Random, timings: Timings, from_ms: float) -> list[Fa
 
 
 def lagging_successor(rng: random.Random, timings: Timings, from_ms: float) -> list[Fault]:
-    """Return faults that crash the leader while only a lagging follower can reach etcd (T5)."""
+    """Return faults that make a lagging follower win the election after a leader crash (T5)."""
     deaf = round(timings.eviction_ms * 0.7)
     heir = rng.randint(0, 1)
     crashed = At(from_ms + round(deaf * 0.8))
@@ -96,7 +96,7 @@ def empty_rejoin(rng: random.Random, timings: Timings, from_ms: float) -> list[F
 
 
 def slow_admission(rng: random.Random, timings: Timings, from_ms: float) -> list[Fault]:
-    """Return faults that make an evicted standby rejoin over slow links and wait (S2).
+    """Return faults that disconnect the standby site, then let it rejoin over slow links (S2).
 
     An eviction never waits, because the remaining replicas already store every commit.
     """
@@ -116,7 +116,7 @@ def slow_admission(rng: random.Random, timings: Timings, from_ms: float) -> list
 
 
 def unconfirmed_change(rng: random.Random, timings: Timings, from_ms: float) -> list[Fault]:
-    """Return faults that make the leader miss etcd's response to a membership change (S4)."""
+    """Return faults that get a replica evicted, then drop etcd's reply to the leader (S4)."""
     ms = duration_near(rng, timings.etcd_deadline_ms * 2)
     trigger = Trigger(ProtocolPoint.SENT, 1, rng.choice((0.0, 2.0, 6.0)), from_ms)
     unheard = Fault(trigger, FaultKind.DEAF_TO_ETCD, Target.CUED, ms)
@@ -161,7 +161,7 @@ def site_gone(rng: random.Random, timings: Timings, from_ms: float) -> list[Faul
 
 
 def overtaken(rng: random.Random, timings: Timings, from_ms: float) -> list[Fault]:
-    """Return faults that cut off a newly elected leader while the active site is switched.
+    """Return faults that isolate a just-elected leader while the other site is made active.
 
     When it reconnects, its peers know the new configuration but not the new leader (W2).
     """
@@ -180,7 +180,7 @@ def overtaken(rng: random.Random, timings: Timings, from_ms: float) -> list[Faul
 
 
 def promotion(rng: random.Random, timings: Timings, from_ms: float) -> list[Fault]:
-    """Return faults that partition the sites, then promote the evicted standby (X2, X4).
+    """Return faults that cut the link between the sites, then force a failover (X2, X4).
 
     The active site may or may not have failed by then.
     """
@@ -203,7 +203,7 @@ def etcd_gone(rng: random.Random, timings: Timings, from_ms: float) -> list[Faul
 
 
 def scenarios(point: ProtocolPoint) -> tuple[Scenario, ...]:
-    """Return the fault scenarios that can drive the replication protocol to a given step."""
+    """Return functions that each build faults to bring about the protocol moment `point`."""
     match point:
         case ProtocolPoint.PLACED | ProtocolPoint.COMMITTED | ProtocolPoint.READING:
             return (normal_traffic,)

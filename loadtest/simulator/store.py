@@ -165,7 +165,7 @@ class SimStore(Storage):
         return seconds
 
     def _dequeue_requests(self) -> list[Request]:
-        """Take the queued requests for the writer: usually all, sometimes only the oldest."""
+        """Pop and return all queued disk requests, or occasionally only the oldest few."""
         count = len(self._queue)
         if count > 1 and self._rng.random() < _EARLY:
             count = self._rng.randrange(1, count)
@@ -206,7 +206,7 @@ class SimStore(Storage):
         return self._read_at(0, self.copy_contents, self._build_snapshot)
 
     def _build_snapshot(self, frozen: FrozenLedger) -> SnapshotFile:
-        """Build a simulated snapshot file from a frozen ledger. Fails if the disk is full."""
+        """Return an in-memory snapshot of a ledger copy; `SnapshotFailed` if the disk is full."""
         self._check_open()
         self.disk.rows.verify()
         if self.disk.is_full:
@@ -225,7 +225,7 @@ class SimStore(Storage):
         )
 
     def snapshot_part(self, index: int, chain: bytes) -> Path:
-        """Return the path for a snapshot download, and delete other downloads."""
+        """Return the `.part` path to download a snapshot to, and delete any other such file."""
         mine = Path(f"{self.disk.disk_id}/{index}-{chain.hex()}.part")
         for part in list(self.disk.parts):
             if part != mine:
@@ -238,7 +238,7 @@ class SimStore(Storage):
         self.disk.parts[part] = file.contents
 
     def check_snapshot(self, path: Path, offer: Offer) -> None:
-        """Verify a downloaded snapshot against its offer. Raises `SnapshotDamaged`."""
+        """Raise `SnapshotDamaged` if a downloaded snapshot is missing or not the one announced."""
         contents = self.disk.parts.get(path)
         if contents is None:
             raise SnapshotDamaged(f"{path}: cannot be read: no such file")
@@ -282,7 +282,7 @@ class SimStore(Storage):
             yield self._rounds.rows
 
     def _freeze(self) -> FrozenLedger:
-        """Return a consistent copy of the log and ledger."""
+        """Return a point-in-time copy of the log and ledger that later writes do not change."""
         return self.copy_contents()
 
     def _run_in_background(self, work: Callable[[], None]) -> None:

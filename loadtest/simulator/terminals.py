@@ -154,7 +154,7 @@ class SimTerminal(ExternalHost):
         self._sim.timeline.at(intended_ms, arrive)
 
     def _start_next_request(self) -> None:
-        """Start the oldest queued request, unless a foreground call is in progress."""
+        """Send the oldest queued request, unless the terminal is off or awaiting a response."""
         if self._foreground_call or not self._queue or self.is_off:
             return
         slot = self._queue.popleft()
@@ -196,7 +196,11 @@ class SimTerminal(ExternalHost):
     # -- calls -------------------------------------------------------------------------------------
 
     def _perform_action(self, call: RecordedCall, action: Send | WaitUntil | None) -> None:
-        """Record a call's progress, then send its next attempt or set its retry timer."""
+        """Carry out a call's next `action`: send an attempt, or set a timer for its retry.
+
+        It also records the call's progress, and starts the next queued request if the terminal is
+        free.
+        """
         self._on_call_progress(call)
         if isinstance(action, Send):
             self._send(call, action)

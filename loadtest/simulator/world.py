@@ -25,7 +25,7 @@ from node.storage import DAMAGED, FULL
 
 
 def why_unrecoverable(world: World) -> str:
-    """Return why the cluster cannot recover once faults stop, or "" if it must."""
+    """Return a message if too few intact disks remain for the cluster to recover, or else ""."""
     configuration = world.etcd.configuration
     if configuration is None:
         return ""
@@ -33,7 +33,7 @@ def why_unrecoverable(world: World) -> str:
 
 
 def disks(world: World) -> set[ReplicaId]:
-    """Return the replicas whose disks exist, are intact and will be accepted on restart."""
+    """Return the IDs of the replicas with a usable disk: never corrupted, and not rolled back."""
     return {
         ReplicaId(name, node.disk.disk_id)
         for name, node in world.nodes.items()
@@ -42,7 +42,7 @@ def disks(world: World) -> set[ReplicaId]:
 
 
 def why_unavailable(configuration: Configuration, available: Collection[ReplicaId]) -> str:
-    """Return why the replicas in `available` cannot guarantee progress, or "" if they can.
+    """Return a message if the `available` replicas are too few to elect and commit, or else "".
 
     They need a takeover quorum in the active site (T4), and either a write quorum or enough copies
     to evict the missing replicas (S5, S6).

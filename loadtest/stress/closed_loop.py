@@ -45,7 +45,7 @@ def is_shed(code: grpc.StatusCode, details: str | None) -> bool:
 
 
 def preloaded_terminal(number: int) -> str:
-    """The id of a terminal in the ledger of `kessai bench --settled`."""
+    """Return the ID, such as `L0000042`, of a terminal in the benchmark's preloaded ledger."""
     return f"L{number:07d}"
 
 

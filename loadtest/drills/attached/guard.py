@@ -37,7 +37,10 @@ class AbortGuard:
         self._served_at_s = self._outage_s = 0.0
 
     def observe(self, second: Progress) -> None:
-        """Track outage length from one second of load statistics, on the generator's thread."""
+        """Update how long no request has been served, given the last second's load statistics.
+
+        Called on the load generator's thread.
+        """
         idle = not (second.waiting or second.refused or self._outage_s)
         if second.rate or idle:
             self._served_at_s = second.at_s
@@ -45,7 +48,7 @@ class AbortGuard:
 
     @contextmanager
     def armed(self) -> Iterator[None]:
-        """Check the drill's abort conditions during each wait in the block, and at its end."""
+        """Within the block, run `check` before each cluster sleep, and once more at the end."""
         self._cluster.before_sleep = self.check
         try:
             yield
@@ -54,7 +57,10 @@ class AbortGuard:
             self._cluster.before_sleep = None
 
     def check(self, *, poll_lock: bool = False) -> None:
-        """Raise if the drill must abort. An outage after a fault also fails the drill."""
+        """Raise if an outage or a fault has lasted too long, or the drill's lock was lost.
+
+        An outage after an injected fault raises `StepCheckFailed`; the rest raise `DrillFailed`.
+        """
         if self._outage_s >= self._limits.abort_after_s:
             injected = any(isinstance(each, Injected) for each in self._log.events)
             reason = f"no request was served for {self._outage_s:.0f} s (--abort-after)"
@@ -70,7 +76,7 @@ class AbortGuard:
             self._next_poll_ms = self._cluster.now_ms() + _LOCK_POLL_MS
 
     def _oldest_fault_s(self) -> float:
-        """Return the age in seconds of the oldest fault that is not healed, or 0."""
+        """Return the seconds since the oldest still-active fault was injected; 0 if none is."""
         since_ms: dict[tuple[int, str], float] = {}
         for event in self._log.events:
             if isinstance(event, Injected) and event.lasts:

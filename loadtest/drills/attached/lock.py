@@ -58,7 +58,7 @@ class DrillLock:
         value = f"{owner}, locked until about {expires:%Y-%m-%d %H:%M:%S} JST".encode()
 
         async def put(etcd: KeyValueStore) -> Mapping[str, KeyValue]:
-            """Write the lock under a new lease, and return any keys that block it."""
+            """Try to write the lock key to etcd; return the existing keys that prevented it."""
             self._lease, _ = await etcd.grant(math.ceil(ttl_s))
             outcome = await etcd.transact(
                 [Unchanged(key, 0) for key in self._blockers],
@@ -97,7 +97,7 @@ class DrillLock:
         return (await etcd.transact((), [Get(self._key)])).found.get(self._key)
 
     def _refuse_if(self, found: Mapping[str, KeyValue]) -> None:
-        """Raise `ClusterError` if `found` holds a drill lock or an unfinished reconfiguration."""
+        """Raise `ClusterError` if the etcd keys `found` show another drill or a reconfiguration."""
         if held := found.get(self._key):
             raise ClusterError(
                 f"another drill is running on {self._topology.cluster}: {_owner(held)}; "

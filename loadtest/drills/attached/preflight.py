@@ -59,13 +59,13 @@ def require_supported(drill: Drill, topology: Topology) -> None:
 
 
 def require_host_support(drill: Drill, unsupported: Mapping[Ability, str]) -> None:
-    """Raise `NotAble` if the drill has a fault that some host's kernel or package lacks."""
+    """Raise `NotAble` if the drill needs a fault injection feature that some host lacks."""
     for need in sorted(drill.needs.intersection(unsupported)):
         raise NotAble(f"{drill.name} cannot run on {unsupported[need]}")
 
 
 def reason_to_omit(drill: Drill, topology: Topology) -> str:
-    """Return why `--all` omits a built-in drill that these hosts could run, or ""."""
+    """Return why `--all` skips a drill (PostgreSQL only, or saturates the cluster), or ""."""
     if find_topology(drill.topology).postgres and not topology.postgres:
         return "it is for the PostgreSQL engine"
     if any(isinstance(step, MeasureCapacity) for step in drill.steps):
@@ -93,7 +93,7 @@ def require_ready(drill: Drill, cluster: Cluster) -> None:
 
 
 def require_prometheus_ready(drill: Drill, topology: Topology) -> None:
-    """Raise `ClusterError` unless the drill's alerts are inactive and its queries in bounds."""
+    """Raise `ClusterError` if an expected alert is already active or an abort condition holds."""
     if drill.prometheus is None:
         return
     try:
@@ -106,7 +106,7 @@ def require_prometheus_ready(drill: Drill, topology: Topology) -> None:
 
 
 def _assumes_configured_site(step: Step | Fault, topology: Topology) -> bool:
-    """Whether a step is right only if the drill begins with the topology's `active_site` active."""
+    """Whether a step hard-codes which site is active, by naming one or cutting a link one way."""
     match step:
         case ExpectNoCommits(place=site) | Await(active=site):
             return any(site == each.name for each in topology.sites)
@@ -116,7 +116,7 @@ def _assumes_configured_site(step: Step | Fault, topology: Topology) -> bool:
 
 
 def preview(drill: Drill, cluster: Cluster) -> Iterator[str]:
-    """Describe each drill step, with the hosts that its fault would hit now."""
+    """Yield a line of text per drill step, naming the processes and hosts that it would hit now."""
     topology, leader = cluster.topology, leader_of(cluster.statuses())
     roles = targets.RoleSnapshot(
         topology,

@@ -66,7 +66,7 @@ class AttachedDrillRunner(DrillRunner):
             self._unlock()
 
     def _set_up(self) -> None:
-        """Record the hosts' clock offsets, log sizes and log index before the drill starts."""
+        """Note the hosts' clock offsets, log file sizes and the ledger's position at the start."""
         hosts = self._hosts
         offsets_ms = msgspec.json.encode(hosts.clock_offsets_ms())
         (self.folder / record.CLOCK_OFFSETS).write_bytes(offsets_ms)
@@ -76,7 +76,7 @@ class AttachedDrillRunner(DrillRunner):
         self._unrepaired = True
 
     def _abort_guard(self) -> AbstractContextManager[None]:
-        """Return the context that aborts the steps when a safety limit is exceeded."""
+        """Return a context manager that aborts the drill if an outage or fault lasts too long."""
         return self._guard.armed()
 
     def _begin_step(self, current: CurrentStep) -> None:
@@ -128,7 +128,7 @@ class AttachedDrillRunner(DrillRunner):
 
 
 def stop_drill(cluster: SshCluster) -> tuple[str | None, dict[str, list[str]]]:
-    """Break the drill lock and repair all hosts. Return the lock's owner and the faults by host.
+    """Delete the drill lock and undo all injected faults; return (lock owner, faults by host).
 
     The repair does not depend on etcd, which may be the drill's target. Raises `ClusterError`.
     """

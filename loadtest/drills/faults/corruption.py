@@ -64,7 +64,7 @@ class CorruptDisk(Fault, frozen=True, tag="corrupt-disk"):
         cluster.start(names)
 
     def took_effect(self, cluster: Cluster, name: str) -> bool | None:
-        """Whether the flipped bit was detected or not overwritten; None if unknown."""
+        """Whether the injected bit flip is still on disk or was detected; None if unknown."""
         state = cluster.corruption(name)
         if state is None:
             return None

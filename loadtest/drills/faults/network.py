@@ -31,7 +31,7 @@ class Cut(Fault, frozen=True, tag="cut"):
     words = ("{} cut", "{} 切断")
 
     def impairments(self, topology: Topology, names: Sequence[str]) -> Iterable[Impairment]:
-        """Yield the cuts that block each target link in the direction `way`."""
+        """Yield a network block for each named link, in one or both directions as `way` says."""
         for here, there in _ends(topology, names):
             yield from _cut(here, there, self.way)
 
@@ -194,7 +194,7 @@ def _ends(topology: Topology, links: Iterable[str]) -> Iterator[tuple[str, str]]
 
 
 def _cut(here: str, there: str, way: Way) -> Iterator[Impairment]:
-    """Yield a one-way network cut for each direction between two places that `way` selects."""
+    """Yield the network blocks from `here` to `there`, the reverse, or both, as `way` says."""
     if way != "from":
         yield interface.Cut(here, there)
     if way != "to":

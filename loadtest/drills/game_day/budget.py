@@ -32,7 +32,7 @@ _IN_STANDBY_SITE: Final = frozenset({Loss.STANDBY_NODE, Loss.STANDBY_SWITCH})
 
 
 def is_tolerated(losses: Sequence[Loss], topology: Topology) -> bool:
-    """Whether the cluster should serve without an operator after these losses, in this order.
+    """Whether the cluster should keep serving unaided after these component failures, in order.
 
     The answer holds whichever site is active, unless a site replicates asynchronously.
     """
@@ -53,7 +53,7 @@ def has_synchronous_standby(topology: Topology) -> bool:
 
 
 def _has_stable_roles(losses: Sequence[Loss], topology: Topology) -> bool:
-    """Whether no fault targets a role, such as leader, that an earlier fault may have moved.
+    """Whether no failure names a role, such as leader, that an earlier one could have moved.
 
     After a site failover, for example, "standby-node" would be a node of the lost site.
     """
@@ -70,7 +70,7 @@ def _has_stable_roles(losses: Sequence[Loss], topology: Topology) -> bool:
 
 
 def _is_tolerated_with(active: Site, losses: Sequence[Loss], topology: Topology) -> bool:
-    """Whether the cluster keeps serving after these failures, starting from one active site."""
+    """Whether the cluster survives these component failures if `active` is the active site."""
     standby = next((site for site in topology.sites if site is not active), None)
     if standby is None and set(losses) & {*_IN_STANDBY_SITE, Loss.STANDBY_SITE}:
         return False
@@ -97,7 +97,7 @@ def _is_tolerated_with(active: Site, losses: Sequence[Loss], topology: Topology)
 def _keeps_copies(
     nodes_lost: dict[Site, int], active: Site, topology: Topology, *, is_site_lost: bool
 ) -> bool:
-    """Whether the remaining sites can elect a leader and store `copies_min` copies.
+    """Whether enough nodes survive to elect a leader and keep `copies_min` copies of a payment.
 
     `nodes_lost` has the number of faulty nodes in each site that is not lost.
     """
@@ -124,7 +124,10 @@ def _keeps_etcd_quorum(members_lost: int, lost: Site | None, topology: Topology)
 
 
 def _keeps_coordinators(losses: Sequence[Loss], lost: Site | None, topology: Topology) -> bool:
-    """Whether enough coordinators remain to agree on a site failover, if one is at stake."""
+    """Whether enough failover coordinators survive these failures to vote for a site failover.
+
+    Always true if no coordinator is lost and no vote is needed.
+    """
     count = losses.count(Loss.COORDINATOR)
     needs_failover = Loss.ACTIVE_SITE in losses and topology.postgres is None
     if needs_failover and topology.switching.mode is not Mode.AUTOMATIC:

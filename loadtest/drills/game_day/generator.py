@@ -44,7 +44,7 @@ class GameDaySettings:
 
 
 def generate(settings: GameDaySettings) -> Drill:
-    """Return the game day's steps and thresholds as a drill; equal settings give an equal drill.
+    """Build a drill of random, overlapping faults; the same settings give the same drill.
 
     Raises `DrillError` if the topology tolerates no fault that the backend supports.
     """
@@ -63,14 +63,14 @@ def generate(settings: GameDaySettings) -> Drill:
 
 
 def _failover_limit_s(topology: Topology) -> float:
-    """Return the longest downtime that a round may cause."""
+    """Return the seconds of downtime allowed per failover, derived from the leader's lease time."""
     if topology.postgres:
         return 3.0 * topology.postgres.patroni.ttl_s
     return max(_EMBEDDED_FAILOVER_S, 4 * topology.timings.lease_ms / 1000)
 
 
 def _sum_waits_s(steps: Sequence[Step | Fault]) -> float:
-    """Return the time that the steps wait regardless of the cluster's state."""
+    """Return the total seconds of the fixed waits (`Hold` and `Steady`) among the steps."""
     return sum(step.for_s for step in steps if isinstance(step, Hold | Steady))
 
 
@@ -141,14 +141,14 @@ class _StepGenerator:
         return faults
 
     def _draw_usable(self, loss: Loss) -> list[Fault]:
-        """Return random faults for one kind of failure that this cluster can inject.
+        """Return random faults that cause the failure `loss` and can be injected on this cluster.
 
         Both the topology and the backend must support them.
         """
         return list(filter(self._is_usable, draw_candidates(loss, self._topology, self._rng)))
 
     def _is_usable(self, fault: Fault) -> bool:
-        """Whether this game day can inject the fault. Resolving targets is slow, hence a cache."""
+        """Whether the fault is not excluded and both backend and topology support it (cached)."""
         if fault not in self._usable:
             self._usable[fault] = (
                 self._left_out not in fault.needs
@@ -158,12 +158,12 @@ class _StepGenerator:
         return self._usable[fault]
 
     def _draw_gap(self) -> Iterator[Step]:
-        """Yield the wait, if any, between two injections or two repairs."""
+        """Yield a pause of random length, or nothing, to put between two faults or two repairs."""
         if gap_s := self._rng.choice(_GAPS_S):
             yield Hold(gap_s)
 
     def _draw_hold(self) -> Iterator[Step]:
-        """Yield the steps that run while all of a round's faults are active."""
+        """Yield a wait with the faults active, usually followed by leader and payment checks."""
         rng, hold_s = self._rng, self._settings.hold_s
         if hold_s is None and rng.random() < _BRIEF_SHARE:  # repair during the failover
             yield Hold(round(rng.uniform(0.01, 0.1) * self._failover_s, 1))
@@ -175,6 +175,6 @@ class _StepGenerator:
         yield Services(self._failover_s, required=offers_all)
 
     def _can_hand_over(self) -> bool:
-        """Whether a healthy cluster always has a successor for the leader in its own site."""
+        """Whether leader handover is possible: not PostgreSQL, and every site has 2+ nodes."""
         topology = self._topology
         return not topology.postgres and all(len(site.nodes) > 1 for site in topology.sites)

@@ -42,7 +42,7 @@ _CLOCK_OFFSETS_S: Final = (-240, -30, 30, 3600)  # further behind, new certifica
 
 
 def draw_candidates(loss: Loss, topology: Topology, rng: random.Random) -> list[Fault]:
-    """Return faults with random parameters that cause one kind of failure, like a lost leader.
+    """List the faults that can cause the failure `loss`, such as killing or pausing the leader.
 
     None of them costs more than `loss`.
     """
@@ -81,7 +81,7 @@ def draw_candidates(loss: Loss, topology: Topology, rng: random.Random) -> list[
 
 
 def _draw_node_faults(role: str, topology: Topology, rng: random.Random) -> list[Fault]:
-    """Return the faults of the node that has `role`, with random parameters."""
+    """List the faults (kill, pause, isolate, ...) that can be injected on the node with `role`."""
     faults = [Kill(role), Pause(role), Stop(role), Isolate(role), LoseDisk(role), PortDown(role)]
     if role == "leader":  # other nodes may have no such traffic to drop
         faults.append(CutOff(role, rng.choice(("etcd", "terminals"))))

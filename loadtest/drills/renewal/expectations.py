@@ -22,7 +22,7 @@ EXEMPT_TERMINALS: Final = (*DRILL_TERMINALS, VERIFY_TERMINALS)
 
 
 def sample(registry: Registry) -> dict[str, Merchant]:
-    """Pick one merchant for each combination of contracts, notice channels and language.
+    """Return a few test merchants that differ in contracts, notice channels or language.
 
     Merchants with contacts come first.
     """
@@ -34,7 +34,7 @@ def sample(registry: Registry) -> dict[str, Merchant]:
 
 
 def compress(window: Window, start_ms: int, phase_ms: int) -> Window:
-    """Return a shortened copy of a maintenance window, beginning at `start_ms`.
+    """Return a copy of a maintenance window, sped up for a rehearsal and moved to `start_ms`.
 
     Its stops are `phase_ms` apart, and it ends an hour after the last one.
     The drill's own load is exempt, and no other terminal is.

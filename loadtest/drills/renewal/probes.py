@@ -59,7 +59,7 @@ class TerminalProbe:
                 self.approved.setdefault(request.merchant, request.key)
 
     def _requests(self, name: str, stops: Sequence[Stop]) -> Iterator[tuple[Request, str]]:
-        """Yield a merchant's probe requests, each with its expected refusal text or ""."""
+        """Yield a merchant's test payments and day close, each with its expected refusal or ""."""
         contracts = self.merchants[name].contracts
         usable = {Contract.E_MONEY if each is Contract.TRANSIT_IC else each for each in contracts}
         ordinary = (each for each in self.terminals[name] if not each.startswith(EXEMPT_TERMINALS))

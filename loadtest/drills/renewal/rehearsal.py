@@ -67,7 +67,7 @@ class RenewalRehearsal:
         self._await("before the first window", partial(self._check_pages, ()))
 
     def run_night(self, planned: Window, phase_ms: int, *, cut_over: bool) -> None:
-        """Rehearse one maintenance window: announce, start, extend and end it.
+        """Announce, start, extend and end one maintenance window, checking the cluster at each.
 
         With `cut_over`, end it by rolling back.
         """
@@ -187,6 +187,6 @@ class RenewalRehearsal:
 
 
 def _require(label: str, problems: Iterable[str]) -> None:
-    """Fail the drill step with `StepCheckFailed`, listing `problems`, if there are any."""
+    """Raise `StepCheckFailed` with `label` and the first few `problems`, if there are any."""
     if found := list(problems):
         raise StepCheckFailed(f"{label}: {'; '.join(found[:_PROBLEMS_SHOWN])}")

@@ -183,7 +183,7 @@ class _Scheduler:
         add_to(self._totals, service, kind, amount)
 
     def finish(self, file: ReplayFile) -> Replay:
-        """Size each account's top-up to cover its spending, and return the replay's summary."""
+        """Set each prepaid account's initial top-up to its total spending; return the `Replay`."""
         for step, amount in self._spent.items():
             update = "UPDATE steps SET amount = ? WHERE terminal = ? AND stan = ?"
             self._execute(update, (amount, step.terminal, step.stan))
@@ -253,7 +253,10 @@ class _Scheduler:
         setup: bool = False,
         original: int = 0,
     ) -> Step:
-        """Add a request to a terminal's script, preceded by a top-up if its account needs one."""
+        """Store a request as a terminal's next replay step, and return that step.
+
+        The first payment from a prepaid account is preceded by a top-up.
+        """
         if service.facts.top_ups and kind in PAYS:
             if (terminal, service) not in self._top_ups:
                 top_up = self._append(terminal, at_ms, service, top_up_type(service), 0, setup=True)
@@ -272,7 +275,7 @@ class _Scheduler:
 
 
 def _apply_follow_up(original: _Original, each: Transaction) -> _Original:
-    """Return a payment's state and remaining amount after a follow-up, such as a refund."""
+    """Return a payment updated by a refund, void or capture; `InputError` if that is invalid."""
     if original.service != each.service:
         raise InputError(f"service: the original is {Service(original.service).name}")
     if original.state not in _MAY_FOLLOW[each.type]:

@@ -64,14 +64,14 @@ class ReplayedTraffic(TrafficGenerator):
         return Action(self._build(next(self._steps)))
 
     def after_slip(self, request: Request) -> Request | None:
-        """Return no reversal for a timed-out payment, so that the replay retries it.
+        """Always return None, so that a timed-out payment is retried instead of reversed.
 
         The replay file says that the payment was made.
         """
         return None
 
     def take_back(self, request: Request) -> Request | None:
-        """Build a payment's reversal; None for other requests."""
+        """Return the request that reverses `request`; None if its type cannot be reversed."""
         if request.type not in REVERSIBLE:
             return None
         return replace(request, type=Type.REVERSAL, original_key=request.key)

@@ -22,7 +22,7 @@ class _Sum:
         self.rows, self.written, self.net = self.rows + 1, self.written + written, self.net + net
 
     def equals(self, amount: int) -> bool:
-        """Whether `amount` equals the gross or net sum of the rows added, if there are any."""
+        """Whether `amount` equals the running total, gross or net of refunds; False if empty."""
         return self.rows > 0 and amount in (self.written, self.net)
 
 
