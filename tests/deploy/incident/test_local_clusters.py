@@ -2,7 +2,7 @@
 
 import json
 from contextlib import closing
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -23,6 +23,11 @@ def checkout(tmp_path):
         yield made
 
 
+def just_now():
+    """A time before every node's last sign of life, by which the timeline dates a crash."""
+    return (datetime.now(UTC) - timedelta(seconds=5)).isoformat()
+
+
 def collect(checkout, since, name):
     checkout.shell(
         f"./kessai incident collect --since {since} --out {name}.tar.gz --json >out.json"
@@ -38,7 +43,7 @@ def test_timeline_of_a_local_site_loss_needs_no_etcd(checkout):
     kept = (each for each in tables if not each.startswith(("[timings]", "[switching]")))
     file.write_text("".join(kept) + RELAXED_TIMINGS)
     checkout.shell(f"./kessai up; ./kessai status --wait 4m; {PAY}")
-    cluster, since = checkout.cluster(), datetime.now(UTC).isoformat()
+    cluster, since = checkout.cluster(), just_now()
     cluster.kill(["site:a"])
     checkout.shell(PAY)
     cluster.pause(["e2", "b3"])  # hung, not dead
@@ -58,7 +63,7 @@ def test_timeline_of_a_postgres_failover_has_the_promotion_and_no_password(check
     local = checkout.cluster("postgres-3node")
     cluster = PatroniCluster(local.topology, local.root)
     primary = await_state(cluster, lambda status: status.database.synchronous).database.primary
-    since = datetime.now(UTC).isoformat()
+    since = just_now()
     cluster.kill([primary])
     checkout.shell(PAY)
     password = (cluster.root / "data/.pgpass").read_text().splitlines()[0].rpartition(":")[2]
@@ -66,7 +71,7 @@ def test_timeline_of_a_postgres_failover_has_the_promotion_and_no_password(check
         log.write(f"planted {password}\n")
 
     result, archive = collect(checkout, since, "database")
-    recovery = result["recoveries"][0]
+    recovery = result["recoveries"][-1]
     events = [recovery[step]["event"] for step in STEPS]
     assert events == ["exited", "database", "promoted", "first-payment"]
     assert "planted [redacted]" in [each["message"] for each in read_entries(archive)]
