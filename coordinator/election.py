@@ -304,14 +304,14 @@ class Election:
         if epoch != self._held:
             self._held = 0
         self._deleting = {e: at for e, at in self._deleting.items() if e == epoch or e > as_of}
-        if leader is not None and leader.node == self._me.node:
+        if leader is not None and ReplicaId(leader.node, leader.disk) == self._me:
             self._on_own_leader_key(epoch, leader.nonce, out)
         if changed and epoch not in self._wins:
             node, disk = (leader.node, leader.disk) if leader else ("", "")
             out.events.append(LeaderSeen(epoch, node, disk, epoch or as_of))
 
     def _on_own_leader_key(self, epoch: int, nonce: str, out: Output) -> None:
-        """Handle an etcd leader key that names this node: confirm the win, or delete a stale key.
+        """Handle an etcd leader key that names this replica: confirm the win, or delete the key.
 
         See rule E3 in docs/protocol.md.
         """

@@ -302,17 +302,17 @@ def test_E3_win_after_a_campaign_timeout_is_confirmed_and_reported(
         assert (out.events, out.requests) == ([], [Resign(20)])
 
 
-@pytest.mark.parametrize(
-    "former",
-    [record(ME, "life0.t9", 8), record(ReplicaId("a", "old-disk"), "life0.t9", 8)],
-    ids=["former life", "former disk"],
-)
-def test_E3_leader_key_of_a_previous_incarnation_is_deleted_with_a_revision_guard(
-    former: LeaderRecord,
-) -> None:
+def test_E3_node_does_not_delete_the_leader_key_of_another_disk_with_its_name() -> None:
+    """A duplicate node, such as one on a replaced host, must not depose the real leader."""
+    out = ElectionHarness().step(seen(9, record(ReplicaId("a", "other-disk"), "life0.t9", 8)))
+    assert out.requests == []
+    assert LeaderSeen(8, "a", "other-disk", 8) in out.events
+
+
+def test_E3_leader_key_of_a_previous_incarnation_is_deleted_with_a_revision_guard() -> None:
     """A restarted node deletes its old leader key, but only if nobody has replaced it."""
     node = ElectionHarness()
-    out = node.step(seen(9, former))
+    out = node.step(seen(9, record(ME, "life0.t9", 8)))
     assert only(out.requests) == Resign(8)
     node.step(NotDone(Resign(8), "away"))
     node.advance_clock(RETRY_MS)
