@@ -19,8 +19,9 @@ class AwaitRecovery(Step, frozen=True, tag="recovered"):
     def __call__(self, context: StepContext) -> None:
         """Wait for the processes, and name those that are missing after `within_s`."""
         cluster, topology = context.cluster, context.cluster.topology
-        members = (*topology.nodes, *topology.etcd, *topology.coordinators)
-        expected = {each.name for each in members} - context.nemesis.down()
+        expected = {each.name for each in topology.nodes} | {each.name for each in topology.etcd}
+        expected |= {each.name for each in topology.coordinators}
+        expected -= context.nemesis.down()
         missing = set(expected)
 
         def has_recovered() -> bool:
