@@ -9,6 +9,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import date, datetime
 from typing import Final, TypeVar
 
+import grpc
 import msgspec
 
 from coordinator.tls import Credentials
@@ -171,7 +172,7 @@ class SalesSource:
         """Read a merchant's sales of one day from the first node that is up to date enough.
 
         Read from the first node that has applied `index`, or with None, that responds.
-        Raises `_Behind` or, with None, another `ClusterError`.
+        Raises `_Behind` if no node has applied it, or another `ClusterError`.
         """
         problem, tried = ClusterError("no node is reachable"), set[str]()
         deadline = time.monotonic() + _CATCH_UP_S
@@ -186,6 +187,8 @@ class SalesSource:
                         if found.is_complete or index is None:
                             return consume(found)
             except ControlError as failed:
+                if failed.code is grpc.StatusCode.ABORTED:
+                    raise  # it is still scanning the date, and another node would start over
                 problem, self._expires = failed, 0.0
         raise problem if index is None else _Behind()
 

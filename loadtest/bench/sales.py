@@ -27,6 +27,7 @@ from loadtest.stress.closed_loop import BUSINESS_DATE, DEADLINE_S, BenchError, r
 
 _MERCHANT: Final = "BENCH-SHOP"
 _TERMINALS: Final = 10
+_MAX_REQUESTS: Final = 10  # the first view of a large date gets 503 until its scan is complete
 
 
 class SalesBenchmark:
@@ -39,7 +40,11 @@ class SalesBenchmark:
         """Fetch the sales page of the benchmark's business date, and return the time taken."""
         started = perf_counter()
         try:
-            page = self._client.get(f"/?day={BUSINESS_DATE}").raise_for_status()
+            for _ in range(_MAX_REQUESTS):
+                page = self._client.get(f"/?day={BUSINESS_DATE}")
+                if page.status_code != httpx.codes.SERVICE_UNAVAILABLE:
+                    break
+            page.raise_for_status()
         except httpx.HTTPError as problem:
             raise BenchError(f"the sales site failed: {problem}") from problem
         if f"({self._sales:,})</caption>" not in page.text:

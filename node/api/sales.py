@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Generator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
@@ -20,11 +21,14 @@ from node.api.errors import UNREADABLE, refuse
 from node.api.server import deserializer
 from node.ledger import registry, windows
 from node.ledger.tables import LedgerStorage, Table, terminal_of
-from node.storage.sales import OpenDay
+from node.storage.sales import OpenDay, ScanUnfinished
 
 _CHUNK_RECORDS: Final = 500
 _IDLE_TIMEOUT_S: Final = 30.0
 """The view of the ledger is released if its client reads nothing for this long."""
+
+_SCAN_LIMIT_S: Final = 45.0
+"""A call that is still scanning its date is aborted after this, before its client times out."""
 
 
 def build_handler(
@@ -47,17 +51,27 @@ def build_handler(
             for key, at in (tls.revoked if tls else {}).items()
             if key.partition("#")[0] == f"{Role.MERCHANT}/{request.merchant}"
         }
-        chunks = read_chunks(open_day, request, revoked)
+        deadline = time.monotonic() + _SCAN_LIMIT_S
+        while not await send_chunks(read_chunks(open_day, request, revoked), context):
+            if time.monotonic() >= deadline:
+                message = f"still scanning {request.business_date}; a retry continues the scan"
+                await context.abort(grpc.StatusCode.ABORTED, message)
+
+    async def send_chunks(chunks: Generator[pb.SalesChunk], context: Context) -> bool:
+        """Write all chunks, or return False without any if the day needs more scanning."""
         try:
             while chunk := await asyncio.wrap_future(reader.submit(next, chunks, None)):
                 async with asyncio.timeout(_IDLE_TIMEOUT_S):
                     await context.write(chunk)
+        except ScanUnfinished:
+            return False
         except TimeoutError:
             await context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, "the client stopped reading")
         except errors as problem:
             await context.abort(grpc.StatusCode.UNAVAILABLE, str(problem))
         finally:
             reader.submit(chunks.close)
+        return True
 
     method = grpc.unary_stream_rpc_method_handler(
         stream_sales, deserializer(pb.SalesRequest), pb.SalesChunk.SerializeToString

@@ -3,13 +3,16 @@
 Keys start with terminal and business date, so the existing index finds a terminal's day and
 payments maintain no further one. Only the merchants' terminals have to be discovered, by scanning
 each requested day once: any record of a terminal may belong to another merchant.
+The scan runs in slices, so that it neither blocks other reads nor pins the write-ahead log.
 """
 
 from __future__ import annotations
 
+import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager
+from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 import apsw
@@ -19,13 +22,14 @@ from node.ledger.tables import LedgerStorage, Table, terminal_of
 from node.storage.errors import SnapshotFailed, StoreClosed, StoreFailed
 from node.storage.ledger_tables import last_rowid, read_prefix
 from node.storage.schema import TABLE_NUMBER
-from node.storage.snapshot import ReadView
 from node.storage.store import Store
 
 READ_ERRORS: Final = (SnapshotFailed, StoreClosed, StoreFailed)
 
 _CATCH_UP_ROWS: Final = 1_000_000
-"""With more new rows than this, the requested day is scanned again instead of reading them."""
+"""Up to this many new rows are always read, instead of scanning the requested day again."""
+
+_SLICE_S: Final = 2.0
 
 _BATCH_ROWS: Final = 1000
 """Rows per statement. Each returns one row, for the reason given in `ledger_tables`."""
@@ -81,8 +85,20 @@ class MerchantDay(NamedTuple):
     may_be_behind: bool = False
 
 
+class ScanUnfinished(Exception):
+    """The merchant's terminals are not all known yet. Opening the day again continues the scan."""
+
+
+@dataclass(slots=True)
+class _DayScan:
+    """The progress of one day's scan. `after` is the last key read, or None once it is complete."""
+
+    after: str | None = ""
+    records: int = 0
+
+
 OpenDay = Callable[[str, int], AbstractContextManager[MerchantDay]]
-"""Opens a merchant's business date (YYYYMMDD). It blocks."""
+"""Opens a merchant's business date (YYYYMMDD). It blocks, and may raise `ScanUnfinished`."""
 
 
 class SalesReader:
@@ -91,18 +107,21 @@ class SalesReader:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._terminals: dict[str, set[str]] = defaultdict(set)
-        self._scanned_days: set[int] = set()
+        self._scans: dict[int, _DayScan] = defaultdict(_DayScan)
         self._last_rowid = 0
-        self._applied_index = 0
+        self._schema_version = 0
 
     @contextmanager
     def open_day(self, merchant: str, day: int) -> Iterator[MerchantDay]:
-        """Open a consistent view of a merchant's business day. Raises one of `READ_ERRORS`."""
+        """Open a consistent view of a merchant's business day.
+
+        Raises `ScanUnfinished` or one of `READ_ERRORS`.
+        """
         view, as_of_ms = self._store.open_view().result()
         with closing(view), self._store.halt_on_read_error():
-            self._index_new_rows(view)
-            if day not in self._scanned_days:
-                self._discover_terminals(view.connection, day)
+            deadline = time.monotonic() + _SLICE_S
+            self._index_new_rows(view.connection, deadline)
+            self._discover_terminals(view.connection, day, deadline)
             records = (
                 row
                 for terminal in sorted(self._terminals.get(merchant, ()))
@@ -111,33 +130,45 @@ class SalesReader:
             # Installing a snapshot advances only the second of these times.
             yield MerchantDay(view.rows, max(as_of_ms, view.meta.prune_stamp_ms), records)
 
-    def _index_new_rows(self, view: ReadView) -> None:
+    def _index_new_rows(self, connection: apsw.Connection, deadline: float) -> None:
         """Update the cache of each merchant's terminals from the rows added since the last call.
 
-        The cached days are dropped if the rows may have been renumbered, or too many are new.
+        The scans start over if the rows were renumbered, or if that is less work.
+        Raises `ScanUnfinished` after `deadline`.
         """
-        last = last_rowid(view.connection)
-        # Installing a snapshot renumbers the rows, and always prunes beyond what was applied.
-        may_be_renumbered = view.meta.prune_index > self._applied_index
-        if may_be_renumbered or last - self._last_rowid > _CATCH_UP_ROWS:
-            self._scanned_days.clear()
-        if self._scanned_days:
-            for after in range(self._last_rowid, last, _BATCH_ROWS):
-                self._remember_terminals(_query_batch(view.connection, _ADDED, after=after)[0])
-        self._last_rowid, self._applied_index = last, view.meta.applied_index
+        last = last_rowid(connection)
+        # Installing a snapshot renumbers the rows, and changes the schema by rebuilding the index.
+        version = connection.pragma("schema_version")
+        rescan_rows = max([_CATCH_UP_ROWS, *(scan.records for scan in self._scans.values())])
+        if version != self._schema_version or last - self._last_rowid > rescan_rows:
+            self._scans.clear()
+        if not self._scans:
+            self._last_rowid, self._schema_version = last, version
+        while self._last_rowid < last:
+            self._remember_terminals(_query_batch(connection, _ADDED, after=self._last_rowid)[0])
+            self._last_rowid = min(last, self._last_rowid + _BATCH_ROWS)
+            if self._last_rowid < last and time.monotonic() >= deadline:
+                raise ScanUnfinished
 
-    def _discover_terminals(self, connection: apsw.Connection, day: int) -> None:
-        """Find the merchants that used each terminal on `day`, from all of that day's records."""
-        after: str | None = ""
-        while after is not None:
-            after, records = _query_batch(connection, _DAY, after=after, day=day)
-            self._remember_terminals(records)
-        self._scanned_days.add(day)
+    def _discover_terminals(self, connection: apsw.Connection, day: int, deadline: float) -> None:
+        """Start or continue finding the merchants that used each terminal on `day`.
 
-    def _remember_terminals(self, records: bytes) -> None:
-        """Add the terminal of each record in an encoded array to those of its merchant."""
-        for record in _decode_records(records):
+        Raises `ScanUnfinished` after `deadline`.
+        """
+        scan = self._scans[day]
+        while scan.after is not None:
+            after, records = _query_batch(connection, _DAY, after=scan.after, day=day)
+            scan.records += self._remember_terminals(records)
+            scan.after = after
+            if after is not None and time.monotonic() >= deadline:
+                raise ScanUnfinished
+
+    def _remember_terminals(self, encoded: bytes) -> int:
+        """Add the terminal of each record in an array to those of its merchant, and count them."""
+        records = _decode_records(encoded)
+        for record in records:
             self._terminals[record.merchant].add(terminal_of(record.receipt.key))
+        return len(records)
 
 
 def _query_batch(

@@ -4,8 +4,10 @@ from contextlib import closing
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 from psycopg.conninfo import make_conninfo
 
+from node.api import sales as api
 from node.ledger.tables import business_date_of
 from node.postgres import move, schema
 from node.postgres.sales import open_day
@@ -25,6 +27,22 @@ from tests.waiting import LIMIT_S, until
 def discovery(request, monkeypatch):
     monkeypatch.setattr(sales, "_CATCH_UP_ROWS", request.param)
     monkeypatch.setattr(sales, "_BATCH_ROWS", 2)
+
+
+@pytest.fixture
+def batches(monkeypatch):
+    monkeypatch.setattr(sales, "_query_batch", query := Mock(wraps=sales._query_batch))
+    return query.call_args_list
+
+
+def day_cursors(batches):
+    return [call.kwargs["after"] for call in batches if "day" in call.kwargs]
+
+
+def scans_in_a_read(reader, batches):
+    batches.clear()
+    with reader.open_day("M1", 20261123):
+        return day_cursors(batches).count("")
 
 
 def test_merchant_terminals_are_discovered_as_they_appear_or_change_owner(tmp_path, discovery):
@@ -91,24 +109,47 @@ def test_sales_as_of_time_equals_the_snapshot_time_after_a_replica_installs_a_sn
             assert day.as_of_ms == STAMP_MS + 3
 
 
-def test_terminals_are_scanned_again_after_a_replica_installs_a_snapshot(tmp_path, monkeypatch):
+def test_terminals_are_scanned_again_after_a_replica_installs_a_snapshot(tmp_path, batches):
     """The sales reader rebuilds its cached terminal list after the replica loads a snapshot."""
     ahead, _, _ = settled_and_flushed(tmp_path / "ahead", 3)
     behind, listener, _ = settled_and_flushed(tmp_path / "behind", 1)
     reader = sales.SalesReader(behind)
-    monkeypatch.setattr(
-        reader, "_discover_terminals", scan := Mock(wraps=reader._discover_terminals)
-    )
-
-    def scans_after_a_read():
-        with reader.open_day("M1", 20261123):
-            return scan.call_count
-
     with closing(ahead), closing(behind):
-        assert scans_after_a_read() == scans_after_a_read() == 1
+        assert [scans_in_a_read(reader, batches) for _ in range(2)] == [1, 0]
         behind.install(*fetched(behind, ahead.make_snapshot().result(LIMIT_S), number=2))
         listener.until(lambda heard: heard.number == 2)
-        assert scans_after_a_read() == scans_after_a_read() == 2
+        assert [scans_in_a_read(reader, batches) for _ in range(2)] == [1, 0]
+
+
+def test_scanned_date_is_not_scanned_again_after_the_log_is_pruned(tmp_path, batches):
+    """Payments that settle during a long scan let the node prune its log past the scan's view."""
+    store, _, _ = settled_and_flushed(tmp_path, 3)
+
+    def open_pruned_view():
+        view, as_of_ms = store.open_view().result(LIMIT_S)
+        meta = replace(view.meta, prune_index=view.meta.applied_index + 1)
+        return Mock(result=lambda: (replace(view, meta=meta), as_of_ms))
+
+    reader = sales.SalesReader(Mock(wraps=store, open_view=open_pruned_view))
+    with closing(store):
+        assert [scans_in_a_read(reader, batches) for _ in range(2)] == [1, 0]
+
+
+def test_scan_that_outlasts_a_request_is_continued_by_its_retries(tmp_path, monkeypatch, batches):
+    """Each request scans one batch here, and payments arrive before and behind the scan."""
+    monkeypatch.setattr(sales, "_BATCH_ROWS", 10)
+    monkeypatch.setattr(sales, "_CATCH_UP_ROWS", 0)
+    monkeypatch.setattr(sales, "_SLICE_S", 0)
+    monkeypatch.setattr(api, "_SCAN_LIMIT_S", 0)
+    with open_harness(tmp_path) as harness:
+        keys = {harness.pay(1, terminal_id=f"T{number}").key for number in range(10, 50)}
+        for terminal in ("A", "Z"):
+            assert harness.get("/sales.csv").status_code == 503
+            keys.add(harness.pay(1, terminal_id=terminal).key)
+        assert len(day_cursors(batches)) == 2  # the site did not ask again within a request
+        monkeypatch.setattr(api, "_SCAN_LIMIT_S", LIMIT_S)
+        assert {row["key"] for row in harness.rows()} == keys
+    assert day_cursors(batches).count("") == 1
 
 
 @pytest.mark.soak
