@@ -83,17 +83,22 @@ class Channels:
         table = self.settings.webhooks if channel is Channel.WEBHOOK else self.settings.smtp
         return table.connections if table else 1
 
-    async def send(self, message: Message) -> None:
-        """Return once the relay or webhook has accepted the message. Raises `DeliveryError`."""
-        is_webhook = message.contact.channel is Channel.WEBHOOK
+    async def send(self, message: Message, before_copy: Callable[[], None] = lambda: None) -> None:
+        """Return once the relay or webhook has accepted the message. Raises `DeliveryError`.
+
+        `before_copy` is called just before a mail's content is sent.
+        """
         try:
-            await (self._post_webhook if is_webhook else self._send_mail_or_fax)(message)
+            if message.contact.channel is Channel.WEBHOOK:
+                await self._post_webhook(message)
+            else:
+                await self._send_mail_or_fax(message, before_copy)
         except DeliveryError:
             raise
         except Exception as problem:  # no address or response may stop the other deliveries
             raise DeliveryError(_describe(problem, self.settings.retry.timeout_s)) from problem
 
-    async def _send_mail_or_fax(self, message: Message) -> None:
+    async def _send_mail_or_fax(self, message: Message, before_copy: Callable[[], None]) -> None:
         """Send a mail, or a fax through the mail gateway, in an SMTP session of its own."""
         smtp, to = self.settings.smtp, message.contact.address
         if smtp is None:
@@ -116,6 +121,7 @@ class Channels:
         mail, timeout_s = self._compose(message, smtp, to), self.settings.retry.timeout_s
         try:
             await _send_envelope(client, smtp.sender, to, timeout_s)
+            before_copy()
             await _send_content(client, mail, smtp.data_timeout_s)
             with suppress(aiosmtplib.SMTPException, OSError):  # the message is already accepted
                 await client.quit(timeout=1.0)

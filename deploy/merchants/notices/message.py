@@ -71,6 +71,7 @@ class Message:
     contact: Contact
     attempts: int = 0
     queued_ms: int = 0
+    unconfirmed: int = 0  # copies that the relay may have accepted without a reply
 
     @property
     def subject(self) -> str:

@@ -23,13 +23,13 @@ from deploy.merchants.notices.events import Cursor, Event
 from deploy.merchants.notices.message import Message, message_id
 from node.ledger.registry import Channel, Contact, Merchant
 
-FORMAT: Final = 1
+FORMAT: Final = 2
 FILE: Final = "outbox.db"
 _RESEND_MS: Final = 7 * 24 * 3600 * 1000
 """For this long after a window, a corrected contact gets the notice that the old one missed."""
 
 # Only a contact's oldest pending message has a `due_ms`, so that each is notified in order.
-_SCHEMA: Final = f"""
+_SCHEMA: Final = """
 CREATE TABLE meta (cluster TEXT NOT NULL, cursor BLOB NOT NULL) STRICT;
 CREATE TABLE events (
     number INTEGER PRIMARY KEY, key TEXT NOT NULL UNIQUE, event BLOB NOT NULL
@@ -44,7 +44,12 @@ CREATE TABLE messages (
 CREATE INDEX by_event ON messages (event, state);
 CREATE INDEX due ON messages (channel, attempts > 0, due_ms) WHERE due_ms IS NOT NULL;
 CREATE INDEX pending ON messages (merchant, address, event) WHERE state = 'pending';
-PRAGMA user_version = {FORMAT};
+PRAGMA user_version = 1;
+"""
+# Only the sender uses this column, so the other commands also work on format 1.
+_UPGRADE_TO_FORMAT_2: Final = """
+ALTER TABLE messages ADD COLUMN unconfirmed INTEGER NOT NULL DEFAULT 0;
+PRAGMA user_version = 2;
 """
 _INSERT: Final = """INSERT INTO messages
 (id, event, merchant, name, language, channel, address, destination, queued_ms)
@@ -65,8 +70,8 @@ WHERE state = 'pending' AND due_ms IS NULL AND NOT EXISTS (
     SELECT 1 FROM messages INDEXED BY pending
     WHERE state = 'pending' AND merchant = m.merchant AND address = m.address AND event < m.event
 )"""
-_NEXT: Final = """SELECT id, events.event, merchant, name, language, address, attempts, queued_ms
-FROM messages JOIN events ON number = messages.event
+_NEXT: Final = """SELECT id, events.event, merchant, name, language, address, attempts, queued_ms,
+unconfirmed FROM messages JOIN events ON number = messages.event
 WHERE channel = ? AND (attempts > 0) = ? AND due_ms <= ?
 AND id NOT IN (SELECT value FROM json_each(?))
 AND destination NOT IN (SELECT value FROM json_each(?)) ORDER BY due_ms LIMIT 1"""
@@ -139,7 +144,7 @@ class Outbox:
     ) -> None:
         """Queue a notice of each maintenance start, end or change for every merchant contact.
 
-        Queue a notice per service window event and merchant contact, and save the cursor.
+        The cursor is saved in the same transaction.
         """
         insert = "INSERT OR IGNORE INTO events (key, event) VALUES (?, ?) RETURNING number"
         with self._connection:
@@ -212,9 +217,14 @@ class Outbox:
         )
         if not rows:
             return None
-        key, encoded, merchant, name, language, address, attempts, queued_ms = rows[0]
+        key, encoded, merchant, name, language, address, *progress = rows[0]
         event, contact = msgspec.json.decode(encoded, type=Event), Contact(channel, address)
-        return Message(key, event, merchant, name, language, contact, attempts, queued_ms)
+        return Message(key, event, merchant, name, language, contact, *progress)
+
+    def count_copy(self, message: Message) -> None:
+        """Count a mail that is about to be sent as unconfirmed, until `record` corrects that."""
+        update = "UPDATE messages SET unconfirmed = unconfirmed + 1 WHERE id = ?"
+        self._execute_sql(update, message.id)
 
     def record(
         self,
@@ -223,15 +233,16 @@ class Outbox:
         now_ms: int,
         error: str = "",
         due_ms: int | None = None,
+        unconfirmed: int = 0,
     ) -> None:
         """Save the outcome of an attempt to deliver a notice to a merchant.
 
-        Record a delivery attempt's outcome. A message that stays pending needs `due_ms`.
+        A message that stays pending needs `due_ms`, and its number of `unconfirmed` copies.
         """
         update = """UPDATE messages SET state = ?, attempts = attempts + 1, attempted_ms = ?,
-        error = ?, due_ms = ? WHERE id = ? AND state = 'pending'"""
+        error = ?, due_ms = ?, unconfirmed = ? WHERE id = ? AND state = 'pending'"""
         with self._connection:
-            self._execute_sql(update, state, now_ms, error, due_ms, message.id)
+            self._execute_sql(update, state, now_ms, error, due_ms, unconfirmed, message.id)
             release = f"{_RELEASE} AND merchant = ? AND address = ?"
             self._execute_sql(release, message.merchant, message.contact.address)
 
@@ -303,12 +314,15 @@ def open_outbox(folder: Path, *, sender_of: str = "") -> Iterator[Outbox]:
             connection.set_busy_timeout(60_000)
             if sender_of and not connection.pragma("user_version"):
                 _create_outbox_schema(connection, sender_of)
-            if (version := connection.pragma("user_version")) != FORMAT:
-                raise ClusterError(f"{file} has format {version}; this release reads {FORMAT}")
+            if not 1 <= (version := connection.pragma("user_version")) <= FORMAT:
+                raise ClusterError(f"{file} has format {version}; this release reads 1 to {FORMAT}")
             connection.pragma("synchronous", "normal")
             outbox = Outbox(connection)
             if sender_of not in ("", outbox.cluster):
                 raise ClusterError(f"{file} belongs to cluster {outbox.cluster}, not {sender_of}")
+            if sender_of and version == 1:
+                with connection:
+                    connection.execute(_UPGRADE_TO_FORMAT_2)
             yield outbox
     except BlockingIOError as problem:
         raise ClusterError(f"another sender is using {folder}") from problem

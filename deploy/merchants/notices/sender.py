@@ -79,7 +79,6 @@ class Dispatcher:
         self._log = log
         self._finished = {channel: asyncio.Event() for channel in Channel}
         self._pauses = {channel: ChannelPause() for channel in Channel}
-        self._unconfirmed = Counter[str]()
 
     def start(self, tasks: asyncio.TaskGroup) -> None:
         """Start a background task that delivers notices for each channel: mail, fax and webhook.
@@ -127,16 +126,23 @@ class Dispatcher:
 
         `failures` is the count of the channel's pause when the attempt was started.
         """
-        try:
-            await self._channels.send(message)
-        except DeliveryError as error:
-            self._record_failure(message, error)
-            self._update_pause(message.contact.channel, error, failures)
+        if message.unconfirmed >= _MAX_UNCONFIRMED:
+            reason = "the sender stopped before the relay replied; it may have arrived"
+            self._record_failure(message, DeliveryError(reason))
         else:
-            self._finish(message, State.DELIVERED)
-            self._update_pause(message.contact.channel, None, failures)
+            self._update_pause(message.contact.channel, await self._send(message), failures)
         del pool[message.id]
         self._finished[message.contact.channel].set()
+
+    async def _send(self, message: Message) -> DeliveryError | None:
+        """Send one message, record the outcome, and return the error if there was one."""
+        try:
+            await self._channels.send(message, partial(self._outbox.count_copy, message))
+        except DeliveryError as error:
+            self._record_failure(message, error)
+            return error
+        self._outbox.record(message, State.DELIVERED, wall_ms())
+        return None
 
     def _update_pause(self, channel: Channel, error: DeliveryError | None, failures: int) -> None:
         """Pause or resume a channel after an attempt, and log a change."""
@@ -151,23 +157,17 @@ class Dispatcher:
         """Record a failed delivery, and schedule a retry or give up."""
         retry, now_ms = self._channels.settings.retry, wall_ms()
         what = f"{message.merchant} {message.contact.channel} {message.id}: {error}"
-        if error.failure is Failure.UNCONFIRMED:
-            self._unconfirmed[message.id] += 1
+        unconfirmed = message.unconfirmed + (error.failure is Failure.UNCONFIRMED)
         if (
             error.permanent
-            or self._unconfirmed[message.id] >= _MAX_UNCONFIRMED
+            or unconfirmed >= _MAX_UNCONFIRMED
             or now_ms - message.queued_ms >= retry.give_up_s * 1000
         ):
-            self._finish(message, State.FAILED, str(error))
+            self._outbox.record(message, State.FAILED, now_ms, str(error))
             self._log(f"{what}; giving up")
             return
         backoff_s = retry.delay_s(message.attempts + 1) * random.uniform(0.8, 1.0)
         due_ms = now_ms + round(1000 * max(backoff_s, error.retry_after_s))
-        self._outbox.record(message, State.PENDING, now_ms, str(error), due_ms)
+        self._outbox.record(message, State.PENDING, now_ms, str(error), due_ms, unconfirmed)
         if not message.attempts:
             self._log(f"{what}; retrying")
-
-    def _finish(self, message: Message, state: State, error: str = "") -> None:
-        """Save a notice's final delivery state in the outbox, so that it is not retried."""
-        self._outbox.record(message, state, wall_ms(), error)
-        self._unconfirmed.pop(message.id, None)

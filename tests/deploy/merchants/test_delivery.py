@@ -260,9 +260,13 @@ def test_long_sender_name_is_not_split_in_the_mail_header(name):
     assert (str(make_header(decode_header(shown))), address) == (name, smtp.sender)
 
 
-def test_notice_outbox_in_format_1_opens_with_unchanged_message_ids(tmp_path):
-    fixture = Path(__file__).with_name("outbox-format-1.db.xz")
+@pytest.mark.parametrize("number", [1, 2])
+def test_notice_outbox_in_each_format_opens_with_unchanged_message_ids(tmp_path, number):
+    fixture = Path(__file__).with_name(f"outbox-format-{number}.db.xz")
     (tmp_path / "outbox.db").write_bytes(lzma.decompress(fixture.read_bytes()))
+    with open_outbox(tmp_path) as unconverted:  # only a sender converts it
+        assert unconverted.retry(0) > 0
+        assert unconverted.broadcasts()
     with open_outbox(tmp_path, sender_of="c") as outbox:
         assert outbox.cursor().schedule == SCHEDULE
         message = outbox.next_due(Channel.WEBHOOK, 0, retry=False)
@@ -279,8 +283,8 @@ def test_missing_idle_locked_foreign_or_damaged_notice_outbox_is_reported(tmp_pa
     with pytest.raises(ClusterError, match="belongs to cluster c"):
         open_outbox(tmp_path, sender_of="other").__enter__()
     with closing(sqlite3.connect(tmp_path / "outbox.db")) as connection:
-        connection.execute("PRAGMA user_version = 2")
-    assert "has format 2" in notices(tmp_path, "list").output
+        connection.execute("PRAGMA user_version = 3")
+    assert "has format 3" in notices(tmp_path, "list").output
     (tmp_path / "outbox.db").write_text("x" * 4096)
     assert "not a database" in notices(tmp_path, "list").output
 

@@ -245,6 +245,38 @@ async def test_mail_without_a_final_reply_is_sent_at_most_three_times(
     assert "may have arrived" in message.error
 
 
+async def test_sender_restarts_do_not_raise_the_limit_of_three_unconfirmed_copies(
+    tmp_path, receiver, channels
+):
+    """Each sender is stopped while it waits for the relay's reply to its copy."""
+    receiver.replies["DATA"] += [hang] * 9
+    for copies in (1, 2, 3, 4):
+        with open_outbox(tmp_path, sender_of="c") as outbox:
+            outbox.enqueue(Cursor(), EVENTS[:1], {"M": merchant("a@shop.example")}, wall_ms())
+            async with dispatching(outbox, channels):
+                await until_async(
+                    lambda n=copies: len(receiver.received) == n or states(outbox) == ["failed"]
+                )
+    assert len(receiver.received) == 3
+    with open_outbox(tmp_path, sender_of="c") as outbox:
+        assert "may have arrived" in messages(outbox)[0].error
+        receiver.replies["DATA"].clear()
+        assert outbox.retry(wall_ms()) == 1
+        async with dispatching(outbox, channels):
+            await until_async(lambda: states(outbox) == ["delivered"])
+
+
+async def test_copies_that_the_relay_refused_do_not_count_as_unconfirmed(
+    tmp_path, receiver, channels
+):
+    receiver.replies["DATA"] += ["451 4.3.0 Queue file write error"] * 4
+    with open_outbox(tmp_path, sender_of="c") as outbox:
+        outbox.enqueue(Cursor(), EVENTS[:1], {"M": merchant("a@shop.example")}, wall_ms())
+        async with dispatching(outbox, channels):
+            await until_async(lambda: "pending" not in states(outbox))
+        assert states(outbox) == ["delivered"]
+
+
 @pytest.mark.parametrize("status", [301, 400, 401, 404, 410, 413, 422, 429, 500])
 async def test_webhook_fails_only_for_a_status_about_its_address_or_content(
     receiver, channels, status
