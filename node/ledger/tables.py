@@ -140,6 +140,11 @@ def account_key(service: int, card_token: str) -> str:
     return f"{service}:{card_token}"
 
 
+def mask_key(table: Table, key: str) -> str:
+    """Return a row's key for logs and alarms, hiding the card token in an account's key."""
+    return f"...{key[-4:]}" if table is Table.BALANCE else key
+
+
 def closing_key(terminal: str, service: int, close_number: int) -> str:
     """Build the CLOSING table key of one close of one service."""
     return f"{terminal}.{service}.{close_number:08d}"

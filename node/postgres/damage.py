@@ -10,7 +10,7 @@ import msgspec
 
 from node.ledger import tables
 from node.ledger.audit import UNSUMMED
-from node.ledger.tables import Table
+from node.ledger.tables import Table, mask_key
 from node.postgres.errors import DataDamaged
 from node.postgres.payments import is_payment, to_payment
 
@@ -47,10 +47,6 @@ def identify_damaged_rows(fetched: Mapping[Table, Mapping[str, bytes]]) -> Itera
             for table, rows in fetched.items()
             for key in unreadable_keys(table, rows.items())
         ]
-        names = ", ".join(_redacted_row_name(*row) for row in damaged[:3]) or type(problem).__name__
+        rows = (f"{table} {mask_key(table, key)}" for table, key in damaged[:3])
+        names = ", ".join(rows) or type(problem).__name__
         raise DataDamaged(f"a ledger row is damaged: {names}", damaged) from problem
-
-
-def _redacted_row_name(table: Table, key: str) -> str:
-    """Name a row for events and alarms, hiding the card token in an account's key."""
-    return f"{table} ...{key[-4:]}" if table is Table.BALANCE else f"{table} {key}"

@@ -12,7 +12,7 @@ from typing import Final
 import apsw
 import msgspec
 
-from node.ledger.tables import LedgerStorage, Table
+from node.ledger.tables import LedgerStorage, Table, mask_key
 from node.storage.errors import StoreDamaged
 from node.storage.schema import TABLE_NUMBER, Tally, row_crc
 
@@ -75,7 +75,8 @@ def _verify_row(table: Table, key: object, value: object, crc: object) -> tuple[
     if not (isinstance(key, str) and isinstance(value, bytes)):
         raise StoreDamaged(f"ledger {table}: a row has values of the wrong type")
     if row_crc(table, key, value) != crc:
-        raise StoreDamaged(f"ledger {table}: the checksum of row {key!r} does not match")
+        shown = mask_key(table, key)
+        raise StoreDamaged(f"ledger {table}: the checksum of row {shown!r} does not match")
     return key, value
 
 
@@ -92,7 +93,8 @@ def read_range(
     for number, key, value, crc in connection.execute(_PART, (after, last)):
         table = _TABLE.get(number)
         if table is None:
-            raise StoreDamaged(f"ledger: row {key!r} has an unknown table number")
+            shown = mask_key(Table.BALANCE, str(key))  # it may be an account
+            raise StoreDamaged(f"ledger: row {shown!r} has an unknown table number")
         yield table, _verify_row(table, key, value, crc)
 
 

@@ -7,11 +7,13 @@ import random
 import shutil
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import apsw
 import pytest
 
 from node.ledger.audit import digest
+from node.ledger.tables import Table, account_key
 from node.replication.interface import Write
 from node.replication.messages import Offer
 from node.storage import (
@@ -23,9 +25,11 @@ from node.storage import (
     schema,
     set_aside,
 )
+from node.storage.errors import StoreDamaged
 from node.storage.faults import DiskFaults
 from node.storage.hard_state import SLOT_BYTES, HighWater, Mark, create
-from node.storage.schema import Meta, pack_meta, read_meta
+from node.storage.ledger_tables import check_rows
+from node.storage.schema import TABLE_NUMBER, Meta, pack_meta, read_meta
 from node.storage.snapshot import freeze
 from tests.node.storage.conftest import ENTRIES
 from tests.node.storage.parts import (
@@ -387,3 +391,12 @@ def test_a_snapshot_in_another_format_is_refused(tmp_path: Path) -> None:
     store.close()
     known = schema.FORMAT_VERSION
     assert str(refused.value) == refusal(made.path, known + 1, known)
+
+
+@pytest.mark.parametrize("table", [TABLE_NUMBER[Table.BALANCE], 0])
+def test_damaged_account_row_is_reported_without_its_card_token(table):
+    """The message reaches the node's log, its status and the alarms."""
+    connection = Mock(execute=lambda *_: [(table, account_key(4, "s3cr3t-1234"), b"", 0)])
+    with pytest.raises(StoreDamaged, match="1234") as raised:
+        check_rows(connection)
+    assert "s3cr3t" not in str(raised.value)
