@@ -14,10 +14,14 @@ _LABEL: Final = (
     r"|(?:api|access|secret|private|webhook|signing)[_-]?key(?:_id)?)"
 )
 _SECRET_FIELD: Final = re.compile(rf"{_LABEL}$", re.IGNORECASE)
+_SCHEME: Final = r"(?i:(?:bearer|basic|token) )?"
+_AFTER_ESCAPE: Final = r"(?<=\\[nrt])|(?<=\\u[0-9A-Fa-f]{4})|(?<=%[0-9A-Fa-f]{2})|(?<=[\d\[]m)"
+"""A word also starts after a JSON, URL or colour escape, which ends in a letter or digit."""
+
 _VALUE: Final = (
-    r"""(?P<secret>(?!(?:(?:Bearer|Basic) )?\\*["']?\[redacted\])"""
-    r"""(?:\\+".*?\\+"|"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'"""
-    r"""|(?:(?:Bearer|Basic) )?[^\s"']\S*|["']\S+))"""
+    rf"""(?P<secret>(?!{_SCHEME}\\*["']?\[redacted\])"""
+    r"""(?:\\+".*?\\+"|b?"(?:\\.|[^"\\])*"|b?'(?:\\.|[^'\\])*'"""
+    rf"""|{_SCHEME}[^\s"']\S*|["']\S+))"""
 )
 _PATTERNS: Final = (
     # A log has a key's body on separate lines, which the next pattern matches.
@@ -33,23 +37,28 @@ _PATTERNS: Final = (
     ("backup key", r"(?P<secret>(?i:AGE-SECRET-KEY-)\w+)"),
     ("webhook secret", r"(?P<secret>whsec_[A-Za-z0-9+/=]+)"),
     ("access key", r"(?P<secret>(?:AKIA|ASIA)[A-Z0-9]{16})"),
-    ("password in a URL", r"://[^/:@\s]*:(?P<secret>(?!\[redacted\]@)\S{1,512})@"),
-    ("labelled secret", rf"""(?i:{_LABEL})\\*["']?\s{{0,8}}[=:]\s{{0,8}}{_VALUE}"""),
+    ("password in a URL", r":(?:\\*/){2}[^/:@\s]*:(?P<secret>(?!\[redacted\]@)\S{1,512})@"),
+    ("password in a URL", r"(?i:%3A%2F%2F[\w.-]*%3A)(?P<secret>(?!\[redacted\]%40)\S{1,512})%40"),
+    # The ledger key of an account or coupon, SERVICE:TOKEN, as audits and damage reports quote it.
+    ("card token", r"""(?<![^\s'"({,])[1-9]:(?P<secret>[\w-]{4,64})(?![\w-]|[.:]\w)"""),
+    ("labelled secret", rf"""(?i:{_LABEL})\\*["']?\s{{0,8}}(?>=>|[=:]|%3[Dd])\s{{0,8}}{_VALUE}"""),
+    ("labelled secret", rf"\(b?'[\w-]{{0,30}}(?i:{_LABEL})', {_VALUE}"),
     ("labelled secret", rf"--card={_VALUE}"),
     ("labelled secret", rf"--(?i:card|[a-z-]{{0,30}}{_LABEL}) {_VALUE}"),
     ("labelled secret", rf"(?:Bearer|PASSWORD) {_VALUE}"),
 )
 _RULES: Final = tuple((kind, re.compile(pattern)) for kind, pattern in _PATTERNS)
-_CARD_TOKEN: Final = re.compile(r"(?<![A-Za-z0-9])tok[-_][\w-]+")
+_CARD_TOKEN: Final = re.compile(rf"(?=tok)(?:(?<![A-Za-z0-9])|{_AFTER_ESCAPE})tok[-_][\w-]+")
 _SECRET_OPTION: Final = re.compile(rf"--(?:card|[a-z-]*{_LABEL})")
 # Unix times in ms, µs and ns start with 1, and no card number does.
 _CARD_NUMBER: Final = re.compile(
-    r"(?<![^\W_])(?<!\d\.)(?:[2-6]\d{12,18}|[2-6]\d{3}(?:[ -]\d{4}){3}|3\d{3}[ -]\d{6}[ -]\d{4,5})"
+    rf"(?=[2-6]\d\d)(?:(?<![^\W_])|{_AFTER_ESCAPE})(?<!\d\.)(?!(?<=%)2[027][2-6]\d{{14}})"
+    r"(?:[2-6]\d{12,18}|[2-6]\d{3}(?:[ -]\d{4}){3}|3\d{3}[ -]\d{6}[ -]\d{4,5})"
     r"(?![^\W_])"
 )
 _MAY_MATCH: Final = re.compile(
     r"pass|secret|tok|credential|authorization|signature|key|whsec|a[ks]ia|@|--card|bearer"
-    r"|[a-z0-9+/]{60}"
+    r"|%40|\d:[\w-]{4}|[a-z0-9+/]{60}"
 )
 """Matches the lower case of any text that a rule matches. It spares most lines the rules."""
 

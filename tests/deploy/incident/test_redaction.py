@@ -16,6 +16,8 @@ from deploy.incident.redaction import Redactor
 from deploy.incident.scan import scan_archive
 from deploy.inputs.values import InputError
 from deploy.tls import authority
+from kessai_wire.values import Service
+from node.ledger.tables import account_key
 
 SECRET = "s3cr3t-Value"
 KNOWN = 'p@ss "wörd"/42'
@@ -33,6 +35,21 @@ LEAKS = [
     f"kessai pay --card {SECRET}",
     f"kessai pay --card={SECRET}",
     f"declined tok-{SECRET}",
+    json.dumps(f"declined\ntok-{SECRET}"),
+    json.dumps(f"カードtok-{SECRET}"),
+    f"\x1b[1mtok-{SECRET}",
+    quote(f"/pay?card=tok-{SECRET}"),
+    quote(f"/login?password={SECRET}"),
+    quote(f"postgresql://kessai:{SECRET}@localhost", safe=""),
+    f"postgresql:\\/\\/kessai:{SECRET}@localhost",
+    f"authorization: bearer {SECRET}",
+    f"Authorization: Token {SECRET}",
+    f"password=b'two words {SECRET}'",
+    f"password => '{SECRET}'",
+    repr([("card_token", SECRET)]),
+    f"the audit failed: balance {account_key(Service.COUPON, SECRET)}: has records, but no row",
+    f"ledger balance: the checksum of row {account_key(Service.COUPON, SECRET)!r} does not match",
+    f"DETAIL:  Key (tab, key)=(2, {account_key(Service.COUPON, SECRET)}) already exists.",
     "whsec_s3cr3tValue=",
     "AGE-SECRET-KEY-1s3cr3t",
     f"-----BEGIN EC PRIVATE KEY-----\\n{SECRET}\\n-----END EC PRIVATE KEY-----",
@@ -52,11 +69,17 @@ def test_card_number_is_removed(number):
     assert Redactor().redact(f"card {number}.") == "card [redacted]."
 
 
+@pytest.mark.parametrize("escape", ["\\n", "\\u3000", "%3D", "%20", "%22", "%"])
+def test_card_number_after_an_escape_sequence_is_removed(escape):
+    assert Redactor().redact(f"pan{escape}4111111111111111") == f"pan{escape}[redacted]"
+
+
 @pytest.mark.parametrize(
     "text",
     [
         "the leader key: expired at 1798275600007, passfile=/etc/kessai/a1/postgres/passfile",
         "password authentication failed for user kessai",
+        "open 9:00-17:00 on 127.0.0.1:7101 and [::1]:7101, missing token, retrying",
         'kessai_wait_seconds_sum{stage="queue"} 0.4111111111111111',
         f"disk {'4f' * 32}, https://localhost:7401, admin@tokyo-1, 4111111111111112",
     ],
