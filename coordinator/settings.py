@@ -26,7 +26,7 @@ def read(path: Path, of: type[Settings]) -> Settings:
         return msgspec.json.decode(path.read_bytes(), type=of)
     except OSError as problem:
         raise SettingsError(f"{path}: cannot be read: {problem.strerror}") from problem
-    except msgspec.MsgspecError as problem:
+    except (msgspec.MsgspecError, UnicodeDecodeError) as problem:
         raise SettingsError(f"{path}: {problem}") from problem
 
 

@@ -35,6 +35,12 @@ def test_status_and_metric_keep_the_started_build_after_an_upgrade(settings, tmp
     assert report(monitor).build == info.samples[0].labels["version"] == "0.2.0+py3.11.old"
 
 
+def test_settings_file_in_another_encoding_is_reported_as_an_error(settings, tmp_path):
+    file = tmp_path / "settings.json"
+    file.write_bytes(dump(replace(settings, folder="/決済")).decode().encode("shift_jis"))
+    assert str(file) in report(HostMonitor(settings, file)).settings_error
+
+
 def test_changed_settings_file_is_reported_as_pending_and_a_broken_one_as_an_error(
     settings, tmp_path
 ):
