@@ -55,6 +55,10 @@ BY_KIND: Final = {each.kind: each for each in (DISK, CLOCK)}
 
 
 def possible_faults(manifest: Manifest) -> dict[str, tuple[NodeFault, str]]:
-    """Returns every disk or clock fault injectable on this host, as name -> (fault, node)."""
+    """Returns every disk or clock fault injectable on this host, as name -> (fault, node).
+
+    It includes those of a node that was removed from the host while it had a fault.
+    """
     nodes = [name for name, kind in manifest.kinds.items() if kind == "node"]
+    nodes += [path.stem for kind in BY_KIND for path in _FOLDER.glob(f"*.{kind}")]
     return {fault.name_for(node): (fault, node) for fault in BY_KIND.values() for node in nodes}

@@ -95,6 +95,14 @@ def test_node_fault_exists_only_while_it_has_a_repair_timer(systemd, tmp_path, k
     assert not file.exists()
 
 
+def test_node_fault_is_repaired_after_its_node_is_removed_from_the_host(systemd, tmp_path):
+    """Otherwise the node would be slow, with no timer, as soon as it is configured here again."""
+    fault._impair_node(Manifest.installed("c"), node_faults.DISK, "a1", 100, 5)
+    configure.configure("c", archive(a2="node"), force=True)
+    assert fault.repair(Manifest.installed("c"), ["DISK-a1"]) == ["DISK-a1"]
+    assert not list((tmp_path / "node-faults").iterdir())
+
+
 @pytest.mark.parametrize("words", ["disk 5 100 a1", "clock 5 -100 a1", "delay 5"])
 def test_disk_clock_and_latency_faults_need_the_hosts_consent(
     systemd, tmp_path, monkeypatch, words
