@@ -9,12 +9,19 @@ import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
-from urllib.parse import quote, quote_plus
+from urllib.parse import quote, quote_plus, unquote
 
 REDACTED: Final = "[redacted]"
 
 _MAX_FILE_BYTES: Final = 2**20
-_ASSIGNMENT: Final = re.compile(r"\s*(?:export\s+)?(\w+)\s*=\s*(.*?)\s*")
+# systemd's syntax: quoted parts, then unquoted text. Both may span lines. This module is sent to
+# hosts, whose package may be too old to have `deploy.hosts.environment_file`.
+_QUOTED: Final = r"""[ \t]*(?:'([^']*)'|"((?:[^"\\]|\\.)*)")"""
+_ASSIGNMENT: Final = re.compile(
+    rf"^[ \t]*(?:export[ \t]+)?(?P<name>\w+)[ \t]*="
+    rf"(?P<quoted>(?:{_QUOTED})*)(?P<rest>(?:[^\n\\]|\\.)*)",
+    re.DOTALL | re.MULTILINE,
+)
 _HARMLESS_VARIABLE: Final = re.compile(
     r"(?:^|_|^PG)(?:REGION|URL|URL_S3|ENDPOINT|PROXY|LANG|TZ|BUNDLE|PATH|FILE|DIR|HOST|PORT|USER"
     r"|DATABASE|SSLMODE|SERVICE|PASSFILE)$",
@@ -27,9 +34,10 @@ _URL_PASSWORD: Final = re.compile(r"://[^/:@\s]*:(\S+)@")
 def secrets_in_variables(variables: Iterable[tuple[str, str]]) -> Iterator[str]:
     """Yields each environment variable's value, unless its name shows that it is no secret."""
     for name, value in variables:
-        yield from _URL_PASSWORD.findall(value)
+        for password in _URL_PASSWORD.findall(value):
+            yield from dict.fromkeys((password, unquote(password)))
         if not _HARMLESS_VARIABLE.search(name):
-            yield value
+            yield from value.splitlines()  # as a log has them
 
 
 def secrets_in_file(path: Path) -> list[str]:
@@ -40,15 +48,19 @@ def secrets_in_file(path: Path) -> list[str]:
     with path.open("rb") as file:
         lines = file.read(_MAX_FILE_BYTES).decode("utf-8-sig", "replace").splitlines()
     if path.name.endswith((".env", "environment")):
-        assignments = filter(None, map(_ASSIGNMENT.fullmatch, lines))
-        return list(secrets_in_variables((each[1], _unquote(each[2])) for each in assignments))
+        assignments = _ASSIGNMENT.finditer("\n".join(lines))
+        return list(secrets_in_variables((each["name"], _unescape(each)) for each in assignments))
     rows = filter(None, map(_PASSFILE_ROW.fullmatch, lines))
     return [*map(str.strip, lines), *(re.sub(r"\\(.)", r"\1", row[1]) for row in rows)]
 
 
-def _unquote(value: str) -> str:
-    """Removes the quotes around the value of an environment variable."""
-    return value[1:-1] if value[:1] in ("'", '"') and value.endswith(value[0]) else value
+def _unescape(assignment: re.Match[str]) -> str:
+    """Returns an environment variable's value as systemd loads it, without quotes and escapes."""
+    quoted = (
+        single or re.sub(r'\\(?:\n|(["\\`$]))', r"\1", double)
+        for single, double in re.findall(_QUOTED, assignment["quoted"], re.DOTALL)
+    )
+    return "".join(quoted) + re.sub(r"\\(?:\n|(.))", r"\1", assignment["rest"].strip())
 
 
 def is_distinctive(value: str) -> bool:

@@ -10,6 +10,7 @@ from urllib.parse import quote
 import pytest
 
 from coordinator.tls import Role
+from deploy.hosts.environment_file import read_environment
 from deploy.incident.known_secrets import secrets_in_file
 from deploy.incident.log_buffer import Line, LogBuffer
 from deploy.incident.redaction import Redactor
@@ -110,6 +111,24 @@ def test_secrets_are_read_from_environment_and_password_files(tmp_path):
     (tmp_path / "passfile").write_text("h:5432:*:kessai:a\\:b\n")
     assert secrets_in_file(tmp_path / "a.env") == ["b c", "pw"]
     assert "a:b" in secrets_in_file(tmp_path / "passfile")
+
+
+@pytest.mark.parametrize(
+    ("written", "loaded"),
+    [
+        (r'"s3cr3t\$\"x\y"', r's3cr3t$"x\y'),
+        (r"s3cr3t\ value", "s3cr3t value"),
+        ("s3cr3t\\\nvalue", "s3cr3tvalue"),
+        ("'s3cr3t' \"value\"", "s3cr3tvalue"),
+        ("'first line\ns3cr3t line'", "s3cr3t line"),
+        ("https://user:s3cr3t%21x@localhost", "s3cr3t!x"),
+    ],
+)
+def test_environment_secret_is_removed_in_the_form_that_systemd_loads(tmp_path, written, loaded):
+    (file := tmp_path / "a.env").write_text(f"# it's\nA={written}\nB=another-s3cr3t\n")
+    assert read_environment(file)  # `bundle` accepts it
+    redactor = Redactor(secrets_in_file(file))
+    assert redactor.redact(f"{loaded} another-s3cr3t") == "[redacted] [redacted]"
 
 
 def test_field_named_like_a_secret_loses_its_value():
