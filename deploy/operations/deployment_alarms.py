@@ -126,6 +126,8 @@ def _backup_conditions(cluster: ClusterStatus, nodes: list[NodeStatus]) -> Itera
     if complete_ms := max(node.backup_complete_ms for node in nodes):
         age_s = (cluster.at_ms - complete_ms) / 1000
         text = f"the backup is {age_s / 60:.0f} minutes behind"
+    elif not all(node.build for node in nodes):
+        return  # an upgrade is in progress, and a service of an earlier release reports nothing
     else:
         age_s = max(node.uptime_ms for node in nodes) / 1000
         text = f"no backup has been reported since the nodes started, {age_s / 60:.0f} minutes ago"

@@ -35,6 +35,12 @@ def with_node(status, name, **changed):
     return replace(status, statuses={**status.statuses, name: node})
 
 
+def with_service(command):
+    service = HostService("vault", tuple(command.split()))
+    host = msgspec.structs.replace(HOSTS.hosts[0], services=(service,))
+    return msgspec.structs.replace(HOSTS, hosts=(host, *HOSTS.hosts[1:]))
+
+
 def codes(status):
     return [(each.kind, each.about) for each in alarms(status)]
 
@@ -119,13 +125,16 @@ def test_unreadable_reconfiguration_record_still_counts_as_unfinished(stored):
 def test_stale_backup_raises_an_alarm_if_the_topology_has_a_backup_service(
     command, behind_min, uptime_min, raised
 ):
-    service = HostService("vault", tuple(command.split()))
-    host = msgspec.structs.replace(HOSTS.hosts[0], services=(service,))
-    topology = msgspec.structs.replace(HOSTS, hosts=(host, *HOSTS.hosts[1:]))
-    status = cluster(topology, uptime_ms=uptime_min * MINUTE_MS)
+    status = cluster(with_service(command), uptime_ms=uptime_min * MINUTE_MS, build="0.2.0")
     if behind_min:
         status = with_node(status, "b1", backup_complete_ms=status.at_ms - behind_min * MINUTE_MS)
     assert codes(status) == [("backup-stale", "")] * raised
+
+
+def test_unreported_backup_raises_no_alarm_during_a_rolling_upgrade():
+    """The backup service of an earlier release does not report its progress."""
+    status = cluster(with_service("backup run"))
+    assert codes(with_node(status, "b1", uptime_ms=60 * MINUTE_MS, build="0.2.0")) == []
 
 
 def test_status_table_shows_each_nodes_build_cas_and_pending_settings():
