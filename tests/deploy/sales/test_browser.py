@@ -8,6 +8,8 @@ from tests.deploy.web.pages import LONG_MS, assert_accessible, browser
 
 pytestmark = pytest.mark.soak
 
+CELL_TEXTS = "rows => rows.map(row => Array.from(row.cells, cell => cell.innerText))"
+
 
 def yen(text):
     return int(re.sub("[¥,]", "", text))
@@ -44,7 +46,7 @@ def test_10001_sales_are_listed_once_each_while_more_arrive(harness):
         assert_accessible(page)
         listed = []
         while True:
-            rows = (row.split("\t") for row in page.inner_text("#transactions tbody").splitlines())
+            rows = page.locator("#transactions tbody tr").evaluate_all(CELL_TEXTS)
             listed += [(cells[-2], yen(cells[-1])) for cells in rows]
             if not (older := page.locator("a[rel=next]")).count():
                 break
