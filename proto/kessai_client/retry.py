@@ -164,6 +164,7 @@ class RetryState:
         self._sent_ms = 0.0
         self._timeouts = 0
         self._overloads = 0
+        self._relay_owed: tuple[str, ...] = ()  # nodes that timed out, with no relay tried since
 
     def step(
         self, event: Event, now_ms: float, random: Callable[[], float]
@@ -236,11 +237,16 @@ class RetryState:
         if event.timed_out:
             self._timeouts += 1
             self._selector.mark_suspect(self._endpoint, now_ms + self._policy.suspect_ms)
+            if self._selector.is_suspect(self._endpoint, now_ms) and not self._relay:
+                self._relay_owed += (self._endpoint,)
         if hint:
             self._selector.mark_reachable(self._endpoint, self._address)
             self._selector.record_hint(hint)
-            if not self._relay and not self._selector.is_reachable(hint, now_ms):
+            # The selector's suspicion can expire before a slow follower has responded.
+            unreachable = hint in self._relay_owed or not self._selector.is_reachable(hint, now_ms)
+            if unreachable and not self._relay:
                 # The leader may be partitioned from this client only.
+                self._relay_owed = tuple(each for each in self._relay_owed if each != hint)
                 return self._send(now_ms, relay=True)
         # After a failed relay, a node may name itself as the new leader.
         if hint and self._selector.trusts_hint(hint, now_ms):

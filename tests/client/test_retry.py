@@ -317,6 +317,14 @@ def test_C4_node_that_hints_at_an_unreachable_leader_is_asked_to_relay_at_once(
     assert harness.step(AttemptFailed(leader_endpoint=A1)) == Send(other, 3, 500, relay=True)
 
 
+def test_C4_relaying_is_requested_however_late_the_hint_at_an_unreachable_leader_arrives() -> None:
+    """A slow follower's redirect must not send the request back to the leader that timed out."""
+    harness = RetryHarness()
+    assert harness.next_send(AttemptFailed(timed_out=True), 500).endpoint == B
+    relay = harness.next_send(AttemptFailed(leader_endpoint=A), POLICY.suspect_ms + 1)
+    assert (relay.endpoint, relay.relay) == (B, True)
+
+
 def test_C4_client_returns_to_the_leader_if_the_relayed_response_is_slow_too() -> None:
     """If a forwarded payment is slow too, the leader is at fault, so forwarding stops."""
     first = next_request(relayed(took_ms=300), 0).first
