@@ -1,6 +1,7 @@
 """`kessai incident` on real local clusters of both engines."""
 
 import json
+import time
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 
@@ -10,6 +11,7 @@ from deploy.local.postgres.cluster import PatroniCluster
 from tests.deploy.hosts.lab import RELAXED_TIMINGS
 from tests.deploy.incident.archives import STEPS, leaked, outage_kinds, read_entries, read_files
 from tests.deploy.runbooks import Checkout, await_state
+from tests.waiting import until
 
 pytestmark = pytest.mark.soak
 
@@ -44,6 +46,9 @@ def test_timeline_of_a_local_site_loss_needs_no_etcd(checkout):
     file.write_text("".join(kept) + RELAXED_TIMINGS)
     checkout.shell(f"./kessai up; ./kessai status --wait 4m; {PAY}")
     cluster, since = checkout.cluster(), just_now()
+    paid_at = time.time()  # otherwise a crash could be dated before this payment
+    alive = [cluster.root / "data" / node / "alive" for node in ("a1", "a2", "a3")]
+    until(lambda: all(each.stat().st_mtime > paid_at for each in alive))
     cluster.kill(["site:a"])
     checkout.shell(PAY)
     cluster.pause(["e2", "b3"])  # hung, not dead
