@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from coordinator.etcd import EtcdClient
 from coordinator.etcd_admin import EtcdAdmin
 from coordinator.tls import Role
@@ -21,6 +23,15 @@ def connect(topology: Topology, role: Role = Role.OPERATOR) -> EtcdClient:
         topology.credentials(role),
         topology.external_etcd,
     )
+
+
+def extend_deadline(topology: Topology, at_least_ms: int) -> Topology:
+    """Returns a copy of the topology whose etcd requests may take `at_least_ms` or longer.
+
+    The nodes' etcd deadline is tuned for failover; an operator's command can wait longer.
+    """
+    deadline_ms = max(topology.timings.etcd_deadline_ms, at_least_ms)
+    return replace(topology, timings=replace(topology.timings, etcd_deadline_ms=deadline_ms))
 
 
 def admin(topology: Topology) -> EtcdAdmin:

@@ -90,9 +90,10 @@ def collect(
             sources[host.name, "logs and settings"] = read
         if not topology.hosts:
             sources[LOCAL_HOST, "logs and settings"] = partial(read_local, topology, root, request)
-        sources["cluster", "status"] = partial(live.read_status, topology, encode_status)
+        patient = live.extend_etcd_deadline(topology, request)
+        sources["cluster", "status"] = partial(live.read_status, patient, encode_status)
         if topology.etcd_endpoints:
-            sources["etcd", "events"] = partial(live.read_events, topology, request)
+            sources["etcd", "events"] = partial(live.read_events, patient, request)
         addresses = {node.name: node.metrics for node in topology.nodes}
         for name, address in (addresses | {m.name: m.client for m in topology.etcd}).items():
             sources[name, "metrics"] = partial(live.read_metrics, topology, name, address)

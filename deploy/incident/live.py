@@ -11,7 +11,7 @@ import msgspec
 
 from coordinator import event_log
 from coordinator.records import EventRecord
-from deploy.clusters import ClusterError
+from deploy.clusters import ClusterError, etcd_client
 from deploy.clusters.cluster_status import ClusterStatus, fetch_status, with_etcd
 from deploy.incident.model import Collected, Gap, Request
 from deploy.topology import Topology
@@ -21,6 +21,15 @@ EVENTS: Final = "events.json"
 
 _TIMEOUT_S: Final = 5.0
 _MAX_METRICS_BYTES: Final = 2**20
+
+
+def extend_etcd_deadline(topology: Topology, request: Request) -> Topology:
+    """Returns the topology with an etcd deadline that a busy collecting machine can meet.
+
+    It leaves time to find every member hung, and still return the status before the timeout.
+    """
+    share_s = request.remaining_s / (2 * len(topology.etcd_endpoints) + 1)
+    return etcd_client.extend_deadline(topology, round(1000 * min(_TIMEOUT_S, share_s)))
 
 
 def read_status(

@@ -207,7 +207,7 @@ def _build_redactor(topology: Topology | None, secret_files: Sequence[Path]) -> 
 
 
 def _describe(found: Incident) -> Iterator[str]:
-    """Yield text lines on an incident: its latest recoveries, missing data and entry count."""
+    """Yield text lines on an incident: its latest recoveries, gaps, range and entry count."""
     for recovery in find_recoveries(found.entries)[-_SHOWN_RECOVERIES:]:
         for name, entry in recovery.steps.items():
             text = "not in the collected logs"
@@ -219,4 +219,5 @@ def _describe(found: Incident) -> Iterator[str]:
     for gap in page.group_gaps(found.gaps):
         yield f"not collected: {gap.what} of {gap.source}: {gap.why}"
     reached = sum(host.clock is not None for host in found.hosts)
+    yield f"range: {page.format_time(found.since_ms)} to {page.format_time(found.until_ms)}"
     yield f"{len(found.entries)} entries from {reached} of {len(found.hosts)} hosts"

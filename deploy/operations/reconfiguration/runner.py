@@ -130,13 +130,8 @@ class Reconfiguration:
 
     @property
     def _patient(self) -> Topology:
-        """A copy of the topology whose etcd request timeout is raised to at least 10 s.
-
-        The nodes' etcd deadline is tuned for failover; a progress record can wait longer.
-        """
-        timings = self._topology.timings
-        deadline_ms = max(timings.etcd_deadline_ms, 10_000)
-        return replace(self._topology, timings=replace(timings, etcd_deadline_ms=deadline_ms))
+        """A copy of the topology whose etcd request timeout is raised to at least 10 s."""
+        return etcd_client.extend_deadline(self._topology, 10_000)
 
 
 def _with_local_paths(plan: Plan, own: Topology) -> Plan:

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from coordinator.settings import dump
-from deploy.clusters import ClusterError
+from deploy.clusters import ClusterError, etcd_client
 from deploy.incident import archive, collect, host_reader
 from deploy.incident.hosts import read_host
 from deploy.incident.model import Collected, Incident, Request
@@ -155,6 +155,22 @@ def test_stopped_cluster_yields_its_rotated_logs_and_names_the_rest(stopped, tmp
     assert stopped("scan", result["archive"], "--secrets=tokens").exit_code == 1
     assert stopped("scan", "tokens").exit_code == 2
     assert stopped("collect", "--out", result["archive"]).exit_code == 2
+
+
+@pytest.mark.parametrize(("timeout", "expected_ms"), [("1h", 5000), ("2s", 0)])
+def test_etcd_deadline_is_extended_only_if_the_timeout_allows(
+    stopped, monkeypatch, timeout, expected_ms
+):
+    client = Mock(side_effect=ClusterError("not connected"))
+    monkeypatch.setattr(etcd_client, "EtcdClient", client)
+    stopped("collect", "--timeout", timeout)
+    deadlines_ms = {call.args[1] for call in client.call_args_list}
+    assert deadlines_ms == {max(expected_ms, small.topology().timings.etcd_deadline_ms)}
+
+
+def test_summary_names_the_time_zone_of_a_range_without_an_offset(stopped):
+    done = stopped("collect", "--since", "2020-03-01 03:00", "--until", "2020-03-01 03:30")
+    assert "2020-03-01T03:00:00.000+09:00 to 2020-03-01T03:30:00.000+09:00" in done.stdout
 
 
 def test_collection_without_any_host_exits_with_1(stopped, tmp_path):
