@@ -115,10 +115,10 @@ def collect_command(
     secret_files: Sequence[Path],
     as_json: bool,
 ) -> None:
-    """Write an archive and an HTML timeline of a time range, without secrets.
+    """Write an archive and an HTML timeline, without secrets.
 
-    It has the logs, events, status, metrics, versions and settings of all reachable hosts, and
-    names what is missing. Exits with 1 if no host could be read.
+    It has the logs, events, status, metrics, versions and settings of a time range from all
+    reachable hosts, and names what is missing. Exits with 1 if no host could be read.
     """
     now_ms = wall_ms()
     until_ms = now_ms if until_ms is None else min(until_ms, now_ms)
@@ -160,7 +160,7 @@ def collect_command(
 def scan(
     topology: Topology | None, path: Path, secret_files: Sequence[Path], as_json: bool
 ) -> None:
-    """Search an archive for keys, passwords, card tokens and the cluster's own secrets.
+    """Search an archive for keys, passwords and card tokens.
 
     Exits with 0 if it has none, 1 if it has, and 2 if it cannot be read.
     """

@@ -350,7 +350,7 @@ def reject_with(cli_harness, rejection):
     ],
 )
 def test_refused_payment_shows_its_response_code_and_reason(cli_harness, kind, code):
-    reject_with(cli_harness, errors.of_refusal(Refusal(kind, "", "not now")))
+    reject_with(cli_harness, errors.rejection_for_refusal(Refusal(kind, "", "not now")))
     assert f"response {code} {kind.name}" in cli_harness.run("pay").output
     refused = json.loads(cli_harness.run("pay", "--json").output)
     assert (refused["response_code"], refused["reason"]) == (code, kind.name)
@@ -362,7 +362,9 @@ def test_fault_slip_shows_why_the_nodes_refused(cli_harness, monkeypatch, is_ope
 
     The last attempt reaches no node, which must not hide the earlier refusal.
     """
-    reject_with(cli_harness, errors.of_engine(StorageDown("the database is unavailable")))
+    reject_with(
+        cli_harness, errors.rejection_for_engine_error(StorageDown("the database is unavailable"))
+    )
 
     def refused_then_unreachable(call, lines, within_ms):
         send = call.begin()
