@@ -11,9 +11,10 @@ from deploy.clusters.interface import Ability
 from deploy.topology import Topology
 from loadtest.drills.drill import Drill, DrillError, Thresholds, unsupported_steps
 from loadtest.drills.faults import Fault
+from loadtest.drills.faults.network import LossySwitch
 from loadtest.drills.faults.planned import HandOver
 from loadtest.drills.game_day.budget import Loss, is_tolerated
-from loadtest.drills.game_day.menu import WEIGHTS, count_losses, draw_candidates
+from loadtest.drills.game_day.menu import WEIGHTS, draw_candidates
 from loadtest.drills.recovery import AwaitRecovery
 from loadtest.drills.steps import Await, AwaitInSync, Heal, Hold, Services, Steady, Step
 
@@ -120,24 +121,22 @@ class _StepGenerator:
         """Draw one round's faults, which the topology tolerates even if all are active at once."""
         losses: list[Loss] = []
         faults: list[Fault] = []
-
-        def fits(fault: Fault, loss: Loss) -> bool:
-            """Whether the fault has a target of its own, and keeps the round within the budget."""
-            is_new = all(each.target != fault.target for each in faults)  # a heal names the target
-            return is_new and is_tolerated([*losses, *count_losses(fault, loss)], self._topology)
-
         for _ in range(self._rng.choice(_FAULTS_PER_ROUND)):
+            taken = {fault.target for fault in faults}  # a heal step names its fault by the target
             options = {
                 loss: usable
                 for loss in Loss
                 if is_tolerated([*losses, loss], self._topology)
-                and (usable := [f for f in self._draw_usable(loss) if fits(f, loss)])
+                and (usable := [f for f in self._draw_usable(loss) if f.target not in taken])
             }
             if not options:
                 break
             (loss,) = self._rng.choices(list(options), [WEIGHTS[each] for each in options])
-            faults.append(self._rng.choice(options[loss]))
-            losses += count_losses(faults[-1], loss)
+            fault = self._rng.choice(options[loss])
+            if isinstance(fault, LossySwitch):  # it can stall etcd, and with it any failover
+                return [fault]
+            losses.append(loss)
+            faults.append(fault)
         if not faults:
             raise DrillError(
                 f"{self._topology.cluster} tolerates no fault that this backend can inject: "

@@ -41,18 +41,10 @@ WEIGHTS: Final = {
 _CLOCK_OFFSETS_S: Final = (-240, -30, 30, 3600)  # further behind, new certificates are not valid
 
 
-def count_losses(fault: Fault, loss: Loss) -> list[Loss]:
-    """List what a fault takes away: the `loss` that it was drawn for, and any side effect.
-
-    etcd members reach each other over one path, so a lossy switch also costs etcd's spare member.
-    """
-    return [loss, Loss.ETCD_MEMBER] if isinstance(fault, LossySwitch) else [loss]
-
-
 def draw_candidates(loss: Loss, topology: Topology, rng: random.Random) -> list[Fault]:
     """List the faults that can cause the failure `loss`, such as killing or pausing the leader.
 
-    `count_losses` gives the full cost of each.
+    None of them costs more than `loss`.
     """
     match loss:
         case Loss.LEADER:

@@ -168,12 +168,11 @@ def test_budget_check_rejects_faults_that_are_not_tolerated(name, roles, violati
     assert violation in violations(faults, TOPOLOGIES[name], random.Random(0))
 
 
-def test_lossy_switch_never_overlaps_with_the_loss_of_an_etcd_member():
-    """With no spare etcd member, packet loss between the other two stalls leader elections."""
+def test_lossy_switch_never_overlaps_with_another_fault():
+    """Packet loss between etcd members stalls leader elections, so no failover may be needed."""
     rounds = rounds_of(game_day(TOPOLOGIES["one-site-3node"], 0, 3000))
     lossy = [each for each in rounds if any(isinstance(f, FAULTS["lossy-switch"]) for f in each)]
-    assert any(len(each) > 1 for each in lossy)
-    assert not [f for each in lossy for f in each if f.target.startswith("etcd")]
+    assert {len(each) for each in lossy} == {1}
 
 
 def test_game_days_use_every_kind_of_fault_except_corruption_and_switchover():
