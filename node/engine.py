@@ -181,7 +181,7 @@ class Engine(Protocol):
         ...
 
     async def read_windows(self) -> WindowsReply:
-        """Return this replica's copy of the maintenance windows in force. Raises `StorageDown`."""
+        """Return this replica's copy of the service windows in force. Raises `StorageDown`."""
         ...
 
     async def read_rows(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
@@ -189,7 +189,7 @@ class Engine(Protocol):
         ...
 
     async def replace_windows(self, text: bytes) -> WindowsReply:
-        """Replace the maintenance windows, or reply with the reason for rejecting them."""
+        """Replace the service windows, or reply with the reason for rejecting them."""
         ...
 
 

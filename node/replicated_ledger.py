@@ -237,7 +237,7 @@ class ReplicatedLedger:
         return await self._read_for_client(self._store.read_rows, table, keys)
 
     async def replace_windows(self, text: bytes) -> WindowsReply:
-        """Replace the maintenance windows, or reply with the reason for rejecting them."""
+        """Replace the service windows, or reply with the reason for rejecting them."""
         now_ms = self.batcher.stamps.next()
         if not self._serving:
             return WindowsReply(refused=not_leader_message(self._replica))
@@ -253,7 +253,7 @@ class ReplicatedLedger:
         return await self.read_windows(why)
 
     async def read_windows(self, refused: str = "") -> WindowsReply:
-        """Return the maintenance window schedule and the ledger's current time.
+        """Return the service window schedule and the ledger's current time.
 
         The reply also carries any `refused` reason.
         """
@@ -395,7 +395,7 @@ class ReplicatedLedger:
             self._on_event(core.Event(kind, detail))
 
     def _log_window_boundary(self) -> None:
-        """Submit a ledger command that records a maintenance window's start or end, if new."""
+        """Submit a ledger command that records a service window's start or end, if new."""
         edge_ms = self.windows.last_edge_ms(self.batcher.stamps.next())
         if edge_ms > self._edge_ms:
             with suppress(Overloaded):  # tried again at the next look
@@ -405,7 +405,7 @@ class ReplicatedLedger:
                 self._edge_ms = edge_ms
 
     def _retry_boundary_on_failure(self, marked: asyncio.Future[Answer]) -> None:
-        """Schedule a retry if logging a maintenance window's start or end has failed."""
+        """Schedule a retry if logging a service window's start or end has failed."""
         if marked.cancelled() or marked.exception() is not None:
             self._edge_ms = 0  # this leader, if it still is one, tries again
 

@@ -152,7 +152,7 @@ def _step_json(step: StepRecord) -> dict[str, object]:
 
 
 def _print_cutover_status(cutover: Cutover, as_json: bool) -> None:
-    """Prints a migration's maintenance window and its done and next steps, as text or JSON."""
+    """Prints a migration's service window and its done and next steps, as text or JSON."""
     window = cutover.window
     if as_json:
         print_json(

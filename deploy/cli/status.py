@@ -78,7 +78,7 @@ def await_recovery(topology: Topology, timeout_s: float) -> ClusterStatus:
 
 
 def _fetch_active_windows(cluster: ClusterStatus) -> list[Window]:
-    """Fetches the maintenance windows in progress from the leader; empty without a leader."""
+    """Fetches the service windows in progress from the leader; empty without a leader."""
     if cluster.leader is None:
         return []
     try:

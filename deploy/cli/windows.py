@@ -51,7 +51,7 @@ def apply(topology: Topology, file: Path, **options: bool) -> None:
 
     @cache  # apply what was confirmed, even if the file changes meanwhile
     def read(current: Windows) -> tuple[Window, ...]:
-        """Reads the maintenance windows from the operator's file, as the next schedule revision."""
+        """Reads the service windows from the operator's file, as the next schedule revision."""
         return service_windows.read(file, current.revision + 1, current.windows).windows
 
     _submit(topology, lambda current, _: read(current), **options)
@@ -145,19 +145,19 @@ def _print_windows(windows: Windows, now_ms: int, as_json: bool, **extra: object
 
 
 def _window_state(each: Window, now_ms: int) -> str:
-    """Returns whether a maintenance window is "scheduled", "active" or "ended"."""
+    """Returns whether a service window is "scheduled", "active" or "ended"."""
     return "active" if each.is_open(now_ms) else "scheduled" if now_ms < each.start_ms else "ended"
 
 
 def line(each: Window, now_ms: int) -> str:
-    """Formats a maintenance window's id, state, times and blocked operations as one line."""
+    """Formats a service window's id, state, times and blocked operations as one line."""
     start, ends = map(service_windows.local, (each.start_ms, each.end_ms))
     stops = "; ".join(_describe_stop(stop, each) for stop in each.stops)
     return f"{each.id}: {_window_state(each, now_ms)}, {start} to {ends}, stops {stops}"
 
 
 def _describe_stop(stop: Stop, within: Window) -> str:
-    """Describes which operations and services a maintenance window blocks, and from when."""
+    """Describes which operations and services a service window blocks, and from when."""
     text = " ".join(stop.acts)
     if set(stop.acts) != {Act.WEB}:
         text += f" of {' '.join(service.name for service in stop.services) or 'all services'}"

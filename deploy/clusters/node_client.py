@@ -297,7 +297,7 @@ class Control:
         return reply
 
     def windows(self) -> control_pb2.WindowsReply:
-        """Fetch the scheduled maintenance windows and the node's current time."""
+        """Fetch the scheduled service windows and the node's current time."""
         reply: control_pb2.WindowsReply
         with _rpc_errors(self.endpoint):
             reply = self._stub.Windows(control_pb2.WindowsRequest(), timeout=5.0)

@@ -96,7 +96,7 @@ def _bilingual_service_names(services: Collection[Service]) -> Text:
 
 
 def public_fields(window: Window) -> dict[str, object]:
-    """Return the JSON fields of a maintenance window that merchants may see.
+    """Return the JSON fields of a service window that merchants may see.
 
     Return a service window's public JSON fields, without its exempt terminal prefixes.
     """

@@ -92,7 +92,7 @@ class Cutover(msgspec.Struct, frozen=True):
 
     @property
     def back_by_ms(self) -> int:
-        """The latest time at which a rollback can start and end within the maintenance window.
+        """The latest time at which a rollback can start and end within the service window.
 
         It allows twice the duration of the rehearsed rollback plus one audit of the real ledger.
         """

@@ -298,7 +298,7 @@ class CutoverRunner:
     def back(self, *, instead: bool = False) -> str:
         """Undo a migration: switch payments back to the old site, and end the maintenance.
 
-        An unfinished maintenance window moves to its fallback date, if it has one.
+        An unfinished service window moves to its fallback date, if it has one.
         See `next` for `instead`. Raises `ClusterError` if a rollback is not possible now.
         """
         cutover, revision = self._planned()
@@ -328,7 +328,7 @@ class CutoverRunner:
     # Internals ----------------------------------------------------------------------------------
 
     def _planned(self) -> tuple[Cutover, int]:
-        """Read the migration plan from etcd, with its maintenance window's current times.
+        """Read the migration plan from etcd, with its service window's current times.
 
         Read the cutover plan and its etcd revision, with its service window's current times.
         """
@@ -343,7 +343,7 @@ class CutoverRunner:
         return cutover, revision
 
     def _is_due(self, cutover: Cutover) -> bool:
-        """Whether the migration's maintenance window is upcoming or in progress."""
+        """Whether the migration's service window is upcoming or in progress."""
         try:
             now_ms, windows = self._clock()
         except ClusterError:  # no leader
@@ -418,7 +418,7 @@ class CutoverRunner:
             service_windows.order(control, change, rolled_back if notifies else None)
 
     def _withdraw(self, window: Window, *, rolling_back: bool = False) -> None:
-        """End the migration's maintenance window if it is open, or cancel it if not yet started."""
+        """End the migration's service window if it is open, or cancel it if not yet started."""
         now_ms, windows = self._clock()
         due = [each for each in _scheduled(windows, window) if each.end_ms > now_ms]
         if not due:
@@ -472,7 +472,7 @@ def _nodes(replicas: Iterable[str]) -> list[str]:
 
 
 def _scheduled(windows: Windows, window: Window) -> list[Window]:
-    """Look up a maintenance window by id in the schedule; return a list of one or none."""
+    """Look up a service window by id in the schedule; return a list of one or none."""
     return [each for each in windows.windows if each.id == window.id]
 
 

@@ -57,7 +57,7 @@ class WindowFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def read(path: Path, revision: int, in_force: Collection[Window] = ()) -> Windows:
-    """Parse and validate a TOML file of maintenance windows, and return the schedule.
+    """Parse and validate a TOML file of service windows, and return the schedule.
 
     The schedule gets the number `revision`. Raises `ClusterError`.
     A window that differs from one `in_force` only in its end is not checked again: an earlier
@@ -179,7 +179,7 @@ def notice(window: Window) -> str:
 
 
 def postponed(window: Window) -> Window:
-    """Return a copy of a maintenance window shifted to its prearranged alternative date.
+    """Return a copy of a service window shifted to its prearranged alternative date.
 
     Raises `ClusterError` if it has none.
     """

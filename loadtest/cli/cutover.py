@@ -118,7 +118,7 @@ def rehearse(
 
 
 def _with_renewal(drill: Drill, renewal: Renewal) -> Drill:
-    """Return the drill with an added step that rehearses merchant maintenance windows.
+    """Return the drill with an added step that rehearses merchant service windows.
 
     The renewal step follows the first steady state.
     The step is added only if its optional libraries are installed.

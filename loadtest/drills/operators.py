@@ -233,7 +233,7 @@ class CutoverRehearsal:
         cluster.become(old_system_within(self._new, old))
 
     def plan(self, window: Window) -> None:
-        """Plan the next cutover attempt in a maintenance window. Raises `ClusterError`."""
+        """Plan the next cutover attempt in a service window. Raises `ClusterError`."""
         self._cutover_runner(_ONE).plan(self._new, window, way_back_ms=1, trial_ms=0)
         self._planned = True
 
@@ -269,7 +269,7 @@ class CutoverRehearsal:
 
 
 def _build_cutover_window() -> Window:
-    """Build a maintenance window, already in effect, that blocks all but the drill's terminals.
+    """Build a service window, already in effect, that blocks all but the drill's terminals.
 
     It is active on its fallback date too.
     """

@@ -56,7 +56,7 @@ def collect_evidence(world: World) -> Evidence:
 
 
 def window_violation(world: World) -> str:
-    """Describe a transaction that a maintenance window should have blocked, or return ""."""
+    """Describe a transaction that a service window should have blocked, or return ""."""
     for name, node in world.nodes.items():
         if node.running is None:
             continue

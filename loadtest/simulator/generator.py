@@ -275,7 +275,7 @@ def random_fault(rng: random.Random, timings: Timings, when: When) -> Fault:
 
 
 def _service_window_faults(rng: random.Random, end_ms: float) -> Iterable[Fault]:
-    """Yield one to three maintenance windows of random start and length that stop payments."""
+    """Yield one to three service windows of random start and length that stop payments."""
     for _ in range(rng.randint(1, 3)):
         at, lasts = round(rng.uniform(_FIRST_MS, end_ms)), round(rng.uniform(100, 2_500))
         yield Fault(At(at), FaultKind.WINDOW, Target.EVERYTHING, lasts)

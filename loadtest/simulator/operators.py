@@ -162,7 +162,7 @@ class SimOperator(ExternalHost):
             raise SwitchRefused(f"{leader.node} refuses: {begun.reason}")
 
     async def _stop_services(self, for_ms: int) -> None:
-        """Ask the leader to add a maintenance window that starts now.
+        """Ask the leader to add a service window that starts now.
 
         The window lasts `for_ms`.
         """
@@ -171,7 +171,7 @@ class SimOperator(ExternalHost):
             raise SwitchRefused("there is no leader")
 
         async def add_window(process: NodeIncarnation) -> WindowsReply:
-            """Add a maintenance window that starts now to the leader's schedule."""
+            """Add a service window that starts now to the leader's schedule."""
             reply = await process.engine.read_windows()
             now = decode_windows(reply.windows)
             stops = (Stop(reply.now_ms, TERMINAL_ACTS, STOPPED),)

@@ -78,7 +78,7 @@ def apply_daily_close(ledger: WorkingSet, command: Command, approval_code: str) 
 
 
 def apply_control(ledger: WorkingSet, command: Command) -> Receipt:
-    """Apply a non-payment command, such as a merchant registry or maintenance window update."""
+    """Apply a non-payment command, such as a merchant registry or service window update."""
     receipt = _close_or_control_receipt(ledger, command, Outcome.APPROVED, "", (), ())
     if registry.is_update(command):
         if reason := registry.apply_part(ledger.storage, command.memo, ledger.stamp_ms):

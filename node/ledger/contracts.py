@@ -115,7 +115,7 @@ def with_registry_check(view: Callable[[], RegistryView], admit: Admit) -> Admit
 
 
 def interim_refusal(rows: LedgerStorage, terminal: str, service: int, at_ms: int) -> Refusal | None:
-    """Return a refusal if a maintenance window blocks reading a terminal's interim totals."""
+    """Return a refusal if a service window blocks reading a terminal's interim totals."""
     windows = read_schedule(rows)
     if not windows.open_at(at_ms):
         return None

@@ -67,15 +67,15 @@ class Window(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     passes: tuple[Name, ...] = ()
 
     def is_open(self, at_ms: int) -> bool:
-        """Whether this maintenance window is in effect at the time `at_ms`."""
+        """Whether this service window is in effect at the time `at_ms`."""
         return self.start_ms <= at_ms < self.end_ms
 
     def edges_ms(self) -> tuple[int, ...]:
-        """Return this maintenance window's start, the start of each later phase, and its end."""
+        """Return this service window's start, the start of each later phase, and its end."""
         return (self.start_ms, *(stop.start_ms for stop in self.stops), self.end_ms)
 
     def blocks(self, act: Act, services: Collection[int], terminal: str, at_ms: int) -> bool:
-        """Whether this maintenance window blocks a terminal's operation for any of `services`."""
+        """Whether this service window blocks a terminal's operation for any of `services`."""
         if not self.is_open(at_ms) or terminal.startswith(self.passes):
             return False
         return any(
@@ -101,7 +101,7 @@ class Windows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def find(
         self, act: Act, services: Collection[int], terminal: str, at_ms: int
     ) -> tuple[Window, int] | None:
-        """Return the maintenance window that blocks an operation, and when the block ends."""
+        """Return the service window that blocks an operation, and when the block ends."""
         first: Window | None = None
         while stopping := [
             each for each in self.windows if each.blocks(act, services, terminal, at_ms)
@@ -111,12 +111,12 @@ class Windows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return (first, at_ms) if first else None
 
     def last_edge_ms(self, at_ms: int) -> int:
-        """Return the latest maintenance window boundary at or before `at_ms`, or 0 if none."""
+        """Return the latest service window boundary at or before `at_ms`, or 0 if none."""
         edges = (edge for each in self.windows for edge in each.edges_ms())
         return max((edge for edge in edges if edge <= at_ms), default=0)
 
     def open_at(self, at_ms: int) -> tuple[str, ...]:
-        """Return the ids of the maintenance windows that are active at `at_ms`."""
+        """Return the ids of the service windows that are active at `at_ms`."""
         return tuple(each.id for each in self.windows if each.is_open(at_ms))
 
     def refusal(self, wanted: Windows, at_ms: int, log_format: int = newest_format()) -> str:
@@ -155,7 +155,7 @@ _decode: Final = msgspec.json.Decoder(Windows).decode
 
 
 def decode_windows(text: str | bytes) -> Windows:
-    """Decode a maintenance window schedule from JSON.
+    """Decode a service window schedule from JSON.
 
     Raises `msgspec.MsgspecError` saying what is wrong where.
     """
@@ -168,7 +168,7 @@ def encode_windows(windows: Windows) -> bytes:
 
 
 def read_schedule(rows: LedgerStorage) -> Windows:
-    """Read the maintenance window schedule from the ledger."""
+    """Read the service window schedule from the ledger."""
     row = rows.get(Table.WINDOWS, (WINDOWS_KEY,)).get(WINDOWS_KEY)
     return Windows() if row is None else _decode(row)
 
@@ -191,12 +191,12 @@ def revision_key(revision: int) -> str:
 
 
 def schedule_command(windows: Windows) -> Command:
-    """Build the command that stores a maintenance window schedule, keyed by its revision."""
+    """Build the command that stores a service window schedule, keyed by its revision."""
     return control_command(revision_key(windows.revision), encode_windows(windows).decode())
 
 
 def boundary_command(at_ms: int) -> Command:
-    """Build the command that records in the log that a maintenance window starts or ends.
+    """Build the command that records in the log that a service window starts or ends.
 
     No later entry has an earlier timestamp, however slow the next leader's clock is.
     """
@@ -237,13 +237,13 @@ AdmitAt = Callable[[Sequence[Command], int], list[Answer]]
 def with_window_check(
     windows: Callable[[], Windows], admit: Admit, contracts: Contracts = lambda merchant: ()
 ) -> AdmitAt:
-    """Extend a command pre-check to refuse what a maintenance window blocks.
+    """Extend a command pre-check to refuse what a service window blocks.
 
     Replays still get their receipt.
     """
 
     def admit_at(commands: Sequence[Command], stamp_ms: int) -> list[Answer]:
-        """Pre-check commands, and refuse those that a maintenance window blocks at that time."""
+        """Pre-check commands, and refuse those that a service window blocks at that time."""
         answers, now = admit(commands), windows()
         if not now.open_at(stamp_ms):
             return answers
@@ -260,7 +260,7 @@ def with_window_check(
 def _window_refusal(
     windows: Windows, command: Command, stamp_ms: int, contracts: Contracts
 ) -> Refusal | None:
-    """Return the refusal if a maintenance window blocks this command, or else None."""
+    """Return the refusal if a service window blocks this command, or else None."""
     if command.type == Type.CLOSE:
         held = contracts(command.merchant)
         return refuse_if_blocked(
@@ -279,7 +279,7 @@ def refuse_if_blocked(
     at_ms: int,
     contracts: Collection[int] = (),
 ) -> Refusal | None:
-    """Return a refusal if a maintenance window blocks a terminal's operation, or else None.
+    """Return a refusal if a service window blocks a terminal's operation, or else None.
 
     `service` 0 means all of a registered merchant's `contracts`, or else all services.
     """

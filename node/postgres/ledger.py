@@ -125,13 +125,13 @@ class PostgresLedger:
             raise damaged() from problem
 
     async def read_windows(self, refused: str = "") -> WindowsReply:
-        """Return the maintenance window schedule and the ledger's current time."""
+        """Return the service window schedule and the ledger's current time."""
         seen = await self.committer.fetch()
         text = windows.encode_windows(windows.read_schedule(seen.rows))
         return WindowsReply(windows=text, now_ms=seen.stamp_ms, refused=refused)
 
     async def replace_windows(self, text: bytes) -> WindowsReply:
-        """Replace the maintenance windows, or reply with the reason for rejecting them."""
+        """Replace the service windows, or reply with the reason for rejecting them."""
         try:
             wanted = windows.decode_windows(text)
         except msgspec.MsgspecError as problem:
@@ -263,7 +263,7 @@ class PostgresLedger:
         self._log_window_boundary(schedule.last_edge_ms(transaction.stamp_ms))
 
     def _log_window_boundary(self, edge_ms: int) -> None:
-        """Submit a ledger command that records a maintenance window's start or end, if it is new.
+        """Submit a ledger command that records a service window's start or end, if it is new.
 
         The ledger treats another node's copy of the command as a retry.
         """

@@ -188,7 +188,7 @@ class Storage(ABC):
             return rows.get(table, keys)
 
     def windows(self) -> Windows:
-        """Read the schedule of maintenance windows, during which operations are blocked."""
+        """Read the schedule of service windows, during which operations are blocked."""
         with self._open_rows() as rows:
             return read_schedule(rows)
 

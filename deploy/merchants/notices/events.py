@@ -89,7 +89,7 @@ def _schedule_change_events(before: Windows, revision: Revision, at_ms: int) -> 
 
 
 def _classify(old: Window | None, new: Window | None, at_ms: int) -> Kind | None:
-    """Classify a change to a maintenance window, such as announced, extended or cancelled.
+    """Classify a change to a service window, such as announced, extended or cancelled.
 
     Return the kind of event for a change to a service window. None means absent or ended.
     """

@@ -34,7 +34,7 @@ def sample(registry: Registry) -> dict[str, Merchant]:
 
 
 def compress(window: Window, start_ms: int, phase_ms: int) -> Window:
-    """Return a copy of a maintenance window, sped up for a rehearsal and moved to `start_ms`.
+    """Return a copy of a service window, sped up for a rehearsal and moved to `start_ms`.
 
     Its stops are `phase_ms` apart, and it ends an hour after the last one.
     The drill's own load is exempt, and no other terminal is.

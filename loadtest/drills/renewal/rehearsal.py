@@ -67,7 +67,7 @@ class RenewalRehearsal:
         self._await("before the first window", partial(self._check_pages, ()))
 
     def run_night(self, planned: Window, phase_ms: int, *, cut_over: bool) -> None:
-        """Announce, start, extend and end one maintenance window, checking the cluster at each.
+        """Announce, start, extend and end one service window, checking the cluster at each.
 
         With `cut_over`, end it by rolling back.
         """
@@ -92,7 +92,7 @@ class RenewalRehearsal:
         self._check_notices(window.id, kinds)
 
     def _announce(self, planned: Window, phase_ms: int, cut_over: bool) -> Window:
-        """Schedule a shortened copy of a maintenance window, and return it once announced."""
+        """Schedule a shortened copy of a service window, and return it once announced."""
         if cut_over:
             Cutover(cutover.Step.DRY_RUN)(self._context)
         window = expectations.compress(planned, wall_ms() + phase_ms // 2, phase_ms)
@@ -144,7 +144,7 @@ class RenewalRehearsal:
         _require(label, problems)
 
     def _schedule(self, window: Window) -> None:
-        """Make `window` the cluster's only scheduled maintenance window."""
+        """Make `window` the cluster's only scheduled service window."""
         self._leader.call(lambda control: service_windows.order(control, lambda *_: (window,)))
 
     def _connect(self) -> LeaderConnection:

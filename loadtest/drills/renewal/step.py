@@ -32,7 +32,7 @@ class Renewal(Step, frozen=True, tag="renewal"):
     phase_s: Annotated[float, msgspec.Meta(ge=2, le=600)] = 10.0
 
     def read_files(self) -> tuple[Registry, list[Window]]:
-        """Read the merchant registry and the sorted maintenance windows. Raises `InputError`."""
+        """Read the merchant registry and the sorted service windows. Raises `InputError`."""
         registry = registry_file.read(Path(self.merchants or EXAMPLE / "merchants.csv"))
         try:
             schedule = service_windows.read(Path(self.windows or EXAMPLE / "windows.toml"), 1)
@@ -43,7 +43,7 @@ class Renewal(Step, frozen=True, tag="renewal"):
         return registry, sorted(schedule.windows, key=lambda each: each.start_ms)
 
     def __call__(self, context: StepContext) -> None:
-        """Rehearse each maintenance window of a system renewal on a temporary cluster."""
+        """Rehearse each service window of a system renewal on a temporary cluster."""
         if not isinstance(context.cluster, ProcessCluster):
             raise DrillFailed("a renewal step stops services, so it needs a temporary cluster")
         try:

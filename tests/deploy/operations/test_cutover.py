@@ -319,7 +319,7 @@ def test_cutover_plan_rejects_a_topology_that_restricts_gateways_or_services(nig
 
 
 def test_cutover_plan_rejects_a_service_window_that_blocks_its_test_payments(night):
-    """A migration's maintenance window must exempt the terminals that test the new system."""
+    """A migration's service window must exempt the terminals that test the new system."""
     old, new = find("legacy-2node"), find("renewed-3node")
     for passes in ((), ("PHONE",), ("TEST1",)):
         with pytest.raises(ClusterError, match='add "TEST" to its `passes`'):

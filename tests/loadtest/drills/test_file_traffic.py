@@ -80,7 +80,7 @@ def test_drill_kills_the_leader_during_a_replay(tmp_path, monkeypatch):
 
 
 def test_rehearsed_maintenance_windows_do_not_block_terminals_that_replay_traffic(tmp_path):
-    """A rehearsal's maintenance window exempts replayed terminals, but not other test traffic."""
+    """A rehearsal's service window exempts replayed terminals, but not other test traffic."""
     (tmp_path / "in.csv").write_text("time,amount,service\n0,5,E_MONEY\n")
     TimedFile.of_replay(tmp_path / "in.csv", 1, tmp_path / "script")
     terminal = ReplayedTraffic(

@@ -139,7 +139,7 @@ async def test_close_of_all_services_is_refused_while_a_window_stops_one_of_them
 
 
 def test_service_window_allows_daily_closes_from_exempt_terminals() -> None:
-    """A maintenance window that blocks daily closes still allows them from exempted terminals."""
+    """A service window that blocks daily closes still allows them from exempted terminals."""
     pay = Stop(START, (Act.PAY,), (Service.E_MONEY,))
     stops = (pay, Stop(START, (Act.CLOSE,), (Service.E_MONEY,), passes=("KIOSK",)))
     windows = Windows(1, (Window("renewal-1", START, END, stops),))
@@ -205,7 +205,7 @@ async def test_C6_no_payment_is_refused_after_a_service_window_is_ended_under_lo
 async def test_open_service_window_can_only_be_ended_or_extended(
     tmp_path: Path, windows: tuple[Window, ...], why: str
 ) -> None:
-    """A maintenance window in progress can be extended, but disallowed edits to it are refused."""
+    """A service window in progress can be extended, but disallowed edits to it are refused."""
     async with leading(tmp_path, lambda: START) as engine:
         await put(engine, RENEWAL)
         assert why in await put(engine, *windows)
