@@ -80,6 +80,11 @@ SYNC_DELAY: Final = SyncDelay()
 """This process's delay, which `node.drill_faults` sets on an installed host."""
 
 
+_REPORTED: Final[dict[Path | None, tuple[int, int]]] = {}
+"""The last fault logged for each fault file. It outlives a store, because a node whose disk is full
+opens a new one every second."""
+
+
 class DiskFaults:
     """Injects the faults in the fault file into I/O calls; none if it is absent or empty."""
 
@@ -87,7 +92,6 @@ class DiskFaults:
         self._file = file
         self._fault = DiskFault()
         self._stamp: tuple[int, int] | None = None
-        self._reported: tuple[int, int] | None = None
         self._next_check = 0.0
 
     def before_read(self) -> None:
@@ -117,10 +121,10 @@ class DiskFaults:
             raise OSError(errno.EIO, "injected: the disk cannot be synced")
 
     def _report_hit(self) -> None:
-        """Log each fault once, so that a drill can confirm it."""
+        """Log each fault once per process, so that a drill can confirm it."""
         stamp = self._stamp
-        if stamp is not None and stamp != self._reported:
-            self._reported = stamp
+        if stamp is not None and stamp != _REPORTED.get(self._file):
+            _REPORTED[self._file] = stamp
             _log_hit(stamp[0])
 
     def _current_fault(self) -> DiskFault:

@@ -130,3 +130,13 @@ def test_disk_fault_is_confirmed_only_after_an_io_operation_hits_it(tmp_path, ca
     with pytest.raises(OSError, match="no space"):
         disk.before_write()
     assert observe.disk_fault_hit(file, capfdbinary.readouterr().err)
+
+
+def test_disk_fault_is_logged_once_although_the_store_is_reopened(tmp_path, capfdbinary):
+    file = tmp_path / "a1.disk"
+    for fault in ('{"full": true}', '{"io_error": true}'):
+        file.write_text(fault)
+        for _ in range(3):
+            with pytest.raises(OSError, match="the disk"):
+                DiskFaults(file).before_write()
+        assert capfdbinary.readouterr().err.count(b"took effect") == 1
