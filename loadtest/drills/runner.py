@@ -139,6 +139,13 @@ def _run_steps(
         context.log.add(Stopped(str(problem)))
 
 
+def describe_abort(problem: BaseException) -> str:
+    """Describe, for the event log, the exception that ends a drill early."""
+    if isinstance(problem, KeyboardInterrupt):
+        return "interrupted by Ctrl-C or SIGTERM"
+    return f"{type(problem).__name__}: {problem}"
+
+
 def _log_leader(context: StepContext) -> str:
     """Record the current leader and epoch in the event log; return the active site, or ""."""
     leader = context.cluster.wait(context.observer.leader, _LEADER_WITHIN_S, POLL_INTERVAL_S)
@@ -226,7 +233,7 @@ class DrillRunner:
             self._run_under_load(cluster, observer, nemesis)
             self._collect_evidence()
         except BaseException as problem:
-            self._log.add(Stopped(f"{type(problem).__name__}: {problem}"))
+            self._log.add(Stopped(describe_abort(problem)))
             nemesis.heal_all_ignoring_errors()  # in case a second Ctrl-C interrupted the healing
             raise
         finally:

@@ -135,7 +135,7 @@ def test_interrupted_drill_leaves_no_process_running(tmp_path: Path) -> None:
     assert ProcessCluster(layout, tmp_path / "cluster").running() == ()
     assert running_generators() == []
     (events,) = (tmp_path / "evidence").glob("*/events.ndjson")
-    assert "KeyboardInterrupt" in events.read_text().splitlines()[-1]
+    assert "interrupted by Ctrl-C" in events.read_text().splitlines()[-1]
 
 
 def running_generators() -> list[str]:

@@ -19,7 +19,7 @@ from loadtest.client.services import OFFERED
 from loadtest.drills.faults import Fault
 from loadtest.drills.faults.process import Kill
 from loadtest.drills.nemesis import Nemesis
-from loadtest.drills.runner import DrillTimeout, run_steps, time_limit
+from loadtest.drills.runner import DrillTimeout, describe_abort, run_steps, time_limit
 from loadtest.drills.steps import (
     Await,
     AwaitInSync,
@@ -346,3 +346,9 @@ def test_observer_logs_each_replica_that_joins_the_in_sync_set() -> None:
         harness.context.observer.leader()
     found = [(each.replica, each.lag) for each in harness.log.events if isinstance(each, Admitted)]
     assert found == [("b1/db1", 3), ("b2/db2", 90)]
+
+
+def test_abort_names_an_unexpected_exception_but_not_an_interrupt():
+    assert describe_abort(OSError("no space")) == "OSError: no space"
+    assert "Ctrl-C" in describe_abort(KeyboardInterrupt())
+    assert "KeyboardInterrupt" not in describe_abort(KeyboardInterrupt())
