@@ -9,6 +9,7 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 
+from coordinator.identity import format_name
 from coordinator.tls import CERTIFICATE, RELOAD_S, CertificateError, Credentials
 from coordinator.trust import BUNDLES, read_certificates
 
@@ -16,7 +17,7 @@ from coordinator.trust import BUNDLES, read_certificates
 def describe_certificate(certificate: x509.Certificate) -> str:
     """Format a certificate's subject, the start of its SHA-256 fingerprint and its expiry."""
     return (
-        f"{certificate.subject.rfc4514_string()} (SHA-256 "
+        f"{format_name(certificate.subject)} (SHA-256 "
         f"{certificate.fingerprint(SHA256())[:8].hex(':')}, "
         f"expires {certificate.not_valid_after_utc:%Y-%m-%d})"
     )

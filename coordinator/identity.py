@@ -47,6 +47,14 @@ ISSUED_AT: Final = NameOID.DN_QUALIFIER
 """The subject attribute in which Kessai records the exact time of issue. Revocation by name needs
 it, because notBefore is backdated and has whole seconds only."""
 
+_ATTRIBUTE_NAMES: Final = {  # common attributes that RFC 4514 has no name for, as OpenSSL has them
+    ISSUED_AT: "dnQualifier",
+    NameOID.EMAIL_ADDRESS: "emailAddress",
+    NameOID.SERIAL_NUMBER: "serialNumber",
+    NameOID.ORGANIZATION_IDENTIFIER: "organizationIdentifier",
+    NameOID.POSTAL_CODE: "postalCode",
+}
+
 
 class CertificateError(ValueError):
     """An unusable certificate. The message names the file or holder, and the cause."""
@@ -87,6 +95,11 @@ def spiffe_uri(cluster: str, role: Role, name: str) -> str:
     return f"spiffe://{cluster}/{role}/{name}"
 
 
+def format_name(name: x509.Name) -> str:
+    """Format a subject or issuer for a message, with attribute names instead of numeric OIDs."""
+    return name.rfc4514_string(_ATTRIBUTE_NAMES)
+
+
 def read_identity(certificate: x509.Certificate) -> Identity:
     """Parse a certificate's identity without verifying it. Raises `CertificateError`."""
     try:
@@ -95,7 +108,7 @@ def read_identity(certificate: x509.Certificate) -> Identity:
         _, cluster, role, name = found.replace("://", "/", 1).split("/", 3)
         known = Role(role)
     except (x509.ExtensionNotFound, ValueError):
-        subject = certificate.subject.rfc4514_string()
+        subject = format_name(certificate.subject)
         raise CertificateError(
             f"{subject}: expected one URI SAN of the form spiffe://CLUSTER/ROLE/NAME"
         ) from None

@@ -12,7 +12,14 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from coordinator.identity import MERCHANT_ROLES, CertificateError, Identity, Role, read_identity
+from coordinator.identity import (
+    MERCHANT_ROLES,
+    CertificateError,
+    Identity,
+    Role,
+    format_name,
+    read_identity,
+)
 
 CLUSTER_CA: Final = "cluster-ca.pem"
 SHOPS_CA: Final = "shops-ca.pem"
@@ -50,7 +57,7 @@ class TrustStore:
         if not is_issued_by(certificate, self._bundles[bundle]):
             raise CertificateError(
                 f"{holder}: not issued by a CA in {bundle}, which must contain the issuing CA "
-                f"itself ({certificate.issuer.rfc4514_string()})"
+                f"itself ({format_name(certificate.issuer)})"
             )
         return holder
 
@@ -66,7 +73,7 @@ class TrustStore:
             if ca.public_key() in keys or is_issued_by(ca, cluster):
                 raise CertificateError(
                     f"{self._folder / CLUSTER_CA} also trusts the merchant CA "
-                    f"({ca.subject.rfc4514_string()}), so terminals could write to etcd: keep only "
+                    f"({format_name(ca.subject)}), so terminals could write to etcd: keep only "
                     "the cluster's own issuing CA in that file, without a shared root"
                 )
 

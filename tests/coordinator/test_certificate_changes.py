@@ -26,3 +26,5 @@ async def test_only_the_replaced_certificate_file_is_logged(tmp_path):
     now, before = message.split("; it was ")
     assert (kind, now.split()[0]) == ("certificate", "certificate.pem")
     assert ("a2" in now, "a1" in before) == (True, True)
+    assert "dnQualifier=" in now
+    assert "2.5.4." not in message
