@@ -122,6 +122,18 @@ def _local_topology() -> Topology | None:
     return found
 
 
+def _local_or_announced_default() -> Topology:
+    """Returns the topology of the cluster that is up, or else the default one with a warning."""
+    if found := _local_topology():
+        return found
+    click.echo(
+        f"no cluster is up, so the local cluster {DEFAULT.stem} is assumed. "
+        f"For another one, or a cluster on hosts, {_SELECT_TOPOLOGY}",
+        err=True,
+    )
+    return find(str(DEFAULT))
+
+
 no_hedge_option = click.option(
     "--no-hedge", is_flag=True, help="Do not also send a late request to other nodes."
 )
@@ -136,6 +148,9 @@ topology_or_database = _option(
 topology_or_default = _option(
     lambda: _local_topology() or find(str(DEFAULT)),
     f"the cluster that is up, or {DEFAULT.stem}",
+)
+topology_or_announced_default = _option(
+    _local_or_announced_default, f"the cluster that is up, or {DEFAULT.stem}"
 )
 topology_or_none = _option(_local_topology, "the cluster that is up")
 

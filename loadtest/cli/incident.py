@@ -19,7 +19,7 @@ from coordinator.clocks import wall_ms
 from deploy.cli import params, view
 from deploy.cli.errors import CannotRunError
 from deploy.cli.json_output import json_option, print_result
-from deploy.cli.options import CLUSTERS, topology_or_default, topology_or_none
+from deploy.cli.options import CLUSTERS, topology_or_announced_default, topology_or_none
 from deploy.incident import archive, page
 from deploy.incident.collect import (
     Source,
@@ -70,7 +70,7 @@ def incident() -> None:
 
 
 @incident.command("collect")
-@topology_or_default
+@topology_or_announced_default
 @click.option(
     "--since",
     "since_ms",

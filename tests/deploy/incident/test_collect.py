@@ -7,6 +7,7 @@ from pathlib import Path
 from threading import Event
 from unittest.mock import Mock
 
+import click
 import pytest
 
 from coordinator.settings import dump
@@ -171,6 +172,14 @@ def test_etcd_deadline_is_extended_only_if_the_timeout_allows(
 def test_summary_names_the_time_zone_of_a_range_without_an_offset(stopped):
     done = stopped("collect", "--since", "2020-03-01 03:00", "--until", "2020-03-01 03:30")
     assert "2020-03-01T03:00:00.000+09:00 to 2020-03-01T03:30:00.000+09:00" in done.stdout
+
+
+def test_collection_suggests_a_topology_only_if_none_is_given_or_up(stopped, monkeypatch):
+    monkeypatch.delenv("KESSAI_TOPOLOGY", raising=False)
+    monkeypatch.setattr(command, "collect", Mock(side_effect=click.Abort))
+    warning = kessai("incident", "collect").stderr.splitlines()[0]
+    assert ("renewed" in warning, "-t FILE" in warning) == (True, True)
+    assert "-t FILE" not in stopped("collect").stderr
 
 
 def test_collection_without_any_host_exits_with_1(stopped, tmp_path):
