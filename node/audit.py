@@ -12,7 +12,7 @@ import msgspec
 
 from kessai_wire.control_pb2 import AuditReply
 from node.engine import AuditUnavailable, StorageDown
-from node.ledger.commands import decode_batch
+from node.ledger.commands import RESULT_TYPES, decode_batch
 from node.replication.log import Entry
 from node.storage import (
     AuditFailed,
@@ -131,6 +131,8 @@ def unapplied_command_lines(entry: Entry) -> Iterator[str]:
     if not entry.payload:
         return
     for command in decode_batch(entry.payload).commands:
+        if command.type in RESULT_TYPES:  # its payment had no response, or is listed already
+            continue
         fields = {
             "kind": "possible",
             "key": command.key,

@@ -122,8 +122,8 @@ def recent_batches_reply(
     return reply
 
 
-class Engine(Protocol):
-    """The payment and operator calls that the API server makes, all on the event loop."""
+class Payments(Protocol):
+    """The calls that the payment API makes, all on the event loop."""
 
     def submit(self, command: Command) -> asyncio.Future[Receipt | Refusal]:
         """Submit a ledger command, and return a future for its receipt or refusal.
@@ -153,6 +153,10 @@ class Engine(Protocol):
     def status(self) -> NodeStatus:
         """This node's current status."""
         ...
+
+
+class Engine(Payments, Protocol):
+    """The payment calls, and those of operators and acquirer links."""
 
     async def audit(self, at_index: int, incremental: bool = False) -> AuditReply:
         """Run a full or incremental ledger audit at exactly `at_index` (0: now).
@@ -186,6 +190,10 @@ class Engine(Protocol):
 
     async def read_rows(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
         """Return the committed, possibly stale rows found for `keys`. Raises `StorageDown`."""
+        ...
+
+    async def find_open_outboxes(self) -> list[str]:
+        """List the terminals with unanswered acquirer messages. Raises `StorageDown`."""
         ...
 
     async def replace_windows(self, text: bytes) -> WindowsReply:

@@ -7,9 +7,14 @@ from typing import Final
 
 from kessai_wire.values import Type
 from node.command_queue import Pending
-from node.ledger.commands import Receipt
+from node.ledger.commands import Outcome, Receipt
 
 _NOT_PAYMENTS: Final = (Type.CLOSE, Type.ORDER)
+
+
+def _is_new_result(receipt: Receipt) -> bool:
+    """Whether a receipt is neither a replay nor a step in an exchange with an acquirer."""
+    return not receipt.replayed and receipt.outcome < Outcome.PENDING
 
 
 class FirstPaymentReporter:
@@ -29,7 +34,7 @@ class FirstPaymentReporter:
             return
         for pending, answer in zip(batch, answers, strict=True):
             is_payment = pending.command.type not in _NOT_PAYMENTS
-            if is_payment and isinstance(answer, Receipt) and not answer.replayed:
+            if is_payment and isinstance(answer, Receipt) and _is_new_result(answer):
                 self._is_waiting = False
                 detail = f"committed at index {answer.index}, response code {answer.response_code}"
                 self._log("first-payment", detail)

@@ -28,6 +28,8 @@ from coordinator.settings import path_addresses
 from coordinator.structured_log import StructuredLog, print_error
 from coordinator.tls import CertificateError, Credentials
 from kessai_wire.control_pb2 import NodeStatus, RejectedPeer
+from node.acquirers.connection import connect_to_acquirer
+from node.acquirers.front import AcquirerFront
 from node.api import http, sales
 from node.api.access import Access
 from node.api.backup import BackupHandler
@@ -63,7 +65,7 @@ from node.wiring import hand_over, make_engine, make_replica
 RECORDED = frozenset(
     {"alarm", "breach", "fenced", "follower", "handover", "in-sync", "rolled-back", "serving"}
     | {"failover", "halted", "overload", "set-change", "snapshot", "switch", "window", "windows"}
-    | {"healthy", "peer-rejected", "rebuild"}
+    | {"healthy", "peer-rejected", "rebuild", "acquirer"}
 )
 """Event kinds that are written to etcd as well as to the node's log."""
 
@@ -153,7 +155,7 @@ class Node:
             queued=lambda: len(engine.admission) + engine.batcher.queued,
         )
         engine.batcher.on_batch = metrics.record_batch
-        engine.on_serving = metrics.record_takeover
+        engine.on_serving = self._on_serving
         engine.waits = metrics.latency_bucket_counts
         engine.batcher.on_answers = self._first_payment.observe_commit
         stages = None
@@ -161,6 +163,14 @@ class Node:
             stages = StageRecorder(settings.node, metrics.stages)
             engine.log_timer = LogTimer(stages, lambda: self._store.fsync_seconds)
         engine.extend_status = self._extend_status
+        self._acquirers = acquirers = AcquirerFront(
+            engine,
+            settings.acquirers,
+            connect_to_acquirer,
+            log=self._log_event,
+            clock_ms=engine.batcher.stamps.next,
+            is_serving=engine.is_serving,
+        )
         self._relay = Relay(settings.limits.waiting_commands, engine.leader_endpoint, self._tls)
 
         for signum in (signal.SIGTERM, signal.SIGINT):
@@ -201,6 +211,7 @@ class Node:
                 handlers,
                 nodes=self._nodes,
                 stages=stages,
+                payments=acquirers if settings.acquirers else None,
             )
             for server in servers:
                 await server.start()
@@ -224,21 +235,23 @@ class Node:
             self._log.write("started", f"disk {self._me.disk}, log ends at {self._me.last_index}")
             for note in self._recovered.notes:
                 self._log.write("recovered", note)
-            publishing = asyncio.create_task(self._publish_liveness(session))
-            reporting = asyncio.create_task(report_overload(engine.admission, self._log_event))
-            following = asyncio.create_task(self._follow_moved_peers())
-            rebuilding = asyncio.create_task(self._rebuild_when_damaged())
-            monitoring = asyncio.create_task(self._host.run())
-            watching = asyncio.create_task(log_certificate_changes(self._tls, self._log.write))
+            background = [
+                asyncio.create_task(work)
+                for work in (
+                    self._publish_liveness(session),
+                    report_overload(engine.admission, self._log_event),
+                    self._follow_moved_peers(),
+                    self._rebuild_when_damaged(),
+                    self._host.run(),
+                    log_certificate_changes(self._tls, self._log.write),
+                    acquirers.run(),
+                )
+            ]
             try:
                 await self._wait_for_stop(session)
             finally:
-                watching.cancel()
-                monitoring.cancel()
-                rebuilding.cancel()
-                following.cancel()
-                reporting.cancel()
-                publishing.cancel()
+                for task in reversed(background):
+                    task.cancel()
             await hand_over(self._driver)
         except (CertificateError, ListenError, OSError, UnsupportedVersion) as problem:
             print_error(f"refused to start: {problem}")
@@ -348,6 +361,11 @@ class Node:
         if event.kind == "halted":
             self._on_halt(event.detail)
 
+    def _on_serving(self) -> None:
+        """Count the takeover, and resume the previous leader's exchanges with acquirers."""
+        self._metrics.record_takeover()
+        self._acquirers.on_serving()
+
     def _on_halt(self, reason: str) -> None:
         """Publish the halt in etcd, then restart on a full disk or wait for a rebuild on damage."""
         # At once, so that no other node counts this one as an intact copy.
@@ -382,6 +400,7 @@ class Node:
     def _extend_status(self, status: NodeStatus) -> None:
         """Add the details of the host, certificates, rejected peers, backup and damage."""
         self._host.add_to(status)
+        self._acquirers.add_to(status)
         status.backup_complete_ms = self._backup.complete_ms
         status.rejected_peers.extend(
             RejectedPeer(node=peer.node, reason=reason)

@@ -46,7 +46,7 @@ from node.engine import (
 from node.health.monitor import HealthMonitor
 from node.ledger.admission import Refusal
 from node.ledger.apply import Interim
-from node.ledger.commands import Command
+from node.ledger.commands import Command, count_settled
 from node.ledger.contracts import RegistryView
 from node.ledger.tables import Table
 from node.ledger.windows import (
@@ -138,6 +138,10 @@ class ReplicatedLedger:
     def _replica(self) -> Replica:
         """This node's replication state machine."""
         return self.driver.replica
+
+    def is_serving(self) -> bool:
+        """Whether this node is the leader and has finished its takeover."""
+        return self._serving
 
     def set_endpoint(self, node: str, address: str) -> None:
         """Record the new payment address of a peer."""
@@ -235,6 +239,10 @@ class ReplicatedLedger:
     async def read_rows(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
         """Return this replica's rows of a ledger table that exist among `keys`."""
         return await self._read_for_client(self._store.read_rows, table, keys)
+
+    async def find_open_outboxes(self) -> list[str]:
+        """List the terminals with unanswered acquirer messages."""
+        return await self._read(self._store.find_open_outboxes)
 
     async def replace_windows(self, text: bytes) -> WindowsReply:
         """Replace the service windows, or reply with the reason for rejecting them."""
@@ -371,13 +379,14 @@ class ReplicatedLedger:
     def _on_receipts(self, receipts: Receipts) -> None:
         """Update statistics and timestamps for applied entries, and complete their commands."""
         for index, answers in receipts:
-            self._settled += len(answers)
+            settled = count_settled(answers)
+            self._settled += settled
             if self.log_timer:
                 self.log_timer.on_applied(index, len(answers))
             # A replay's receipt bears the time of what it repeats.
             stamp_ms = max((each.settled_at_ms for each in answers if not each.replayed), default=0)
             self.batcher.stamps.observe_applied(stamp_ms)
-            self._recent_batches.append((index, stamp_ms, len(answers)))
+            self._recent_batches.append((index, stamp_ms, settled))
             if stamp_ms and self._is_fresh_entry(index):
                 self.batcher.stamps.observe_leader(stamp_ms)
             if is_control_entry(answers) and self._serving:

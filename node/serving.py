@@ -18,7 +18,7 @@ from node.api.health import Health, payment_health
 from node.api.server import build_server, listen
 from node.api.settlement import SettlementService
 from node.api.shedding import COOLDOWN_S, AdmissionQueue
-from node.engine import Engine
+from node.engine import Engine, Payments
 from node.metrics import Metrics
 from node.settings import Peer, Settings
 from node.stages import StageRecorder
@@ -45,14 +45,19 @@ def make_servers(
     control_handlers: Sequence[grpc.GenericRpcHandler] = (),
     nodes: Sequence[Settings | Peer] = (),
     stages: StageRecorder | None = None,
+    payments: Payments | None = None,
 ) -> tuple[grpc.aio.Server, ...]:
     """Bind the payment and operator gRPC servers to all addresses, without starting them.
 
-    `nodes` is the list for `ListNodes`, if it can change. Raises `ListenError` for a busy address.
+    `nodes` is the list for `ListNodes`, if it can change. `payments` takes the payment calls in the
+    engine's place. Raises `ListenError` for a busy address.
     """
     nodes = nodes or [settings, *settings.others]
+    service = SettlementService(
+        payments or engine, metrics, relay=relay, nodes=nodes, stages=stages
+    )
     terminals = build_server(
-        [SettlementService(engine, metrics, relay=relay, nodes=nodes, stages=stages).handler()],
+        [service.handler()],
         services=[messages.SERVICE],
         health=payment_health(engine.status),
         message_bytes=settings.limits.message_bytes,

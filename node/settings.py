@@ -89,6 +89,33 @@ class Gateway(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     calls_s: Annotated[float, msgspec.Meta(ge=0)] = 0.0
 
 
+class Acquirer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A card company or bank that decides the payments of `services` (docs/acquirers.md).
+
+    Empty `brands` means every brand that no other acquirer names. `repeats` says that it detects
+    duplicates, and `remembers_reversals` that it declines a payment which arrives after its
+    reversal. Otherwise each timeout reversal is sent again after `reverse_again_ms`.
+
+    `ca`, `certificate` and `key` are PEM files: the CA of its certificate, and this node's client
+    certificate. Without `ca`, the link is unencrypted, which is allowed only on loopback.
+    """
+
+    name: str
+    address: str
+    services: tuple[Literal["CREDIT", "UNIONPAY", "J_DEBIT", "DCC"], ...]
+    brands: tuple[str, ...] = ()
+    repeats: bool = False
+    remembers_reversals: bool = False
+    timeout_ms: Positive = 5000
+    echo_ms: Positive = 2000
+    reverse_again_ms: Positive = 30_000
+    max_in_flight: Positive = 1000
+    ca: str = ""
+    certificate: str = ""
+    key: str = ""
+    server_name: str = ""  # the name in its certificate; empty: the host in `address`
+
+
 class Postgres(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Selects the PostgreSQL engine (docs/postgres.md).
 
@@ -112,7 +139,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `batch_every_ms`, see `Peer`.
     """
 
-    OMIT_IF_DEFAULT: ClassVar = ("listen", "external_etcd", "rebuild")
+    OMIT_IF_DEFAULT: ClassVar = ("listen", "external_etcd", "rebuild", "acquirers")
 
     cluster: str
     node: str
@@ -136,6 +163,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     listen: str = ""  # the IP address to bind, if it differs from the advertised host
     external_etcd: ExternalEtcd | None = None
     rebuild: Rebuild = Rebuild()
+    acquirers: tuple[Acquirer, ...] = ()
 
     def addresses_to_bind(self, address: str) -> tuple[str, ...]:
         """Return the local addresses to bind in order to serve the advertised `address`."""

@@ -20,7 +20,7 @@ from node.failover_events import FailoverReporter
 from node.group_commit import Pacer
 from node.health.monitor import HealthMonitor
 from node.health.processor import HostProcessor, Processor
-from node.ledger.admission import with_log_format_check, with_offered_check
+from node.ledger.availability import with_log_format_check, with_offered_check
 from node.ledger.contracts import with_registry_check
 from node.ledger.references import failover_offset
 from node.ledger.windows import with_window_check

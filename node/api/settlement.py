@@ -31,7 +31,7 @@ from node.api.errors import (
 )
 from node.api.forwarding import Relay, propagate_error, relay_requested, timing_requested
 from node.api.server import deserializer
-from node.engine import Engine, EngineError, NotLeader, OutcomeUnknown
+from node.engine import EngineError, NotLeader, OutcomeUnknown, Payments
 from node.ledger.admission import Refusal
 from node.ledger.commands import Command, Receipt
 from node.ledger.validation import FieldProblem, check_interim, check_key
@@ -61,7 +61,7 @@ class SettleStreamHandler:
 
     def __init__(
         self,
-        engine: Engine,
+        engine: Payments,
         observer: Observer,
         context: grpc.aio.ServicerContext[Any, Any],
         max_in_flight: int,
@@ -192,7 +192,7 @@ class SettlementService:
 
     def __init__(
         self,
-        engine: Engine,
+        engine: Payments,
         observer: Observer,
         *,
         relay: Relay | None = None,

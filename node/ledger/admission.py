@@ -9,16 +9,15 @@ from typing import Final
 import msgspec
 
 from node.ledger.commands import (
+    RESULT_TYPES,
     CardWrite,
     Command,
     Dcc,
     Receipt,
-    Service,
     State,
     Type,
     newest_format,
 )
-from node.ledger.registry import is_update
 from node.ledger.services import (
     BAD_INPUT,
     INVALID_AMOUNT,
@@ -32,14 +31,16 @@ from node.ledger.services import (
     OVER_LIMIT,
     PAIRS,
     WITHDRAWN_CURRENCIES,
-    WORDINGS,
     WRONG_TERMINAL,
 )
 from node.ledger.tables import (
     LedgerStorage,
+    Outbox,
     Record,
     Table,
     decode_record,
+    find_pending,
+    read_outboxes,
     replay_receipt,
     terminal_of,
 )
@@ -121,6 +122,10 @@ class Refusal(msgspec.Struct, frozen=True):
         """The ISO 8583 response code (field 39)."""
         return _REFUSAL_CODE.get(self.kind, BAD_INPUT)
 
+
+KEY_REUSED_REFUSAL: Final = Refusal(
+    RefusalKind.KEY_REUSED, "stan", "the key was used before with other content"
+)
 
 _TARGETS: Final[dict[int, frozenset[int]]] = {
     Type.CAPTURE: frozenset({Type.AUTHORISE}),
@@ -332,16 +337,32 @@ def admit(storage: LedgerStorage, commands: Sequence[Command]) -> list[Receipt |
     keys = {command.key for command in commands}
     keys.update(command.original_key for command in commands if command.original_key)
     records = storage.get(Table.RECORD, keys)
-    return [_admit(command, records) for command in commands]
+    answers = [_admit(command, records) for command in commands]
+    if terminals := {command.terminal for command in commands if command.acquirer}:
+        outboxes = read_outboxes(storage, terminals)
+        for position, command in enumerate(commands):
+            if command.key not in records and (outbox := outboxes.get(command.terminal)):
+                answers[position] = _replay_if_pending(command, outbox) or answers[position]
+    return answers
+
+
+def _replay_if_pending(command: Command, outbox: Outbox) -> Receipt | Refusal | None:
+    """Return the provisional receipt if the command's key is pending at an acquirer.
+
+    As a receipt, it passes the later checks: a refusal would deny a charge that may still happen.
+    """
+    item = find_pending(outbox, command.key)
+    if item is None:
+        return None
+    is_retry = item.command.fingerprint == command.fingerprint
+    return item.pending_receipt(replayed=True) if is_retry else KEY_REUSED_REFUSAL
 
 
 def _admit(command: Command, records: dict[str, bytes]) -> Receipt | Refusal | None:
     """Return a command's replayed receipt, its refusal, or None if it should be logged."""
     known = records.get(command.key)
     if known is not None:
-        return replay_receipt(decode_record(known), command.fingerprint) or Refusal(
-            RefusalKind.KEY_REUSED, "stan", "the key was used before with other content"
-        )
+        return replay_receipt(decode_record(known), command.fingerprint) or KEY_REUSED_REFUSAL
     if command.type in _WITHOUT_SERVICE:
         return None
     if (command.service, command.type) not in PAIRS:
@@ -375,88 +396,9 @@ def _is_hidden_from_advice(command: Command, original: Record | None) -> bool:
     )
 
 
-_WITHOUT_SERVICE: Final = frozenset({Type.CLOSE, Type.ORDER})
-ALWAYS: Final = frozenset({Type.REVERSAL, Type.ADVICE, Type.ORDER, Type.CLOSE})
+_WITHOUT_SERVICE: Final = frozenset({Type.CLOSE, Type.ORDER, *RESULT_TYPES})
+ALWAYS: Final = frozenset({Type.REVERSAL, Type.ADVICE, Type.ORDER, Type.CLOSE, *RESULT_TYPES})
 """Types accepted even for an unavailable service, so that open transactions can finish."""
 
 Answer = Receipt | Refusal | None
 Admit = Callable[[Sequence[Command]], list[Answer]]
-
-
-def with_log_format_check(log_format: Callable[[], int], admit: Admit) -> Admit:
-    """Extend a command pre-check to refuse what the cluster's log format cannot store (E6)."""
-
-    def admit_supported(commands: Sequence[Command]) -> list[Answer]:
-        """Admit the commands, and refuse those that need a newer log format."""
-        answers = admit(commands)
-        if log_format() >= 4:
-            return answers
-        return [
-            answer or _refuse_if_needs_format_4(command)
-            for command, answer in zip(commands, answers, strict=True)
-        ]
-
-    return admit_supported
-
-
-def _refuse_if_needs_format_4(command: Command) -> Refusal | None:
-    """Return a refusal if the command needs log format 4, or else None."""
-    if command.type == Type.EARN and command.original_key:
-        field, what = "original_key", "points against a receipt need"
-    elif is_update(command):
-        field, what = "", "the merchant registry needs"
-    else:
-        return None
-    message = f"{what} log format 4: run `kessai upgrade finish`"
-    return Refusal(RefusalKind.NOT_ALLOWED, field, message)
-
-
-def with_offered_check(site: str, services: Sequence[str], admit: Admit) -> Admit:
-    """Extend a command pre-check to refuse payment services that this site does not offer.
-
-    Empty `services` means that all are offered.
-    """
-    if not services:
-        return admit
-    refusals = _not_offered_refusals(site, {Service[name] for name in services})
-
-    def refuse_if_not_offered(command: Command, answer: Answer) -> Answer:
-        """Refuse a command for a payment service that this site lacks, or keep its result.
-
-        `answer` is the command's admission result. It is also returned unchanged if it is a stored
-        receipt, or if the command's type is in `ALWAYS`.
-        """
-        if isinstance(answer, Receipt) or command.type in ALWAYS:
-            return answer
-        return refusals.get(command.service, answer)
-
-    def admit_offered(commands: Sequence[Command]) -> list[Answer]:
-        """Admit the commands, and refuse those of services that the site does not offer."""
-        return list(map(refuse_if_not_offered, commands, admit(commands)))
-
-    return admit_offered
-
-
-def _not_offered_refusals(site: str, offered: set[Service]) -> dict[int, Refusal]:
-    """Build the refusal, with fallback advice, for each service that is not offered."""
-    names = " ".join(service.name for service in sorted(offered))
-    refusals: dict[int, Refusal] = {}
-    for service in Service:
-        if service in offered:
-            continue
-        wording = WORDINGS[service]
-        refusals[service] = Refusal(
-            RefusalKind.SERVICE_NOT_OFFERED,
-            "",
-            f"site {site} does not offer {wording.name} (offered: {names}): "
-            f"{wording.fallback}. "
-            f"{wording.name_ja}は現在お取り扱いできません。{wording.fallback_ja}。",
-            facts=(
-                ("service", service.name),
-                ("site", site),
-                ("offered", names),
-                ("fallback", wording.fallback),
-                ("fallback_ja", wording.fallback_ja),
-            ),
-        )
-    return refusals

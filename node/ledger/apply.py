@@ -6,14 +6,22 @@ from typing import Final
 
 import msgspec
 
-from node.ledger import registry, windows
-from node.ledger.commands import Command, Outcome, Receipt, ServiceTotal, State, Type, decode_batch
-from node.ledger.rules import FOREIGN_TERMINAL, RULES, declined
+from node.ledger import acquired, registry, windows
+from node.ledger.commands import (
+    RESULT_TYPES,
+    Command,
+    Outcome,
+    Receipt,
+    ServiceTotal,
+    State,
+    Type,
+    decode_batch,
+)
+from node.ledger.rules import FOREIGN_TERMINAL, RULES, declined, key_reused_receipt, store_verdict
 from node.ledger.services import (
     AMOUNT_MAX_MINOR,
     APPROVED,
     INVALID_AMOUNT,
-    KEY_REUSED,
     NOT_PERMITTED,
     TOTALS_DIFFER,
 )
@@ -124,8 +132,6 @@ def _close_or_control_receipt(
 
 _CLOSE: Final = int(Type.CLOSE)
 _ORDER: Final = int(Type.ORDER)
-_ADVICE: Final = int(Type.ADVICE)
-_APPROVED: Final = int(Outcome.APPROVED)
 _DECLINED: Final = int(Outcome.DECLINED)
 _STATE_DECLINED: Final = int(State.DECLINED)
 _MAY_BE_ZERO: Final = frozenset({int(Type.BALANCE), int(Type.ADVICE)})
@@ -172,6 +178,8 @@ def _apply_new_command(ledger: WorkingSet, command: Command, position: int) -> R
     rule = RULES.get((command.service, command.type))
     if command.type == _CLOSE:
         verdict = FOREIGN_TERMINAL
+    elif rule is None and command.type in RESULT_TYPES:
+        return acquired.apply_result(ledger, command)
     # The API validates type and amount, but an entry that slipped through must not stop replicas.
     elif rule is None:
         verdict = _NOT_PERMITTED
@@ -179,63 +187,19 @@ def _apply_new_command(ledger: WorkingSet, command: Command, position: int) -> R
         command.amount_minor == 0 and command.type in _MAY_BE_ZERO
     ):
         verdict = _INVALID_AMOUNT
+    elif command.acquirer:
+        return acquired.hold_payment(ledger, command)
+    elif command.original_key and acquired.involves_acquirer(ledger, command):
+        command, verdict = acquired.apply_follow_up(ledger, command, rule)
     else:
         verdict = rule(ledger, command)
-    approved = verdict.code == APPROVED
-    receipt = Receipt(
-        command.key,
-        command.fingerprint,
-        _APPROVED if approved else _DECLINED,
-        verdict.code,
-        ledger.rrn,
-        approval_code(ledger.serial, position) if approved else "",
-        verdict.state,
-        verdict.balance_minor,
-        ledger.stamp_ms,
-        ledger.index,
-        verdict.reason,
-    )
-    record = Record(
-        receipt,
-        command.merchant,
-        command.service,
-        command.type,
-        verdict.state,
-        verdict.amount_minor,
-        verdict.captured_minor,
-        0,
-        verdict.close_number,
-        command.card_token,
-        command.original_key,
-        command.card_write if approved and command.type == _ADVICE else 0,
-        # Format 1 stores the card amount that the terminal stated.
-        command.dcc if approved and ledger.log_format == 1 else verdict.dcc,
-        command.brand,
-    )
-    ledger.put_record(record)
-    return receipt
+    code = approval_code(ledger.serial, position)
+    return store_verdict(ledger, command, verdict, ledger.rrn, code)
 
 
 def _replay_or_decline(ledger: WorkingSet, command: Command, known: Record) -> Receipt:
     """Return the original receipt for a retried command, or a decline if its content differs."""
-    first = replay_receipt(known, command.fingerprint)
-    if first is not None:
-        return first
-    # Two different commands with one key were in flight. The first wins; this one is declined and
-    # leaves no trace.
-    return Receipt(
-        key=command.key,
-        fingerprint=command.fingerprint,
-        outcome=_DECLINED,
-        response_code=KEY_REUSED,
-        rrn="",
-        approval_code="",
-        state=_STATE_DECLINED,
-        balance_minor=None,
-        settled_at_ms=ledger.stamp_ms,
-        index=ledger.index,
-        reason="the key was used before with other content",
-    )
+    return replay_receipt(known, command.fingerprint) or key_reused_receipt(ledger, command)
 
 
 _NOT_PERMITTED: Final = declined(NOT_PERMITTED, "the service does not have this transaction type")

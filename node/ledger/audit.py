@@ -13,6 +13,7 @@ from node.ledger import registry
 from node.ledger.admission import charges_nothing
 from node.ledger.apply import apply_payload
 from node.ledger.commands import (
+    RESULT_TYPES,
     Command,
     Outcome,
     Service,
@@ -32,9 +33,12 @@ from node.ledger.tables import (
     closing_key,
     decode_account,
     decode_closing,
+    decode_outbox,
     decode_record,
     decode_terminal_totals,
     decode_text,
+    find_pending,
+    read_outboxes,
     terminal_of,
 )
 from node.ledger.windows import decode_revision, decode_windows
@@ -44,6 +48,7 @@ PROBLEMS_MAX: Final = 100
 
 _UNDOES: Final = frozenset({Type.VOID, Type.CANCEL, Type.REVERSAL, Type.ADVICE})
 _UNDONE: Final = frozenset({State.VOIDED, State.REVERSED, State.NOT_DONE})
+_RESOLVING: Final = frozenset({Type.RESOLVE, Type.REVERSAL})
 ADDS: Final = frozenset({Type.TOP_UP, Type.EARN})
 
 UNSUMMED: Final[dict[Table, Callable[[bytes], object]]] = {
@@ -52,6 +57,7 @@ UNSUMMED: Final[dict[Table, Callable[[bytes], object]]] = {
     Table.REGISTRY: msgspec.msgpack.decode,
     # Totals opened before log format 4 may hold several merchants' records.
     Table.OWNER: decode_text,
+    Table.OUTBOX: decode_outbox,
 }
 """Decoders of the tables that cannot be recomputed from the records."""
 
@@ -365,12 +371,20 @@ def compare_with_entries(
     """
     problems: list[str] = []
     logged: set[str] = set()
+    resolved: set[str] = set()
     for at, payload in entries:
         batch = decode_batch(payload).commands if payload else ()
-        first = {each.key: each for each in reversed(batch) if each.key not in logged}
+        resolved.update(each.original_key for each in batch if each.type in _RESOLVING)
+        first = {
+            each.key: each
+            for each in reversed(batch)
+            if each.key not in logged and each.type not in RESULT_TYPES
+        }
         rows = storage.get(Table.RECORD, first)
         for key, command in first.items():
             record = decode_record(rows[key]) if key in rows else None
+            if record is None and _is_pending(storage, command):
+                continue
             if record is None or (
                 record.type  # else it was reversed before it came
                 and record.receipt.index > index
@@ -380,14 +394,23 @@ def compare_with_entries(
         logged.update(first)
     for key, row in storage.scan(Table.RECORD):
         record = decode_record(row)
-        if record.receipt.index > index and record.type and key not in logged:
+        is_logged = key in logged or (record.acquirer and key in resolved)
+        if record.receipt.index > index and record.type and not is_logged:
             problems.append(f"{Table.RECORD} {key}: not in its log entry {record.receipt.index}")
     return problems[:PROBLEMS_MAX]
+
+
+def _is_pending(storage: LedgerStorage, command: Command) -> bool:
+    """Whether a logged payment still awaits its acquirer, and so has no record yet."""
+    outbox = read_outboxes(storage, (command.terminal,)).get(command.terminal, [])
+    return find_pending(outbox, command.key) is not None
 
 
 def _record_matches_command(record: Record, command: Command, index: int) -> bool:
     """Whether a ledger record has the index and fields of the logged command that created it."""
     begun = record.type in BEGINS and record.receipt.outcome == Outcome.APPROVED
+    if command.acquirer:  # its record has the index of the later entry that resolved it
+        index = max(index, record.receipt.index)
     return (
         (record.receipt.index, record.receipt.fingerprint) == (index, command.fingerprint)
         and (record.merchant, record.service, record.type, record.brand)

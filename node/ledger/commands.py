@@ -12,12 +12,15 @@ from __future__ import annotations
 
 import enum
 import hashlib
+from collections.abc import Iterable
+from types import NoneType
 from typing import Annotated, Final
 
 import msgspec
 
 from kessai_wire.keys import MESSAGE_CLASS as MESSAGE_CLASS
 from kessai_wire.keys import idempotency_key as idempotency_key
+from kessai_wire.keys import terminal_of
 from kessai_wire.values import CardWrite as CardWrite
 from kessai_wire.values import Dcc as Dcc
 from kessai_wire.values import Service as Service
@@ -32,6 +35,7 @@ LOG_FORMATS: Final[dict[int, str]] = {
     3: "a reversal of what charges nothing is approved; points are given for 30 days",
     4: "points against a receipt; totals belong to one merchant; the registry; window history",
     5: "an offset for reference numbers, which a forced failover raises",
+    6: "acquirers: pending payments, and the advices and reversals that await delivery",
 }
 """The formats of log entries, and what each one brought.
 
@@ -42,6 +46,9 @@ Applying an entry must always produce the same rows, so any rule change that alt
 wording of a stored decline, needs a new format (tests/node/ledger/test_log_formats.py).
 """
 
+ACQUIRER_FORMAT: Final = 6
+"""The first log format in which a command may name an acquirer."""
+
 
 def newest_format() -> int:
     """Return the newest log format that this release reads and writes."""
@@ -49,17 +56,38 @@ def newest_format() -> int:
 
 
 class Outcome(enum.IntEnum):
-    """The result of a logged command; numbers as in proto/settlement.proto."""
+    """The result of a logged command; 1 to 3 as in proto/settlement.proto.
+
+    The others are never stored or sent to a terminal. PENDING: the payment awaits its acquirer's
+    decision. INTERNAL: the command was the server's own, and settled nothing.
+    """
 
     APPROVED = 1
     DECLINED = 2
     MISMATCH = 3
+    PENDING = 4
+    INTERNAL = 5
 
 
-class Command(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class AcquirerResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """How the message with reference number `rrn` ended: with a response, or by giving up.
+
+    `needs_reversal` is set if the acquirer may have charged a payment that `code` declines.
+    """
+
+    rrn: str
+    code: str
+    approval_code: str = ""
+    reason: str = ""
+    needs_reversal: bool = False
+
+
+class Command(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_defaults=True):
     """A validated request as stored in the log. For CLOSE, `service` 0 means all services.
 
-    `expected` is a CLOSE's own totals; None when the terminal sent none.
+    `expected` is a CLOSE's own totals; None when the terminal sent none. `acquirer` decides a SALE
+    or AUTHORISE, unless `result` already declines it. RESOLVE and ACKNOWLEDGE apply their `result`
+    to the payment `original_key`.
     """
 
     key: str
@@ -79,7 +107,11 @@ class Command(msgspec.Struct, frozen=True, array_like=True, gc=False):
     dcc: Dcc | None = None
     card_write: int = 0
     memo: str = ""
-    expected: tuple[ServiceTotal, ...] | None = None
+    # Trailing defaults are omitted, but a factory's value is not. Only the fields after this one
+    # are therefore left out, which keeps the encoding of the earlier formats.
+    expected: tuple[ServiceTotal, ...] | None = msgspec.field(default_factory=NoneType)
+    acquirer: str = ""
+    result: AcquirerResult | None = None
 
 
 class Receipt(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -117,6 +149,10 @@ class PayloadError(ValueError):
     """A log payload this version cannot read; applying stops rather than guesses."""
 
 
+RESULT_TYPES: Final = frozenset({int(Type.RESOLVE), int(Type.ACKNOWLEDGE)})
+"""The commands that record an acquirer's response. They have no record of their own."""
+
+_PENDING: Final = int(Outcome.PENDING)
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Batch)
 
@@ -134,6 +170,18 @@ def control_command(key: str, text: str) -> Command:
     `key` must hold exactly one dot.
     """
     return Command(key, fingerprint(text), "", "", 0, "", int(Type.ORDER), 0, "", 0, 0, memo=text)
+
+
+def result_command(kind: Type, payment_key: str, result: AcquirerResult) -> Command:
+    """Build the RESOLVE or ACKNOWLEDGE command that records `result` for a payment's message."""
+    key, terminal = f"{payment_key}/{int(kind)}/{result.rrn}", terminal_of(payment_key)
+    command = Command(key, b"", "", terminal, 0, "", int(kind), 0, "", 0, 0)
+    return msgspec.structs.replace(command, original_key=payment_key, result=result)
+
+
+def count_settled(receipts: Iterable[Receipt]) -> int:
+    """Count the receipts that are final results, and not steps of an exchange with an acquirer."""
+    return sum(receipt.outcome < _PENDING for receipt in receipts)
 
 
 def encode_batch(

@@ -23,6 +23,7 @@ from node.ledger.services import (
     APPROVED,
     AUTHORISATION_LIFE_MS,
     KEEPS_ACCOUNT,
+    KEY_REUSED,
     NO_ACTION,
     NO_FUNDS,
     NOT_PERMITTED,
@@ -59,6 +60,66 @@ def declined(code: str, reason: str, balance_minor: int | None = None) -> Verdic
     return Verdict(_DECLINED, balance_minor=balance_minor, code=code, reason=reason)
 
 
+def store_verdict(
+    ledger: WorkingSet, command: Command, verdict: Verdict, rrn: str, approval_code: str
+) -> Receipt:
+    """Store the record of a command that a rule has decided, and return its receipt."""
+    approved = verdict.code == APPROVED
+    receipt = Receipt(
+        command.key,
+        command.fingerprint,
+        _OUTCOME_APPROVED if approved else _OUTCOME_DECLINED,
+        verdict.code,
+        rrn,
+        approval_code if approved else "",
+        verdict.state,
+        verdict.balance_minor,
+        ledger.stamp_ms,
+        ledger.index,
+        verdict.reason,
+    )
+    record = Record(
+        receipt,
+        command.merchant,
+        command.service,
+        command.type,
+        verdict.state,
+        verdict.amount_minor,
+        verdict.captured_minor,
+        0,
+        verdict.close_number,
+        command.card_token,
+        command.original_key,
+        command.card_write if approved and command.type == _ADVICE else 0,
+        # Format 1 stores the card amount that the terminal stated.
+        command.dcc if approved and ledger.log_format == 1 else verdict.dcc,
+        command.brand,
+        command.acquirer,
+    )
+    ledger.put_record(record)
+    return receipt
+
+
+def key_reused_receipt(ledger: WorkingSet, command: Command) -> Receipt:
+    """Decline the second of two different commands that were in flight with one key.
+
+    It is not stored.
+    """
+    return Receipt(
+        key=command.key,
+        fingerprint=command.fingerprint,
+        outcome=_OUTCOME_DECLINED,
+        response_code=KEY_REUSED,
+        rrn="",
+        approval_code="",
+        state=_DECLINED,
+        balance_minor=None,
+        settled_at_ms=ledger.stamp_ms,
+        index=ledger.index,
+        reason="the key was used before with other content",
+    )
+
+
 Rule = Callable[[WorkingSet, Command], Verdict]
 
 # Plain integers: a look-up of an enum member costs more than the rule.
@@ -66,6 +127,9 @@ _AUTHORISED: Final = int(State.AUTHORISED)
 _DECLINED: Final = int(State.DECLINED)
 _CAPTURED: Final = int(State.CAPTURED)
 _DONE: Final = int(State.DONE)
+_ADVICE: Final = int(Type.ADVICE)
+_OUTCOME_APPROVED: Final = int(Outcome.APPROVED)
+_OUTCOME_DECLINED: Final = int(Outcome.DECLINED)
 _COUPON: Final = int(Service.COUPON)
 _JAPAN: Final = timezone(timedelta(hours=9))
 
@@ -78,15 +142,11 @@ def pay_in_one_step(ledger: WorkingSet, command: Command) -> Verdict:
 
     It is a SALE, TOP_UP, REDEEM or valid EARN.
     """
-    if command.card_token.endswith(TEST_ENDINGS):
-        return _decline_test_token(command)
+    line = _open_total_or_decline(ledger, command)
+    if isinstance(line, Verdict):
+        return line
     amount = command.amount_minor
-    if ledger.is_used_by_other_merchant(command.terminal, command.merchant):
-        return FOREIGN_TERMINAL
-    line = _open_total(ledger, command.terminal, command.service)
     captured = line.captured_minor + amount
-    if captured > SUM_MAX_MINOR:
-        return _FULL
     balance = None
     if command.service in KEEPS_ACCOUNT:
         moved = _update_account(ledger, command, _SIGN[command.type], amount, command.key)
@@ -107,6 +167,23 @@ def pay_in_one_step(ledger: WorkingSet, command: Command) -> Verdict:
         ),
     )
     return Verdict(_CAPTURED, amount, amount, number, balance, command.dcc)
+
+
+def _open_total_or_decline(ledger: WorkingSet, command: Command) -> OpenTotal | Verdict:
+    """Return the total that a one-step payment would be added to, or the reason to decline it."""
+    if command.card_token.endswith(TEST_ENDINGS):
+        return _decline_test_token(command)
+    if ledger.is_used_by_other_merchant(command.terminal, command.merchant):
+        return FOREIGN_TERMINAL
+    line = _open_total(ledger, command.terminal, command.service)
+    return _FULL if line.captured_minor + command.amount_minor > SUM_MAX_MINOR else line
+
+
+def predict_decline(ledger: WorkingSet, command: Command) -> Verdict | None:
+    """Return the decline that a card SALE or AUTHORISE would get now, without changing anything."""
+    check = _open_total_or_decline if command.type == Type.SALE else authorise
+    found = check(ledger, command)
+    return found if isinstance(found, Verdict) and found.code != APPROVED else None
 
 
 def earn(ledger: WorkingSet, command: Command) -> Verdict:

@@ -10,7 +10,17 @@ import msgspec
 
 from kessai_wire.keys import business_date_of as business_date_of
 from kessai_wire.keys import terminal_of as terminal_of
-from node.ledger.commands import Batch, Dcc, Receipt, ServiceTotal, Type
+from node.ledger.commands import (
+    ACQUIRER_FORMAT,
+    RESULT_TYPES,
+    Batch,
+    Command,
+    Dcc,
+    Outcome,
+    Receipt,
+    ServiceTotal,
+    Type,
+)
 from node.ledger.services import KEEPS_ACCOUNT
 
 
@@ -25,6 +35,8 @@ class Table(enum.StrEnum):
     EARN that awarded each receipt's points, or "" after it was undone. REGISTRY: the merchant
     registry. HISTORY: every revision of the service windows.
 
+    Since log format 6, OUTBOX: for each terminal, the messages that an acquirer has yet to answer.
+
     Storage numbers the tables by position, so add new ones at the end.
     """
 
@@ -37,6 +49,7 @@ class Table(enum.StrEnum):
     CLAIM = "claim"
     REGISTRY = "registry"
     HISTORY = "history"
+    OUTBOX = "outbox"
 
 
 class LedgerStorage(Protocol):
@@ -58,13 +71,13 @@ class LedgerStorage(Protocol):
         ...
 
 
-class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class Record(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_defaults=True):
     """The ledger row for one idempotency key: its receipt and the transaction's current state.
 
     `receipt` is the original response. `amount_minor` is the amount moved or held. `close_number`
     identifies the one close that includes it, or is 0 if no value moved. For a follow-up, `dcc` is
     computed from the original. A record with `type` 0 and an empty fingerprint is a tombstone, left
-    by a reversal that arrived before its original.
+    by a reversal that arrived before its original. `acquirer` is empty if the ledger alone decided.
     """
 
     receipt: Receipt
@@ -80,7 +93,56 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     original_key: str = ""
     card_write: int = 0
     dcc: Dcc | None = None
-    brand: str = ""
+    brand: str = msgspec.field(default_factory=str)  # a factory, as for `Command.expected`
+    acquirer: str = ""
+
+
+class OutboxItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A message for `command.acquirer`, committed at `stamp_ms` and not yet answered.
+
+    Without `original_rrn`, it is a pending payment, which has no record until it is resolved. With
+    it, it is a capture, refund, void or reversal that the ledger has already applied.
+    """
+
+    rrn: str
+    stamp_ms: int
+    command: Command
+    original_rrn: str = ""
+
+    @property
+    def payment_key(self) -> str:
+        """The idempotency key of the payment that this message starts or changes."""
+        return self.command.original_key if self.original_rrn else self.command.key
+
+    def pending_receipt(self, index: int = 0, *, replayed: bool = False) -> Receipt:
+        """Build the provisional receipt of a pending payment."""
+        key, fingerprint = self.command.key, self.command.fingerprint
+        return Receipt(
+            key,
+            fingerprint,
+            _PENDING,
+            "",
+            self.rrn,
+            "",
+            0,
+            None,
+            self.stamp_ms,
+            index,
+            "",
+            replayed,
+        )
+
+
+Outbox = list[OutboxItem]
+"""Table OUTBOX: the unanswered messages about one terminal's payments, oldest first."""
+
+
+def find_pending(outbox: Outbox, key: str) -> OutboxItem | None:
+    """Return the item of the pending payment with this idempotency key, or None."""
+    for item in outbox:
+        if item.command.key == key and not item.original_rrn:
+            return item
+    return None
 
 
 class Account(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -132,7 +194,11 @@ decode_record = msgspec.msgpack.Decoder(Record).decode
 decode_account = msgspec.msgpack.Decoder(Account).decode
 decode_terminal_totals = msgspec.msgpack.Decoder(TerminalTotals).decode
 decode_closing = msgspec.msgpack.Decoder(Closing).decode
+decode_outbox = msgspec.msgpack.Decoder(Outbox).decode
 decode_text = msgspec.msgpack.Decoder(str).decode
+
+EMPTY_OUTBOX: Final = encode([])
+"""Rows are never deleted, so this is what remains once every message has its response."""
 
 
 def account_key(service: int, card_token: str) -> str:
@@ -193,12 +259,25 @@ class MemoryStorage:
 
 _ADVICE: Final = int(Type.ADVICE)
 _EARN: Final = int(Type.EARN)
+_REVERSAL: Final = int(Type.REVERSAL)
+_PENDING: Final = int(Outcome.PENDING)
 
 
 def read_texts(storage: LedgerStorage, table: Table, keys: Collection[str]) -> dict[str, str]:
     """Read and decode the text rows of table OWNER or CLAIM that exist among `keys`."""
     rows = storage.get(table, keys) if keys else {}
     return {key: decode_text(row) for key, row in rows.items()}
+
+
+def read_outboxes(storage: LedgerStorage, terminals: Collection[str]) -> dict[str, Outbox]:
+    """Read and decode the rows of table OUTBOX that exist for these terminals."""
+    rows = storage.get(Table.OUTBOX, terminals) if terminals else {}
+    return {terminal: decode_outbox(row) for terminal, row in rows.items()}
+
+
+def find_open_outboxes(storage: LedgerStorage) -> list[str]:
+    """List the terminals that have a pending payment or an undelivered message."""
+    return [terminal for terminal, row in storage.scan(Table.OUTBOX) if row != EMPTY_OUTBOX]
 
 
 class WorkingSet:
@@ -214,13 +293,19 @@ class WorkingSet:
         terminals: set[str] = set()
         accounts: set[str] = set()
         claims: set[str] = set()
+        linked: list[Command] = []
         for command in batch.commands:
             keys.add(command.key)
             terminals.add(command.terminal)
             if command.original_key:
+                linked.append(command)
                 keys.add(command.original_key)
                 if command.type == _ADVICE:
                     terminals.add(terminal_of(command.original_key))
+                elif command.type in RESULT_TYPES:
+                    keys.remove(command.key)
+            elif command.acquirer:
+                linked.append(command)
             if command.service in KEEPS_ACCOUNT:
                 accounts.add(account_key(command.service, command.card_token))
                 if command.type == _EARN:
@@ -238,6 +323,10 @@ class WorkingSet:
                 self._accounts[key] = decode_account(row)
         self._owners = read_texts(storage, Table.OWNER, terminals if batch.log_format >= 4 else ())
         self._claims = read_texts(storage, Table.CLAIM, claims)
+        self._outboxes: dict[str, Outbox] = {}
+        if linked and batch.log_format >= ACQUIRER_FORMAT:
+            self._outboxes = read_outboxes(storage, self._outboxes_needed(linked))
+        self._changed_outboxes: set[str] = set()
         self._changed_owners: set[str] = set()
         self._changed_claims: set[str] = set()
         self._changed_records: set[str] = set()
@@ -250,6 +339,33 @@ class WorkingSet:
         self.log_format = batch.log_format
         self.rrn = ""
         self.storage = storage  # for control commands, whose tables are not cached here
+
+    def _outboxes_needed(self, commands: Sequence[Command]) -> set[str]:
+        """Return the terminals whose outbox these payments and follow-ups may use.
+
+        An original without a record may be pending, or be resolved earlier in the same batch. In
+        the second case its RESOLVE names the terminal.
+        """
+        needed = set()
+        for command in commands:
+            original = self.records.get(command.original_key)
+            if (
+                command.acquirer
+                or command.type in RESULT_TYPES
+                or (original.acquirer if original else command.type == _REVERSAL)
+            ):
+                needed.add(terminal_of(command.original_key or command.key))
+        return needed
+
+    def outbox(self, payment_key: str) -> Outbox:
+        """Return the outbox that holds a payment's messages. Change it with `put_outbox`."""
+        return self._outboxes.get(terminal_of(payment_key), [])
+
+    def put_outbox(self, payment_key: str, items: Outbox) -> None:
+        """Replace the outbox that holds a payment's messages."""
+        terminal = terminal_of(payment_key)
+        self._outboxes[terminal] = items
+        self._changed_outboxes.add(terminal)
 
     def put_record(self, record: Record) -> None:
         """Write a record under its receipt's key."""
@@ -321,6 +437,7 @@ class WorkingSet:
             (Table.BALANCE, self._accounts, self._changed_accounts),
             (Table.OWNER, self._owners, self._changed_owners),
             (Table.CLAIM, self._claims, self._changed_claims),
+            (Table.OUTBOX, self._outboxes, self._changed_outboxes),
         )
         for table, rows, changed in changes:
             if changed:

@@ -8,8 +8,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
-from node.ledger.admission import Answer, Refusal, admit, with_log_format_check, with_offered_check
+from node.ledger.admission import Answer, Refusal, admit
 from node.ledger.apply import apply_payload
+from node.ledger.availability import with_log_format_check, with_offered_check
 from node.ledger.commands import Batch, Command, Receipt, Type, encode_batch, newest_format
 from node.ledger.contracts import RegistryView, with_registry_check
 from node.ledger.registry import keys_for

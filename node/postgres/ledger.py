@@ -31,7 +31,7 @@ from node.engine import (
 )
 from node.ledger import apply, windows
 from node.ledger.admission import Refusal
-from node.ledger.commands import Command, Receipt, newest_format
+from node.ledger.commands import Command, Receipt, count_settled, newest_format
 from node.ledger.contracts import interim_refusal
 from node.ledger.tables import LedgerStorage, Table
 from node.postgres import schema, snapshot_worker
@@ -43,6 +43,7 @@ from node.postgres.durability import parse_standbys
 from node.postgres.errors import DatabaseError, DataDamaged
 from node.postgres.metrics import DatabaseMetrics
 from node.postgres.numbering import MAX_INDEX
+from node.postgres.outboxes import OutboxFinder
 from node.postgres.writer import Transaction, Writer
 from node.settings import Postgres, Settings
 from node.stages import BatchTiming, StageRecorder
@@ -70,6 +71,7 @@ class PostgresLedger:
         self.admission: AdmissionQueue[Any] = AdmissionQueue(
             settings.limits, self.committer.is_backlogged
         )
+        self.outbox_finder = OutboxFinder(database.timeout_ms)
         self.metrics = DatabaseMetrics(self.status)
         self.stages: StageRecorder | None = None
         self.waits: Callable[[], Sequence[int]] = tuple
@@ -91,6 +93,13 @@ class PostgresLedger:
         storable = [key for key in keys if "\0" not in key]  # a NUL would fail the whole batch
         seen = await self.committer.fetch(lambda rows, _: rows.get(table, storable))
         return seen.rows.get(table, storable)
+
+    async def find_open_outboxes(self) -> list[str]:
+        """List the terminals with unanswered acquirer messages."""
+        try:
+            return await self.outbox_finder.find(self._writer.primary_dsn)
+        except DatabaseError as problem:
+            raise StorageDown(str(problem)) from problem
 
     async def inquire(self, key: str) -> InquiryResult:
         """Look up an idempotency key in a committed transaction."""
@@ -249,8 +258,9 @@ class PostgresLedger:
         schedule = windows.read_schedule(transaction.rows)
         applied = [a for a in transaction.answers if isinstance(a, Receipt) and not a.replayed]
         if applied:
-            self._settled += len(applied)
-            self._recent_batches.append((transaction.index, transaction.stamp_ms, len(applied)))
+            settled = count_settled(applied)
+            self._settled += settled
+            self._recent_batches.append((transaction.index, transaction.stamp_ms, settled))
             if self.stages:  # the rules run before the commit here
                 commit_s = self._writer.last_commit_s
                 apply_s = self._writer.last_prepare_s

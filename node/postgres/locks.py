@@ -22,6 +22,7 @@ GUARDS: Final[dict[Table, Callable[[str], str]]] = {
     Table.RECORD: terminal_of,
     Table.TOTAL: str,
     Table.OWNER: str,
+    Table.OUTBOX: str,
     Table.CLOSING: terminal_of,
     Table.BALANCE: str,
     Table.CLAIM: lambda key: terminal_of(key.partition("/")[2]),

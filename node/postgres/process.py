@@ -21,6 +21,8 @@ from coordinator.structured_log import StructuredLog, print_error
 from coordinator.tls import CertificateError, Credentials
 from coordinator.watch import Watcher
 from kessai_wire.control_pb2 import NodeStatus
+from node.acquirers.connection import connect_to_acquirer
+from node.acquirers.front import AcquirerFront
 from node.api import http, sales
 from node.api.access import Access
 from node.api.errors import REASONS
@@ -102,15 +104,36 @@ class PostgresNode:
         engine.committer.on_answers = self._first_payment.observe_commit
         if settings.limits.stage_timing:
             engine.stages = StageRecorder(settings.node, metrics.stages)
+        self._acquirers = acquirers = AcquirerFront(
+            engine,
+            settings.acquirers,
+            connect_to_acquirer,
+            log=self._log_event,
+            clock_ms=wall_ms,
+            is_serving=lambda: not engine.committer.problem,
+            is_shared=True,
+        )
         engine.extend_status = self._extend_status
         self._spawn(self._host.run())
         self._spawn(engine.committer.run())
+        self._cleanup.callback(engine.outbox_finder.close)
+        payments = acquirers if settings.acquirers else None
+        if payments is not None:
+            self._spawn(payments.run())
         access_checks = (Access(tls, settings.gateways), Access(tls)) if tls else (None, None)
         handlers = [
             sales.build_handler(partial(open_day, self._database.dsn), (DatabaseError,), tls)
         ]
         for server in make_servers(
-            settings, engine, metrics, None, tls, access_checks, handlers, stages=engine.stages
+            settings,
+            engine,
+            metrics,
+            None,
+            tls,
+            access_checks,
+            handlers,
+            stages=engine.stages,
+            payments=payments,
         ):
             await server.start()
             self._cleanup.push_async_callback(server.stop, DRAIN_S)
@@ -123,6 +146,7 @@ class PostgresNode:
     def _extend_status(self, status: NodeStatus) -> None:
         """Add the details of the host and the certificates to the status."""
         self._host.add_to(status)
+        self._acquirers.add_to(status)
         if self._expiry is not None:
             self._expiry.add_to(status)
 

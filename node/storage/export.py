@@ -7,23 +7,27 @@ One object a line; its `kind` says what it is. In this order:
 - `entry`, ascending, from `prune_index` + 1 to `index`: `index`, `epoch`, `hash`, `stamp_ms` (the
   leader's time, null for the first entry of an epoch), `keys`, and `commands`: for each key, in the
   same order, `key`, `fingerprint`, `merchant`, `terminal`, `service`, `brand`, `type`,
-  `amount_minor`, `currency`, `card_token`, `original_key`, `card_write`.
+  `amount_minor`, `currency`, `card_token`, `original_key`, `card_write`, `acquirer`.
 - `record`, by key: `key`, `fingerprint`, `terminal`, `merchant`, `service`, `brand`, `type` (0: a
   tombstone), `outcome`, `response_code`, `state` (now), `amount_minor`, `captured_minor`,
   `refunded_minor`, `original_key`, `card_token`, `card_write`, `close_number` (0: no value moved),
   `booked_terminal` (in whose books), `closing` (the key of the closing that took it, or will; ""),
   `index`, `settled_at_ms`, `rrn`, `approval_code`, `balance_minor` (as answered), `reason`;
-  `card_amount_minor`, `card_currency`, `card_rate`: the holder's side of a DCC payment (0, "", "").
+  `card_amount_minor`, `card_currency`, `card_rate`: the holder's side of a DCC payment (0, "", "");
+  `acquirer` ("": the ledger alone decided).
 - `balance`, by key: `key` (`service:card_token`), `service`, `card_token`, `amount_minor`,
   `used_by` (a coupon's redeeming key).
 - `total`, by terminal, then service: `terminal`, `service`, `close_number` (of the next close),
   `count`, `captured_minor`, `voided_minor`, `refunded_minor`: open since the last close.
 - `closing`, by key: `key`, `terminal`, `service`, `close_number`, `count`, `captured_minor`,
   `voided_minor`, `refunded_minor`, `close_key` (the CLOSE command's), `settled_at_ms`.
+- `outbox`, by terminal, oldest first: a message that an acquirer has not answered. The fields of a
+  command, and `rrn`, `stamp_ms` and `original_rrn` ("": a pending payment, which has no record).
 - `end`: `lines`, how many came before. Without it the export was cut short.
 
 Amounts are integers of minor units; hashes and fingerprints are hexadecimal; enumerations are the
-numbers of `proto/settlement.proto` (CLOSE is type 20). Fields may be added: ignore unknown ones.
+numbers of `proto/settlement.proto` (CLOSE is type 20; 30 and above are the server's own commands).
+Fields and kinds may be added: ignore unknown ones.
 """
 
 from __future__ import annotations
@@ -41,6 +45,7 @@ from node.ledger.tables import (
     closing_key,
     decode_account,
     decode_closing,
+    decode_outbox,
     decode_record,
     decode_terminal_totals,
     terminal_of,
@@ -52,7 +57,7 @@ FORMAT: Final = 1
 
 _COMMAND: Final = (
     "key fingerprint merchant terminal service brand type amount_minor currency card_token "
-    "original_key card_write"
+    "original_key card_write acquirer"
 )
 _RECEIPT: Final = (
     "key fingerprint outcome response_code index settled_at_ms rrn approval_code balance_minor "
@@ -60,7 +65,7 @@ _RECEIPT: Final = (
 )
 _RECORD: Final = (
     "merchant service brand type state amount_minor captured_minor refunded_minor original_key "
-    "card_token card_write close_number"
+    "card_token card_write close_number acquirer"
 )
 _SUMS: Final = "service count captured_minor voided_minor refunded_minor"
 
@@ -99,7 +104,7 @@ def _export_objects(frozen: FrozenLedger, node: str) -> Iterator[dict[str, objec
 
 
 def _ledger_objects(rows: LedgerStorage) -> Iterator[dict[str, object]]:
-    """Yield an export object for each record, balance, open total and closing."""
+    """Yield an export object for each record, balance, open total, closing and outbox item."""
     for _, value in rows.scan(Table.RECORD):
         yield record_fields(decode_record(value))
     for key, value in rows.scan(Table.BALANCE):
@@ -132,6 +137,13 @@ def _ledger_objects(rows: LedgerStorage) -> Iterator[dict[str, object]]:
             "close_key": closing.key,
             "settled_at_ms": closing.settled_at_ms,
         }
+    for _, value in rows.scan(Table.OUTBOX):
+        for item in decode_outbox(value):
+            yield {
+                "kind": "outbox",
+                **_pick_fields(item.command, _COMMAND),
+                **_pick_fields(item, "rrn stamp_ms original_rrn"),
+            }
 
 
 def _entry_object(entry: Entry) -> dict[str, object]:

@@ -25,7 +25,8 @@ class Service(enum.IntEnum):
 class Type(enum.IntEnum):
     """Transaction types; 1 to 12 as in proto/settlement.proto.
 
-    CLOSE has its own RPC. ORDER is an internal control command of the server.
+    CLOSE has its own RPC. The rest are internal commands of the server: ORDER is a control command,
+    and RESOLVE and ACKNOWLEDGE record an acquirer's response.
     """
 
     AUTHORISE = 1
@@ -42,6 +43,8 @@ class Type(enum.IntEnum):
     ADVICE = 12
     CLOSE = 20
     ORDER = 30
+    RESOLVE = 31
+    ACKNOWLEDGE = 32
 
 
 class CardWrite(enum.IntEnum):

@@ -7,8 +7,9 @@ import pytest
 
 from deploy.merchants.registry import Registry, download, split
 from node.ledger import registry, windows
-from node.ledger.admission import Refusal, admit, with_log_format_check
+from node.ledger.admission import Refusal, admit
 from node.ledger.audit import digest, replay_and_compare, verify
+from node.ledger.availability import with_log_format_check
 from node.ledger.commands import Service, Type, control_command
 from node.ledger.contracts import RegistryView, interim_refusal, with_registry_check
 from node.ledger.registry import Contract, Merchant

@@ -8,8 +8,9 @@ from functools import partial
 import msgspec
 import pytest
 
-from node.ledger.admission import Admit, Refusal, RefusalKind, admit, with_offered_check
+from node.ledger.admission import Admit, Refusal, RefusalKind, admit
 from node.ledger.apply import approval_code
+from node.ledger.availability import with_offered_check
 from node.ledger.commands import Command, Receipt, Service, State, Type
 from node.ledger.services import AMOUNT_MAX_MINOR, SUM_MAX_MINOR, WORDINGS
 from node.ledger.tables import MemoryStorage, Table

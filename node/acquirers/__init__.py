@@ -1,0 +1,1 @@
+"""Acquirer links: online authorisation and store-and-forward (docs/acquirers.md)."""

@@ -1,0 +1,229 @@
+"""Takes one payment from its first commit, through the acquirer, to its result (Q1 to Q6)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Final, TypeVar
+
+from msgspec.structs import replace
+
+from node.acquirers import policy
+from node.acquirers.forwarder import RETRY_S, Forwarder
+from node.acquirers.link import REMEMBERED_REQUESTS, Link
+from node.acquirers.messages import MESSAGE_TYPE, ONLINE_KINDS, Response
+from node.acquirers.tasks import Tasks
+from node.command_queue import Answer
+from node.engine import CommitUnconfirmed, Engine, EngineError, OutcomeUnknown
+from node.ledger.acquired import reversal_of
+from node.ledger.admission import KEY_REUSED_REFUSAL
+from node.ledger.commands import AcquirerResult, Command, Outcome, Receipt, Type, result_command
+from node.ledger.services import APPROVED
+from node.ledger.tables import (
+    OutboxItem,
+    Table,
+    decode_outbox,
+    decode_record,
+    find_pending,
+    terminal_of,
+)
+
+POLL_S: Final = 0.05
+"""How often a node checks whether another node has resolved a payment."""
+
+WATCH_S: Final = 120.0
+"""How long a node tries to learn the fate of an approval that it could not commit."""
+
+_ONLINE_TYPES: Final = frozenset(MESSAGE_TYPE[kind] for kind in ONLINE_KINDS)
+
+T = TypeVar("T")
+
+
+class Authoriser:
+    """Runs payments, new or orphaned. The caller ensures that each key has only one run here."""
+
+    def __init__(
+        self,
+        engine: Engine,
+        links: Mapping[str, Link],
+        forwarder: Forwarder,
+        tasks: Tasks,
+        *,
+        clock_ms: Callable[[], int],
+        is_shared: bool,
+    ) -> None:
+        self.on_response_time: Callable[[str, float], None] = lambda acquirer, seconds: None
+        self._loop = asyncio.get_running_loop()
+        self._engine = engine
+        self._links = links
+        self._forwarder = forwarder
+        self._tasks = tasks
+        self._clock_ms = clock_ms
+        self._is_shared = is_shared
+        self._uncommitted: OrderedDict[str, AcquirerResult] = OrderedDict()  # by RRN
+        self._unanswered: OrderedDict[str, OutboxItem] = OrderedDict()
+        for link in links.values():
+            link.on_late_response = partial(self._on_late_response, link)
+
+    async def run(self, command: Command) -> Answer:
+        """Return the final answer to a payment that names its acquirer. Raises `EngineError`."""
+        link = self._links.get(command.acquirer)
+        cause = link.reason_to_refuse() if link else "the acquirer is not configured"
+        if link is None or cause:
+            # Stored, and not merely refused: only the ledger knows whether the key is pending.
+            result = policy.decline_unsent(command, cause)
+            answer = await self._submit_and_resolve(replace(command, result=result))
+            if link and isinstance(answer, Receipt) and answer.reason == result.reason:
+                link.counts["refused"] += not answer.replayed
+            return answer
+        link.payments_in_flight += 1
+        try:
+            return await self._submit_and_resolve(command)
+        finally:
+            link.payments_in_flight -= 1
+
+    async def _submit_and_resolve(self, command: Command) -> Answer:
+        """Commit a payment as pending, unless it is known, and then obtain its result."""
+        answer = await self._engine.submit(command)
+        if not isinstance(answer, Receipt) or answer.outcome != Outcome.PENDING:
+            return answer
+        try:
+            if answer.replayed:
+                return await self.recover(command)
+            item = OutboxItem(answer.rrn, answer.settled_at_ms, command)
+            return await self._commit(item, await self._ask(item, is_repeat=False))
+        except EngineError as error:
+            # Any other error would tell the terminal that nothing was logged.
+            unknown = CommitUnconfirmed if self._is_shared else OutcomeUnknown
+            raise unknown(error.leader_endpoint) from error
+
+    async def find_pending(self, key: str) -> OutboxItem | None:
+        """Read the outbox item of a pending payment. Raises `EngineError`."""
+        terminal = terminal_of(key)
+        row = (await self._engine.read_rows(Table.OUTBOX, (terminal,))).get(terminal)
+        return None if row is None else find_pending(decode_outbox(row), key)
+
+    async def recover(self, command: Command, *, has_waited: bool = False) -> Answer:
+        """Resolve a payment that was pending before this run, and return its answer (Q5).
+
+        Unless `has_waited`, it first waits for another node that may still expect the response.
+        """
+        started = self._loop.time()
+        while (item := await self.find_pending(command.key)) is not None:
+            link = self._links.get(item.command.acquirer)
+            if (result := self._uncommitted.pop(item.rrn, None)) is not None:
+                return await self._commit(item, result)
+            if link and policy.may_repeat(item, link.settings.repeats, self._clock_ms()):
+                return await self._commit(item, await self._ask(item, is_repeat=True))
+            is_orphan = has_waited or not self._is_shared
+            if is_orphan or link is None or self._loop.time() - started >= link.timeout_s:
+                if link:
+                    link.counts["orphans_given_up"] += 1
+                cause = "the acquirer's response was lost in a failover"
+                return await self._commit(item, policy.give_up(item, cause))
+            await asyncio.sleep(POLL_S)
+        return _answer_to(command, await self._read_receipt(command.key), is_replay=True)
+
+    async def _ask(self, item: OutboxItem, *, is_repeat: bool) -> AcquirerResult:
+        """Send a pending payment to its acquirer, and return the response or give up.
+
+        If the acquirer detects duplicates, the request is repeated halfway through the timeout and
+        after each reconnection.
+        """
+        link = self._links[item.command.acquirer]
+        repeats, started = link.settings.repeats, self._loop.time()
+        deadline, wait_s = started + link.timeout_s, link.timeout_s / (2 if repeats else 1)
+        while await link.wait_until_up(deadline - self._loop.time()):
+            link.counts["repeats"] += is_repeat
+            request = policy.request_for(item, is_repeat=is_repeat)
+            response = await link.exchange(request, min(wait_s, deadline - self._loop.time()))
+            if response is not None:
+                link.record_payment(is_answered=True)
+                link.counts["approved" if response.code == APPROVED else "declined"] += 1
+                self.on_response_time(link.settings.name, self._loop.time() - started)
+                return policy.result_of_response(item, response)
+            if not repeats or self._loop.time() + POLL_S >= deadline:
+                break
+            is_repeat = True
+        link.record_payment(is_answered=False)
+        _remember(self._unanswered, item.rrn, item)
+        return policy.give_up(item, "the acquirer did not respond")
+
+    async def _commit(self, item: OutboxItem, result: AcquirerResult) -> Answer:
+        """Commit a payment's result, and return what the ledger decided (Q2)."""
+        key, is_approval = item.command.key, result.code == APPROVED
+        try:
+            receipt = await self._engine.submit(result_command(Type.RESOLVE, key, result))
+        except EngineError:
+            _remember(self._uncommitted, item.rrn, result)
+            self._loop.call_later(RETRY_S[1], self._forwarder.mark, key)
+            if is_approval:
+                self._tasks.start(self._reverse_unless_sold(item))
+            raise
+        assert isinstance(receipt, Receipt), "no pre-check refuses a RESOLVE"
+        if not policy.is_sale_of(receipt, item):
+            if is_approval and receipt.replayed:
+                self._tasks.start(self._reverse_unless_sold(item))
+            if is_approval or result.needs_reversal:
+                self._forwarder.mark(key)
+        return _answer_to(item.command, None if receipt.outcome == Outcome.INTERNAL else receipt)
+
+    def _on_late_response(self, link: Link, response: Response) -> None:
+        """Reverse a payment again if its approval arrives after this node gave it up (Q6)."""
+        item = self._unanswered.get(response.rrn)
+        if (
+            item is not None
+            and item.command.acquirer == link.settings.name
+            and response.request_type in _ONLINE_TYPES
+            and response.code == APPROVED
+        ):
+            del self._unanswered[response.rrn]
+            self._tasks.start(self._reverse_unless_sold(item))
+
+    async def _reverse_unless_sold(self, item: OutboxItem) -> None:
+        """Wait for the ledger's decision on an approved payment, and reverse it if it is no sale.
+
+        The queued reversal may have reached the acquirer before the payment did. This one is sent
+        from memory, so that a deposed leader can send it too (Q6).
+        """
+        link, deadline = self._links[item.command.acquirer], self._loop.time() + WATCH_S
+
+        def has_time() -> bool:
+            return self._loop.time() < deadline
+
+        while has_time():
+            try:
+                receipt = await self._read_receipt(item.command.key)
+            except EngineError:
+                receipt = None
+            if receipt is None:
+                await asyncio.sleep(RETRY_S[3])
+                continue
+            if not policy.is_sale_of(receipt, item):
+                link.counts["late_approvals"] += 1
+                reversal = reversal_of(item, self._clock_ms())
+                await self._forwarder.send_until_answered(link, reversal, has_time)
+            return
+
+    async def _read_receipt(self, key: str) -> Receipt | None:
+        """Read a payment's final receipt from this node's copy of the ledger."""
+        row = (await self._engine.read_rows(Table.RECORD, (key,))).get(key)
+        return None if row is None else decode_record(row).receipt
+
+
+def _answer_to(command: Command, receipt: Receipt | None, *, is_replay: bool = False) -> Answer:
+    """Return a key's final receipt if it is this command's. Raises `OutcomeUnknown` without one."""
+    if receipt is None:  # a forced failover or a restore has discarded the pending payment
+        raise OutcomeUnknown()
+    if receipt.fingerprint not in (command.fingerprint, b""):  # a tombstone has none
+        return KEY_REUSED_REFUSAL
+    return replace(receipt, replayed=True) if is_replay else receipt
+
+
+def _remember(memory: OrderedDict[str, T], rrn: str, value: T) -> None:
+    """Add an entry, and drop the oldest one beyond the limit."""
+    memory[rrn] = value
+    if len(memory) > REMEMBERED_REQUESTS:
+        memory.popitem(last=False)

@@ -1,0 +1,175 @@
+"""Stands between the payment API and either engine, and involves acquirers where they apply."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from coordinator.records import PROBE_KEY
+from kessai_wire.control_pb2 import NodeStatus
+from node.acquirers.authoriser import Authoriser
+from node.acquirers.forwarder import Backlog, Forwarder
+from node.acquirers.link import Link, Log
+from node.acquirers.messages import Connection
+from node.acquirers.policy import Router
+from node.acquirers.tasks import Tasks
+from node.command_queue import Answer, Pending
+from node.engine import Engine, EngineError, InquiryResult, OutcomeUnknown
+from node.ledger.admission import KEY_REUSED_REFUSAL, Refusal
+from node.ledger.apply import Interim
+from node.ledger.commands import Command, Receipt
+from node.ledger.services import ACQUIRED_SERVICES
+from node.ledger.tables import OutboxItem
+from node.settings import Acquirer
+
+
+class AcquirerFront:
+    """Implements `Payments` while `run` runs. Event loop only.
+
+    `is_shared` is true if other nodes write to the ledger too. Otherwise the owner must call
+    `on_serving` whenever this node becomes the leader. `clock_ms` returns Unix time.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        acquirers: Sequence[Acquirer],
+        connect: Callable[[Acquirer], Coroutine[Any, Any, Connection]],
+        *,
+        log: Log,
+        clock_ms: Callable[[], int],
+        is_serving: Callable[[], bool],
+        is_shared: bool = False,
+    ) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._engine = engine
+        self._clock_ms = clock_ms
+        self._router = Router(acquirers)
+        self._tasks = Tasks()
+        self._payments: dict[str, Pending] = {}
+        self.links = {
+            each.name: Link(each, partial(connect, each), log, clock_ms) for each in acquirers
+        }
+        self._forwarder = Forwarder(
+            engine, self.links, self._adopt, is_serving=is_serving, is_shared=is_shared
+        )
+        self.authoriser = Authoriser(
+            engine, self.links, self._forwarder, self._tasks, clock_ms=clock_ms, is_shared=is_shared
+        )
+
+    async def run(self) -> None:
+        """Keep the links signed on and the outboxes delivered, until cancelled.
+
+        Followers sign on too, so that a new leader can send at once.
+        """
+        try:
+            async with asyncio.TaskGroup() as group:
+                for link in self.links.values():
+                    group.create_task(link.run())
+                group.create_task(self._forwarder.run())
+        finally:
+            self._tasks.cancel()
+
+    def on_serving(self) -> None:
+        """Take over the previous leader's pending payments and undelivered messages (Q5)."""
+        self._forwarder.sweep_now()
+
+    def submit(self, command: Command) -> asyncio.Future[Answer]:
+        """Submit a command as `Engine.submit` does, and return a future for its final answer.
+
+        Cancelling the future does not stop a command that may involve an acquirer.
+        """
+        if (payment := self._payments.get(command.key)) is not None:
+            return self._join(payment, command)
+        if name := self._router.acquirer_for(command):
+            command = replace(command, acquirer=name)
+            return self._join(self._start(command, self.authoriser.run(command)), command)
+        answer = self._engine.submit(command)
+        if command.original_key and command.service in ACQUIRED_SERVICES:
+            answer.add_done_callback(partial(self._on_follow_up_done, command))
+            return asyncio.shield(answer)
+        return answer
+
+    def _on_follow_up_done(self, command: Command, answer: asyncio.Future[Answer]) -> None:
+        """Deliver the message that a capture, refund, void or reversal may have queued."""
+        if answer.cancelled() or answer.exception() or isinstance(answer.result(), Receipt):
+            self._forwarder.mark(command.original_key)
+
+    def _join(self, payment: Pending, command: Command) -> asyncio.Future[Answer]:
+        """Return a future for the answer to a payment that is in progress here (Q3)."""
+        future: asyncio.Future[Answer] = self._loop.create_future()
+        if command.fingerprint == payment.command.fingerprint:
+            payment.futures.append(future)
+        else:
+            future.set_result(KEY_REUSED_REFUSAL)
+        return future
+
+    def _start(self, command: Command, work: Coroutine[Any, Any, Answer]) -> Pending:
+        """Run `work` in the background as the only run for the command's key."""
+        payment = self._payments[command.key] = Pending(command, [], self._loop.time())
+        self._tasks.start(self._answer_callers(payment, work))
+        return payment
+
+    async def _answer_callers(self, payment: Pending, work: Coroutine[Any, Any, Answer]) -> None:
+        """Await a payment's answer or error, and pass it to everyone who has joined."""
+        try:
+            payment.resolve(await work)
+        except EngineError as error:
+            payment.fail(partial(_identity, error))
+        finally:
+            del self._payments[payment.command.key]
+            payment.fail(OutcomeUnknown)  # affects callers only after a cancellation or a defect
+
+    def _adopt(self, item: OutboxItem) -> None:
+        """Resolve a pending payment that no node is working on."""
+        if item.command.key not in self._payments:
+            self._start(item.command, self.authoriser.recover(item.command, has_waited=True))
+
+    async def inquire(self, key: str) -> InquiryResult:
+        """Look up a key as `Engine.inquire` does, but wait for a pending payment's result (Q3)."""
+        found = await self._engine.inquire(key)
+        if found.record is not None or key == PROBE_KEY:
+            return found
+        item = None if key in self._payments else await self.authoriser.find_pending(key)
+        if item is not None and key not in self._payments:
+            self._start(item.command, self.authoriser.recover(item.command))
+        if (payment := self._payments.get(key)) is not None:
+            await self._join(payment, payment.command)
+        # Also without an item: the payment may have been resolved between the two reads.
+        return await self._engine.inquire(key)
+
+    async def read_interim_totals(self, terminal: str, service: int) -> Interim | Refusal:
+        """Return a terminal's open totals, which exclude its pending payments."""
+        return await self._engine.read_interim_totals(terminal, service)
+
+    def status(self) -> NodeStatus:
+        """Return the engine's status."""
+        return self._engine.status()
+
+    def add_to(self, status: NodeStatus) -> None:
+        """Add each link's state and counters to a node's status.
+
+        An acquirer that has a backlog but no settings is listed as "unconfigured".
+        """
+        backlogs, now_ms = self._forwarder.sum_backlogs(), self._clock_ms()
+        for name in {**self.links, **backlogs}:
+            backlog = backlogs.get(name, Backlog())
+            added = status.acquirers.add(name=name, state="unconfigured", queued=backlog.messages)
+            if backlog.messages:
+                added.oldest_queued_ms = max(0, now_ms - backlog.oldest_ms)
+            if (link := self.links.get(name)) is None:
+                continue
+            connected = "not-responding" if link.breaker.is_open else "up"
+            added.state, added.detail = "down" if link.problem else connected, link.problem
+            added.address, added.in_flight = link.settings.address, link.payments_in_flight
+            for field, total in link.counts.items():
+                setattr(added, field, total)
+
+
+def _identity(error: EngineError) -> EngineError:
+    """Return the error itself, for `Pending.fail`."""
+    return error

@@ -1,0 +1,105 @@
+"""The messages that a node exchanges with an acquirer, apart from their encoding. No I/O."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Awaitable, Callable
+from typing import Final, Protocol
+
+import msgspec
+
+from kessai_wire.values import Dcc
+
+
+class Kind(enum.StrEnum):
+    """What a request asks for. The first six are named as the transaction types."""
+
+    AUTHORISE = "AUTHORISE"
+    SALE = "SALE"
+    CAPTURE = "CAPTURE"
+    REFUND = "REFUND"
+    VOID = "VOID"
+    REVERSAL = "REVERSAL"
+    SIGN_ON = "SIGN_ON"
+    ECHO = "ECHO"
+
+
+MESSAGE_TYPE: Final[dict[Kind, str]] = {
+    Kind.AUTHORISE: "0100",
+    Kind.SALE: "0200",
+    Kind.CAPTURE: "0220",
+    Kind.REFUND: "0220",
+    Kind.VOID: "0420",
+    Kind.REVERSAL: "0420",
+    Kind.SIGN_ON: "0800",
+    Kind.ECHO: "0800",
+}
+"""The ISO 8583 message type of a first transmission. A repeat adds 1, and a response 10."""
+
+ONLINE_KINDS: Final = frozenset({Kind.AUTHORISE, Kind.SALE})
+"""The requests that a terminal waits for."""
+
+
+class Request(msgspec.Struct, frozen=True, gc=False):
+    """A message to an acquirer. Its message type and `rrn` identify it, also when repeated.
+
+    An advice or reversal names its payment in `original_rrn`. The centre's own reversal of an
+    unanswered payment has that payment's RRN in both fields. `stamp_ms` is the Unix time of the
+    commit that created the message. Sign-on and echo have only the first three fields.
+    """
+
+    kind: Kind
+    rrn: str
+    stamp_ms: int
+    is_repeat: bool = False
+    original_rrn: str = ""
+    merchant: str = ""
+    terminal: str = ""
+    service: int = 0
+    brand: str = ""
+    amount_minor: int = 0
+    card_token: str = ""
+    business_date: int = 0
+    stan: int = 0
+    dcc: Dcc | None = None
+
+    def __repr__(self) -> str:
+        """Describe the request without its card data."""
+        return f"{self.kind} {self.rrn}"
+
+
+class Response(msgspec.Struct, frozen=True, gc=False):
+    """An acquirer's response. `request_type` is the `MESSAGE_TYPE` of the request that it answers.
+
+    `code` is ISO 8583 field 39, and `amount_minor` repeats the request's amount.
+    """
+
+    request_type: str
+    rrn: str
+    code: str
+    amount_minor: int = 0
+    approval_code: str = ""
+
+
+class InvalidMessage(ValueError):
+    """A message cannot be used, but the connection still can. The text has no card data."""
+
+
+class Connection(Protocol):
+    """An open connection to an acquirer."""
+
+    def send(self, request: Request) -> None:
+        """Queue a request without blocking. Raises `OSError` if the connection is unusable."""
+        ...
+
+    async def receive(self) -> Response:
+        """Return the next response. Raises `InvalidMessage`, or `OSError` at the end."""
+        ...
+
+    def close(self) -> None:
+        """Close the connection at once, and discard what it has not sent."""
+        ...
+
+
+Connect = Callable[[], Awaitable[Connection]]
+"""Opens a connection to one acquirer. Raises `OSError`, whose text names the cause."""

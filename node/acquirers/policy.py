@@ -1,0 +1,164 @@
+"""The decisions of an acquirer link: routing, repeats, results and the circuit breaker. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final, Protocol
+
+from node.acquirers.messages import Kind, Request, Response
+from node.ledger.acquired import unavailable_reason
+from node.ledger.commands import AcquirerResult, Command, Outcome, Receipt, Service, Type
+from node.ledger.services import ACQUIRED_TYPES, APPROVED, NO_RESPONSE, NOT_OFFERED, TEST_DECLINES
+from node.ledger.tables import Outbox, OutboxItem
+
+REPEAT_AGE_MAX_MS: Final = 300_000
+"""An older pending payment is given up instead of repeated, because its customer has left."""
+
+UNCERTAIN_CODES: Final = frozenset({"09", "10", "68", "91", "94", "96"})
+"""Codes that do not rule out a charge: in progress, partial approval, timeout, issuer unavailable,
+duplicate and malfunction. A payment that gets one is declined and reversed."""
+
+RETRY_CODES: Final = frozenset({"09", "19", "68", "91", "96"})
+"""Codes with which an acquirer says that it has not processed an advice or a reversal."""
+
+BREAKER_FAILURES: Final = 5
+"""Consecutive unanswered payments that open the circuit breaker."""
+
+BREAKER_COOLDOWN_S: Final = 2.0
+"""How long an open breaker waits before it lets one trial payment through."""
+
+_KINDS: Final = {int(Type[kind]): kind for kind in Kind if kind in Type.__members__}
+_REASONS: Final = dict(TEST_DECLINES.values())
+
+
+class Route(Protocol):
+    """The payments that one acquirer takes: these services, for these brands (empty: for all)."""
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def services(self) -> tuple[str, ...]: ...
+
+    @property
+    def brands(self) -> tuple[str, ...]: ...
+
+
+class Router:
+    """Chooses a payment's acquirer. One that names the brand wins over one for all brands."""
+
+    def __init__(self, routes: Sequence[Route]) -> None:
+        self._names = {
+            (int(Service[service]), brand.upper()): route.name
+            for route in routes
+            for service in route.services
+            for brand in route.brands or ("",)
+        }
+
+    def acquirer_for(self, command: Command) -> str:
+        """Return the name of the acquirer that decides a command, or "" if the ledger does."""
+        if command.type not in ACQUIRED_TYPES:
+            return ""
+        service, names = command.service, self._names
+        return names.get((service, command.brand.upper())) or names.get((service, ""), "")
+
+
+def request_for(item: OutboxItem, *, is_repeat: bool) -> Request:
+    """Build the message that an outbox item stands for."""
+    command = item.command
+    return Request(
+        _KINDS[command.type],
+        item.rrn,
+        item.stamp_ms,
+        is_repeat,
+        item.original_rrn,
+        command.merchant,
+        command.terminal,
+        command.service,
+        command.brand,
+        command.amount_minor,
+        command.card_token,
+        command.business_date,
+        command.stan,
+        command.dcc,
+    )
+
+
+def result_of_response(item: OutboxItem, response: Response) -> AcquirerResult:
+    """Convert the response to a pending payment into the result that the ledger stores."""
+    code = response.code
+    if code == APPROVED:
+        return AcquirerResult(item.rrn, code, response.approval_code)
+    if code in UNCERTAIN_CODES:
+        return give_up(item, f"the acquirer could not decide (code {code})", NOT_OFFERED)
+    return AcquirerResult(item.rrn, code, reason=_REASONS.get(code, "declined by the acquirer"))
+
+
+def give_up(item: OutboxItem, cause: str, code: str = NO_RESPONSE) -> AcquirerResult:
+    """Build the result that declines a pending payment and reverses any charge (Q4)."""
+    reason = unavailable_reason(item.command.service, cause)
+    return AcquirerResult(item.rrn, code, reason=reason, needs_reversal=True)
+
+
+def decline_unsent(command: Command, cause: str) -> AcquirerResult:
+    """Build the result that declines a payment which its link cannot take (Q7)."""
+    return AcquirerResult("", NOT_OFFERED, reason=unavailable_reason(command.service, cause))
+
+
+def may_repeat(item: OutboxItem, detects_duplicates: bool, now_ms: int) -> bool:
+    """Whether a pending payment that may have been sent before may be sent again (Q5)."""
+    return detects_duplicates and now_ms - item.stamp_ms <= REPEAT_AGE_MAX_MS
+
+
+def is_sale_of(receipt: Receipt, item: OutboxItem) -> bool:
+    """Whether the ledger's final receipt accepts the acquirer's approval of this item."""
+    return receipt.outcome == Outcome.APPROVED and receipt.rrn == item.rrn
+
+
+def is_timeout_reversal(item: OutboxItem) -> bool:
+    """Whether an item reverses a payment that may not have reached the acquirer yet."""
+    return item.rrn == item.original_rrn
+
+
+def next_items(outbox: Outbox) -> Iterator[OutboxItem]:
+    """Yield the oldest item of each payment. The others wait for its response (Q4)."""
+    seen: set[str] = set()
+    for item in outbox:
+        if (key := item.payment_key) not in seen:
+            seen.add(key)
+            yield item
+
+
+class CircuitBreaker:
+    """Stops payments to an acquirer that is connected but does not answer them.
+
+    Only responses to payments close it, because such an acquirer may still answer echoes.
+    """
+
+    def __init__(self) -> None:
+        self._failures = 0
+        self._trial_at = 0.0
+
+    @property
+    def is_open(self) -> bool:
+        """Whether payments are being refused, apart from trials."""
+        return self._failures >= BREAKER_FAILURES
+
+    def admit(self, now: float) -> bool:
+        """Whether a payment may be sent. While open, one is admitted per cooldown."""
+        if not self.is_open:
+            return True
+        if now < self._trial_at:
+            return False
+        self._trial_at = now + BREAKER_COOLDOWN_S
+        return True
+
+    def record_response(self) -> None:
+        """Close the breaker, because a payment was answered in time."""
+        self._failures = 0
+
+    def record_timeout(self, now: float) -> None:
+        """Count an unanswered payment."""
+        self._failures += 1
+        if self._failures == BREAKER_FAILURES:
+            self._trial_at = now + BREAKER_COOLDOWN_S
