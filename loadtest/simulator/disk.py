@@ -267,9 +267,10 @@ class SimDisk:
             self.flipped[entry.index] = msgspec.structs.replace(entry, payload=bytes(payload))
             self._record_corruption(f"log entry {entry.index}")
 
-    def corrupt_ledger(self, rng: random.Random) -> None:
-        """Damage one page of a ledger table."""
-        table, page = rng.choice(list(Table)), rng.randrange(_PAGES_PER_TABLE)
+    def corrupt_ledger(self, rng: random.Random, *, has_outboxes: bool = False) -> None:
+        """Damage one page of a ledger table. Table OUTBOX has pages only with acquirers."""
+        tables = [table for table in Table if has_outboxes or table is not Table.OUTBOX]
+        table, page = rng.choice(tables), rng.randrange(_PAGES_PER_TABLE)
         self.rows.damaged_page = (table, page)
         self._record_corruption(f"page {page} of table {table}")
 
