@@ -375,23 +375,21 @@ def compare_with_entries(
     for at, payload in entries:
         batch = decode_batch(payload).commands if payload else ()
         resolved.update(each.original_key for each in batch if each.type in _RESOLVING)
-        first = {
-            each.key: each
-            for each in reversed(batch)
-            if each.key not in logged and each.type not in RESULT_TYPES
-        }
-        rows = storage.get(Table.RECORD, first)
-        for key, command in first.items():
-            record = decode_record(rows[key]) if key in rows else None
-            if record is None and _is_pending(storage, command):
+        commands = [each for each in batch if each.type not in RESULT_TYPES]
+        rows = storage.get(Table.RECORD, {each.key for each in commands} - logged)
+        for command in commands:
+            if (key := command.key) in logged:
                 continue
+            record = decode_record(rows[key]) if key in rows else None
+            if command.acquirer and _has_no_record_of_its_own(storage, command, record):
+                continue
+            logged.add(key)
             if record is None or (
                 record.type  # else it was reversed before it came
                 and record.receipt.index > index
                 and not _record_matches_command(record, command, at)
             ):
                 problems.append(f"{Table.RECORD} {key}: differs from the log")
-        logged.update(first)
     for key, row in storage.scan(Table.RECORD):
         record = decode_record(row)
         is_logged = key in logged or (record.acquirer and key in resolved)
@@ -400,8 +398,12 @@ def compare_with_entries(
     return problems[:PROBLEMS_MAX]
 
 
-def _is_pending(storage: LedgerStorage, command: Command) -> bool:
-    """Whether a logged payment still awaits its acquirer, and so has no record yet."""
+def _has_no_record_of_its_own(
+    storage: LedgerStorage, command: Command, record: Record | None
+) -> bool:
+    """Whether an acquirer's payment is pending, or a local command took its key while it was."""
+    if record is not None:
+        return not record.acquirer or bool(record.original_key)
     outbox = read_outboxes(storage, (command.terminal,)).get(command.terminal, [])
     return find_pending(outbox, command.key) is not None
 

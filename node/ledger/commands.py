@@ -13,7 +13,6 @@ from __future__ import annotations
 import enum
 import hashlib
 from collections.abc import Iterable
-from types import NoneType
 from typing import Annotated, Final
 
 import msgspec
@@ -82,7 +81,7 @@ class AcquirerResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     needs_reversal: bool = False
 
 
-class Command(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_defaults=True):
+class Command(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A validated request as stored in the log. For CLOSE, `service` 0 means all services.
 
     `expected` is a CLOSE's own totals; None when the terminal sent none. `acquirer` decides a SALE
@@ -107,9 +106,7 @@ class Command(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_defau
     dcc: Dcc | None = None
     card_write: int = 0
     memo: str = ""
-    # Trailing defaults are omitted, but a factory's value is not. Only the fields after this one
-    # are therefore left out, which keeps the encoding of the earlier formats.
-    expected: tuple[ServiceTotal, ...] | None = msgspec.field(default_factory=NoneType)
+    expected: tuple[ServiceTotal, ...] | None = None
     acquirer: str = ""
     result: AcquirerResult | None = None
 
@@ -192,13 +189,18 @@ def encode_batch(
 ) -> bytes:
     """Encode commands as a log entry's payload, with the leader's Unix time in ms (C3).
 
-    Raises `ValueError` for an offset that the format cannot hold.
+    Raises `ValueError` for an offset or an acquirer that the format cannot hold.
     """
-    if log_format >= OFFSET_FORMAT:
+    if log_format >= ACQUIRER_FORMAT:
         return _encoder.encode(Batch(log_format, stamp_ms, commands, reference_offset))
+    if any(command.acquirer or command.result for command in commands):
+        raise ValueError(f"log format {log_format} has no acquirers")
+    earlier = [msgspec.structs.astuple(command)[:-2] for command in commands]
+    if log_format >= OFFSET_FORMAT:
+        return _encoder.encode((log_format, stamp_ms, earlier, reference_offset))
     if reference_offset:
         raise ValueError(f"log format {log_format} has no reference offset")
-    return _encoder.encode((log_format, stamp_ms, commands))
+    return _encoder.encode((log_format, stamp_ms, earlier))
 
 
 def decode_batch(payload: bytes) -> Batch:

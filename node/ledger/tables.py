@@ -71,7 +71,7 @@ class LedgerStorage(Protocol):
         ...
 
 
-class Record(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_defaults=True):
+class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The ledger row for one idempotency key: its receipt and the transaction's current state.
 
     `receipt` is the original response. `amount_minor` is the amount moved or held. `close_number`
@@ -93,7 +93,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_defaul
     original_key: str = ""
     card_write: int = 0
     dcc: Dcc | None = None
-    brand: str = msgspec.field(default_factory=str)  # a factory, as for `Command.expected`
+    brand: str = ""
     acquirer: str = ""
 
 
@@ -188,7 +188,7 @@ WINDOWS_KEY: Final = "now"
 
 _encoder: Final = msgspec.msgpack.Encoder()
 encode = _encoder.encode
-"""The bytes of any row above."""
+"""The bytes of any row above, except a record."""
 
 decode_record = msgspec.msgpack.Decoder(Record).decode
 decode_account = msgspec.msgpack.Decoder(Account).decode
@@ -199,6 +199,11 @@ decode_text = msgspec.msgpack.Decoder(str).decode
 
 EMPTY_OUTBOX: Final = encode([])
 """Rows are never deleted, so this is what remains once every message has its response."""
+
+
+def encode_record(record: Record) -> bytes:
+    """Encode a record. An empty `acquirer` is left out, as in the formats before it existed."""
+    return encode(record if record.acquirer else msgspec.structs.astuple(record)[:-1])
 
 
 def account_key(service: int, card_token: str) -> str:
@@ -431,8 +436,9 @@ class WorkingSet:
 
     def write(self, storage: LedgerStorage) -> None:
         """Write all changed rows to `storage`, with one sorted `put` per table."""
+        if keys := sorted(self._changed_records):
+            storage.put(Table.RECORD, [(key, encode_record(self.records[key])) for key in keys])
         changes: tuple[tuple[Table, Mapping[str, object], set[str]], ...] = (
-            (Table.RECORD, self.records, self._changed_records),
             (Table.TOTAL, self._totals, self._changed_totals),
             (Table.BALANCE, self._accounts, self._changed_accounts),
             (Table.OWNER, self._owners, self._changed_owners),

@@ -15,9 +15,18 @@ from msgspec.structs import replace
 
 from node.ledger.apply import apply_payload
 from node.ledger.audit import verify
-from node.ledger.commands import LOG_FORMATS, Dcc, Service, Type, encode_batch, newest_format
+from node.ledger.commands import (
+    ACQUIRER_FORMAT,
+    LOG_FORMATS,
+    Dcc,
+    Service,
+    Type,
+    encode_batch,
+    newest_format,
+)
 from node.ledger.references import failover_offset
 from node.ledger.tables import MemoryStorage, Table
+from tests.node.ledger.acquired_days import acquired_day
 from tests.node.ledger.days import day
 from tests.node.ledger.harness import OFFER
 
@@ -61,9 +70,14 @@ def generate_log(log_format, seed):
             return replace(command, dcc=rng.choice(offers))
         return command
 
+    def offset(position):
+        """Return an entry's reference offset. Acquirers' responses name RRNs without one."""
+        return 0 if log_format >= ACQUIRER_FORMAT else failover_offset(position // 10, log_format)
+
+    generate = acquired_day if log_format >= ACQUIRER_FORMAT else day
     return [
-        encode_batch(ms, tuple(map(vary, batch)), log_format, failover_offset(n // 10, log_format))
-        for n, (ms, batch) in enumerate(day(seed, 100))
+        encode_batch(ms, tuple(map(vary, batch)), log_format, offset(n))
+        for n, (ms, batch) in enumerate(generate(seed, 100))
     ]
 
 
