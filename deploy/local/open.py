@@ -27,6 +27,7 @@ from deploy.local.postgres.cluster import NetnsPatroniCluster, PatroniCluster
 from deploy.local.processes import ProcessCluster
 from deploy.local.tools import faketime, nft
 from deploy.topology import Topology, rules
+from deploy.topology.acquirers import simulate_all
 
 
 class Kind(StrEnum):
@@ -116,7 +117,10 @@ def opened(kind: Kind, topology: Topology, root: Path, **options: Any) -> Iterat
             "a temporary cluster would share its keys in [external_etcd] with the real one: "
             "use a topology with [[etcd]] members"
         )
-    topology = without_hosts(topology)
+    # Test payments must never reach a real acquirer.
+    topology = msgspec.structs.replace(
+        without_hosts(topology), acquirers=simulate_all(topology.acquirers)
+    )
     if topology.secured:  # never reuse another cluster's certificates
         topology = msgspec.structs.replace(topology, tls="")
     if topology.rtt_ms and kind is not Kind.NETNS:

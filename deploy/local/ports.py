@@ -93,6 +93,7 @@ def on_free_loopback(topology: Topology) -> Topology:
             check_free(address for node in found.nodes for address in node.addresses())
             check_free(address for member in found.etcd for address in member.addresses())
             check_free(address for each in found.database_servers for address in each.addresses())
+            check_free(pair for each in found.simulated_acquirers for pair in each.addresses())
         except PortBusy:
             continue
         return found

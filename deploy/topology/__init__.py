@@ -1,9 +1,11 @@
 """A cluster's sites, nodes, etcd members and timings, read from TOML (docs/topology.md)."""
 
+from deploy.topology.acquirers import Acquirer, Simulation, standard_acquirers
 from deploy.topology.hosts import Host, HostService
 from deploy.topology.loader import (
     DEFAULT,
     FOLDER,
+    WITH_ACQUIRERS,
     TopologyError,
     check,
     decode,
@@ -11,6 +13,7 @@ from deploy.topology.loader import (
     fit_defaults,
     inherit_defaults,
     load,
+    with_test_acquirers,
 )
 from deploy.topology.model import (
     PLAIN,
@@ -33,6 +36,8 @@ __all__ = [
     "FOLDER",
     "PLAIN",
     "REPLICATION_ABOVE",
+    "WITH_ACQUIRERS",
+    "Acquirer",
     "Coordinator",
     "Endpoint",
     "EtcdMember",
@@ -41,6 +46,7 @@ __all__ = [
     "Name",
     "Node",
     "Operators",
+    "Simulation",
     "Site",
     "Topology",
     "TopologyError",
@@ -52,5 +58,7 @@ __all__ = [
     "listen_host",
     "load",
     "readdressed",
+    "standard_acquirers",
     "with_certificates",
+    "with_test_acquirers",
 ]

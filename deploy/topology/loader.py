@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Container, Mapping
+from collections.abc import Container, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -12,12 +12,15 @@ import msgspec
 
 from deploy.inputs import files, schema
 from deploy.inputs.values import InputError, did_you_mean
-from deploy.topology import external_etcd, rules
+from deploy.topology import acquirers, external_etcd, rules
 from deploy.topology.model import Topology
 from node.settings import Limits, Timings
 
 FOLDER: Final = Path(__file__).resolve().parents[1] / "topologies"
 DEFAULT: Final = FOLDER / "renewed-3node.toml"
+
+WITH_ACQUIRERS: Final = "+acquirers"
+"""The suffix that adds the standard test acquirers to a topology's name or path."""
 
 _SLOW_TIMINGS: Final = Timings(suspicion_ms=500, eviction_ms=1500)
 """Fallback defaults. They were the first release's defaults, so its files keep their timings."""
@@ -49,6 +52,8 @@ def load(path: Path) -> Topology:
                     external = external_etcd.normalise(topology.external_etcd, path.parent)
                 topology = msgspec.structs.replace(topology, external_etcd=external)
             topology = _resolve_host_files(topology, path.parent)
+            links = (acquirers.resolve_files(each, path.parent) for each in topology.acquirers)
+            topology = msgspec.structs.replace(topology, acquirers=tuple(links))
     except InputError as problem:
         raise TopologyError(str(problem)) from problem
     timings = fit_defaults(topology.timings, raw.get("timings", ()))
@@ -113,13 +118,28 @@ def inherit_defaults(topology: Topology, stored: Topology) -> Topology:
 
 
 def find(name: str) -> Topology:
-    """Load the built-in topology `name`, or the file at that path. Raises `TopologyError`."""
+    """Load the built-in topology `name`, or the file at that path. Raises `TopologyError`.
+
+    A name such as `legacy-2node+acquirers` adds the standard test acquirers.
+    """
     for path in (FOLDER / f"{name}.toml", Path(os.path.expanduser(name))):
         if os.path.exists(path):
             return load(path)
+    if base := name.removesuffix(WITH_ACQUIRERS) if name.endswith(WITH_ACQUIRERS) else "":
+        topology = with_test_acquirers(find(base))
+        check(topology, Path(name))
+        return topology
     known = sorted(each.stem for each in FOLDER.glob("*.toml"))
     hint = did_you_mean(name, known) or f" ({', '.join(known)})"
     raise TopologyError(f"{name}: cannot be read: No such file or built-in topology{hint}")
+
+
+def with_test_acquirers(
+    topology: Topology, test_acquirers: Sequence[acquirers.Acquirer] = ()
+) -> Topology:
+    """Return a copy with these acquirers instead of its own; by default `standard_acquirers()`."""
+    chosen = tuple(test_acquirers) or acquirers.standard_acquirers()
+    return msgspec.structs.replace(topology, acquirers=chosen)
 
 
 def check(topology: Topology, path: Path) -> None:

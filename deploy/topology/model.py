@@ -17,6 +17,7 @@ from coordinator.monitor.settings import CoordinatorSettings, MonitoredNode, Swi
 from coordinator.settings import WILDCARDS, path_addresses
 from coordinator.tls import CLUSTER_CA, Credentials, Role, credentials
 from deploy.inputs import schema
+from deploy.topology.acquirers import Acquirer
 from deploy.topology.hosts import Host
 from deploy.topology.postgres import LOCAL_ROLE, DatabaseServer, Patroni, Postgres, format_dsn
 from deploy.topology.values import TLS_OFF, Address, IpAddress, Name, Tls, is_host_name
@@ -149,6 +150,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         "hosts",
         "ssh_config",
         "rebuild",
+        "acquirers",
     )
 
     cluster: Name
@@ -169,11 +171,17 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     external_etcd: ExternalEtcd | None = None
     postgres: Postgres | None = None
     rebuild: Rebuild = Rebuild()
+    acquirers: tuple[Acquirer, ...] = ()
+
+    @property
+    def simulated_acquirers(self) -> tuple[Acquirer, ...]:
+        """The test acquirers, which run with the cluster but belong to no failure domain."""
+        return tuple(each for each in self.acquirers if each.simulated)
 
     @property
     def programs(self) -> tuple[str, ...]:
-        """The names of the etcd members, nodes and coordinators, in start order."""
-        groups = (self.etcd, self.nodes, self.coordinators)
+        """The names of the etcd members, test acquirers, nodes and coordinators, in start order."""
+        groups = (self.etcd, self.simulated_acquirers, self.nodes, self.coordinators)
         return tuple(each.name for group in groups for each in group)
 
     def host_of(self, name: str) -> Host:
@@ -337,6 +345,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             listen=listen_host(own),
             postgres=self._postgres_settings(),
             rebuild=self.rebuild if self.rebuild.automatic else Rebuild(),
+            acquirers=tuple(each.link_settings() for each in self.acquirers),
         )
 
     def _postgres_settings(self) -> PostgresSettings | msgspec.UnsetType:
@@ -397,6 +406,7 @@ def readdressed(topology: Topology, hosts: Mapping[str, Sequence[str]]) -> Topol
     """Return a copy of the topology with new IP addresses for its hosts and the same ports.
 
     Move each host to the IP addresses in `hosts` (main address first), keeping the ports.
+    A test acquirer moves only if `hosts` names it.
     """
 
     def moved(shape: msgspec.Struct, name: str, *fields: str) -> dict[str, object]:
@@ -414,4 +424,10 @@ def readdressed(topology: Topology, hosts: Mapping[str, Sequence[str]]) -> Topol
             for site in topology.sites
         ),
         etcd=tuple(replace(m, **moved(m, m.name, "client", "peers")) for m in topology.etcd),
+        acquirers=tuple(
+            replace(each, address=moved(each, each.name, "address")["address"])
+            if each.simulated and each.name in hosts
+            else each
+            for each in topology.acquirers
+        ),
     )

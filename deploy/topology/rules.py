@@ -11,8 +11,9 @@ from typing import Final
 from coordinator.addresses import split_address
 from coordinator.configuration import majority
 from coordinator.settings import WILDCARDS, bind_addresses, path_addresses
+from deploy.topology import acquirers
 from deploy.topology.model import Coordinator, EtcdMember, Node, Topology, listen_host
-from deploy.topology.values import is_host_name
+from deploy.topology.values import is_host_name, is_loopback
 from node.ledger.commands import Service
 
 NAMESPACES: Final = ipaddress.ip_network("198.18.0.0/15")
@@ -41,11 +42,13 @@ def broken(topology: Topology) -> Iterator[str]:
     """
     yield from _name_and_count_errors(topology)
     yield from _placement_errors(topology)
+    yield from _acquirer_errors(topology)
     yield from _host_errors(topology)
     yield from _address_errors(topology)
     yield from _bound_ports(topology)
     yield from _standby_site_errors(topology)
     yield from postgres(topology) if topology.postgres else _copies_min_errors(topology)
+    yield from _acquirer_port_errors(topology)
     yield from _timing_errors(topology)
     if topology.postgres and topology.rebuild.automatic:
         yield "rebuild.automatic: expected false with [postgres], whose nodes store no ledger"
@@ -65,16 +68,19 @@ def _name_and_count_errors(topology: Topology) -> Iterator[str]:
         )
     programs = topology.programs
     services = [each.name for host in topology.hosts for each in host.services]
+    real_acquirers = [each.name for each in topology.acquirers if not each.simulated]
     for what, names in (
-        ("site", [*sites, WITNESS]),
-        ("program", [*_RESERVED_NAMES, *programs]),
-        ("service", [*programs, *services]),
-        ("host", [each.name for each in topology.hosts]),
-        ("gateway", [each.name for each in topology.gateways]),
+        ("a site", [*sites, WITNESS]),
+        ("an acquirer", [each.name for each in topology.acquirers]),
+        ("a program", [*_RESERVED_NAMES, *programs]),
+        ("an acquirer", [*programs, *real_acquirers]),  # drills run them as programs
+        ("a service", [*programs, *services]),
+        ("a host", [each.name for each in topology.hosts]),
+        ("a gateway", [each.name for each in topology.gateways]),
     ):
         name, count = max(Counter(names).items(), key=lambda each: each[1], default=("", 0))
         if count > 1:
-            yield f"the name {name!r} is taken: expected another one for a {what}"
+            yield f"the name {name!r} is taken: expected another one for {what}"
     for site in topology.sites:
         if not site.nodes:
             yield f"expected at least one node in site {site.name!r}"
@@ -119,6 +125,45 @@ def _placement_errors(topology: Topology) -> Iterator[str]:
                 f"expected no majority of etcd in site {site!r} ({', '.join(here)}): "
                 f"no leader could be elected after losing that site"
             )
+
+
+def _acquirer_errors(topology: Topology) -> Iterator[str]:
+    """Yield a message per error in the topology's `[[acquirers]]` tables."""
+    yield from acquirers.route_errors(topology.acquirers)
+    for each in topology.acquirers:
+        yield from acquirers.link_errors(each)
+    for each in topology.simulated_acquirers:
+        if topology.hosts:
+            yield (
+                f"simulated of {each.name}: expected false with [[hosts]]: Kessai runs test "
+                "acquirers only in a local cluster"
+            )
+        host, port = split_address(each.address)
+        is_local = not is_host_name(host) and (
+            is_loopback(host) or ipaddress.ip_address(host) in NAMESPACES
+        )
+        if not is_local or port < 1024:
+            yield (
+                f"address of {each.name}: a simulated acquirer needs a loopback IP address and a "
+                f"port from 1024, such as 127.0.0.1:7901, not {each.address!r}"
+            )
+
+
+def _acquirer_port_errors(topology: Topology) -> Iterator[str]:
+    """Yield a message per acquirer at the address of one of the cluster's own servers.
+
+    Real acquirers may share an address with each other.
+    """
+    servers: tuple[Node | EtcdMember, ...] = (*topology.nodes, *topology.etcd)
+    taken = {address: label for s in topology.database_servers for label, address in s.addresses()}
+    for server in servers:
+        for label, address in server.addresses():
+            taken |= dict.fromkeys(path_addresses(address, server.paths), label)
+    for each in sorted(topology.acquirers, key=lambda each: not each.simulated):
+        if user := taken.get(each.address):
+            yield f"address of {each.name}: {each.address} is already used for {user}"
+        if each.simulated:
+            taken[each.address] = f"the test acquirer {each.name}"
 
 
 def _host_errors(topology: Topology) -> Iterator[str]:

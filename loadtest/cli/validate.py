@@ -15,7 +15,7 @@ from deploy.cli import params
 from deploy.cli.json_output import json_option, print_result
 from deploy.clusters import ClusterError
 from deploy.inputs.csv_table import CsvTable, is_table
-from deploy.inputs.files import read_toml
+from deploy.inputs.files import naming, read_toml
 from deploy.inputs.header import HeaderError
 from deploy.inputs.summary import count_of
 from deploy.inputs.values import InputError
@@ -23,6 +23,7 @@ from deploy.local.open import choose
 from deploy.merchants import registry_file
 from deploy.merchants.notices import settings as notice_settings
 from deploy.operations import service_windows
+from deploy.topology.acquirers import check_files
 from loadtest.availability import assumptions
 from loadtest.cli.load_options import warn
 from loadtest.client.request import Type
@@ -147,6 +148,8 @@ def _detect_table(file: Path) -> str:
 def _read_topology(file: Path, _: _Warn) -> _Understood:
     """Validate a topology file, and count its sites and nodes."""
     loaded = topology.load(file)
+    with naming(file):
+        check_files(loaded.acquirers)
     return _counts(site=len(loaded.sites), node=sum(len(each.nodes) for each in loaded.sites))
 
 

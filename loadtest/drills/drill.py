@@ -25,7 +25,7 @@ from deploy.local.postgres.cluster import NetnsPatroniCluster
 from deploy.operations.cutover import STEPS as CUTOVER_STEPS
 from deploy.operations.cutover import old_system_within
 from deploy.topology import FOLDER as TOPOLOGIES
-from deploy.topology import Topology, TopologyError, fit_defaults, rules
+from deploy.topology import WITH_ACQUIRERS, Topology, TopologyError, fit_defaults, rules
 from deploy.topology import find as find_topology
 from loadtest.client.services import OFFERED
 from loadtest.drills.alert_steps import check_alert_steps
@@ -291,8 +291,9 @@ def _read_step(raw: object) -> Step | Fault:
 
 def _locate_topology(topology: str, folder: Path) -> str:
     """Return the topology's name or path, trying the drill file's `folder` last."""
-    found = os.path.exists(TOPOLOGIES / f"{topology}.toml") or os.path.exists(topology)
-    return str(folder / topology) if not found and os.path.isfile(folder / topology) else topology
+    base = topology.removesuffix(WITH_ACQUIRERS)
+    found = os.path.exists(TOPOLOGIES / f"{base}.toml") or os.path.exists(base)
+    return str(folder / topology) if not found and os.path.isfile(folder / base) else topology
 
 
 def _convert_overrides(overrides: Overrides) -> Overrides:

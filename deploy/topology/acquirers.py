@@ -1,0 +1,226 @@
+"""The `[[acquirers]]` tables of a topology: who decides card payments (docs/acquirers.md)."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Annotated, ClassVar, Final, get_args, get_type_hints
+
+import msgspec
+
+from coordinator.addresses import split_address
+from coordinator.settings import WILDCARDS, Positive
+from deploy.inputs import files
+from deploy.inputs.values import InputError, parse_service, quote
+from deploy.topology.values import Address, Name, is_loopback
+from node import settings
+
+SERVICES: Final[tuple[str, ...]] = get_args(
+    get_args(get_type_hints(settings.Acquirer)["services"])[0]
+)
+"""The services that can have an acquirer."""
+
+_FILE_KEYS: Final = ("ca", "certificate", "key")
+
+
+def _parse_acquired_service(text: str) -> str:
+    """Parse the name of a service that can have an acquirer. Raises `InputError`."""
+    if (name := parse_service(text).name) not in SERVICES:
+        raise InputError(f"{name} cannot have an acquirer; expected one of {', '.join(SERVICES)}")
+    return name
+
+
+AcquiredService = Annotated[
+    str,
+    msgspec.Meta(
+        description='a service, such as "credit"', extra={"parse": _parse_acquired_service}
+    ),
+]
+Brand = Annotated[
+    str,
+    msgspec.Meta(
+        pattern=r"^[A-Za-z0-9_-]{1,24}$",
+        description='a brand of up to 24 ASCII letters, digits, - and _, such as "VISA"',
+    ),
+]
+ServerName = Annotated[
+    str,
+    msgspec.Meta(
+        pattern=r"^([A-Za-z0-9:][A-Za-z0-9.:-]{0,252})?$",
+        description='a host name or an IP address, such as "auth.example.com"',
+    ),
+]
+
+
+class Simulation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """How a test acquirer behaves when it starts.
+
+    `detects_duplicates` and `remembers_reversals` default to what the nodes assume. Setting them
+    otherwise shows what a false assumption costs.
+    """
+
+    OMIT_IF_DEFAULT: ClassVar = ("detects_duplicates", "remembers_reversals")
+
+    latency_ms: Annotated[int, msgspec.Meta(ge=0, le=600_000)] = 300
+    decline_rate: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.0
+    detects_duplicates: bool | None = None
+    remembers_reversals: bool | None = None
+
+
+class Acquirer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A real acquirer or, if `simulated`, a test acquirer that a local cluster runs itself.
+
+    `node.settings.Acquirer` describes the other keys.
+    """
+
+    OMIT_IF_DEFAULT: ClassVar = (*_FILE_KEYS, "server_name", "simulation")
+
+    name: Name
+    address: Address
+    services: tuple[AcquiredService, ...]
+    brands: tuple[Brand, ...] = ()
+    repeats: bool = False
+    remembers_reversals: bool = False
+    timeout_ms: Positive = 5000
+    echo_ms: Positive = 2000
+    reverse_again_ms: Positive = 30_000
+    max_in_flight: Positive = 1000
+    ca: str = ""
+    certificate: str = ""
+    key: str = ""
+    server_name: ServerName = ""
+    simulated: bool = False
+    simulation: Simulation = Simulation()
+
+    @property
+    def books_detect_duplicates(self) -> bool:
+        """Whether the test acquirer really detects a repeated payment."""
+        given = self.simulation.detects_duplicates
+        return self.repeats if given is None else given
+
+    @property
+    def books_remember_reversals(self) -> bool:
+        """Whether the test acquirer really declines a payment that arrives after its reversal."""
+        given = self.simulation.remembers_reversals
+        return self.remembers_reversals if given is None else given
+
+    def addresses(self) -> tuple[tuple[str, str], ...]:
+        """Return the acquirer's address as a (label, address) pair, for validation messages."""
+        return ((f"address of {self.name}", self.address),)
+
+    def files(self) -> dict[str, str]:
+        """Return the paths of the PEM files that are set, by key."""
+        return {key: path for key in _FILE_KEYS if (path := getattr(self, key))}
+
+    def link_settings(self) -> settings.Acquirer:
+        """Build a node's settings for its link to this acquirer."""
+        keys = settings.Acquirer.__struct_fields__
+        return settings.Acquirer(**{key: getattr(self, key) for key in keys})
+
+
+def standard_acquirers(
+    simulation: Simulation | None = None, *, repeats: bool = True, remembers_reversals: bool = True
+) -> tuple[Acquirer, ...]:
+    """Build the two test acquirers of `renewed-acquirers`, named `cards` and `debit`."""
+    return tuple(
+        Acquirer(
+            name,
+            f"127.0.0.1:{port}",
+            services,
+            repeats=repeats,
+            remembers_reversals=remembers_reversals,
+            simulated=True,
+            simulation=simulation or Simulation(),
+        )
+        for name, port, services in (
+            ("cards", 7901, ("CREDIT", "DCC")),
+            ("debit", 7902, ("UNIONPAY", "J_DEBIT")),
+        )
+    )
+
+
+def simulate_all(acquirers: Sequence[Acquirer]) -> tuple[Acquirer, ...]:
+    """Replace each real acquirer with a test acquirer that has its name, routes and timeouts."""
+    blank = dict.fromkeys((*_FILE_KEYS, "server_name"), "")
+    used = {each.address for each in acquirers if each.simulated}
+    free = (f"127.0.0.1:{port}" for port in range(7901, 65536) if f"127.0.0.1:{port}" not in used)
+    return tuple(
+        each
+        if each.simulated
+        else msgspec.structs.replace(each, simulated=True, address=next(free), **blank)
+        for each in acquirers
+    )
+
+
+def resolve_files(acquirer: Acquirer, base: Path) -> Acquirer:
+    """Make the paths of the PEM files absolute, starting at `base`. Raises `InputError`."""
+    paths = {}
+    for key, path in acquirer.files().items():
+        with files.naming(f"{key} of {acquirer.name}"):
+            if any(each < " " for each in path):
+                raise InputError(f"expected a path, not {quote(path)}")
+            paths[key] = str(files.resolve(path, base))
+    return msgspec.structs.replace(acquirer, **paths)
+
+
+def check_files(acquirers: Sequence[Acquirer]) -> None:
+    """Raise `InputError` unless a node could load each acquirer's PEM files.
+
+    Loading a topology does not check them, because most commands must work without these keys.
+    """
+    for each in acquirers:
+        for key, path in each.files().items():
+            with files.naming(f"{key} of {each.name}"):
+                files.read_text(Path(path))
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        problem = f"ca of {each.name}: {each.ca}: expected CA certificates in PEM"
+        try:
+            if each.ca:
+                context.load_verify_locations(each.ca)
+            problem = (
+                f"certificate of {each.name}: expected a PEM certificate in {each.certificate}, "
+                f"and its unencrypted private key in {each.key or 'the same file, or in `key`'}"
+            )
+            if each.certificate:
+                context.load_cert_chain(each.certificate, each.key or None, password=lambda: b"")
+        except OSError as error:
+            raise InputError(problem) from error
+
+
+def route_errors(acquirers: Sequence[Acquirer]) -> Iterator[str]:
+    """Yield a message per acquirer that takes no payments, or the same ones as another."""
+    owners: dict[tuple[str, str], str] = {}
+    for each in acquirers:
+        if not each.services:
+            yield f"services of {each.name}: expected at least one of {', '.join(SERVICES)}"
+        for service in each.services:
+            for brand in each.brands or ("",):
+                if (other := owners.setdefault((service, brand.upper()), each.name)) != each.name:
+                    payments = f"{service} payments of {brand or 'every brand'}"
+                    yield (
+                        f"acquirers: {other} and {each.name} both take {payments}; "
+                        "expected different services or brands"
+                    )
+
+
+def link_errors(acquirer: Acquirer) -> Iterator[str]:
+    """Yield a message per error in an acquirer's address and TLS keys."""
+    name, address = acquirer.name, acquirer.address
+    host, port = split_address(address) if address else ("", 0)
+    if not port or host in WILDCARDS:
+        yield f"address of {name}: expected the acquirer's host:port, not {address!r}"
+    if acquirer.simulated:
+        for key in (*acquirer.files(), *(["server_name"] if acquirer.server_name else [])):
+            yield f"{key} of {name}: expected none: a simulated acquirer gets its own certificates"
+        return
+    if acquirer.simulation != Simulation():
+        yield f"simulation of {name}: needs simulated = true"
+    if not acquirer.ca and not is_loopback(host):
+        yield (
+            f"address of {name}: {address} is not on loopback and needs TLS: "
+            "set `ca` to the CA file of the acquirer's certificate"
+        )
+    for key, needed in (("certificate", "ca"), ("key", "certificate"), ("server_name", "ca")):
+        if getattr(acquirer, key) and not getattr(acquirer, needed):
+            yield f"{key} of {name}: needs `{needed}` as well"
