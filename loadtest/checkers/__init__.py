@@ -1,7 +1,8 @@
 """Correctness checkers for a drill's evidence, one per module.
 
 Each module defines `QUESTION` and `HOW` (both in English and Japanese), and `check(evidence)`,
-which returns a `CheckResult`.
+which returns a `CheckResult`. One that does not concern every run also defines
+`applies_to(evidence)`.
 
 A checker that crashes or lacks evidence reports UNKNOWN, which is not a pass. No checker passes
 while the ledger of an in-sync replica is missing.
@@ -61,6 +62,7 @@ class Checker:
     question: tuple[str, str]
     how: tuple[str, str]
     check: Callable[[Evidence], CheckResult]
+    applies_to: Callable[[Evidence], bool] | None = None  # None: to every run
 
 
 def checkers() -> dict[str, Checker]:
@@ -68,7 +70,8 @@ def checkers() -> dict[str, Checker]:
     found = {}
     for each in pkgutil.iter_modules(__path__):
         module = importlib.import_module(f"{__name__}.{each.name}")
-        found[each.name] = Checker(each.name, module.QUESTION, module.HOW, module.check)
+        applies_to = getattr(module, "applies_to", None)
+        found[each.name] = Checker(each.name, module.QUESTION, module.HOW, module.check, applies_to)
     return found
 
 
@@ -95,8 +98,12 @@ def run_checker(checker: Checker, evidence: Evidence) -> Finding:
 
 
 def run_checkers(evidence: Evidence) -> tuple[Finding, ...]:
-    """Run every checker on the evidence, and return their findings."""
-    return tuple(run_checker(checker, evidence) for checker in checkers().values())
+    """Run every checker that applies to the evidence, and return their findings."""
+    return tuple(
+        run_checker(checker, evidence)
+        for checker in checkers().values()
+        if checker.applies_to is None or checker.applies_to(evidence)
+    )
 
 
 def combine_verdicts(findings: Iterable[Finding]) -> Verdict:

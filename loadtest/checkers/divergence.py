@@ -125,6 +125,7 @@ def _compare_ledgers(one: Ledger, other: Ledger) -> list[str]:
         ("balances", one.balances, other.balances),
         ("totals", one.totals, other.totals),
         ("closings", one.closings, other.closings),
+        ("outboxes", one.outbox, other.outbox),
     )
     problems = []
     for name, here, there in pairs:

@@ -5,6 +5,8 @@ are unique, including those of responses whose records were lost. An original ha
 capture or reversal. Every key is in a terminal's history. A request that was only ever refused must
 not be charged: its customer has paid by another method.
 
+A payment that an acquirer decides is pending in an outbox, or has the record of its first result.
+
 Where the log was pruned, only the records (which are never pruned) are checked, with a note.
 """
 
@@ -17,7 +19,16 @@ from typing import Final
 from loadtest.checkers import CheckResult
 from loadtest.client.history import History, Result
 from loadtest.client.request import Type
-from loadtest.evidence.ledger import APPROVED, CHARGES, Command, Evidence, Ledger, Record
+from loadtest.evidence.ledger import (
+    ACKNOWLEDGE_TYPE,
+    APPROVED,
+    CHARGES,
+    RESOLVE_TYPE,
+    Command,
+    Evidence,
+    Ledger,
+    Record,
+)
 
 QUESTION: Final = (
     "Was every transaction applied at most once, and only if a terminal sent it?",
@@ -130,25 +141,57 @@ def _find_duplicates(ledger: Ledger) -> Iterator[str]:
 def _compare_with_log(ledger: Ledger) -> Iterator[str]:
     """Yield a message for each ledger record that is missing or disagrees with the log.
 
-    Each record must come from the first log entry that holds its key.
+    Each record must come from the first log entry that holds its key, or, if an acquirer was asked,
+    from the first that holds its result.
     """
     first: dict[str, tuple[int, Command]] = {}
+    reversals: set[tuple[str, int]] = set()
     for entry in ledger.entries:
         for command in entry.commands:
             index, known = first.setdefault(command.key, (entry.index, command))
             if known.fingerprint != command.fingerprint:
                 yield f"{command.key} is logged with two contents, at {index} and {entry.index}"
+            if command.type == Type.REVERSAL:
+                reversals.add((command.original_key, entry.index))
     by_key: dict[str, Record] = {record.key: record for record in ledger.records}
+    pending = {each.key: each for each in ledger.outbox if not each.original_rrn}
+    resolved = {key for key, record in by_key.items() if _is_resolved(record, first, reversals)}
+    is_pruned = ledger.meta.prune_index > 0
     for key, (index, command) in first.items():
         record = by_key.get(key)
-        if record is None:
-            yield f"{key} is logged at {index} and has no record"
+        if command.type in (RESOLVE_TYPE, ACKNOWLEDGE_TYPE):
+            if record is not None:
+                yield f"{key} is an acquirer's result, but has a record of its own"
+        elif record is None:
+            if key not in pending or pending[key].fingerprint != command.fingerprint:
+                yield f"{key} is logged at {index} and has no record"
         elif record.type == _TOMBSTONE or record.index <= ledger.meta.prune_index:
             continue
-        elif record.index != index:
+        elif command.acquirer and record.outcome == APPROVED and key not in resolved:
+            yield f"{key} is approved at {record.index}, which is not its acquirer's first result"
+        # If the entry that made a payment pending was pruned, this one is a retry.
+        elif record.index != index and not (
+            key in resolved and (is_pruned or index < record.index)
+        ):
             yield f"{key} is recorded at {record.index}, but first logged at {index}"
         elif (record.fingerprint, record.type) != (command.fingerprint, command.type):
             yield f"{key} is recorded with different content than was logged at {index}"
     for key, record in by_key.items():
-        if record.index > ledger.meta.prune_index and key not in first and record.type:
+        is_logged = key in first or (is_pruned and key in resolved)
+        if record.index > ledger.meta.prune_index and not is_logged and record.type:
             yield f"{key} has a record at {record.index}, but was never logged"
+
+
+def _is_resolved(
+    record: Record, first: dict[str, tuple[int, Command]], reversals: set[tuple[str, int]]
+) -> bool:
+    """Whether a record comes from the entry that first ended its payment's wait for an acquirer.
+
+    That entry holds its result, or a terminal's reversal, which declines it.
+    """
+    if not record.acquirer:
+        return False
+    result = first.get(f"{record.key}/{RESOLVE_TYPE}/{record.rrn}")
+    if result is not None and result[0] <= record.index:
+        return result[0] == record.index
+    return record.outcome != APPROVED and (record.key, record.index) in reversals

@@ -31,6 +31,7 @@ from loadtest.evidence.ledger import (
     Ledger,
     LedgerLine,
     Meta,
+    OutboxMessage,
     Record,
     Total,
 )
@@ -128,6 +129,7 @@ def to_ledger(lines: Iterable[bytes | str], in_sync: Iterable[str], where: str) 
         totals=tuple(row for row in rows if isinstance(row, Total)),
         closings=tuple(row for row in rows if isinstance(row, Closing)),
         in_sync=not {meta.node, f"{meta.node}/{meta.disk_id}"}.isdisjoint(in_sync),
+        outbox=tuple(row for row in rows if isinstance(row, OutboxMessage)),
     )
 
 

@@ -12,6 +12,7 @@ from typing import Final, Literal
 import msgspec
 
 from loadtest.client.history import History
+from loadtest.evidence.books import AcquirerBooks
 
 APPROVED: Final = 1
 DECLINED: Final = 2
@@ -22,6 +23,10 @@ CHARGES: Final = frozenset({1, 2, 4, 8})
 """The states in which a holder pays, or may have to: authorised, captured, refunded, unknown."""
 CLOSE_TYPE: Final = 20
 """The type number the ledger gives to a close, which is no transaction type of the wire."""
+RESOLVE_TYPE: Final = 31
+"""The command that stores the result of a pending payment. Its key is `PAYMENT_KEY/31/RRN`."""
+ACKNOWLEDGE_TYPE: Final = 32
+"""The command that removes a message which an acquirer has answered from its outbox."""
 
 
 class Command(msgspec.Struct, frozen=True):
@@ -36,6 +41,7 @@ class Command(msgspec.Struct, frozen=True):
     card_token: str
     original_key: str
     card_write: int
+    acquirer: str = ""
 
 
 class Entry(msgspec.Struct, frozen=True, tag="entry", tag_field="kind"):
@@ -81,6 +87,21 @@ class Record(msgspec.Struct, frozen=True, tag="record", tag_field="kind"):
     card_amount_minor: int = 0
     card_currency: str = ""
     card_rate: str = ""
+    brand: str = ""
+    acquirer: str = ""
+
+
+class OutboxMessage(msgspec.Struct, frozen=True, tag="outbox", tag_field="kind"):
+    """A message that an acquirer has not answered. A pending payment has no `original_rrn`."""
+
+    key: str
+    fingerprint: str
+    terminal: str
+    type: int
+    amount_minor: int
+    acquirer: str
+    rrn: str
+    original_rrn: str
 
 
 class Balance(msgspec.Struct, frozen=True, tag="balance", tag_field="kind"):
@@ -147,7 +168,7 @@ class End(msgspec.Struct, frozen=True, tag="end", tag_field="kind"):
     lines: int
 
 
-LedgerLine = Meta | Entry | Record | Balance | Total | Closing | End
+LedgerLine = Meta | Entry | Record | Balance | Total | Closing | OutboxMessage | End
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,6 +182,7 @@ class Ledger:
     totals: tuple[Total, ...]
     closings: tuple[Closing, ...]
     in_sync: bool = True
+    outbox: tuple[OutboxMessage, ...] = ()
 
     @property
     def name(self) -> str:
@@ -192,7 +214,7 @@ class Evidence:
 
     `missing`: in-sync replicas without an export. `given_up`: replicas discarded by a forced
     failover, which may hold transactions that the others lack. `before_format_3`: it was sealed
-    without the checks that evidence format 3 added.
+    without the checks that evidence format 3 added. `acquirers`: those of the topology.
     """
 
     history: History
@@ -201,6 +223,7 @@ class Evidence:
     missing: tuple[str, ...] = ()
     given_up: frozenset[str] = frozenset()
     before_format_3: bool = False
+    acquirers: tuple[AcquirerBooks, ...] = ()
 
     def in_sync_ledgers(self) -> tuple[Ledger, ...]:
         """The ledgers of in-sync replicas. Raises `InsufficientEvidence` when there is none."""

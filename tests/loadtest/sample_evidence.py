@@ -14,6 +14,7 @@ from typing import Any
 
 from kessai_client.wire import AttemptResult, decode, encode
 from kessai_wire import settlement_pb2 as pb
+from loadtest.checkers import checkers
 from loadtest.client.history import Header, Intent, Line, Result, ResultRecord
 from loadtest.client.history_file import Recorder
 from loadtest.client.request import Call, Request
@@ -33,6 +34,8 @@ from node.storage.schema import Meta
 from node.storage.snapshot import FrozenLedger
 
 NODES = ("a1", "a2", "a3")
+LEDGER_CHECKERS = tuple(name for name, each in checkers().items() if each.applies_to is None)
+"""The checkers that run on a cluster without acquirers."""
 
 
 @dataclass
@@ -43,6 +46,15 @@ class SampleEvidence:
     entries: list[Entry]
     history: list[Line]
     refused: list[tuple[Request, str]]
+
+    def commit(self, command: Command) -> Receipt:
+        """Apply a command in a log entry of its own, and return its receipt."""
+        stamp_ms = 1_700_000_000_000 + len(self.entries)
+        return _append(self, encode_batch(stamp_ms, (command,)))[0]
+
+    def settle(self, command: Command) -> Receipt:
+        """Return the final receipt of a terminal's command."""
+        return self.commit(command)
 
     def write(self, folder: Path) -> Path:
         """Write the evidence of three identical replicas to `folder`, and return it."""
@@ -79,9 +91,11 @@ class SampleEvidence:
         )
 
 
-def generate_evidence(*, seed: int = 7, terminals: int = 4, actions: int = 300) -> SampleEvidence:
+def generate_evidence(
+    *, seed: int = 7, terminals: int = 4, actions: int = 300, into: SampleEvidence | None = None
+) -> SampleEvidence:
     """Send `actions` requests from each terminal, with one log entry per settlement."""
-    generated = SampleEvidence(MemoryStorage(), [], [], [])
+    generated = into or SampleEvidence(MemoryStorage(), [], [], [])
     generated.history.append(Header("town", seed, 1_700_000_000_000.0))
     _append(generated, b"")
     generators = [
@@ -161,8 +175,7 @@ def _respond(generated: SampleEvidence, request: Request) -> AttemptResult:
             decode(pb.InterimReply()).event, Result.REFUSED, detail=outcome.message
         )
     if outcome is None:
-        stamp_ms = 1_700_000_000_000 + len(generated.entries)
-        (outcome,) = _append(generated, encode_batch(stamp_ms, (command,)))
+        outcome = generated.settle(command)
     if request.call is Call.CLOSE:
         return decode(api_messages.close_reply(outcome))
     return decode(api_messages.settle_reply(outcome))

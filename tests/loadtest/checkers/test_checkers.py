@@ -17,7 +17,6 @@ from loadtest.checkers import (
     CheckResult,
     Finding,
     Verdict,
-    checkers,
     combine_verdicts,
     run_checker,
     run_checkers,
@@ -26,7 +25,14 @@ from loadtest.client.request import Call, Dcc, Request, Type
 from loadtest.client.services import Service
 from loadtest.evidence import bundle
 from loadtest.evidence.ledger import Evidence
-from tests.loadtest.sample_evidence import NODES, alter, generate_evidence, rewrite, submit
+from tests.loadtest.sample_evidence import (
+    LEDGER_CHECKERS,
+    NODES,
+    alter,
+    generate_evidence,
+    rewrite,
+    submit,
+)
 
 Json = dict[str, Any]
 Change = Callable[[Json], Json | None]
@@ -127,7 +133,7 @@ def test_correct_request_history_and_ledgers_pass_all_checkers(generated: Path) 
     """Every consistency checker passes a run whose request log and replica ledgers are correct."""
     findings = findings_by_checker(bundle.read(generated))
     assert {name: found.problems for name, found in findings.items()} == dict.fromkeys(
-        checkers(), ()
+        LEDGER_CHECKERS, ()
     )
     assert all(found.verdict is Verdict.PASS for found in findings.values())
     assert all(found.looked_at > 300 for found in findings.values())
@@ -607,7 +613,7 @@ def test_ledger_checkers_return_unknown_without_an_in_sync_ledger(folder: Path) 
     for node in NODES:
         mark_out_of_sync(folder, node)
     found = findings_by_checker(bundle.read(folder))
-    needing = checkers().keys() - {"divergence", "stale_read"}  # what was heard is enough for it
+    needing = {*LEDGER_CHECKERS} - {"divergence", "stale_read"}  # what was heard is enough for it
     assert {found[name].verdict for name in needing} == {Verdict.UNKNOWN}
 
 

@@ -13,7 +13,6 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from loadtest.checkers import checkers
 from loadtest.cli.report import verify as command
 from loadtest.client.history import Intent, Result, ResultRecord
 from loadtest.client.history_file import Recorder
@@ -25,7 +24,7 @@ from loadtest.evidence.events import Admitted, AnyEvent, CheckFailed, OperatorCo
 from loadtest.evidence.ruling import Ruling
 from loadtest.runs.seal import VerificationResult
 from tests.loadtest.sample_drill import DRILL, add_events, seal
-from tests.loadtest.sample_evidence import alter
+from tests.loadtest.sample_evidence import LEDGER_CHECKERS, alter
 
 
 @pytest.fixture
@@ -59,7 +58,7 @@ def test_drill_verify_reproduces_the_verdict_of_untouched_evidence(drill_evidenc
     verified = verify(drill_evidence)
     assert verified.holds
     assert verified.sealed is verified.now is Ruling.PASS
-    assert len(verified.findings) == len(checkers())
+    assert len(verified.findings) == len(LEDGER_CHECKERS)
     assert not verified.differences
     assert not verified.notes
 

@@ -1,0 +1,324 @@
+"""Checks that the acquirers' books agree with the ledger and with the terminals' responses.
+
+Payments are compared by reference number (RRN), to the yen. An authorisation's hold counts as a
+charge. `compare_books` is a pure function of the rows. The checker runs only if the topology has a
+simulated acquirer, because a real one does not show its books.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from loadtest.checkers import CheckResult
+from loadtest.client.history import History, Reply, Result
+from loadtest.client.request import Request, Type
+from loadtest.evidence.books import AcquirerBooks, BookEntry, responsible_acquirer
+from loadtest.evidence.ledger import (
+    APPROVED,
+    CHARGES,
+    EXPIRED,
+    Evidence,
+    InsufficientEvidence,
+    Ledger,
+    Record,
+)
+
+QUESTION: Final = (
+    "Do the acquirers' books agree with the ledger and with what terminals were told?",
+    "カード会社の帳簿は、元帳および端末への応答と一致するか",
+)
+HOW: Final = (
+    "For each reference number, the amounts that the acquirer holds, has captured and has refunded "
+    "are compared with each ledger and with the terminal's response. No message may still await "
+    "an acquirer.",
+    "照会番号ごとに、カード会社の与信額・売上額・返金額を、各元帳および端末への応答と 1 円単位で照"
+    "合します。カード会社へ未送達の電文が残っていないことも確かめます。",
+)
+_ACCEPTED: Final = "00"
+_AUTHORISED: Final = 1
+_PAYMENTS: Final = (Type.SALE, Type.AUTHORISE)
+_UNDOING: Final = (Type.VOID, Type.REVERSAL)
+_ADVICES: Final = (Type.CAPTURE, Type.REFUND)
+
+
+class Kind(enum.StrEnum):
+    """The ways in which an acquirer's books can disagree with the cluster."""
+
+    CHARGED_WITHOUT_SALE = "charged without a sale"
+    CHARGED_AFTER_REVERSAL = "charged after its reversal"
+    CHARGED_TWICE = "charged twice"
+    SALE_WITHOUT_CHARGE = "sale without a charge"
+    AMOUNTS_DIFFER = "amounts differ"
+    APPROVAL_CODE_DIFFERS = "approval code differs"
+    DECLINED_BUT_CHARGED = "declined at the terminal, but charged"
+    APPROVED_BUT_NOT_CHARGED = "approved at the terminal, but not charged"
+    UNDELIVERED = "still in an outbox"
+
+
+WITHOUT_SALE: Final = frozenset({Kind.CHARGED_WITHOUT_SALE, Kind.CHARGED_AFTER_REVERSAL})
+"""The kinds in which a customer pays for a payment of which the ledger charges nothing."""
+
+
+@dataclass(frozen=True, slots=True)
+class Discrepancy:
+    """One disagreement about the payment `rrn`, worth `amount_minor` yen.
+
+    `key` is the payment's idempotency key, or "" if neither a ledger nor a terminal knows the RRN.
+    """
+
+    kind: Kind
+    acquirer: str
+    rrn: str
+    key: str
+    amount_minor: int
+    detail: str = ""
+
+    def __str__(self) -> str:
+        """Describe the disagreement in one line."""
+        payment = f"{self.acquirer} {self.rrn}" + (f" ({self.key})" if self.key else "")
+        detail = f"; {self.detail}" if self.detail else ""
+        return f"{payment}: {self.kind}, {self.amount_minor:,} yen{detail}"
+
+
+class _Position(NamedTuple):
+    """The yen that one side has on record for a payment."""
+
+    held: int = 0
+    captured: int = 0
+    refunded: int = 0
+
+    @property
+    def owed(self) -> int:
+        """What the cardholder pays, or may still have to."""
+        return self.held + self.captured - self.refunded
+
+    def __str__(self) -> str:
+        """List the three amounts."""
+        return f"{self.held} held, {self.captured} captured, {self.refunded} refunded"
+
+
+@dataclass(slots=True)
+class _Account:
+    """One payment in an acquirer's books. `charges` are the approvals that were not undone."""
+
+    position: _Position = field(default_factory=_Position)
+    charges: list[BookEntry] = field(default_factory=list)
+    advices: Counter[tuple[str, str, int]] = field(default_factory=Counter)
+    was_approved: bool = False
+    was_told_to_undo: bool = False
+
+    def post(self, entry: BookEntry) -> None:
+        """Apply the payment's next entry. Raises `KeyError` for an unknown type."""
+        kind, (held, captured, refunded) = Type[entry.type], self.position
+        self.was_told_to_undo |= kind in _UNDOING
+        if entry.response_code != _ACCEPTED:
+            return
+        if kind in _UNDOING:
+            self.position, self.charges = _Position(), []
+            return
+        if kind in _PAYMENTS:
+            self.charges.append(entry)
+            self.was_approved = True
+        else:
+            self.advices[entry.type, entry.rrn, entry.amount] += 1
+        self.position = {
+            Type.AUTHORISE: _Position(held + entry.amount, captured, refunded),
+            Type.SALE: _Position(held, captured + entry.amount, refunded),
+            # A capture releases one hold, so that of a duplicate stays.
+            Type.CAPTURE: _Position(
+                max(0, held - self.charges[0].amount) if self.charges else held,
+                captured + entry.amount,
+                refunded,
+            ),
+            Type.REFUND: _Position(held, captured, refunded + entry.amount),
+        }[kind]
+
+
+_Problem = tuple[Kind, int, str]
+"""A discrepancy's kind, yen and detail."""
+
+
+def applies_to(evidence: Evidence) -> bool:
+    """Whether the run had an acquirer whose books can be checked."""
+    return any(each.is_simulated for each in evidence.acquirers)
+
+
+def check(evidence: Evidence) -> CheckResult:
+    """Check the books of every simulated acquirer against each in-sync ledger and the history."""
+    simulated = [each for each in evidence.acquirers if each.is_simulated]
+    if unread := [each.name for each in simulated if each.entries is None]:
+        raise InsufficientEvidence(f"the books of {', '.join(unread)} were not collected")
+    found = find_discrepancies(evidence)
+    approvals = {
+        each.name: sum(account.was_approved for account in _post_entries(each).values())
+        for each in simulated
+    }
+    notes = [f"{name} approved no payment" for name, count in approvals.items() if not count]
+    notes += [
+        f"{each.name} is a real acquirer, so its books were not checked: "
+        "use `kessai acquirer reconcile`"
+        for each in evidence.acquirers
+        if not each.is_simulated
+    ]
+    affected = len({(each.acquirer, each.rrn) for each in found})
+    return CheckResult(sum(approvals.values()), tuple(map(str, found)), affected, tuple(notes))
+
+
+def find_discrepancies(evidence: Evidence) -> list[Discrepancy]:
+    """Return the distinct discrepancies of all in-sync ledgers. Raises `InsufficientEvidence`."""
+    return list(
+        dict.fromkeys(
+            each
+            for ledger in evidence.in_sync_ledgers()
+            for each in compare_books(evidence.acquirers, ledger, evidence.history)
+        )
+    )
+
+
+def compare_books(
+    acquirers: Sequence[AcquirerBooks], ledger: Ledger, history: History
+) -> list[Discrepancy]:
+    """Compare the acquirers' books with one ledger and the terminals' history.
+
+    Of an acquirer without `entries`, only the undelivered messages are reported.
+    """
+    responses = list(_payment_responses(history))
+    keys = {reply.rrn: reply.key for _, _, reply in responses}
+    keys |= {each.rrn: each.key for each in ledger.outbox if not each.original_rrn}
+    keys |= {each.rrn: each.key for each in ledger.records if each.type in _PAYMENTS}
+    accounts = {each.name: _post_entries(each) for each in acquirers if each.entries is not None}
+    problems = [
+        *_compare_with_ledger(acquirers, accounts, ledger),
+        *_compare_with_responses(acquirers, accounts, responses, _keys_to_undo(history)),
+    ]
+    for each in ledger.outbox:
+        problem = Kind.UNDELIVERED, each.amount_minor, f"{Type(each.type).name} {each.rrn}"
+        problems.append((each.acquirer, each.original_rrn or each.rrn, problem))
+    return list(
+        dict.fromkeys(
+            Discrepancy(kind, name, rrn, keys.get(rrn, ""), amount, detail)
+            for name, rrn, (kind, amount, detail) in problems
+        )
+    )
+
+
+def _post_entries(books: AcquirerBooks) -> dict[str, _Account]:
+    """Replay an acquirer's entries, and return the account of each payment by its RRN."""
+    accounts: dict[str, _Account] = defaultdict(_Account)
+    for entry in books.entries or ():
+        accounts[entry.payment_rrn].post(entry)
+    return dict(accounts)
+
+
+def _compare_with_ledger(
+    acquirers: Sequence[AcquirerBooks], accounts: dict[str, dict[str, _Account]], ledger: Ledger
+) -> Iterator[tuple[str, str, _Problem]]:
+    """Yield the acquirer, RRN and problem of each payment that the two sides record differently."""
+    sales: dict[str, dict[str, Record]] = defaultdict(dict)
+    advices: dict[str, Counter[tuple[str, str, int]]] = defaultdict(Counter)
+    for record in ledger.records:
+        if record.outcome == APPROVED and record.type in _PAYMENTS:
+            # A record that names no acquirer may have been approved in the place of one.
+            due = responsible_acquirer(acquirers, record.service, record.type, record.brand)
+            sales[record.acquirer or due][record.rrn] = record
+        elif record.outcome == APPROVED and record.type in _ADVICES:
+            advice = Type(record.type).name, record.rrn, record.amount_minor
+            advices[record.original_key][advice] += 1
+    for name, by_rrn in accounts.items():
+        for rrn in sorted(by_rrn.keys() | sales[name].keys()):
+            account, sale = by_rrn.get(rrn, _Account()), sales[name].get(rrn)
+            recorded = advices[sale.key] if sale else Counter()
+            if (problem := _compare_payment(account, sale, recorded)) is not None:
+                yield name, rrn, problem
+
+
+def _ledger_position(sale: Record | None) -> _Position:
+    """Return what the ledger charges for a payment. Nobody tells the acquirer of an expiry."""
+    if sale is None or sale.state not in CHARGES | {EXPIRED}:
+        return _Position()
+    if sale.state in (_AUTHORISED, EXPIRED):
+        return _Position(held=sale.amount_minor)
+    return _Position(0, sale.captured_minor, sale.refunded_minor)
+
+
+def _compare_payment(
+    account: _Account, sale: Record | None, advices: Counter[tuple[str, str, int]]
+) -> _Problem | None:
+    """Return the most serious difference between a payment's account and its approved record."""
+    theirs, ours = account.position, _ledger_position(sale)
+    sides = f"the acquirer has {theirs}, the ledger {ours}"
+    if theirs.owed > 0 and not any(ours):
+        is_late = account.was_told_to_undo and account.charges
+        return (
+            Kind.CHARGED_AFTER_REVERSAL if is_late else Kind.CHARGED_WITHOUT_SALE,
+            theirs.owed,
+            "",
+        )
+    if len(account.charges) > 1:
+        return Kind.CHARGED_TWICE, sum(each.amount for each in account.charges[1:]), sides
+    if sale is not None and any(ours) and not account.charges:
+        return Kind.SALE_WITHOUT_CHARGE, ours.owed, ""
+    if theirs != ours:
+        return Kind.AMOUNTS_DIFFER, abs(theirs.owed - ours.owed), sides
+    if sale is None:
+        return None
+    if not account.was_approved:
+        return Kind.SALE_WITHOUT_CHARGE, 0, "it was undone, but the acquirer never approved it"
+    if account.advices != advices:
+        unmatched = sorted((account.advices - advices) + (advices - account.advices))
+        listed = ", ".join(f"{kind} {rrn} of {amount}" for kind, rrn, amount in unmatched)
+        return Kind.AMOUNTS_DIFFER, 0, f"only one side has {listed}"
+    return _compare_approval(account, sale.amount_minor, sale.approval_code, "the ledger")
+
+
+def _compare_approval(account: _Account, amount: int, code: str, side: str) -> _Problem | None:
+    """Compare the amount and approval code that `side` has with those of the standing charges."""
+    if account.charges and all(each.amount != amount for each in account.charges):
+        charged = account.charges[0].amount
+        detail = f"the acquirer approved {charged}, {side} {amount}"
+        return Kind.AMOUNTS_DIFFER, abs(charged - amount), detail
+    if account.charges and all(each.approval_code != code for each in account.charges):
+        detail = f"the acquirer has {account.charges[0].approval_code!r}, {side} {code!r}"
+        return Kind.APPROVAL_CODE_DIFFERS, 0, detail
+    return None
+
+
+def _payment_responses(history: History) -> Iterator[tuple[Request, Result, Reply]]:
+    """Yield each approval and decline of a sale or an authorisation, with its request."""
+    requests = {intent.ask: intent.request for intent in history.intents}
+    for line in history.heard:
+        request = requests.get(line.ask)
+        is_decided = line.result in (Result.OK, Result.DECLINED)
+        if request is not None and request.type in _PAYMENTS and is_decided and line.reply:
+            yield request, line.result, line.reply
+
+
+def _keys_to_undo(history: History) -> set[str]:
+    """Return the keys of the payments for which a terminal sent a void or a reversal."""
+    requests = (intent.request for intent in history.intents)
+    return {each.original_key for each in requests if each.type in _UNDOING}
+
+
+def _compare_with_responses(
+    acquirers: Sequence[AcquirerBooks],
+    accounts: dict[str, dict[str, _Account]],
+    responses: Iterable[tuple[Request, Result, Reply]],
+    keys_to_undo: set[str],
+) -> Iterator[tuple[str, str, _Problem]]:
+    """Yield the acquirer, RRN and problem of each response that the books contradict."""
+    for request, result, reply in responses:
+        name = responsible_acquirer(acquirers, request.service, request.type, request.brand)
+        if name not in accounts:
+            continue
+        account, amount = accounts[name].get(reply.rrn, _Account()), request.amount_minor
+        if result is Result.DECLINED:
+            if account.position.owed > 0:
+                yield name, reply.rrn, (Kind.DECLINED_BUT_CHARGED, account.position.owed, "")
+        elif not account.charges and not (account.was_approved and reply.key in keys_to_undo):
+            yield name, reply.rrn, (Kind.APPROVED_BUT_NOT_CHARGED, amount, "")
+        elif problem := _compare_approval(account, amount, reply.approval_code, "the terminal"):
+            yield name, reply.rrn, problem
