@@ -6,6 +6,7 @@ It also verifies the epoch of a forced failover. `ReplicatedLedger` delegates th
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 
 from coordinator.keyvalue import EtcdRequestError
 from kessai_wire.control_pb2 import FinishUpgradeReply, MoveReply
@@ -27,6 +28,7 @@ class ClusterOperations:
     """Passes an operator's requests to the replica, and builds the replies. Event loop only."""
 
     def __init__(self, driver: Driver) -> None:
+        self.before_transfer: Callable[[], Awaitable[None]] | None = None
         self._driver = driver
         self._no_change_in_flight = asyncio.Event()  # refers to configuration changes
 
@@ -44,8 +46,12 @@ class ClusterOperations:
         if not isinstance(role, Leader) or role.change is None:
             self._no_change_in_flight.set()
 
-    def start_transfer(self, request: core.HandoverRequested | core.SwitchRequested) -> MoveReply:
+    async def start_transfer(
+        self, request: core.HandoverRequested | core.SwitchRequested
+    ) -> MoveReply:
         """Start a leadership transfer; reply with its target or the reason for rejecting it."""
+        if self.before_transfer is not None:
+            await self.before_transfer()
         leader = self._replica.role
         if not isinstance(leader, Leader):
             return MoveReply(reason=not_leader_message(self._replica))

@@ -171,6 +171,7 @@ class Node:
             clock_ms=engine.batcher.stamps.next,
             is_serving=engine.is_serving,
         )
+        engine.operations.before_transfer = acquirers.authoriser.drain
         self._relay = Relay(settings.limits.waiting_commands, engine.leader_endpoint, self._tls)
 
         for signum in (signal.SIGTERM, signal.SIGINT):
@@ -249,6 +250,7 @@ class Node:
             ]
             try:
                 await self._wait_for_stop(session)
+                await acquirers.authoriser.drain()
             finally:
                 for task in reversed(background):
                     task.cancel()

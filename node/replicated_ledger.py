@@ -126,7 +126,7 @@ class ReplicatedLedger:
         """Returns this node's latency histogram; set by the owner of the metrics."""
         self.log_timer: LogTimer | None = None
         self.extend_status: Callable[[NodeStatus], object] = lambda status: None
-        self._operations = ClusterOperations(driver)
+        self.operations = ClusterOperations(driver)
         self.on_serving: Callable[[], None] = lambda: None
         driver.on_answer = self._on_answer
         driver.on_receipts = self._on_receipts
@@ -271,18 +271,18 @@ class ReplicatedLedger:
 
     async def handover(self, target: str) -> MoveReply:
         """Start transferring leadership to node `target`, or to any member if it is "" (H1)."""
-        return self._operations.start_transfer(core.HandoverRequested(target))
+        return await self.operations.start_transfer(core.HandoverRequested(target))
 
     async def switch_site(self, site: str) -> MoveReply:
         """Start a planned switchover that makes `site` the active site (H2)."""
-        return self._operations.start_transfer(core.SwitchRequested(site))
+        return await self.operations.start_transfer(core.SwitchRequested(site))
 
     async def finish_upgrade(self, copies_min: int = 0) -> FinishUpgradeReply:
         """Switch the cluster to the newest log format once every node supports it (E6).
 
         Also raise `copies_min`, the fewest disks that must hold a commit.
         """
-        return await self._operations.finish_upgrade(copies_min)
+        return await self.operations.finish_upgrade(copies_min)
 
     async def recent_batches(self, after_index: int) -> CourseReply:
         """Return statistics of the recent batches after an index, and the latency histogram."""
@@ -292,7 +292,7 @@ class ReplicatedLedger:
         """Durably promise to reject leaders from before a forced failover's epoch (X4)."""
         if isinstance(self._replica.role, Halted):
             raise StorageDown(self._replica.role.reason)
-        if not await self._operations.is_forced_failover_epoch(epoch):
+        if not await self.operations.is_forced_failover_epoch(epoch):
             return fence_reply(self._replica, promised=False)
         reply: FenceReply = await self._request_from_replica(
             lambda number: core.FenceRequested(number, epoch)
@@ -455,7 +455,7 @@ class ReplicatedLedger:
     def _on_step(self) -> None:
         """Refresh the cached serving, quorum and transfer state after each replica step."""
         replica = self._replica
-        self._operations.on_step()
+        self.operations.on_step()
         if isinstance(replica.role, Leader) and replica.role.move is not None:
             self._transfer_target = replica.role.move.target.node
         elif replica.leader:

@@ -10,6 +10,7 @@ from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
+from coordinator.clocks import wait_for_event
 from node.acquirers import policy
 from node.acquirers.forwarder import RETRY_S, Forwarder
 from node.acquirers.link import REMEMBERED_REQUESTS, Link
@@ -32,6 +33,9 @@ from node.ledger.tables import (
 
 POLL_S: Final = 0.05
 """How often a node checks whether another node has resolved a payment."""
+
+DRAIN_S: Final = 1.0
+"""How long a planned handover waits for payments that are out at an acquirer."""
 
 WATCH_S: Final = 120.0
 """How long a node tries to learn the fate of an approval that it could not commit."""
@@ -62,6 +66,8 @@ class Authoriser:
         self._tasks = tasks
         self._clock_ms = clock_ms
         self._is_shared = is_shared
+        self._draining: asyncio.Event | None = None
+        self._drained = asyncio.Event()
         self._uncommitted: OrderedDict[str, AcquirerResult] = OrderedDict()  # by RRN
         self._unanswered: OrderedDict[str, OutboxItem] = OrderedDict()
         for link in links.values():
@@ -69,13 +75,14 @@ class Authoriser:
 
     async def run(self, command: Command) -> Answer:
         """Return the final answer to a payment that names its acquirer. Raises `EngineError`."""
-        link = self._links.get(command.acquirer)
-        cause = link.reason_to_refuse() if link else "the acquirer is not configured"
-        if link is None or cause:
+        link = self._links[command.acquirer]
+        if self._draining is not None and not link.settings.repeats:
+            await self._draining.wait()
+        if cause := link.reason_to_refuse():
             # Stored, and not merely refused: only the ledger knows whether the key is pending.
             result = policy.decline_unsent(command, cause)
             answer = await self._submit_and_resolve(replace(command, result=result))
-            if link and isinstance(answer, Receipt) and answer.reason == result.reason:
+            if isinstance(answer, Receipt) and answer.reason == result.reason:
                 link.counts["refused"] += not answer.replayed
             return answer
         link.payments_in_flight += 1
@@ -83,6 +90,28 @@ class Authoriser:
             return await self._submit_and_resolve(command)
         finally:
             link.payments_in_flight -= 1
+            if self._draining is not None and self._is_drained():
+                self._drained.set()
+
+    async def drain(self) -> None:
+        """Let the payments finish that a new leader could not repeat, for at most `DRAIN_S`.
+
+        New ones wait meanwhile. The caller must start its handover before it awaits anything else.
+        """
+        if self._is_drained():
+            return
+        draining = self._draining = self._draining or asyncio.Event()
+        self._drained.clear()
+        try:
+            await wait_for_event(self._drained, DRAIN_S)
+        finally:
+            self._draining = None
+            draining.set()
+
+    def _is_drained(self) -> bool:
+        """Whether no payment is in progress that a new leader would have to give up."""
+        links = self._links.values()
+        return not any(link.payments_in_flight and not link.settings.repeats for link in links)
 
     async def _submit_and_resolve(self, command: Command) -> Answer:
         """Commit a payment as pending, unless it is known, and then obtain its result."""
