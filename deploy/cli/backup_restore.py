@@ -110,6 +110,8 @@ def restore(
             until_ms = round(until.timestamp() * 1000) if until else None
             rebuild = partial(reader.restore, timeline, until_ms, record=not (read_only or dry_run))
             is_rehearsal = read_only and repository.label().cluster != topology.cluster
+        if is_rehearsal:
+            _refuse_real_acquirers(topology)
         destination = _destination(topology, out, replace, as_json)
         if revocations_only:
             state = destination.retained_state(_warn_of_damage, start_etcd=False)
@@ -183,6 +185,15 @@ def _list_left_out(
     for gap in left_out.gaps:
         click.echo(f"Warning: more payments may be left out: {gap}", err=True)
     return loss
+
+
+def _refuse_real_acquirers(topology: Topology) -> None:
+    """Raise `BackupError` if a rehearsal's cluster would act on real customers' payments."""
+    if names := [each.name for each in topology.acquirers if not each.simulated]:
+        raise BackupError(
+            f"{topology.cluster} is linked to the real acquirer {names[0]}, and would reverse the "
+            "payments that were pending in the backup: rehearse on a topology without it"
+        )
 
 
 def _destination(

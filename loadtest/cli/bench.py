@@ -48,7 +48,7 @@ _MODES_OF_OPTION: Final = {
     "node_cpu": (_OVERLOAD,),
 }
 _CATCH_UP: Final = "to test catch-up under load, run `kessai drill run long-absence`"
-_POSTGRES_TERMINALS: Final = 1000
+_MANY_TERMINALS: Final = 1000
 _COUNT: Final = Integer(min=1)
 _SECONDS: Final = Duration(min_open=True)
 
@@ -89,7 +89,7 @@ _SECONDS: Final = Duration(min_open=True)
 @click.option(
     "--terminals",
     type=Integer(1, PRELOADED_TERMINALS),
-    show_default=f"1, or {_POSTGRES_TERMINALS} if any topology uses PostgreSQL",
+    show_default=f"1, or {_MANY_TERMINALS} if any topology uses PostgreSQL or acquirers",
     help="Terminals that send to each loaded node.",
 )
 @click.option("--overload-seconds", type=_SECONDS, default=30.0, help="Length of the overload.")
@@ -208,7 +208,8 @@ def bench(
         loaded = [TopologyFile().convert(each, None, None) for each in topologies]
         if any(each.postgres for each in loaded):
             extras.require("postgres")
-            terminals = terminals or _POSTGRES_TERMINALS
+        if any(each.postgres or each.acquirers for each in loaded):
+            terminals = terminals or _MANY_TERMINALS
         kind = Kind.PROCESSES
         if rtt_ms is not None:
             kind, loaded = Kind.NETNS, _with_round_trip(loaded, rtt_ms)

@@ -17,6 +17,7 @@ from deploy.backup.restore import format_time
 from tests.compatibility.command_line import kessai
 from tests.node.storage.parts import sale
 
+ROOT = Path(__file__).parents[3]
 NOW = datetime.now(UTC)
 
 
@@ -146,3 +147,12 @@ def test_restore_with_replace_aborts_only_if_no_revocation_list_is_readable(loca
     assert local.restore("--replace", "--skip-damaged", "--dry-run")[0] == 0
     save_revocations(local.data / "a2/revoked.json", {"terminal/M1/T1": NOW})
     assert local.restore("--replace")[1]["revocations"] == 1
+
+
+def test_rehearsal_is_refused_on_a_topology_with_a_real_acquirer(harness):
+    spare = harness.root / "spare.toml"
+    acquirer = '[[acquirers]]\nname = "cards"\naddress = "127.0.0.1:1"\nservices = ["credit"]\n'
+    spare.write_text((ROOT / "deploy/topologies/one-site-3node.toml").read_text() + acquirer)
+    status, result = harness.command("restore", "--read-only", "-t", spare)
+    assert (status, "real acquirer cards" in json.dumps(result)) == (1, True)
+    assert not harness.out.exists()
