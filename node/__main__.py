@@ -26,6 +26,7 @@ from coordinator.installation import install_advice
 from coordinator.settings import SettingsError
 from coordinator.structured_log import print_error
 from coordinator.tls import CertificateError, Credentials, checked_credentials
+from node.acquirers.connection import require_codec
 from node.damaged_process import DamagedNode
 from node.drill_faults import watch_fault_files
 from node.process import DISK_FULL, REBUILD, Node
@@ -62,6 +63,8 @@ def main() -> int:
         tls = checked_credentials(settings.tls)
         if settings.external_etcd:
             EtcdCredentials(settings.external_etcd)  # validates the files
+        if settings.acquirers:
+            require_codec()
         if settings.postgres:
             if arguments.new_disk:
                 raise SettingsError("--new-disk does not apply: the ledger is in PostgreSQL")

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal
 
 import msgspec
 
+from coordinator.addresses import is_loopback, split_address
 from coordinator.external_etcd import ExternalEtcd
 from coordinator.settings import Positive, SettingsError, bind_addresses, read
 
@@ -183,4 +185,41 @@ def load(path: Path) -> Settings:
             raise SettingsError(
                 f"{path}: {name}: {address} is not on loopback and needs a certificate (`tls`)"
             )
+    try:
+        check_acquirers(settings.acquirers)
+    except ValueError as problem:
+        raise SettingsError(f"{path}: {problem}") from problem
     return settings
+
+
+def check_acquirers(acquirers: Sequence[Acquirer]) -> None:
+    """Raise `ValueError` for an unusable link, or for a name or route that two acquirers share."""
+    names: set[str] = set()
+    routes: dict[str, str] = {}
+    for acquirer in acquirers:
+        name = acquirer.name
+        if not name or name in names:
+            raise ValueError(f"acquirers: each needs a name of its own, not {name!r}")
+        names.add(name)
+        if problem := _find_link_problem(acquirer):
+            raise ValueError(f"acquirer {name}: {problem}")
+        for service in acquirer.services:
+            for brand in acquirer.brands or ("",):
+                route = f"{service} payments of {brand.upper() or 'any brand'}"
+                if routes.setdefault(route, name) != name:
+                    raise ValueError(f"acquirers {routes[route]} and {name} both take {route}")
+
+
+def _find_link_problem(acquirer: Acquirer) -> str:
+    """Return what is wrong with an acquirer's address or TLS settings, or else ""."""
+    try:
+        host, _ = split_address(acquirer.address)
+    except ValueError as problem:
+        return f"address: {problem}"
+    if acquirer.key and not acquirer.certificate:
+        return "`key` needs `certificate`"
+    if not acquirer.ca and (acquirer.certificate or acquirer.server_name):
+        return "`certificate` and `server_name` need `ca`"
+    if not acquirer.ca and not is_loopback(host):
+        return f"{acquirer.address} is not on loopback and needs TLS: set `ca`"
+    return ""

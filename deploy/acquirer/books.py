@@ -7,7 +7,14 @@ from typing import Final
 
 import msgspec
 
-from node.acquirers.messages import MESSAGE_TYPE, ONLINE_KINDS, Kind, Request, Response
+from node.acquirers.messages import (
+    MESSAGE_TYPE,
+    NETWORK_KINDS,
+    ONLINE_KINDS,
+    Kind,
+    Request,
+    Response,
+)
 
 APPROVED: Final = "00"
 DO_NOT_HONOUR: Final = "05"
@@ -67,7 +74,7 @@ class Books:
         """Decide a request at Unix time `now_ms`, and return its response."""
         kind, rrn = request.kind, request.rrn
         message_type = MESSAGE_TYPE[kind]
-        if kind in (Kind.SIGN_ON, Kind.ECHO):
+        if kind in NETWORK_KINDS:
             return Response(message_type, rrn, APPROVED)
         first = self._first_entries.get((message_type, rrn))
         if first is None or (kind in ONLINE_KINDS and not self.detects_duplicates):

@@ -39,6 +39,8 @@ MESSAGE_TYPE: Final[dict[Kind, str]] = {
 ONLINE_KINDS: Final = frozenset({Kind.AUTHORISE, Kind.SALE})
 """The requests that a terminal waits for."""
 
+NETWORK_KINDS: Final = frozenset({Kind.SIGN_ON, Kind.ECHO})
+
 
 class Request(msgspec.Struct, frozen=True, gc=False):
     """A message to an acquirer. Its message type and `rrn` identify it, also when repeated.
@@ -62,6 +64,7 @@ class Request(msgspec.Struct, frozen=True, gc=False):
     business_date: int = 0
     stan: int = 0
     dcc: Dcc | None = None
+    original_key: str = ""
 
     def __repr__(self) -> str:
         """Describe the request without its card data."""

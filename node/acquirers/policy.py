@@ -81,6 +81,7 @@ def request_for(item: OutboxItem, *, is_repeat: bool) -> Request:
         command.business_date,
         command.stan,
         command.dcc,
+        command.original_key,
     )
 
 

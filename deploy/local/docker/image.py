@@ -27,7 +27,7 @@ PACKAGES: Final = frozenset(
     {"aetcd", "apsw", "cffi", "cryptography", "googleapis-common-protos", "grpcio"}
     | {"grpcio-health-checking", "grpcio-reflection", "grpcio-status", "msgspec"}
     | {"prometheus-client", "protobuf", "pycparser", "sortedcontainers", "typing-extensions"}
-    | {"uvloop"}
+    | {"pyiso8583", "uvloop"}
 )
 """The packages in deploy/requirements.lock that nodes and coordinators need."""
 

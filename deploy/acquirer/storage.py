@@ -1,0 +1,136 @@
+"""The test acquirer's books on disk, and the daily file that is made from them.
+
+Each line of the books is an entry's CRC-32 in hex, a space, and the entry as JSON. A last line
+without its line feed is still being written, or was torn by a crash before any response.
+"""
+
+from __future__ import annotations
+
+import csv
+import fcntl
+import os
+import zlib
+from collections.abc import Callable, Iterable, Iterator
+from datetime import datetime, timedelta, timezone
+from pathlib import Path
+from typing import BinaryIO, Final
+
+import msgspec
+
+from deploy.acquirer.books import Entry
+
+BOOKS_FILE: Final = "books-v1.log"
+
+DAILY_COLUMNS: Final = (*Entry.__struct_fields__[:-1], "processed_at")
+
+_JST: Final = timezone(timedelta(hours=9))
+_decode_entry: Final = msgspec.json.Decoder(Entry).decode
+
+
+class BooksError(Exception):
+    """The books are missing, damaged or in use. The message names the file."""
+
+
+class BooksFile:
+    """The only writer of a folder's books."""
+
+    def __init__(self, folder: Path, restore: Callable[[Entry], None]) -> None:
+        """Open or create the books, and pass each entry to `restore`. Raises `BooksError`."""
+        path = folder / BOOKS_FILE
+        try:
+            folder.mkdir(parents=True, exist_ok=True)
+            self._descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
+        except OSError as problem:
+            raise BooksError(f"{path} cannot be opened: {problem.strerror}") from problem
+        try:
+            self._recover(path, restore)
+        except BaseException:
+            self.close()
+            raise
+
+    def _recover(self, path: Path, restore: Callable[[Entry], None]) -> None:
+        """Lock the books, restore their entries, and remove a torn last line."""
+        try:
+            fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            intact_bytes = 0
+            with path.open("rb") as file:
+                for entry in _parse_lines(file, path):
+                    restore(entry)
+                    intact_bytes = file.tell()
+            os.ftruncate(self._descriptor, intact_bytes)
+            self.sync()
+            directory = os.open(path.parent, os.O_RDONLY)
+            try:
+                os.fsync(directory)
+            finally:
+                os.close(directory)
+        except BlockingIOError as problem:
+            raise BooksError(f"{path} is in use by another test acquirer") from problem
+        except OSError as problem:
+            raise BooksError(f"{path} cannot be opened: {problem.strerror}") from problem
+
+    def append(self, entries: Iterable[Entry]) -> None:
+        """Write entries, which readers see at once. Raises `OSError`; then do not write again."""
+        lines = map(msgspec.json.encode, entries)
+        data = b"".join([b"%08x %s\n" % (zlib.crc32(line), line) for line in lines])
+        while data:
+            data = data[os.write(self._descriptor, data) :]
+
+    def sync(self) -> None:
+        """Make everything written so far durable. Any thread may call it. Raises `OSError`."""
+        os.fdatasync(self._descriptor)
+
+    def close(self) -> None:
+        """Close and unlock the books."""
+        os.close(self._descriptor)
+
+
+def _parse_lines(file: BinaryIO, path: Path) -> Iterator[Entry]:
+    """Yield the entry of each complete line. Raises `BooksError` at a damaged one."""
+    for number, line in enumerate(file, 1):
+        if not line.endswith(b"\n"):
+            return
+        content = line[9:-1]
+        if line[:9] != b"%08x " % zlib.crc32(content):
+            raise BooksError(f"{path}: line {number} is damaged")
+        try:
+            yield _decode_entry(content)
+        except msgspec.MsgspecError as problem:
+            raise BooksError(f"{path}: line {number}: {problem}") from problem
+
+
+def iterate_entries(folder: Path) -> Iterator[Entry]:
+    """Yield a test acquirer's entries in order, whether or not it runs. Raises `BooksError`."""
+    path = folder / BOOKS_FILE
+    try:
+        with path.open("rb") as file:
+            yield from _parse_lines(file, path)
+    except OSError as problem:
+        raise BooksError(f"{path} cannot be read: {problem.strerror}") from problem
+
+
+def read_entries(folder: Path) -> list[Entry]:
+    """Return a test acquirer's entries in order, whether or not it runs. Raises `BooksError`."""
+    return list(iterate_entries(folder))
+
+
+def write_daily_file(folder: Path, out: Path, business_date: int | None = None) -> int:
+    """Write the entries of one business date, or of all, as CSV. Return the number of rows.
+
+    `out` appears only when it is complete. Raises `BooksError` or `OSError`.
+    """
+    partial, rows = out.with_name(f"{out.name}.partial"), 0
+    try:
+        with partial.open("w", encoding="utf-8", newline="") as file:
+            writer = csv.writer(file, lineterminator="\n")
+            writer.writerow(DAILY_COLUMNS)
+            for entry in iterate_entries(folder):
+                if business_date in (None, entry.business_date):
+                    *values, at_ms = msgspec.structs.astuple(entry)
+                    time = datetime.fromtimestamp(at_ms / 1000, _JST)
+                    writer.writerow([*values, time.isoformat(timespec="milliseconds")])
+                    rows += 1
+        partial.replace(out)
+    finally:
+        partial.unlink(missing_ok=True)
+    return rows
