@@ -28,6 +28,7 @@ IMPORTERS: Final[dict[str, tuple[str, ...]]] = {
         "loadtest.bench.etcd_peer",
     ),
     "apsw": (
+        "deploy.acquirer.reconcile",
         "deploy.merchants.notices.outbox",
         "loadtest.load.replay",
         "node.storage",

@@ -180,6 +180,14 @@ def parse_amount(text: str) -> int:
     raise _invalid_number("a whole amount of up to 18 digits, such as 1080 or ¥1,080", text)
 
 
+def parse_signed_amount(text: str) -> int:
+    """Parse an amount, including Excel's forms `500.00`, `-¥500`, `▲500` and `(500)`."""
+    text = re.sub(r"\.00?(?=\)?$)", "", clean(text))
+    if negative := re.fullmatch(r"[-▲△](.+)|\((.+)\)", text):
+        return -abs(parse_amount(negative[1] or negative[2]))
+    return parse_amount(text)
+
+
 def parse_duration(text: str, unit: Unit = "s") -> float:
     """Parse `300ms`, `30s` or `1h30m` and return it in `unit`, the unit of a bare number too."""
     if found := _match(rf"([+-]?)(?:{_SPAN})+", text):

@@ -113,14 +113,14 @@ class ReplayFile:
         at_s = self.times.peek(row)
         if at_s is None:  # a total may have the number of its rows there
             return bool(re.fullmatch(r"[\d,]* ?件?", values.clean(row["time"] or row["date"])))
-        return self._subtotals.is_total(row, at_s, row.parse("amount", _parse_signed_amount))
+        return self._subtotals.is_total(row, at_s, row.parse("amount", values.parse_signed_amount))
 
     def _parse(self, row: Row) -> Transaction:
         """Parse a replay file's row as a transaction. Raises `InputError`."""
         self._reject_card_numbers(row)
         named = "service" in self.table.found
         service = row.parse("service", parse_payment_service) if named else Service.CREDIT
-        written = amount = row.parse("amount", _parse_signed_amount)
+        written = amount = row.parse("amount", values.parse_signed_amount)
         kind = row.parse("type", lambda text: parse_type(text, service, negative=amount < 0))
         if kind is Type.ADVICE:
             raise row.error("type: a card write advice cannot be replayed")
@@ -210,11 +210,3 @@ def _parse_id(text: str) -> str:
     if re.fullmatch(r"\d([.,]\d+)?E\+\d\d", name):
         raise InputError(f"Excel has rounded this id to {name}; import the column as text")
     return name
-
-
-def _parse_signed_amount(text: str) -> int:
-    """Parse an amount, including Excel's forms `500.00`, `-¥500`, `▲500` and `(500)`."""
-    text = re.sub(r"\.00?(?=\)?$)", "", values.clean(text))
-    if negative := re.fullmatch(r"[-▲△](.+)|\((.+)\)", text):
-        return -abs(values.parse_amount(negative[1] or negative[2]))
-    return values.parse_amount(text)

@@ -1,0 +1,124 @@
+"""`kessai acquirer reconcile`: compares an acquirer's daily file with the ledger."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
+from datetime import datetime
+from pathlib import Path
+from typing import IO
+
+import click
+
+from coordinator.installation import docs_epilog
+from coordinator.tls import CertificateError
+from deploy.acquirer import reconcile_output
+from deploy.acquirer.reconcile import Period, open_reconciliation
+from deploy.acquirer.reconcile_file import parse_business_date
+from deploy.cli import params
+from deploy.cli.errors import CannotRunError, Interrupted
+from deploy.cli.json_output import json_option
+from deploy.cli.options import topology_option
+from deploy.clusters import ClusterError
+from deploy.inputs.values import InputError, parse_datetime
+from deploy.operations.ledger_export import export_current_ledger
+from deploy.signals import interrupt_on_signals
+from deploy.topology import Topology
+
+
+@click.command(epilog=docs_epilog("acquirers.md"))
+@topology_option
+@click.argument("file", type=click.Path(path_type=Path))
+@click.option(
+    "--acquirer",
+    type=params.TEXT,
+    default="",
+    metavar="NAME",
+    help="Whose file it is. Default: the acquirer that the ledger has for its RRNs.",
+)
+@click.option(
+    "--date",
+    "dates",
+    type=params.Parsed("date", parse_business_date),
+    multiple=True,
+    help="A business date that the file covers. Repeatable. Default: those of its rows.",
+)
+@click.option(
+    "--since",
+    type=params.Parsed("time", parse_datetime),
+    help="For a file that is cut by time and not by business date: its start (JST).",
+)
+@click.option(
+    "--until",
+    type=params.Parsed("time", parse_datetime),
+    help="The file's cut-off time (JST). Later ledger records are not expected in it.",
+)
+@click.option(
+    "--csv",
+    "csv_path",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="Also write all findings to this file, for a spreadsheet.",
+)
+@json_option
+def reconcile(
+    topology: Topology,
+    file: Path,
+    acquirer: str,
+    dates: Sequence[int],
+    since: datetime | None,
+    until: datetime | None,
+    csv_path: Path | None,
+    as_json: bool,
+) -> None:
+    """Compare an acquirer's daily FILE (CSV or .xlsx) with the ledger.
+
+    Lists charges without a sale, what only one side has, different amounts and duplicates.
+    It changes nothing.
+
+    Exit status 0: they agree; 1: differences; 2: bad input, or no current ledger; 130: interrupted.
+    """
+    if since and until and since >= until:
+        raise click.UsageError("--since must be before --until")
+    since_ms, until_ms = (round(1000 * t.timestamp()) if t else None for t in (since, until))
+    period = Period(tuple(sorted(set(dates))), since_ms, until_ms)
+    with _exit_without_result(), open_reconciliation(file) as reconciliation:
+        if csv_path and csv_path.exists() and file.exists() and csv_path.samefile(file):
+            raise InputError(f"--csv would overwrite the acquirer's file {file}")
+        with closing(export_current_ledger(topology.control_endpoints)) as export:
+            names = [each.name for each in topology.acquirers]
+            summary = reconciliation.compare(export, period, acquirer, names)
+        if csv_path:
+            with _open_output(csv_path) as output:
+                reconcile_output.write_csv(output, reconciliation.read_findings)
+        for warning in summary.warnings:
+            click.echo(f"Warning: {warning}", err=True)
+        format_lines = reconcile_output.format_json if as_json else reconcile_output.format_text
+        for line in format_lines(summary, reconciliation.read_findings):
+            click.echo(line)
+    sys.exit(0 if summary.agrees else 1)
+
+
+@contextmanager
+def _exit_without_result() -> Iterator[None]:
+    """Give failures and interrupts an exit status that cannot be mistaken for differences."""
+    try:
+        with interrupt_on_signals():
+            yield
+    except (CertificateError, ClusterError, InputError, OSError) as problem:
+        raise CannotRunError(str(problem)) from problem
+    except KeyboardInterrupt:
+        raise Interrupted("Interrupted; there is no result.") from None
+
+
+@contextmanager
+def _open_output(path: Path) -> Iterator[IO[str]]:
+    """Open a CSV file for writing, and remove it again unless the block completes."""
+    output = path.open("w", encoding="utf-8", newline="")
+    try:
+        with output:
+            yield output
+    except BaseException:
+        if path.is_file() and not path.is_symlink():
+            path.unlink()
+        raise

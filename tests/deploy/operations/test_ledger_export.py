@@ -1,0 +1,82 @@
+"""An export counts only if it is current and complete."""
+
+from __future__ import annotations
+
+import threading
+from types import SimpleNamespace
+
+import grpc
+import pytest
+
+from deploy.clusters import ClusterError
+from deploy.clusters.node_client import ControlError
+from deploy.operations import ledger_export
+
+LINES = ['{"kind":"meta","index":7}', '{"kind":"record"}', '{"kind":"end","lines":2}']
+
+
+def status(**fields):
+    defaults = {"node": "a1", "serving": True, "role": "leader", "epoch": 3, "applied_index": 7}
+    return SimpleNamespace(**defaults | fields)
+
+
+class FakeControl:
+    """Sends its lines. If it `hangs`, it then waits until the connection is closed."""
+
+    endpoint = "a1"
+
+    def __init__(self, lines, hangs):
+        self._lines, self._hangs, self._closed = lines, hangs, threading.Event()
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *problem):
+        self.close()
+
+    def close(self):
+        self._closed.set()
+
+    def export(self, timeout_s):
+        yield from self._lines
+        if self._hangs and self._closed.wait(60):
+            raise ControlError(self.endpoint, grpc.StatusCode.CANCELLED, "closed")
+
+
+@pytest.fixture
+def export(monkeypatch):
+    def export(before, after, lines=LINES, *, hangs=False):
+        statuses = iter([before, after])
+        monkeypatch.setattr(ledger_export, "poll_nodes", lambda *_: {"a1": next(statuses)})
+        monkeypatch.setattr(ledger_export, "Control", lambda _: FakeControl(lines, hangs))
+        return list(ledger_export.export_current_ledger({"a1": None}))
+
+    return export
+
+
+@pytest.mark.parametrize("role", ["leader", "writer"])
+def test_complete_export_of_a_serving_node_is_accepted(export, role):
+    assert export(status(role=role), status(role=role)) == LINES
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "lines", "cause"),
+    [
+        (status(serving=False), status(), LINES, "no node is serving"),
+        (status(role="follower"), status(), LINES, "no node is serving"),
+        (status(), None, LINES, "no node is serving"),
+        (status(), status(epoch=4), LINES, "leader changed"),
+        (status(applied_index=8), status(), LINES, "stale"),
+        (status(), status(), LINES[:2], "cut short"),
+        (status(), status(), LINES[::2], "cut short"),
+    ],
+)
+def test_stale_or_incomplete_export_is_refused(export, before, after, lines, cause):
+    with pytest.raises(ClusterError, match=cause):
+        export(before, after, lines)
+
+
+def test_export_from_a_hung_node_times_out(export, monkeypatch):
+    monkeypatch.setattr(ledger_export, "IDLE_TIMEOUT_S", 0.05)
+    with pytest.raises(ClusterError, match="sent nothing"):
+        export(status(), status(), LINES[:1], hangs=True)
