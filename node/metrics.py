@@ -25,18 +25,34 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector
 
 from coordinator.installation import build_version
-from kessai_wire.control_pb2 import NodeStatus
+from kessai_wire.control_pb2 import AcquirerStatus, NodeStatus
 from node.health.detector import CAUSES
 from node.ledger.commands import Outcome, Service
 from node.rebuild.files import archives
 
 LATENCY_S: Final = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
 STAGE_S: Final = (0.0001, 0.0002, 0.0005, *LATENCY_S)
+ACQUIRER_S: Final = (0.05, 0.1, 0.2, 0.3, 0.4, 0.5, 0.75, 1.0, 2.0, 3.0, 5.0, 10.0, 30.0)
 STAGES: Final = ("queue", "commit", "apply")
 RESOURCES: Final = ("fsync", "replication")
 BATCH_COMMANDS: Final = (1, 2, 4, 8, 16, 32, 64, 128, 256)
 ROLES: Final = ("unconfigured", "follower", "campaigning", "takeover", "leader", "halted", "writer")
 DEGRADED: Final = "degraded"
+_ACQUIRER_RESULTS: Final = {  # by label: the field of `AcquirerStatus`
+    "approved": "approved",
+    "declined": "declined",
+    "timeout": "timeouts",
+    "refused": "refused",
+    "orphaned": "orphans_given_up",
+}
+_ACQUIRER_COUNTERS: Final = {
+    "repeats": "Payments sent again",
+    "delivered": "Advices and reversals answered",
+    "rejected_advices": "Advices and reversals answered with an error",
+    "late_responses": "Responses to requests that were already over",
+    "late_approvals": "Approvals of declined payments, which were reversed again",
+    "invalid_messages": "Malformed, oversized or unsolicited messages",
+}
 
 
 class Histogram:
@@ -86,7 +102,9 @@ class Metrics(Collector):
         reasons: Iterable[str] = (),
         queued: Callable[[], int] = lambda: 0,
         engine_metrics: Callable[[], Iterable[Metric]] = tuple,
+        acquirers: Iterable[str] = (),
     ) -> None:
+        self._response_times = {name: Histogram(ACQUIRER_S) for name in acquirers}
         self._engine_metrics = engine_metrics
         self._etcd_reachable = etcd_reachable
         self._queued = queued
@@ -118,6 +136,10 @@ class Metrics(Collector):
         """Count a rejected request."""
         self._refused[reason] += 1
 
+    def record_acquirer_response(self, acquirer: str, seconds: float) -> None:
+        """Record how long one of `acquirers` took to answer a payment."""
+        self._response_times[acquirer].observe(seconds)
+
     def record_batch(self, commands: int) -> None:
         """Record the size of a proposed batch."""
         self._batches.observe(commands)
@@ -141,6 +163,7 @@ class Metrics(Collector):
         status = self._status()
         yield from self._status_metrics(status)
         yield from _certificate_metrics(status)
+        yield from _acquirer_metrics(status.acquirers, self._response_times)
         yield GaugeMetricFamily(
             "kessai_queue_length",
             "Requests waiting for admission or for a batch",
@@ -299,6 +322,40 @@ def _certificate_metrics(status: NodeStatus) -> Iterable[Metric]:
         "Clients seen in the last 24 hours whose certificates have under 14 days left",
         value=status.expiring_clients,
     )
+
+
+def _acquirer_metrics(
+    links: Sequence[AcquirerStatus], response_times: Mapping[str, Histogram]
+) -> Iterable[Metric]:
+    """Yield the state, counters and response times of each acquirer link."""
+    labels = ("acquirer",)
+    for name, text, values in (
+        ("up", "1 while the link is signed on and responding", [a.state == "up" for a in links]),
+        ("in_flight", "Payments in progress on this node", [a.in_flight for a in links]),
+        ("queued", "Advices and reversals awaiting a response", [a.queued for a in links]),
+        (
+            "oldest_queued_seconds",
+            "Age of the oldest queued advice or reversal",
+            [a.oldest_queued_ms / 1000 for a in links],
+        ),
+    ):
+        gauge = GaugeMetricFamily(f"kessai_acquirer_{name}", text, labels=labels)
+        yield _add_labelled_samples(gauge, {a.name: v for a, v in zip(links, values, strict=True)})
+    payments = CounterMetricFamily(
+        "kessai_acquirer_payments", "Payments, by acquirer and result", labels=(*labels, "result")
+    )
+    for link, (result, field) in product(links, _ACQUIRER_RESULTS.items()):
+        payments.add_metric((link.name, result), getattr(link, field))
+    yield payments
+    for field, text in _ACQUIRER_COUNTERS.items():
+        counter = CounterMetricFamily(f"kessai_acquirer_{field}", text, labels=labels)
+        yield _add_labelled_samples(counter, {a.name: getattr(a, field) for a in links})
+    seconds = HistogramMetricFamily(
+        "kessai_acquirer_response_seconds", "Time until a payment was answered", labels=labels
+    )
+    for name, histogram in response_times.items():
+        histogram.add_to(seconds, (name,))
+    yield seconds
 
 
 def _add_labelled_samples(

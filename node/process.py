@@ -153,6 +153,7 @@ class Node:
             etcd_reachable=lambda: self._session.etcd_reachable,
             reasons=REASONS,
             queued=lambda: len(engine.admission) + engine.batcher.queued,
+            acquirers=[each.name for each in settings.acquirers],
         )
         engine.batcher.on_batch = metrics.record_batch
         engine.on_serving = self._on_serving
@@ -172,6 +173,7 @@ class Node:
             is_serving=engine.is_serving,
         )
         engine.operations.before_transfer = acquirers.authoriser.drain
+        acquirers.authoriser.on_response_time = metrics.record_acquirer_response
         self._relay = Relay(settings.limits.waiting_commands, engine.leader_endpoint, self._tls)
 
         for signum in (signal.SIGTERM, signal.SIGINT):

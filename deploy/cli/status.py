@@ -42,7 +42,7 @@ _POLL_INTERVAL_S: Final = 0.5
 )
 @json_option
 def status(topology: Topology, check: bool, wait_s: float | None, as_json: bool) -> None:
-    """Show sites, nodes, coordinators, installed builds and alarms.
+    """Show sites, nodes, coordinators, acquirers, installed builds and alarms.
 
     Without --check or --wait, exits with 0 if a leader is serving and 1 if not.
     """

@@ -10,6 +10,7 @@ from rich.table import Table
 from rich.text import Text
 
 from deploy.cli.language import tr
+from deploy.clusters.acquirer_status import UP, AcquirerSummary, summarise_acquirers
 from deploy.clusters.cluster_status import ClusterStatus, SiteStatus, strip_disk_ids
 from deploy.clusters.database import DatabaseStatus
 from deploy.clusters.node_client import NodeStatus
@@ -59,6 +60,15 @@ _JAPANESE: Final = {
     "one site": "単一サイト",
     "asynchronous standby": "待機系は非同期",
     "failover paused": "自動サイト切替を一時停止中",
+    "acquirer": "接続先",
+    "address": "アドレス",
+    "links up": "接続中",
+    "in flight": "応答待ち",
+    "queued": "送信待ち",
+    "oldest": "最長待ち",
+    "up": "正常",
+    "down": "不通",
+    "not-responding": "無応答",
 }
 
 
@@ -117,10 +127,7 @@ def _database_headline(cluster: ClusterStatus, database: DatabaseStatus) -> list
 
 
 def tables(cluster: ClusterStatus) -> Iterator[Table]:
-    """Yields the `kessai status` tables of sites, nodes, coordinators and installed builds.
-
-    Builds the `kessai status` tables that apply to the cluster.
-    """
+    """Yields the `kessai status` tables that apply to the cluster."""
     if database := cluster.database:
         yield _database_nodes(cluster, database)
     else:
@@ -129,8 +136,29 @@ def tables(cluster: ClusterStatus) -> Iterator[Table]:
         yield table(cluster)
         if cluster.topology.coordinators:
             yield coordinators(cluster)
+    if summaries := summarise_acquirers(cluster):
+        yield _acquirer_table(summaries)
     if any(each and each.build for each in cluster.statuses.values()):
         yield installations(cluster)
+
+
+def _acquirer_table(summaries: Sequence[AcquirerSummary]) -> Table:
+    """Builds the `kessai status` table of acquirer links."""
+    result = _empty_table("acquirer", "address", "state", "links up")
+    for name in ("in flight", "queued", "oldest"):
+        result.add_column(_translate_term(name), no_wrap=True, justify="right")
+    for each in summaries:
+        up, total = len(each.nodes_up), len(each.nodes_up) + len(each.nodes_down)
+        result.add_row(
+            Text(each.name),
+            Text(each.address or "-"),
+            Text(_translate_term(each.state), "" if each.state == UP else "red"),
+            f"{up} of {total}",
+            str(each.in_flight),
+            str(each.queued),
+            f"{each.oldest_queued_ms / 1000:.1f} s" if each.queued else "-",
+        )
+    return result
 
 
 def installations(cluster: ClusterStatus) -> Table:
@@ -343,6 +371,7 @@ def document(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> byt
             {"name": each.name, "place": each.place, "report": cluster.report_of(each.place)}
             for each in cluster.topology.coordinators
         ],
+        "acquirers": summarise_acquirers(cluster),
         "alarms": [each.sentence for each in alarms(cluster)],
         "alarm_details": [
             {

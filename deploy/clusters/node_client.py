@@ -63,6 +63,37 @@ class RejectedPeer:
 
 
 @dataclass(frozen=True, slots=True)
+class AcquirerStatus:
+    """One node's link to an acquirer; the fields of control.proto's AcquirerStatus."""
+
+    name: str
+    address: str = ""
+    state: str = "up"
+    detail: str = ""
+    routes: tuple[str, ...] = ()
+    may_repeat: bool = False
+    in_flight: int = 0
+    queued: int = 0
+    oldest_queued_ms: int = 0
+    approved: int = 0
+    declined: int = 0
+    timeouts: int = 0
+    refused: int = 0
+    repeats: int = 0
+    orphans_given_up: int = 0
+    delivered: int = 0
+    rejected_advices: int = 0
+    late_responses: int = 0
+    late_approvals: int = 0
+    invalid_messages: int = 0
+
+    @property
+    def failed(self) -> bool:
+        """Whether the node declines this acquirer's payments. At first, they wait for it."""
+        return self.state in ("down", "not-responding") and self.detail != "connecting"
+
+
+@dataclass(frozen=True, slots=True)
 class NodeStatus:
     """One node's view of itself and the cluster; the fields of control.proto's NodeStatus."""
 
@@ -125,6 +156,7 @@ class NodeStatus:
     disk_size_bytes: int = 0
     rejected_peers: tuple[RejectedPeer, ...] = ()
     backup_complete_ms: int = 0
+    acquirers: tuple[AcquirerStatus, ...] = ()
 
     @property
     def replica(self) -> str:
@@ -193,6 +225,8 @@ def _from_protobuf_value(value: Any) -> Any:
             return value.hex()
         case control_pb2.PeerStatus():
             return PeerStatus(**_field_values(PeerStatus, value))
+        case control_pb2.AcquirerStatus():
+            return AcquirerStatus(**_field_values(AcquirerStatus, value))
         case control_pb2.DatabaseAlarm():
             return DatabaseAlarm(value.code, value.message)
         case control_pb2.Member():

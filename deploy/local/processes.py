@@ -5,7 +5,6 @@ State is kept on disk (see folder.py), so later commands can attach to the clust
 
 from __future__ import annotations
 
-import random
 import signal
 import sys
 import time
@@ -15,20 +14,18 @@ from functools import cached_property
 from pathlib import Path
 from typing import IO, ClassVar, Final
 
-import msgspec
-
 from coordinator import log_rotation
 from coordinator.installation import doc_path
 from deploy.clusters import ClusterError
-from deploy.clusters.interface import Ability, Corruption
-from deploy.clusters.live import LiveCluster
+from deploy.clusters.interface import Ability
 from deploy.clusters.node_client import leader_of
 from deploy.clusters.waiting import wait_for_process
 from deploy.environment import child_environment
 from deploy.local import etcd, observe
-from deploy.local.bit_flip import BitFlip, flip_random_bit
+from deploy.local.bit_flip import BitFlip
 from deploy.local.deprecated import DeprecatedMethods
 from deploy.local.etcd_startup import EtcdStartup
+from deploy.local.faults import NodeFaults
 from deploy.local.folder import Folder
 from deploy.local.migrations import EtcdPeerMigration
 from deploy.local.ports import check_free
@@ -45,7 +42,6 @@ from deploy.operations.initialisation import initialise_etcd, refuse_lost_ledger
 from deploy.state import PROJECT
 from deploy.topology import Topology, with_certificates
 from node.storage import StoreRefused, set_aside
-from node.storage.faults import DiskFault
 from node.storage.recovery import DISK, IMPORTED
 
 _POLL_INTERVAL_S: Final = 0.05
@@ -61,7 +57,7 @@ def coordinator_command(settings: Path, python: str = sys.executable) -> list[st
     return [python, "-m", "coordinator.monitor", str(settings)]
 
 
-class ProcessCluster(DeprecatedMethods, LiveCluster):
+class ProcessCluster(DeprecatedMethods, NodeFaults):
     """A cluster of local processes, with its data and logs under `root`.
 
     An `owned` cluster is locked by this process and stops when it exits, even on SIGKILL; otherwise
@@ -288,29 +284,6 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
         except StoreRefused as problem:
             raise ClusterError(str(problem)) from problem
 
-    def set_disk(self, node: str, fault: DiskFault | None) -> None:
-        """Injects a disk fault by writing the file that the node's storage polls for faults."""
-        if Ability.DISK_FAULTS not in self.abilities:
-            self._lacks(Ability.DISK_FAULTS)
-        file = self._folder.disk_fault(self._node(node))
-        if fault is None:
-            file.unlink(missing_ok=True)
-        else:
-            self._folder.write(file, msgspec.json.encode(fault))
-
-    def corrupt_disk(self, node: str, rng: random.Random) -> str:
-        """Flips one random bit in a node's database, and returns a description of that bit."""
-        if Ability.CORRUPT not in self.abilities:
-            self._lacks(Ability.CORRUPT)
-        flip = self._flips[node] = flip_random_bit(self._folder.data(self._node(node)), rng)
-        return str(flip)
-
-    def set_clock(self, node: str, offset_s: int) -> None:
-        """Shifts a node's wall clock through libfaketime. Takes effect within two seconds."""
-        if Ability.CLOCK not in self.abilities:
-            self._lacks(Ability.CLOCK)
-        self._folder.write(self._folder.clock(self._node(node)), faketime.moved_by(offset_s))
-
     def is_paused(self, name: str) -> bool:
         """Whether the named process is suspended by a signal."""
         pid = self.pid(name)
@@ -319,18 +292,6 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
     def has_empty_disk(self, node: str) -> bool:
         """Whether a node's data directory has no ledger database."""
         return not (self._folder.data(node) / DISK).exists()
-
-    def disk_fault_hit(self, node: str) -> bool:
-        """Whether the node's log shows that the injected disk fault has affected its I/O."""
-        return observe.disk_fault_hit(self._folder.disk_fault(node), self.read_log(node))
-
-    def corruption(self, node: str) -> Corruption | None:
-        """Reports whether the bit error injected into a node's database is still present."""
-        return self._flips[node].state() if node in self._flips else None
-
-    def clock_is_offset(self, node: str, offset_s: int) -> bool:
-        """Whether the node reports a wall clock that is `offset_s` off ours, as injected."""
-        return observe.clock_is_offset(self._status_poll(), node, offset_s)
 
     # Internals ----------------------------------------------------------------------------------
 
@@ -351,12 +312,6 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
     def _program(self, name: str) -> Program:
         """The handle of the named process. Raises `ClusterError` if it is unknown."""
         return self._programs[self._resolve([name])[0]]
-
-    def _node(self, name: str) -> str:
-        """Returns `name` after checking that it names a node. Raises `ClusterError`."""
-        if name not in self._nodes:
-            raise ClusterError(f"{name!r} is not a node; expected one of {', '.join(self._nodes)}")
-        return name
 
     def _signal(self, names: Iterable[str], number: signal.Signals) -> None:
         """Signals the processes. Raises `ClusterError` if none is running."""

@@ -2,7 +2,7 @@
 # In each test, the alert must fire for the cluster "firing" and for none of the "quiet" ones.
 rule_files: [rules.yml]
 evaluation_interval: 5s
-group_eval_order: [kessai-outage, kessai-slo, kessai-cluster, kessai-backup, kessai-monitoring]
+group_eval_order: [kessai-outage, kessai-slo, kessai-cluster, kessai-acquirers, kessai-backup, kessai-monitoring]
 tests:
   - name: KessaiDown
     interval: 5s
@@ -269,6 +269,65 @@ tests:
     promql_expr_test:
       - expr: group by (cluster) (ALERTS{alertname="KessaiTargetDown", alertstate="firing"})
         eval_time: 2m
+        exp_samples: *firing
+
+  - name: KessaiAcquirerFailing
+    interval: 1m
+    input_series:
+      - {series: 'kessai_acquirer_payments_total{cluster="firing", result="approved"}', values: 0+90x9}
+      - {series: 'kessai_acquirer_payments_total{cluster="firing", result="timeout"}', values: 0+3x9}
+      - {series: 'kessai_acquirer_payments_total{cluster="firing", result="refused"}', values: 0+3x9}
+      - {series: 'kessai_acquirer_payments_total{cluster="quiet", result="declined"}', values: 0+96x9}
+      - {series: 'kessai_acquirer_payments_total{cluster="quiet", result="timeout"}', values: 0+4x9}
+      - {series: 'kessai_acquirer_payments_total{cluster="quiet-brief", result="approved"}', values: 0+90x9}
+      - {series: 'kessai_acquirer_payments_total{cluster="quiet-brief", result="refused"}', values: 0x5 900x3}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiAcquirerFailing", alertstate="firing"})
+        eval_time: 9m
+        exp_samples: *firing
+
+  - name: KessaiAcquirerSlow
+    interval: 1m
+    input_series:
+      - {series: 'kessai_acquirer_response_seconds_bucket{cluster="firing", le="2.0"}', values: 0x15}
+      - {series: 'kessai_acquirer_response_seconds_bucket{cluster="firing", le="3.0"}', values: 0+100x15}
+      - {series: 'kessai_acquirer_response_seconds_bucket{cluster="firing", le="+Inf"}', values: 0+100x15}
+      - {series: 'kessai_acquirer_response_seconds_bucket{cluster="quiet", le="1.0"}', values: 0x15}
+      - {series: 'kessai_acquirer_response_seconds_bucket{cluster="quiet", le="2.0"}', values: 0+100x15}
+      - {series: 'kessai_acquirer_response_seconds_bucket{cluster="quiet", le="+Inf"}', values: 0+100x15}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiAcquirerSlow", alertstate="firing"})
+        eval_time: 15m
+        exp_samples: *firing
+
+  - name: KessaiLatencyHigh
+    interval: 1m
+    input_series:
+      - {series: 'kessai_settlement_seconds_bucket{cluster="firing", le="1.0"}', values: 0x15}
+      - {series: 'kessai_settlement_seconds_bucket{cluster="firing", le="2.0"}', values: 0+100x15}
+      - {series: 'kessai_settlement_seconds_bucket{cluster="firing", le="+Inf"}', values: 0+100x15}
+      - {series: 'kessai_acquirer_response_seconds_bucket{cluster="firing", le="0.3"}', values: 0x15}
+      - {series: 'kessai_acquirer_response_seconds_bucket{cluster="firing", le="0.4"}', values: 0+100x15}
+      - {series: 'kessai_acquirer_response_seconds_bucket{cluster="firing", le="+Inf"}', values: 0+100x15}
+      - {series: 'kessai_settlement_seconds_bucket{cluster="quiet-acquirer", le="0.5"}', values: 0x15}
+      - {series: 'kessai_settlement_seconds_bucket{cluster="quiet-acquirer", le="1.0"}', values: 0+100x15}
+      - {series: 'kessai_settlement_seconds_bucket{cluster="quiet-acquirer", le="+Inf"}', values: 0+100x15}
+      - {series: 'kessai_acquirer_response_seconds_bucket{cluster="quiet-acquirer", le="0.5"}', values: 0x15}
+      - {series: 'kessai_acquirer_response_seconds_bucket{cluster="quiet-acquirer", le="0.75"}', values: 0+100x15}
+      - {series: 'kessai_acquirer_response_seconds_bucket{cluster="quiet-acquirer", le="+Inf"}', values: 0+100x15}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiLatencyHigh", alertstate="firing"})
+        eval_time: 15m
+        exp_samples: *firing
+
+  - name: KessaiAcquirerInvalidMessages
+    interval: 1m
+    input_series:
+      - {series: 'kessai_acquirer_invalid_messages_total{cluster="firing"}', values: 0x12 5x3}
+      - {series: 'kessai_acquirer_invalid_messages_total{cluster="quiet"}', values: 0x12 3x3}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiAcquirerInvalidMessages", alertstate="firing"})
+        eval_time: 15m
         exp_samples: *firing
 
   - name: KessaiExporterDown

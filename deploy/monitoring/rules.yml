@@ -69,8 +69,12 @@ groups:
         annotations:
           summary: '{{ $labels.cluster }} returns over 5 server errors per 100 replies'
           runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/monitoring.md#the-error-budget-is-burning'
+      # The time that payments spend at an acquirer is not the cluster's own.
       - alert: KessaiLatencyHigh
-        expr: histogram_quantile(0.99, sum by (cluster, le) (rate(kessai_settlement_seconds_bucket[5m]))) > 0.5
+        expr: >-
+          histogram_quantile(0.99, sum by (cluster, le) (rate(kessai_settlement_seconds_bucket[5m]))) > 0.5
+          unless histogram_quantile(0.99, sum by (cluster, le) (rate(kessai_settlement_seconds_bucket[5m])))
+          <= 0.5 + histogram_quantile(0.99, sum by (cluster, le) (rate(kessai_acquirer_response_seconds_bucket[5m])))
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -143,6 +147,36 @@ groups:
         annotations:
           summary: 'The nodes of {{ $labels.cluster }} have run different versions for an hour'
           runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/rolling-restart.md'
+
+  # KessaiAlarm reports links that are down, backlogs and wrong settings. These rules need rates.
+  - name: kessai-acquirers
+    interval: 15s
+    rules:
+      # A link that loses some payments keeps its circuit breaker closed, and raises no alarm.
+      - alert: KessaiAcquirerFailing
+        expr: >-
+          sum by (cluster, acquirer) (rate(kessai_acquirer_payments_total{result=~"timeout|refused"}[5m]))
+          > 0.05 * sum by (cluster, acquirer) (rate(kessai_acquirer_payments_total[5m]))
+        for: 6m
+        labels: {severity: critical}
+        annotations:
+          summary: 'Over 5% of the payments for {{ $labels.acquirer }} time out or are refused'
+          runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/acquirer-down.md#a-link-is-down-or-not-responding'
+      - alert: KessaiAcquirerSlow
+        expr: >-
+          histogram_quantile(0.99,
+          sum by (cluster, acquirer, le) (rate(kessai_acquirer_response_seconds_bucket[5m]))) > 2
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The p99 response time of {{ $labels.acquirer }} is above 2 s'
+          runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/acquirer-down.md#a-link-is-down-or-not-responding'
+      - alert: KessaiAcquirerInvalidMessages
+        expr: sum by (cluster, acquirer) (increase(kessai_acquirer_invalid_messages_total[15m])) > 3.5
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.acquirer }} sends messages that Kessai ignores'
+          runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/acquirer-down.md#invalid-messages'
 
   - name: kessai-backup
     interval: 15s

@@ -50,6 +50,13 @@ ALARM_TYPES: Final = {
     "node-rejected": AlarmType("warning", "wrong-place", "{} を名乗るプロセスを拒否中"),
     "settings-invalid": AlarmType("warning", "wrong-place", "{} の設定ファイルが不正"),
     "backup-stale": AlarmType("warning", "backup", "バックアップが停滞"),
+    "acquirer-down": AlarmType("critical", "acquirer-down", "接続先 {} が不通、該当の決済を拒否"),
+    "acquirer-mismatch": AlarmType("critical", "acquirer-down", "ノード間で接続先の設定が不一致"),
+    "acquirer-log-format": AlarmType("critical", "acquirer-down", "更新が未完了で接続先を利用不可"),
+    "acquirer-unreachable": AlarmType("warning", "acquirer-down", "待機ノードが接続先 {} と不通"),
+    "acquirer-backlog": AlarmType("warning", "acquirer-down", "接続先 {} への電文が滞留"),
+    "acquirer-unconfigured": AlarmType("warning", "acquirer-down", "未設定の接続先 {} 宛てに電文"),
+    "acquirer-rejected": AlarmType("warning", "acquirer-down", "接続先 {} が電文を拒否、要照合"),
     "database-unavailable": AlarmType("critical", "database", "DB を利用できず決済停止"),
     "database-unreachable": AlarmType("warning", "database", "{} が DB を利用できません"),
     "database-degraded": AlarmType("warning", "database", "縮退運転：保存先はサイト {} のみ"),
@@ -67,6 +74,7 @@ ALARM_TYPES: Final = {
 
 ADVISORY: Final = {
     *NODE_REPORTED,
+    *(code for code in ALARM_TYPES if code.startswith("acquirer-")),
     "database-index-low",
     "certificate-expiring",
     "clock-skew",

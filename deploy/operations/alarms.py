@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from itertools import starmap
+from itertools import starmap, takewhile
 from typing import Final
 
 from coordinator.configuration import majority
@@ -16,6 +16,7 @@ from deploy.clusters import etcd_health
 from deploy.clusters.cluster_status import ClusterStatus, strip_disk_ids
 from deploy.clusters.database import DatabaseStatus
 from deploy.clusters.node_client import NodeStatus
+from deploy.operations.acquirer_alarms import acquirer_conditions, urgent_acquirer_conditions
 from deploy.operations.alarm_types import ADVISORY, ALARM_TYPES, AlarmType
 from deploy.operations.database_alarms import (
     INDEX_ALARM,
@@ -92,9 +93,14 @@ def alarms(cluster: ClusterStatus) -> list[Alarm]:
     if cluster.is_locked_out:  # every other alarm would be a guess
         return list(starmap(Alarm, refusal_conditions(cluster)))
     database = cluster.database
+    ledger = list(_postgres_alarms(cluster, database) if database else _embedded_alarms(cluster))
+    critical = len(list(takewhile(lambda alarm: alarm.type.severity == "critical", ledger)))
     return [
         *starmap(Alarm, topology_conditions(cluster)),  # first: they may explain the others
-        *(_postgres_alarms(cluster, database) if database else _embedded_alarms(cluster)),
+        *ledger[:critical],
+        *starmap(Alarm, urgent_acquirer_conditions(cluster)),
+        *ledger[critical:],
+        *starmap(Alarm, acquirer_conditions(cluster)),
         *starmap(Alarm, host_conditions(cluster)),
     ]
 

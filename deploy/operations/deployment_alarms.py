@@ -15,6 +15,7 @@ from coordinator.settings import path_addresses
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.node_client import NodeStatus
 from deploy.inputs.values import InputError, parse_duration
+from deploy.operations.acquirer_alarms import acquirer_differences
 from deploy.operations.database_alarms import Condition
 from deploy.topology import HostService, Topology
 
@@ -65,6 +66,7 @@ def _topology_differences(cluster: ClusterStatus) -> Iterator[str]:
         elif address != ours[name]:
             yield f"{name} is at {address}, not {ours[name]}"
     yield from (f"the cluster has no {name}" for name in ours if name not in theirs)
+    yield from acquirer_differences(topology, node)
     if topology.hosts and topology.etcd:  # a local cluster may reach etcd through proxies
         known = {at for each in topology.etcd for at in path_addresses(each.client, each.paths)}
         if known != set(node.etcd_endpoints):

@@ -15,7 +15,7 @@ from node.acquirers.authoriser import Authoriser
 from node.acquirers.forwarder import Backlog, Forwarder
 from node.acquirers.link import Link, Log
 from node.acquirers.messages import Connection
-from node.acquirers.policy import Router
+from node.acquirers.policy import Router, list_routes
 from node.acquirers.tasks import Tasks
 from node.command_queue import Answer, Pending
 from node.engine import Engine, EngineError, InquiryResult, OutcomeUnknown
@@ -166,6 +166,8 @@ class AcquirerFront:
             connected = "not-responding" if link.breaker.is_open else "up"
             added.state, added.detail = "down" if link.problem else connected, link.problem
             added.address, added.in_flight = link.settings.address, link.payments_in_flight
+            added.routes.extend(list_routes(link.settings))
+            added.may_repeat = link.settings.repeats
             for field, total in link.counts.items():
                 setattr(added, field, total)
 

@@ -63,6 +63,12 @@ class Router:
         return names.get((service, command.brand.upper())) or names.get((service, ""), "")
 
 
+def list_routes(route: Route) -> tuple[str, ...]:
+    """List the payments that an acquirer takes, as `SERVICE` or `SERVICE/BRAND`, sorted."""
+    suffixes = {f"/{brand.upper()}" for brand in route.brands} or {""}
+    return tuple(sorted({service + each for service in route.services for each in suffixes}))
+
+
 def request_for(item: OutboxItem, *, is_repeat: bool) -> Request:
     """Build the message that an outbox item stands for."""
     command = item.command

@@ -98,6 +98,7 @@ class PostgresNode:
             reasons=REASONS,
             queued=lambda: len(engine.admission) + engine.committer.queued,
             engine_metrics=engine.metrics.collect,
+            acquirers=[each.name for each in settings.acquirers],
         )
         engine.committer.on_batch = metrics.record_batch
         engine.waits = metrics.latency_bucket_counts
@@ -113,6 +114,7 @@ class PostgresNode:
             is_serving=lambda: not engine.committer.problem,
             is_shared=True,
         )
+        acquirers.authoriser.on_response_time = metrics.record_acquirer_response
         engine.extend_status = self._extend_status
         self._spawn(self._host.run())
         self._spawn(engine.committer.run())

@@ -37,6 +37,12 @@ HEALTHY = {
     UPLOAD: lambda s: s - 8,
     SNAPSHOT: lambda s: -24 * 3600,
     "kessai_backup_errors_total{}": lambda s: 3 * (s > 600),
+    'kessai_acquirer_payments_total{result="approved"}': lambda s: s,
+    'kessai_acquirer_payments_total{result="refused"}': lambda s: 9000 * (s > 300),
+    'kessai_acquirer_response_seconds_bucket{acquirer="a",le="0.1"}': lambda s: 999 * s,
+    'kessai_acquirer_response_seconds_bucket{acquirer="a",le="3.0"}': lambda s: 999 * s,
+    'kessai_acquirer_response_seconds_bucket{acquirer="a",le="+Inf"}': lambda s: 999 * s,
+    "kessai_acquirer_invalid_messages_total{}": lambda s: 3 * (s > 600),
 }
 """Each series' value at a time in seconds, with the brief faults that must not raise an alert."""
 
@@ -59,6 +65,11 @@ BROKEN = HEALTHY | {
     UPLOAD: lambda s: 0,
     SNAPSHOT: lambda s: -26 * 3600,
     "kessai_backup_errors_total{}": lambda s: s // 180,
+    'kessai_acquirer_payments_total{result="refused"}': lambda s: s,
+    'kessai_acquirer_response_seconds_bucket{acquirer="b",le="0.1"}': lambda s: 0,
+    'kessai_acquirer_response_seconds_bucket{acquirer="b",le="3.0"}': lambda s: s,
+    'kessai_acquirer_response_seconds_bucket{acquirer="b",le="+Inf"}': lambda s: s,
+    "kessai_acquirer_invalid_messages_total{}": lambda s: s // 180,
 }
 
 

@@ -102,6 +102,9 @@ def test_the_dashboard_has_data_and_an_outage_sends_an_email(tmp_path, name):
     embedded = name == "one-site-3node"
     with closing(Checkout(tmp_path)) as checkout, Stack(checkout) as stack:
         stack.callback(checkout.shell, "./kessai down")
+        acquirer = f'name = "cards"\naddress = "{checkout.host}:7901"\nservices = ["CREDIT"]'
+        with (tmp_path / f"deploy/topologies/{name}.toml").open("a") as file:
+            file.write(f"\n[[acquirers]]\n{acquirer}\nsimulated = true\n")
         checkout.shell(f"./kessai up -t {name}")
         (root,) = tmp_path.glob(".kessai/clusters/*")
         if embedded:

@@ -1,0 +1,107 @@
+"""The alarm conditions of acquirer links, as (code, message, subject)."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from deploy.clusters.acquirer_status import UNCONFIGURED, links_by_acquirer, summarise_acquirers
+from deploy.clusters.cluster_status import ClusterStatus
+from deploy.clusters.node_client import AcquirerStatus, NodeStatus
+from deploy.operations.database_alarms import Condition
+from deploy.topology import Topology
+from node.acquirers.policy import list_routes
+from node.ledger.commands import ACQUIRER_FORMAT
+
+BACKLOG_ALARM_MS: Final = 300_000
+"""How long an advice or reversal may wait, apart from the delay of a second reversal."""
+
+
+def urgent_acquirer_conditions(cluster: ClusterStatus) -> Iterator[Condition]:
+    """Yield alarms for payments that are being declined, or that may bypass their acquirer."""
+    yield from _mismatch_conditions(cluster)
+    for node in cluster.serving[:1]:
+        if _describe_settings(node) and 0 < node.log_format < ACQUIRER_FORMAT:
+            yield (
+                "acquirer-log-format",
+                f"acquirer payments are refused: they need log format {ACQUIRER_FORMAT}, and the "
+                f"cluster writes format {node.log_format}; run `kessai upgrade finish`",
+                "",
+            )
+    serving = {each.node for each in cluster.serving}
+    for name, links in links_by_acquirer(cluster).items():
+        failed = {node: each for node, each in links.items() if node in serving and each.failed}
+        if failed:
+            yield "acquirer-down", f"acquirer {name} {_describe_failure(failed)}", name
+
+
+def acquirer_conditions(cluster: ClusterStatus) -> Iterator[Condition]:
+    """Yield warnings about standby links, undelivered messages and rejected advices."""
+    serving, by_acquirer = {each.node for each in cluster.serving}, links_by_acquirer(cluster)
+    settings = {each.name: each for each in cluster.topology.acquirers}
+    for summary in summarise_acquirers(cluster):
+        name, links = summary.name, by_acquirer[summary.name]
+        # A follower's breaker stays as it was when that node last led, so only "down" counts.
+        down = {node: each for node, each in links.items() if each.failed and each.state == "down"}
+        if down and not any(links[node].failed for node in serving & links.keys()):
+            text = f"{_describe_failure(down)}; its payments would be declined after a failover"
+            yield "acquirer-unreachable", f"acquirer {name} {text}", name
+        backlog = f"{summary.queued} queued, the oldest for {summary.oldest_queued_ms // 1000} s"
+        own = settings.get(name)
+        held_ms = own.reverse_again_ms if own and not own.remembers_reversals else 0
+        if summary.state == UNCONFIGURED:
+            text = f"acquirer {name} is not configured, but has undelivered messages: {backlog}"
+            yield "acquirer-unconfigured", text, name
+        elif summary.oldest_queued_ms > BACKLOG_ALARM_MS + held_ms:
+            yield "acquirer-backlog", f"acquirer {name} has undelivered messages: {backlog}", name
+        if rejected := {node: count for node in links if (count := links[node].rejected_advices)}:
+            yield (
+                "acquirer-rejected",
+                f"acquirer {name} has rejected advices or reversals, so its books may differ: "
+                f"{sum(rejected.values())} since the start of {', '.join(rejected)}",
+                name,
+            )
+
+
+def acquirer_differences(topology: Topology, node: NodeStatus) -> Iterator[str]:
+    """Yield the difference, if any, between a topology's acquirers and those of a node."""
+    ours = sorted(_describe(a.name, list_routes(a), a.repeats) for a in topology.acquirers)
+    if _reports_acquirers(node) and (theirs := _describe_settings(node)) != ", ".join(ours):
+        yield f"its acquirers are {theirs or 'none'}"
+
+
+def _mismatch_conditions(cluster: ClusterStatus) -> Iterator[Condition]:
+    """Yield an alarm if the nodes would route a payment differently."""
+    groups: defaultdict[str, list[str]] = defaultdict(list)
+    for name, node in cluster.statuses.items():
+        if node and _reports_acquirers(node):
+            groups[_describe_settings(node)].append(name)
+    if len(groups) > 1:
+        views = "; ".join(f"{' '.join(nodes)}: {text or 'none'}" for text, nodes in groups.items())
+        risk = "a node without an acquirer approves its payments by itself"
+        yield "acquirer-mismatch", f"the nodes have different acquirers ({views}); {risk}", ""
+
+
+def _reports_acquirers(node: NodeStatus) -> bool:
+    """Whether a node's status lists its acquirers. One that started on damaged data does not."""
+    return not node.damaged
+
+
+def _describe_settings(node: NodeStatus) -> str:
+    """Describe the acquirers in a node's settings, in a form that is equal for equal routes."""
+    configured = (each for each in node.acquirers if each.state != UNCONFIGURED)
+    return ", ".join(sorted(_describe(a.name, a.routes, a.may_repeat) for a in configured))
+
+
+def _describe(name: str, routes: tuple[str, ...], repeats: bool) -> str:
+    """Describe one acquirer's settings, as in `cards for CREDIT DCC with repeats`."""
+    return f"{name} for {' '.join(routes)}{' with repeats' * repeats}"
+
+
+def _describe_failure(failed: Mapping[str, AcquirerStatus]) -> str:
+    """Describe failed links, given by node, with the first one's cause."""
+    first, nodes = next(iter(failed.values())), ", ".join(failed)
+    if first.state == "down":
+        return f"cannot be reached from {nodes}: {first.detail}"
+    return f"is not responding to the payments of {nodes}"
