@@ -154,6 +154,11 @@ class LocalNodes:
                     next(p for p in self._archive_paths() if not p.exists())
                 )
                 self._report(f"archived the previous data in {archive}")
+                # A restore does not undo what an acquirer has booked.
+                for each in self._cluster.topology.simulated_acquirers:
+                    if (books := archive / each.name).exists():
+                        self._data.mkdir(exist_ok=True)
+                        books.rename(self._data / each.name)
             self._directories.install(image, state)
         _start(self._cluster, state, self._report)
 

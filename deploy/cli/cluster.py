@@ -97,7 +97,7 @@ def _init_etcd(cluster: RecordedCluster) -> tuple[dict[str, object], str]:
 @json_option
 @new_ledger_option
 def up(topology: Topology, new_ledger: bool, as_json: bool) -> None:
-    """Start etcd, nodes and coordinators in the background.
+    """Start etcd, test acquirers, nodes and coordinators in the background.
 
     Starts only the processes that are not running. Other commands then default to this cluster,
     unless it is installed on hosts.
@@ -152,6 +152,9 @@ def up(topology: Topology, new_ledger: bool, as_json: bool) -> None:
         click.echo(f"  gateway certificate  {topology.certificate(Role.GATEWAY)}")
     if topology.patroni:
         click.echo(f"  PostgreSQL  {topology.database_dsn}")
+    for each in topology.acquirers:
+        kind = "test acquirer" if each.simulated else "acquirer"
+        click.echo(f"  {kind} {each.name}  {each.address}  {', '.join(each.services)}")
     if topology.coordinators:
         names = ", ".join(f"{each.name} ({each.place})" for each in topology.coordinators)
         click.echo(f"  coordinators  {names}; site failover is {topology.switching.mode}")

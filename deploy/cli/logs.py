@@ -43,7 +43,7 @@ _FOLLOW_INTERVAL_S: Final = 0.5
     help="Number of lines.",
 )
 def logs(topology: Topology, node: str, follow: bool, lines: int) -> None:
-    """Show the log of a node, etcd member or coordinator.
+    """Show the log of a node, etcd member, coordinator or test acquirer.
 
     NODE.db names the log of the local Patroni and PostgreSQL beside a node.
     """

@@ -31,7 +31,7 @@ _REJOIN_TIMEOUT_S: Final = 120.0
 @click.argument("names", metavar="NODE...", nargs=-1, required=True)
 @json_option
 def stop(topology: Topology, names: tuple[str, ...], as_json: bool) -> None:
-    """Stop nodes, etcd members or coordinators gracefully.
+    """Stop nodes, etcd members, coordinators or test acquirers gracefully.
 
     A leader hands over first. `kessai restart NODE` or `kessai up` starts them again.
     """
@@ -57,7 +57,7 @@ def stop(topology: Topology, names: tuple[str, ...], as_json: bool) -> None:
 def restart(
     topology: Topology, names: Sequence[str], rolling: bool, dry_run: bool, yes: bool, as_json: bool
 ) -> None:
-    """Restart nodes, etcd members or coordinators, one at a time.
+    """Restart nodes, etcd members, coordinators or test acquirers, one at a time.
 
     A process that was healthy must be healthy again (a node: in sync) before the next one is
     stopped. A process that is not running is started.

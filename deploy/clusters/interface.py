@@ -1,8 +1,8 @@
 """The `Cluster` interface: lifecycle, status and fault injection, independent of the backend.
 
-Targets are the topology's node, etcd member and coordinator names. "site:a" selects everything in a
-failure domain, and "terminals" the client host. A backend lists its optional features in
-`abilities` and raises `NotAble` for the others.
+Targets are the topology's node, etcd member, coordinator and test acquirer names. "site:a" selects
+everything in a failure domain, and "terminals" the client host. A backend lists its optional
+features in `abilities` and raises `NotAble` for the others.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
+from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar, Final, NoReturn, Self, TypeVar
 
 from deploy.clusters import ClusterError
@@ -263,6 +264,20 @@ class Cluster(ABC):
         """Replaces the set of network faults. An empty collection heals the network."""
         for each in wrong:
             self._lacks(each.needs)
+
+    # Test acquirers. `start`, `kill`, `pause` and the like take their names too ------------------
+
+    def acquirer_folder(self, name: str) -> Path:
+        """Returns the folder of a test acquirer's books, for `deploy.acquirer.storage`."""
+        raise NotAble(f"the backend of {self.topology.cluster} runs no test acquirers")
+
+    def set_acquirer_behaviour(self, name: str, **fields: float | bool | str) -> None:
+        """Changes fields of `deploy.acquirer.settings.Behaviour`, until a reset or a restart."""
+        raise NotAble(f"the backend of {self.topology.cluster} runs no test acquirers")
+
+    def reset_acquirer_behaviour(self, name: str) -> None:
+        """Returns a test acquirer to the behaviour in the topology."""
+        raise NotAble(f"the backend of {self.topology.cluster} runs no test acquirers")
 
     # Observing the effect of faults. None means that this kind of cluster cannot tell ------------
 

@@ -21,9 +21,11 @@ from deploy.clusters import ClusterError
 from deploy.hosts.agent.system import BIN, CONFIG, DATA, MANIFEST, Manifest
 from deploy.hosts.database_files import relocate_dsn
 from deploy.hosts.environment_file import read_environment
+from deploy.inputs.values import InputError
 from deploy.local import etcd
 from deploy.tls.certificates import SERVER_ROLES
 from deploy.topology import EtcdMember, Host, HostService, Node, Topology
+from deploy.topology.acquirers import check_files
 
 Files = Iterator[tuple[str, bytes]]
 
@@ -92,6 +94,7 @@ def _program_files(topology: Topology, name: str) -> Files:
     match kind_of(topology, name):
         case "node":
             installed = yield from relocate_dsn(installed, CONFIG / name)
+            installed = yield from _relocate_acquirers(installed, name)
             yield "settings.json", dump(installed.settings(name, DATA / name))
         case "coordinator":
             yield "settings.json", dump(installed.coordinator_settings(name))
@@ -110,6 +113,24 @@ def _relocate(topology: Topology, name: str) -> Generator[tuple[str, bytes], Non
         paths = {key: str(CONFIG / name / "etcd" / key) for key in external.files()}
         topology = replace(topology, external_etcd=replace(external, **paths))
     return replace(topology, tls=str(CONFIG / name / "certificates"))
+
+
+def _relocate_acquirers(
+    topology: Topology, node: str
+) -> Generator[tuple[str, bytes], None, Topology]:
+    """Yields the acquirers' PEM files for one node; returns the topology with on-host paths."""
+    try:
+        check_files(topology.acquirers)
+    except InputError as problem:
+        raise ClusterError(str(problem)) from problem
+    relocated = []
+    for each in topology.acquirers:
+        names = {key: f"acquirers/{each.name}/{key}.pem" for key in each.files()}
+        for key, path in each.files().items():
+            yield names[key], Path(path).read_bytes()
+        paths = {key: str(CONFIG / node / name) for key, name in names.items()}
+        relocated.append(replace(each, **paths))
+    return replace(topology, acquirers=tuple(relocated))
 
 
 def _etcd_variables(topology: Topology, name: str) -> Iterator[str]:

@@ -54,6 +54,7 @@ def public_names(topology: Topology) -> list[str]:
     """
     hosts = [each for host in topology.hosts for each in (host.name, host.ssh, *host.processes)]
     addresses = [*topology.terminal_endpoints.values(), *topology.etcd_endpoints]
+    addresses += [text for each in topology.acquirers for text in (each.name, each.address)]
     return [topology.cluster, *topology.places(), *topology.programs, *hosts, *addresses]
 
 

@@ -23,7 +23,7 @@ from docker.types import EndpointConfig, IPAMConfig, IPAMPool
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import SITE, TERMINALS, Ability, Cut, Impairment, Loss
 from deploy.local.docker import engine
-from deploy.local.docker.compose import ETCD, PYTHON, addresses, mounts
+from deploy.local.docker.compose import ETCD, PYTHON, addresses, mounts, refuse_acquirers
 from deploy.local.network.network import has_dropped, match_fraction, ruleset
 from deploy.local.processes import ProcessCluster, coordinator_command, node_command
 from deploy.local.program import Program, ProgramFailed
@@ -94,6 +94,7 @@ class DockerCluster(ProcessCluster):
     ABLE: ClassVar = (ProcessCluster.ABLE - {Ability.CLOCK}) | {Ability.CUT, Ability.LOSS}
 
     def __init__(self, topology: Topology, root: Path, **options: Any) -> None:
+        refuse_acquirers(topology)
         self.client = engine.connect()
         engine.check_local(self.client)
         self.serial = itertools.count(1)

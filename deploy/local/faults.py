@@ -1,11 +1,14 @@
-"""Injects disk and clock faults into the nodes of a local cluster, and observes their effect."""
+"""Injects disk, clock and acquirer faults into a local cluster, and observes their effect."""
 
 from __future__ import annotations
 
 import random
+from pathlib import Path
 
 import msgspec
 
+from coordinator.settings import SettingsError
+from deploy.acquirer.settings import change_behaviour, reset_behaviour
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import Ability, Corruption
 from deploy.clusters.live import LiveCluster
@@ -16,7 +19,7 @@ from deploy.local.tools import faketime
 from node.storage.faults import DiskFault
 
 
-class NodeFaults(LiveCluster):
+class FileFaults(LiveCluster):
     """The methods of `ProcessCluster` that work through the files in its state directory."""
 
     _folder: Folder
@@ -57,6 +60,26 @@ class NodeFaults(LiveCluster):
     def clock_is_offset(self, node: str, offset_s: int) -> bool:
         """Whether the node reports a wall clock that is `offset_s` off ours, as injected."""
         return observe.clock_is_offset(self._status_poll(), node, offset_s)
+
+    def acquirer_folder(self, name: str) -> Path:
+        """Returns the folder of a test acquirer's books. Raises `ClusterError` for another name."""
+        known = [each.name for each in self.topology.simulated_acquirers]
+        if name not in known:
+            listed = f"; expected one of {', '.join(known)}" if known else ", which has none"
+            cluster = self.topology.cluster
+            raise ClusterError(f"{name!r} is not a test acquirer of {cluster}{listed}")
+        return self._folder.data(name)
+
+    def set_acquirer_behaviour(self, name: str, **fields: float | bool | str) -> None:
+        """Changes how a test acquirer treats the requests that it reads from now on."""
+        try:
+            change_behaviour(self.acquirer_folder(name), **fields)
+        except (SettingsError, OSError) as problem:
+            raise ClusterError(f"cannot change {name}: {problem}") from problem
+
+    def reset_acquirer_behaviour(self, name: str) -> None:
+        """Returns a test acquirer to the behaviour in the topology."""
+        reset_behaviour(self.acquirer_folder(name))
 
     def _node(self, name: str) -> str:
         """Returns `name` after checking that it names a node. Raises `ClusterError`."""

@@ -2,7 +2,8 @@
 
 topology.json   what was started, for commands that attach later
 identity/       the cluster id, which outlives a loss of the data (coordinator/cluster_id.py)
-settings/       one file per node or coordinator
+settings/       one file per node, coordinator or test acquirer
+acquirers/      each test acquirer's certificates (deploy/local/acquirers.py)
 data/ log/      one directory or file per process
 run/            one pid file per process (deploy/local/program.py)
 harm/           injected disk and clock faults
@@ -15,6 +16,7 @@ import fcntl
 import os
 import shutil
 import sys
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import IO
@@ -23,12 +25,17 @@ import msgspec
 
 from coordinator.cluster_id import ClusterIdFile
 from coordinator.installation import doc_path
-from coordinator.settings import dump
+from coordinator.settings import SettingsError, dump
 from coordinator.tls import CLUSTER_CA
 from deploy.clusters import ClusterError
+from deploy.inputs.values import InputError
+from deploy.local.acquirers import LocalAcquirer
 from deploy.tls import certificates
 from deploy.tls.checks import require_usable
 from deploy.topology import Topology, decode, inherit_defaults
+from deploy.topology.acquirers import check_files
+from node import settings as node_settings
+from node.acquirers.connection import require_codec
 
 
 class Folder:
@@ -39,7 +46,7 @@ class Folder:
         self.identity = self.root / "identity"
 
     def settings(self, name: str) -> Path:
-        """The settings file of a node or coordinator."""
+        """The settings file of a node, coordinator or test acquirer."""
         return self.root / "settings" / f"{name}.json"
 
     def data(self, name: str) -> Path:
@@ -110,6 +117,7 @@ class Folder:
                 f"{self.root} is running with another topology: `kessai down` stops it"
             )
         self.check_certificates(topology)
+        links = tuple(self._prepare_acquirers(topology))
         if self._issues_certificates(topology):
             if in_use and not Path(topology.tls, CLUSTER_CA).exists():
                 raise ClusterError(
@@ -124,6 +132,7 @@ class Folder:
             self.write(written, dump(topology))
         for node in topology.nodes:
             settings = topology.settings(node.name, self.data(node.name))
+            settings = msgspec.structs.replace(settings, acquirers=links)
             if faulty_disks:
                 fault_file = str(self.disk_fault(node.name))
                 settings = msgspec.structs.replace(settings, disk_fault_file=fault_file)
@@ -139,6 +148,27 @@ class Folder:
                 self.data(name).mkdir(mode=0o700, parents=True, exist_ok=True)
         for beside in ("harm", "log"):
             (self.root / beside).mkdir(exist_ok=True)
+
+    def _prepare_acquirers(self, topology: Topology) -> Iterator[node_settings.Acquirer]:
+        """Writes the test acquirers' files, and yields the nodes' settings for every link.
+
+        Raises `ClusterError` if a node could not use a link.
+        """
+        try:
+            check_files(topology.acquirers)
+            if topology.acquirers:
+                require_codec()
+        except (InputError, SettingsError) as problem:
+            raise ClusterError(str(problem)) from problem
+        for each in topology.acquirers:
+            if not each.simulated:
+                yield each.link_settings()
+                continue
+            local, books = LocalAcquirer(each, topology, self.root), self.data(each.name)
+            local.create_certificates()
+            books.mkdir(mode=0o700, parents=True, exist_ok=True)
+            self.write(self.settings(each.name), dump(local.build_settings(books)))
+            yield local.build_link()
 
     def is_compose_twin(self, topology: Topology) -> bool:
         """Whether `topology` describes the Docker Compose cluster of the same name as this one."""

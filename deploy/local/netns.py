@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any, ClassVar, Self
 
-from deploy.clusters.interface import Ability, Impairment
+from deploy.clusters.interface import TERMINALS, Ability, Impairment
 from deploy.local.network import network
 from deploy.local.processes import ProcessCluster
 from deploy.topology import Topology
@@ -39,7 +39,7 @@ class NetnsCluster(ProcessCluster):
 
     def command_on(self, host: str, command: Sequence[str]) -> list[str]:
         """Wraps `command` so that it runs in the host's network namespace."""
-        return network.command_on(host, command)
+        return network.command_on(TERMINALS if host in self._acquirers else host, command)
 
     def set_network(self, wrong: Collection[Impairment]) -> None:
         """Replaces the active network faults."""

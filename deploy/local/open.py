@@ -18,7 +18,7 @@ from deploy.clusters import ClusterError
 from deploy.clusters.interface import NETWORK, Ability, NotAble
 from deploy.local import etcd
 from deploy.local.containers import IMAGE, DockerCluster
-from deploy.local.docker import engine, image
+from deploy.local.docker import compose, engine, image
 from deploy.local.netns import NetnsCluster
 from deploy.local.network import namespaces, network
 from deploy.local.ports import on_free_loopback, without_hosts
@@ -77,6 +77,9 @@ def enter(
     This may re-execute the current command in a network namespace, so call it first.
     """
     os.environ.pop("KESSAI_TLS", None)  # exported for another cluster; ours has its own CA
+    topologies = list(topologies)
+    for each in topologies if kind is Kind.DOCKER else ():
+        compose.refuse_acquirers(each)
     if any(each.postgres for each in topologies):
         _patroni_backend(kind)
         programs.find(report)

@@ -1,4 +1,4 @@
-"""Runs etcd members, nodes and coordinators as local processes.
+"""Runs etcd members, test acquirers, nodes and coordinators as local processes.
 
 State is kept on disk (see folder.py), so later commands can attach to the cluster.
 """
@@ -22,10 +22,11 @@ from deploy.clusters.node_client import leader_of
 from deploy.clusters.waiting import wait_for_process
 from deploy.environment import child_environment
 from deploy.local import etcd, observe
+from deploy.local.acquirers import acquirer_command
 from deploy.local.bit_flip import BitFlip
 from deploy.local.deprecated import DeprecatedMethods
 from deploy.local.etcd_startup import EtcdStartup
-from deploy.local.faults import NodeFaults
+from deploy.local.faults import FileFaults
 from deploy.local.folder import Folder
 from deploy.local.migrations import EtcdPeerMigration
 from deploy.local.ports import check_free
@@ -57,7 +58,7 @@ def coordinator_command(settings: Path, python: str = sys.executable) -> list[st
     return [python, "-m", "coordinator.monitor", str(settings)]
 
 
-class ProcessCluster(DeprecatedMethods, NodeFaults):
+class ProcessCluster(DeprecatedMethods, FileFaults):
     """A cluster of local processes, with its data and logs under `root`.
 
     An `owned` cluster is locked by this process and stops when it exits, even on SIGKILL; otherwise
@@ -124,6 +125,7 @@ class ProcessCluster(DeprecatedMethods, NodeFaults):
             chosen = self._resolve(names)
             nodes = [name for name in self._nodes if name in chosen]
             others = set(self._nodes).intersection(self.running()).difference(nodes)
+            self._start_acquirers([name for name in self._acquirers if name in chosen], wait_s)
             for name in self._programs:
                 if name in chosen:
                     self._launch(name)
@@ -162,6 +164,7 @@ class ProcessCluster(DeprecatedMethods, NodeFaults):
             # Coordinators first, or they would fail over when the nodes stop.
             self._stop(self._coordinators, grace_s)
             self._stop(self._nodes, grace_s)
+            self._stop(self._acquirers, grace_s)
             # One at a time: a stopping etcd leader waits to transfer its leadership.
             for name in self._etcd:
                 self._stop([name], grace_s)
@@ -194,9 +197,8 @@ class ProcessCluster(DeprecatedMethods, NodeFaults):
         self._nodes = [node.name for node in topology.nodes]
         self._etcd = [member.name for member in topology.etcd]
         self._coordinators = [each.name for each in topology.coordinators]
-        # In the order in which they are started.
-        names = (*self._etcd, *self._nodes, *self._coordinators)
-        before = self._programs
+        self._acquirers = [each.name for each in topology.simulated_acquirers]
+        names, before = topology.programs, self._programs
         self._programs = {name: before.get(name) or self._program_of(name) for name in names}
         self._close_poll()
 
@@ -321,10 +323,7 @@ class ProcessCluster(DeprecatedMethods, NodeFaults):
             raise ClusterError(f"not running: {', '.join(chosen)}")
 
     def _launch(self, name: str, *, bootstrap: bool = False) -> None:
-        """Start one etcd member, coordinator or node, unless it is running.
-
-        Start a process unless it is running. `bootstrap`: etcd is known to be new.
-        """
+        """Starts a process unless it is running. `bootstrap`: etcd is known to be new."""
         folder, settings = PROJECT, self._folder.settings(name)
         if name in self._etcd:
             folder = self.root
@@ -335,6 +334,8 @@ class ProcessCluster(DeprecatedMethods, NodeFaults):
             command: Sequence[str] = etcd.command(
                 self._etcd_binary, self.topology, member, data, join=join
             )
+        elif name in self._acquirers:
+            command = acquirer_command(settings)
         elif name in self._coordinators:
             command = self._coordinator_command(settings)
         else:
@@ -360,13 +361,14 @@ class ProcessCluster(DeprecatedMethods, NodeFaults):
             self._launch(name, bootstrap=bootstrap)
 
     def _start_all(self, startup: EtcdStartup, wait_s: float) -> None:
-        """Starts etcd, the storage, the nodes and the coordinators, in order."""
+        """Starts etcd, the storage, the test acquirers, the nodes and the coordinators."""
         if self._etcd:
             EtcdPeerMigration(self._etcd_binary, self.topology, self._folder).run(self._report)
         startup.start_quorum(
             lambda names: self._launch_all("etcd", names, bootstrap=startup.is_new)
         )
         self._start_storage(wait_s)
+        self._start_acquirers(self._acquirers, wait_s)
         begun = time.monotonic()
         self._launch_all("the nodes", self._nodes)
         self._await_nodes(self._nodes, wait_s)
@@ -374,6 +376,21 @@ class ProcessCluster(DeprecatedMethods, NodeFaults):
             self._await_serving(wait_s)
             self.served_after_s = time.monotonic() - begun
         self._launch_all("the coordinators", self._coordinators)
+
+    def _start_acquirers(self, names: Sequence[str], wait_s: float) -> None:
+        """Launches those of these test acquirers that are not running, and waits until they listen.
+
+        Their logs tell, because this process may have no route to them.
+        """
+        stopped = [name for name in names if not self._programs[name].running()]
+        logged = {name: len(self.read_log(name)) for name in stopped}
+        self._launch_all("the test acquirers", stopped)
+
+        def are_listening() -> bool:
+            return all(b'"listening"' in self.read_log(name, at) for name, at in logged.items())
+
+        if stopped and wait_s:
+            self._await(f"{', '.join(stopped)} to listen", stopped, wait_s, are_listening)
 
     def _start_storage(self, wait_s: float) -> None:
         """Does nothing here; subclasses override it to start or prepare PostgreSQL."""
@@ -431,12 +448,11 @@ class ProcessCluster(DeprecatedMethods, NodeFaults):
 
     def _addresses(self, running: Collection[str]) -> Iterator[tuple[str, str]]:
         """The listen addresses of processes that are not running."""
-        for node in self.topology.nodes:
-            if node.name not in running:
-                yield from node.addresses()
-        for member in self.topology.etcd:
-            if member.name not in running:
-                yield from member.addresses()
+        topology = self.topology
+        for group in (topology.nodes, topology.etcd, topology.simulated_acquirers):
+            for server in group:
+                if server.name not in running:
+                    yield from server.addresses()
 
     @contextmanager
     def _locked(self, why: str) -> Iterator[None]:

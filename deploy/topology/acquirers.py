@@ -9,11 +9,11 @@ from typing import Annotated, ClassVar, Final, get_args, get_type_hints
 
 import msgspec
 
-from coordinator.addresses import split_address
+from coordinator.addresses import is_loopback, split_address
 from coordinator.settings import WILDCARDS, Positive
 from deploy.inputs import files
 from deploy.inputs.values import InputError, parse_service, quote
-from deploy.topology.values import Address, Name, is_loopback
+from deploy.topology.values import Address, Name
 from node import settings
 
 SERVICES: Final[tuple[str, ...]] = get_args(

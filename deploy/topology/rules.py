@@ -8,12 +8,12 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
-from coordinator.addresses import split_address
+from coordinator.addresses import is_loopback, split_address
 from coordinator.configuration import majority
 from coordinator.settings import WILDCARDS, bind_addresses, path_addresses
 from deploy.topology import acquirers
 from deploy.topology.model import Coordinator, EtcdMember, Node, Topology, listen_host
-from deploy.topology.values import is_host_name, is_loopback
+from deploy.topology.values import is_host_name
 from node.ledger.commands import Service
 
 NAMESPACES: Final = ipaddress.ip_network("198.18.0.0/15")

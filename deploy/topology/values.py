@@ -25,14 +25,6 @@ def is_host_name(host: str) -> bool:
     return len(host) <= 253 and _HOST_NAME.fullmatch(host) is not None
 
 
-def is_loopback(host: str) -> bool:
-    """Whether `host` is `localhost` or a loopback IP address."""
-    try:
-        return host == "localhost" or ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return False
-
-
 def _parse_ip(text: str) -> str:
     """Parse an IPv4 or IPv6 address into its canonical spelling. Raises `InputError`."""
     if "%" not in text:  # an IPv6 zone is meaningful on one host only

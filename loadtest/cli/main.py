@@ -143,6 +143,12 @@ SECTIONS: Final = {
             "利用制限を登録・終了します。",
         ),
         Entry(
+            "acquirer",
+            "deploy.cli.acquirer",
+            "Reconcile with acquirers; control test ones.",
+            "接続先との照合、模擬接続先の操作を行います。",
+        ),
+        Entry(
             "upgrade",
             "deploy.cli.upgrade",
             "Finish an upgrade to a new release.",

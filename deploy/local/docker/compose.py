@@ -62,6 +62,16 @@ def require_supported(topology: Topology) -> None:
         raise ClusterError("a Compose cluster runs its own etcd: use [[etcd]], not [external_etcd]")
     if topology.postgres:
         raise ClusterError("Compose runs only the embedded engine: use `kessai up` with [postgres]")
+    refuse_acquirers(topology)
+
+
+def refuse_acquirers(topology: Topology) -> None:
+    """Raises `ClusterError` for a topology with acquirers, which containers do not support."""
+    if topology.acquirers:
+        raise ClusterError(
+            "a cluster in containers cannot have [[acquirers]]: run it as local processes "
+            "(`kessai up`, or `--on processes` in a drill) or on hosts"
+        )
 
 
 def document(

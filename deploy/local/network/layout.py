@@ -110,13 +110,13 @@ class Layout:
         self._links = {frozenset(link.ends): link for link in self.links}
         self.routes = tuple(self._routes())
         # With one switch the main address is as good as that of a path.
-        self.topology = readdressed(
-            topology,
-            {
-                name: host.addresses if len(host.paths) > 1 else (host.address,)
-                for name, host in self.hosts.items()
-            },
-        )
+        addresses = {
+            name: host.addresses if len(host.paths) > 1 else (host.address,)
+            for name, host in self.hosts.items()
+        }
+        # Test acquirers are outside both sites, on the terminals' host.
+        addresses |= {each.name: addresses[TERMINALS] for each in topology.simulated_acquirers}
+        self.topology = readdressed(topology, addresses)
 
     # Looking things up --------------------------------------------------------------------------
 

@@ -142,8 +142,13 @@ def _with_local_paths(plan: Plan, own: Topology) -> Plan:
 
     def local(topology: Topology) -> Topology:
         """Copy `topology` with this operator's certificate and SSH configuration paths."""
+        files = {each.name: each.files() for each in own.acquirers}
         return replace(
-            topology, tls=own.tls, ssh_config=own.ssh_config, external_etcd=own.external_etcd
+            topology,
+            tls=own.tls,
+            ssh_config=own.ssh_config,
+            external_etcd=own.external_etcd,
+            acquirers=tuple(replace(a, **files.get(a.name, {})) for a in topology.acquirers),
         )
 
     steps = (replace(s, topology=local(s.topology)) if s.topology else s for s in plan.steps)

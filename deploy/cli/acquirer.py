@@ -1,0 +1,111 @@
+"""`kessai acquirer`: the commands for acquirers and test acquirers."""
+
+from __future__ import annotations
+
+from datetime import date
+from pathlib import Path
+from typing import Final
+
+import click
+import msgspec
+
+from deploy.acquirer import settings
+from deploy.acquirer.storage import BooksError, write_daily_file
+from deploy.cli import options, params
+from deploy.cli.acquirer_reconcile import reconcile
+from deploy.cli.json_output import json_option, print_result
+from deploy.cli.options import cli_errors, cluster_of
+from deploy.cli.processes import started_cluster
+from deploy.clusters import ClusterError
+from deploy.local.folder import Folder
+from deploy.topology import Topology
+
+_SHARE: Final = params.Number(0, 1)
+
+
+@click.group()
+def acquirer() -> None:
+    """Reconcile an acquirer's books with the ledger, and control test acquirers."""
+
+
+acquirer.add_command(reconcile)
+
+
+@acquirer.command("daily-file")
+@options.topology_or_default
+@click.argument("name")
+@click.option(
+    "--out",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="The CSV file to write. Default: NAME.csv.",
+)
+@click.option("--date", "day", type=params.DATE, help="One business date. Default: all of them.")
+@json_option
+def daily_file(
+    topology: Topology, name: str, out: Path | None, day: date | None, as_json: bool
+) -> None:
+    """Write the books of the test acquirer NAME as CSV, as a real one's daily file.
+
+    The cluster need not be running.
+    """
+    with cli_errors():
+        folder = cluster_of(topology).acquirer_folder(name)
+    out = out or Path(f"{name}.csv")
+    try:
+        rows = write_daily_file(folder, out, int(f"{day:%Y%m%d}") if day else None)
+    except BooksError as problem:
+        raise click.ClickException(str(problem)) from problem
+    except OSError as problem:
+        raise click.ClickException(f"cannot write {out}: {problem.strerror}") from problem
+    print_result(as_json, {"file": str(out), "rows": rows}, f"wrote {rows} rows to {out}")
+
+
+@acquirer.command()
+@options.topology_option
+@click.argument("name")
+@click.option(
+    "--latency",
+    "latency_ms",
+    type=params.Duration("ms", max=3_600_000),
+    help="Delay of each response, such as 300ms.",
+)
+@click.option("--decline-rate", type=_SHARE, help="Share of payments that it declines.")
+@click.option("--lost-requests", type=_SHARE, help="Share of requests that it never books.")
+@click.option("--lost-responses", type=_SHARE, help="Share that it books but does not answer.")
+@click.option(
+    "--silence",
+    type=params.Choice(["none", "payments", "all"]),
+    help="Ignore all requests except sign-on and echo (payments), or those too (all).",
+)
+@click.option("--detects-duplicates/--no-detects-duplicates", default=None, help="Charge once.")
+@click.option(
+    "--remembers-reversals/--no-remembers-reversals",
+    default=None,
+    help="Decline a payment that arrives after its reversal.",
+)
+@click.option("--reset", is_flag=True, help="First return to the behaviour in the topology.")
+@json_option
+def simulate(
+    topology: Topology,
+    name: str,
+    reset: bool,
+    as_json: bool,
+    **given: float | bool | str | None,
+) -> None:
+    """Change how the running test acquirer NAME behaves, and show its behaviour.
+
+    Changes last until --reset or until the test acquirer restarts.
+    """
+    changes = {key: value for key, value in given.items() if value is not None}
+    with cli_errors():
+        cluster = started_cluster(topology, (), as_json)
+        folder = cluster.acquirer_folder(name)
+        if name not in cluster.running():
+            raise ClusterError(f"{name} is not running: `kessai up` starts it")
+        if reset:
+            cluster.reset_acquirer_behaviour(name)
+        cluster.set_acquirer_behaviour(name, **changes)
+    initial = settings.load(Folder(options.CLUSTERS / topology.cluster).settings(name)).behaviour
+    now = msgspec.structs.asdict(settings.apply_changes(initial, settings.read_changes(folder)))
+    lines = (f"{key} = {msgspec.json.encode(value).decode()}" for key, value in now.items())
+    print_result(as_json, {"acquirer": name, "behaviour": now}, *lines)
