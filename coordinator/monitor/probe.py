@@ -58,10 +58,18 @@ class GrpcProbeChannel:
     def __init__(self, endpoint: str, tls: Credentials | None = None) -> None:
         self._endpoint = endpoint
         self._tls = tls
-        self._channel = dial(endpoint, tls, _OPTIONS)
+        self._open()
+
+    def _open(self) -> None:
+        """Create the gRPC channel with the current certificates."""
+        self._version = self._tls and self._tls.version
+        self._channel = dial(self._endpoint, self._tls, _OPTIONS)
 
     async def inquire(self, key: str, within_s: float) -> ProbeResult:
         """Probe the node with a payment inquiry for `key`, and classify the response."""
+        # A channel keeps its certificate, which nodes refuse once it expires or its CA is replaced.
+        if self._tls is not None and self._tls.version != self._version:
+            self._open()  # the former channel closes when its probes in flight have ended
         call = self._channel.unary_unary(
             _INQUIRE,
             request_serializer=settlement_pb2.InquireRequest.SerializeToString,
@@ -87,7 +95,8 @@ class GrpcProbeChannel:
 
     async def reconnect(self) -> None:
         """Replace the gRPC channel to the node, cancelling the probes in flight."""
-        former, self._channel = self._channel, dial(self._endpoint, self._tls, _OPTIONS)
+        former = self._channel
+        self._open()
         await former.close()
 
     async def close(self) -> None:

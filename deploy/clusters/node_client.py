@@ -417,6 +417,7 @@ class StatusPoll:
     def __init__(self, endpoints: Mapping[str, Endpoint]) -> None:
         self._endpoints = endpoints
         self._open: dict[str, Control] = {}
+        self._tls_versions: dict[str, object] = {}
         self.refusals: dict[str, str] = {}
         """By node, its reason for refusing the caller's certificate at the last request."""
 
@@ -424,9 +425,7 @@ class StatusPoll:
         """Requests the status of the named nodes (default: all); None for unreachable ones."""
         calls, sent_ms = {}, wall_ms()
         for name in names or self._endpoints:
-            if name not in self._open:
-                self._open[name] = Control(self._endpoints[name])
-            calls[name] = self._open[name].begin_status(timeout_s)
+            calls[name] = self._connect(name).begin_status(timeout_s)
         return {name: self._result(name, call, sent_ms) for name, call in calls.items()}
 
     def wall_ms(self, name: str) -> int | None:
@@ -435,12 +434,20 @@ class StatusPoll:
         It uses the connection that `ask` opened, because a node whose clock is wrong may reject new
         TLS connections.
         """
-        if name not in self._open:
-            self._open[name] = Control(self._endpoints[name])
         try:
-            return int(self._open[name].begin_status(1.0).result().wall_ms)
+            return int(self._connect(name).begin_status(1.0).result().wall_ms)
         except grpc.RpcError:
             return None
+
+    def _connect(self, name: str) -> Control:
+        """Returns the connection to a node, which is reopened if our certificates have changed."""
+        endpoint = self._endpoints[name]
+        version = endpoint.tls and endpoint.tls.version
+        if name in self._open and version != self._tls_versions.get(name):
+            self._open.pop(name).close()
+        if name not in self._open:
+            self._open[name], self._tls_versions[name] = Control(endpoint), version
+        return self._open[name]
 
     def _result(self, name: str, call: Any, sent_ms: int) -> NodeStatus | None:
         """Returns a finished status RPC's reply with the node's clock skew; None if it failed."""
