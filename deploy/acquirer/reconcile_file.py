@@ -128,6 +128,8 @@ class DailyFile:
 @lru_cache(maxsize=256)
 def parse_business_date(text: str) -> int:
     """Parse a date into the number YYYYMMDD. Raises `InputError`."""
+    if number := re.fullmatch(r"(\d\d),?(\d{3}),?(\d{3})(?:\.0+)?", text):  # formatted as one
+        text = "".join(number.groups())
     return int(f"{values.parse_date(text):%Y%m%d}")
 
 

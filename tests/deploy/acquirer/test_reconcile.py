@@ -11,7 +11,7 @@ from contextlib import suppress
 import pytest
 from click.testing import CliRunner
 
-from deploy.acquirer.reconcile_file import parse_reference, read_as_number
+from deploy.acquirer.reconcile_file import parse_business_date, parse_reference, read_as_number
 from deploy.cli import acquirer_reconcile
 from deploy.inputs.values import InputError
 from deploy.operations.ledger_export import verify_export
@@ -334,6 +334,11 @@ def test_reference_parser_keeps_or_brackets_every_rrn_and_rejects_other_text():
         with suppress(InputError):
             text = parse_reference("".join(rng.choices("0159E+.,'=-x ", k=rng.randrange(9)))).text
             assert re.fullmatch(r"[\dA-F][\dA-F.+-]*", text)
+
+
+@pytest.mark.parametrize("text", ["20261123", "20261123.0", "20,261,123", "2026/11/23"])
+def test_business_date_is_read_even_if_formatted_as_a_number(text):
+    assert parse_business_date(text) == 20261123
 
 
 def test_csv_output_keeps_text_from_becoming_numbers_or_formulas(day, run, tmp_path):
