@@ -111,12 +111,15 @@ def comparable(drills: Sequence[Drill]) -> tuple[Drill, ...]:
 
 
 def chosen(drills: Sequence[Drill], names: Sequence[str], *, quick: bool) -> tuple[Drill, ...]:
-    """Select the drills to compare: those named, else the quick ones, else all comparable.
+    """Select the drills to compare: those named, else the quick ones, else all without acquirers.
 
     Raises `DrillError` for a name that is not among them.
     """
     found = {drill.name: drill for drill in comparable(drills)}
-    wanted = tuple(dict.fromkeys(names)) or (QUICK if quick else tuple(found))
+    usual = tuple(
+        name for name, each in found.items() if not find_topology(each.topology).acquirers
+    )
+    wanted = tuple(dict.fromkeys(names)) or (QUICK if quick else usual)
     unknown = [name for name in wanted if name not in found]
     if unknown:
         raise DrillError(

@@ -31,6 +31,7 @@ from loadtest.client.services import OFFERED
 from loadtest.drills.alert_steps import check_alert_steps
 from loadtest.drills.faults import FAULTS, Fault
 from loadtest.drills.load_control import DEFAULT_MIN_RATE, HEADROOM
+from loadtest.drills.memory import PeakMemory  # noqa: F401 (registers the step)
 from loadtest.drills.old_drill_files import migrate
 from loadtest.drills.operators import BACK
 from loadtest.drills.overload import Overload  # noqa: F401 (registers the step)
@@ -56,7 +57,7 @@ from loadtest.drills.steps import (
 from loadtest.drills.targets import NoTarget, missing, resolve_site
 from loadtest.evidence.metrics import MAX_REFUSED_PERCENT
 from loadtest.load.mix import Mix
-from loadtest.load.mix_file import read_mix
+from loadtest.load.mix_file import parse_mix, read_mix
 from node.settings import Limits as NodeLimits
 from node.settings import Rebuild, Timings
 
@@ -83,7 +84,7 @@ class Load(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The `load` table of a drill file: total requests/s and number of terminals.
 
     Without `--rate`, the rate is reduced until the machine's measured capacity is `headroom` times
-    the rate, but never below `min_rate`. `mix` is the content of the file that the table names.
+    the rate, but never below `min_rate`. `mix` is the parsed table, or the content of its file.
     The terminals hedge late requests unless `hedge` is false.
     """
 
@@ -110,6 +111,10 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     For each `overload` step: `goodput_percent` is the minimum goodput relative to the peak, and
     `recovery_ms` and `leader_changes` are maximums.
+
+    With acquirers: `out_at_acquirers` is the minimum of payments in flight at the first fault, and
+    `failover_declines` a maximum. `acquirer_p99_ms` limits each acquirer's latency.
+    `healthy_p99_ratio`: the p99 of each acquirer without a fault, during faults against before.
     """
 
     longest_gap_ms: float | None = None
@@ -126,6 +131,16 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     leader_changes: int | None = None
     p50_ratio: Annotated[float, msgspec.Meta(gt=0)] | None = None
     p50_after_ms: Annotated[float, msgspec.Meta(ge=0)] = 3000.0
+    out_at_acquirers: int | None = None
+    failover_declines: int | None = None
+    acquirer_p99_ms: float | None = None
+    healthy_p99_ratio: Annotated[float, msgspec.Meta(gt=0)] | None = None
+
+    @property
+    def about_acquirers(self) -> tuple[str, ...]:
+        """The keys that are set, of those that need a topology with acquirers."""
+        keys = ("out_at_acquirers", "failover_declines", "acquirer_p99_ms", "healthy_p99_ratio")
+        return tuple(key for key in keys if getattr(self, key) is not None)
 
 
 class Overrides(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -233,8 +248,10 @@ def load(path: Path, topology: str = "") -> Drill:
 
 
 def _include_mix(table: object, folder: Path) -> None:
-    """Replace the file name in `load.mix` with the traffic mix that the file holds."""
-    if isinstance(table, dict) and "mix" in table:
+    """Replace the file name or the table in `load.mix` with the traffic mix that it holds."""
+    if isinstance(table, dict) and isinstance(table.get("mix"), dict):
+        table["mix"] = msgspec.to_builtins(parse_mix(table["mix"], "load.mix"))
+    elif isinstance(table, dict) and "mix" in table:
         name = schema.convert(table["mix"], str, "load.mix")
         table["mix"] = msgspec.to_builtins(read_mix(files.resolve(name, folder)))
 
@@ -377,6 +394,8 @@ def _check_against_topology(drill: Drill) -> None:
         raise ValueError(f"topology: {problem}") from problem
     for rule in rules.broken(drill.changed(topology)):
         raise ValueError(f"{rule} (in {drill.topology}, with this drill's overrides)")
+    for key in () if topology.acquirers else drill.thresholds.about_acquirers:
+        raise ValueError(f"thresholds: {key}: the cluster has no acquirer (in {drill.topology})")
     for step, absent in unsupported_steps(drill, topology):
         raise ValueError(f"{describe_step(step)}: {absent} (in {drill.topology})")
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import math
 import os
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
@@ -21,6 +22,7 @@ from loadtest.client.history_file import HistoryError
 from loadtest.drills import drill as drills
 from loadtest.drills import old_evidence as old_layout
 from loadtest.drills import survey, verdict
+from loadtest.drills.acquirer_metrics import measure_acquirers
 from loadtest.drills.drill import Drill, Thresholds
 from loadtest.drills.verdict import DrillVerdict, RunSummary, summarise_events
 from loadtest.evidence import bundle, events, format1, format2, latency, metrics
@@ -137,10 +139,11 @@ def _read_process_logs(folder: Path, offset_ms: float) -> tuple[Entry, ...]:
 def logged_processes(topology: Topology) -> list[str]:
     """Return the names of the processes whose logs are kept as evidence.
 
-    These are the nodes, database servers and coordinators.
+    These are the nodes, database servers, test acquirers and coordinators.
     """
     names = [each.name for each in topology.nodes]
     names += [f"{each.name}.db" for each in topology.database_servers]
+    names += [each.name for each in topology.simulated_acquirers]
     return [*names, *(each.name for each in topology.coordinators)]
 
 
@@ -164,7 +167,7 @@ def evaluate_folder(
     try:
         summary = replace(summary, services=survey.min_services_available(folder))
         evidence = bundle.read(folder)
-        evaluated = evaluate_evidence(thresholds, summary, evidence, evidence_format)
+        evaluated = evaluate_evidence(thresholds, summary, evidence, evidence_format, logged)
     except (EvidenceError, HistoryError, NothingMeasured) as problem:
         summary = replace(summary, unplayed=summary.unplayed or str(problem))
         return verdict.compute_verdict(thresholds, None, summary, ())
@@ -185,8 +188,12 @@ def evaluate_evidence(
     summary: RunSummary,
     evidence: Evidence,
     evidence_format: int = bundle.FORMAT,
+    logged: Sequence[AnyEvent] = (),
 ) -> DrillVerdict:
-    """Compute a drill's verdict from evidence in memory. Raises `NothingMeasured`."""
+    """Compute a drill's verdict from evidence in memory. Raises `NothingMeasured`.
+
+    The metrics about acquirers take the times of faults from the event log `logged`.
+    """
     measure = {1: format1.measure, 2: format2.measure}.get(evidence_format, metrics.measure)
     resumed = format1.resumed if evidence_format == 1 else metrics.resumed
     disturbed = summary.disturbed
@@ -198,7 +205,10 @@ def evaluate_evidence(
         payments, after_ms = metrics.payments_of(evidence.history), thresholds.p50_after_ms
         summary = verdict.with_fault_medians(summary, payments, after_ms, figures.stopped_ms)
     findings = run_checkers(replace(evidence, before_format_3=evidence_format < 3))
-    return verdict.compute_verdict(thresholds, figures, summary, findings, evidence_format)
+    acquirers = measure_acquirers(evidence, logged, summary.steady_ms)
+    return verdict.compute_verdict(
+        thresholds, figures, summary, findings, evidence_format, acquirers
+    )
 
 
 def begin(folder: Path, drill: Drill, topology: Topology) -> None:

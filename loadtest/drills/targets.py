@@ -9,6 +9,8 @@ coordinator.
 Sites, with their nodes, etcd member and coordinator: active-site, standby-site, site:witness,
 site:NAME and everything.
 
+Test acquirers: acquirer (the first without a fault), all-acquirers, or a name from the topology.
+
 Links: between-sites, terminals-link (of the active site) and terminals-link:SITE.
 
 Network switches: switch-1, switch-2 and all-switches in the active site, the same with the prefix
@@ -49,6 +51,8 @@ _PARTS: Final = (
     "etcd-member",
     "all-etcd",
     "coordinator",
+    "acquirer",
+    "all-acquirers",
     "active-site",
     "standby-site",
     BETWEEN_SITES,
@@ -66,6 +70,7 @@ class TargetKind(enum.StrEnum):
     NODE = 'a node (such as "leader")'
     ETCD = 'an etcd member (such as "etcd-leader")'
     COORDINATOR = 'a coordinator ("coordinator")'
+    ACQUIRER = 'a test acquirer ("acquirer")'
     SITE = 'a site (such as "standby-site")'
     LINK = 'a link (such as "between-sites")'
     SWITCH = 'a network switch (such as "switch-1")'
@@ -143,6 +148,7 @@ def kind_of(role: str, topology: Topology) -> TargetKind | None:
         (TargetKind.NODE, topology.nodes),
         (TargetKind.ETCD, topology.etcd),
         (TargetKind.COORDINATOR, topology.coordinators),
+        (TargetKind.ACQUIRER, topology.simulated_acquirers),
     ):
         if any(member.name == name for member in members):
             return kind
@@ -203,6 +209,11 @@ def _resolve_role(role: str, snapshot: RoleSnapshot) -> tuple[str, ...]:
             )  # an external etcd is never a target
         case "coordinator":
             return _pick_one(role, [each.name for each in topology.coordinators], snapshot)
+        case "acquirer" | "all-acquirers":
+            names = tuple(each.name for each in topology.simulated_acquirers)
+            if not names:
+                raise NoTarget("the cluster has no simulated acquirer")
+            return _pick_one(role, names, snapshot) if role == "acquirer" else names
         case "active-site":
             return (SITE + _require_known(snapshot.active, "which site is active"),)
         case "standby-site":
@@ -225,6 +236,7 @@ def _literal_names(topology: Topology) -> tuple[str, ...]:
     sites = [site.name for site in topology.sites]
     return (
         *(name for place in places for name in topology.at(place)),
+        *(each.name for each in topology.simulated_acquirers),
         *(SITE + place for place in places),
         *(TERMINALS_LINK + site for site in sites),
         *([BETWEEN_SITES] if len(sites) > 1 else []),

@@ -14,7 +14,12 @@ from typing import Final
 
 from loadtest.checkers import Finding, Verdict, combine_verdicts
 from loadtest.client.services import OFFERED
+from loadtest.drills.acquirer_metrics import AcquirerMetrics
+from loadtest.drills.acquirer_rows import acquirer_rows
 from loadtest.drills.drill import Thresholds
+from loadtest.drills.rows import Row as Row
+from loadtest.drills.rows import check_limit
+from loadtest.drills.rows import row_label as row_label
 from loadtest.evidence.breakdown import LatencyBreakdown
 from loadtest.evidence.bundle import FORMAT
 from loadtest.evidence.events import (
@@ -43,46 +48,6 @@ from loadtest.evidence.thresholds import bounded_downtime_ms, is_at_least, is_at
 _REASON_WIDTH: Final = 70
 _NOBODY: Final = "nobody"
 _ON_THE_WAY_MS: Final = 200.0  # payments scheduled this long before a fault may be in flight
-_LABELS: Final = {
-    "time terminals could not settle": "downtime (RTO)",
-    "approvals lost": "lost payments (RPO)",
-    "double effects": "duplicate charges",
-    "results unknown at the deadline": "timeouts",
-    "results unknown at the end": "unknown outcomes at the end",
-    "payments not served": "requests without a response",
-    "answered": "responses",
-    "p50 / p99 from the intended start": "latency p50 / p99",
-    "longest wait while disturbed": "max latency during faults",
-    "from the repair to the next settlement": "recovery time after repair",
-    "services still offered": "services available",
-    "carries": "capacity",
-}
-
-
-@dataclass(frozen=True, slots=True)
-class Row:
-    """One metric in a verdict's table, with its threshold (`limit`) and whether that was met.
-
-    `what` identifies the row in JSON and in sealed evidence, so it must not be reworded; display
-    `label` instead. `good` is None if there is no threshold.
-    """
-
-    what: str
-    what_ja: str
-    value: str
-    limit: str = ""
-    good: bool | None = None
-
-    @property
-    def label(self) -> str:
-        """The verdict row's English name for display."""
-        return row_label(self.what)
-
-
-def row_label(what: str) -> str:
-    """Return the English display name for a verdict row's identifier."""
-    metric, comma, state = what.partition(", ")
-    return _LABELS.get(metric, metric) + comma + state
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,7 +143,7 @@ def summarise_events(events: Sequence[AnyEvent]) -> RunSummary:
 class DrillVerdict:
     """A drill's result with its metrics and findings, as stored in `verdict.json`.
 
-    `figures` is None if no load was measured.
+    `figures` is None if no load was measured, and `acquirers` also if the topology has none.
     """
 
     ruling: Ruling
@@ -188,6 +153,7 @@ class DrillVerdict:
     course: RunSummary = RunSummary()
     latencies: tuple[FaultLatency, ...] = ()
     latency_breakdown: LatencyBreakdown | None = None
+    acquirers: AcquirerMetrics | None = None
 
 
 def compute_verdict(
@@ -196,9 +162,11 @@ def compute_verdict(
     summary: RunSummary,
     findings: tuple[Finding, ...],
     evidence_format: int = FORMAT,
+    acquirers: AcquirerMetrics | None = None,
 ) -> DrillVerdict:
     """Decide pass, fail or inconclusive from a drill's metrics, thresholds and checker findings."""
     rows = _rows(thresholds, figures, summary, findings, evidence_format > 1) if figures else ()
+    rows += tuple(acquirer_rows(thresholds, acquirers)) if figures else ()
     proven = combine_verdicts(findings)
     # A cluster cannot be blamed for not reacting to a fault that had no effect.
     ineffective = any(each.took_effect is False for each in summary.observed)
@@ -210,7 +178,7 @@ def compute_verdict(
         ruling = Ruling.FAIL
     else:
         ruling = Ruling.PASS
-    return DrillVerdict(ruling, rows, findings, figures, summary)
+    return DrillVerdict(ruling, rows, findings, figures, summary, acquirers=acquirers)
 
 
 def _rows(
@@ -248,19 +216,19 @@ def _rows(
             "results unknown at the deadline",
             "期限内に結果不明",
             _describe_timeouts(figures),
-            *_check_limit(figures.failed, thresholds.failed),
+            *check_limit(figures.failed, thresholds.failed),
         ),
         Row(
             "results unknown at the end",
             "最後まで結果不明",
             f"{figures.unknown_at_end}",
-            *_check_limit(figures.unknown_at_end, 0),
+            *check_limit(figures.unknown_at_end, 0),
         ),
         Row(
             "payments not served",
             "処理されなかった取引",
             f"{figures.unserved:,} of {figures.slots:,}",
-            *_check_limit(figures.unserved, thresholds.unserved),
+            *check_limit(figures.unserved, thresholds.unserved),
         ),
         *_capacity_rows(summary),
         *_overload_rows(thresholds, summary.overloads),
@@ -272,7 +240,7 @@ def _rows(
                 "p50 / p99 from the intended start",
                 "応答時間 p50 / p99",
                 f"{figures.p50_ms:,.0f} ms / {figures.p99_ms:,.0f} ms",
-                *_check_limit(figures.p99_ms, thresholds.p99_ms, " ms"),
+                *check_limit(figures.p99_ms, thresholds.p99_ms, " ms"),
             ),
             figures.payments > 0,
         ),
@@ -352,7 +320,7 @@ def _downtime_row(figures: Figures, limit_ms: float | None) -> Row:
         "time terminals could not settle",
         "決済できなかった時間",
         f"at least {value}; payments did not resume" if figures.downtime_ongoing else value,
-        *_check_limit(bounded_downtime_ms(figures), limit_ms, " ms"),
+        *check_limit(bounded_downtime_ms(figures), limit_ms, " ms"),
     )
 
 
@@ -411,14 +379,14 @@ def _overload_rows(thresholds: Thresholds, overloads: Sequence[OverloadResult]) 
             "leader changes under overload",
             "過負荷時のリーダー交代",
             str(each.leader_changes),
-            *_check_limit(each.leader_changes, thresholds.leader_changes),
+            *check_limit(each.leader_changes, thresholds.leader_changes),
         )
         recovery_ms = math.inf if each.recovery_s is None else 1000 * each.recovery_s
         yield Row(
             "recovery after overload",
             "過負荷からの回復時間",
             "did not recover" if each.recovery_s is None else f"{recovery_ms:,.0f} ms",
-            *_check_limit(recovery_ms, thresholds.recovery_ms, " ms"),
+            *check_limit(recovery_ms, thresholds.recovery_ms, " ms"),
         )
 
 
@@ -458,16 +426,7 @@ def _service_rows(thresholds: Thresholds, summary: RunSummary) -> list[Row]:
 
 def _duration_row(what: str, what_ja: str, value_ms: float, limit_ms: float | None) -> Row:
     """Build a verdict row for a duration in milliseconds with an optional upper limit."""
-    return Row(what, what_ja, f"{value_ms:,.0f} ms", *_check_limit(value_ms, limit_ms, " ms"))
-
-
-def _check_limit(
-    value: float | None, limit: float | None, unit: str = ""
-) -> tuple[str, bool | None]:
-    """Return (`limit` as text, whether `value` is at most `limit`); ("", None) without a limit."""
-    if limit is None:
-        return "", None
-    return f"<= {limit:,.0f}{unit}" if limit else "0", is_at_most(value, limit)
+    return Row(what, what_ja, f"{value_ms:,.0f} ms", *check_limit(value_ms, limit_ms, " ms"))
 
 
 def _finding_row(what: str, what_ja: str, finding: Finding | None) -> Row:

@@ -88,6 +88,7 @@ def _differences(sealed: DrillVerdict, again: DrillVerdict) -> Iterator[Differen
         ({"the verdict": sealed.ruling}, {"the verdict": again.ruling}),
         (_by_checker(sealed.findings), _by_checker(again.findings)),
         (_figures(sealed), _figures(again)),
+        ({"acquirers": sealed.acquirers}, {"acquirers": again.acquirers}),
         ({row.what: row for row in sealed.rows}, {row.what: row for row in again.rows}),
     )
     if sealed.latencies:  # earlier evidence has none

@@ -6,6 +6,7 @@ The rows have their own types here so that the checkers share no code with the t
 from __future__ import annotations
 
 from collections.abc import Iterable
+from datetime import datetime
 
 import msgspec
 
@@ -26,6 +27,7 @@ class BookEntry(msgspec.Struct, frozen=True):
     response_code: str
     approval_code: str = ""
     terminal: str = ""
+    processed_at: datetime | None = None
 
     @property
     def payment_rrn(self) -> str:
@@ -66,5 +68,5 @@ def responsible_acquirer(
 def to_entries(rows: Iterable[object]) -> tuple[BookEntry, ...]:
     """Copy objects that have the fields of `BookEntry`, such as the test acquirer's entries."""
     fields = BookEntry.__struct_fields__
-    plain = [{name: getattr(row, name) for name in fields} for row in rows]
+    plain = [{name: getattr(row, name) for name in fields if hasattr(row, name)} for row in rows]
     return msgspec.convert(msgspec.to_builtins(plain), tuple[BookEntry, ...])

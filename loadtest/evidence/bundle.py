@@ -5,6 +5,7 @@
 | `history-*.ndjson` | the terminals' requests and responses (loadtest/client/history.py) |
 | `ledger-NODE.ndjson` | one replica's log and ledger as of one index (node/storage/export.py) |
 | `replicas.json` | each replica's status and audit at the end, and which were in sync |
+| `acquirers.json`, `acquirer-NAME.csv` | the acquirers, and each test acquirer's books |
 | `events.ndjson` | what the runner did and saw, and when |
 | `drill.json`, `load-plan.json` | what was run |
 | `verdict.json` | figures and findings |
@@ -13,14 +14,17 @@
 
 from __future__ import annotations
 
+import csv
 import hashlib
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from loadtest.client import history_file
+from loadtest.evidence.books import AcquirerBooks, BookEntry
 from loadtest.evidence.ledger import (
     Audit,
     Balance,
@@ -37,8 +41,9 @@ from loadtest.evidence.ledger import (
 )
 
 MANIFEST: Final = "manifest.json"
+ACQUIRERS: Final = "acquirers.json"
 REPLICAS: Final = "replicas.json"
-FORMAT: Final = 3
+FORMAT: Final = 4
 """The evidence format that this release writes; docs/evidence.md lists the differences."""
 _LEDGER_FORMAT: Final = 1
 
@@ -75,7 +80,7 @@ class Manifest(msgspec.Struct, frozen=True):
 
 
 def read(folder: Path) -> Evidence:
-    """Load the histories, ledgers and audits in an evidence folder. Raises `EvidenceError`."""
+    """Load the histories, ledgers, audits and books of a folder. Raises `EvidenceError`."""
     try:
         told = history_file.read(sorted(folder.glob("history-*.ndjson")))
         replicas = _read_replicas(folder / REPLICAS)
@@ -86,7 +91,39 @@ def read(folder: Path) -> Evidence:
         raise EvidenceError(f"{folder}: {problem}") from problem
     there = {each.replica for each in ledgers}
     missing = tuple(replica for replica in replicas.counted if replica not in there)
-    return Evidence(told, ledgers, replicas.audits, missing, frozenset(replicas.given_up))
+    given_up, acquirers = frozenset(replicas.given_up), _read_acquirers(folder, ledgers)
+    return Evidence(told, ledgers, replicas.audits, missing, given_up, acquirers=acquirers)
+
+
+def books_path(folder: Path, acquirer: str) -> Path:
+    """Return the path of a test acquirer's daily file in an evidence folder."""
+    return folder / f"acquirer-{acquirer}.csv"
+
+
+def _read_acquirers(folder: Path, ledgers: Iterable[Ledger]) -> tuple[AcquirerBooks, ...]:
+    """Read the acquirers with their books, where there are any. Raises `EvidenceError`.
+
+    An acquirer that only a ledger names counts as one whose books are missing.
+    """
+    path = folder / ACQUIRERS
+    listed = read_json(path, tuple[AcquirerBooks, ...]) if path.exists() else ()
+    named = {record.acquirer for ledger in ledgers for record in ledger.records}
+    unlisted = sorted(named - {"", *(each.name for each in listed)})
+    return (
+        *(replace(each, entries=_read_books(books_path(folder, each.name))) for each in listed),
+        *(AcquirerBooks(name, ()) for name in unlisted),
+    )
+
+
+def _read_books(path: Path) -> tuple[BookEntry, ...] | None:
+    """Parse a daily file; None if there is none. Raises `EvidenceError`."""
+    try:
+        with path.open(encoding="utf-8", newline="") as file:
+            return msgspec.convert(list(csv.DictReader(file)), tuple[BookEntry, ...], strict=False)
+    except FileNotFoundError:
+        return None
+    except (OSError, UnicodeError, csv.Error, msgspec.MsgspecError) as problem:
+        raise EvidenceError(f"{path}: {problem}") from problem
 
 
 def _read_replicas(path: Path) -> Replicas:
@@ -135,7 +172,7 @@ def to_ledger(lines: Iterable[bytes | str], in_sync: Iterable[str], where: str) 
 
 def seal(folder: Path, manifest: Manifest) -> None:
     """Write a manifest with the SHA-256 of every file now in a run's evidence folder."""
-    sealed = msgspec.structs.replace(manifest, files=_file_digests(folder))
+    sealed = replace(manifest, files=_file_digests(folder))
     (folder / MANIFEST).write_bytes(msgspec.json.format(msgspec.json.encode(sealed), indent=2))
 
 

@@ -11,7 +11,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from deploy.inputs import files
+from deploy.inputs import files, schema
 from deploy.inputs.csv_table import is_table
 from deploy.inputs.values import InputError, parse_amount
 from loadtest.client.request import Call, Type
@@ -71,14 +71,27 @@ def read_mix(
         report_warnings(path, file.table.summary(), warn)
         return mix
     written = files.load(path, _MixFile)
+    with files.naming(path):
+        return _to_mix(written)
+
+
+def parse_mix(table: object, key: str) -> Mix:
+    """Parse the content of a mix file, given as the table `key` of another. Raises `InputError`."""
+    written = schema.convert(table, _MixFile, key)
+    with files.naming(key):
+        return _to_mix(written)
+
+
+def _to_mix(written: _MixFile) -> Mix:
+    """Validate the entries of a mix file, and convert them. Raises `InputError`."""
     shares: dict[tuple[int, int], Share] = {}
     for index, payment in enumerate(written.payment):
-        with files.naming(f"{path}: payment[{index}]"):
+        with files.naming(f"payment[{index}]"):
             share = _share(payment)
             if shares.setdefault((share.service, share.type), share) is not share:
                 raise InputError("this service and type are already listed")
     if not any(each.weight for each in shares.values()):
-        raise InputError(f"{path}: expected a [[payment]] with a weight above 0")
+        raise InputError("expected a [[payment]] with a weight above 0")
     calls = {Call(name): each for name, each in msgspec.structs.asdict(written.calls).items()}
     return Mix(tuple(shares.values()), calls, written.declined_percent, written.repeated_percent)
 

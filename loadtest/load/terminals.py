@@ -109,6 +109,8 @@ def serve(asking: RecordedCall, till: TrafficGenerator, begin: Begin) -> ResultR
         """Pass a result to the waiting terminal, and reverse the payment if that is required."""
         if asking.needs_reversal:
             reverse(till.take_back(asking.request))
+        if asking.last is not None and asking.last.result is Result.DECLINED:
+            till.record_decline(asking.request)
         first_result.set(asking.last)
 
     begin(asking, on_result)

@@ -289,6 +289,15 @@ class TrafficGenerator(RequestBuilder):
         self._credit_balance(payment.request, amount)
         return self.follow(payment.request, kind, amount)
 
+    def record_decline(self, request: Request) -> None:
+        """Forget a card payment that was declined, so that it is not captured or refunded later.
+
+        An acquirer's declines cannot be foreseen, unlike the ledger's.
+        """
+        is_card = not Service(request.service).facts.top_ups
+        if is_card and request.type in (Type.SALE, Type.AUTHORISE):
+            self._payments = [each for each in self._payments if each.request is not request]
+
     # --- after a fault slip ----------------------------------------------------------------------
 
     def after_slip(self, request: Request) -> Request | None:

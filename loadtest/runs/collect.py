@@ -28,6 +28,7 @@ from loadtest.evidence.bundle import Replicas
 from loadtest.evidence.events import EventLog, Stopped
 from loadtest.evidence.ledger import Audit
 from loadtest.evidence.scope import RunScope
+from loadtest.runs.acquirer_evidence import await_empty_outboxes, take_books
 from loadtest.runs.database_evidence import export_database
 from loadtest.runs.exports import LineFilter, export_ledgers
 from loadtest.runs.watch import DrillFailed
@@ -91,16 +92,18 @@ def attach(cluster: Cluster) -> int:
 def gather(
     folder: Path, cluster: Cluster, log: EventLog, seed: int, start_index: int | None = None
 ) -> None:
-    """After the load, retry the unanswered requests and export the nodes' ledgers to `folder`.
+    """After the load, retry the unanswered requests, and save the ledgers and books to `folder`.
 
     `start_index` is the result of `attach`, if used.
     """
     if retried := resolve(folder, cluster.topology, seed):
         log.note("retried after the load", f"{retried} requests with an unknown outcome")
+    await_empty_outboxes(cluster, log, is_idle=start_index is None)
     try:
         take_ledgers(folder, cluster, log, start_index)
     except DrillFailed as problem:
         log.add(Stopped(f"no ledgers: {problem}"))
+    take_books(folder, cluster, log, is_idle=start_index is None)
 
 
 def take_ledgers(

@@ -22,6 +22,7 @@ from loadtest.drills.faults.cpu import LimitCpu
 from loadtest.drills.faults.machine import SlowDisk, WrongClock
 from loadtest.drills.faults.network import Cut
 from loadtest.drills.faults.patroni import KillPatroni
+from loadtest.drills.memory import PeakMemory
 from loadtest.drills.overload import Overload
 from loadtest.drills.query_guard import find_breach
 from loadtest.drills.renewal.step import Renewal
@@ -41,7 +42,8 @@ def require_supported(drill: Drill, topology: Topology) -> None:
     needs = sorted({str(need) for step in others for need in step.needs - _SELF_REPAIRING})
     if drill.begins_as or drill.changed(topology) != topology:
         needs.append("other cluster settings")
-    if any(isinstance(step, KillPatroni | LimitCpu | Overload | Renewal) for step in drill.steps):
+    local_only = KillPatroni | LimitCpu | Overload | PeakMemory | Renewal
+    if any(isinstance(step, local_only) for step in drill.steps):
         needs.append("a cluster of its own")
     if topology.postgres and drill.needs & {Ability.CLOCK, Ability.DISK_FAULTS}:
         needs.append("the embedded engine")

@@ -1,4 +1,4 @@
-"""Process faults on nodes, etcd members, coordinators or entire sites."""
+"""Process faults on nodes, etcd members, coordinators, test acquirers or entire sites."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Kill(Fault, frozen=True, tag="kill"):
     also: tuple[str, ...] = ()
 
     needs = frozenset({Ability.KILL})
-    target_kinds = PROCESSES
+    target_kinds = (*PROCESSES, TargetKind.ACQUIRER)
     words = ("{} killed", "{} 強制停止")
 
     @property
@@ -44,7 +44,7 @@ class Pause(Fault, frozen=True, tag="pause"):
     """Freeze a process with SIGSTOP: its connections stay open but it does not respond."""
 
     needs = frozenset({Ability.PAUSE})
-    target_kinds = PROCESSES
+    target_kinds = (*PROCESSES, TargetKind.ACQUIRER)
     words = ("{} paused", "{} 一時停止（応答なし）")
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
@@ -64,7 +64,7 @@ class Pause(Fault, frozen=True, tag="pause"):
 class Stop(Fault, frozen=True, tag="stop"):
     """Shut a process down gracefully with SIGTERM, as for maintenance."""
 
-    target_kinds = PROCESSES
+    target_kinds = (*PROCESSES, TargetKind.ACQUIRER)
     words = ("{} stopped", "{} 停止")
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
