@@ -18,10 +18,9 @@ from deploy.cli import params
 from deploy.cli.json_output import json_option, print_json
 from loadtest.cli.deprecated import planted_simulations
 from loadtest.simulator import run
-from loadtest.simulator.events import ProtocolPoint
-from loadtest.simulator.generator import generate_plan
+from loadtest.simulator.events import ACQUIRER_POINTS, ProtocolPoint
 from loadtest.simulator.nemesis import CoveragePair
-from loadtest.simulator.plan import describe_plan
+from loadtest.simulator.plan import Plan, describe_plan
 from loadtest.simulator.run import RunResult, run_plan
 from loadtest.simulator.run_log import run_log
 from loadtest.simulator.shrink import minimise
@@ -46,6 +45,7 @@ _SEEDS: Final = 100
 )
 @click.option("--minutes", type=params.Duration("min", min=0), help="Start no run after this time.")
 @click.option("--seed", "only", type=params.INTEGER, help="Run only this seed and print its log.")
+@click.option("--acquirers", is_flag=True, help="Send card payments to acquirers that misbehave.")
 @click.option("--shrink", is_flag=True, help="With --seed: minimise the failing case.")
 @click.option("--coverage", is_flag=True, help="Count the faults injected at each protocol phase.")
 @json_option
@@ -57,6 +57,7 @@ def sim(
     jobs: int,
     minutes: float | None,
     only: int | None,
+    acquirers: bool,
     shrink: bool,
     coverage: bool,
     as_json: bool,
@@ -73,23 +74,25 @@ def sim(
     if only is not None and (seeds is not None or minutes is not None or coverage):
         raise click.UsageError("--seed cannot be combined with --seeds, --minutes or --coverage")
     if only is not None:
-        sys.exit(_run_one(only, shrink=shrink, as_json=as_json))
+        sys.exit(_run_one(run.plan_for(only, acquirers=acquirers), shrink=shrink, as_json=as_json))
     unbounded = seeds is None and minutes is not None
     chosen = itertools.count(first) if unbounded else range(first, first + (seeds or _SEEDS))
-    sys.exit(_run_many(chosen, jobs, minutes, coverage=coverage, as_json=as_json))
+    outcomes = run.run_many(chosen, jobs=jobs, minutes=minutes, acquirers=acquirers)
+    points = [point for point in ProtocolPoint if acquirers or point not in ACQUIRER_POINTS]
+    sys.exit(_run_many(outcomes, points, coverage=coverage, as_json=as_json))
 
 
 def _run_many(
-    seeds: Iterable[int], jobs: int, minutes: float | None, *, coverage: bool, as_json: bool
+    outcomes: Iterable[RunResult], points: Iterable[ProtocolPoint], *, coverage: bool, as_json: bool
 ) -> int:
-    """Run a simulation for each seed, print a summary, and return the exit status."""
+    """Collect the outcomes as the simulations run, print a summary, and return the exit status."""
     counts: Counter[str] = Counter()
     injected: Counter[CoveragePair] = Counter()
     virtual_ms = 0.0
     runs = excused = events = 0
     bad: list[RunResult] = []
     began_s = reported_s = time.monotonic()
-    for outcome in run.run_many(seeds, jobs=jobs, minutes=minutes):
+    for outcome in outcomes:
         runs += 1
         excused += bool(outcome.excused)
         events += outcome.events
@@ -104,7 +107,7 @@ def _run_many(
             reported_s = now_s
             line = f"{now_s - began_s:6.0f} s  {runs:6,} runs  {len(bad):3} violated"
             click.echo(line, err=True)
-    by_phase = _group_faults_by_phase(injected)
+    by_phase = _group_faults_by_phase(injected, points)
     if as_json:
         unreached = [phase for phase, faults in by_phase.items() if not faults]
         print_json(
@@ -134,9 +137,11 @@ def _run_many(
     return 1 if bad else 0
 
 
-def _group_faults_by_phase(injected: Counter[CoveragePair]) -> dict[str, Counter[str]]:
+def _group_faults_by_phase(
+    injected: Counter[CoveragePair], points: Iterable[ProtocolPoint]
+) -> dict[str, Counter[str]]:
     """Group the counts of injected faults by protocol phase."""
-    phases: dict[str, Counter[str]] = {point.name.lower(): Counter() for point in ProtocolPoint}
+    phases: dict[str, Counter[str]] = {point.name.lower(): Counter() for point in points}
     for (point, fault), count in injected.items():
         phases[point.name.lower()][fault.name.lower()] = count
     return phases
@@ -155,12 +160,12 @@ def _violation(outcome: RunResult) -> dict[str, object]:
 
 def _replay_command(outcome: RunResult) -> str:
     """Return the command that reproduces and shrinks a failed simulation."""
-    return f"kessai sim --seed {outcome.plan.seed} --shrink"
+    acquirers = " --acquirers" if outcome.plan.setup.acquirers else ""
+    return f"kessai sim{acquirers} --seed {outcome.plan.seed} --shrink"
 
 
-def _run_one(seed: int, *, shrink: bool, as_json: bool) -> int:
+def _run_one(plan: Plan, *, shrink: bool, as_json: bool) -> int:
     """Run a single simulation, print its log and outcome, and return the exit status."""
-    plan = generate_plan(seed)
     if shrink and (violation := run_plan(plan).violation):
         plan = minimise(plan, violation.invariant, _SHRINK_MAX_RUNS)
     log: list[str] = []
@@ -168,7 +173,7 @@ def _run_one(seed: int, *, shrink: bool, as_json: bool) -> int:
     if as_json:
         print_json(
             {
-                "seed": seed,
+                "seed": plan.seed,
                 "plan": list(describe_plan(plan)),
                 "trace": outcome.trace,
                 "violation": outcome.violation,

@@ -87,4 +87,5 @@ class SimContext:
             ),
             timings=setup.timings,
             limits=setup.limits,
+            acquirers=tuple(each.settings for each in setup.acquirers),
         )

@@ -26,8 +26,9 @@ from loadtest.simulator.grpc import (
     raise_if_failed,
     settlement,
 )
+from loadtest.simulator.host import RestartableHost
 from loadtest.simulator.loop import VirtualLoop
-from loadtest.simulator.node import ClusterContext, NodeIncarnation, RestartableHost
+from loadtest.simulator.node import ClusterContext, NodeIncarnation
 from loadtest.simulator.plan import CLUSTER, ETCD
 
 

@@ -71,6 +71,26 @@ class EventKind(StrEnum):
     UNKNOWN = "slip printed"
     PHASE = "phase"  # the safety phase ends, the liveness phase begins
     SAID = "said by a coordinator"  # a line of its log
+    # acquirers
+    PENDING = "payment pending"
+    PAYMENT_SENT = "payment sent"
+    FOLLOW_UP_SENT = "advice or reversal sent"
+    PROCESSED = "message processed"
+    APPROVAL_RECEIVED = "approval received"
+    GIVEN_UP = "payment given up"
+    ACQUIRER_FAULT = "acquirer fault"
+    ACQUIRER_LINK = "acquirer link"  # a line of a node's log
+    # rare cases with acquirers
+    REPEATED_AFTER_FAILOVER = "repeat after failover"
+    ORPHAN_GIVEN_UP = "orphan given up"
+    LATE_APPROVAL = "late approval"
+    REVERSAL_OVERTOOK = "reversal before its original"
+    PENDING_REVERSED = "reversal of a pending payment"
+    SENT_WHEN_DEPOSED = "payment sent by a deposed leader"
+    # admitted differences between an acquirer's books and the ledger
+    EXCUSED_DISCARDED = "excused: discarded by a forced failover"
+    EXCUSED_UNHEARD = "excused: late approval that no node received"
+    EXCUSED_CRASHED = "excused: late approval lost in a crash"
 
 
 class ProtocolPoint(StrEnum):
@@ -119,6 +139,22 @@ class ProtocolPoint(StrEnum):
     WOKEN = "a process resumes"
     ETCD_BACK = "etcd is back"
     LEASE_GONE = "a lease expires"
+    # acquirers
+    PENDING = "a payment is committed as pending but not yet sent"
+    PAYMENT_SENT = "a payment is on its way to its acquirer"
+    APPROVAL_RECEIVED = "an approval is received but not yet committed"
+    GIVEN_UP = "a payment is given up but not yet reversed"
+    FOLLOW_UP_SENT = "an advice or reversal is on its way to its acquirer"
+
+
+ACQUIRER_POINTS: Final = (
+    ProtocolPoint.PENDING,
+    ProtocolPoint.PAYMENT_SENT,
+    ProtocolPoint.APPROVAL_RECEIVED,
+    ProtocolPoint.GIVEN_UP,
+    ProtocolPoint.FOLLOW_UP_SENT,
+)
+"""The points that only a run with acquirers reaches."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,6 +234,7 @@ _POINT_BY_EVENT: Final = {
     EventKind.SITE_SWITCHED: ProtocolPoint.SWITCHED,
     EventKind.PROMOTED: ProtocolPoint.PROMOTED,
     EventKind.INSTALLED: ProtocolPoint.SNAPSHOT_INSTALLED,
+    **{EventKind[point.name]: point for point in ACQUIRER_POINTS},
 }
 
 

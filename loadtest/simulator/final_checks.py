@@ -17,7 +17,7 @@ from loadtest.evidence.ledger import Audit, Evidence
 from loadtest.simulator.operators import STOPPED
 from loadtest.simulator.world import World
 from node.ledger.commands import Type, decode_batch
-from node.ledger.tables import Table, decode_record
+from node.ledger.tables import Record, Table, decode_record
 from node.ledger.windows import read_schedule
 from node.replication.log import Entry
 from node.storage import audit
@@ -60,7 +60,7 @@ def window_violation(world: World) -> str:
     for name, node in world.nodes.items():
         if node.running is None:
             continue
-        rows = node.running.store.copy_contents().rows
+        rows = node.running.store.copy_rows()
         records = [decode_record(row) for _, row in rows.scan(Table.RECORD)]
         ordered = {record.receipt.key: record.receipt.index for record in records}
         for window in read_schedule(rows).windows:
@@ -68,14 +68,26 @@ def window_violation(world: World) -> str:
             for record in records:
                 receipt = record.receipt
                 all_closed = record.type == Type.CLOSE and not record.service
+                index, stamp_ms = _admitted_at(world, record)
                 if (
-                    receipt.index > since
-                    and window.start_ms <= receipt.settled_at_ms < window.end_ms
+                    index > since
+                    and window.start_ms <= stamp_ms < window.end_ms
                     and (record.service in STOPPED or all_closed)
                     and record.type not in _WINDOW_EXEMPT
                 ):
                     return f"{name} has {receipt.key}, settled while {window.id} stopped it"
     return ""
+
+
+def _admitted_at(world: World, record: Record) -> tuple[int, int]:
+    """Return the index and timestamp of the entry that logged a record's own command.
+
+    A payment that an acquirer decides gets its record later, from the entry with its result.
+    """
+    if record.acquirer:
+        logged = world.acquirer_observer.committed[record.receipt.rrn]
+        return logged.entry.index, logged.stamp_ms
+    return record.receipt.index, record.receipt.settled_at_ms
 
 
 def why_not_in_sync(world: World) -> str:

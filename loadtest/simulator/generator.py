@@ -10,7 +10,7 @@ from typing import Any, Final
 import msgspec
 
 from coordinator.monitor.settings import Mode, Switching
-from loadtest.simulator.events import ProtocolPoint
+from loadtest.simulator.events import ACQUIRER_POINTS, ProtocolPoint
 from loadtest.simulator.network import LinkProfile
 from loadtest.simulator.plan import (
     SLOW_TIMINGS,
@@ -35,9 +35,9 @@ FAST_TIMINGS: Final = Timings(
 )
 """Short timeouts, so that one run has many elections and set changes."""
 
-_FIRST_MS: Final = 1_600.0
+FIRST_MS: Final = 1_600.0
 """By then the cluster is initialised, and has a leader that serves."""
-_LAST_MS: Final = 1_400.0
+LAST_MS: Final = 1_400.0
 _SCENARIOS: Final = 3
 
 
@@ -128,7 +128,10 @@ PROFILES: Final = (
     ),
     FaultProfile("promotion", _PROMOTION),
     FaultProfile(
-        "storm", tuple(ProtocolPoint), ("links", "disks", "etcd", "log"), max_random_faults=7
+        "storm",
+        tuple(point for point in ProtocolPoint if point not in ACQUIRER_POINTS),
+        ("links", "disks", "etcd", "log"),
+        max_random_faults=7,
     ),
 )
 """Consecutive seeds cycle through these profiles."""
@@ -193,26 +196,26 @@ def profile_of(seed: int) -> FaultProfile:
     return PROFILES[seed % len(PROFILES)]
 
 
-def generate_plan(seed: int) -> Plan:
+def generate_plan(seed: int, scenario_count: int = _SCENARIOS) -> Plan:
     """Generate a simulation's cluster setup and fault schedule from `seed` alone."""
     profile, rng = profile_of(seed), random.Random(seed)
-    points = rng.choices(profile.points, k=_SCENARIOS) if profile.points else []
+    points = rng.choices(profile.points, k=scenario_count) if profile.points else []
     # Stressing more subsystems at once stops all progress, which tests little.
     stressed = rng.sample(profile.stressed, min(2, len(profile.stressed)))
     timings = rng.choice((FAST_TIMINGS, FAST_TIMINGS, FAST_TIMINGS, SLOW_TIMINGS))
     faults: list[Fault] = []
-    now = _FIRST_MS + rng.uniform(0, 800)
+    now = FIRST_MS + rng.uniform(0, 800)
     for point in points:
         faults += _scenario_faults(rng, timings, point, round(now))
         slow = point in (*_PROMOTION, ProtocolPoint.OVERTAKEN, ProtocolPoint.LEASE_GONE)
         now += rng.uniform(1_200, 2_000) + 1.5 * timings.eviction_ms + 3_000 * slow
     end = now if points else now + 3_000
     for _ in range(rng.randint(profile.max_random_faults // 2, profile.max_random_faults)):
-        faults.append(random_fault(rng, timings, At(round(rng.uniform(_FIRST_MS, end)))))
+        faults.append(random_fault(rng, timings, At(round(rng.uniform(FIRST_MS, end)))))
     if seed % 3 == 0:
         faults += _service_window_faults(rng, end)
     sites = _random_sites(rng, points)
-    setup = _random_setup(rng, sites, timings, stressed, round(end + _LAST_MS))
+    setup = _random_setup(rng, sites, timings, stressed, round(end + LAST_MS))
     # Corruption is drawn last, so that the rest of a plan does not depend on it.
     if seed % 7 == 0:
         target = rng.choice((Target.LEADER, Target.FOLLOWER, Target.STANDBY))
@@ -277,13 +280,13 @@ def random_fault(rng: random.Random, timings: Timings, when: When) -> Fault:
 def _service_window_faults(rng: random.Random, end_ms: float) -> Iterable[Fault]:
     """Yield one to three service windows of random start and length that stop payments."""
     for _ in range(rng.randint(1, 3)):
-        at, lasts = round(rng.uniform(_FIRST_MS, end_ms)), round(rng.uniform(100, 2_500))
+        at, lasts = round(rng.uniform(FIRST_MS, end_ms)), round(rng.uniform(100, 2_500))
         yield Fault(At(at), FaultKind.WINDOW, Target.EVERYTHING, lasts)
 
 
 def _corruption_fault(rng: random.Random, end_ms: float, target: Target) -> Fault:
     """Return a fault that corrupts either the log or the ledger of `target` at a random time."""
-    at = At(round(rng.uniform(_FIRST_MS, end_ms)))
+    at = At(round(rng.uniform(FIRST_MS, end_ms)))
     if rng.random() < 0.5:
         return Fault(at, FaultKind.CORRUPT_LEDGER, target)
     return Fault(at, FaultKind.CORRUPT_LOG, target, magnitude=rng.choice((0, 5, 8, 30)))
@@ -295,7 +298,7 @@ def _corruption_before_catch_up(
     """Yield two faults: crash a follower, then corrupt the leader's disk just before it returns."""
     damage = _corruption_fault(rng, end_ms, Target.LEADER)
     at = earliest(damage.when)
-    crash_ms = max(_FIRST_MS, at - 3 * timings.eviction_ms)
+    crash_ms = max(FIRST_MS, at - 3 * timings.eviction_ms)
     yield Fault(At(crash_ms), FaultKind.CRASH, Target.FOLLOWER, at - crash_ms + 1)
     yield damage
 

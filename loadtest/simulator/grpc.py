@@ -15,7 +15,7 @@ from loadtest.simulator.loop import UnhandledError, VirtualLoop
 from loadtest.simulator.network import Network
 from node.api.errors import UNFORESEEN
 from node.api.settlement import SettlementService
-from node.engine import Engine, EngineError
+from node.engine import EngineError, Payments
 
 P = TypeVar("P")
 """The type of the process that handles a call."""
@@ -86,7 +86,7 @@ def settlement(path: str, data: bytes) -> Callable[[SettlementProcess, _Context]
     return handle_request
 
 
-def service(engine: Engine) -> grpc.GenericRpcHandler:
+def service(engine: Payments) -> grpc.GenericRpcHandler:
     """Build the production gRPC handler for payment requests, on a simulated node's engine."""
     return SettlementService(engine, _Observer()).handler()
 

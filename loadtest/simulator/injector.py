@@ -11,6 +11,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
+from loadtest.simulator.acquirer import SimAcquirer
 from loadtest.simulator.coordinators import SimCoordinator
 from loadtest.simulator.events import EventKind
 from loadtest.simulator.node import SimNode
@@ -44,6 +45,8 @@ def resolve_target(world: World, target: Target, pick: int, triggering: str = ""
             )
         case Target.TERMINAL:
             return _pick_one([terminal.name for terminal in world.terminals], pick)
+        case Target.ACQUIRER:
+            return _pick_one(list(world.acquirers), pick)
         case Target.LEADER:
             return _first_node(world, leader) or _pick_one(_running_nodes(world, active))
         case Target.CUED:
@@ -94,9 +97,19 @@ _MIN_STALL_MS: Final = 50.0
 _POLL_MS: Final = 200.0
 """How often to check whether a stopping process has exited."""
 
+_ACQUIRER_FIELDS: Final = {
+    FaultKind.ACQUIRER_SLOW: "max_ms",
+    FaultKind.ACQUIRER_SILENT: "response_loss",
+    FaultKind.ACQUIRER_LOSES: "request_loss",
+    FaultKind.ACQUIRER_DELAYS: "late_payments",
+    FaultKind.ACQUIRER_ERRORS: "errors",
+    FaultKind.ACQUIRER_GARBLES: "invalid",
+}
+"""The field of `AcquirerProfile` that each fault sets to its magnitude."""
+
 
 class FaultInjector:
-    """Applies and reverts process, disk, network, clock and etcd faults in a simulation.
+    """Applies and reverts process, disk, network, clock, etcd and acquirer faults in a simulation.
 
     Link cuts and etcd outages are reference-counted, so they may overlap.
     """
@@ -154,6 +167,8 @@ class FaultInjector:
             case FaultKind.CRASH | FaultKind.PAUSE | FaultKind.STOP:
                 for number, name in enumerate(names):
                     yield self._process_fault(fault, name, number)
+            case _ if fault.target is Target.ACQUIRER:
+                yield self._acquirer_fault(fault, world.acquirers[names[0]])
             case _:
                 if links := self.links(fault.what, names):
                     yield self._cut_links(links, f"{' '.join(names)} {fault.what}")
@@ -292,7 +307,7 @@ class FaultInjector:
         if fault.what is FaultKind.CORRUPT_LOG:
             node.disk.corrupt_log(round(fault.magnitude), rng)
         else:
-            node.disk.corrupt_ledger(rng)
+            node.disk.corrupt_ledger(rng, has_outboxes=bool(self._world.acquirers))
         if node.running is not None:
             node.running.store.schedule_scan()
 
@@ -325,6 +340,8 @@ class FaultInjector:
             case FaultKind.CUT_TERMINALS:
                 # Coordinators share the terminals' network path.
                 return between(mine, outside) | between(outside, mine)
+            case FaultKind.CUT_ACQUIRERS:
+                return between(mine, world.acquirers) | between(world.acquirers, mine)
             case FaultKind.ISOLATE:
                 inside = set(mine)
                 for site, coordinator in world.coordinators.items():
@@ -362,6 +379,22 @@ class FaultInjector:
         yield
         for link in links:
             network.special.pop(link, None)
+
+    # -- acquirers -------------------------------------------------------------------------------
+
+    def _acquirer_fault(self, fault: Fault, acquirer: SimAcquirer) -> Injection:
+        """Break an acquirer's connections, or worsen one value of its profile."""
+        if (name := _ACQUIRER_FIELDS.get(fault.what)) is not None:
+            acquirer.profile = replace(acquirer.profile, **{name: fault.magnitude})
+            yield
+            usual = getattr(acquirer.usual_profile, name)
+            acquirer.profile = replace(acquirer.profile, **{name: usual})
+            return
+        acquirer.drop_connections()
+        if fault.what is FaultKind.ACQUIRER_DOWN:
+            acquirer.is_down = True
+            yield
+            acquirer.is_down = False
 
     # -- etcd ------------------------------------------------------------------------------------
 

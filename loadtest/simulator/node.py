@@ -13,6 +13,7 @@ from coordinator.configuration import ReplicaId
 from coordinator.election_messages import ElectionEvent
 from coordinator.records import NodeRecord
 from coordinator.session import Session
+from loadtest.simulator.acquirer import SimAcquirer, start_front
 from loadtest.simulator.context import SimContext
 from loadtest.simulator.disk import SimDisk
 from loadtest.simulator.events import EventKind, ReplicaSummary, Step
@@ -24,12 +25,15 @@ from loadtest.simulator.grpc import (
     raise_if_failed,
     service,
 )
+from loadtest.simulator.host import RestartableHost
 from loadtest.simulator.loop import VirtualLoop
 from loadtest.simulator.observer import ObservedReplica, check_step
 from loadtest.simulator.plan import CLUSTER
 from loadtest.simulator.processor import SimProcessor
 from loadtest.simulator.store import SimStore
+from node.acquirers.front import AcquirerFront
 from node.driver import Progress
+from node.engine import Payments
 from node.group_commit import FixedPacer
 from node.ledger.commands import newest_format
 from node.process import RECORDED
@@ -43,67 +47,10 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class ClusterContext(SimContext):
-    """A simulation's shared environment together with its settlement nodes."""
+    """A simulation's shared environment together with its settlement nodes and acquirers."""
 
     nodes: dict[str, SimNode] = field(default_factory=dict)
-
-
-class RestartableHost:
-    """A simulated host whose process can be paused, killed and restarted.
-
-    `incarnation` is the incarnation number and `loop` the current incarnation's event loop.
-    """
-
-    def __init__(self, name: str, site: str, sim: ClusterContext) -> None:
-        self.name = name
-        self.site = site
-        self.loop: VirtualLoop | None = None
-        self.incarnation = 0
-        self.clock_error_ms = 0.0
-        """The offset of its wall clock from true time."""
-        self._sim = sim
-        self._dead: list[VirtualLoop] = []  # prevents garbage collection during the run
-        sim.network.attach(self)
-
-    @property
-    def up(self) -> bool:
-        """Whether the process exists, even if paused."""
-        return self.loop is not None
-
-    def pause(self) -> None:
-        """Suspend the process."""
-        if self.loop is not None and not self.loop.paused:
-            self.loop.pause()
-            self._sim.emit(EventKind.PAUSE, self.name)
-
-    def wake(self) -> None:
-        """Resume the process."""
-        if self.loop is not None and self.loop.paused:
-            self._sim.emit(EventKind.WAKE, self.name)
-            self.loop.wake()
-
-    def _new_incarnation_loop(self, rate: float = 1.0) -> VirtualLoop:
-        """Create a new event loop for each start of the host's simulated process.
-
-        Its clock runs at `rate`.
-        """
-        self.incarnation += 1
-        sim = self._sim
-        rng = sim.rngs.of(f"loop {self.name}")
-        self.loop = VirtualLoop(f"{self.name}.{self.incarnation}", sim.timeline, rng, rate=rate)
-        return self.loop
-
-    def crash(self, why: str = "killed") -> None:
-        """Kill the process."""
-        if self.loop is not None:
-            self.loop.kill()
-            self._dead.append(self.loop)
-            self.loop = None
-            self._sim.emit(EventKind.CRASH, self.name, why)
-
-    def wall_ms(self) -> int:
-        """Return the host's wall-clock time in Unix milliseconds."""
-        return self._sim.wall_ms(self.clock_error_ms)
+    acquirers: dict[str, SimAcquirer] = field(default_factory=dict)
 
 
 _FETCH_S: Final = 2.0
@@ -154,7 +101,13 @@ class NodeIncarnation:
             pacer=FixedPacer(gap_s=0.004),
             processor=SimProcessor(),
         )
-        self.service = service(self.engine)
+        self.payments: Payments = self.engine
+        """What the payment API calls."""
+        self._acquirers: tuple[AcquirerFront, asyncio.Task[None]] | None = None
+        if settings.acquirers:
+            self._acquirers = start_front(sim, node.name, loop, self.engine, sim.acquirers)
+            self.payments = self._acquirers[0]
+        self.service = service(self.payments)
         self.driver = self.engine.driver
         self.session = Session(
             sim.etcd_client(node.name, loop),
@@ -310,6 +263,10 @@ class NodeIncarnation:
 
     async def shut_down(self) -> None:
         """Hand over leadership, then stop the node, as node/process.py does (H1)."""
+        if self._acquirers is not None:
+            front, running = self._acquirers
+            await front.authoriser.drain()
+            running.cancel()
         await hand_over(self.driver)
         self.engine.health.stop()
         self.driver.stop()
@@ -327,6 +284,8 @@ class SimNode(RestartableHost):
     `disks` lists every disk it has had, the current one last. `clock_rate` sets the monotonic
     clock's speed from the next restart.
     """
+
+    _sim: ClusterContext
 
     def __init__(self, name: str, sim: ClusterContext) -> None:
         super().__init__(name, sim.setup.nodes[name], sim)

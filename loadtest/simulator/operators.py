@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -23,7 +23,7 @@ from loadtest.simulator.grpc import CallFailed, raise_if_failed
 from loadtest.simulator.invariants import Violation
 from loadtest.simulator.node import ClusterContext, ExternalHost, NodeIncarnation, call
 from loadtest.simulator.plan import CLUSTER
-from node.ledger.commands import Service, decode_batch
+from node.ledger.commands import RESULT_TYPES, Command, Service, Type, decode_batch
 from node.ledger.windows import TERMINAL_ACTS, Stop, Window, Windows, decode_windows, encode_windows
 from node.replication.log import Entry
 
@@ -260,7 +260,7 @@ class SimOperator(ExternalHost):
         ]
         invariants = self._sim.invariants
         lost = [entry for entry in invariants.committed.values() if entry.hash not in hashes]
-        self.losses.append(PromotionLoss(keys_of(lost) - keys_of(kept)))
+        self.losses.append(PromotionLoss(_keys_lost(lost, kept)))
         try:
             invariants.check_promotion(hashes, gone, revision)
         except Violation as violation:
@@ -330,13 +330,23 @@ class SimOperator(ExternalHost):
 
 
 def keys_of(entries: Iterable[Entry]) -> frozenset[str]:
-    """Return the idempotency key of every command in the given log entries."""
-    return frozenset(
-        command.key
-        for entry in entries
-        if entry.payload
-        for command in decode_batch(entry.payload).commands
-    )
+    """Return the idempotency key of every command in the entries, except acquirers' results."""
+    return frozenset(each.key for each in _commands_of(entries) if each.type not in RESULT_TYPES)
+
+
+def _commands_of(entries: Iterable[Entry]) -> Iterator[Command]:
+    """Yield the commands of the given log entries."""
+    for entry in entries:
+        if entry.payload:
+            yield from decode_batch(entry.payload).commands
+
+
+def _keys_lost(lost: Sequence[Entry], kept: Sequence[Entry]) -> frozenset[str]:
+    """Return the keys that only the `lost` entries hold, or that only they resolve."""
+    resolved = {each.original_key for each in _commands_of(lost) if each.type == Type.RESOLVE}
+    endings = (Type.RESOLVE, Type.REVERSAL)
+    resolved -= {each.original_key for each in _commands_of(kept) if each.type in endings}
+    return (keys_of(lost) - keys_of(kept)) | (resolved & keys_of(kept))
 
 
 async def _node_status(process: NodeIncarnation) -> NodeStatus:

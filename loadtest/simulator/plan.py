@@ -13,7 +13,7 @@ from typing import Final
 from coordinator.monitor.settings import Switching
 from loadtest.simulator.events import ProtocolPoint
 from loadtest.simulator.network import LinkProfile
-from node.settings import Limits, Timings
+from node.settings import Acquirer, Limits, Timings
 
 SLOW_TIMINGS: Final = Timings(suspicion_ms=500, eviction_ms=1_500, lease_ms=3_000)
 SMALL_BATCHES: Final = Limits(batch_commands=64)
@@ -55,6 +55,39 @@ class EtcdProfile:
 
 
 @dataclass(frozen=True, slots=True)
+class AcquirerProfile:
+    """A simulated acquirer's latency, and the probability of each fault per message.
+
+    A late message is held for up to `late_ms` more. `late_payments` applies to authorisations and
+    sales only, so that their reversals overtake them. Sign-ons and echoes are not affected.
+    """
+
+    min_ms: float = 5.0
+    max_ms: float = 100.0
+    late_ms: float = 2_000.0
+    late: float = 0.0
+    late_payments: float = 0.0
+    request_loss: float = 0.0
+    response_loss: float = 0.0
+    repeat: float = 0.0
+    errors: float = 0.0
+    invalid: float = 0.0
+
+    def without_faults(self) -> AcquirerProfile:
+        """Return a profile with the same latency and no faults."""
+        return AcquirerProfile(self.min_ms, self.max_ms, self.late_ms)
+
+
+@dataclass(frozen=True, slots=True)
+class AcquirerSetup:
+    """An acquirer's behaviour. It keeps exactly the promises in the nodes' `settings`."""
+
+    settings: Acquirer
+    profile: AcquirerProfile = field(default_factory=AcquirerProfile)
+    decline_rate: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
 class Setup:
     """A simulation run's cluster layout, load and phase durations.
 
@@ -77,6 +110,7 @@ class Setup:
     queue: int = 4  # max queued arrivals per terminal; the rest are dropped
     safety_ms: float = 20_000.0
     liveness_ms: float = 15_000.0
+    acquirers: tuple[AcquirerSetup, ...] = ()
 
     @property
     def nodes(self) -> dict[str, str]:
@@ -136,6 +170,16 @@ class FaultKind(StrEnum):
     PROMOTE = "is promoted with loss"
     WINDOW = "enters a service window"
     SWITCH_OFF = "is switched off with requests in flight"
+    # acquirers
+    ACQUIRER_DOWN = "is down"
+    ACQUIRER_RESETS = "drops its connections"
+    ACQUIRER_SLOW = "is slow"
+    ACQUIRER_SILENT = "processes requests without responding"
+    ACQUIRER_LOSES = "loses requests"
+    ACQUIRER_DELAYS = "holds payments back"
+    ACQUIRER_ERRORS = "returns error codes"
+    ACQUIRER_GARBLES = "sends invalid messages"
+    CUT_ACQUIRERS = "is cut off from the acquirers"
 
 
 class Target(StrEnum):
@@ -151,6 +195,7 @@ class Target(StrEnum):
     ETCD = "etcd"
     COORDINATOR = "a coordinator"
     TERMINAL = "a terminal"
+    ACQUIRER = "an acquirer"
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,8 +227,9 @@ class Fault:
     """One planned fault: its schedule, kind, target and duration.
 
     `pick` chooses among matching hosts in name order. `magnitude` is in milliseconds for slow
-    disks, slow links, clock jumps and CPU stalls, and a fraction for loss, duplication and clock
-    drift. For a flipped bit in the log, it is the number of newer entries.
+    disks, links and acquirers, clock jumps and CPU stalls. It is a fraction for loss, duplication,
+    clock drift and the other faults of acquirers. For a flipped bit in the log, it is the number of
+    newer entries.
     """
 
     when: When
@@ -213,8 +259,18 @@ def describe_plan(plan: Plan) -> list[str]:
         f"coordinators {setup.switching.mode}; {setup.terminals} terminals, {setup.rate:g} "
         f"payments/s; {setup.safety_ms / 1000:g} s of faults",
         f"{setup.timings} {setup.limits}",
+        *map(_describe_acquirer, setup.acquirers),
         *map(_describe, in_order(plan.faults)),
     ]
+
+
+def _describe_acquirer(acquirer: AcquirerSetup) -> str:
+    """Describe an acquirer in one line."""
+    settings = acquirer.settings
+    names = ("repeats", "remembers_reversals", "timeout_ms", "reverse_again_ms", "max_in_flight")
+    values = ", ".join(f"{name}={getattr(settings, name)}" for name in names)
+    takes = " ".join((*settings.services, *settings.brands))
+    return f"acquirer {settings.name} ({takes}): {values}; {acquirer.profile}"
 
 
 def _describe(fault: Fault) -> str:

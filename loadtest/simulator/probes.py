@@ -18,7 +18,7 @@ from loadtest.simulator.grpc import CallFailed, raise_if_failed
 from loadtest.simulator.node import ClusterContext, ExternalHost, NodeIncarnation, call
 from loadtest.simulator.terminals import BUSINESS_DATE
 from node.api import messages
-from node.engine import InquiryResult
+from node.engine import EngineError, InquiryResult
 from node.ledger.admission import Refusal
 from node.ledger.commands import Command, Outcome, Receipt
 
@@ -38,6 +38,7 @@ class Probe(ExternalHost, ABC):
         lines: Sequence[Line],
     ) -> None:
         super().__init__(name, sim)
+        self.is_stopped = False
         self._every_s = every_s
         self._lines = lines
         self._rng = sim.rngs.of(rng)
@@ -52,6 +53,8 @@ class Probe(ExternalHost, ABC):
 
     def _send_request(self) -> None:
         """Send the probe's next request, if there is one, and schedule the following one."""
+        if self.is_stopped:
+            return
         self._schedule_request()
         request = self._next_request()
         if request is not None:
@@ -104,7 +107,7 @@ class StaleReadProbe(Probe):
 
         def look_up_payment(process: NodeIncarnation) -> Awaitable[InquiryResult]:
             """Look up the payment's key in the node's engine."""
-            return process.engine.inquire(key)
+            return process.payments.inquire(key)
 
         current = await call(self._sim, self.name, node, "inquiry", look_up_payment, 0.5)
         if current.record is None and self._sim.promoted_ms < 0:
@@ -155,14 +158,20 @@ class FollowUpProbe(Probe):
 
         async def submit_all(process: NodeIncarnation) -> list[Receipt | Refusal]:
             """Submit all the requests to the node's engine at once, and await their responses."""
-            return await asyncio.gather(
-                *[process.engine.submit(_to_ledger_command(each)) for each in requests]
-            )
+            answers: list[asyncio.Future[Receipt | Refusal]] = []
+            try:
+                for each in requests:
+                    answers.append(process.payments.submit(to_ledger_command(each)))  # noqa: PERF401
+            except EngineError:
+                for answer in answers:
+                    answer.cancel()
+                raise
+            return await asyncio.gather(*answers)
 
         return await call(self._sim, self.name, node, "settle", submit_all, 2.0)
 
 
-def _to_ledger_command(request: Request) -> Command:
+def to_ledger_command(request: Request) -> Command:
     """Convert a terminal's payment request to a ledger command, as the API server does."""
     message = encode(request)
     assert isinstance(message, SettleRequest), request

@@ -16,6 +16,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice, takewhile
 from multiprocessing import get_context
 from typing import Final
@@ -23,7 +24,8 @@ from typing import Final
 from loadtest.checkers import Finding, Verdict, run_checkers
 from loadtest.checkers.double_effect import reissued_references
 from loadtest.client.history import SETTLED, ResultRecord
-from loadtest.simulator import final_checks
+from loadtest.simulator import acquirer_checks, final_checks
+from loadtest.simulator.acquirer_plans import generate_acquirer_plan
 from loadtest.simulator.events import EventKind, Listener, Observation, Step
 from loadtest.simulator.generator import generate_plan
 from loadtest.simulator.injector import FaultInjector
@@ -90,12 +92,14 @@ def run_plan(plan: Plan, listeners: Sequence[Listener] = ()) -> RunResult:
         world.begin()
         world.run(plan.setup.safety_ms)
         excused = why_unrecoverable(world)
-        _check_liveness(world, excused)
+        has_recovered = _check_liveness(world, excused)
         if words := final_checks.window_violation(world):
             raise Violation("service windows", words)
         evidence = final_checks.collect_evidence(world)
         findings = run_checkers(evidence)
         _raise_on_findings(findings, excused)
+        if world.acquirers and has_recovered:
+            acquirer_checks.check_books(world, evidence)
         # The evidence leaves out the responses that a forced failover discarded.
         is_all_lost = excused and not any(ledger.in_sync for ledger in evidence.ledgers)
         if reissued := reissued_references(
@@ -133,16 +137,21 @@ def _count(observed: Observation, counts: Counter[str]) -> None:
         ] += 1
 
 
-def _check_liveness(world: World, excused: str) -> None:
-    """Heal all faults, and raise `Violation` unless the cluster recovers in time.
+def _check_liveness(world: World, excused: str) -> bool:
+    """Heal all faults, and return whether the cluster recovers in time.
 
-    Some runs also require progress with only a quorum available.
+    Raises `Violation` if it does not, unless that is `excused`. Some runs also require progress
+    with only a quorum available.
     """
     world.heal()
     try:
         _wait_for_recovery(
             world,
-            lambda since: _why_not_serving(world, since) or final_checks.why_not_in_sync(world),
+            lambda since: (
+                _why_not_serving(world, since)
+                or final_checks.why_not_in_sync(world)
+                or acquirer_checks.why_not_approving(world, since)
+            ),
         )
         if _inject_partial_outage(world):
             _wait_for_recovery(world, lambda since: _why_not_serving(world, since))
@@ -150,12 +159,28 @@ def _check_liveness(world: World, excused: str) -> None:
             _wait_for_recovery(world, lambda since: final_checks.why_not_in_sync(world))
         for terminal in world.terminals:
             terminal.stop()
-        _wait_for_recovery(
-            world, lambda since: _why_terminals_busy(world) or final_checks.why_not_converged(world)
-        )
+        for probe in world.probes if world.acquirers else ():
+            probe.is_stopped = True  # or the outboxes would never be empty
+        _wait_for_recovery(world, lambda since: _why_not_at_rest(world, since))
     except Violation as violation:
         if not excused or violation.invariant != LIVENESS:
             raise
+        return False
+    return True
+
+
+def _why_not_at_rest(world: World, since: float) -> str:
+    """Describe work that is still in progress, or return "".
+
+    A late approval that stays unreversed is left to the checker, which says what it costs.
+    """
+    is_patient = world.timeline.now - since < world.setup.liveness_ms - _POLL_MS
+    return (
+        _why_terminals_busy(world)
+        or final_checks.why_not_converged(world)
+        or acquirer_checks.why_not_drained(world)
+        or (acquirer_checks.why_reversal_is_due(world) if is_patient else "")
+    )
 
 
 def _inject_partial_outage(world: World) -> bool:
@@ -233,9 +258,14 @@ def _raise_on_findings(findings: Sequence[Finding], excused: str) -> None:
             raise Violation(finding.checker, f"inconclusive: {words}")
 
 
-def run_seed(seed: int) -> RunResult:
+def plan_for(seed: int, *, acquirers: bool = False) -> Plan:
+    """Generate the plan of `seed`, with or without acquirers."""
+    return generate_acquirer_plan(seed) if acquirers else generate_plan(seed)
+
+
+def run_seed(seed: int, *, acquirers: bool = False) -> RunResult:
     """Generate and run the simulation for `seed`, reporting any exception as a violation."""
-    plan = generate_plan(seed)
+    plan = plan_for(seed, acquirers=acquirers)
     try:
         return run_plan(plan)
     except Exception as problem:
@@ -244,7 +274,7 @@ def run_seed(seed: int) -> RunResult:
 
 
 def run_many(
-    seeds: Iterable[int], *, jobs: int, minutes: float | None = None
+    seeds: Iterable[int], *, jobs: int, minutes: float | None = None, acquirers: bool = False
 ) -> Iterator[RunResult]:
     """Run one simulation per seed on a pool of processes, and yield the results in order.
 
@@ -254,13 +284,14 @@ def run_many(
     wanted = takewhile(
         lambda seed: minutes is None or time.monotonic() - began < minutes * 60, seeds
     )
+    run_one = partial(run_seed, acquirers=True) if acquirers else run_seed
     if jobs == 1:
-        yield from map(run_seed, wanted)
+        yield from map(run_one, wanted)
         return
     with worker_pool(jobs) as pool:
         try:
             while batch := list(islice(wanted, jobs * _RUNS_PER_WORKER)):
-                yield from pool.map(run_seed, batch)
+                yield from pool.map(run_one, batch)
         except BaseException:
             pool.shutdown(wait=False, cancel_futures=True)
             raise

@@ -80,6 +80,10 @@ def _simpler_setups(plan: Plan) -> Iterator[Plan]:
         replace(setup, etcd=EtcdProfile(answer_lost=0.0, late=0.0)),
         replace(setup, terminals=max(1, setup.terminals // 2)),
     ]
+    calm = [replace(each, profile=each.profile.without_faults()) for each in setup.acquirers]
+    setups.append(replace(setup, acquirers=tuple(calm)))
+    if len(setup.acquirers) > 1:
+        setups += [replace(setup, acquirers=(each,)) for each in setup.acquirers]
     # Keep the liveness limit: shortening it would cause false violations.
     last_ms = max((earliest(fault.when) for fault in plan.faults), default=0.0)
     setups.append(replace(setup, safety_ms=min(setup.safety_ms, last_ms + _TAIL_MS)))

@@ -261,6 +261,10 @@ class SimStore(Storage):
             before = self.disk.entry_at(first - 1)
             return log_table.first_verified(self.disk.log_after(first - 1), before, max_bytes)
 
+    def copy_rows(self) -> MemoryStorage:
+        """Return a copy of the current ledger rows, even if the store has failed."""
+        return MemoryStorage(self._rounds.rows)
+
     def copy_contents(self) -> FrozenLedger:
         """Return a copy of the current log and ledger, even if the store has failed."""
         applied = self._rounds.applied
@@ -271,8 +275,7 @@ class SimStore(Storage):
         meta = msgspec.structs.replace(self.disk.meta, applied_index=applied)
         last = log[-1] if log else self.disk.entry_at(0)
         entries = log[meta.prune_index :]
-        rows = MemoryStorage(self._rounds.rows)
-        return FrozenLedger(meta, last, rows, lambda: iter(entries), lambda: None)
+        return FrozenLedger(meta, last, self.copy_rows(), lambda: iter(entries), lambda: None)
 
     @contextmanager
     def _open_rows(self) -> Iterator[LedgerStorage]:

@@ -24,7 +24,8 @@ from kessai_client.endpoints import EndpointSelector
 from kessai_client.retry import RetryPolicy, Send, WaitUntil
 from kessai_client.wire import METHODS, AttemptResult, decode, decode_status, encode
 from loadtest.client.history import Line, Result, ResultRecord, Unsent
-from loadtest.client.request import TYPE_NAMES, Request
+from loadtest.client.request import TYPE_NAMES, Request, Type
+from loadtest.client.services import Service
 from loadtest.load.schedule import arrivals
 from loadtest.load.traffic import Action, TrafficGenerator
 from loadtest.simulator import observer
@@ -40,6 +41,22 @@ _MAX_DECISION_MS: Final = 3_000.0
 """Maximum time a customer takes to decide after a fault slip."""
 
 _TIMED_OUT: Final = Status(grpc.StatusCode.DEADLINE_EXCEEDED, "no answer in time")
+
+_IMPATIENT: Final = RetryPolicy(attempt_timeout_ms=200.0, deadline_ms=500.0)
+"""With acquirers, every second terminal retries and reverses while its payment is still pending."""
+
+
+class _FollowUpTraffic(TrafficGenerator):
+    """The usual traffic, with more of the follow-ups that are forwarded to acquirers."""
+
+    def next(self) -> Action:
+        """Return a follow-up or an inquiry for one request in four, and else the usual one."""
+        if self._next or self._random.random() < 0.75:
+            return super().next()
+        if self._recent_requests and self._random.random() < 0.25:
+            return Action(self.inquiry(self._recent_requests[-1].key))
+        kind = self._random.choice((Type.CAPTURE, Type.REFUND, Type.VOID, Type.REVERSAL))
+        return Action(self.pay(Service.CREDIT, kind))
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,10 +80,10 @@ class SimTerminal(ExternalHost):
         self._call_context = CallContext(
             lambda: sim.timeline.now, rngs.of(f"terminal {self.name}").random, record
         )
-        self._traffic = TrafficGenerator(
+        self._traffic = (_FollowUpTraffic if setup.acquirers else TrafficGenerator)(
             seed=rngs.seed, number=number, tag=TAG, business_date=BUSINESS_DATE
         )
-        self.policy = RetryPolicy()
+        self.policy = _IMPATIENT if setup.acquirers and number % 2 else RetryPolicy()
         self._selector = self._new_selector()
         self._schedule = arrivals(
             seed=rngs.seed,

@@ -13,6 +13,9 @@ from coordinator.configuration import (
     is_write_quorum,
 )
 from loadtest.client.history import History, Line, gathered
+from loadtest.simulator.acquirer import SimAcquirer
+from loadtest.simulator.acquirer_observer import AcquirerObserver
+from loadtest.simulator.acquirer_probes import ImpatientMerchant, PendingInquiryProbe
 from loadtest.simulator.coordinators import SimCoordinator
 from loadtest.simulator.events import EventKind, Listener, Observation, SimEvent
 from loadtest.simulator.loop import SeededRandom
@@ -76,10 +79,13 @@ _OPERATOR_DELAY_MS: Final = (800.0, 4_000.0)
 
 
 class World(ClusterContext):
-    """A complete simulated system: nodes, coordinators, etcd, terminals and an operator."""
+    """A complete simulated system: nodes, coordinators, etcd, terminals, acquirers and operator."""
 
     def __init__(self, seed: int, setup: Setup, listeners: Sequence[Listener] = ()) -> None:
         super().__init__(setup, SeededRandom(seed), (*listeners, self._restart_halted_node))
+        self.acquirer_observer = observer = AcquirerObserver(self)
+        for each in setup.acquirers:
+            self.acquirers[each.settings.name] = SimAcquirer(each, self, observer)
         for name in setup.nodes:
             self.nodes[name] = SimNode(name, self)
         self.lines: list[Line] = []
@@ -88,7 +94,10 @@ class World(ClusterContext):
         self.terminals = [
             SimTerminal(number, self, self.lines.append) for number in range(setup.terminals)
         ]
-        self.probes = (StaleReadProbe(self, self.lines), FollowUpProbe(self, self.lines))
+        self.probes = [StaleReadProbe(self, self.lines), FollowUpProbe(self, self.lines)]
+        if setup.acquirers:
+            self.listeners = (*self.listeners, observer.on_observation)
+            self.probes += [PendingInquiryProbe(self, observer), ImpatientMerchant(self)]
 
     # -- lifecycle ---------------------------------------------------------------------------------
 
@@ -117,6 +126,8 @@ class World(ClusterContext):
         self.network.profile = replace(self.network.profile, loss=0.0, repeat=0.0)
         self.etcd.profile = replace(self.etcd.profile, answer_lost=0.0, late=0.0)
         self.etcd.end_outage()
+        for acquirer in self.acquirers.values():
+            acquirer.is_down, acquirer.profile = False, acquirer.usual_profile.without_faults()
         for node in self.nodes.values():
             node.clock_error_ms, node.clock_rate = 0.0, 1.0
             node.disk.repair()

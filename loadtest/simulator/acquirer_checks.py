@@ -1,0 +1,107 @@
+"""End-of-run checks with acquirers: the outboxes drain, and books, ledgers and terminals agree.
+
+The design admits two kinds of difference, which only reconciliation finds. Each is excused for one
+payment at a time, and counted as an event.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final
+
+from loadtest.checkers import acquirer_books
+from loadtest.checkers.acquirer_books import Discrepancy, Kind
+from loadtest.evidence.books import AcquirerBooks, to_entries
+from loadtest.evidence.ledger import Evidence
+from loadtest.simulator.acquirer import SimAcquirer
+from loadtest.simulator.acquirer_observer import PaymentTrace
+from loadtest.simulator.events import EventKind
+from loadtest.simulator.invariants import Violation
+from loadtest.simulator.world import World
+from node.ledger.tables import find_open_outboxes
+
+CHECKER: Final = "acquirer_books"
+
+_FASTEST_CLOCK: Final = 1.25
+"""A node with a drifting clock waits correspondingly less between its two reversals."""
+
+_CHARGED_LATE: Final = (Kind.CHARGED_AFTER_REVERSAL, Kind.DECLINED_BUT_CHARGED)
+
+
+def why_not_approving(world: World, since_ms: float) -> str:
+    """Name an acquirer that has approved no payment after `since_ms`, or return "" (Q7)."""
+    approving = {
+        trace.pending.command.acquirer
+        for trace in world.acquirer_observer.payments.values()
+        if trace.charged_ms is not None and trace.charged_ms >= since_ms
+    }
+    idle = [name for name in world.acquirers if name not in approving]
+    return f"{idle[0]} approved no payment" if idle else ""
+
+
+def why_not_drained(world: World) -> str:
+    """Describe a message that an acquirer is holding or that is in an outbox, or return ""."""
+    for name, acquirer in world.acquirers.items():
+        if acquirer.messages_held:
+            return f"{name} still holds {acquirer.messages_held} messages"
+    for name, node in world.nodes.items() if world.acquirers else ():
+        if node.running and (terminals := find_open_outboxes(node.running.store.copy_rows())):
+            return f"{name} has not drained the outbox of {terminals[0]}"
+    return ""
+
+
+def why_reversal_is_due(world: World) -> str:
+    """Name a late approval that a running node has read but not yet reversed, or return "" (Q6)."""
+    for rrn, trace in world.acquirer_observer.payments.items():
+        if trace.is_charged_after_reversal and _is_approval_known(trace):
+            return f"the late approval of {rrn} was not reversed"
+    return ""
+
+
+def check_books(world: World, evidence: Evidence) -> None:
+    """Raise `Violation` if the acquirers' books differ from a ledger or the terminals' history."""
+    books = tuple(
+        AcquirerBooks(
+            name, each.settings.services, each.settings.brands, to_entries(each.books.entries)
+        )
+        for name, each in world.acquirers.items()
+    )
+    excused: dict[str, tuple[EventKind, Discrepancy]] = {}
+    problems: list[str] = []
+    for found in acquirer_books.find_discrepancies(replace(evidence, acquirers=books)):
+        if (excuse := find_excuse(world, found)) is None:
+            problems.append(str(found))
+        else:
+            excused.setdefault(found.rrn, (excuse, found))
+    for excuse, found in excused.values():
+        world.emit(excuse, found.acquirer, str(found))
+    if problems:
+        raise Violation(CHECKER, "; ".join(problems[:3]))
+
+
+def find_excuse(world: World, found: Discrepancy) -> EventKind | None:
+    """Return why the design admits a difference, or None if it does not."""
+    observer = world.acquirer_observer
+    trace = observer.payments.get(found.rrn)
+    if trace is None or found.kind is Kind.UNDELIVERED:
+        return None
+    if any(map(observer.is_discarded, trace.causes)):
+        return EventKind.EXCUSED_DISCARDED
+    if found.kind not in _CHARGED_LATE or _is_approval_known(trace):
+        return None
+    if not _is_beyond_second_reversal(world.acquirers[found.acquirer], trace):
+        return None
+    return EventKind.EXCUSED_CRASHED if trace.approval_receivers else EventKind.EXCUSED_UNHEARD
+
+
+def _is_approval_known(trace: PaymentTrace) -> bool:
+    """Whether a process that is still running has read the payment's approval."""
+    return any(process.alive for process in trace.approval_receivers)
+
+
+def _is_beyond_second_reversal(acquirer: SimAcquirer, trace: PaymentTrace) -> bool:
+    """Whether an acquirer that forgets reversals charged a payment after two, properly spaced."""
+    if acquirer.books.remembers_reversals or not trace.is_charged_after_reversal:
+        return False
+    spacing_ms = trace.reversed_ms[-1] - trace.reversed_ms[0]
+    return spacing_ms >= acquirer.settings.reverse_again_ms / _FASTEST_CLOCK
