@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import contextmanager
 from itertools import islice
 from typing import Final
@@ -12,7 +12,7 @@ import msgspec
 
 from kessai_wire.control_pb2 import AuditReply
 from node.engine import AuditUnavailable, StorageDown
-from node.ledger.commands import RESULT_TYPES, decode_batch
+from node.ledger.commands import RESULT_TYPES, Command, decode_batch
 from node.replication.log import Entry
 from node.storage import (
     AuditFailed,
@@ -33,12 +33,18 @@ LOG_BYTES: Final = 4_194_304
 EXPORT_IDLE_TIMEOUT_S: Final = 30.0
 """An export is aborted if its client reads nothing for this long."""
 
+_POSSIBLE_FIELDS: Final = (
+    *("key", "terminal", "merchant"),
+    *("service", "type", "amount_minor", "currency"),
+)
+
 
 class _Line(msgspec.Struct, frozen=True):
     """The fields by which `export_since` filters export lines."""
 
     kind: str
     index: int = 0
+    original_rrn: str = ""
 
 
 async def audit(store: Storage, node: str, at_index: int, incremental: bool = False) -> AuditReply:
@@ -89,8 +95,12 @@ async def export(
 
 
 async def export_since(store: Storage, after_index: int) -> AsyncIterator[list[str]]:
-    """Yield the ledger records after `after_index`, then the logged but unapplied commands."""
+    """Yield the ledger records after `after_index`, then the requests of unknown outcome.
+
+    Those are the logged but unapplied commands, and the payments that are pending at an acquirer.
+    """
     applied = after_index
+    pending: list[str] = []
     async for lines in export(store, 0):
         found: list[str] = []
         for line in lines:
@@ -99,6 +109,8 @@ async def export_since(store: Storage, after_index: int) -> AsyncIterator[list[s
                 applied = read.index
             elif read.kind == "record" and read.index > after_index:
                 found.append(line)
+            elif read.kind == "outbox" and not read.original_rrn:
+                pending.append(_possible_line(msgspec.json.decode(line), applied))
         if found:
             yield found
     # An isolated replica cannot know whether the tail of its log was committed.
@@ -107,9 +119,12 @@ async def export_since(store: Storage, after_index: int) -> AsyncIterator[list[s
         with _store_errors():
             entries = await asyncio.to_thread(store.read_log, first, LOG_BYTES)
         if not entries:
-            return
+            break
         yield [line for entry in entries for line in unapplied_command_lines(entry)]
         first = entries[-1].index + 1
+    # Even if it was pending by `after_index`, a later entry may hold the result a terminal got.
+    if pending and first > after_index + 1:
+        yield pending
 
 
 @contextmanager
@@ -131,17 +146,16 @@ def unapplied_command_lines(entry: Entry) -> Iterator[str]:
     if not entry.payload:
         return
     for command in decode_batch(entry.payload).commands:
-        if command.type in RESULT_TYPES:  # its payment had no response, or is listed already
-            continue
-        fields = {
-            "kind": "possible",
-            "key": command.key,
-            "terminal": command.terminal,
-            "merchant": command.merchant,
-            "service": command.service,
-            "type": command.type,
-            "amount_minor": command.amount_minor,
-            "currency": command.currency,
-            "index": entry.index,
-        }
-        yield msgspec.json.encode(fields).decode()
+        if command.type not in RESULT_TYPES:  # the caller lists the pending payment instead
+            yield possible_command_line(command, entry.index)
+
+
+def possible_command_line(command: Command, index: int) -> str:
+    """Return the JSON line for a request that was logged by `index`, and may have been settled."""
+    return _possible_line(msgspec.structs.asdict(command), index)
+
+
+def _possible_line(command: Mapping[str, object], index: int) -> str:
+    """Encode a command's fields as a line of kind "possible"."""
+    fields = {name: command[name] for name in _POSSIBLE_FIELDS}
+    return msgspec.json.encode({"kind": "possible", **fields, "index": index}).decode()

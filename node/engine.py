@@ -224,7 +224,8 @@ class QuorumLog(Protocol):
     def export_since(self, after_index: int) -> AsyncIterator[list[str]]:
         """Stream the ledger records after `after_index` as JSON lines, in the format of `export`.
 
-        Then, of kind "possible", the commands that are in the log here and not in the ledger: this
-        replica cannot know whether they were settled. Raises `StorageDown`, at the first step.
+        Then, of kind "possible", the commands that are in the log here and not in the ledger, and
+        the payments pending at an acquirer: this replica cannot know whether they were settled.
+        Raises `StorageDown`, at the first step.
         """
         ...

@@ -16,7 +16,8 @@ from deploy.backup.repository import Repository
 from deploy.backup.restore import BackupReader, Restored
 from deploy.operations import forced_promotion
 from deploy.operations.forced_promotion import LossReport
-from node.audit import unapplied_command_lines
+from node.audit import possible_command_line, unapplied_command_lines
+from node.ledger.commands import Type, decode_batch
 from node.replication.log import Entry
 from node.storage import StoreRefused
 from node.storage.comparison import LedgerFile, open_ledger
@@ -114,17 +115,27 @@ class LeftOut:
                 if (receipt.rrn, receipt.settled_at_ms) not in listed:
                     listed.add((receipt.rrn, receipt.settled_at_ms))
                     yield msgspec.json.encode(record_fields(record)).decode()
+            pending = ledger.pending_payments
+            for key in sorted(
+                pending.keys() - kept.pending_payments.keys() - set(kept.known_keys(pending))
+            ):
+                self._possible[key] = possible_command_line(pending[key], ledger.applied_index)
             self._add_possible(kept, ledger.unapplied_entries())
 
     def _add_possible(self, kept: LedgerFile, entries: Iterable[Entry]) -> None:
         """Remembers the payment requests in log `entries` that the restored database lacks.
 
-        They may have settled, so they are reported as possibly lost.
+        They may have settled, so they are reported as possibly lost. That includes a payment which
+        is still pending in the restored database, if an entry holds its acquirer's result.
         """
         for entry in entries:
             lines = {
                 msgspec.json.decode(line)["key"]: line for line in unapplied_command_lines(entry)
             }
+            for command in decode_batch(entry.payload).commands if entry.payload else ():
+                payment = kept.pending_payments.get(command.original_key)
+                if payment is not None and command.type == Type.RESOLVE:
+                    lines[payment.key] = possible_command_line(payment, entry.index)
             known = kept.known_keys(lines)
             self._possible.update((key, line) for key, line in lines.items() if key not in known)
 

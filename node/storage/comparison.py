@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
+from functools import cached_property
 from pathlib import Path
 from typing import Final
 
-from node.ledger.tables import Record, Table, decode_record
+from node.ledger.commands import Command
+from node.ledger.tables import Record, Table, decode_outbox, decode_record
 from node.replication.log import Entry
 from node.storage import ledger_tables, log_table, snapshot
 from node.storage.errors import SnapshotFailed, StoreDamaged, as_store_refused
@@ -36,6 +38,19 @@ class LedgerFile:
     def known_keys(self, keys: Collection[str]) -> Collection[str]:
         """Return the idempotency keys among `keys` that have a record in this ledger."""
         return self._view.rows.get(Table.RECORD, keys).keys()
+
+    @property
+    def applied_index(self) -> int:
+        """The index of the last entry that the ledger includes."""
+        return self._view.last.index
+
+    @cached_property
+    def pending_payments(self) -> dict[str, Command]:
+        """The payments that await an acquirer's decision, by idempotency key."""
+        items = (
+            item for _, row in self._view.rows.scan(Table.OUTBOX) for item in decode_outbox(row)
+        )
+        return {item.command.key: item.command for item in items if not item.original_rrn}
 
     def records_missing_from(self, other: LedgerFile) -> Iterator[Record]:
         """Yield our records that another ledger lacks or holds with a different receipt."""

@@ -15,7 +15,7 @@ from coordinator.revocations import read_revocations, save_revocations
 from deploy.backup import install
 from deploy.backup.restore import format_time
 from tests.compatibility.command_line import kessai
-from tests.node.storage.parts import sale
+from tests.node.storage.parts import acquired_sale, sale
 
 ROOT = Path(__file__).parents[3]
 NOW = datetime.now(UTC)
@@ -85,6 +85,25 @@ def test_restore_lists_the_payments_of_later_backup_timelines_as_omitted(harness
     harness.pay()
     harness.service().run_once()
     assert listed(harness.command("restore", "--timeline", "1")[1]) == [("record", sale(2).key)]
+
+
+def test_restore_lists_a_later_pending_payment_as_possibly_omitted(harness):
+    harness.a1.facts["given_up"] = harness.a2.facts["given_up"] = ["b1/d"]
+    payment, (pending, _) = acquired_sale(9)
+    for replica in harness.replicas.values():
+        replica.commit(pending.payload)
+    harness.service().run_once()
+    assert listed(harness.command("restore", "--timeline", "1")[1]) == [("possible", payment.key)]
+
+
+def test_restore_lists_a_pending_payment_whose_result_follows_a_log_gap(harness):
+    payment, (pending, result) = acquired_sale(9)
+    for payload in (pending.payload, b"", result.payload):
+        for replica in harness.replicas.values():
+            replica.commit(payload)
+        timeline, _ = harness.ship()
+    (harness.folder / harness.repository.segments(timeline)[1].path).unlink()
+    assert listed(harness.command("restore", "--skip-damaged")[1]) == [("possible", payment.key)]
 
 
 def test_restore_lists_requests_after_a_backup_log_gap_as_possibly_omitted(harness):

@@ -16,7 +16,7 @@ from node.audit import EXPORT_LINES, export, export_since
 from node.engine import AuditUnavailable, StorageDown
 from node.replication.interface import Write
 from node.storage import Storage
-from tests.node.storage.parts import log, opened, settle
+from tests.node.storage.parts import acquired_sale, log, opened, settle
 
 
 async def test_export_since_an_index_lists_unapplied_entries_as_possible_payments(
@@ -34,6 +34,21 @@ async def test_export_since_an_index_lists_unapplied_entries_as_possible_payment
     assert {line["index"] for line in possible} == {4, 5}
     assert all(line["key"] and line["amount_minor"] > 0 for line in possible)
     assert [line async for some in export_since(store, 5) for line in some] == []
+
+
+@pytest.mark.parametrize(("after_index", "listed"), [(0, 1), (1, 1), (2, 0)])
+async def test_X4_export_since_lists_a_pending_payment_whose_result_is_unapplied(
+    tmp_path: Path, after_index: int, listed: int
+) -> None:
+    """The leader may have committed that result and told the terminal."""
+    store, listener, _ = opened(tmp_path)
+    payment, (pending, result) = acquired_sale(1)
+    settle(store, listener, [pending])
+    store.write(Write(99, 1, 1, None, (result,)))
+    listener.until(lambda heard: heard.number == 99)
+    lines = [json.loads(line) async for some in export_since(store, after_index) for line in some]
+    found = [(line["kind"], line["key"], line["amount_minor"]) for line in lines]
+    assert found == [("possible", payment.key, payment.amount_minor)] * listed
 
 
 async def test_export_waits_for_a_future_index_without_blocking_the_event_loop(

@@ -10,8 +10,19 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+import msgspec
+
 from node.ledger.apply import Interim
-from node.ledger.commands import Command, Receipt, Service, Type, encode_batch, idempotency_key
+from node.ledger.commands import (
+    AcquirerResult,
+    Command,
+    Receipt,
+    Service,
+    Type,
+    encode_batch,
+    idempotency_key,
+    result_command,
+)
 from node.replication.interface import Install, Write
 from node.replication.log import GENESIS_HASH, Entry, chain_hash
 from node.replication.messages import Offer
@@ -58,6 +69,20 @@ def log(
         chain = chain_hash(chain, index, epoch, payload)
         entries.append(Entry(index, epoch, payload, chain))
     return entries
+
+
+def acquired_sale(number: int) -> tuple[Command, list[Entry]]:
+    """Return a sale, and a log that makes it pending at an acquirer and then approves it."""
+    payment = msgspec.structs.replace(sale(number), acquirer="cards")
+    approval = AcquirerResult("000000001000", "00", "123456")
+    entries, chain = [], GENESIS_HASH
+    for index, command in enumerate(
+        (payment, result_command(Type.RESOLVE, payment.key, approval)), 1
+    ):
+        payload = encode_batch(STAMP_MS + index, (command,))
+        chain = chain_hash(chain, index, 1, payload)
+        entries.append(Entry(index, 1, payload, chain))
+    return payment, entries
 
 
 class RecordingListener:
