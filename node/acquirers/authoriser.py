@@ -172,6 +172,8 @@ class Authoriser:
                 link.record_payment(is_answered=True)
                 link.counts["approved" if response.code == APPROVED else "declined"] += 1
                 self.on_response_time(link.settings.name, self._loop.time() - started)
+                if response.code in policy.UNCERTAIN_CODES:  # an approval may still follow
+                    _remember(self._unanswered, item.rrn, item)
                 return policy.result_of_response(item, response)
             if not repeats or self._loop.time() + POLL_S >= deadline:
                 break

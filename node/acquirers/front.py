@@ -21,7 +21,7 @@ from node.command_queue import Answer, Pending
 from node.engine import Engine, EngineError, InquiryResult, OutcomeUnknown
 from node.ledger.admission import KEY_REUSED_REFUSAL, Refusal
 from node.ledger.apply import Interim
-from node.ledger.commands import Command, Receipt
+from node.ledger.commands import Command, Receipt, Type
 from node.ledger.services import ACQUIRED_SERVICES
 from node.ledger.tables import OutboxItem
 from node.settings import Acquirer
@@ -88,6 +88,19 @@ class AcquirerFront:
         if name := self._router.acquirer_for(command):
             command = replace(command, acquirer=name)
             return self._join(self._start(command, self.authoriser.run(command)), command)
+        original = self._payments.get(command.original_key)
+        if original is not None and command.type != Type.REVERSAL:
+            decided = self._join(original, original.command)
+            return self._join(self._start(command, self._submit_after(decided, command)), command)
+        return self._submit_to_engine(command)
+
+    async def _submit_after(self, decided: asyncio.Future[Answer], command: Command) -> Answer:
+        """Submit a follow-up once its payment has a result, or it would find no original (C5)."""
+        await decided
+        return await self._submit_to_engine(command)
+
+    def _submit_to_engine(self, command: Command) -> asyncio.Future[Answer]:
+        """Submit a command that the ledger decides alone."""
         answer = self._engine.submit(command)
         if command.original_key and command.service in ACQUIRED_SERVICES:
             answer.add_done_callback(partial(self._on_follow_up_done, command))

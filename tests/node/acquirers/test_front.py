@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from node.acquirers import forwarder, policy
-from node.acquirers.messages import ONLINE_KINDS, Kind
+from node.acquirers.messages import ONLINE_KINDS, Kind, Response
 from node.engine import NotLeader, OutcomeUnknown
 from node.ledger.admission import RefusalKind
 from node.ledger.commands import Service, Type
@@ -90,6 +90,30 @@ async def test_Q3_retry_and_inquiry_wait_for_a_pending_payment():
     assert reused.kind is RefusalKind.KEY_REUSED
     assert found.record.receipt == replace(approved(receipt), replayed=False)
     assert centre.cards.summary() == ["SALE"]
+
+
+@in_virtual_time
+async def test_Q3_void_right_behind_its_sale_waits_for_the_approval():
+    centre = Centre()
+    node, sale = await centre.start_node(), centre.sale()
+    void = centre.ledger.command(Service.CREDIT, Type.VOID, of=sale.key)
+    for answer in await asyncio.gather(node.submit(sale), node.submit(void)):
+        approved(answer)
+    await sleep(1)
+    assert (centre.cards.summary(), centre.is_drained()) == (["SALE", "VOID"], True)
+
+
+@in_virtual_time
+async def test_Q6_approval_after_an_uncertain_code_is_reversed_again():
+    centre = Centre()
+    node = await centre.start_node()
+    centre.cards.script = lambda request: ("09" if request.kind is Kind.SALE else "00", 0.1)
+    receipt = declined(await node.submit(centre.sale()), "91")
+    await sleep(1)
+    amount_minor = centre.cards.received[0].amount_minor
+    centre.cards.connections[-1].inbox.put_nowait(Response("0200", receipt.rrn, "00", amount_minor))
+    await sleep(1)
+    assert centre.cards.summary() == ["SALE", "REVERSAL", "REVERSAL"]
 
 
 @in_virtual_time
