@@ -30,6 +30,8 @@ from node.acquirers.messages import (
     Request,
     Response,
 )
+from node.driver import Receipts
+from node.ledger.commands import Outcome
 from node.replicated_ledger import ReplicatedLedger
 
 _ERROR_CODES: Final = ("09", "68", "91", "96")
@@ -234,11 +236,30 @@ def start_front(
     )
     engine.on_serving = front.on_serving
     engine.operations.before_transfer = front.authoriser.drain
+    _report_pending_payments(sim, node, engine)
     for module in (tasks, forwarder):
         logging.getLogger(module.__name__).addFilter(_fail_run_on_error)
     task = loop.create_task(front.run())
     task.add_done_callback(raise_if_failed)
     return front, task
+
+
+def _report_pending_payments(sim: SimContext, node: str, engine: ReplicatedLedger) -> None:
+    """Make a leader emit an event for each pending payment, just before it learns of the commit.
+
+    A pause at that event therefore holds the payment back until the node wakes.
+    """
+    on_receipts = engine.driver.on_receipts
+
+    def report(receipts: Receipts) -> None:
+        """Emit the events, then pass the receipts on."""
+        for _, answers in receipts if engine.is_serving() else ():
+            for each in answers:
+                if each.outcome == Outcome.PENDING:
+                    sim.emit(EventKind.PENDING, node, f"{each.rrn} ({each.key})")
+        on_receipts(receipts)
+
+    engine.driver.on_receipts = report
 
 
 def _fail_run_on_error(record: logging.LogRecord) -> bool:

@@ -15,6 +15,7 @@ from loadtest.evidence.books import AcquirerBooks, to_entries
 from loadtest.evidence.ledger import Evidence
 from loadtest.simulator.acquirer import SimAcquirer
 from loadtest.simulator.acquirer_observer import PaymentTrace
+from loadtest.simulator.context import UNIX_AT_ZERO_MS
 from loadtest.simulator.events import EventKind
 from loadtest.simulator.invariants import Violation
 from loadtest.simulator.world import World
@@ -30,13 +31,13 @@ _CHARGED_LATE: Final = (Kind.CHARGED_AFTER_REVERSAL, Kind.DECLINED_BUT_CHARGED)
 
 def why_not_approving(world: World, since_ms: float) -> str:
     """Name an acquirer that has approved no payment after `since_ms`, or return "" (Q7)."""
-    approving = {
-        trace.pending.command.acquirer
-        for trace in world.acquirer_observer.payments.values()
-        if trace.charged_ms is not None and trace.charged_ms >= since_ms
-    }
-    idle = [name for name in world.acquirers if name not in approving]
-    return f"{idle[0]} approved no payment" if idle else ""
+    for name, acquirer in world.acquirers.items():
+        approved_ms = (
+            each.processed_at_ms for each in acquirer.books.entries if each.approval_code
+        )
+        if max(approved_ms, default=0) < UNIX_AT_ZERO_MS + since_ms:
+            return f"{name} approved no payment"
+    return ""
 
 
 def why_not_drained(world: World) -> str:

@@ -93,8 +93,6 @@ class AcquirerObserver:
         self.committed[rrn] = committed
         if command.acquirer:
             self.routed.append(committed)
-            if command.result is None:
-                emit(EventKind.PENDING, node, f"{rrn} ({command.key})")
         if command.type not in (Type.RESOLVE, Type.REVERSAL):
             return
         key = command.original_key
@@ -152,8 +150,10 @@ class AcquirerObserver:
     def on_processed(self, acquirer: str, request: Request, response: Response) -> None:
         """Record a request that an acquirer has decided, and check the order of advices (Q4)."""
         sim, payment_rrn = self._sim, request.original_rrn or request.rrn
-        trace, what = self.payments[payment_rrn], f"{request!r} with code {response.code}"
+        trace, what = self.payments.get(payment_rrn), f"{request!r} with code {response.code}"
         sim.emit(EventKind.PROCESSED, acquirer, what)
+        if trace is None:  # it was sent without a commit, which `on_sent` has reported
+            return
         if request.kind in ONLINE_KINDS:
             if trace.reversed_ms and trace.charged_ms is None:
                 sim.emit(EventKind.REVERSAL_OVERTOOK, acquirer, what)

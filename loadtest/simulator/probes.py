@@ -19,8 +19,9 @@ from loadtest.simulator.node import ClusterContext, ExternalHost, NodeIncarnatio
 from loadtest.simulator.terminals import BUSINESS_DATE
 from node.api import messages
 from node.engine import EngineError, InquiryResult
-from node.ledger.admission import Refusal
+from node.ledger.admission import Refusal, RefusalKind
 from node.ledger.commands import Command, Outcome, Receipt
+from node.ledger.services import ORIGINAL_NOT_FOUND
 
 
 class Probe(ExternalHost, ABC):
@@ -149,9 +150,20 @@ class FollowUpProbe(Probe):
         """Submit a sale with its void, and report a violation if only the void is refused."""
         sold, voided = await self._settle(node, sale, void)
         approved = isinstance(sold, Receipt) and sold.outcome == Outcome.APPROVED
-        if approved and isinstance(voided, Refusal):
-            words = f"{node} settles {sale.key}, and refuses its void: {voided.message}"
-            self._sim.report_violation("C5", words)
+        if approved and self._is_denied(voided):
+            why = voided.message if isinstance(voided, Refusal) else voided.reason
+            self._sim.report_violation(
+                "C5", f"{node} settles {sale.key}, and refuses its void: {why}"
+            )
+
+    def _is_denied(self, voided: Receipt | Refusal) -> bool:
+        """Whether a void's answer is wrong, given that its sale was approved.
+
+        A service window may begin while the sale is out at an acquirer.
+        """
+        if not isinstance(voided, Refusal):
+            return voided.response_code == ORIGINAL_NOT_FOUND
+        return not (self._sim.acquirers and voided.kind is RefusalKind.SERVICE_RESTRICTED)
 
     async def _settle(self, node: str, *requests: Request) -> list[Receipt | Refusal]:
         """Submit requests together, in order, and return their responses."""
@@ -161,7 +173,7 @@ class FollowUpProbe(Probe):
             answers: list[asyncio.Future[Receipt | Refusal]] = []
             try:
                 for each in requests:
-                    answers.append(process.payments.submit(to_ledger_command(each)))  # noqa: PERF401
+                    answers.append(process.payments.submit(to_ledger_command(each)))
             except EngineError:
                 for answer in answers:
                     answer.cancel()

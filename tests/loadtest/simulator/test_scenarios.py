@@ -12,6 +12,7 @@ from coordinator.configuration import majority
 from coordinator.monitor.settings import Mode, Switching
 from loadtest.checkers import Finding, Verdict
 from loadtest.simulator import run, scenarios
+from loadtest.simulator.acquirer_plans import generate_acquirer_plan
 from loadtest.simulator.events import EventKind, Observation, ProtocolPoint, SimEvent, Step
 from loadtest.simulator.generator import FAST_TIMINGS, PROFILES, generate_plan, profile_of
 from loadtest.simulator.network import LinkProfile
@@ -275,6 +276,7 @@ def test_generated_plans_are_valid_and_cover_every_fault_target_and_trigger() ->
         assert setup.safety_ms <= 30_000
         assert all(1_400 <= earliest(each.when) < setup.safety_ms for each in plan.faults)
     assert sizes == {(3,), (3, 3), (2, 2), (3, 1), (2, 1)}
+    plans += [generate_acquirer_plan(seed) for seed in range(100)]
     faults = [fault for plan in plans for fault in plan.faults]
     assert {fault.what for fault in faults} == set(FaultKind)
     assert {fault.target for fault in faults} == set(Target)
