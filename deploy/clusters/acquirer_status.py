@@ -6,7 +6,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from deploy.clusters.cluster_status import ClusterStatus
-from deploy.clusters.node_client import AcquirerStatus
+from deploy.clusters.node_client import AcquirerStatus, NodeStatus
+from node.ledger.commands import ACQUIRER_FORMAT
 
 UP: Final = "up"
 UNCONFIGURED: Final = "unconfigured"
@@ -62,6 +63,19 @@ def summarise_acquirers(cluster: ClusterStatus) -> list[AcquirerSummary]:
             )
         )
     return summaries
+
+
+def find_stopped_services(node: NodeStatus) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the services that a serving node declines for all brands, and for some brands."""
+    failed: set[str] = set()
+    working: set[str] = set()
+    for link in node.acquirers:
+        is_failed = link.failed or 0 < node.log_format < ACQUIRER_FORMAT
+        (failed if is_failed else working).update(link.routes)
+    affected = {route.partition("/")[0] for route in failed}
+    # Without a route for all brands, the ledger still decides the brands that no route names.
+    stopped = (affected & failed) - {route.partition("/")[0] for route in working}
+    return tuple(sorted(stopped)), tuple(sorted(affected - stopped))
 
 
 def _rank_state(link: AcquirerStatus) -> int:

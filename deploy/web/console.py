@@ -64,6 +64,10 @@ def _banner(snapshot: ConsoleSnapshot) -> dict[str, Any]:
         banner = database_view.banner(cluster, database)
     else:
         banner = _leader_banner(snapshot, leader, counts)
+    failed = (link.name for node in cluster.serving for link in node.acquirers if link.failed)
+    if names := ", ".join(dict.fromkeys(failed)):
+        reserve = (f"acquirer down: {names}", f"接続先が不通：{names}")
+        return banner | {"level": "amber", "reserve": reserve}
     if until_ms := _restricted_until_ms(snapshot):
         clock = local(until_ms, "%H:%M JST")
         reserve = (f"restricted until {clock}", f"利用制限中（{clock} まで）")
@@ -361,6 +365,7 @@ _EVENTS: Final = {
     "switch-asked": ("", "サイト切替の要求"),
     "site-switch": ("", "サイト切替"),
     "promotion-with-loss": ("bad", "データ損失を伴う昇格"),
+    "acquirer": ("", "接続先"),
     "window": ("", "利用制限"),
     "windows": ("", "利用制限の登録"),
     "snapshot": ("", "スナップショット"),

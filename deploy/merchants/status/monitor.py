@@ -12,6 +12,7 @@ import msgspec
 from coordinator.clocks import wall_ms
 from coordinator.tls import CertificateError, Role
 from deploy.clusters import ClusterError
+from deploy.clusters.acquirer_status import find_stopped_services
 from deploy.merchants.leader import LeaderConnection, NoLeaderError
 from deploy.topology import Endpoint, Topology
 from node.ledger.windows import Windows, decode_windows
@@ -22,7 +23,8 @@ FILE: Final = "status.json"
 class Snapshot(msgspec.Struct, frozen=True):
     """The schedule and the offered services (empty: all) when a leader last served, at `at_ms`.
 
-    `outage_ms` is the last time since then at which nodes responded but none served.
+    `outage_ms` is the last time since then at which nodes responded but none served. `stopped`
+    and `partly_stopped` name the services whose acquirers were down, for all or for some brands.
     """
 
     format: Literal[1] = 1
@@ -30,6 +32,8 @@ class Snapshot(msgspec.Struct, frozen=True):
     schedule: Windows = Windows()
     services: tuple[str, ...] = ()
     outage_ms: int = 0
+    stopped: tuple[str, ...] = ()
+    partly_stopped: tuple[str, ...] = ()
 
 
 class Monitor:
@@ -70,7 +74,14 @@ class Monitor:
         control, status = self._leader.connect()
         schedule = decode_windows(control.windows().windows)
         offered = {site.name: site.services for site in self._topology().sites}
-        return Snapshot(at_ms=wall_ms(), schedule=schedule, services=offered.get(status.site, ()))
+        stopped, partly_stopped = find_stopped_services(status)
+        return Snapshot(
+            at_ms=wall_ms(),
+            schedule=schedule,
+            services=offered.get(status.site, ()),
+            stopped=stopped,
+            partly_stopped=partly_stopped,
+        )
 
     def _save_snapshot(self) -> None:
         """Atomically write the status page's latest cluster data to its file."""

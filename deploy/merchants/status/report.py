@@ -20,7 +20,7 @@ _RECENT_MS: Final = 7 * 24 * 3600 * 1000
 
 
 class State(enum.StrEnum):
-    """The state of a service, from best to worst. LIMITED: stopped for some services only."""
+    """The state of a service, from best to worst. LIMITED: for some services or brands only."""
 
     AVAILABLE = "available"
     LIMITED = "limited"
@@ -58,8 +58,10 @@ class Report:
     def state(self) -> State:
         """Return the overall state for the status page: the worst of its components' states.
 
-        The worst state of any component. A partial stop counts as maintenance.
+        A scheduled partial stop counts as maintenance, and an unscheduled one as a disruption.
         """
+        if any(each.state is State.LIMITED and not each.resumes_ms for each in self.components):
+            return State.UNAVAILABLE
         worst = max((each.state for each in self.components), key=list(State).index)
         return State.MAINTENANCE if worst is State.LIMITED else worst
 
@@ -107,8 +109,15 @@ def build_report(snapshot: Snapshot, now_ms: int) -> Report:
             if not stale:
                 return Component(key, name, State.LIMITED, found[1], partial_stop(stopped), stopped)
         state = usual
-        if services and snapshot.services and key not in snapshot.services and not stale:
+        is_offered = not (services and snapshot.services) or key in snapshot.services
+        if (key in snapshot.stopped or not is_offered) and not stale:
             state = State.UNAVAILABLE
+        elif key in snapshot.partly_stopped and not stale:
+            state = State.LIMITED
+            instead = Text(
+                f"stopped for some brands. If a card is not accepted, {instead.en}",
+                f"一部のブランドをご利用いただけません。その場合は{instead.ja}",
+            )
         elif act is Act.WEB and stale:
             state = State.UNKNOWN  # the sales site can outlive the cluster
         return Component(key, name, state, None, instead)

@@ -224,7 +224,10 @@ def test_network_layout_changes_only_the_topologys_addresses_and_makes_them_uniq
     for whose, before in addresses(asked).items():
         host = whose.rpartition(" ")[2]
         assert addresses(made.topology)[whose] == f"{made.hosts[host].address}:{split(before)[1]}"
-    assert msgspec.structs.replace(made.topology, sites=asked.sites, etcd=asked.etcd) == asked
+    for moved, before in zip(made.topology.acquirers, asked.acquirers, strict=True):
+        assert moved.address == f"{made.hosts['terminals'].address}:{split(before.address)[1]}"
+    unmoved = {"sites": asked.sites, "etcd": asked.etcd, "acquirers": asked.acquirers}
+    assert msgspec.structs.replace(made.topology, **unmoved) == asked
 
 
 @pytest.mark.parametrize(

@@ -1,12 +1,14 @@
 """The public status page, with its cluster down."""
 
 import ssl
+from unittest.mock import Mock
 
 import httpx
 import pytest
 from playwright.sync_api import expect
 
 from coordinator.tls import Role
+from deploy.clusters.node_client import AcquirerStatus
 from deploy.merchants.status.app import serving
 from deploy.merchants.status.monitor import Monitor, Snapshot
 from deploy.merchants.status.report import build_report
@@ -95,6 +97,32 @@ def test_services_show_as_unavailable_in_an_outage_or_if_the_site_lacks_them():
     assert having("unavailable", Snapshot(outage_ms=NIGHT_MS), NIGHT_MS) == EVERYTHING - {"WEB"}
     limited = Snapshot(at_ms=NIGHT_MS, services=("CREDIT",))
     assert having("available", limited, NIGHT_MS) == {"CREDIT", "CLOSE", "INTERIM", "WEB"}
+
+
+@pytest.mark.parametrize(
+    ("routes", "log_format", "credit", "dcc"),
+    [
+        ({"up": ("CREDIT", "DCC")}, 6, "available", "available"),
+        ({"up": ("CREDIT",)}, 5, "unavailable", "available"),
+        ({"down": ("CREDIT",), "up": ("DCC",)}, 6, "unavailable", "available"),
+        ({"not-responding": ("CREDIT", "DCC")}, 6, "unavailable", "unavailable"),
+        ({"down": ("CREDIT/JCB",)}, 6, "limited", "available"),
+        ({"down": ("CREDIT",), "up": ("CREDIT/JCB",)}, 6, "limited", "available"),
+    ],
+)
+def test_service_does_not_show_as_available_while_its_acquirer_is_down(
+    tmp_path, routes, log_format, credit, dcc
+):
+    links = tuple(AcquirerStatus(state, state=state, routes=each) for state, each in routes.items())
+    leader = small.status("a1", "leader", acquirers=links, log_format=log_format)
+    control = Mock(**{"windows.return_value.windows": encode_windows(Snapshot().schedule)})
+    monitor = Monitor(small.topology, tmp_path, print)
+    monitor._leader = Mock(connect=lambda: (control, leader))
+    monitor.poll()
+    page = build_report(monitor.snapshot, monitor.snapshot.at_ms).as_json()
+    states = [page["services"][name]["state"] for name in ("CREDIT", "DCC", "E_MONEY")]
+    assert states == [credit, dcc, "available"]
+    assert page["state"] == ("available" if credit == "available" else "unavailable")
 
 
 def test_status_page_shows_the_age_of_its_data_while_the_cluster_is_down(monitor):

@@ -1,0 +1,163 @@
+"""The `[[acquirers]]` tables: what is accepted, each refusal, and what the processes receive."""
+
+import io
+import json
+import tarfile
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from coordinator.settings import dump
+from deploy import topology
+from deploy.acquirer import settings as acquirer_settings
+from deploy.clusters import ClusterError
+from deploy.hosts.archive import host_archive, topology_toml
+from deploy.local.docker import compose
+from deploy.local.folder import Folder
+from deploy.local.open import Kind, opened
+from deploy.state import PROJECT
+from deploy.tls import authority, certificates
+from deploy.topology import TopologyError, find, with_certificates
+from node import settings
+from tests.compatibility.command_line import kessai
+
+STAGING = PROJECT / "deploy/hosts/staging.toml"
+CARDS = {"name": "cards", "address": "127.0.0.1:7901", "services": ["credit"]}
+OTHER = CARDS | {"name": "other", "address": "127.0.0.1:7902"}
+REAL = CARDS | {
+    "address": "198.18.9.1:8583",
+    "ca": "ca.pem",
+    "certificate": "c.pem",
+    "key": "k.pem",
+}
+
+
+@pytest.fixture
+def load(tmp_path):
+    """Load a topology with these acquirer tables added, beside the PEM files that `REAL` names."""
+    pair = authority.generate_ca("acquirer")
+    for name, content in (("ca", pair.certificate_pem), ("c", pair.certificate_pem)):
+        (tmp_path / f"{name}.pem").write_bytes(content)
+    (tmp_path / "k.pem").write_bytes(pair.key_pem)
+
+    def load_tables(*tables, base=topology.FOLDER / "postgres-3node.toml"):
+        lines = [base.read_text()]
+        for table in tables:
+            lines += ["[[acquirers]]", *(f"{key} = {json.dumps(v)}" for key, v in table.items())]
+        (tmp_path / "mine.toml").write_text("\n".join(lines))
+        return topology.load(tmp_path / "mine.toml")
+
+    return load_tables
+
+
+@pytest.mark.parametrize(
+    ("tables", "named"),
+    [
+        ([CARDS, OTHER], "cards and other both take CREDIT"),
+        ([CARDS | {"brands": ["JCB"]}, OTHER | {"brands": ["jcb"]}], "payments of jcb"),
+        ([CARDS, CARDS | {"services": ["dcc"]}], "'cards' is taken"),
+        ([CARDS | {"name": "a1"}], "'a1' is taken"),
+        ([CARDS | {"services": ["e-money"]}], "E_MONEY cannot have an acquirer"),
+        ([CARDS | {"services": []}], "services of cards"),
+        ([CARDS | {"brands": ["*"]}], "brands"),
+        ([CARDS | {"address": ""}], "address of cards"),
+        ([CARDS | {"address": "198.18.9.1:8583"}], "needs TLS"),
+        ([CARDS | {"certificate": "c.pem"}], "certificate of cards: needs `ca`"),
+        ([CARDS | {"simulation.latency_ms": 1}], "needs simulated = true"),
+        ([CARDS | {"simulated": True, "simulation.decline_rate": 5}], "decline_rate"),
+        ([CARDS | {"simulated": True, "ca": "ca.pem"}], "ca of cards"),
+        ([CARDS | {"simulated": True, "address": "localhost:7901"}], "loopback IP address"),
+        ([CARDS | {"address": "127.0.0.1:7101"}], "terminals of a1"),
+        ([CARDS | {"address": "127.0.0.1:7701", "simulated": True}], "PostgreSQL of a1"),
+        (
+            [CARDS, CARDS | {"name": "other", "services": ["dcc"], "simulated": True}],
+            "already used for the test acquirer other",
+        ),
+    ],
+)
+def test_invalid_acquirer_is_refused_with_its_cause(load, tables, named):
+    with pytest.raises(TopologyError, match=named):
+        load(*tables)
+
+
+def test_brand_route_may_overlap_a_route_for_all_brands(load):
+    links = load(CARDS, OTHER | {"brands": "JCB"}).settings("a1", Path("data")).acquirers
+    assert [each.brands for each in links] == [(), ("JCB",)]
+
+
+def test_topology_keys_have_the_defaults_of_the_node_settings(load):
+    expected = settings.Acquirer("cards", CARDS["address"], ("CREDIT",))
+    assert load(CARDS).settings("a1", Path("data")).acquirers == (expected,)
+
+
+def test_files_of_a_topology_without_acquirers_do_not_mention_them():
+    plain = find("renewed-3node")
+    assert b"acquirer" not in dump(plain) + dump(plain.settings("a1", Path("data")))
+
+
+def test_built_in_topology_is_the_default_one_with_the_standard_acquirers():
+    assert replace(find("renewed-acquirers"), cluster="renewed") == find("renewed-3node+acquirers")
+
+
+def test_acquirers_survive_storing_as_json_and_as_toml(load, tmp_path):
+    contrary = {"services": ["dcc"], "simulated": True, "simulation.detects_duplicates": True}
+    loaded = load(REAL, OTHER | contrary)
+    (tmp_path / "again.toml").write_bytes(topology_toml(loaded))
+    assert topology.decode(dump(loaded)) == topology.load(tmp_path / "again.toml") == loaded
+
+
+@pytest.mark.parametrize("tls", ["", "off"])
+def test_test_acquirer_follows_the_nodes_assumptions_unless_contradicted(load, tmp_path, tls):
+    assumed = {"simulated": True, "repeats": True, "remembers_reversals": True}
+    loaded = replace(load(CARDS | assumed | {"simulation.detects_duplicates": False}), tls=tls)
+    folder = Folder(tmp_path / "cluster")
+    folder.prepare(with_certificates(loaded, folder.root), in_use=False)
+    server = acquirer_settings.load(folder.settings("cards"))
+    (link,) = settings.load(folder.settings("a1")).acquirers
+    assert (link.repeats, server.behaviour.detects_duplicates) == (True, False)
+    assert server.behaviour.remembers_reversals
+    assert (link.ca, bool(link.ca)) == (server.ca, tls != "off")
+
+
+@pytest.mark.parametrize("key", ["ca", "certificate", "key"])
+@pytest.mark.parametrize("content", [None, "not PEM"])
+def test_unusable_file_is_named_by_validate_and_at_the_start(load, tmp_path, key, content):
+    file = tmp_path / REAL[key]
+    file.unlink() if content is None else file.write_text(content)
+    loaded = load(REAL)
+    result = kessai("validate", tmp_path / "mine.toml")
+    assert (result.exit_code, str(file) in result.output) == (1, True)
+    with pytest.raises(ClusterError, match=str(file)):
+        Folder(tmp_path / "cluster").prepare(loaded, in_use=False)
+
+
+def test_temporary_cluster_simulates_a_real_acquirer_at_its_own_address(load, tmp_path):
+    loaded = load(REAL | {"repeats": True}, base=topology.DEFAULT)
+    with opened(Kind.PROCESSES, loaded, tmp_path / "cluster") as cluster:
+        (own,) = cluster.topology.acquirers
+        host = cluster.topology.nodes[0].terminals.partition(":")[0]
+    assert (own.simulated, own.repeats, own.files()) == (True, True, {})
+    assert own.address == f"{host}:7901"
+
+
+def test_hosts_and_containers_refuse_what_they_cannot_run(load):
+    with pytest.raises(TopologyError, match=r"simulated of cards: .*\[\[hosts\]\]"):
+        load(CARDS | {"simulated": True}, base=STAGING)
+    with pytest.raises(ClusterError, match="acquirers"):
+        compose.require_supported(find("renewed-acquirers"))
+
+
+def test_only_nodes_receive_the_files_of_a_real_acquirer(load, tmp_path):
+    loaded, key = load(REAL, base=STAGING), (tmp_path / "k.pem").read_bytes()
+    certificates.create(Path(loaded.tls), loaded)
+    holders = set()
+    for host in loaded.hosts:
+        with tarfile.open(fileobj=io.BytesIO(host_archive(loaded, host))) as tar:
+            files = {f"/etc/kessai/{each.name}": tar.extractfile(each).read() for each in tar}
+        holders |= {Path(path).parts[3] for path, content in files.items() if key in content}
+        for node in set(host.programs) & loaded.terminal_endpoints.keys():
+            (link,) = json.loads(files[f"/etc/kessai/{node}/settings.json"])["acquirers"]
+            assert files[link["key"]] == key
+            assert files[link["ca"]] == (tmp_path / "ca.pem").read_bytes()
+    assert holders == loaded.terminal_endpoints.keys()
