@@ -39,7 +39,7 @@ _NETWORK_CODES: Final = {Kind.SIGN_ON: "001", Kind.ECHO: "301"}  # field 70
 _SIGN_OFF: Final = "002"
 _ACCEPTED, _NOT_SUPPORTED = "00", "40"
 _BINARY_FIELDS: Final = frozenset({"p", "1", "52", "64", "96", "128"})
-_REPEATED_FIELDS: Final = ("3", "4", "7", "11", "37", "41", "42", "49", "70")
+_REPEATED_FIELDS: Final[tuple[str, ...]] = ("3", "4", "7", "11", "37", "41", "42", "49", "70")
 
 _SERVICE_NAMES: Final = {int(service): service.name for service in Service}
 _RESPONSE_TYPES: Final = {each: f"{int(each) + 10:04d}" for each in MESSAGE_TYPE.values()}

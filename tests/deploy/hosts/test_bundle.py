@@ -197,7 +197,7 @@ def test_host_manifest_in_format_1_is_read_and_a_newer_format_is_refused():
 @pytest.mark.parametrize("python", wheels.PYTHON_VERSIONS)
 def test_debian_package_pins_each_runtime_library_once(python):
     names = package.library_names()
-    assert {"grpcio", "gevent", "numpy", "psycopg-binary", "pyrage", "httpx"} <= names
+    assert {"grpcio", "gevent", "numpy", "psycopg-binary", "pyrage", "httpx", "pyiso8583"} <= names
     assert names.isdisjoint({"ansible-core", "mypy", "grpcio-tools"})
     pinned = re.findall(r"^(\S+)==\S+ --hash", wheels.requirements(names, python), re.MULTILINE)
     assert sorted(pinned) == sorted(names)
