@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Final
 
 from loadtest.checkers import acquirer_books
-from loadtest.checkers.acquirer_books import Discrepancy, Kind
+from loadtest.checkers.acquirer_books import WITHOUT_SALE, Discrepancy, Kind
 from loadtest.evidence.books import AcquirerBooks, to_entries
 from loadtest.evidence.ledger import Evidence
 from loadtest.simulator.acquirer import SimAcquirer
@@ -26,7 +26,8 @@ CHECKER: Final = "acquirer_books"
 _FASTEST_CLOCK: Final = 1.25
 """A node with a drifting clock waits correspondingly less between its two reversals."""
 
-_CHARGED_LATE: Final = (Kind.CHARGED_AFTER_REVERSAL, Kind.DECLINED_BUT_CHARGED)
+_CHARGED_LATE: Final = WITHOUT_SALE | {Kind.DECLINED_BUT_CHARGED}
+"""The books of an acquirer that forgets a reversal do not show that it came first."""
 
 
 def why_not_approving(world: World, since_ms: float) -> str:
