@@ -23,12 +23,16 @@ class Loss(enum.Enum):
     COORDINATOR = enum.auto()
     ACTIVE_SWITCH = enum.auto()
     STANDBY_SWITCH = enum.auto()
+    ACTIVE_LOSSY_SWITCH = enum.auto()
+    STANDBY_LOSSY_SWITCH = enum.auto()
     ACTIVE_SITE = enum.auto()
     STANDBY_SITE = enum.auto()
 
 
-_IN_ACTIVE_SITE: Final = frozenset({Loss.LEADER, Loss.FOLLOWER, Loss.ACTIVE_SWITCH})
-_IN_STANDBY_SITE: Final = frozenset({Loss.STANDBY_NODE, Loss.STANDBY_SWITCH})
+_ACTIVE_SWITCHES: Final = frozenset({Loss.ACTIVE_SWITCH, Loss.ACTIVE_LOSSY_SWITCH})
+_STANDBY_SWITCHES: Final = frozenset({Loss.STANDBY_SWITCH, Loss.STANDBY_LOSSY_SWITCH})
+_IN_ACTIVE_SITE: Final = _ACTIVE_SWITCHES | {Loss.LEADER, Loss.FOLLOWER}
+_IN_STANDBY_SITE: Final = _STANDBY_SWITCHES | {Loss.STANDBY_NODE}
 
 
 def is_tolerated(losses: Sequence[Loss], topology: Topology) -> bool:
@@ -76,20 +80,28 @@ def _is_tolerated_with(active: Site, losses: Sequence[Loss], topology: Topology)
         return False
     lost_sites = [active] * losses.count(Loss.ACTIVE_SITE)
     nodes_lost = {active: losses.count(Loss.LEADER) + losses.count(Loss.FOLLOWER)}
-    switches_lost = {active: losses.count(Loss.ACTIVE_SWITCH)}
+    switches_lost = {active: sum(each in _ACTIVE_SWITCHES for each in losses)}
+    lossy_sites = [active] * losses.count(Loss.ACTIVE_LOSSY_SWITCH)
     if standby is not None:
         lost_sites += [standby] * losses.count(Loss.STANDBY_SITE)
         nodes_lost[standby] = losses.count(Loss.STANDBY_NODE)
-        switches_lost[standby] = losses.count(Loss.STANDBY_SWITCH)
+        switches_lost[standby] = sum(each in _STANDBY_SWITCHES for each in losses)
+        lossy_sites += [standby] * losses.count(Loss.STANDBY_LOSSY_SWITCH)
     if len(lost_sites) > 1 or (lost_sites and not has_synchronous_standby(topology)):
         return False
     lost = lost_sites[0] if lost_sites else None
     if lost is not None and (nodes_lost.pop(lost) or switches_lost[lost]):
         return False  # a fault within a lost site could not be observed
+    # etcd members stay on a lossy switch, so those of its site count as lost. Alone, such a switch
+    # needs no etcd: the leader and its replicas use the other one, and payments continue.
+    needs_etcd = len(losses) > 1 or not lossy_sites
+    keeps_etcd = _keeps_etcd_quorum(
+        losses.count(Loss.ETCD_MEMBER), {site.name for site in lost_sites + lossy_sites}, topology
+    )
     return (
         all(count < site.switches for site, count in switches_lost.items())
         and _keeps_copies(nodes_lost, active, topology, is_site_lost=lost is not None)
-        and _keeps_etcd_quorum(losses.count(Loss.ETCD_MEMBER), lost, topology)
+        and (keeps_etcd or not needs_etcd)
         and _keeps_coordinators(losses, lost, topology)
     )
 
@@ -115,11 +127,11 @@ def _keeps_copies(
     return sum(nodes_lost.values()) <= spare and sum(left) >= topology.copies_min
 
 
-def _keeps_etcd_quorum(members_lost: int, lost: Site | None, topology: Topology) -> bool:
-    """Whether etcd keeps a majority without `members_lost` members and those of the site `lost`."""
+def _keeps_etcd_quorum(members_lost: int, sites_lost: set[str], topology: Topology) -> bool:
+    """Whether etcd keeps a majority without `members_lost` members and those of `sites_lost`."""
     if not topology.etcd:  # the failure domains of an external etcd are unknown
-        return not members_lost and lost is None
-    left = [each for each in topology.etcd if lost is None or each.place != lost.name]
+        return not members_lost and not sites_lost
+    left = [each for each in topology.etcd if each.place not in sites_lost]
     return len(left) - members_lost > len(topology.etcd) // 2
 
 

@@ -11,7 +11,6 @@ from deploy.clusters.interface import Ability
 from deploy.topology import Topology
 from loadtest.drills.drill import Drill, DrillError, Thresholds, unsupported_steps
 from loadtest.drills.faults import Fault
-from loadtest.drills.faults.network import LossySwitch
 from loadtest.drills.faults.planned import HandOver
 from loadtest.drills.game_day.budget import Loss, is_tolerated
 from loadtest.drills.game_day.menu import WEIGHTS, draw_candidates
@@ -132,11 +131,8 @@ class _StepGenerator:
             if not options:
                 break
             (loss,) = self._rng.choices(list(options), [WEIGHTS[each] for each in options])
-            fault = self._rng.choice(options[loss])
-            if isinstance(fault, LossySwitch):  # it can stall etcd, and with it any failover
-                return [fault]
             losses.append(loss)
-            faults.append(fault)
+            faults.append(self._rng.choice(options[loss]))
         if not faults:
             raise DrillError(
                 f"{self._topology.cluster} tolerates no fault that this backend can inject: "

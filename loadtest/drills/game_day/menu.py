@@ -33,6 +33,8 @@ WEIGHTS: Final = {
     Loss.COORDINATOR: 1,
     Loss.ACTIVE_SWITCH: 1,
     Loss.STANDBY_SWITCH: 1,
+    Loss.ACTIVE_LOSSY_SWITCH: 1,
+    Loss.STANDBY_LOSSY_SWITCH: 1,
     Loss.ACTIVE_SITE: 3,
     Loss.STANDBY_SITE: 3,
 }
@@ -59,11 +61,11 @@ def draw_candidates(loss: Loss, topology: Topology, rng: random.Random) -> list[
         case Loss.COORDINATOR:
             return [Kill("coordinator"), Pause("coordinator")]
         case Loss.ACTIVE_SWITCH | Loss.STANDBY_SWITCH:
-            prefix = "standby-" if loss is Loss.STANDBY_SWITCH else ""
-            switch = f"{prefix}switch-{rng.randint(1, 2)}"
+            return [SwitchDown(_draw_switch(rng, in_standby=loss is Loss.STANDBY_SWITCH))]
+        case Loss.ACTIVE_LOSSY_SWITCH | Loss.STANDBY_LOSSY_SWITCH:
+            switch = _draw_switch(rng, in_standby=loss is Loss.STANDBY_LOSSY_SWITCH)
             # libpq has one path to the database, so it cannot avoid a switch that stays up.
-            lossy = [] if topology.postgres else [LossySwitch(switch, rng.choice((0.1, 0.3)))]
-            return [SwitchDown(switch), *lossy]
+            return [] if topology.postgres else [LossySwitch(switch, rng.choice((0.1, 0.3)))]
         case Loss.ACTIVE_SITE:
             site = "active-site"
             return [Kill(site), Pause(site), Isolate(site), Cut("terminals-link")]
@@ -78,6 +80,11 @@ def draw_candidates(loss: Loss, topology: Topology, rng: random.Random) -> list[
                 ),
                 Slow(BETWEEN_SITES, rng.choice((10.0, 30.0, 60.0))),
             ]
+
+
+def _draw_switch(rng: random.Random, *, in_standby: bool) -> str:
+    """Draw the role of one of the two network switches of the active or the standby site."""
+    return f"{'standby-' if in_standby else ''}switch-{rng.randint(1, 2)}"
 
 
 def _draw_node_faults(role: str, topology: Topology, rng: random.Random) -> list[Fault]:

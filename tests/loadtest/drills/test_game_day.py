@@ -18,6 +18,7 @@ from loadtest.drills.attached.preflight import require_supported
 from loadtest.drills.drill import Drill, DrillError, Thresholds, likely_mistakes, load
 from loadtest.drills.faults import FAULTS, Fault
 from loadtest.drills.faults.process import Kill
+from loadtest.drills.game_day.budget import Loss, is_tolerated
 from loadtest.drills.game_day.drill_file import save_drill
 from loadtest.drills.game_day.generator import GameDaySettings, generate
 from loadtest.drills.nemesis import Nemesis
@@ -97,6 +98,8 @@ def violations(faults: list[Fault], topology: Topology, rng: random.Random) -> s
         if targets.within(name, topology) & down & {n.name for n in topology.nodes}:
             found.add("a node is hit twice")
         down |= targets.within(name, topology)
+        if isinstance(fault, FAULTS["lossy-switch"]) and len(faults) > 1:
+            down.update(e.name for e in topology.etcd if name.startswith(f"switch:{e.place}/"))
         down.update(*(host.programs for host in topology.hosts if name == host.programs[0]))
         if roles.leader in down:
             moves = topology.postgres or f"site:{roles.active}" in down
@@ -168,11 +171,24 @@ def test_budget_check_rejects_faults_that_are_not_tolerated(name, roles, violati
     assert violation in violations(faults, TOPOLOGIES[name], random.Random(0))
 
 
-def test_lossy_switch_never_overlaps_with_another_fault():
-    """Packet loss between etcd members stalls leader elections, so no failover may be needed."""
-    rounds = rounds_of(game_day(TOPOLOGIES["one-site-3node"], 0, 3000))
-    lossy = [each for each in rounds if any(isinstance(f, FAULTS["lossy-switch"]) for f in each)]
-    assert {len(each) for each in lossy} == {1}
+@pytest.mark.parametrize(
+    ("name", "others", "expected"),
+    [
+        ("one-site-3node", [], True),
+        ("one-site-3node", [Loss.LEADER], False),
+        ("no-witness", [Loss.LEADER], False),
+        ("renewed", [Loss.LEADER], True),
+        ("renewed", [Loss.ETCD_MEMBER], False),
+        ("renewed", [Loss.ACTIVE_SWITCH], False),
+        ("renewed", [Loss.STANDBY_LOSSY_SWITCH], False),
+        ("renewed", [Loss.STANDBY_SITE], False),
+        ("legacy-2node", [], False),
+    ],
+)
+def test_lossy_switch_overlaps_with_a_fault_only_if_etcd_has_a_majority_elsewhere(
+    name, others, expected
+):
+    assert is_tolerated([Loss.ACTIVE_LOSSY_SWITCH, *others], TOPOLOGIES[name]) is expected
 
 
 def test_game_days_use_every_kind_of_fault_except_corruption_and_switchover():
