@@ -60,6 +60,7 @@ class HedgeBudget:
         last_responder: The node that last settled a request directly.
         sent_at_ms: Per endpoint, when it was last sent a hedge.
         unanswered: The endpoints that have not responded to their last hedge.
+        responded_at_ms: Per endpoint, when it last returned a result to any call.
     """
 
     full_at_ms: float = -math.inf
@@ -68,6 +69,7 @@ class HedgeBudget:
     last_responder: str = ""
     sent_at_ms: dict[str, float] = field(default_factory=dict)
     unanswered: set[str] = field(default_factory=set)
+    responded_at_ms: dict[str, float] = field(default_factory=dict)
 
     def is_available(self, now_ms: float, per_s: float, burst: float) -> bool:
         """Whether hedging is not paused, and the bucket holds a token."""

@@ -5,7 +5,8 @@ stuck behind a hung leader nor add to the load of a slow one. They continue unti
 the request or names another leader.
 
 Calls that share a `HedgeBudget` search together: they take turns, avoid the nodes that left another
-call's hedge unanswered, and all follow the first call that a new leader settles.
+call's hedge unanswered, and all follow the first call that a new leader settles. A card
+payment may be late only because of its acquirer, so it is not hedged while its node answers others.
 """
 
 from __future__ import annotations
@@ -41,8 +42,10 @@ class HedgedAttempt:
         budget: HedgeBudget,
         now_ms: float,
         deadline_ms: float,
+        may_await_acquirer: bool = False,
     ) -> None:
         self.first = first
+        self._may_await_acquirer = may_await_acquirer
         self.hedges = 0
         self.decided_by = first, now_ms
         self._selector = selector
@@ -75,6 +78,10 @@ class HedgedAttempt:
         selector, policy, budget = self._selector, self._policy, self._budget
         if now_ms >= self._deadline_ms:
             self.due_ms = math.inf
+            return None
+        quiet_at_ms = budget.responded_at_ms.get(self.first.endpoint, -math.inf) + self._delay_ms
+        if self._may_await_acquirer and not self.hedges and now_ms < quiet_at_ms:
+            self.due_ms = quiet_at_ms
             return None
         self.due_ms = now_ms + self._interval_ms(now_ms)
         if budget.last_responder != self._responder:  # another call may have found the leader
@@ -113,6 +120,8 @@ class HedgedAttempt:
         sent_ms, event = self._open.pop(send.endpoint), result.event
         if not (isinstance(event, AttemptFailed) and (event.timed_out or event.disconnected)):
             self._budget.unanswered.discard(send.endpoint)
+        if isinstance(event, Responded):
+            self._budget.responded_at_ms[send.endpoint] = now_ms
         if isinstance(event, Responded) and not send.relay:
             self._budget.last_responder = send.endpoint
         if isinstance(event, AttemptFailed):

@@ -220,6 +220,20 @@ def test_delay_before_the_first_hedge_depends_on_the_median_latency(latencies, f
     assert terminal.sent[1][0] == first_hedge_ms
 
 
+@pytest.mark.parametrize(("service", "first_hedge_ms"), [(1, 350), (4, 100)])
+def test_only_a_card_payment_is_not_hedged_while_its_node_answers_others(service, first_hedge_ms):
+    terminal = Terminal()
+    call, other = terminal.new_call(), terminal.new_call()
+    call.request = msgspec.structs.replace(call.request, service=service)
+    hedged, answered = call.hedge(call.begin()), [50, 120, 200, 250]
+    while True:
+        while answered and answered[0] <= hedged.due_ms:
+            other.hedge(hedged.first).on_result(hedged.first, APPROVED, answered.pop(0))
+        if hedged.next_hedge(now_ms := hedged.due_ms):
+            break
+    assert now_ms == first_hedge_ms
+
+
 def test_hedges_stay_within_the_budget_during_a_long_outage():
     """Duplicate (hedged) requests obey their rate limit even if no node ever responds."""
     terminal = Terminal(RetryPolicy(hedge_after_ms=100, hedges_per_s=1, hedge_burst=5))
