@@ -85,7 +85,7 @@ class Load(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     Without `--rate`, the rate is reduced until the machine's measured capacity is `headroom` times
     the rate, but never below `min_rate`. `mix` is the parsed table, or the content of its file.
-    The terminals hedge late requests unless `hedge` is false.
+    The terminals hedge late requests unless `hedge` is false. `constant`: evenly spaced arrivals.
     """
 
     rate: float = 300.0
@@ -94,6 +94,7 @@ class Load(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     min_rate: Annotated[float, msgspec.Meta(gt=0)] = DEFAULT_MIN_RATE
     mix: Mix | msgspec.UnsetType = msgspec.UNSET
     hedge: bool | msgspec.UnsetType = msgspec.UNSET
+    constant: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

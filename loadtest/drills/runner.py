@@ -290,6 +290,7 @@ class DrillRunner:
             tag=self._tag or DRILL_TAG,
             mix=drill.load.mix or None,
             no_hedge=drill.load.hedge is False,
+            constant=drill.load.constant is True,
             business_date=self._load.business_date,
             duration_s=drill.longest_s + _TO_HEAL_S,
             tempo=((0.0, self._load.first / drill.load.rate),),
