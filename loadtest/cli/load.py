@@ -67,6 +67,7 @@ from loadtest.load.schedule import Profile
 from loadtest.load.verdict import Check, LoadThresholds
 from loadtest.reports import latency_text
 from loadtest.reports.junit import load_junit_xml
+from loadtest.runs.acquirer_evidence import save_acquirers
 from loadtest.runs.progress import ProgressReporter
 
 _INTERRUPTED: Final = 130
@@ -161,12 +162,21 @@ def load(
         plan = _plan(_reachable_nodes(topology), traffic, sending.seed, script, workers)
         plan = msgspec.structs.replace(plan, no_hedge=no_hedge)
         _announce(traffic.profile, plan, log)
+        _record_acquirers(Path(plan.history).parent, topology, log)
         reporter = ProgressReporter(log, lambda second: log(progress_line(second)))
         result = run_load_test(
             plan, criteria, lambda: cluster_of(started.current(topology)), reporter, options
         )
         _report(result, traffic, Path(plan.history), junit, as_json=as_json)
     sys.exit(_INTERRUPTED if result.interrupted else _EXIT[result.ruling])
+
+
+def _record_acquirers(folder: Path, topology: Topology, log: Callable[[str], None]) -> None:
+    """List the cluster's acquirers in the evidence, and warn about each real one."""
+    folder.mkdir(parents=True, exist_ok=True)
+    save_acquirers(folder, topology)
+    for name in (each.name for each in topology.acquirers if not each.simulated):
+        log(f"warning: {name} is a real acquirer, and will receive this test's card payments")
 
 
 def _refuse_unused_options(sending: TrafficOptions, *, web: bool, baseline: bool) -> None:

@@ -178,7 +178,7 @@ def evaluate_folder(
         evaluated,
         latencies=tuple(latency.around_faults(payments, logged, stopped_ms)),
         latency_breakdown=break_down(
-            evidence.history, evaluated.figures.began_ms, summary.steady_ms
+            evidence.history, evaluated.figures.began_ms, summary.steady_ms, evidence.acquirers
         ),
     )
 

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import enum
 import math
-from collections.abc import Iterator
+from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
 from kessai_client.stages import NodeStages
 from loadtest.client.history import History, Result, ResultRecord
+from loadtest.evidence.books import AcquirerBooks, responsible_acquirer
 
 
 class Stage(enum.StrEnum):
@@ -41,6 +42,7 @@ class Cause(enum.StrEnum):
     PROCESSING = "processing"
     DATABASE_COMMIT = "database-commit"
     DATABASE_READS = "database-reads"
+    ACQUIRER = "acquirer"
     UNREPORTED = "unreported"
 
 
@@ -110,7 +112,8 @@ _HEALTHY_SERVICE: Final = {Cause.TERMINALS: 1.0}
 class _Attributor:
     """Attributes results in the order of their arrival, with constant state per terminal."""
 
-    def __init__(self) -> None:
+    def __init__(self, acquired_calls: Container[str]) -> None:
+        self._acquired_calls = acquired_calls
         self._terminals: dict[str, _Terminal] = {}
         self._last_slow: dict[str, tuple[float, Cause]] = {}  # by node
 
@@ -172,18 +175,31 @@ class _Attributor:
             queued_ms = min(node.queue_ms, QUEUED_BATCHES * batch_ms)
             causes[Cause.QUEUE] -= queued_ms
             causes[resource] += queued_ms
+        if is_acquired := record.ask in self._acquired_calls:
+            causes[Cause.ACQUIRER] = causes.pop(Cause.QUEUE)  # where a node reports that wait
         if retry_ms:
             # Without a change of leader, attempts time out or are shed because commits are slow.
             slow_at_ms, cause = self._last_slow.get(node.node, (-math.inf, Cause.RETRIES))
-            if slow_at_ms < record.sent_ms or node.node != previous_node:
+            if node.node != previous_node:
                 cause = Cause.RETRIES
+            elif slow_at_ms < record.sent_ms:
+                cause = Cause.ACQUIRER if is_acquired else Cause.RETRIES
             causes[cause] = causes.get(cause, 0.0) + retry_ms
         return stages, causes, is_slow
 
 
-def attribute(history: History) -> Iterator[AttributedRequest]:
+def attribute(
+    history: History, acquirers: Sequence[AcquirerBooks] = ()
+) -> Iterator[AttributedRequest]:
     """Yield each completed request with its latency split by stage and by cause."""
-    attributor = _Attributor()
+    requests = ((each.ask, each.request) for each in history.intents if acquirers)
+    attributor = _Attributor(
+        {
+            ask
+            for ask, it in requests
+            if responsible_acquirer(acquirers, it.service, it.type, it.brand)
+        }
+    )
     timed_out: dict[str, Causes] = {}
     for record in history.heard:
         if record.ask.endswith("/reversal"):

@@ -5,12 +5,13 @@ from __future__ import annotations
 import heapq
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
 from loadtest.client.history import History, Result
 from loadtest.evidence.attribution import AttributedRequest, Cause, Stage, attribute
+from loadtest.evidence.books import AcquirerBooks
 
 SLOW_SHARE: Final = 0.1
 """The slowest requests from which the dominant stage is determined."""
@@ -69,6 +70,10 @@ EXPLANATIONS: Final[Mapping[Cause | None, tuple[str, str]]] = {
         "slow locks or reads in PostgreSQL, or a slow link to it",
         "PostgreSQL のロック待ち・読み取りの遅延、またはそこへの回線遅延",
     ),
+    Cause.ACQUIRER: (
+        "the wait for an acquirer, which a node reports as time in its queue",
+        "カード会社の応答待ち（ノードはキューでの待ち時間として報告します）",
+    ),
     Cause.UNREPORTED: (
         "unknown. The stages were not reported, because the run or its nodes are from an earlier "
         "release or stage timing is off",
@@ -83,6 +88,7 @@ _STAGE_OF: Final = {
     Cause.RETRIES: Stage.RETRIES,
     Cause.NETWORK: Stage.NETWORK,
     Cause.QUEUE: Stage.QUEUE,
+    Cause.ACQUIRER: Stage.QUEUE,
     Cause.REPLICATION: Stage.COMMIT,
     Cause.DATABASE_COMMIT: Stage.COMMIT,
     Cause.DATABASE_READS: Stage.APPLY,
@@ -196,7 +202,10 @@ class _Totals:
 
 
 def break_down(
-    history: History, began_ms: float, from_ms: float | None = None
+    history: History,
+    began_ms: float,
+    from_ms: float | None = None,
+    acquirers: Sequence[AcquirerBooks] = (),
 ) -> LatencyBreakdown | None:
     """Summarise a run's request latency by processing stage and by cause.
 
@@ -206,7 +215,7 @@ def break_down(
     from_ms = began_ms if from_ms is None else from_ms
     buckets: defaultdict[int, _Totals] = defaultdict(_Totals)
     slowest: list[tuple[float, int, AttributedRequest]] = []
-    for number, request in enumerate(attribute(history)):
+    for number, request in enumerate(attribute(history, acquirers)):
         if request.record.intended_ms < from_ms:
             continue
         latency_ms = request.latency_ms

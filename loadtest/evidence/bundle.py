@@ -100,13 +100,18 @@ def books_path(folder: Path, acquirer: str) -> Path:
     return folder / f"acquirer-{acquirer}.csv"
 
 
+def list_acquirers(folder: Path) -> tuple[AcquirerBooks, ...]:
+    """Read a run's acquirers without their books. Raises `EvidenceError`."""
+    path = folder / ACQUIRERS
+    return read_json(path, tuple[AcquirerBooks, ...]) if path.exists() else ()
+
+
 def _read_acquirers(folder: Path, ledgers: Iterable[Ledger]) -> tuple[AcquirerBooks, ...]:
     """Read the acquirers with their books, where there are any. Raises `EvidenceError`.
 
     An acquirer that only a ledger names counts as one whose books are missing.
     """
-    path = folder / ACQUIRERS
-    listed = read_json(path, tuple[AcquirerBooks, ...]) if path.exists() else ()
+    listed = list_acquirers(folder)
     named = {record.acquirer for ledger in ledgers for record in ledger.records}
     unlisted = sorted(named - {"", *(each.name for each in listed)})
     return (

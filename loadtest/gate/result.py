@@ -120,7 +120,9 @@ def evaluate(folder: Path, criteria: Criteria, evidence_format: int = bundle.FOR
         sustained_rate=sustained,
         totals=totals,
         interrupted=criteria.interrupted,
-        latency_breakdown=break_down(history, figures.began_ms),
+        latency_breakdown=break_down(
+            history, figures.began_ms, None, bundle.list_acquirers(folder)
+        ),
     )
 
 

@@ -16,6 +16,7 @@ from loadtest.checkers import Verdict
 from loadtest.client.history import SETTLED, History, Result
 from loadtest.drills.record import DrillEvidence
 from loadtest.drills.verdict import DrillVerdict
+from loadtest.evidence import bundle
 from loadtest.evidence.breakdown import break_down
 from loadtest.evidence.downtime import DowntimeEnd, ended_by
 from loadtest.evidence.events import (
@@ -154,7 +155,8 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
     outcome = _build_outcome(evidence)
     breakdown = plot = None
     if figures:  # from the history, because earlier verdicts have no breakdown
-        breakdown = break_down(evidence.history, figures.began_ms, summary.steady_ms)
+        acquirers = bundle.list_acquirers(evidence.folder)
+        breakdown = break_down(evidence.history, figures.began_ms, summary.steady_ms, acquirers)
         plot = plot_latency(evidence.history, figures.began_ms, figures.stopped_ms)
     return DrillReport(
         name=evidence.manifest.name,

@@ -42,7 +42,7 @@ def read(folder: Path) -> LoadTestReport:
         bundle.read_manifest(folder),
         tuple(bundle.altered(folder)),
         replace(result, latency_breakdown=None),
-        break_down(history, figures.began_ms),
+        break_down(history, figures.began_ms, None, bundle.list_acquirers(folder)),
         plot_latency(history, figures.began_ms, figures.stopped_ms),
     )
 

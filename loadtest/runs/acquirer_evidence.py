@@ -10,6 +10,7 @@ from typing import Final
 from deploy.acquirer.storage import BooksError, write_daily_file
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import Cluster
+from deploy.topology import Topology
 from loadtest.client import history_file
 from loadtest.evidence import bundle
 from loadtest.evidence.books import AcquirerBooks
@@ -70,6 +71,15 @@ def _describe_backlog(cluster: Cluster, min_age_ms: float | None) -> str:
     return ""
 
 
+def save_acquirers(folder: Path, topology: Topology) -> None:
+    """Save the list of a topology's acquirers to `folder`, if it has any."""
+    if listed := [
+        AcquirerBooks(each.name, each.services, each.brands, is_simulated=each.simulated)
+        for each in topology.acquirers
+    ]:
+        write_json(folder / bundle.ACQUIRERS, listed)
+
+
 def take_books(folder: Path, cluster: Cluster, log: EventLog, *, is_idle: bool) -> None:
     """Save the list of acquirers, and each test acquirer's daily file, to `folder`.
 
@@ -78,11 +88,7 @@ def take_books(folder: Path, cluster: Cluster, log: EventLog, *, is_idle: bool) 
     acquirers = cluster.topology.acquirers
     if not acquirers:
         return
-    listed = [
-        AcquirerBooks(each.name, each.services, each.brands, is_simulated=each.simulated)
-        for each in acquirers
-    ]
-    write_json(folder / bundle.ACQUIRERS, listed)
+    save_acquirers(folder, cluster.topology)
     terminals = None if is_idle else _read_terminals(folder)
     for each in acquirers:
         if not each.simulated:
