@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import click
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from coordinator.installation import docs_epilog
@@ -44,6 +45,9 @@ _ALL: Final = "all"
 README: Final = PROJECT / "README.md"
 DOCS: Final = PROJECT / "docs" / "review.md"
 TABLES: Final = Markers("<!-- review: made by `kessai review --write` -->", "<!-- review: end -->")
+ACQUIRER_TABLE: Final = Markers(
+    "<!-- acquirers: made by `kessai review --acquirers --write` -->", "<!-- acquirers: end -->"
+)
 
 
 def parse_counts(text: str) -> tuple[int, ...]:
@@ -96,6 +100,12 @@ def parse_scenarios(text: str) -> tuple[str, ...]:
     multiple=True,
     help="Run only these scenarios, such as leader,site-hangs. Repeatable. "
     f"`{_ALL}` removes an earlier choice.",
+)
+@click.option(
+    "--acquirers/--no-acquirers",
+    default=None,
+    help="Add test acquirers to each topology that has none, and count the customers who are "
+    "charged without a sale and the payments that a failover declines.",
 )
 @click.option("--repeat", type=params.Integer(1, 100), help="Total runs of each scenario.")
 @click.option(
@@ -164,6 +174,8 @@ def _apply_options_to_plan(
     if names := {name for group in scenarios for name in group}:
         chosen = () if _ALL in names else (name for name in SCENARIOS if name in names)
         given["chosen_scenarios"] = tuple(chosen)
+    if given.get("acquirers") is False:
+        given["acquirers"] = UNSET  # earlier releases' format has no such key
     if given.get("quick", plan.quick) != plan.quick:
         given.setdefault("repeat", 1 if given["quick"] else Plan().repeat)
     return replace(plan, **given).with_topologies(topologies, design)
@@ -171,7 +183,7 @@ def _apply_options_to_plan(
 
 def _check_selection(plan: Plan, write: bool) -> None:
     """Raise `ReviewError` if `--scenario` matches nothing, or is combined with `--write`."""
-    if write and plan.chosen_scenarios:
+    if write and plan.chosen_scenarios and not plan.has_acquirers:
         raise ReviewError("--write publishes the worst case, so it needs --scenario all")
     if not any(plan.missing([])):
         design = plan.topologies[plan.design]
@@ -220,9 +232,19 @@ def _report(
         show_markdown(lines)
     if write and (results.missing or results.check_failed):
         click.echo(f"{DOCS} was not updated: the review is incomplete or failed", err=True)
+    elif write and results.has_acquirers:
+        table, notes = tables.acquirers_as_markdown(results), tables.notes_as_markdown(results)
+        _publish_acquirers(table, notes, store.plan)
     elif write:
         _publish(tables.headline(results, estimates), lines, html, store.plan)
     click.echo(f"Open the review: {html} (data: {document})", err=as_json)
+
+
+def _publish_acquirers(table: Sequence[str], notes: Sequence[str], plan: Plan) -> None:
+    """Update the results with acquirers in this checkout's docs, and leave the other results."""
+    ACQUIRER_TABLE.update(DOCS, ["", *table, *notes, "```sh", f"./{plan.command()}", "```", ""])
+    ACQUIRER_TABLE.update(README, ["", *table])
+    click.echo(f"Updated {README} and {DOCS}", err=True)
 
 
 def _publish(headline: Sequence[str], lines: Sequence[str], html: Path, plan: Plan) -> None:

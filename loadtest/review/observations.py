@@ -57,12 +57,26 @@ class Capacity(msgspec.Struct, frozen=True, tag="capacity"):
     lower_bound: bool = False
 
 
+class AcquirerImpact(msgspec.Struct, frozen=True):
+    """What one failure did to the payments that acquirers decide.
+
+    `without_sale` counts the charges for which the ledger has no sale, and `without_sale_minor` is
+    their sum in yen. Both are None if the books could not be compared.
+    """
+
+    in_flight: int | None
+    without_sale: int | None
+    without_sale_minor: int | None
+    failover_declines: int
+
+
 class Impact(msgspec.Struct, frozen=True, tag="impact"):
     """The effect of one failure. `services` were available just before its repair.
 
     `pause_ms` is the downtime before the repair, less the ordinary wait for a response.
     `longest_wait_ms` is None in results of format 1. `failed_check` says which check the cluster
     failed after the fault. Unless `ledgers_checked`, `lost` and `duplicates` are lower bounds.
+    `acquirers` is set only if the topology has some.
     """
 
     downtime_ms: float
@@ -76,6 +90,7 @@ class Impact(msgspec.Struct, frozen=True, tag="impact"):
     longest_wait_ms: float | None = None
     failed_check: str = ""
     ledgers_checked: bool = True
+    acquirers: AcquirerImpact | msgspec.UnsetType = msgspec.UNSET
 
 
 Observation = SteadyState | Capacity | Impact
@@ -227,6 +242,20 @@ def _measure_impact(evidence: DrillEvidence, events: Sequence[AnyEvent], end_ms:
         longest_wait_ms=longest_wait(history, fault.at_ms - _IN_FLIGHT_MS, end_ms - _IN_FLIGHT_MS),
         failed_check=failed_check,
         ledgers_checked=_ledgers_checked(evidence),
+        acquirers=_measure_acquirers(evidence),
+    )
+
+
+def _measure_acquirers(evidence: DrillEvidence) -> AcquirerImpact | msgspec.UnsetType:
+    """Return the acquirer metrics of a drill with a single scenario; unset without acquirers."""
+    if (metrics := evidence.verdict.acquirers) is None:
+        return msgspec.UNSET
+    charges = metrics.without_sale
+    return AcquirerImpact(
+        in_flight=metrics.out_at_fault,
+        without_sale=None if charges is None else len(charges),
+        without_sale_minor=None if charges is None else metrics.without_sale_minor,
+        failover_declines=metrics.failover_declines,
     )
 
 

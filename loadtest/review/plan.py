@@ -11,7 +11,8 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from deploy.topology import DEFAULT, Topology, check, find
+from deploy.topology import DEFAULT, Topology, check, find, with_test_acquirers
+from deploy.topology.acquirers import simulate_all
 from loadtest.review.observations import Run
 from loadtest.review.scenarios import SCENARIOS, Scenario, batches
 from loadtest.review.variants import OLD_SYSTEM, Variant, resized, variants
@@ -39,7 +40,8 @@ class Plan(msgspec.Struct, frozen=True):
     `sources` are their files or built-in names. `rtt_ms`, if set, replaces that of every topology
     with two sites. `crashes_only` leaves out the silent failures, the slow disk and the loss of
     the active site during a standby outage. `chosen_scenarios`, if set, takes the place of both
-    that and `quick` in selecting scenarios.
+    that and `quick` in selecting scenarios. `acquirers` adds test acquirers to each topology that
+    has none.
     """
 
     topologies: dict[str, Topology] = {}
@@ -53,6 +55,7 @@ class Plan(msgspec.Struct, frozen=True):
     attribution: bool = True
     crashes_only: bool = False
     chosen_scenarios: tuple[str, ...] = ()
+    acquirers: bool | msgspec.UnsetType = msgspec.UNSET
 
     def with_topologies(self, sources: Sequence[str], design: str | None) -> Plan:
         """Return a copy with topologies added from built-in names or files, and `design` chosen.
@@ -82,7 +85,7 @@ class Plan(msgspec.Struct, frozen=True):
         """Return the `kessai review` command line that has these topologies and options."""
         words = ["kessai", "review", *self.sources.values(), "--design", self.design]
         words += ["--quick"] * self.quick + ["--no-attribution"] * (not self.attribution)
-        words += ["--crashes-only"] * self.crashes_only
+        words += ["--crashes-only"] * self.crashes_only + ["--acquirers"] * bool(self.acquirers)
         if self.chosen_scenarios:
             words += ["--scenario", ",".join(self.chosen_scenarios)]
         if self.nodes:
@@ -96,12 +99,24 @@ class Plan(msgspec.Struct, frozen=True):
         columns: dict[str, Topology] = {}
         for name, given in self.topologies.items():
             keep = self.rtt_ms is None or len(given.sites) == 1
-            topology = given if keep else replace(given, rtt_ms=self.rtt_ms)
+            topology = self._fit_acquirers(given if keep else replace(given, rtt_ms=self.rtt_ms))
             counts = self.nodes if name == self.design else ()
             family = [(name, topology), *(resized(name, topology, count) for count in counts)]
             for member in sorted(family, key=lambda each: len(each[1].nodes)):
                 _add_topology(columns, *member)
         return columns
+
+    def _fit_acquirers(self, topology: Topology) -> Topology:
+        """Simulate real acquirers. With `acquirers`, add the design's or the standard ones."""
+        if topology.acquirers or self.acquirers:
+            wanted = topology.acquirers or self.topologies[self.design].acquirers
+            return with_test_acquirers(topology, simulate_all(wanted))
+        return topology
+
+    @property
+    def has_acquirers(self) -> bool:
+        """Whether any topology runs with acquirers."""
+        return bool(self.acquirers) or any(each.acquirers for each in self.topologies.values())
 
     def variants(self) -> tuple[Variant, ...]:
         """Return copies of the proposed topology, each without one feature such as a third node."""

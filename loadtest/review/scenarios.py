@@ -184,12 +184,16 @@ _SEQUENCES: Final = (
 
 
 def batches(wanted: Collection[Scenario], topology: Topology) -> Iterator[tuple[Scenario, ...]]:
-    """Group failure scenarios into batches that share one cluster, to save start-up time."""
+    """Group failure scenarios into batches that share one cluster, to save start-up time.
+
+    Acquirers' books are compared once per cluster, so with acquirers no failures share one.
+    """
     for sequence in _SEQUENCES:
         batch: list[Scenario] = []
         for scenario in (each for each in sequence if each in wanted):
             batch.append(scenario)
-            if _forces_site_failover(scenario, topology):
+            needs_own_books = bool(topology.acquirers and scenario.faults)
+            if needs_own_books or _forces_site_failover(scenario, topology):
                 yield tuple(batch)
                 batch = []
         if batch:

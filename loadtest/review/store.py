@@ -13,7 +13,10 @@ import msgspec
 from loadtest.review.observations import Run
 from loadtest.review.plan import Plan, ReviewError
 
-FORMAT: Final = 2
+FORMAT: Final = 3
+_FORMAT_WITHOUT_ACQUIRERS: Final = 2
+"""Format 3 only adds acquirers, so earlier releases can still open a review that has none."""
+
 RESULTS: Final = "results.json"
 EVIDENCE: Final = "evidence"
 REPORTS: Final = "reports"
@@ -39,7 +42,9 @@ class ReviewStore:
     def save(self) -> None:
         """Replaces the stored results atomically."""
         incomplete = self.folder / f"{RESULTS}.incomplete"
-        incomplete.write_bytes(msgspec.json.encode(_Results(FORMAT, self.plan, self.runs)))
+        has_acquirers = self.plan.has_acquirers or any(r.topology.acquirers for r in self.runs)
+        number = FORMAT if has_acquirers else _FORMAT_WITHOUT_ACQUIRERS
+        incomplete.write_bytes(msgspec.json.encode(_Results(number, self.plan, self.runs)))
         incomplete.replace(self.folder / RESULTS)
 
     @contextmanager

@@ -7,11 +7,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
+from msgspec import UNSET, UnsetType
+
 from deploy.topology import Topology
 from loadtest.evidence.metrics import Spread
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.model import DowntimeEnd
-from loadtest.review.observations import Capacity, Impact, Run, SteadyState
+from loadtest.review.observations import AcquirerImpact, Capacity, Impact, Run, SteadyState
 from loadtest.review.plan import Plan
 from loadtest.review.scenarios import CAPACITY, SCENARIOS, STEADY, Scenario
 from loadtest.review.variants import Variant
@@ -21,6 +23,33 @@ NOISE_MS: Final = 300.0
 
 _SEVERITY: Final = list(DowntimeEnd)
 _T = TypeVar("_T")
+
+
+@dataclass(frozen=True, slots=True)
+class AcquirerOutcome:
+    """The spreads of `AcquirerImpact`. Unless `books_checked`, some runs' charges are unknown."""
+
+    in_flight: Spread | None
+    without_sale: Spread | None
+    without_sale_minor: Spread | None
+    failover_declines: Spread
+    books_checked: bool
+
+    @classmethod
+    def of(cls, impacts: Sequence[AcquirerImpact]) -> AcquirerOutcome:
+        """Aggregate one failure scenario's acquirer metrics over its repeated runs."""
+        return cls(
+            in_flight=Spread.of_known(each.in_flight for each in impacts),
+            without_sale=Spread.of_known(each.without_sale for each in impacts),
+            without_sale_minor=Spread.of_known(each.without_sale_minor for each in impacts),
+            failover_declines=Spread.of([each.failover_declines for each in impacts]),
+            books_checked=all(each.without_sale is not None for each in impacts),
+        )
+
+    @property
+    def most_without_sale(self) -> float:
+        """The most charges without a sale that any run is known to have left."""
+        return self.without_sale.greatest if self.without_sale else 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,10 +66,12 @@ class Outcome:
     longest_wait_ms: Spread | None = None
     failed_check: str = ""
     ledgers_checked: bool = True
+    acquirers: AcquirerOutcome | UnsetType = UNSET
 
     @classmethod
     def of(cls, impacts: Sequence[Impact]) -> Outcome:
         """Aggregate one failure scenario's downtime and losses over its repeated runs."""
+        at_acquirers = [each.acquirers for each in impacts if each.acquirers is not UNSET]
         return cls(
             runs=len(impacts),
             downtime_ms=Spread.of([each.downtime_ms for each in impacts]),
@@ -52,11 +83,14 @@ class Outcome:
             longest_wait_ms=Spread.of_known(each.longest_wait_ms for each in impacts),
             failed_check=next(filter(None, (each.failed_check for each in impacts)), ""),
             ledgers_checked=all(each.ledgers_checked for each in impacts),
+            acquirers=AcquirerOutcome.of(at_acquirers) if at_acquirers else UNSET,
         )
 
     @property
     def safe(self) -> bool:
-        """Whether the cluster eventually recovered, with no payment lost or duplicated."""
+        """Whether the cluster eventually recovered, with no payment lost, duplicated or unsold."""
+        if self.acquirers is not UNSET and self.acquirers.most_without_sale:
+            return False
         recovered = self.ended_by is not DowntimeEnd.NEVER and not self.failed_check
         return recovered and not (self.lost.greatest or self.duplicates)
 
@@ -85,6 +119,11 @@ class System:
     def tolerated(self) -> int:
         """Return the number of failure scenarios that this system tolerated."""
         return sum(each.tolerated for each in self.failures.values())
+
+    @property
+    def acquirer_outcomes(self) -> dict[str, AcquirerOutcome]:
+        """The acquirer metrics of each measured failure; empty without acquirers."""
+        return {k: v.acquirers for k, v in self.failures.items() if v.acquirers is not UNSET}
 
     @property
     def applicable(self) -> int:
@@ -157,6 +196,11 @@ class Review:
     def runs(self) -> list[Run]:
         """Return the runs of all systems in one list, ordered by system."""
         return [run for system in self.systems.values() for run in system.runs]
+
+    @property
+    def has_acquirers(self) -> bool:
+        """Whether any column runs with acquirers."""
+        return any(self.systems[name].topology.acquirers for name in self.columns)
 
     @property
     def violated(self) -> bool:

@@ -92,6 +92,10 @@ def summary(review: Review, estimates: Mapping[str, Estimate]) -> Iterator[Row]:
     columns = [_summary_cells(review.systems[name], estimates[name]) for name in review.columns]
     for key, *cells in zip(_SUMMARY, *columns, strict=True):
         yield Row(text(key), cells)
+        if key == "worst_rpo" and review.has_acquirers:
+            systems = [review.systems[name] for name in review.columns]
+            yield Row(text("worst_without_sale"), list(map(_worst_without_sale_cell, systems)))
+            yield Row(text("worst_declines"), list(map(_worst_declines_cell, systems)))
 
 
 def failures(review: Review) -> Iterator[Row]:
@@ -100,6 +104,19 @@ def failures(review: Review) -> Iterator[Row]:
         yield Row(
             SCENARIOS[name].title, [_failure_cell(review.systems[c], name) for c in review.columns]
         )
+
+
+def acquirers(review: Review) -> Iterator[Row]:
+    """Build the table of charges without a sale and of declines, by failure and topology."""
+    for name in review.failures:
+        yield Row(
+            SCENARIOS[name].title, [_acquirer_cell(review.systems[c], name) for c in review.columns]
+        )
+
+
+def acquirers_as_markdown(review: Review) -> list[str]:
+    """Format the table of charges without a sale and of declines as Markdown."""
+    return _markdown_table([text("acquirers").en, *review.columns], acquirers(review))
 
 
 def attribution(
@@ -181,6 +198,7 @@ def as_markdown(review: Review, estimates: Mapping[str, Estimate]) -> list[str]:
         lines += [note.en, ""]
     if review.failures:
         lines += _markdown_table([text("failure").en, *review.columns], failures(review))
+        lines += acquirers_as_markdown(review) if review.has_acquirers else []
     for index, change in enumerate(review.attribution):
         heads = [text(key).en for key in (change.change, "without", "with", "buys")]
         body = [
@@ -235,8 +253,13 @@ def _conclusion(review: Review) -> list[str]:
     design = review.systems[review.design]
     answer = [f"**{escape_markdown(words.headline(design).en)}**"]
     answer += [escape_markdown(each.en) for each in words.worst_case(design)]
+    return [*answer, "", *notes_as_markdown(review)]
+
+
+def notes_as_markdown(review: Review) -> list[str]:
+    """Format the review's provenance and warnings as Markdown paragraphs."""
     notes = [f"{words.provenance(review).en}.", *(each.en for each in words.warnings(review))]
-    return [*answer, "", *(line for note in notes for line in (escape_markdown(note), ""))]
+    return [line for note in notes for line in (escape_markdown(note), "")]
 
 
 def _markdown_table(heads: Sequence[str], rows: Iterable[Row]) -> list[str]:
@@ -325,6 +348,49 @@ def _failure_cell(system: System, name: str) -> Cell:
     details = (*_operator_delay_note(system, outcome), *words.consequences(outcome))
     value, extent = words.downtime(outcome), words.downtime_extent(outcome)
     return Cell(value, anchor(system.name, name), details, not outcome.tolerated, extent)
+
+
+def _acquirer_cell(system: System, name: str) -> Cell:
+    """Build the cell with one failure's charges without a sale and declines on one topology."""
+    if name in system.not_applicable:
+        return Cell(text("not_applicable"), anchor(system.name, "topology"))
+    if (outcome := system.acquirer_outcomes.get(name)) is None:
+        return _no_acquirer_metrics_cell(system)
+    value, *details = words.acquirer_consequences(outcome)
+    harm = outcome.most_without_sale + outcome.failover_declines.greatest
+    return Cell(
+        value, anchor(system.name, name), tuple(details), harm > 0 or not outcome.books_checked
+    )
+
+
+def _worst_without_sale_cell(system: System) -> Cell:
+    """Build the cell with the most charges without a sale, and the most yen, of any one run."""
+    if not (outcomes := system.acquirer_outcomes):
+        return _no_acquirer_metrics_cell(system)
+    count, name = max((each.most_without_sale, name) for name, each in outcomes.items())
+    unknown = [text("without_sale_unknown")] * any(not e.books_checked for e in outcomes.values())
+    if not count:
+        value = unknown[0] if unknown else same("0")
+        return Cell(value, anchor(system.name, "evidence"), bad=bool(unknown))
+    yen = max(e.without_sale_minor.greatest for e in outcomes.values() if e.without_sale_minor)
+    details = (text("yen_at_most", yen), *unknown)
+    return Cell(same(f"{count:,.0f}"), anchor(system.name, name), details, bad=True)
+
+
+def _worst_declines_cell(system: System) -> Cell:
+    """Build the cell with the most payments that a failover declined in any one run."""
+    if not (outcomes := system.acquirer_outcomes):
+        return _no_acquirer_metrics_cell(system)
+    count, name = max((each.failover_declines.greatest, name) for name, each in outcomes.items())
+    source = anchor(system.name, name if count else "evidence")
+    return Cell(same(f"{count:,.0f}"), source, bad=count > 0)
+
+
+def _no_acquirer_metrics_cell(system: System) -> Cell:
+    """Build the cell of a topology that has no acquirers, or no measurement with them."""
+    if system.topology.acquirers:
+        return Cell(text("not_measured"), anchor(system.name, "evidence"))
+    return Cell(text("no_acquirers"), anchor(system.name, "topology"))
 
 
 def _cost_cell(system: System, scenario: Scenario, spread: Spread | None, unit: str) -> Cell:

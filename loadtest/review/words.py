@@ -8,6 +8,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
+from msgspec import UNSET
+
 from loadtest.client.services import OFFERED
 from loadtest.evidence.metrics import Spread
 from loadtest.reports.compare import seconds
@@ -16,7 +18,7 @@ from loadtest.reports.words import BilingualText, same
 from loadtest.review.machine_load import MAX_IDLE_SHARE
 from loadtest.review.observations import Capacity, Observation, SteadyState
 from loadtest.review.scenarios import SCENARIOS
-from loadtest.review.summary import Outcome, Review, System
+from loadtest.review.summary import AcquirerOutcome, Outcome, Review, System
 from loadtest.review.yearly import contradictions
 
 _TABLE: Final = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
@@ -44,6 +46,11 @@ def extent(spread: Spread, unit: float = 1, digits: int = 0) -> str:
     return f" ({low}–{high})" if low != high else ""
 
 
+def median_and_extent(spread: Spread) -> str:
+    """Format a count's median, with its range if the runs differ."""
+    return f"{spread.median:,.0f}{extent(spread)}"
+
+
 def downtime(outcome: Outcome) -> BilingualText:
     """Format a failure's median downtime, or say that it lasted until the repair."""
     if outcome.ended_by in _OPEN_ENDED:
@@ -61,7 +68,7 @@ def consequences(outcome: Outcome) -> Iterator[BilingualText]:
     if (wait := outcome.longest_wait_ms) and outcome.ended_by not in _OPEN_ENDED:
         yield text("longest_wait", seconds(wait.median) + extent(wait, 1000, 2))
     if outcome.ledgers_checked or outcome.lost.greatest:
-        yield text("lost", f"{outcome.lost.median:,.0f}{extent(outcome.lost)}")
+        yield text("lost", median_and_extent(outcome.lost))
     if not outcome.ledgers_checked:
         yield text("loss_unknown")
     if outcome.failed_check:
@@ -78,6 +85,19 @@ def consequences(outcome: Outcome) -> Iterator[BilingualText]:
         yield text("services", outcome.services, len(OFFERED))
 
 
+def acquirer_consequences(outcome: AcquirerOutcome) -> Iterator[BilingualText]:
+    """Yield short texts on charges without a sale, declines and the payments in flight."""
+    if outcome.without_sale and (outcome.books_checked or outcome.most_without_sale):
+        yield text("without_sale", median_and_extent(outcome.without_sale))
+    if outcome.without_sale_minor and outcome.most_without_sale:
+        yield text("yen", median_and_extent(outcome.without_sale_minor))
+    if not outcome.books_checked:
+        yield text("without_sale_unknown")
+    yield text("declined", median_and_extent(outcome.failover_declines))
+    if outcome.in_flight:
+        yield text("in_flight", median_and_extent(outcome.in_flight))
+
+
 def describe(result: Observation | Outcome) -> BilingualText:
     """Return one bilingual line for a measurement: latency, throughput, or downtime and losses."""
     if isinstance(result, SteadyState):
@@ -86,7 +106,10 @@ def describe(result: Observation | Outcome) -> BilingualText:
         return text("requests_s", result.rate)
     outcome = result if isinstance(result, Outcome) else Outcome.of([result])
     median, spread = downtime(outcome), downtime_extent(outcome)
-    return joined([BilingualText(median.en + spread, median.ja + spread), *consequences(outcome)])
+    parts = [BilingualText(median.en + spread, median.ja + spread), *consequences(outcome)]
+    if outcome.acquirers is not UNSET:
+        parts += acquirer_consequences(outcome.acquirers)
+    return joined(parts)
 
 
 def headline(system: System) -> BilingualText:
@@ -122,6 +145,9 @@ def provenance(review: Review) -> BilingualText:
         parts.append(text("round_trip", _format_range([f"{each:g}" for each in round_trips])))
     if counts:
         parts.append(text("one_run" if counts[-1] == 1 else "runs", _format_range(counts)))
+    acquirers = (a for name in review.columns for a in review.systems[name].topology.acquirers)
+    if latencies := sorted({each.simulation.latency_ms for each in acquirers}):
+        parts.append(text("acquirer_latency", _format_range(latencies)))
     return joined([*parts, text("requests_s", review.rate)])
 
 

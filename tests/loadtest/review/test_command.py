@@ -206,7 +206,7 @@ def test_only_a_complete_review_is_published(small, published):
         (None, ["renewed-3nod"], "did you mean"),
         (None, ["--nodes", "2,x"], "--nodes"),
         (None, ["--assumptions", "absent.toml"], "absent.toml"),
-        ('{"format": 3}', [], "has format 3"),
+        ('{"format": 4}', [], "has format 4"),
         ('{"format": 1, "pl', [], "cannot read"),
     ],
 )
