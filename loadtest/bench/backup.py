@@ -24,7 +24,7 @@ from deploy.hosts.archive import topology_toml
 from deploy.local.processes import ProcessCluster
 from deploy.state import PROJECT
 from loadtest.bench.rounds import Case, Mode, Ready, interleave, measure
-from loadtest.bench.usage import peak_memory_mib
+from loadtest.runs.memory import peak_memory_mib
 from loadtest.stress.closed_loop import BenchError
 
 NO_BACKUP: Final = "no backup"

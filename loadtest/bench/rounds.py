@@ -24,9 +24,10 @@ import uvloop
 from coordinator.tls import Credentials, dial
 from deploy.clusters.cluster_status import ignore_late_completion
 from deploy.clusters.interface import Cluster
-from loadtest.bench.usage import Parts, cpu_time, peak_memory_mib
+from loadtest.bench.usage import Parts, cpu_time
 from loadtest.evidence.metrics import Spread, quantile
 from loadtest.evidence.overload import OverloadResult
+from loadtest.runs.memory import peak_memory_mib
 from loadtest.stress.closed_loop import (
     DEADLINE_S,
     BenchError,

@@ -1,11 +1,9 @@
-"""Reads the CPU time and memory of a benchmark's processes."""
+"""Reads the CPU time of a benchmark's processes."""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from pathlib import Path
 
 import psutil
 
@@ -27,12 +25,6 @@ def cpu_time(processes: Parts, trees: Parts) -> Iterator[dict[str, float]]:
     used_s: dict[str, float] = {}
     yield used_s
     used_s.update({part: now - before[part] for part, now in _cpu_s(processes, trees).items()})
-
-
-def peak_memory_mib(pids: Iterable[int]) -> float | None:
-    """The largest peak resident set size among the processes; None if there are none."""
-    status = "".join(Path(f"/proc/{pid}/status").read_text() for pid in pids)
-    return max((int(kib) / 1024 for kib in re.findall(r"VmHWM:\s*(\d+)", status)), default=None)
 
 
 def _cpu_s(processes: Parts, trees: Parts) -> dict[str, float]:

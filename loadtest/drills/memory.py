@@ -6,8 +6,8 @@ from typing import Annotated
 
 import msgspec
 
-from loadtest.bench.usage import peak_memory_mib
 from loadtest.drills.steps import Step, StepContext
+from loadtest.runs.memory import peak_memory_mib
 from loadtest.runs.watch import DrillFailed, StepCheckFailed
 
 

@@ -40,6 +40,7 @@ class SimCoordinator(RestartableHost):
 
     def __init__(self, place: str, sim: ClusterContext) -> None:
         super().__init__(f"watch-{place}", place, sim)
+        self._sim: ClusterContext = sim
         self._stamps = 0
 
     def start(self) -> None:
