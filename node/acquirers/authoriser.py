@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from coordinator.clocks import wait_for_event
 from node.acquirers import policy
-from node.acquirers.forwarder import RETRY_S, Forwarder
+from node.acquirers.forwarder import RETRY_S, Forwarder, report_rejection
 from node.acquirers.link import REMEMBERED_REQUESTS, Link
 from node.acquirers.messages import MESSAGE_TYPE, ONLINE_KINDS, Response
 from node.acquirers.tasks import Tasks
@@ -69,7 +69,7 @@ class Authoriser:
         self._draining: asyncio.Event | None = None
         self._drained = asyncio.Event()
         self._uncommitted: OrderedDict[str, AcquirerResult] = OrderedDict()  # by RRN
-        self._unanswered: OrderedDict[str, OutboxItem] = OrderedDict()
+        self._unapproved: OrderedDict[str, OutboxItem] = OrderedDict()  # sent payments, by RRN
         for link in links.values():
             link.on_late_response = partial(self._on_late_response, link)
 
@@ -164,6 +164,7 @@ class Authoriser:
         link = self._links[item.command.acquirer]
         repeats, started = link.settings.repeats, self._loop.time()
         deadline, wait_s = started + link.timeout_s, link.timeout_s / (2 if repeats else 1)
+        _remember(self._unapproved, item.rrn, item)
         while await link.wait_until_up(deadline - self._loop.time()):
             link.counts["repeats"] += is_repeat
             request = policy.request_for(item, is_repeat=is_repeat)
@@ -172,14 +173,13 @@ class Authoriser:
                 link.record_payment(is_answered=True)
                 link.counts["approved" if response.code == APPROVED else "declined"] += 1
                 self.on_response_time(link.settings.name, self._loop.time() - started)
-                if response.code in policy.UNCERTAIN_CODES:  # an approval may still follow
-                    _remember(self._unanswered, item.rrn, item)
+                if response.code == APPROVED:  # after any other code, an approval may still follow
+                    self._unapproved.pop(item.rrn, None)
                 return policy.result_of_response(item, response)
             if not repeats or self._loop.time() + POLL_S >= deadline:
                 break
             is_repeat = True
         link.record_payment(is_answered=False)
-        _remember(self._unanswered, item.rrn, item)
         return policy.give_up(item, "the acquirer did not respond")
 
     async def _commit(self, item: OutboxItem, result: AcquirerResult) -> Answer:
@@ -189,29 +189,35 @@ class Authoriser:
             receipt = await self._engine.submit(result_command(Type.RESOLVE, key, result))
         except EngineError:
             _remember(self._uncommitted, item.rrn, result)
-            self._loop.call_later(RETRY_S[1], self._forwarder.mark, key)
+            self._loop.call_later(RETRY_S[1], self._forwarder.mark_unresolved, key)
             if is_approval:
                 self._tasks.start(self._reverse_unless_sold(item))
             raise
         assert isinstance(receipt, Receipt), "no pre-check refuses a RESOLVE"
+        is_discarded = receipt.outcome == Outcome.INTERNAL
         if not policy.is_sale_of(receipt, item):
-            if is_approval and receipt.replayed:
+            if is_approval and (receipt.replayed or is_discarded):
                 self._tasks.start(self._reverse_unless_sold(item))
             if is_approval or result.needs_reversal:
                 self._forwarder.mark(key)
-        return _answer_to(item.command, None if receipt.outcome == Outcome.INTERNAL else receipt)
+        return _answer_to(item.command, None if is_discarded else receipt)
 
-    def _on_late_response(self, link: Link, response: Response) -> None:
-        """Reverse a payment again if its approval arrives after this node gave it up (Q6)."""
-        item = self._unanswered.get(response.rrn)
+    def _on_late_response(self, link: Link, response: Response) -> bool:
+        """Reverse a payment if its approval follows a timeout or another response (Q6).
+
+        Returns whether the response is about a payment that this node has sent.
+        """
+        item = self._unapproved.get(response.rrn)
         if (
-            item is not None
-            and item.command.acquirer == link.settings.name
-            and response.request_type in _ONLINE_TYPES
-            and response.code == APPROVED
+            item is None
+            or item.command.acquirer != link.settings.name
+            or response.request_type not in _ONLINE_TYPES
         ):
-            del self._unanswered[response.rrn]
+            return False
+        if response.code == APPROVED or response.code in policy.CONDITIONAL_APPROVAL_CODES:
+            del self._unapproved[response.rrn]
             self._tasks.start(self._reverse_unless_sold(item))
+        return True
 
     async def _reverse_unless_sold(self, item: OutboxItem) -> None:
         """Wait for the ledger's decision on an approved payment, and reverse it if it is no sale.
@@ -226,17 +232,28 @@ class Authoriser:
 
         while has_time():
             try:
-                receipt = await self._read_receipt(item.command.key)
+                is_sold = await self._read_is_sold(item)
             except EngineError:
-                receipt = None
-            if receipt is None:
+                is_sold = None
+            if is_sold is None:
                 await asyncio.sleep(RETRY_S[3])
                 continue
-            if not policy.is_sale_of(receipt, item):
+            if not is_sold:
                 link.counts["late_approvals"] += 1
                 reversal = reversal_of(item, self._clock_ms())
-                await self._forwarder.send_until_answered(link, reversal, has_time)
+                if response := await self._forwarder.send_until_answered(link, reversal, has_time):
+                    report_rejection(link, reversal, response)
             return
+
+    async def _read_is_sold(self, item: OutboxItem) -> bool | None:
+        """Read whether a payment has become a sale; None if undecided. Raises `EngineError`."""
+        key, may_be_pending = item.command.key, True
+        if self._is_shared:  # its reads are current, so they also show a discarded payment
+            pending = await self.find_pending(key)
+            may_be_pending = pending is not None and pending.rrn == item.rrn
+        if (receipt := await self._read_receipt(key)) is not None:
+            return policy.is_sale_of(receipt, item)
+        return None if may_be_pending else False
 
     async def _read_receipt(self, key: str) -> Receipt | None:
         """Read a payment's final receipt from this node's copy of the ledger."""

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping
+from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -18,7 +19,6 @@ from node.acquirers.messages import Response
 from node.acquirers.tasks import Tasks
 from node.engine import Engine, EngineError
 from node.ledger.commands import AcquirerResult, Type, result_command
-from node.ledger.services import APPROVED
 from node.ledger.tables import Outbox, OutboxItem, Table, decode_outbox, terminal_of
 
 SWEEP_S: Final = 60.0
@@ -38,6 +38,9 @@ SENDS_MAX: Final = 64
 """The advices and reversals per link that await a response at one time."""
 
 _log = logging.getLogger(__name__)
+
+_Work = tuple[str, bool]
+"""A payment's key, and whether its messages are meant instead of the pending payment itself."""
 
 
 class Backlog(NamedTuple):
@@ -75,7 +78,7 @@ class Forwarder:
         self._is_serving = is_serving
         self._is_shared = is_shared
         self._tasks = Tasks()
-        self._to_read: dict[str, set[str]] = {}  # by terminal: the payments this node has changed
+        self._to_read: dict[str, set[_Work]] = {}  # by terminal: what this node has left there
         self._has_reads = asyncio.Event()
         self._sweep_due = asyncio.Event()
         self._deliveries: defaultdict[str, set[str]] = defaultdict(set)  # RRNs, by acquirer
@@ -96,8 +99,16 @@ class Forwarder:
 
     def mark(self, payment_key: str) -> None:
         """Schedule the delivery of whatever this node may have queued for a payment."""
-        self._to_read.setdefault(terminal_of(payment_key), set()).add(payment_key)
+        self._to_read.setdefault(terminal_of(payment_key), set()).add((payment_key, True))
         self._has_reads.set()
+
+    def mark_unresolved(self, payment_key: str) -> None:
+        """Like `mark`, but also adopt the payment if it is pending, because this node's try failed.
+
+        `mark` must not do so, since another writer may still expect the acquirer's response.
+        """
+        self.mark(payment_key)
+        self._to_read[terminal_of(payment_key)].add((payment_key, False))
 
     def sweep_now(self) -> None:
         """Look through all outboxes, because this node has started serving."""
@@ -126,6 +137,9 @@ class Forwarder:
                     found = await self._engine.find_open_outboxes()
                 except EngineError:
                     found, pause_s = [], SHARED_SWEEP_S
+                else:
+                    if not self._links and not found:  # only a removed acquirer's items can appear
+                        pause_s = SWEEP_S
                 for terminal in (*found, *self._backlogs, *self._first_seen):
                     self._mark_terminal(terminal)
             await wait_for_event(self._sweep_due, pause_s)
@@ -158,15 +172,21 @@ class Forwarder:
                 self._start(terminal, item)
 
     def _record_backlog(self, terminal: str, outbox: Outbox) -> None:
-        """Remember how many of a terminal's advices and reversals await each acquirer."""
-        queued = [item for item in outbox if item.original_rrn]
+        """Remember how many of a terminal's advices and reversals await each acquirer.
+
+        A pending payment counts too if this node has no link for it, so that it raises an alarm.
+        """
+        links = self._links
+        queued = [
+            item for item in outbox if item.original_rrn or item.command.acquirer not in links
+        ]
         counts = Counter(item.command.acquirer for item in queued)
         oldest = {item.command.acquirer: item.stamp_ms for item in reversed(queued)}
         self._backlogs[terminal] = {name: Backlog(counts[name], oldest[name]) for name in counts}
         if not queued:
             del self._backlogs[terminal]
 
-    def _items_due(self, terminal: str, outbox: Outbox, own: set[str]) -> list[OutboxItem]:
+    def _items_due(self, terminal: str, outbox: Outbox, own: set[_Work]) -> list[OutboxItem]:
         """Return the items of an outbox that this node should work on now."""
         items = list(policy.next_items(outbox))
         if not self._is_shared:
@@ -178,7 +198,8 @@ class Forwarder:
             since = self._first_seen.setdefault(terminal, {})[identity] = before.get(identity, now)
             link = self._links.get(item.command.acquirer)
             # A node that lacks the link leaves the item to those that have it.
-            if link and (item.payment_key in own or now - since >= link.timeout_s):
+            is_own = (item.payment_key, bool(item.original_rrn)) in own
+            if link and (is_own or now - since >= link.timeout_s):
                 due.append(item)
         return due
 
@@ -198,13 +219,13 @@ class Forwarder:
 
     async def _deliver(self, link: Link, item: OutboxItem) -> None:
         """Send an advice or reversal until it is acknowledged, then remove it from its outbox."""
-        name = link.settings.name
+        name, is_due = link.settings.name, partial(self._is_still_due, item)
         try:
-            response = await self.send_until_answered(link, item, self._is_serving)
+            response = await self.send_until_answered(link, item, is_due)
             if response is not None and _needs_second_reversal(link, item):
                 # It stays in the outbox meanwhile, so a failover cannot lose the second one (Q6).
                 await asyncio.sleep(link.settings.reverse_again_ms / 1000)
-                response = await self.send_until_answered(link, item, self._is_serving)
+                response = await self.send_until_answered(link, item, is_due)
             if response is not None:
                 await self._acknowledge(link, item, response)
         finally:
@@ -215,6 +236,11 @@ class Forwarder:
             del postponed[terminal]
             self._mark_terminal(terminal)
 
+    def _is_still_due(self, item: OutboxItem) -> bool:
+        """Whether this node serves, and has not seen that another one has delivered the item."""
+        seen = self._first_seen.get(terminal_of(item.payment_key), ())
+        return self._is_serving() and (not self._is_shared or (item.rrn, item.original_rrn) in seen)
+
     async def send_until_answered(
         self, link: Link, item: OutboxItem, should_continue: Callable[[], bool]
     ) -> Response | None:
@@ -224,6 +250,8 @@ class Forwarder:
             if not await link.wait_until_up(RETRY_S[-1]):
                 continue
             async with self._send_slots[link.settings.name]:
+                if not should_continue():  # both waits can be long
+                    break
                 request = policy.request_for(item, is_repeat=attempts > 0)
                 response = await link.exchange(request, link.timeout_s)
             if response is not None and response.code not in policy.RETRY_CODES:
@@ -235,11 +263,7 @@ class Forwarder:
     async def _acknowledge(self, link: Link, item: OutboxItem, response: Response) -> None:
         """Commit that the acquirer has answered an advice or reversal, and report a rejection."""
         link.counts["delivered"] += 1
-        # An acquirer that never saw a payment has nothing to reverse, and may say so.
-        if response.code != APPROVED and not policy.is_timeout_reversal(item):
-            link.counts["rejected_advices"] += 1
-            request = policy.request_for(item, is_repeat=False)
-            link.log(f"rejected {request!r} with code {response.code}: reconcile its books")
+        report_rejection(link, item, response)
         result = AcquirerResult(item.rrn, response.code)
         while self._is_serving():
             try:
@@ -250,6 +274,14 @@ class Forwarder:
                 await asyncio.sleep(RETRY_S[1])
             else:
                 return
+
+
+def report_rejection(link: Link, item: OutboxItem, response: Response) -> None:
+    """Count and log the final response to an advice or reversal, if it is a rejection."""
+    if policy.is_rejection(item, response):
+        link.counts["rejected_advices"] += 1
+        request = policy.request_for(item, is_repeat=False)
+        link.log(f"rejected {request!r} with code {response.code}: reconcile its books")
 
 
 def _needs_second_reversal(link: Link, item: OutboxItem) -> bool:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from coordinator.records import PROBE_KEY
 from kessai_wire.control_pb2 import NodeStatus
 from node.acquirers.authoriser import Authoriser
-from node.acquirers.forwarder import Backlog, Forwarder
+from node.acquirers.forwarder import RETRY_S, Backlog, Forwarder
 from node.acquirers.link import Link, Log
 from node.acquirers.messages import Connection
 from node.acquirers.policy import Router, list_routes
@@ -51,6 +51,7 @@ class AcquirerFront:
         self._router = Router(acquirers)
         self._tasks = Tasks()
         self._payments: dict[str, Pending] = {}
+        self._adopted: set[str] = set()  # the keys in `_payments` that the forwarder saw pending
         self.links = {
             each.name: Link(each, partial(connect, each), log, clock_ms) for each in acquirers
         }
@@ -129,16 +130,22 @@ class AcquirerFront:
 
     async def _answer_callers(self, payment: Pending, work: Coroutine[Any, Any, Answer]) -> None:
         """Await a payment's answer or error, and pass it to everyone who has joined."""
+        key, answer = payment.command.key, None
         try:
-            payment.resolve(await work)
+            payment.resolve(answer := await work)
         except EngineError as error:
             payment.fail(partial(_identity, error))
         finally:
-            del self._payments[payment.command.key]
+            del self._payments[key]
             payment.fail(OutcomeUnknown)  # affects callers only after a cancellation or a defect
+            was_adopted = key in self._adopted
+            self._adopted.discard(key)
+        if was_adopted and not isinstance(answer, Receipt):  # the next sweep may be a minute away
+            self._loop.call_later(RETRY_S[1], self._forwarder.mark_unresolved, key)
 
     def _adopt(self, item: OutboxItem) -> None:
         """Resolve a pending payment that no node is working on."""
+        self._adopted.add(item.command.key)
         if item.command.key not in self._payments:
             self._start(item.command, self.authoriser.recover(item.command, has_waited=True))
 

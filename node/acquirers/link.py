@@ -22,7 +22,7 @@ from node.ledger.services import APPROVED
 from node.settings import Acquirer
 
 RECONNECT_S: Final = (0.05, 0.1, 0.2, 0.5, 1.0)
-"""Delays after consecutive connection failures; the last one repeats."""
+"""Delays after consecutive failed or short-lived connections; the last one repeats."""
 
 REMEMBERED_REQUESTS: Final = 4096
 """How many finished requests a link remembers, to tell late responses from unsolicited ones."""
@@ -52,7 +52,8 @@ class Link:
         self.payments_in_flight = 0
         self.problem = CONNECTING
         """Why the link is down; empty while it is signed on."""
-        self.on_late_response: Callable[[Response], None] = lambda response: None
+        self.on_late_response: Callable[[Response], bool] = lambda response: False
+        """Gets each response that no request awaits, and returns whether it knows the payment."""
         self._loop = asyncio.get_running_loop()
         self._connect = connect
         self._log = log
@@ -68,12 +69,14 @@ class Link:
         """Connect, sign on and send echoes, and start again after any failure, until cancelled."""
         failures = 0
         while True:
+            started = self._loop.time()
             try:
                 async with asyncio.timeout(self.timeout_s):
                     connection = await self._connect()
                 await self._serve(connection)
             except OSError as problem:  # includes TimeoutError
-                failures = failures + 1 if self.problem else 0
+                was_stable = not self.problem and self._loop.time() - started >= RECONNECT_S[-1]
+                failures = 0 if was_stable else failures + 1
                 self._mark_down(str(problem) or "the connection timed out")
             await asyncio.sleep(RECONNECT_S[min(failures, len(RECONNECT_S) - 1)])
 
@@ -186,12 +189,12 @@ class Link:
         identity = (response.request_type, response.rrn)
         request, waiters = self._waiting.get(identity, (None, []))
         if request is None or all(waiter.done() for waiter in waiters):
-            if request is None and identity not in self._finished:
+            is_known = self.on_late_response(response)
+            if not is_known and request is None and identity not in self._finished:
                 # Its fields are the acquirer's text, so they are not logged.
                 raise InvalidMessage("a response to no request of this node")
             self.counts["late_responses"] += 1
             self._log_sparingly(f"a late or duplicate response to {response.rrn}")
-            self.on_late_response(response)
         elif response.code == APPROVED and response.amount_minor != request.amount_minor:
             raise InvalidMessage(f"the response to {request!r} has another amount")
         else:

@@ -14,9 +14,15 @@ from node.ledger.tables import Outbox, OutboxItem
 REPEAT_AGE_MAX_MS: Final = 300_000
 """An older pending payment is given up instead of repeated, because its customer has left."""
 
-UNCERTAIN_CODES: Final = frozenset({"09", "10", "68", "91", "94", "96"})
-"""Codes that do not rule out a charge: in progress, partial approval, timeout, issuer unavailable,
+CONDITIONAL_APPROVAL_CODES: Final = frozenset({"08", "10", "11", "16", "32", "85", "87"})
+"""Approvals that the terminal's API cannot express, such as of a part, or with identification."""
+
+UNCERTAIN_CODES: Final = CONDITIONAL_APPROVAL_CODES | {"09", "68", "91", "94", "96"}
+"""Codes that do not rule out a charge. The others are: in progress, timeout, issuer unavailable,
 duplicate and malfunction. A payment that gets one is declined and reversed."""
+
+NOTHING_TO_REVERSE_CODES: Final = frozenset({"12", "21", "25", "94"})
+"""Codes with which an acquirer says that it never had a payment, or has already undone it."""
 
 RETRY_CODES: Final = frozenset({"09", "19", "68", "91", "96"})
 """Codes with which an acquirer says that it has not processed an advice or a reversal."""
@@ -96,6 +102,8 @@ def result_of_response(item: OutboxItem, response: Response) -> AcquirerResult:
     code = response.code
     if code == APPROVED:
         return AcquirerResult(item.rrn, code, response.approval_code)
+    if code in CONDITIONAL_APPROVAL_CODES:
+        return give_up(item, f"the acquirer's approval has conditions (code {code})", NOT_OFFERED)
     if code in UNCERTAIN_CODES:
         return give_up(item, f"the acquirer could not decide (code {code})", NOT_OFFERED)
     return AcquirerResult(item.rrn, code, reason=_REASONS.get(code, "declined by the acquirer"))
@@ -125,6 +133,12 @@ def is_sale_of(receipt: Receipt, item: OutboxItem) -> bool:
 def is_timeout_reversal(item: OutboxItem) -> bool:
     """Whether an item reverses a payment that may not have reached the acquirer yet."""
     return item.rrn == item.original_rrn
+
+
+def is_rejection(item: OutboxItem, response: Response) -> bool:
+    """Whether the final response to an advice or reversal may leave the books different."""
+    is_harmless = is_timeout_reversal(item) and response.code in NOTHING_TO_REVERSE_CODES
+    return response.code != APPROVED and not is_harmless
 
 
 def next_items(outbox: Outbox) -> Iterator[OutboxItem]:

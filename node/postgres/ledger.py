@@ -97,9 +97,12 @@ class PostgresLedger:
     async def find_open_outboxes(self) -> list[str]:
         """List the terminals with unanswered acquirer messages."""
         try:
-            return await self.outbox_finder.find(self._writer.primary_dsn)
+            found = await self.outbox_finder.find(self._writer.primary_dsn)
         except DatabaseError as problem:
             raise StorageDown(str(problem)) from problem
+        if not found and not self._settings.acquirers:  # the next call is a minute away
+            self.outbox_finder.close()
+        return found
 
     async def inquire(self, key: str) -> InquiryResult:
         """Look up an idempotency key in a committed transaction."""

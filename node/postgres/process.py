@@ -119,9 +119,7 @@ class PostgresNode:
         self._spawn(self._host.run())
         self._spawn(engine.committer.run())
         self._cleanup.callback(engine.outbox_finder.close)
-        payments = acquirers if settings.acquirers else None
-        if payments is not None:
-            self._spawn(payments.run())
+        self._spawn(acquirers.run())  # without acquirers, it reports what a removed one has left
         access_checks = (Access(tls, settings.gateways), Access(tls)) if tls else (None, None)
         handlers = [
             sales.build_handler(partial(open_day, self._database.dsn), (DatabaseError,), tls)
@@ -135,7 +133,7 @@ class PostgresNode:
             access_checks,
             handlers,
             stages=engine.stages,
-            payments=payments,
+            payments=acquirers if settings.acquirers else None,
         ):
             await server.start()
             self._cleanup.push_async_callback(server.stop, DRAIN_S)

@@ -126,9 +126,10 @@ class Centre:
             Acquirer("bank", "127.0.0.1:1", ("J_DEBIT",), **settings),
         ]
 
-    async def start_node(self):
-        """Start a serving node, and return its front, which also has `engine` and `task`."""
+    async def start_node(self, *, is_serving=True):
+        """Start a node, and return its front, which also has `engine` and `task`."""
         engine = MemoryEngine(self.ledger)
+        engine.is_serving = is_serving
         front = AcquirerFront(
             engine,
             self.settings,

@@ -279,3 +279,17 @@ def test_ledger_of_an_earlier_release_moves_to_postgres_and_back(
         assert rrn in str(run("inquire", key, "-t", old))
     finally:
         cluster.stop()
+
+
+def test_node_without_acquirers_reports_a_removed_ones_pending_payment(database, tmp_path):
+    payment = replace(settle_command(sale()), acquirer="cards")
+
+    async def leave_pending():
+        with closing(writer(database)) as old_node:
+            await old_node.commit(Work([payment]))
+
+    asyncio.run(leave_pending())
+    with running_node(tmp_path, database) as (status, _):
+        until(lambda: status().acquirers)
+        (link,) = status().acquirers
+    assert (link.name, link.state, link.queued) == ("cards", "unconfigured", 1)
