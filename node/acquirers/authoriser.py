@@ -70,6 +70,7 @@ class Authoriser:
         self._drained = asyncio.Event()
         self._uncommitted: OrderedDict[str, AcquirerResult] = OrderedDict()  # by RRN
         self._unapproved: OrderedDict[str, OutboxItem] = OrderedDict()  # sent payments, by RRN
+        self._watched: set[str] = set()  # the RRNs of approvals whose fate is being read
         for link in links.values():
             link.on_late_response = partial(self._on_late_response, link)
 
@@ -189,7 +190,7 @@ class Authoriser:
             receipt = await self._engine.submit(result_command(Type.RESOLVE, key, result))
         except EngineError:
             _remember(self._uncommitted, item.rrn, result)
-            self._loop.call_later(RETRY_S[1], self._forwarder.mark_unresolved, key)
+            self._forwarder.retry_payment(key)
             if is_approval:
                 self._tasks.start(self._reverse_unless_sold(item))
             raise
@@ -225,33 +226,38 @@ class Authoriser:
         The queued reversal may have reached the acquirer before the payment did. This one is sent
         from memory, so that a deposed leader can send it too (Q6).
         """
+        if item.rrn in self._watched:  # every failed commit of the approval starts this again
+            return
         link, deadline = self._links[item.command.acquirer], self._loop.time() + WATCH_S
 
         def has_time() -> bool:
             return self._loop.time() < deadline
 
-        while has_time():
-            try:
-                is_sold = await self._read_is_sold(item)
-            except EngineError:
-                is_sold = None
-            if is_sold is None:
+        self._watched.add(item.rrn)
+        try:
+            while True:
+                if (is_sold := await self._read_is_sold(item)) is not None or not has_time():
+                    break
                 await asyncio.sleep(RETRY_S[3])
-                continue
-            if not is_sold:
-                link.counts["late_approvals"] += 1
-                reversal = reversal_of(item, self._clock_ms())
-                if response := await self._forwarder.send_until_answered(link, reversal, has_time):
-                    report_rejection(link, reversal, response)
-            return
+        finally:
+            self._watched.discard(item.rrn)
+        if is_sold is False:
+            link.counts["late_approvals"] += 1
+            reversal = reversal_of(item, self._clock_ms())
+            if response := await self._forwarder.send_until_answered(link, reversal, has_time):
+                report_rejection(link, reversal, response)
 
     async def _read_is_sold(self, item: OutboxItem) -> bool | None:
-        """Read whether a payment has become a sale; None if undecided. Raises `EngineError`."""
+        """Read whether a payment has become a sale; None if that is undecided or unreadable."""
         key, may_be_pending = item.command.key, True
-        if self._is_shared:  # its reads are current, so they also show a discarded payment
-            pending = await self.find_pending(key)
-            may_be_pending = pending is not None and pending.rrn == item.rrn
-        if (receipt := await self._read_receipt(key)) is not None:
+        try:
+            if self._is_shared:  # its reads are current, so they also show a discarded payment
+                pending = await self.find_pending(key)
+                may_be_pending = pending is not None and pending.rrn == item.rrn
+            receipt = await self._read_receipt(key)
+        except EngineError:
+            return None
+        if receipt is not None:
             return policy.is_sale_of(receipt, item)
         return None if may_be_pending else False
 

@@ -79,6 +79,7 @@ class Forwarder:
         self._is_shared = is_shared
         self._tasks = Tasks()
         self._to_read: dict[str, set[_Work]] = {}  # by terminal: what this node has left there
+        self._retries: set[str] = set()  # the keys for which `retry_payment` has set a timer
         self._has_reads = asyncio.Event()
         self._sweep_due = asyncio.Event()
         self._deliveries: defaultdict[str, set[str]] = defaultdict(set)  # RRNs, by acquirer
@@ -102,11 +103,18 @@ class Forwarder:
         self._to_read.setdefault(terminal_of(payment_key), set()).add((payment_key, True))
         self._has_reads.set()
 
-    def mark_unresolved(self, payment_key: str) -> None:
-        """Like `mark`, but also adopt the payment if it is pending, because this node's try failed.
+    def retry_payment(self, payment_key: str) -> None:
+        """Adopt a payment after a short delay, because this node has failed to resolve it.
 
-        `mark` must not do so, since another writer may still expect the acquirer's response.
+        `mark` must not adopt, since another writer may still expect the acquirer's response.
         """
+        if payment_key not in self._retries:
+            self._retries.add(payment_key)
+            self._loop.call_later(RETRY_S[1], self._mark_for_adoption, payment_key)
+
+    def _mark_for_adoption(self, payment_key: str) -> None:
+        """Schedule work on a payment, whether it is still pending or has queued a reversal."""
+        self._retries.discard(payment_key)
         self.mark(payment_key)
         self._to_read[terminal_of(payment_key)].add((payment_key, False))
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from coordinator.records import PROBE_KEY
 from kessai_wire.control_pb2 import NodeStatus
 from node.acquirers.authoriser import Authoriser
-from node.acquirers.forwarder import RETRY_S, Backlog, Forwarder
+from node.acquirers.forwarder import Backlog, Forwarder
 from node.acquirers.link import Link, Log
 from node.acquirers.messages import Connection
 from node.acquirers.policy import Router, list_routes
@@ -141,7 +141,7 @@ class AcquirerFront:
             was_adopted = key in self._adopted
             self._adopted.discard(key)
         if was_adopted and not isinstance(answer, Receipt):  # the next sweep may be a minute away
-            self._loop.call_later(RETRY_S[1], self._forwarder.mark_unresolved, key)
+            self._forwarder.retry_payment(key)
 
     def _adopt(self, item: OutboxItem) -> None:
         """Resolve a pending payment that no node is working on."""

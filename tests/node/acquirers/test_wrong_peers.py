@@ -7,8 +7,9 @@ import pytest
 from msgspec.structs import replace
 
 from node.acquirers import link
+from node.acquirers.forwarder import RETRY_S
 from node.acquirers.messages import Kind, Response
-from node.engine import OutcomeUnknown, Overloaded
+from node.engine import NoQuorum, OutcomeUnknown, Overloaded
 from node.ledger.commands import Service, Type
 from node.ledger.tables import EMPTY_OUTBOX, Table
 from tests.node.acquirers.front_harness import LATENCY_S, Centre, in_virtual_time, link_status
@@ -168,3 +169,27 @@ async def test_link_backs_off_from_an_acquirer_that_disconnects_after_each_sign_
     await centre.start_node()
     await sleep(10)
     assert 10 <= centre.logged.count("cards: signed on") <= 15
+
+
+@in_virtual_time
+async def test_result_that_cannot_be_committed_is_retried_without_accumulating_work():
+    centre = Centre()
+    node, sale = await centre.start_node(), centre.sale()
+    node.submit(sale).cancel()
+    await sleep(LATENCY_S / 2)
+    submit, attempts = node.engine.submit, []
+
+    def refuse(command):
+        attempts.append(command)
+        raise NoQuorum("no follower responds")
+
+    node.engine.submit = refuse
+    await sleep(1)
+    tasks = len(node._tasks._running)
+    await sleep(59)
+    assert len(node._tasks._running) <= tasks + 1
+    assert len(attempts) <= 60 / RETRY_S[1]
+    node.engine.submit = submit
+    await sleep(2)
+    approved(centre.ledger.inquire(sale.key).receipt)
+    assert centre.cards.summary() == ["SALE"]
