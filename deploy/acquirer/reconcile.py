@@ -182,6 +182,11 @@ class Reconciliation:
             if agrees:
                 raise InputError(f"{self._path}: {message}")
             self._warnings.append(f"the file may be the wrong one: {message}")
+        elif agrees and not self._has_covered_records(acquirer, period):
+            raise InputError(
+                f"{self._path}: the ledger has no record of {acquirer} in the file's period, so "
+                "nothing could be found missing: check --date, --since, --until and business_date"
+            )
         if totals[Category.ONLY_LEDGER].count:
             self._warn_of_period(acquirer, period)
         node, index = self._meta.node, self._meta.index
@@ -353,6 +358,11 @@ class Reconciliation:
             f"SELECT payment, {_FILE_ROW} FROM file WHERE is_unclear"
         ):
             yield report_unclear_row(payment, FileRow(*cells))
+
+    def _has_covered_records(self, acquirer: str, period: Period) -> bool:
+        """Whether the period includes any of the acquirer's ledger rows."""
+        query = f"SELECT EXISTS (SELECT 1 FROM ledger WHERE acquirer = :acquirer AND {_IS_COVERED})"
+        return bool(self._database.execute(query, _bind(acquirer, period)).get)
 
     def _warn_of_period(self, acquirer: str, period: Period) -> None:
         """Point out where the period, and not a loss, may explain what the file lacks."""

@@ -17,6 +17,7 @@ from deploy.acquirer.reconcile_rules import APPROVED, PAYMENT_TYPES, FileRow
 from deploy.inputs import values
 from deploy.inputs.csv_table import Column, CsvTable, Row
 from deploy.inputs.values import InputError, quote
+from node.acquirers.policy import CONDITIONAL_APPROVAL_CODES
 
 COLUMNS: Final = (
     Column(
@@ -112,12 +113,15 @@ class DailyFile:
         processed_ms = _parse_time_ms(row["processed_at"])
         if processed_ms is None and row["processed_at"]:
             self.table.warn(row.line, "processed_at is not a date and time, and is ignored")
+        code = row.parse("response_code", _parse_code) if "response_code" in found else APPROVED
+        if kind in PAYMENT_TYPES and code in CONDITIONAL_APPROVAL_CODES:
+            code = APPROVED  # the ledger has declined it, but the acquirer has charged it
         return FileRow(
             row.line,
             rrn,
             kind,
             abs(amount),
-            row.parse("response_code", _parse_code) if "response_code" in found else APPROVED,
+            code,
             row["merchant"].removeprefix("'"),
             row["terminal"].removeprefix("'"),
             row.parse("business_date", parse_business_date) if "business_date" in found else 0,

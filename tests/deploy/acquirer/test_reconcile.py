@@ -197,6 +197,27 @@ def test_date_option_keeps_a_late_row_from_pulling_in_its_whole_day(day, run, li
     assert listed(day, "--date", "2026/11/24") == []
 
 
+@pytest.mark.parametrize("period", [("--date", "2026-11-22"), ("--until", "2026-11-22 10:00")])
+def test_period_without_ledger_records_gives_no_result(day, run, period):
+    day.pay()
+    result = run(day, *period, text=format_csv(day.rows()[:1]))
+    assert result.exit_code == 2
+    assert period[0] in result.stderr
+
+
+@pytest.mark.parametrize("is_reversed", [False, True])
+def test_partial_approval_is_a_charge_until_it_is_reversed(day, listed, is_reversed):
+    item = day.queue(Type.SALE, 1000)
+    day.send(item)
+    day.deliver(day.give_up(item))
+    first, sale, reversal = day.rows()
+    sale[3:5] = "600", "10"
+    text = format_csv([first, sale, reversal] if is_reversed else [first, sale])
+    assert listed(day, text=text) == [("charged_without_sale", item.rrn, 600, 0)] * (
+        not is_reversed
+    )
+
+
 def test_since_and_until_limit_the_expected_records(day, run, listed):
     day.books.entries.clear()
     day.ledger.now_ms += 3_600_000  # 11:00
