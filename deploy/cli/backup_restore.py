@@ -110,7 +110,7 @@ def restore(
             until_ms = round(until.timestamp() * 1000) if until else None
             rebuild = partial(reader.restore, timeline, until_ms, record=not (read_only or dry_run))
             is_rehearsal = read_only and repository.label().cluster != topology.cluster
-        if is_rehearsal:
+        if is_rehearsal or (is_file and read_only):
             _refuse_real_acquirers(topology)
         destination = _destination(topology, out, replace, as_json)
         if revocations_only:

@@ -21,6 +21,7 @@ from deploy.clusters.cluster_status import with_etcd
 from deploy.clusters.interface import Cluster
 from deploy.local.folder import Folder
 from deploy.topology import Topology
+from deploy.topology.acquirers import lost_routes
 from node.postgres.errors import DatabaseError
 from node.storage import StoreRefused
 
@@ -55,6 +56,8 @@ def import_(old: Topology, data: Path | None, topology: Topology, yes: bool, as_
     dsn, report = _dsn_of(topology), progress_printer(as_json)
     from node.postgres import move, transfer
 
+    for problem in lost_routes(old.acquirers, topology.acquirers):
+        raise click.UsageError(problem)
     folders = _data_directories(old, data)
     _require_own_addresses(old, topology)
     _confirm(f"Stop {old.cluster} and move its ledger to PostgreSQL?", yes or as_json)

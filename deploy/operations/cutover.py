@@ -16,6 +16,7 @@ import msgspec
 from deploy.clusters import ClusterError
 from deploy.operations.service_windows import local
 from deploy.topology import Site, Topology
+from deploy.topology.acquirers import lost_routes
 from node.ledger.commands import Service
 from node.ledger.windows import Act, Window
 
@@ -166,6 +167,8 @@ def check(now: Topology, new: Topology, active: str) -> None:
             f"site {active} would stop offering {', '.join(sorted(dropped))} at the copy step: "
             "add them to its `services` in the new topology"
         )
+    for problem in lost_routes(now.acquirers, new.acquirers):
+        raise ClusterError(problem)
     gateways = {each.name: each for each in new.gateways}
     for before in now.gateways:
         after = gateways.get(before.name, before)

@@ -32,6 +32,7 @@ from deploy.operations.cutover import (
 )
 from deploy.operations.service_windows import local
 from deploy.topology import Topology
+from node.ledger.commands import ACQUIRER_FORMAT
 from node.ledger.registry import read_head
 from node.ledger.windows import Window, Windows, decode_windows
 
@@ -83,6 +84,11 @@ class CutoverRunner:
             raise ClusterError(f"{before.begun} is running a step: finish it or roll back first")
         check(now, new, leader.active_site)
         check_window(window)
+        if new.acquirers and leader.log_format < ACQUIRER_FORMAT:
+            raise ClusterError(
+                f"card payments would be refused from the copy step on, because acquirers need log "
+                f"format {ACQUIRER_FORMAT}: run `kessai upgrade finish`, or add them afterwards"
+            )
         if missing := set(active_nodes) - leader.in_sync_nodes:
             raise ClusterError(f"{', '.join(sorted(missing))} not in sync: repair that first")
         cutover = Cutover(

@@ -15,6 +15,7 @@ from deploy.inputs import files
 from deploy.inputs.values import InputError, parse_service, quote
 from deploy.topology.values import Address, Name
 from node import settings
+from node.acquirers.policy import list_routes
 
 SERVICES: Final[tuple[str, ...]] = get_args(
     get_args(get_type_hints(settings.Acquirer)["services"])[0]
@@ -202,6 +203,20 @@ def route_errors(acquirers: Sequence[Acquirer]) -> Iterator[str]:
                         f"acquirers: {other} and {each.name} both take {payments}; "
                         "expected different services or brands"
                     )
+
+
+def lost_routes(old: Sequence[Acquirer], new: Sequence[Acquirer]) -> Iterator[str]:
+    """Yield a message per acquirer that would lose payments if the ledger moved to `new`.
+
+    The ledger might approve them by itself, and their refunds could not be delivered.
+    """
+    routes = {each.name: list_routes(each) for each in new}
+    for each in old:
+        if lost := [route for route in list_routes(each) if route not in routes.get(each.name, ())]:
+            yield (
+                f"acquirer {each.name} would stop getting {', '.join(lost)} payments: "
+                "keep it in the new topology's [[acquirers]]"
+            )
 
 
 def link_errors(acquirer: Acquirer) -> Iterator[str]:

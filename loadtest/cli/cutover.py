@@ -26,6 +26,7 @@ from loadtest.cli.drill_execution import run_and_print, runs_as_json
 from loadtest.cli.drill_exit import EXIT, DrillCommand
 from loadtest.cli.drill_options import rate_option, seed_option
 from loadtest.cli.drill_traffic import TrafficFiles, fault_at_option, file_options
+from loadtest.cli.real_acquirers import find_real_acquirers
 from loadtest.client.batch import send_batch
 from loadtest.client.request import JST, date_of
 from loadtest.drills import record
@@ -42,14 +43,20 @@ def _test_payments(topology: Topology, at_ms: int) -> Sequence[str]:
     """Send and reverse one test payment per service, and return the failures.
 
     Terminal ids start with TEST, which a window can exempt. They derive from `at_ms`, so a retry
-    uses the same keys.
+    uses the same keys. Services that a real acquirer decides are left out.
     """
+    omitted = find_real_acquirers(topology)
+    for service, name in omitted.items():
+        click.echo(
+            f"Warning: no test payment of {service.name}, because {name} is a real acquirer: "
+            "check it with that acquirer's test card",
+            err=True,
+        )
     date = date_of(datetime.datetime.fromtimestamp(at_ms / 1000, JST))
     folder = STATE / "cutover" / f"{datetime.datetime.now(JST):%Y%m%d-%H%M%S}"
     folder.mkdir(parents=True)
-    return sell_and_reverse(
-        at_ms // 1000 % 10_000_000, date, folder, partial(send_batch, directory(topology))
-    )
+    send = partial(send_batch, directory(topology))
+    return sell_and_reverse(at_ms // 1000 % 10_000_000, date, folder, send, omitted)
 
 
 cutover = cutover_group(_test_payments)

@@ -189,6 +189,7 @@ def run(
             **(hosts.child_options if hosts else {}),
         }
         options = [f"--{key}={value}" for key, value in values.items() if value is not None]
+        options += hosts.child_flags if hosts else []
         if watch:
             start_live_page()
         status = run_batch(names, options, junit, as_json=as_json, fail_fast=bool(hosts))

@@ -21,6 +21,7 @@ from deploy.local.started import CLUSTERS
 from deploy.topology import Topology, with_certificates
 from deploy.topology import find as find_topology
 from loadtest.cli.params import option_group, refuse_options
+from loadtest.cli.real_acquirers import ALLOW_FLAG, allow_option, refuse_real_acquirers
 from loadtest.drills.attached import preflight
 from loadtest.drills.attached.guard import SafetyLimits
 from loadtest.drills.attached.lock import DrillLock
@@ -40,6 +41,7 @@ class HostOptions:
     confirm: str | None
     abort_after: float
     repair_after: float
+    allow_real_acquirers: bool
 
     def refuse(self) -> None:
         """Raise a usage error if any option that needs `--on ssh` was given."""
@@ -67,6 +69,7 @@ host_options: Final = option_group(
         show_default=True,
         help="ssh: hosts undo a fault after this long, even if this command dies.",
     ),
+    allow_option,
 )
 
 
@@ -90,6 +93,11 @@ class HostDrills:
             "abort-after": self._limits.abort_after_s,
             "repair-after": self._limits.repair_after_s,
         }
+
+    @property
+    def child_flags(self) -> list[str]:
+        """Return the options without a value for a subprocess."""
+        return [ALLOW_FLAG] if self._options.allow_real_acquirers else []
 
     def built_in(self, log: Callable[[str], None]) -> list[str]:
         """Return the names of the built-in drills that these hosts support; log those left out."""
@@ -124,6 +132,8 @@ class HostDrills:
         name, log = self._topology.cluster, progress_printer(as_json)
         for drill in drills:
             preflight.require_supported(drill, self._topology)
+        if not self._options.allow_real_acquirers:  # whatever its mix, a drill probes all services
+            refuse_real_acquirers(self._topology)
         if self._options.confirm is not None:
             self._confirm()
         with _hosts_of(self._topology) as cluster:

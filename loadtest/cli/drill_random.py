@@ -115,7 +115,8 @@ def random_(
     if hosts:
         _require_hold_within_repair_time(hold, on_hosts.repair_after)
     else:
-        refuse_options({"confirm", "abort_after", "repair_after"}, "needs --on ssh")
+        only_on_hosts = {"confirm", "abort_after", "repair_after", "allow_real_acquirers"}
+        refuse_options(only_on_hosts, "needs --on ssh")
     if watch and not on_hosts.dry_run:
         start_live_page()
     if not hosts and not on_hosts.dry_run:  # this may restart the command, so draw the seed later

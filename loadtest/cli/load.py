@@ -47,6 +47,7 @@ from loadtest.cli.load_options import (
 )
 from loadtest.cli.output import progress_line
 from loadtest.cli.params import OutputFile, refuse_options
+from loadtest.cli.real_acquirers import allow_option, refuse_real_acquirers
 from loadtest.client.request import JST, date_of
 from loadtest.evidence.bundle import EvidenceError
 from loadtest.evidence.metrics import Figures
@@ -75,6 +76,7 @@ _EXIT: Final = {Ruling.PASS: 0, Ruling.FAIL: 1, Ruling.INCONCLUSIVE: 2}
 _MARKS: Final = {Ruling.PASS: "ok", Ruling.FAIL: "NO", Ruling.INCONCLUSIVE: "??"}
 _WEB_OPTIONS: Final = frozenset(
     {"topology", "rate", "peak", "duration", "terminals", "max_p99_ms", "html", "csv", "web_port"}
+    | {"no_hedge", "allow_real_acquirers"}
 )
 
 
@@ -96,6 +98,7 @@ def _write_not_run(junit: Path | None, reason: str) -> None:
 @topology_option
 @traffic_options
 @no_hedge_option
+@allow_option
 @click.option("--verify", is_flag=True, help="Check the ledgers for lost and duplicate payments.")
 @threshold_options
 @click.option(
@@ -122,6 +125,7 @@ def load(
     topology: Topology,
     sending: TrafficOptions,
     no_hedge: bool,
+    allow_real_acquirers: bool,
     verify: bool,
     limits: LoadThresholds,
     baseline: Path | None,
@@ -144,6 +148,8 @@ def load(
         options += ["--no-hedge"] if no_hedge else []
         options += [f"--run-time={math.ceil(sending.duration)}"] if sending.duration else []
         with _errors_as_exit_2(None):
+            if not allow_real_acquirers:
+                refuse_real_acquirers(topology)
             _exec_web_ui(_reachable_nodes(topology), sending.schedule(), options, web_port)
     log = progress_printer(as_json)
     with _errors_as_exit_2(junit), tempfile.TemporaryDirectory(prefix="kessai-load-") as scratch:
@@ -158,6 +164,8 @@ def load(
             totals=traffic.replay.totals if traffic.replay else None,
             baseline=read_baseline(baseline, traffic.workload) if baseline else None,
         )
+        if not allow_real_acquirers:
+            refuse_real_acquirers(topology, traffic.services)
         workers = distribution.resolve(traffic.profile.terminals)
         plan = _plan(_reachable_nodes(topology), traffic, sending.seed, script, workers)
         plan = msgspec.structs.replace(plan, no_hedge=no_hedge)
@@ -184,9 +192,7 @@ def _refuse_unused_options(sending: TrafficOptions, *, web: bool, baseline: bool
     if web:
         values = click.get_current_context().params
         implied = {"web": True, "profile": "steady", "pattern": "poisson"}
-        others = {name for name, value in values.items() if value != implied.get(name)} - {
-            "no_hedge"
-        }
+        others = {name for name, value in values.items() if value != implied.get(name)}
         refuse_options(others - _WEB_OPTIONS, "cannot be used with --web")
     else:
         refuse_options({"web_port"}, "needs --web")

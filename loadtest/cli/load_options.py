@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import socket
+from collections.abc import Collection
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -14,6 +15,7 @@ import msgspec
 from deploy.cli.deprecated import alias_option
 from deploy.cli.params import INTEGER, Choice, Duration, Integer, Number
 from loadtest.cli.params import ChoiceWithRemoved, option_group, refuse_options
+from loadtest.client.services import OFFERED, Service
 from loadtest.gate import ramp
 from loadtest.gate.baseline import DEFAULT_REGRESSION_PERCENT, Workload
 from loadtest.load.mix import Mix
@@ -56,6 +58,13 @@ class Traffic:
     replay: Replay | None = None
     constant: bool = False
     summary: TrafficSummary | None = None
+
+    @property
+    def services(self) -> Collection[Service]:
+        """Return the services that this traffic has payments of."""
+        if self.replay:
+            return {Service[label.split()[0]] for label in self.replay.totals}
+        return {Service(each.service) for each in self.mix.payments} if self.mix else OFFERED
 
     @property
     def workload(self) -> Workload:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -66,10 +66,10 @@ def probe_services(
 
 
 def sell_and_reverse(
-    round_: int, business_date: int, folder: Path, send: SendRequests
+    round_: int, business_date: int, folder: Path, send: SendRequests, omitted: Container[int] = ()
 ) -> Sequence[str]:
-    """Send and then reverse one payment per service; return the failures."""
-    sales = service_probes(round_, business_date)
+    """Send and then reverse one payment per service, but for `omitted`; return the failures."""
+    sales = tuple(p for p in service_probes(round_, business_date) if p.service not in omitted)
     refused: list[str] = []
     for name, requests in (("services", sales), ("reversals", reversals_of(sales))):
         history = folder / f"history-{name}-{round_}.ndjson"

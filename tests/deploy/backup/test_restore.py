@@ -174,4 +174,8 @@ def test_rehearsal_is_refused_on_a_topology_with_a_real_acquirer(harness):
     spare.write_text((ROOT / "deploy/topologies/one-site-3node.toml").read_text() + acquirer)
     status, result = harness.command("restore", "--read-only", "-t", spare)
     assert (status, "real acquirer cards" in json.dumps(result)) == (1, True)
+    harness.url = harness.root / "dump"
+    harness.url.touch()
+    status, result = harness.command("restore", "--read-only", "-t", spare)
+    assert (status, "real acquirer cards" in json.dumps(result)) == (1, True)
     assert not harness.out.exists()

@@ -289,10 +289,13 @@ def test_cutover_rehearsal_accepts_any_site_and_node_names(active, tmp_path):
         old_system_within(find("one-site-3node"), find("legacy-2node"))
 
 
-def planned(old, new, window):
+def planned(old, new, window, log_format=6):
     runner = InMemoryRunner([cutover_before(window, Step.COPY)], "mori", 0)
     runner.cluster = Mock(topology=old)
-    runner._leader = lambda: status("a1", "leader", active_site="a", in_sync=("a1/d", "a2/d"))
+    in_sync = ("a1/d", "a2/d")
+    runner._leader = lambda: status(
+        "a1", "leader", active_site="a", in_sync=in_sync, log_format=log_format
+    )
     return runner.plan(new, window, way_back_ms=1000)
 
 
@@ -316,6 +319,22 @@ def test_cutover_plan_rejects_a_topology_that_restricts_gateways_or_services(nig
     sites = (replace(new.sites[0], services=("CREDIT",)), new.sites[1])
     with pytest.raises(ClusterError, match="site a would stop offering COUPON, DCC"):
         planned(old, replace(new, sites=sites), night)
+
+
+def test_cutover_plan_rejects_a_topology_that_would_approve_in_an_acquirers_place(night):
+    old, new = find("legacy-2node+acquirers"), find("renewed-3node+acquirers")
+    assert planned(old, new, night).topology.acquirers == old.acquirers
+    cards, debit = new.acquirers
+    for acquirers in ((debit,), (replace(cards, services=("CREDIT",)), debit)):
+        with pytest.raises(ClusterError, match=r"acquirer cards .*DCC"):
+            planned(old, replace(new, acquirers=acquirers), night)
+
+
+def test_cutover_plan_rejects_acquirers_before_the_log_format_has_them(night):
+    old = find("legacy-2node")
+    assert planned(old, find("renewed-3node"), night, log_format=5).next is Step.COPY
+    with pytest.raises(ClusterError, match="upgrade finish"):
+        planned(old, find("renewed-3node+acquirers"), night, log_format=5)
 
 
 def test_cutover_plan_rejects_a_service_window_that_blocks_its_test_payments(night):

@@ -293,3 +293,8 @@ def test_node_without_acquirers_reports_a_removed_ones_pending_payment(database,
         until(lambda: status().acquirers)
         (link,) = status().acquirers
     assert (link.name, link.state, link.queued) == ("cards", "unconfigured", 1)
+
+
+def test_import_is_refused_if_the_new_topology_lacks_an_acquirer():
+    result = kessai("database", "import", "--from", "renewed-acquirers", "-t", "postgres-3node")
+    assert (result.exit_code, "acquirer cards" in result.output) == (2, True)
