@@ -44,7 +44,7 @@ acquirer.add_command(reconcile)
 def daily_file(
     topology: Topology, name: str, out: Path | None, day: date | None, as_json: bool
 ) -> None:
-    """Write the books of the test acquirer NAME as CSV, as a real one's daily file.
+    """Write the daily file (CSV) of the test acquirer NAME.
 
     The cluster need not be running.
     """

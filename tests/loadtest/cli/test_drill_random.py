@@ -1,6 +1,7 @@
 """`kessai drill random` saves its drill before the run, and a blind run hides it until the end."""
 
 import json
+import re
 import subprocess
 import sys
 from functools import partial
@@ -105,7 +106,8 @@ def test_blind_game_day_reveals_its_faults_only_at_the_end(runner, state, error,
     assert done.exit_code == status, done.output
     assert runner.faults
     for fault in runner.faults:
-        assert fault.split()[0] not in runner.visible + done.output.partition("metric")[0]
+        printed = runner.visible + done.output.partition("metric")[0]
+        assert not re.search(rf"\b{fault.split()[0]}\b", printed)
         assert any(fault in message for message in runner.shown)
     assert runner.live == ()
     (evidence,) = (state / "evidence").iterdir()
