@@ -135,6 +135,14 @@ class UnhandledError(Exception):
     """The code under test raised an exception that nothing caught."""
 
 
+def _close_unstarted(coroutine: object) -> None:
+    """Close an unstarted coroutine and those passed to it, to avoid "never awaited" warnings."""
+    if inspect.iscoroutine(coroutine) and inspect.getcoroutinestate(coroutine) == _NEW:
+        for argument in inspect.getcoroutinelocals(coroutine).values():
+            _close_unstarted(argument)
+        coroutine.close()
+
+
 class VirtualLoop(asyncio.BaseEventLoop):
     """An asyncio event loop in virtual time for one process, which can be paused or killed.
 
@@ -163,10 +171,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self.alive = False
         self._held.clear()
         for task in self._tasks:
-            coroutine = task.get_coro()
-            # Close unstarted coroutines to avoid "never awaited" warnings.
-            if inspect.iscoroutine(coroutine) and inspect.getcoroutinestate(coroutine) == _NEW:
-                coroutine.close()
+            _close_unstarted(task.get_coro())
 
     def pause(self) -> None:
         """Suspend the process, like SIGSTOP. Its clock keeps running."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import random
 
 import pytest
@@ -93,3 +94,10 @@ def test_timers_fire_early_when_the_clock_runs_fast() -> None:
     sim.timeline.run(10_000)
     assert sim.seen == [(500.0, "timer")]
     assert sim.loop.time() - began == pytest.approx(20.0)
+
+
+def test_kill_closes_a_coroutine_that_was_passed_to_an_unstarted_task() -> None:
+    sim, inner = Harness(), asyncio.sleep(1)
+    sim.loop.create_task(asyncio.wait_for(inner, 2))
+    sim.loop.kill()
+    assert inspect.getcoroutinestate(inner) == inspect.CORO_CLOSED
