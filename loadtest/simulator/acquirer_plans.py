@@ -32,6 +32,11 @@ _SMALLER_SHARE: Final = 0.7
 """Runs with acquirers are shorter, slower and often on fewer nodes than the others, because each
 payment takes several log entries. Many short runs meet more combinations than a few long ones."""
 
+_SILENCE_SHARE: Final = 0.2
+_SILENCE_MS: Final = 3_000.0
+"""In this share of runs, an acquirer is silent for the end of the safety phase. That is long enough
+to open its circuit breaker, which the liveness phase must then close (Q7)."""
+
 _ROUTES: Final = (
     (Acquirer("cards", "cards", ("CREDIT", "UNIONPAY", "DCC")),),
     (
@@ -75,6 +80,9 @@ def generate_acquirer_plan(seed: int) -> Plan:
     setup = replace(plan.setup, acquirers=acquirers, rate=min(plan.setup.rate, _RATE_MAX))
     if len(setup.nodes) > 4 and rng.random() < _SMALLER_SHARE:
         setup = replace(setup, sites={site: nodes[:2] for site, nodes in setup.sites.items()})
+    if rng.random() < _SILENCE_SHARE:
+        silent_from = At(max(FIRST_MS, setup.safety_ms - _SILENCE_MS))
+        faults.append(Fault(silent_from, FaultKind.ACQUIRER_SILENT, Target.ACQUIRER, magnitude=1.0))
     return replace(plan, setup=setup, faults=tuple(in_order(faults)))
 
 
