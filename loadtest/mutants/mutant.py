@@ -24,6 +24,7 @@ class Mutant:
     `profiles` limits the seed search to those fault profiles (empty: all). `drill` names a file in
     loadtest/mutants/drills in which `checker` must fail; failing another check is not enough.
     `simulated` is False for code that the simulator does not run, such as SQLite storage.
+    `acquirers` selects the simulations with acquirers.
     """
 
     name: str
@@ -34,6 +35,7 @@ class Mutant:
     drill: str = ""
     checker: str = ""
     simulated: bool = True
+    acquirers: bool = False
 
     def also(self, name: str, *owners: object) -> Callable[[object], object]:
         """Return a decorator that makes this deliberate bug replace one more attribute.
@@ -57,6 +59,7 @@ def mutant(
     drill: str = "",
     checker: str = "",
     simulated: bool = True,
+    acquirers: bool = False,
 ) -> Callable[[object], Mutant]:
     """Return a decorator that turns a function into a deliberate bug to monkey-patch in.
 
@@ -70,7 +73,7 @@ def mutant(
         called = getattr(into, "__name__", "").replace("_", "-")
         wrong = " ".join((inspect.getdoc(into) or "").split()).removeprefix("Mutant: ").rstrip(".")
         wrong = wrong[:1].lower() + wrong[1:]
-        made = Mutant(called, rule, wrong, [], profiles, drill, checker, simulated)
+        made = Mutant(called, rule, wrong, [], profiles, drill, checker, simulated, acquirers)
         made.also(name, *owners)(into)
         return made
 

@@ -64,10 +64,11 @@ def search_seeds(name: str, first: int, budget: int) -> SearchResult:
     not a detection.
     """
     mutant = catalogue.find(name)
+    run_seed = partial(run.run_seed, acquirers=mutant.acquirers)
     for days, seed in enumerate(_candidate_seeds(mutant, first, budget), 1):
         with applied(mutant):
-            violation = run.run_seed(seed).violation
-        if violation is not None and run.run_seed(seed).violation is None:
+            violation = run_seed(seed).violation
+        if violation is not None and run_seed(seed).violation is None:
             found = violation.invariant, violation.at_ms, violation.words
             return SearchResult(name, mutant.rule, mutant.wrong, days, seed, *found)
     return SearchResult(name, mutant.rule, mutant.wrong, budget)

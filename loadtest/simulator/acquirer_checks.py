@@ -1,7 +1,8 @@
 """End-of-run checks with acquirers: the outboxes drain, and books, ledgers and terminals agree.
 
-The design admits two kinds of difference, which only reconciliation finds. Each is excused for one
-payment at a time, and counted as an event.
+docs/acquirers.md admits two causes of a difference, which only reconciliation finds: a forced
+failover, and a late charge by an acquirer that forgets reversals. An excuse covers one payment, and
+only the differences that its cause explains. Each use is counted as an event.
 """
 
 from __future__ import annotations
@@ -28,6 +29,14 @@ _FASTEST_CLOCK: Final = 1.25
 
 _CHARGED_LATE: Final = WITHOUT_SALE | {Kind.DECLINED_BUT_CHARGED}
 """The books of an acquirer that forgets a reversal do not show that it came first."""
+
+_AFTER_DISCARDED_PAYMENT: Final = WITHOUT_SALE | {Kind.AMOUNTS_DIFFER}
+"""The ledger has nothing. The amounts differ if the acquirer has since refunded all of it."""
+
+_AFTER_DISCARDED_FOLLOW_UP: Final = frozenset(
+    {Kind.SALE_WITHOUT_CHARGE, Kind.APPROVED_BUT_NOT_CHARGED, Kind.AMOUNTS_DIFFER}
+)
+"""The ledger still has the payment, so it must reverse any charge that it does not book."""
 
 
 def why_not_approving(world: World, since_ms: float) -> str:
@@ -85,10 +94,12 @@ def find_excuse(world: World, found: Discrepancy) -> EventKind | None:
     """Return why the design admits a difference, or None if it does not."""
     observer = world.acquirer_observer
     trace = observer.payments.get(found.rrn)
-    if trace is None or found.kind is Kind.UNDELIVERED:
+    if trace is None:
         return None
-    if any(map(observer.is_discarded, trace.causes)):
-        return EventKind.EXCUSED_DISCARDED
+    if observer.is_discarded(trace.pending.entry.hash):
+        return EventKind.EXCUSED_DISCARDED if found.kind in _AFTER_DISCARDED_PAYMENT else None
+    if found.kind in _AFTER_DISCARDED_FOLLOW_UP and any(map(observer.is_discarded, trace.causes)):
+        return EventKind.EXCUSED_FOLLOW_UP
     if found.kind not in _CHARGED_LATE or _is_approval_known(trace):
         return None
     if not _is_beyond_second_reversal(world.acquirers[found.acquirer], trace):

@@ -139,7 +139,8 @@ class AcquirerObserver:
         if request.rrn == request.original_rrn:  # the cluster's own reversal
             # A key is decided without a result if a forced failover discarded this attempt.
             discarded = [pending] if self.is_discarded(pending.entry.hash) else []
-            return self._endings.get(key) or discarded
+            endings = self._endings.get(key, ())  # an earlier epoch's ended an earlier attempt
+            return [e for e in endings if e.entry.epoch >= pending.entry.epoch] or discarded
         cause = self.committed.get(request.rrn)
         if cause is None or cause.command.type in RESULT_TYPES:
             return []

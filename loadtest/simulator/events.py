@@ -88,7 +88,8 @@ class EventKind(StrEnum):
     PENDING_REVERSED = "reversal of a pending payment"
     SENT_WHEN_DEPOSED = "payment sent by a deposed leader"
     # admitted differences between an acquirer's books and the ledger
-    EXCUSED_DISCARDED = "excused: discarded by a forced failover"
+    EXCUSED_DISCARDED = "excused: payment discarded by a forced failover"
+    EXCUSED_FOLLOW_UP = "excused: advice or reversal discarded by a forced failover"
     EXCUSED_UNHEARD = "excused: late approval that no node received"
     EXCUSED_CRASHED = "excused: late approval lost in a crash"
 
