@@ -1,8 +1,8 @@
 """Run the long tests: those marked `soak`, simulations, and property tests of the protocol.
 
-By default, alternates between the three with random seeds until the time limit, and stops at the
-first failure. `--ci` and `--all` run a fixed list to its end. Each failure is printed with the
-command that reproduces it.
+Simulations run both with and without acquirers. By default, alternates between these kinds with
+random seeds until the time limit, and stops at the first failure. `--ci` and `--all` run a fixed
+list to its end. Each failure is printed with the command that reproduces it.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ PROJECT: Final = Path(__file__).resolve().parents[1]
 _PYTEST: Final = (sys.executable, "-m", "pytest", "-n", "2", "--dist", "loadfile")
 _PASSED: Final = re.compile(r"(\d+) passed")
 _RUNS_PER_JOB: Final = 40
+_ACQUIRER_RUNS_PER_JOB: Final = 20
 
 FIXED_SEED: Final = 1
 
@@ -44,11 +45,15 @@ class Job(NamedTuple):
     runs: int = 0
 
 
-def simulations(first: int) -> Iterator[Job]:
-    """Yield simulator jobs for consecutive seeds from `first`."""
-    kessai = (sys.executable, str(PROJECT / "kessai.py"), "sim", "--seeds", str(_RUNS_PER_JOB))
-    for seed in itertools.count(first, _RUNS_PER_JOB):
-        yield Job("simulation runs", (*kessai, "--from", str(seed)), _RUNS_PER_JOB)
+def simulations(first: int, *, acquirers: bool = False) -> Iterator[Job]:
+    """Yield simulator jobs for consecutive seeds from `first`, with or without acquirers."""
+    label, runs = "simulation runs", _RUNS_PER_JOB
+    sim = [sys.executable, str(PROJECT / "kessai.py"), "sim"]
+    if acquirers:
+        label, runs = "simulation runs with acquirers", _ACQUIRER_RUNS_PER_JOB
+        sim.append("--acquirers")
+    for seed in itertools.count(first, runs):
+        yield Job(label, (*sim, "--seeds", str(runs), "--from", str(seed)), runs)
 
 
 def property_tests(first: int) -> Iterator[Job]:
@@ -58,15 +63,19 @@ def property_tests(first: int) -> Iterator[Job]:
         yield Job("property tests", ("env", "KESSAI_WALK=100", *_PYTEST, *tests))
 
 
+def _seeded_jobs(first: int) -> tuple[Iterator[Job], ...]:
+    """Return an endless series of jobs for each kind of randomised test."""
+    return simulations(first), simulations(first, acquirers=True), property_tests(first)
+
+
 def long_tests(seed: int, *paths: str) -> Job:
     """Return a job that runs the `soak` tests in `paths`."""
     return Job("long tests", (*_PYTEST, "-m", "soak", f"--hypothesis-seed={seed}", *paths))
 
 
 def fixed_jobs(paths: Iterable[str]) -> list[Job]:
-    """Return a simulator job, a property test job and a soak test job, with fixed seeds."""
-    seed = FIXED_SEED
-    return [next(simulations(seed)), next(property_tests(seed)), long_tests(seed, *paths)]
+    """Return one job of each kind, with fixed seeds."""
+    return [*map(next, _seeded_jobs(FIXED_SEED)), long_tests(FIXED_SEED, *paths)]
 
 
 def random_jobs(minutes: float) -> Iterator[Job]:
@@ -79,7 +88,7 @@ def random_jobs(minutes: float) -> Iterator[Job]:
         if re.search(r"mark\.soak|soak_except", path.read_text())
     ]
     by_file = (long_tests(seed, files[seed % len(files)]) for seed in itertools.count(first))
-    for kind in itertools.cycle((by_file, simulations(first), property_tests(first))):
+    for kind in itertools.cycle((by_file, *_seeded_jobs(first))):
         if time.monotonic() >= deadline:
             return
         yield next(kind)

@@ -1,12 +1,13 @@
 """The soak runner reports failures, and CI acts on them."""
 
+import itertools
 import shutil
 import subprocess
 import sys
 
 import pytest
 
-from tests.soak import CI_PATHS, PROJECT, Job, fixed_jobs, run_jobs
+from tests.soak import CI_PATHS, PROJECT, Job, fixed_jobs, random_jobs, run_jobs
 
 
 def job(code):
@@ -36,6 +37,12 @@ def test_soak_run_prints_each_failure_with_the_command_to_reproduce_it(stop, fai
 def test_ci_soak_jobs_are_deterministic_and_name_existing_test_paths():
     assert fixed_jobs(CI_PATHS) == fixed_jobs(CI_PATHS)
     assert [path for path in CI_PATHS if not (PROJECT / path).exists()] == []
+
+
+def test_fixed_and_random_soak_runs_simulate_with_and_without_acquirers():
+    for jobs in (fixed_jobs(CI_PATHS), itertools.islice(random_jobs(minutes=60), 4)):
+        simulations = [each.command for each in jobs if "sim" in each.command]
+        assert ["--acquirers" in command for command in simulations] == [False, True]
 
 
 @pytest.mark.parametrize(("step", "status"), [("check", 1), ("test", 1), ("soak", 1), ("", 0)])
