@@ -92,7 +92,7 @@ def simulate(
     as_json: bool,
     **given: float | bool | str | None,
 ) -> None:
-    """Change how the running test acquirer NAME behaves, and show its behaviour.
+    """Show or change how the running test acquirer NAME behaves.
 
     Changes last until --reset or until the test acquirer restarts.
     """

@@ -71,10 +71,10 @@ def reconcile(
     csv_path: Path | None,
     as_json: bool,
 ) -> None:
-    """Compare an acquirer's daily FILE (CSV or .xlsx) with the ledger.
+    """Compare an acquirer's daily FILE with the ledger.
 
     Lists charges without a sale, what only one side has, different amounts and duplicates.
-    It changes nothing.
+    FILE is CSV or .xlsx. The command changes nothing.
 
     Exit status 0: they agree; 1: differences; 2: bad input, or no current ledger; 130: interrupted.
     """
