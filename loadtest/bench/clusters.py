@@ -217,6 +217,8 @@ def _cpu_group_name(topology: Topology, name: str, leader: str) -> str:
         return "leader"
     if any(node.name == name for node in topology.nodes):
         return f"followers in {topology.site_of(name)}"
+    if any(acquirer.name == name for acquirer in topology.acquirers):
+        return "test acquirers"
     return "etcd" if any(member.name == name for member in topology.etcd) else "coordinators"
 
 
@@ -241,6 +243,7 @@ def named(topologies: Sequence[Topology]) -> dict[str, Topology]:
     found: dict[str, Topology] = {}
     for topology in topologies:
         name = f"{len(topology.nodes)} {'nodes on PostgreSQL' if topology.postgres else 'replicas'}"
+        name += " with acquirers" * bool(topology.acquirers)
         found[name if name not in found else f"{name} ({topology.cluster})"] = topology
     if len(found) < len(topologies):
         raise BenchError("two of the topologies cannot be told apart: give their clusters names")
