@@ -169,7 +169,7 @@ class _Attributor:
         causes = _batch_causes(node)
         resource = max(causes, key=causes.__getitem__)
         causes[Cause.NETWORK], causes[Cause.QUEUE] = network_ms, node.queue_ms
-        if causes[resource] >= SLOW_RESOURCE_MS.get(resource, math.inf):
+        if has_slow_batch := causes[resource] >= SLOW_RESOURCE_MS.get(resource, math.inf):
             is_slow = True
             self._last_slow[node.node] = record.heard_ms, resource
             queued_ms = min(node.queue_ms, QUEUED_BATCHES * batch_ms)
@@ -182,8 +182,10 @@ class _Attributor:
             slow_at_ms, cause = self._last_slow.get(node.node, (-math.inf, Cause.RETRIES))
             if node.node != previous_node:
                 cause = Cause.RETRIES
+            elif is_acquired and not has_slow_batch:
+                cause = Cause.ACQUIRER  # a long wait for it overlaps with some slow batch by chance
             elif slow_at_ms < record.sent_ms:
-                cause = Cause.ACQUIRER if is_acquired else Cause.RETRIES
+                cause = Cause.RETRIES
             causes[cause] = causes.get(cause, 0.0) + retry_ms
         return stages, causes, is_slow
 

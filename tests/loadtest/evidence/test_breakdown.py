@@ -7,8 +7,10 @@ import pytest
 from msgspec.structs import replace as changed
 
 from kessai_client.stages import NodeStages
-from loadtest.client.history import Result, gathered
+from loadtest.client.history import Intent, Result, gathered
+from loadtest.client.request import Request
 from loadtest.evidence.attribution import Cause, Stage, attribute
+from loadtest.evidence.books import AcquirerBooks
 from loadtest.evidence.breakdown import break_down
 from loadtest.reports.latency_text import as_text
 from tests.loadtest.timed_history import HEALTHY, SLOW_DISK, SLOW_LINK, timed_history
@@ -147,3 +149,18 @@ def test_request_latency_equals_the_sum_of_its_stages_and_the_sum_of_its_causes(
     for each in requests:
         assert sum(each.stages.values()) == pytest.approx(each.latency_ms)
         assert sum(each.causes.values()) == pytest.approx(each.latency_ms)
+
+
+@pytest.mark.parametrize(("service", "expected"), [(1, Cause.ACQUIRER), (4, Cause.DISK)])
+def test_long_wait_for_an_acquirer_is_not_blamed_on_an_occasional_slow_commit(service, expected):
+    history = timed_history(
+        lambda at: SLOW_DISK if at % 500 == 0 else HEALTHY,
+        terminals=200,
+        change=lambda at: {"retry_ms": 1500, "attempts": 2} if at >= 3000 else None,
+    )
+    request = Request("M", "T", 20261226, service=service, type=1)
+    intents = tuple(Intent(each.ask, each.key, 0, 0, request) for each in history.heard)
+    heard = tuple(sorted(history.heard, key=lambda each: each.heard_ms))
+    history = replace(history, intents=intents, heard=heard)
+    acquirers = [AcquirerBooks("cards", ("CREDIT",))]
+    assert break_down(history, 1000.0, None, acquirers).cause is expected
