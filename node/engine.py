@@ -68,6 +68,10 @@ class CommitUnconfirmed(OutcomeUnknown):
     """The database did not confirm the command's transaction, which may still have committed."""
 
 
+class AtAcquirer(EngineError):
+    """The call's deadline is near, and its payment still awaits the acquirer's response."""
+
+
 class Unsupported(EngineError):
     """The operation does not apply to this engine."""
 
@@ -120,6 +124,20 @@ def recent_batches_reply(
             reply.stamp_ms.append(stamp_ms)
             reply.settled.append(settled)
     return reply
+
+
+@runtime_checkable
+class AcquirerWaits(Protocol):
+    """An addition to `Payments` if they may wait for an acquirer."""
+
+    def limit_wait(
+        self, key: str, answer: asyncio.Future[Receipt | Refusal], remaining_s: float
+    ) -> None:
+        """Fail `answer` with `AtAcquirer` shortly before its caller's deadline, if that applies.
+
+        The caller would otherwise take its timeout for a failure of this node.
+        """
+        ...
 
 
 class Payments(Protocol):

@@ -59,6 +59,7 @@ class Authoriser:
         is_shared: bool,
     ) -> None:
         self.on_response_time: Callable[[str, float], None] = lambda acquirer, seconds: None
+        self.keys_at_acquirers: set[str] = set()
         self._loop = asyncio.get_running_loop()
         self._engine = engine
         self._links = links
@@ -157,6 +158,14 @@ class Authoriser:
         return _answer_to(command, await self._read_receipt(command.key), is_replay=True)
 
     async def _ask(self, item: OutboxItem, *, is_repeat: bool) -> AcquirerResult:
+        """Obtain a payment's result from its acquirer, and list its key as waiting meanwhile."""
+        self.keys_at_acquirers.add(item.command.key)
+        try:
+            return await self._exchange(item, is_repeat=is_repeat)
+        finally:
+            self.keys_at_acquirers.discard(item.command.key)
+
+    async def _exchange(self, item: OutboxItem, *, is_repeat: bool) -> AcquirerResult:
         """Send a pending payment to its acquirer, and return the response or give up.
 
         If the acquirer detects duplicates, the request is repeated halfway through the timeout and

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -18,7 +18,7 @@ from node.acquirers.messages import Connection
 from node.acquirers.policy import Router, list_routes
 from node.acquirers.tasks import Tasks
 from node.command_queue import Answer, Pending
-from node.engine import Engine, EngineError, InquiryResult, OutcomeUnknown
+from node.engine import AtAcquirer, Engine, EngineError, InquiryResult, OutcomeUnknown
 from node.ledger.admission import KEY_REUSED_REFUSAL, Refusal
 from node.ledger.apply import Interim
 from node.ledger.commands import Command, Receipt, Type
@@ -26,9 +26,12 @@ from node.ledger.services import ACQUIRED_SERVICES
 from node.ledger.tables import OutboxItem
 from node.settings import Acquirer
 
+NOTICE_S: Final = 0.1
+"""How long before its deadline a call is told that its payment is still at the acquirer."""
+
 
 class AcquirerFront:
-    """Implements `Payments` while `run` runs. Event loop only.
+    """Implements `Payments` and `AcquirerWaits` while `run` runs. Event loop only.
 
     `is_shared` is true if other nodes write to the ledger too. Otherwise the owner must call
     `on_serving` whenever this node becomes the leader. `clock_ms` returns Unix time.
@@ -94,6 +97,17 @@ class AcquirerFront:
             decided = self._join(original, original.command)
             return self._join(self._start(command, self._submit_after(decided, command)), command)
         return self._submit_to_engine(command)
+
+    def limit_wait(self, key: str, answer: asyncio.Future[Answer], remaining_s: float) -> None:
+        """Fail `answer` with `AtAcquirer` shortly before its caller's deadline, if that applies."""
+        if key in self._payments and remaining_s > 2 * NOTICE_S:
+            timer = self._loop.call_later(remaining_s - NOTICE_S, self._report_wait, key, answer)
+            answer.add_done_callback(lambda _: timer.cancel())
+
+    def _report_wait(self, key: str, answer: asyncio.Future[Answer]) -> None:
+        """Tell a caller that the acquirer is late. A late commit must still look like a timeout."""
+        if not answer.done() and key in self.authoriser.keys_at_acquirers:
+            answer.set_exception(AtAcquirer())
 
     async def _submit_after(self, decided: asyncio.Future[Answer], command: Command) -> Answer:
         """Submit a follow-up once its payment has a result, or it would find no original (C5)."""

@@ -16,6 +16,7 @@ from google.rpc import error_details_pb2, status_pb2
 from coordinator.records import LEADER_SILENT_KEY
 from kessai_wire import settlement_pb2 as pb
 from node.engine import (
+    AtAcquirer,
     AuditUnavailable,
     CommitUnconfirmed,
     EngineError,
@@ -159,6 +160,14 @@ _ENGINE_REJECTIONS: Final[dict[type[EngineError], Rejection]] = {
         _UNAVAILABLE,
         "OUTCOME_UNKNOWN",
         "the commit was not confirmed, outcome unknown: retry with the same key, never a new one",
+        TOO_LATE,
+        retry_same_key=True,
+        outcome_unknown=True,
+    ),
+    AtAcquirer: Rejection(
+        _UNAVAILABLE,
+        "AT_ACQUIRER",
+        "the acquirer has not responded yet: retry here with the same key, never a new one",
         TOO_LATE,
         retry_same_key=True,
         outcome_unknown=True,

@@ -31,7 +31,7 @@ from node.api.errors import (
 )
 from node.api.forwarding import Relay, propagate_error, relay_requested, timing_requested
 from node.api.server import deserializer
-from node.engine import EngineError, NotLeader, OutcomeUnknown, Payments
+from node.engine import AcquirerWaits, EngineError, NotLeader, OutcomeUnknown, Payments
 from node.ledger.admission import Refusal
 from node.ledger.commands import Command, Receipt
 from node.ledger.validation import FieldProblem, check_interim, check_key
@@ -202,6 +202,7 @@ class SettlementService:
     ) -> None:
         self._stages = stages
         self._engine = engine
+        self._acquirer_waits = engine if isinstance(engine, AcquirerWaits) else None
         self._observer = observer
         self._relay = relay
         self._stream_requests = stream_requests
@@ -264,8 +265,11 @@ class SettlementService:
         remaining = context.time_remaining()
         if remaining is not None and remaining <= 0:
             raise Refused(EXPIRED)
+        future = self._engine.submit(command)
+        if self._acquirer_waits is not None and remaining is not None:
+            self._acquirer_waits.limit_wait(command.key, future, remaining)
         try:
-            answer = await self._engine.submit(command)
+            answer = await future
         except asyncio.CancelledError:
             task = asyncio.current_task()
             if task is None or task.cancelling():

@@ -61,6 +61,7 @@ class HedgeBudget:
         sent_at_ms: Per endpoint, when it was last sent a hedge.
         unanswered: The endpoints that have not responded to their last hedge.
         responded_at_ms: Per endpoint, when it last returned a result to any call.
+        card_latencies_ms: The latest latencies of payments that an acquirer may have decided.
     """
 
     full_at_ms: float = -math.inf
@@ -70,6 +71,16 @@ class HedgeBudget:
     sent_at_ms: dict[str, float] = field(default_factory=dict)
     unanswered: set[str] = field(default_factory=set)
     responded_at_ms: dict[str, float] = field(default_factory=dict)
+    card_latencies_ms: tuple[float, ...] = ()
+
+    def record_card_latency(self, ms: float) -> None:
+        """Record the latency of a payment that an acquirer may have decided."""
+        self.card_latencies_ms = (ms, *self.card_latencies_ms[: _LATENCY_SAMPLES - 1])
+
+    @property
+    def median_card_latency_ms(self) -> float:
+        """The median of `card_latencies_ms`; 0 without any."""
+        return _median(self.card_latencies_ms)
 
     def is_available(self, now_ms: float, per_s: float, burst: float) -> bool:
         """Whether hedging is not paused, and the bucket holds a token."""
@@ -197,8 +208,7 @@ class EndpointSelector:
     @property
     def median_latency_ms(self) -> float:
         """The median of the latest latencies, which one stall does not move; 0 without any."""
-        ordered = sorted(self.recent_latencies_ms)
-        return ordered[(len(ordered) - 1) // 2] if ordered else 0.0
+        return _median(self.recent_latencies_ms)
 
     def record_hint(self, hint: str) -> None:
         """Record the leader that a node has named."""
@@ -273,6 +283,12 @@ class EndpointSelector:
     def _site(self, endpoint: str) -> str:
         """Return the name of the site that hosts `endpoint`, or "" if it is unknown."""
         return self.sites.get(endpoint, "")
+
+
+def _median(latencies_ms: tuple[float, ...]) -> float:
+    """Return the lower median, or 0 without any values."""
+    ordered = sorted(latencies_ms)
+    return ordered[(len(ordered) - 1) // 2] if ordered else 0.0
 
 
 def _interleave_sites(endpoints: tuple[str, ...], sites: Mapping[str, str]) -> tuple[str, ...]:

@@ -6,7 +6,8 @@ the request or names another leader.
 
 Calls that share a `HedgeBudget` search together: they take turns, avoid the nodes that left another
 call's hedge unanswered, and all follow the first call that a new leader settles. A card
-payment may be late only because of its acquirer, so it is not hedged while its node answers others.
+payment may be late only because of its acquirer, so while its node answers other calls, it
+is compared with the process's other card payments.
 """
 
 from __future__ import annotations
@@ -79,9 +80,8 @@ class HedgedAttempt:
         if now_ms >= self._deadline_ms:
             self.due_ms = math.inf
             return None
-        quiet_at_ms = budget.responded_at_ms.get(self.first.endpoint, -math.inf) + self._delay_ms
-        if self._may_await_acquirer and not self.hedges and now_ms < quiet_at_ms:
-            self.due_ms = quiet_at_ms
+        if self._may_await_acquirer and not self.hedges and now_ms < self._card_late_at_ms():
+            self.due_ms = self._card_late_at_ms()
             return None
         self.due_ms = now_ms + self._interval_ms(now_ms)
         if budget.last_responder != self._responder:  # another call may have found the leader
@@ -112,6 +112,12 @@ class HedgedAttempt:
             endpoint, self.first.attempt, timeout_ms, address if address != endpoint else ""
         )
 
+    def _card_late_at_ms(self) -> float:
+        """Return when a card payment is late: its node is silent, or its peers were much faster."""
+        responded_ms = self._budget.responded_at_ms.get(self.first.endpoint, -math.inf)
+        expected_ms = _LATENCY_FACTOR * self._budget.median_card_latency_ms
+        return min(responded_ms + self._delay_ms, self._began_ms + expected_ms)
+
     def on_result(self, send: Send, result: AttemptResult, now_ms: float) -> AttemptResult | None:
         """Record one node's response or failure; return the attempt's result once it is decided.
 
@@ -122,6 +128,8 @@ class HedgedAttempt:
             self._budget.unanswered.discard(send.endpoint)
         if isinstance(event, Responded):
             self._budget.responded_at_ms[send.endpoint] = now_ms
+            if self._may_await_acquirer:
+                self._budget.record_card_latency(now_ms - sent_ms)
         if isinstance(event, Responded) and not send.relay:
             self._budget.last_responder = send.endpoint
         if isinstance(event, AttemptFailed):

@@ -21,7 +21,8 @@ class RetryPolicy:
 
     Attributes:
         attempt_timeout_ms: Timeout of one attempt, or three times the recent peak latency if that
-            is longer. It doubles from the second timeout on, up to eight times.
+            is longer. It doubles from the second timeout on, and after each wait for an acquirer,
+            up to eight times.
         deadline_ms: Time from the first attempt until the outcome is reported as unknown.
         backoff_base_ms: First upper bound of the exponential backoff, which has full jitter.
         backoff_cap_ms: Largest upper bound of the backoff.
@@ -84,6 +85,7 @@ class AttemptFailed:
     `outcome_unknown` is false only if the attempt was never sent, or a node confirmed that it had
     no effect.
     `overloaded` means that the node is alive, but shed or rate-limited the call.
+    `at_acquirer` means that the node is alive, and still awaits the acquirer's response.
     """
 
     timed_out: bool = False
@@ -92,6 +94,7 @@ class AttemptFailed:
     disconnected: bool = False
     outcome_unknown: bool = True
     overloaded: bool = False
+    at_acquirer: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,6 +166,7 @@ class RetryState:
         self._relay = False
         self._sent_ms = 0.0
         self._timeouts = 0
+        self._acquirer_waits = 0
         self._overloads = 0
         self._relay_owed: tuple[str, ...] = ()  # nodes that timed out, with no relay tried since
 
@@ -224,6 +228,10 @@ class RetryState:
         self, event: AttemptFailed, now_ms: float, random: Callable[[], float]
     ) -> Send | WaitUntil:
         """Choose the node to try after a failed attempt, and return a send or a backoff."""
+        if event.at_acquirer:
+            self._selector.mark_reachable(self._endpoint, self._address)
+            self._acquirer_waits += 1
+            return self._send(now_ms, relay=self._relay)
         hint = "" if self._selector.proxied else event.leader_endpoint
         if event.overloaded and hint in ("", self._endpoint):
             self._selector.mark_reachable(self._endpoint, self._address)
@@ -289,7 +297,8 @@ class RetryState:
         """Count a new attempt, and return its `Send` with the address, timeout and relay flag."""
         self._attempts += 1
         self._sent_ms = now_ms
-        factor = 2.0 ** min(max(0, self._timeouts - 1), _MAX_TIMEOUT_DOUBLINGS)
+        doublings = max(0, self._timeouts - 1) + self._acquirer_waits
+        factor = 2.0 ** min(doublings, _MAX_TIMEOUT_DOUBLINGS)
         timeout = max(self._policy.attempt_timeout_ms * factor, 3 * self._selector.peak_latency_ms)
         if not self.overdue:
             left = self._began_ms + self._policy.deadline_ms - now_ms

@@ -273,6 +273,7 @@ def decode_status(code: grpc.StatusCode, message: str, details: bytes) -> Attemp
             retry_after_ms=retry_after_ms,
             outcome_unknown=advice.outcome_unknown,
             overloaded=code is grpc.StatusCode.RESOURCE_EXHAUSTED,
+            at_acquirer=reason == "AT_ACQUIRER",
         )
     return AttemptResult(
         event, code=code.name, detail=message, reason=reason, response_code=response_code

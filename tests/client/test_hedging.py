@@ -220,12 +220,20 @@ def test_delay_before_the_first_hedge_depends_on_the_median_latency(latencies, f
     assert terminal.sent[1][0] == first_hedge_ms
 
 
-@pytest.mark.parametrize(("service", "first_hedge_ms"), [(1, 350), (4, 100)])
-def test_only_a_card_payment_is_not_hedged_while_its_node_answers_others(service, first_hedge_ms):
+@pytest.mark.parametrize(
+    ("service", "card_latency_ms", "first_hedge_ms"),
+    [(1, 300, 350), (1, 60, 180), (1, 10, 100), (4, 300, 100)],
+)
+def test_card_payment_is_hedged_later_only_if_card_payments_are_slow_and_its_node_responds(
+    service, card_latency_ms, first_hedge_ms
+):
     terminal = Terminal()
     call, other = terminal.new_call(), terminal.new_call()
     call.request = msgspec.structs.replace(call.request, service=service)
     hedged, answered = call.hedge(call.begin()), [50, 120, 200, 250]
+    other.request = msgspec.structs.replace(other.request, service=1)
+    other.hedge(hedged.first).on_result(hedged.first, APPROVED, card_latency_ms)
+    other.request = msgspec.structs.replace(other.request, service=4)
     while True:
         while answered and answered[0] <= hedged.due_ms:
             other.hedge(hedged.first).on_result(hedged.first, APPROVED, answered.pop(0))

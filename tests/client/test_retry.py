@@ -455,3 +455,11 @@ def test_disconnect_switches_to_another_path_without_suspecting_the_node() -> No
     harness.next_send(AttemptFailed(disconnected=True))
     assert not harness.selector.is_suspect(A1, harness.now_ms)
     assert harness.step(AttemptFailed(leader_endpoint=A1)) == Send(A1, 3, 500, A1_SECOND)
+
+
+def test_payment_at_its_acquirer_is_retried_at_the_same_node_with_a_longer_timeout() -> None:
+    retry = RetryHarness()
+    assert retry.step(AttemptFailed(at_acquirer=True), 400) == Send(A, 2, 1_000)
+    assert retry.step(AttemptFailed(at_acquirer=True), 900) == Send(A, 3, 700)
+    assert retry.state.in_doubt
+    assert not retry.selector.is_suspect(A, retry.now_ms)

@@ -6,9 +6,11 @@ from asyncio import sleep
 import pytest
 from msgspec.structs import replace
 
+from kessai_client.wire import decode_status
 from node.acquirers import forwarder, policy
 from node.acquirers.messages import ONLINE_KINDS, Kind, Response
-from node.engine import NotLeader, OutcomeUnknown
+from node.api.errors import rejection_for_engine_error, status_details
+from node.engine import AtAcquirer, NotLeader, OutcomeUnknown
 from node.ledger.admission import RefusalKind
 from node.ledger.commands import Service, Type
 from node.settings import Acquirer
@@ -334,3 +336,32 @@ async def test_drain_before_a_handover_finishes_payments_in_flight_and_starts_no
     with pytest.raises(NotLeader):
         await late[0]
     assert (centre.cards.summary(), centre.is_drained()) == (["SALE"], True)
+
+
+@in_virtual_time
+async def test_call_is_told_before_its_deadline_that_the_acquirer_is_late():
+    centre, loop = Centre(), asyncio.get_running_loop()
+    centre.cards.script = lambda request: ("00", 1.0)
+    node, sale = await centre.start_node(), centre.sale()
+    deadline = loop.time() + 0.6
+    node.limit_wait(sale.key, first := node.submit(sale), 0.6)
+    with pytest.raises(AtAcquirer) as raised:
+        await first
+    assert loop.time() < deadline
+    rejection = rejection_for_engine_error(raised.value)
+    event = decode_status(rejection.code, "", status_details(rejection)).event
+    assert (event.at_acquirer, event.outcome_unknown) == (True, True)
+    node.limit_wait(sale.key, second := node.submit(sale), 1.2)
+    assert (await second).response_code == "00"
+    assert centre.cards.summary() == [f"{Kind.SALE}"]
+
+
+@in_virtual_time
+async def test_call_whose_commit_hangs_is_not_told_that_the_acquirer_is_late():
+    centre = Centre()
+    node, sale = await centre.start_node(), centre.sale()
+    node.limit_wait(sale.key, answer := node.submit(sale), 0.6)
+    await sleep(LATENCY_S / 2)
+    node.engine.submit = lambda command: asyncio.get_running_loop().create_future()
+    await sleep(1)
+    assert answer.cancel()
