@@ -17,6 +17,7 @@ from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import cli_errors, cluster_of
 from deploy.cli.processes import started_cluster
 from deploy.clusters import ClusterError
+from deploy.inputs.summary import count_of
 from deploy.local.folder import Folder
 from deploy.topology import Topology
 
@@ -46,8 +47,13 @@ def daily_file(
 ) -> None:
     """Write the daily file (CSV) of the test acquirer NAME.
 
-    The cluster need not be running.
+    For a cluster that is not up, pass --topology.
     """
+    if not topology.acquirers:
+        raise click.ClickException(
+            f"{topology.cluster} has no acquirers. For a cluster that is not up, "
+            "pass its topology, as in -t renewed-acquirers"
+        )
     with cli_errors():
         folder = cluster_of(topology).acquirer_folder(name)
     out = out or Path(f"{name}.csv")
@@ -57,7 +63,9 @@ def daily_file(
         raise click.ClickException(str(problem)) from problem
     except OSError as problem:
         raise click.ClickException(f"cannot write {out}: {problem.strerror}") from problem
-    print_result(as_json, {"file": str(out), "rows": rows}, f"wrote {rows} rows to {out}")
+    print_result(
+        as_json, {"file": str(out), "rows": rows}, f"wrote {count_of(rows, 'row')} to {out}"
+    )
 
 
 @acquirer.command()
@@ -69,7 +77,9 @@ def daily_file(
     type=params.Duration("ms", max=3_600_000),
     help="Delay of each response, such as 300ms.",
 )
-@click.option("--decline-rate", type=_SHARE, help="Share of payments that it declines.")
+@click.option(
+    "--decline-rate", type=_SHARE, help="Share of payments that it declines, such as 0.1."
+)
 @click.option("--lost-requests", type=_SHARE, help="Share of requests that it never books.")
 @click.option("--lost-responses", type=_SHARE, help="Share that it books but does not answer.")
 @click.option(
@@ -77,7 +87,11 @@ def daily_file(
     type=params.Choice(["none", "payments", "all"]),
     help="Ignore all requests except sign-on and echo (payments), or those too (all).",
 )
-@click.option("--detects-duplicates/--no-detects-duplicates", default=None, help="Charge once.")
+@click.option(
+    "--detects-duplicates/--no-detects-duplicates",
+    default=None,
+    help="Charge a repeated payment only once.",
+)
 @click.option(
     "--remembers-reversals/--no-remembers-reversals",
     default=None,

@@ -23,6 +23,7 @@ from deploy.local import etcd
 from deploy.local.tools.wheels import PYTHON_VERSIONS
 from deploy.operations.etcd_advisories import access_control_warning
 from deploy.topology import Topology
+from deploy.topology.acquirers import likely_mistakes
 
 _EXISTING_FOLDER = click.Path(path_type=Path, exists=True, file_okay=False)
 
@@ -68,6 +69,8 @@ def bundle(
         built = write_bundle(topology, out, python, progress_printer(as_json), servers_from)
         if topology.etcd and (warning := access_control_warning(etcd.version(etcd.find()))):
             click.echo(warning, err=True)
+    for mistake in likely_mistakes(topology.acquirers):
+        click.echo(f"Warning: {mistake}", err=True)
     hosts = [host.name for host in topology.hosts]
     ansible = shutil.which("ansible-playbook", path=sysconfig.get_path("scripts"))
     playbook = [ansible or "ansible-playbook", "-i", f"{out}/inventory.json"]

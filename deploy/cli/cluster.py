@@ -33,6 +33,7 @@ from deploy.operations.damage import require_undamaged
 from deploy.operations.etcd_advisories import access_control_warning
 from deploy.operations.initialisation import RecordedCluster, initialise_database, initialise_etcd
 from deploy.topology import Topology
+from deploy.topology.acquirers import likely_mistakes
 
 
 @click.command()
@@ -104,6 +105,8 @@ def up(topology: Topology, new_ledger: bool, as_json: bool) -> None:
 
     A cluster that has lost all its data is refused: use `kessai backup restore`.
     """
+    for warning in likely_mistakes(topology.acquirers):
+        click.echo(f"Warning: {warning}", err=True)
     if topology.hosts:
         _up_on_hosts(topology, new_ledger, as_json)
         return
@@ -153,8 +156,7 @@ def up(topology: Topology, new_ledger: bool, as_json: bool) -> None:
     if topology.patroni:
         click.echo(f"  PostgreSQL  {topology.database_dsn}")
     for each in topology.acquirers:
-        kind = "test acquirer" if each.simulated else "acquirer"
-        click.echo(f"  {kind} {each.name}  {each.address}  {', '.join(each.services)}")
+        click.echo(f"  {each.describe()}")
     if topology.coordinators:
         names = ", ".join(f"{each.name} ({each.place})" for each in topology.coordinators)
         click.echo(f"  coordinators  {names}; site failover is {topology.switching.mode}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, ClassVar, Final, get_args, get_type_hints
 
@@ -14,6 +15,7 @@ from coordinator.settings import WILDCARDS, Positive
 from deploy.inputs import files
 from deploy.inputs.values import InputError, parse_service, quote
 from deploy.topology.values import Address, Name
+from kessai_client.retry import RetryPolicy
 from node import settings
 from node.acquirers.policy import list_routes
 
@@ -23,6 +25,8 @@ SERVICES: Final[tuple[str, ...]] = get_args(
 """The services that can have an acquirer."""
 
 _FILE_KEYS: Final = ("ca", "certificate", "key")
+_DER_SIGNATURES: Final = (b"\x30\x81", b"\x30\x82")
+_MIN_LIKELY_TIMEOUT_MS: Final = 100
 
 
 def _parse_acquired_service(text: str) -> str:
@@ -110,6 +114,12 @@ class Acquirer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Return the acquirer's address as a (label, address) pair, for validation messages."""
         return ((f"address of {self.name}", self.address),)
 
+    def describe(self) -> str:
+        """Describe the acquirer in one line: its name, its address and the payments it takes."""
+        kind = "test acquirer" if self.simulated else "acquirer"
+        brands = f" ({', '.join(self.brands)} only)" if self.brands else ""
+        return f"{kind} {self.name}  {self.address}  {', '.join(self.services)}{brands}"
+
     def files(self) -> dict[str, str]:
         """Return the paths of the PEM files that are set, by key."""
         return {key: path for key in _FILE_KEYS if (path := getattr(self, key))}
@@ -173,7 +183,7 @@ def check_files(acquirers: Sequence[Acquirer]) -> None:
     for each in acquirers:
         for key, path in each.files().items():
             with files.naming(f"{key} of {each.name}"):
-                files.read_text(Path(path))
+                _check_pem_text(Path(path))
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         problem = f"ca of {each.name}: {each.ca}: expected CA certificates in PEM"
         try:
@@ -186,7 +196,48 @@ def check_files(acquirers: Sequence[Acquirer]) -> None:
             if each.certificate:
                 context.load_cert_chain(each.certificate, each.key or None, password=lambda: b"")
         except OSError as error:
+            if getattr(error, "reason", "") in ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH"):
+                problem = (
+                    f"key of {each.name}: {each.key or each.certificate}: "
+                    f"the private key does not belong to the certificate in {each.certificate}"
+                )
             raise InputError(problem) from error
+
+
+def _check_pem_text(path: Path) -> None:
+    """Raise `InputError` if a file is unreadable, or is in a form that must be converted."""
+    with suppress(OSError), path.open("rb") as file:
+        if file.read(2) in _DER_SIGNATURES:
+            raise InputError(
+                f"{path}: is binary DER or PKCS #12, not PEM; convert it with "
+                "`openssl x509 -inform der`, `openssl pkey -inform der` or `openssl pkcs12 -nodes`"
+            )
+    files.read_text(path)
+
+
+def likely_mistakes(acquirers: Sequence[Acquirer]) -> Iterator[str]:
+    """Yield a warning per valid setting that leaves payments uncharged or unanswered."""
+    for service in SERVICES:
+        takers = [each for each in acquirers if service in each.services]
+        if takers and all(each.brands for each in takers):
+            brands = ", ".join(brand for each in takers for brand in each.brands)
+            yield (
+                f"acquirers: only {service} payments of {brands} have an acquirer. The ledger "
+                "approves the others by itself, and nobody charges them; "
+                "add an acquirer without `brands`"
+            )
+    deadline_ms = RetryPolicy().deadline_ms
+    for each in acquirers:
+        if each.timeout_ms < _MIN_LIKELY_TIMEOUT_MS:
+            yield (
+                f"timeout_ms of {each.name}: payments are declined after {each.timeout_ms} ms; "
+                f"for {each.timeout_ms} s, write {1000 * each.timeout_ms}"
+            )
+        elif each.timeout_ms >= deadline_ms:
+            yield (
+                f"timeout_ms of {each.name}: terminals need a deadline above {each.timeout_ms:,} "
+                f"ms, but the client's default is {deadline_ms:,.0f} ms"
+            )
 
 
 def route_errors(acquirers: Sequence[Acquirer]) -> Iterator[str]:

@@ -23,7 +23,7 @@ from deploy.local.open import choose
 from deploy.merchants import registry_file
 from deploy.merchants.notices import settings as notice_settings
 from deploy.operations import service_windows
-from deploy.topology.acquirers import check_files
+from deploy.topology.acquirers import check_files, likely_mistakes
 from loadtest.availability import assumptions
 from loadtest.cli.load_options import warn
 from loadtest.client.request import Type
@@ -145,12 +145,15 @@ def _detect_table(file: Path) -> str:
     )
 
 
-def _read_topology(file: Path, _: _Warn) -> _Understood:
-    """Validate a topology file, and count its sites and nodes."""
+def _read_topology(file: Path, warn: _Warn) -> _Understood:
+    """Validate a topology file, count its sites and nodes, and list its acquirers."""
     loaded = topology.load(file)
     with naming(file):
         check_files(loaded.acquirers)
-    return _counts(site=len(loaded.sites), node=sum(len(each.nodes) for each in loaded.sites))
+    for warning in likely_mistakes(loaded.acquirers):
+        warn(f"{file}: {warning}")
+    counts, lines = _counts(site=len(loaded.sites), node=len(loaded.nodes))
+    return counts, [*lines, *(each.describe() for each in loaded.acquirers)]
 
 
 def _read_assumptions(file: Path, _: _Warn) -> _Understood:

@@ -2,6 +2,7 @@
 
 import io
 import json
+import ssl
 import tarfile
 from pathlib import Path
 
@@ -13,12 +14,14 @@ from deploy import topology
 from deploy.acquirer import settings as acquirer_settings
 from deploy.clusters import ClusterError
 from deploy.hosts.archive import host_archive, topology_toml
+from deploy.inputs.values import InputError
 from deploy.local.docker import compose
 from deploy.local.folder import Folder
 from deploy.local.open import Kind, opened
 from deploy.state import PROJECT
 from deploy.tls import authority, certificates
 from deploy.topology import TopologyError, find, with_certificates
+from deploy.topology.acquirers import check_files
 from node import settings
 from tests.compatibility.command_line import kessai
 
@@ -161,3 +164,47 @@ def test_only_nodes_receive_the_files_of_a_real_acquirer(load, tmp_path):
             assert files[link["key"]] == key
             assert files[link["ca"]] == (tmp_path / "ca.pem").read_bytes()
     assert holders == loaded.terminal_endpoints.keys()
+
+
+@pytest.mark.parametrize("key", ["ca", "certificate", "key"])
+def test_binary_file_is_refused_with_the_command_that_converts_it(load, tmp_path, key):
+    (tmp_path / REAL[key]).write_bytes(ssl.PEM_cert_to_DER_cert((tmp_path / "ca.pem").read_text()))
+    with pytest.raises(InputError, match=f"{key} of cards: .*DER.*openssl"):
+        check_files(load(REAL).acquirers)
+
+
+def test_key_of_another_certificate_is_named_as_such(load, tmp_path):
+    (tmp_path / "k.pem").write_bytes(authority.generate_ca("other").key_pem)
+    with pytest.raises(InputError, match=r"k\.pem: .*does not belong .*c\.pem"):
+        check_files(load(REAL).acquirers)
+
+
+@pytest.mark.parametrize(
+    ("tables", "named"),
+    [
+        ([CARDS], []),
+        ([CARDS | {"brands": ["JCB"]}, OTHER], []),
+        ([CARDS | {"brands": ["JCB"]}, OTHER | {"services": ["dcc"]}], ["CREDIT payments of JCB"]),
+        ([CARDS | {"timeout_ms": 5}], ["5000"]),
+        ([CARDS | {"timeout_ms": 10_000}], ["deadline"]),
+    ],
+)
+def test_validate_warns_of_likely_mistakes(load, tmp_path, tables, named):
+    load(*tables)
+    (result,) = json.loads(kessai("validate", "--json", tmp_path / "mine.toml").stdout)
+    assert result["valid"]
+    assert len(result["warnings"]) == len(named)
+    assert all(fact in warning for fact, warning in zip(named, result["warnings"], strict=True))
+
+
+def test_validate_lists_each_route(load, tmp_path):
+    load(CARDS | {"brands": ["JCB"]}, OTHER)
+    assert (
+        "cards  127.0.0.1:7901  CREDIT (JCB only)"
+        in kessai("validate", tmp_path / "mine.toml").stdout
+    )
+
+
+def test_daily_file_asks_for_the_topology_if_the_cluster_has_no_acquirers():
+    result = kessai("acquirer", "daily-file", "cards", "-t", "renewed-3node")
+    assert (result.exit_code, "-t renewed-acquirers" in result.output) == (1, True)
