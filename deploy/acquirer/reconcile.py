@@ -158,7 +158,10 @@ class Reconciliation:
         if not self._input.rows:
             raise InputError(f"{path}: has no transactions, so there is nothing to compare")
         if "response_code" not in self._input.columns:
-            self._warnings.append("there is no response_code column: every row counts as approved")
+            self._warnings.append(
+                "there is no response_code column: every row counts as approved"
+                + daily.describe_ignored_columns()
+            )
 
     def compare(
         self, export: Iterable[str], period: Period, acquirer: str, configured: Collection[str]
@@ -178,7 +181,10 @@ class Reconciliation:
             payments, totals = self._store_findings(acquirer, period)
         agrees = not any(t.count for c, t in totals.items() if c is not Category.NOT_DELIVERED)
         if not known:
-            message = "the ledger knows none of its RRNs; is it the file of another cluster?"
+            message = (
+                "the ledger knows none of its RRNs; it is the file of another cluster, "
+                "unless a restore or a forced failover has discarded all of these payments"
+            )
             if agrees:
                 raise InputError(f"{self._path}: {message}")
             self._warnings.append(f"the file may be the wrong one: {message}")
@@ -189,6 +195,8 @@ class Reconciliation:
             )
         if totals[Category.ONLY_LEDGER].count:
             self._warn_of_period(acquirer, period)
+        if totals[Category.DUPLICATE].count:
+            self._warn_of_copied_rows()
         node, index = self._meta.node, self._meta.index
         return Summary(
             agrees, acquirer, period, node, index, payments, totals, self._warnings, self._input
@@ -363,6 +371,16 @@ class Reconciliation:
         """Whether the period includes any of the acquirer's ledger rows."""
         query = f"SELECT EXISTS (SELECT 1 FROM ledger WHERE acquirer = :acquirer AND {_IS_COVERED})"
         return bool(self._database.execute(query, _bind(acquirer, period)).get)
+
+    def _warn_of_copied_rows(self) -> None:
+        """Point out duplicates that may be copies of a row, and not second charges."""
+        query = """SELECT sum(copies) FROM (SELECT count(*) - 1 AS copies FROM file
+            WHERE code = '00' GROUP BY rrn, payment, type, amount, terminal, at_ms)"""
+        if copies := self._database.execute(query).get:
+            self._warnings.append(
+                f"rows that are identical to an earlier row: {copies:,}. If you have joined files "
+                "that overlap, these are not duplicate charges"
+            )
 
     def _warn_of_period(self, acquirer: str, period: Period) -> None:
         """Point out where the period, and not a loss, may explain what the file lacks."""

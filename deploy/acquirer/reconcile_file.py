@@ -26,10 +26,16 @@ COLUMNS: Final = (
         required=True,
         fallbacks=("reference", "reference number"),
     ),
-    Column("original_rrn", ("original reference", "元RRN", "元参照番号", "元取引参照番号")),
+    Column(
+        "original_rrn",
+        (
+            *("original reference", "original reference number"),
+            *("元RRN", "元参照番号", "元取引参照番号", "元照会番号"),
+        ),
+    ),
     Column("type", ("transaction type", "取引区分", "取引種別", "種別", "区分"), required=True),
     Column("amount", ("amount_minor", "金額", "取引金額"), required=True, numeric=True),
-    Column("response_code", ("応答コード", "レスポンスコード", "結果コード")),
+    Column("response_code", ("resp code", "応答コード", "レスポンスコード", "結果コード")),
     Column("merchant", ("merchant_id", "加盟店", "加盟店番号", "加盟店ID"), free_text=True),
     Column("terminal", ("terminal_id", "端末", "端末番号", "端末ID"), free_text=True),
     Column("business_date", ("営業日",), fallbacks=("取引日", "売上日")),
@@ -38,7 +44,7 @@ COLUMNS: Final = (
 
 _TYPE_NAMES: Final = {
     "AUTHORISE": ("authorize", "authorisation", "authorization", "オーソリ", "与信"),
-    "SALE": ("売上",),
+    "SALE": ("purchase", "売上"),
     "CAPTURE": ("売上確定", "承認後売上"),
     "REFUND": ("返品", "返金"),
     "VOID": ("取消", "売上取消"),
@@ -47,6 +53,7 @@ _TYPE_NAMES: Final = {
 _TYPES: Final = {alias: name for name, aliases in _TYPE_NAMES.items() for alias in aliases}
 _CREDIT_TYPES: Final = frozenset({"REFUND", "VOID", "REVERSAL"})
 _RRN_DIGITS: Final = 12
+_SHOWN_HEADINGS: Final = 12
 _HEXADECIMAL: Final = re.compile(r"[0-9A-F]{1,12}")
 _READS_AS_NUMBER: Final = re.compile(r"\d+(E\d+)?", re.ASCII)
 _INTEGER: Final = re.compile(r"(\d{1,308}|\d{1,3}(?:,\d{3}){1,100})(?:\.0+)?", re.ASCII)
@@ -100,10 +107,19 @@ class DailyFile:
             kind = row.parse("type", _parse_type)
             own = payment = row.parse("rrn", parse_reference)
             if kind not in PAYMENT_TYPES:
+                if "original_rrn" not in self.table.found:
+                    cause = f"a {kind} must name its payment, but there is no original_rrn column"
+                    raise row.error(cause + self.describe_ignored_columns())
                 if not row["original_rrn"]:
                     raise row.error(f"original_rrn: a {kind} must name its payment")
                 payment = row.parse("original_rrn", parse_reference)
             yield self._convert(row, own.text, kind), own, payment
+
+    def describe_ignored_columns(self) -> str:
+        """Return a suffix for a message about a missing column, with the unrecognised headings."""
+        headings = ", ".join(map(quote, self.table.ignored[:_SHOWN_HEADINGS]))
+        more = ", ..." if len(self.table.ignored) > _SHOWN_HEADINGS else ""
+        return f". If it is one of {headings}{more}, rename it" if headings else ""
 
     def _convert(self, row: Row, rrn: str, kind: str) -> FileRow:
         """Parse the cells of a row other than its RRNs and its type."""

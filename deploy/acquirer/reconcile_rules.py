@@ -252,7 +252,8 @@ def _describe_row(row: FileRow | LedgerRow) -> str:
         result = "" if row.code == APPROVED else f" declined with {row.code}"
     else:
         result = " pending" if row.type in PAYMENT_TYPES else " queued"
-    return f"{row.type} {row.amount:,}{result}"
+    amount = f" {row.amount:,}" if row.amount or not result else ""  # the ledger's declines have 0
+    return f"{row.type}{amount}{result}"
 
 
 def _join_rows(rows: Sequence[str]) -> str:

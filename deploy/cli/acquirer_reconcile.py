@@ -114,7 +114,10 @@ def _exit_without_result() -> Iterator[None]:
 @contextmanager
 def _open_output(path: Path) -> Iterator[IO[str]]:
     """Open a CSV file for writing, and remove it again unless the block completes."""
-    output = path.open("w", encoding="utf-8", newline="")
+    try:
+        output = path.open("w", encoding="utf-8", newline="")
+    except OSError as problem:
+        raise InputError(f"--csv: cannot write {path}: {problem.strerror}") from problem
     try:
         with output:
             yield output

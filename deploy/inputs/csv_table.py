@@ -26,6 +26,7 @@ TOTAL: Final = "total"
 
 _T = TypeVar("_T")
 _SUFFIXES: Final = (".csv", ".tsv", ".txt", ".xlsx", ".xlsm", ".xls")
+_GZIP_SIGNATURE: Final = b"\x1f\x8b"
 _SHEET: Final = re.compile(r"(.+\.xls[xm])#(.+)", re.I)
 _GROUPED_NUMBER: Final = re.compile(r"(?:^|,)[-(¥￥\\▲△ ]*[1-9]\d{0,2},\d{3}(?!\d)")
 _FIRST_GROUP: Final = re.compile(r"[-+(¥￥\\▲△ ]*(?:JPY ?)?[1-9]\d{0,2}")
@@ -363,6 +364,8 @@ def _find_header(path: Path, finder: HeaderFinder) -> Header:
             "is an Excel workbook in the old .xls format or with a password; "
             "save it as CSV, or as .xlsx without a password"
         )
+    if signature.startswith(_GZIP_SIGNATURE):
+        raise InputError("is compressed with gzip; decompress it first")
     if signature != ZIP_SIGNATURE:
         return finder.find(csv_sources(file))[0]
     if not (find_spec("openpyxl") and find_spec("defusedxml")):

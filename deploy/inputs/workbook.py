@@ -101,7 +101,7 @@ def _open_workbook(path: Path) -> Iterator[Any]:
     """Opens an Excel file read-only for the block, after checking its decompressed size."""
     with path.open("rb") as file:
         try:
-            _check_size(file)
+            _check_archive(file)
             book = openpyxl.load_workbook(file, read_only=True, data_only=True, keep_links=False)
             with closing(book):
                 yield book
@@ -114,13 +114,15 @@ def _open_workbook(path: Path) -> Iterator[Any]:
             ) from problem
 
 
-def _check_size(file: IO[bytes]) -> None:
-    """Rejects a workbook whose parts decompress to more than the limit.
+def _check_archive(file: IO[bytes]) -> None:
+    """Rejects an archive that is no workbook, or whose parts decompress to more than the limit.
 
     `zipfile` never returns more than the size that a part declares.
     """
     with zipfile.ZipFile(file) as archive:
         parts = archive.infolist()
+    if not any(part.filename == "[Content_Types].xml" for part in parts):
+        raise InputError("is a ZIP archive, but not an .xlsx workbook; extract the CSV file first")
     advice = "bytes when decompressed; save the sheet as CSV, which has no size limit"
     for part in parts:
         limit = next(n for name, n in _PART_LIMITS if re.fullmatch(name, part.filename, re.S))

@@ -382,3 +382,41 @@ def test_interrupt_exits_with_130(day, run):
 
     result = run(day, export=interrupted_export())
     assert (result.exit_code, result.stdout) == (130, "")
+
+
+def test_csv_option_names_a_file_that_it_cannot_write(day, run, tmp_path):
+    result = run(day, "--csv", str(tmp_path / "absent/out.csv"))
+    assert result.exit_code == 2
+    assert f"--csv: cannot write {tmp_path}/absent/out.csv" in result.stderr
+
+
+@pytest.mark.parametrize("is_copy", [True, False])
+def test_duplicate_gets_a_warning_about_overlapping_files_only_if_it_is_a_copy(day, run, is_copy):
+    (row,) = day.rows()
+    again = row if is_copy else [*row[:-1], "2026-11-23T23:59:59+09:00"]
+    document = json.loads(run(day, "--json", text=format_csv([row, again])).stdout)
+    assert document["totals"]["duplicate"]["count"] == 1
+    assert any("overlap" in each for each in document["warnings"]) == is_copy
+
+
+@pytest.mark.parametrize("column", ["original_rrn", "response_code"])
+def test_message_about_a_missing_column_lists_the_unrecognised_headings(day, run, column):
+    day.pay(Type.VOID, of=day.pay())
+    result = run(day, text=format_csv(day.rows()).replace(column, "Field 7"))
+    assert f"no {column} column" in result.stderr
+    assert "'Field 7'" in result.stderr
+
+
+@pytest.mark.parametrize("heading", ["元照会番号", "Original Reference Number"])
+def test_common_headings_and_type_names_are_read(day, run, heading):
+    day.pay(Type.VOID, of=day.pay())
+    text = format_csv(day.rows()).replace("original_rrn", heading).replace("SALE", "Purchase")
+    result = run(day, text=text.replace("response_code", "Resp Code"))
+    assert (result.exit_code, result.stderr) == (0, "")
+
+
+def test_declined_ledger_record_is_described_without_an_amount(day, run):
+    day.send(item := day.queue(Type.SALE, 1200))
+    day.give_up(item)
+    (finding,) = json.loads(run(day, "--json").stdout)["findings"]
+    assert "ledger: SALE declined with 68" in finding["detail"]

@@ -1,5 +1,6 @@
 """Excel workbooks, read as tables."""
 
+import gzip
 import random
 import zipfile
 from datetime import date, datetime, time, timedelta
@@ -175,3 +176,12 @@ def test_damaged_workbook_is_read_correctly_or_refused(save):
         except InputError:
             refused += 1
     assert refused
+
+
+@pytest.mark.parametrize(("name", "advice"), [("t.zip", "extract"), ("t.csv.gz", "decompress")])
+def test_compressed_csv_file_is_refused_with_advice(tmp_path, name, advice):
+    (tmp_path / "t.csv.gz").write_bytes(gzip.compress(b"name,amount\na,1\n"))
+    with zipfile.ZipFile(tmp_path / "t.zip", "w") as archive:
+        archive.writestr("t.csv", "name,amount\na,1\n")
+    with pytest.raises(InputError, match=advice):
+        read(tmp_path / name)
