@@ -61,7 +61,10 @@ def receipt(request: Request, heard: ResultRecord, tr: Translate = _bilingual) -
             lines.append(f"{tr('approval', '承認番号')} {reply.approval_code}")
         if reply.balance_minor is not None:
             lines.append(f"{tr('balance', '残高')} {money(reply.balance_minor, request.currency)}")
-        if reply.replayed:
+        if reply.replayed and (result.attempts > 1 or result.hedges):
+            # The first request may have been this call's own, as when an acquirer is slow.
+            lines.append(tr("sent more than once, and processed once", "再送あり（処理は1回のみ）"))
+        elif reply.replayed:
             lines.append(
                 tr("settled before; this is the first answer again", "処理済み（再送応答）")
             )

@@ -39,6 +39,16 @@ def test_approved_payment_prints_a_receipt_and_is_journaled(cli_harness: CliHarn
     assert list(cli_harness.api.ledger) == [told.intents[0].key]
 
 
+def test_replay_of_its_own_attempt_is_not_shown_as_an_earlier_payment(
+    cli_harness: CliHarness,
+) -> None:
+    cli_harness.api.drop_responses = 1
+    done = cli_harness.run("pay")
+    assert (done.exit_code, len(cli_harness.api.ledger)) == (0, 1)
+    assert "processed once" in done.output
+    assert "settled before" not in done.output
+
+
 def test_each_payment_gets_an_unused_trace_number_unless_one_is_given(
     cli_harness: CliHarness,
 ) -> None:
