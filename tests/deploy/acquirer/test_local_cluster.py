@@ -17,7 +17,7 @@ pytestmark = pytest.mark.soak
 
 def test_documented_trial_shows_each_response_code_and_leaves_no_process(tmp_path):
     block = command_blocks((PROJECT / "docs/acquirers.md").read_text())[0]
-    up, approve, status, lose, time_out, reset, stop, refuse, restart, export, down = (
+    up, approve, status, lose, time_out, reset, stop, refuse, restart, export, reconcile, down = (
         block.splitlines()
     )
     with closing(Checkout(tmp_path)) as checkout:
@@ -43,7 +43,7 @@ def test_documented_trial_shows_each_response_code_and_leaves_no_process(tmp_pat
         checkout.shell(restart)
         await_state(cluster, lambda view: not summarise_acquirers(view)[1].nodes_down)
 
-        checkout.shell(f"{export}\n./kessai acquirer reconcile cards.csv")
+        checkout.shell(f"{export}\n{reconcile}")
         rows = csv.DictReader((tmp_path / "cards.csv").read_text().splitlines())
         assert [(row["type"], row["amount"]) for row in rows] == [
             ("SALE", "4980"),
