@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import Final
 
 from coordinator.configuration import ReplicaId
+from kessai_wire.control_pb2 import NodeStatus
 from loadtest.client.history import History, ResultRecord
 from loadtest.evidence.bundle import to_ledger
 from loadtest.evidence.ledger import Audit, Evidence
@@ -99,10 +100,25 @@ def why_not_in_sync(world: World) -> str:
         if node.running is None:
             return f"{name} does not run"
         if node.running.me not in configuration.members:
-            return f"{node.running.me} is not in sync"
+            return _not_in_sync(node.running.me)
         if node.disk.is_damaged:
             return f"{node.running.me} is in sync with damaged data"
     return ""
+
+
+def reasons_from_probation(world: World) -> Iterator[str]:
+    """Yield what `why_not_in_sync` may report only because a slow node is on probation (S7)."""
+    for node in world.nodes.values():
+        if node.running is not None:
+            status = NodeStatus()
+            node.running.engine.health.add_to(status)
+            if status.slow_cause:
+                yield _not_in_sync(node.running.me)
+
+
+def _not_in_sync(replica: ReplicaId) -> str:
+    """Describe a running replica that is not a member."""
+    return f"{replica} is not in sync"
 
 
 def why_not_converged(world: World) -> str:

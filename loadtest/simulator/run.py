@@ -15,7 +15,7 @@ import traceback
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import islice, takewhile
 from multiprocessing import get_context
@@ -45,6 +45,9 @@ _RUNS_PER_WORKER: Final = 8
 
 _PARTIAL_OUTAGE_SHARE: Final = 0.3
 """The fraction of runs whose liveness phase includes a partial outage."""
+
+_PROBATION_ALLOWANCE_MS: Final = 50_000.0
+"""The extra time for a slow node to be readmitted. Its probation is 40 s after two relapses."""
 
 LIVENESS: Final = "6 liveness"
 """The name of the invariant that the cluster recovers in time."""
@@ -149,8 +152,8 @@ def _check_liveness(world: World, excused: str) -> bool:
             world,
             lambda since: (
                 _why_not_serving(world, since)
-                or final_checks.why_not_in_sync(world)
                 or acquirer_checks.why_not_approving(world, since)
+                or final_checks.why_not_in_sync(world)
             ),
         )
         if _inject_partial_outage(world):
@@ -218,14 +221,21 @@ def _expendable_groups(world: World) -> Iterator[tuple[str, ...]]:
 
 
 def _wait_for_recovery(world: World, missing: Callable[[float], str]) -> None:
-    """Run the simulation until a recovery condition holds. Raises `Violation` on timeout."""
+    """Run the simulation until a recovery condition holds. Raises `Violation` on timeout.
+
+    The limit is extended once if it finds a node out of sync that has been on probation (S7).
+    """
     began = world.timeline.now
-    end = began + world.setup.liveness_ms
+    limit = end = began + world.setup.liveness_ms
+    deferred: set[str] = set()
     while words := missing(began):
+        deferred.update(final_checks.reasons_from_probation(world))
         if world.timeline.now >= end:
-            raise Violation(
-                LIVENESS, f"{words} in {world.setup.liveness_ms / 1000:.0f} s of recovery"
-            )
+            if end > limit or words not in deferred:
+                raise Violation(LIVENESS, f"{words} in {(end - began) / 1000:.0f} s of recovery")
+            end += _PROBATION_ALLOWANCE_MS
+            # Late messages outlast the other faults, and could make the node slow again.
+            world.network.profile = replace(world.network.profile, late=0.0)
         world.run(min(end, world.timeline.now + _POLL_MS))
 
 

@@ -14,11 +14,12 @@ from click.testing import CliRunner, Result
 from loadtest.cli import simulate
 from loadtest.simulator import run, shrink
 from loadtest.simulator.events import Listener, ProtocolPoint
-from loadtest.simulator.generator import generate_plan
+from loadtest.simulator.generator import FAST_TIMINGS, generate_plan
 from loadtest.simulator.plan import At, EtcdProfile, Fault, FaultKind, Plan, Setup, Target, Trigger
 from loadtest.simulator.run import SIMULATOR_ERROR, RunResult, ViolationRecord
 from loadtest.simulator.run_log import run_log
 from loadtest.simulator.world import World
+from node.health import detector
 
 BAD = ViolationRecord("agreement", "a2 applies another entry 17", 1234.0)
 
@@ -53,6 +54,27 @@ def test_simulator_exception_is_reported_as_a_violation(monkeypatch: pytest.Monk
     assert violation is not None
     assert violation.invariant == SIMULATOR_ERROR
     assert "KeyError: 'a4'" in violation.words
+
+
+def plan_with_slow_follower() -> Plan:
+    """Return a plan that evicts a slow follower, whose probation outlasts the liveness limit."""
+    sites = {"a": ("a1", "a2"), "b": ("b1", "b2")}
+    setup = Setup(sites, 2, FAST_TIMINGS, terminals=3, rate=8, safety_ms=5_000, liveness_ms=2_000)
+    slow = Fault(At(1_000), FaultKind.DISK_SLOW, Target.FOLLOWER, magnitude=60.0)
+    return Plan(1, "slow follower", setup, (slow,))
+
+
+def test_S7_liveness_check_waits_for_a_node_on_probation() -> None:
+    result = run.run_plan(plan_with_slow_follower())
+    assert result.violation is None
+    assert result.virtual_ms > result.plan.setup.safety_ms + detector.PROBATION_MS[0]
+
+
+def test_S7_liveness_check_fails_if_probation_never_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(detector, "PROBATION_MS", (float("inf"),) * 2)
+    violation = run.run_plan(plan_with_slow_follower()).violation
+    assert violation is not None
+    assert (violation.invariant, "not in sync" in violation.words) == (run.LIVENESS, True)
 
 
 def test_shrunk_fault_plan_violates_the_same_invariant_as_the_original(
