@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from deploy.operations.service_windows import local
 from deploy.web.outages import Outage, OutageFinder
+from kessai_wire.control_pb2 import AcquirerStatus
 from node.metrics import LATENCY_S
 
 Pair = tuple[str, str]
@@ -34,6 +35,7 @@ class TrafficHistory:
         self.last_index: dict[str, int] = {}
         self.outages = OutageFinder()
         self._sampled_ms = 0
+        self._acquired = 0, 0  # at the last sample: payments that were decided, and in flight
         self._entries: deque[tuple[int, int]] = deque()
         self._latencies: dict[int, tuple[float, float]] = {}
         self._counts: dict[str, Sequence[int]] = {}
@@ -45,19 +47,26 @@ class TrafficHistory:
                 self.last_index[source] = index
                 bisect.insort(self._entries, (stamp_ms, settled))
 
-    def sample_latency(self, now_ms: int, node: str, waits: Sequence[int]) -> None:
+    def sample_latency(
+        self, now_ms: int, node: str, waits: Sequence[int], links: Sequence[AcquirerStatus] = ()
+    ) -> None:
         """Adds a p50 and p99 latency sample to the console's chart, and drops expired data.
 
-        Samples the latency histogram of the serving `node` or nodes, and drops expired data.
+        `waits` is the latency histogram of the serving `node` or nodes, and `links` are theirs.
         """
+        acquired = sum(each.approved + each.declined + each.timeouts for each in links)
+        in_flight = sum(each.in_flight for each in links)
+        may_be_acquired = in_flight > 0 or (acquired, in_flight) != self._acquired
+        self._acquired = acquired, in_flight
         before, self._counts = self._counts.get(node), {node: waits}
         if before and len(before) == len(waits):
             new = [now - then for now, then in zip(waits, before, strict=True)]
             if sum(new) > 0:
                 self._latencies[now_ms // 1000] = (_quantile_ms(new, 0.5), _quantile_ms(new, 0.99))
                 slowest = max(bucket for bucket, count in enumerate(new) if count > 0)
+                least_ms, most_ms = _BOUNDS_MS[slowest : slowest + 2]
                 self.outages.record_slowest(
-                    self._sampled_ms, now_ms, *_BOUNDS_MS[slowest : slowest + 2]
+                    self._sampled_ms, now_ms, least_ms, most_ms, may_be_acquired=may_be_acquired
                 )
         self._sampled_ms = now_ms
         begins_ms = now_ms - SECONDS * 1000

@@ -4,7 +4,8 @@ The console sees commits, but not the terminals. A pause between commits is ther
 unless one of two observations shows that payments were waiting:
 
 - leadership was interrupted in the middle of steady traffic;
-- the leader's latency histogram counted a slow request.
+- the leader's latency histogram counted a slow request. If an acquirer may have delayed it, the
+  pause must also be too long for the traffic before it.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ class OutageFinder:
         self._leader: object = None
         self._leader_seen_ms = -math.inf
         self._interruptions: list[tuple[float, float]] = []
-        self._slow_requests: list[tuple[float, float, float, float]] = []
+        self._slow_requests: list[tuple[float, float, float, float, bool]] = []
 
     def record_leader(self, asked_ms: int, answered_ms: int, leader: object) -> None:
         """Record which leader a status poll saw, and an interruption if the leader changed.
@@ -69,10 +70,12 @@ class OutageFinder:
             self._leader_seen_ms = asked_ms
         self._leader = leader
 
-    def record_slowest(self, from_ms: int, to_ms: int, least_ms: float, most_ms: float) -> None:
+    def record_slowest(
+        self, from_ms: int, to_ms: int, least_ms: float, most_ms: float, *, may_be_acquired: bool
+    ) -> None:
         """Remember a polling interval's slowest request, if slow enough to suggest an outage."""
         if least_ms >= _MIN_SLOW_REQUEST_MS:
-            self._slow_requests.append((from_ms, to_ms, least_ms, most_ms))
+            self._slow_requests.append((from_ms, to_ms, least_ms, most_ms, may_be_acquired))
 
     def expire(self, before_ms: int) -> None:
         """Discard the leader changes and slow requests that ended before `before_ms`."""
@@ -105,11 +108,15 @@ class OutageFinder:
 
     def _during_slow_requests(self, commits: Commits) -> Iterator[Outage]:
         """Yield an outage for each slow request that coincided with a gap between commits."""
-        for from_ms, to_ms, least_ms, most_ms in self._slow_requests:
+        for from_ms, to_ms, least_ms, most_ms, may_be_acquired in self._slow_requests:
             pause = _longest_pause(commits, from_ms - most_ms, to_ms)
             # A pause that is longer than the request can have waited includes idle time.
             includes_idle = pause.to_ms - pause.from_ms > most_ms
-            if least_ms >= _MIN_ISOLATED_REQUEST_MS:
+            if may_be_acquired:
+                missed = _MAX_MISSED_ARRIVALS
+                if not includes_idle and _is_steady(commits, pause.from_ms, pause.to_ms, missed):
+                    yield pause
+            elif least_ms >= _MIN_ISOLATED_REQUEST_MS:
                 yield Outage(pause.to_ms - least_ms, pause.to_ms) if includes_idle else pause
             elif not includes_idle and _is_steady(commits, pause.from_ms, pause.to_ms):
                 yield pause
@@ -137,10 +144,10 @@ def _longest_pause(commits: Commits, from_ms: float, to_ms: float) -> Outage:
     return Outage(start_ms, start_ms + duration_ms)
 
 
-def _is_steady(commits: Commits, from_ms: float, to_ms: float) -> bool:
+def _is_steady(commits: Commits, from_ms: float, to_ms: float, missed: int = 1) -> bool:
     """Whether payments were frequent enough that a gap in commits means downtime, not idleness.
 
-    Whether payments arrived steadily until `from_ms`, so that one was due before `to_ms`.
+    Whether payments arrived steadily until `from_ms`, so that `missed` were due before `to_ms`.
     """
     recent = _between(commits, from_ms - _RECENT_MS, from_ms)
     requests = sum(count for _, count in recent)
@@ -148,7 +155,7 @@ def _is_steady(commits: Commits, from_ms: float, to_ms: float) -> bool:
         return False
     interval_ms = max(1, recent[-1][0] - recent[0][0]) / (requests - 1)
     lasted = from_ms - recent[-1][0] <= _MAX_MISSED_ARRIVALS * interval_ms
-    return lasted and to_ms - from_ms >= interval_ms
+    return lasted and to_ms - from_ms >= missed * interval_ms
 
 
 def _between(commits: Commits, from_ms: float, to_ms: float) -> Commits:

@@ -5,12 +5,20 @@ import itertools
 import pytest
 
 from deploy.web.charts import TrafficHistory
+from kessai_wire.control_pb2 import AcquirerStatus
 from node.metrics import LATENCY_S
 
 END_MS = 60_000
 
 
-def observe(commits_ms, leader_at=lambda at_ms: "a1", slow=None, first_poll_ms=0, takeovers_ms=()):
+def observe(
+    commits_ms,
+    leader_at=lambda at_ms: "a1",
+    slow=None,
+    first_poll_ms=0,
+    takeovers_ms=(),
+    acquired=False,
+):
     """Poll once a second. `slow` maps a poll to the latency, in s, of a request that it counts."""
     history, buckets = TrafficHistory(), [0] * (len(LATENCY_S) + 1)
     history.add_entries(zip(itertools.count(1), commits_ms, itertools.repeat(1)))
@@ -18,7 +26,8 @@ def observe(commits_ms, leader_at=lambda at_ms: "a1", slow=None, first_poll_ms=0
         history.outages.record_leader(at_ms, at_ms, leader_at(at_ms))
         if latency_s := (slow or {}).get(at_ms):
             buckets[sum(bound < latency_s for bound in LATENCY_S)] += 1
-        history.sample_latency(at_ms, "a1", list(buckets))
+        links = [AcquirerStatus(approved=sum(buckets) * acquired)]
+        history.sample_latency(at_ms, "a1", list(buckets), links)
     serving = leader_at(END_MS) is not None
     outage = history.longest_outage(END_MS, serving=serving, takeovers_ms=takeovers_ms)
     return outage and round(outage.seconds, 1)
@@ -71,3 +80,18 @@ def test_stall_of_a_serving_leader_is_found_from_its_latency_histogram(stall_ms)
 
 def test_downtime_excludes_the_idle_time_before_a_slow_request():
     assert observe([*traffic((0, 3000)), 22_900], slow={24_000: 1.05}) <= 2.0
+
+
+@pytest.mark.parametrize(
+    ("commits", "acquired", "downtime_s"),
+    [
+        ([10_600, 11_700], False, 1.1),
+        ([10_600, 11_700], True, None),
+        ([*range(600, 11_000, 1000), 11_700], True, None),
+        (traffic((0, 10_600), (11_700, 20_000)), True, 1.1),
+    ],
+)
+def test_wait_for_an_acquirer_is_not_downtime_unless_busy_traffic_stalls(
+    commits, acquired, downtime_s
+):
+    assert observe(commits, slow={12_000: 1.1}, acquired=acquired) == downtime_s
