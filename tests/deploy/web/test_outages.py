@@ -85,7 +85,7 @@ def test_downtime_excludes_the_idle_time_before_a_slow_request():
 @pytest.mark.parametrize(
     ("commits", "acquired", "downtime_s"),
     [
-        ([10_600, 11_700], False, 1.1),
+        ([*range(600, 11_000, 1000), 11_700], False, 1.1),
         ([10_600, 11_700], True, None),
         ([*range(600, 11_000, 1000), 11_700], True, None),
         (traffic((0, 10_600), (11_700, 20_000)), True, 1.1),
