@@ -13,7 +13,13 @@ from loadtest.evidence.metrics import MAX_REFUSED_PERCENT, Figures, quantile
 from loadtest.evidence.ruling import Ruling
 from loadtest.load.plan import Progress
 from loadtest.load.schedule import Profile
-from loadtest.load.verdict import MIN_RATE_SHARE, Check, LoadThresholds, check_thresholds
+from loadtest.load.verdict import (
+    MIN_RATE_SHARE,
+    Check,
+    LoadThresholds,
+    check_thresholds,
+    is_undecided,
+)
 
 RAMP: Final = Profile("ramp", "rises in steps until saturation", 3000, 120, 600)
 START_RATE: Final = 100.0
@@ -79,7 +85,9 @@ def measure_steps(
     A step that was cut short is not sustained.
     """
     final = {
-        call_id: e for call_id, e in history.final().items() if e.result in (*SETTLED, Result.READ)
+        call_id: last
+        for call_id, last in history.final().items()
+        if last.result in (*SETTLED, Result.READ) and not is_undecided(last)
     }
     intents = sorted(history.customers(), key=lambda each: each.intended_ms)
     due_s = [(each.intended_ms - figures.began_ms) / 1000 for each in intents]

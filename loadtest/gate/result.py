@@ -23,7 +23,14 @@ from loadtest.gate.baseline import Baseline, Workload, compare
 from loadtest.load.replay.compiler import Totals, add_to
 from loadtest.load.replay.script import SETUP_PREFIX
 from loadtest.load.schedule import Profile
-from loadtest.load.verdict import Check, LoadThresholds, check, error_percent, served_share
+from loadtest.load.verdict import (
+    Check,
+    LoadThresholds,
+    check,
+    check_undecided,
+    error_percent,
+    served_share,
+)
 from loadtest.runs.seal import (
     EVENTS,
     VERDICT,
@@ -97,7 +104,7 @@ def evaluate(folder: Path, criteria: Criteria, evidence_format: int = bundle.FOR
         checks = list(ramp.check_ramp(steps, figures, limits))
     else:
         served = served_share(history, figures, profile) if criteria.exact_rate else None
-        checks = check(figures, limits, served)
+        checks = [*check(figures, limits, served), *check_undecided(history, figures, limits)]
     if criteria.totals is not None:
         totals = _approved_totals(history)
         checks += _check_totals(totals, criteria.totals)

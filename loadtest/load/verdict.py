@@ -9,13 +9,14 @@ from dataclasses import dataclass
 from typing import Final
 
 from kessai_client.call import describe_resolution
-from loadtest.client.history import SETTLED, History, Result
+from loadtest.client.history import SETTLED, History, Result, ResultRecord
 from loadtest.evidence.metrics import MAX_REFUSED_PERCENT, SLOW_MS, Figures
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.thresholds import bounded_downtime_ms, is_at_least, is_at_most
 from loadtest.load.schedule import Profile
 
 MIN_RATE_SHARE: Final = 0.9
+_UNDECIDED_CODES: Final = ("68", "91")
 _PEAK_SPANS_MS: Final = (5_000, 60_000, math.inf)
 
 
@@ -65,6 +66,26 @@ def error_percent(figures: Figures) -> float:
 def declined_percent(figures: Figures) -> float:
     """Declined payments as a percentage of the completed ones."""
     return 100.0 * (figures.payments - figures.payments_approved) / max(1, figures.payments)
+
+
+def is_undecided(last: ResultRecord) -> bool:
+    """Whether a request was declined only because its acquirer was down, full or silent."""
+    code = last.reply.response_code if last.reply else ""
+    return last.result is Result.DECLINED and code in _UNDECIDED_CODES
+
+
+def check_undecided(history: History, figures: Figures, limits: LoadThresholds) -> Iterator[Check]:
+    """Yield a check of the requests that no acquirer decided, if there are any.
+
+    They are errors, although the ledger stores them as declines.
+    """
+    undecided = sum(map(is_undecided, history.final().values()))
+    if undecided and limits.max_declined_percent is None:
+        limit = (
+            MAX_REFUSED_PERCENT if limits.max_error_percent is None else limits.max_error_percent
+        )
+        percent = 100.0 * undecided / max(1, figures.slots)
+        yield at_most("declined without an acquirer's decision", percent, limit, "%")
 
 
 def served_share(history: History, figures: Figures, profile: Profile) -> float:

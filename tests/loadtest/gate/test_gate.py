@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from deploy.inputs.values import InputError
-from loadtest.client.history import Intent, Mark, Result, ResultRecord, gathered
+from loadtest.client.history import Intent, Mark, Reply, Result, ResultRecord, gathered
 from loadtest.client.history_file import Recorder
 from loadtest.client.request import Request, Type
 from loadtest.evidence import bundle
@@ -34,9 +34,14 @@ MANIFEST = bundle.Manifest("load", "", "", 1, {})
 
 @pytest.fixture
 def run(tmp_path):
-    """Seals a run of 100-yen sales. With `result` None, nothing was sent."""
+    """Seals a run of 100-yen sales. With `result` None, nothing was sent.
 
-    def run(profile=STEADY, result=Result.OK, latency=lambda rate: 50, limits=None, **criteria):
+    With `code`, every second sale is declined with it.
+    """
+
+    def run(
+        profile=STEADY, result=Result.OK, latency=lambda rate: 50, limits=None, code="", **criteria
+    ):
         (tmp_path / HISTORY).unlink(missing_ok=True)
         with Recorder(tmp_path / HISTORY) as history:
             history.write(Mark("load began", 0))
@@ -50,7 +55,11 @@ def run(tmp_path):
                     )
                     key, heard = sale.key, due + latency(rate)
                     history.write(Intent(key, key, due, due, sale))
-                    history.write(ResultRecord(key, key, result, due, due, heard, 1, ""))
+                    last = ResultRecord(key, key, result, due, due, heard, 1, "")
+                    if code and n % 2:
+                        reply = Reply(key, 2, code, "", "", 0, None, 0, 0, "")
+                        last = msgspec.structs.replace(last, result=Result.DECLINED, reply=reply)
+                    history.write(last)
         wanted = Criteria(WORKLOAD, profile, LoadThresholds(**limits or {}), **criteria)
         outcome = evaluate(tmp_path, wanted)
         seal(tmp_path, wanted, outcome, MANIFEST)
@@ -67,6 +76,15 @@ def test_load_ramp_reports_the_highest_rate_within_the_limits(run):
     assert run(**saturating, limits={"min_rate": 21}).ruling is Ruling.FAIL
     assert run(**saturating, limits={"max_p99_ms": 950}).sustained_rate == 30
     assert run(RAMP, limits={"min_rate": 31}).ruling is Ruling.INCONCLUSIVE
+
+
+@pytest.mark.parametrize("code", ["68", "91"])
+def test_load_test_fails_if_an_acquirer_leaves_payments_undecided(run, code):
+    assert (run(code="05").ruling, run(code=code).ruling) == (Ruling.PASS, Ruling.FAIL)
+    assert (run(RAMP, code="05").sustained_rate, run(RAMP, code=code).sustained_rate) == (30, 0)
+    for limit in ("max_error_percent", "max_declined_percent"):
+        assert run(code=code, limits={limit: 50}).ruling is Ruling.PASS
+        assert run(code=code, limits={limit: 49}).ruling is Ruling.FAIL
 
 
 def test_ramp_step_that_builds_a_backlog_is_not_counted_as_sustained():
