@@ -15,7 +15,7 @@ from loadtest.review.plan import Plan, ReviewError
 
 FORMAT: Final = 3
 _FORMAT_WITHOUT_ACQUIRERS: Final = 2
-"""Format 3 only adds acquirers, so earlier releases can still open a review that has none."""
+"""Format 3 only adds acquirers, so a review that has none keeps its number."""
 
 RESULTS: Final = "results.json"
 EVIDENCE: Final = "evidence"

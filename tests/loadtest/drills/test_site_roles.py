@@ -27,16 +27,18 @@ def with_other_names(topology_text):
 
 
 def test_every_built_in_drill_is_accepted_for_sites_east_and_west(tmp_path):
-    for name in ("renewed-3node", "postgres-two-sites"):
+    for name in ("renewed-3node", "renewed-acquirers", "postgres-two-sites"):
         path = tmp_path / f"{name}.toml"
         path.write_text(with_other_names((FOLDER / path.name).read_text()))
         renamed = find_topology(str(path))
         assert [site.name for site in renamed.sites] == ["east", "west"]
-        assert not set(renamed.programs) & set(find_topology(name).programs)
+        kept = set(renamed.programs) & set(find_topology(name).programs)
+        assert kept <= {each.name for each in renamed.acquirers}
     names = [path.stem for path in drill.FOLDER.glob("*.toml")]
     assert "site-switch" in names
     for name in names:
-        topology = "postgres-two-sites" if name.startswith("postgres-") else "renewed-3node"
+        special = {"postgres": "postgres-two-sites", "acquirer": "renewed-acquirers"}
+        topology = special.get(name.partition("-")[0], "renewed-3node")
         drill.find(name, str(tmp_path / f"{topology}.toml"))
 
 

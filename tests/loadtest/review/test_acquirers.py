@@ -124,7 +124,8 @@ def test_review_without_acquirers_keeps_its_format_and_mentions_none(tmp_path):
     assert review(tmp_path, "--no-acquirers").exit_code == 0
     assert json.loads((tmp_path / RESULTS).read_text())["format"] == 2
     for name in (RESULTS, "review.json", "review.html"):
-        assert "acquirer" not in (tmp_path / name).read_text().replace(str(tmp_path), "")
+        text = (tmp_path / name).read_text().replace(str(tmp_path), "")
+        assert "acquirer" not in re.sub(r'"acquirers": ?\[\]', "", text)  # a topology's empty list
 
 
 def test_review_results_in_file_format_3_can_be_read():
