@@ -11,9 +11,9 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
+from deploy.clusters.node_client import AcquirerStatus
 from deploy.operations.service_windows import local
 from deploy.web.outages import Outage, OutageFinder
-from kessai_wire.control_pb2 import AcquirerStatus
 from node.metrics import LATENCY_S
 
 Pair = tuple[str, str]

@@ -121,7 +121,7 @@ class ClusterPoller:
                 snapshot = replace(snapshot, windows=windows)
         if waits:
             total = [sum(bucket) for bucket in zip(*waits.values(), strict=False)]
-            links = [link for status in cluster.serving for link in status.acquirers]
+            links = [link for node in cluster.serving for link in node.acquirers]
             self.history.sample_latency(now_ms, " ".join(waits), total, links)
         self.snapshot = snapshot
         self.polls += 1

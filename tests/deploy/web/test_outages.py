@@ -4,8 +4,8 @@ import itertools
 
 import pytest
 
+from deploy.clusters.node_client import AcquirerStatus
 from deploy.web.charts import TrafficHistory
-from kessai_wire.control_pb2 import AcquirerStatus
 from node.metrics import LATENCY_S
 
 END_MS = 60_000
@@ -26,7 +26,7 @@ def observe(
         history.outages.record_leader(at_ms, at_ms, leader_at(at_ms))
         if latency_s := (slow or {}).get(at_ms):
             buckets[sum(bound < latency_s for bound in LATENCY_S)] += 1
-        links = [AcquirerStatus(approved=sum(buckets) * acquired)]
+        links = [AcquirerStatus(name="cards", approved=sum(buckets) * acquired)]
         history.sample_latency(at_ms, "a1", list(buckets), links)
     serving = leader_at(END_MS) is not None
     outage = history.longest_outage(END_MS, serving=serving, takeovers_ms=takeovers_ms)
