@@ -10,6 +10,8 @@ from typing import Final
 
 import msgspec
 
+from kessai_wire.services import ACQUIRED_SERVICES as ACQUIRED_SERVICES
+from kessai_wire.services import ACQUIRED_TYPES as ACQUIRED_TYPES
 from kessai_wire.services import ALLOWED as ALLOWED
 from kessai_wire.services import AMOUNT_MAX_MINOR as AMOUNT_MAX_MINOR
 from kessai_wire.services import BEGINS as BEGINS
@@ -19,7 +21,7 @@ from kessai_wire.services import PAIRS as PAIRS
 from kessai_wire.services import SETTLEMENT_CURRENCY as SETTLEMENT_CURRENCY
 from kessai_wire.services import STORED_VALUE as STORED_VALUE
 from kessai_wire.services import SUM_MAX_MINOR as SUM_MAX_MINOR
-from kessai_wire.values import Service, Type
+from kessai_wire.values import Service
 
 AUTHORISATION_LIFE_MS: Final = 7 * 24 * 3600 * 1000
 """An authorisation not captured within 7 days has expired (our rule; schemes allow 5 to 30)."""
@@ -29,14 +31,6 @@ RECEIPT_LIFE: Final = timedelta(days=30)
 
 WITHDRAWN_CURRENCIES: Final = frozenset({"BGN"})
 """Removed from ISO 4217. New DCC payments are refused; earlier ones can still be refunded."""
-
-ACQUIRED_SERVICES: Final = frozenset(
-    {Service.CREDIT, Service.UNIONPAY, Service.J_DEBIT, Service.DCC}
-)
-"""The services that can have an acquirer. Stored value, points and coupons stay in the ledger."""
-
-ACQUIRED_TYPES: Final = frozenset({Type.AUTHORISE, Type.SALE})
-"""The types that an acquirer decides. It is told of the others afterwards."""
 
 # ISO 8583 field 39.
 APPROVED: Final = "00"

@@ -8,12 +8,11 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Final
 
 from kessai_client.endpoints import EndpointSelector, HedgeBudget
 from kessai_client.hedging import HedgedAttempt
 from kessai_client.records import Intent, Reply, Result, ResultRecord
-from kessai_client.request import Request, Type
+from kessai_client.request import Request
 from kessai_client.retry import (
     Begin,
     Event,
@@ -25,10 +24,7 @@ from kessai_client.retry import (
     WaitUntil,
 )
 from kessai_client.wire import AttemptResult
-from kessai_wire.values import Service
-
-_CARD_SERVICES: Final = (Service.CREDIT, Service.UNIONPAY, Service.J_DEBIT, Service.DCC)
-_ACQUIRED_TYPES: Final = (Type.SALE, Type.AUTHORISE)
+from kessai_wire.services import ACQUIRED_SERVICES, ACQUIRED_TYPES
 
 
 def describe_resolution(result: Result, reply: Reply | None) -> str:
@@ -132,7 +128,7 @@ class RecordedCall:
             budget or self._selector.hedge_budget,
             self.now_ms(),
             self._retry.deadline_ms,
-            self.request.service in _CARD_SERVICES and self.request.type in _ACQUIRED_TYPES,
+            self.request.service in ACQUIRED_SERVICES and self.request.type in ACQUIRED_TYPES,
         )
         return self._hedged
 

@@ -15,6 +15,14 @@ SUM_MAX_MINOR: Final = 9_000_000_000_000_000_000
 SETTLEMENT_CURRENCY: Final = "JPY"
 """What merchants settle in, for all seven services."""
 
+ACQUIRED_SERVICES: Final = frozenset(
+    {Service.CREDIT, Service.UNIONPAY, Service.J_DEBIT, Service.DCC}
+)
+"""The services that can have an acquirer. Stored value, points and coupons stay in the ledger."""
+
+ACQUIRED_TYPES: Final = frozenset({Type.AUTHORISE, Type.SALE})
+"""The types that an acquirer decides. It is told of the others afterwards."""
+
 _CARD: Final = frozenset(
     {Type.AUTHORISE, Type.CAPTURE, Type.SALE, Type.VOID, Type.REFUND, Type.REVERSAL}
 )
