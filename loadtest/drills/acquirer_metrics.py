@@ -17,8 +17,8 @@ from loadtest.evidence.events import AnyEvent, Healed, Injected
 from loadtest.evidence.latency import Latency, latency_between
 from loadtest.evidence.ledger import Evidence, InsufficientEvidence
 from loadtest.evidence.payments import Payment
+from loadtest.load.verdict import is_undecided
 
-_GIVEN_UP_CODES: Final = frozenset({"68", "91"})
 _RECOVERY_MS: Final = 5_000.0
 """How long after an acquirer's repair a link may still be reconnecting, or its breaker open."""
 
@@ -160,7 +160,7 @@ def _is_failover_decline(
     payment: ResultRecord, cluster_fault_ms: float, acquirer_faults: Sequence[_Period]
 ) -> bool:
     """Whether a payment was given up after a fault in the cluster, while its acquirer had none."""
-    if payment.reply is None or payment.reply.response_code not in _GIVEN_UP_CODES:
+    if not is_undecided(payment):
         return False
     return payment.heard_ms >= cluster_fault_ms and not any(
         start <= payment.heard_ms and payment.sent_ms <= end + _RECOVERY_MS

@@ -34,7 +34,7 @@ def evidence_of(*payments, acquirers=(CARDS, DEBIT)):
         key = f"T{number}"
         request = Request("M", key, 20261226, 1, service=service, type=Type.SALE, amount_minor=100)
         reply = code and Reply(key, 1, code, "", "", 0, None, 0, 1, "")
-        result = Result.UNKNOWN if code is None else Result.OK
+        result = {None: Result.UNKNOWN, "00": Result.OK}.get(code, Result.DECLINED)
         intents.append(Intent(key, key, sent_ms, sent_ms, request))
         results.append(ResultRecord(key, key, result, sent_ms, sent_ms, heard_ms, 1, "a1", reply))
     history = History((Header("run", 1, 0.0),), tuple(intents), tuple(results), (), ())
