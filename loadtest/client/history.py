@@ -15,11 +15,13 @@ from kessai_client.request import Type
 
 __all__ = [
     "SETTLED",
+    "GeneratorSample",
     "Header",
     "Heard",
     "History",
     "Intent",
     "Line",
+    "MachineSample",
     "Mark",
     "Reply",
     "Result",
@@ -61,7 +63,38 @@ class Stall(msgspec.Struct, frozen=True, tag="stall", tag_field="kind"):
     for_ms: float
 
 
-Line = Header | Intent | ResultRecord | Unsent | Mark | Stall
+class GeneratorSample(msgspec.Struct, frozen=True, tag="generator", tag_field="kind"):
+    """The load of one process of terminals in the second before `at_ms`.
+
+    `lag_ms` is the longest time for which its event loop was late.
+    """
+
+    at_ms: float
+    worker: int
+    cpu_cores: float
+    lag_ms: float
+
+
+class MachineSample(msgspec.Struct, frozen=True, tag="machine", tag_field="kind"):
+    """The processor time of the machine that ran the command, in the second before `at_ms`.
+
+    Shares are of the `cores` that the command may use. `others_share` went to other programs or
+    other virtual machines. `pressure` is the share of time in which some task waited for a
+    processor, if the kernel reports it. `runner_cores` is the command itself with its helpers, and
+    `cluster_cores` has each of the cluster's processes on this machine.
+    """
+
+    at_ms: float
+    cores: int
+    busy_share: float
+    others_share: float
+    pressure: float | None
+    generator_cores: float
+    runner_cores: float
+    cluster_cores: dict[str, float]
+
+
+Line = Header | Intent | ResultRecord | Unsent | Mark | Stall | GeneratorSample | MachineSample
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +107,8 @@ class History:
     unsent: tuple[Unsent, ...]
     marks: tuple[Mark, ...]
     stalls: tuple[Stall, ...] = ()
+    generator: tuple[GeneratorSample, ...] = ()
+    machine: tuple[MachineSample, ...] = ()
 
     def final(self) -> dict[str, ResultRecord]:
         """Return the last result of each call that has one, by call ID."""
@@ -130,6 +165,8 @@ def gathered(lines: Sequence[Line]) -> History:
         unsent=tuple(each for each in lines if isinstance(each, Unsent)),
         marks=tuple(each for each in lines if isinstance(each, Mark)),
         stalls=tuple(each for each in lines if isinstance(each, Stall)),
+        generator=tuple(each for each in lines if isinstance(each, GeneratorSample)),
+        machine=tuple(each for each in lines if isinstance(each, MachineSample)),
     )
 
 

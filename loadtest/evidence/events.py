@@ -15,6 +15,7 @@ import msgspec
 
 from kessai_client.line_file import append_line, open_for_append
 from loadtest.evidence.overload import OverloadResult
+from loadtest.evidence.usage import Limit
 
 
 class Event(msgspec.Struct, frozen=True, kw_only=True, tag_field="event", omit_defaults=True):
@@ -121,7 +122,8 @@ class OperatorCommand(Event, frozen=True, tag="typed"):
 class CapacityMeasured(Event, frozen=True, tag="carried"):
     """Event: capacity in `state` was measured at `rate` requests/s, against the required `peak`.
 
-    `lower_bound`: the generator ran out of terminals before the cluster reached its limit.
+    `lower_bound`: the run ended at a limit that is not the cluster's, which `limited_by` names.
+    Earlier evidence does not name it, and knows only the limit of too few terminals.
     """
 
     state: str
@@ -129,6 +131,7 @@ class CapacityMeasured(Event, frozen=True, tag="carried"):
     rate: float
     peak: float
     lower_bound: bool = False
+    limited_by: Limit | None = None
 
     @property
     def inconclusive(self) -> bool:

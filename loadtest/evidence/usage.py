@@ -1,0 +1,98 @@
+"""What a run used of its machine, and what other than the cluster can limit it (docs/load.md)."""
+
+from __future__ import annotations
+
+import enum
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass
+from statistics import fmean
+from typing import Final
+
+from loadtest.client.history import History, MachineSample
+
+FULL_SHARE: Final = 0.85
+"""A machine is full from this share of its processor time."""
+
+OUTSIDE_SHARE: Final = 0.25
+"""Work outside the cluster takes processor time from it if it has this share of a full machine."""
+
+
+class Limit(enum.StrEnum):
+    """Something other than the cluster that limited a run."""
+
+    GENERATOR = "generator"
+    MACHINE = "machine"
+    TERMINALS = "terminals"
+
+
+REMEDIES: Final[Mapping[Limit, tuple[str, str]]] = {
+    Limit.GENERATOR: (
+        "the load generator was short of CPU; give it more cores, or a machine of its own",
+        "負荷生成側の CPU が不足しました。コアを増やすか、専用のマシンで実行してください",
+    ),
+    Limit.MACHINE: (
+        "other programs filled the machine; stop them and run again",
+        "他のプログラムがマシンを占有していました。停止してから再実行してください",
+    ),
+    Limit.TERMINALS: (
+        "there were too few terminals for the rate; use more",
+        "レートに対して端末数が不足しました。端末を増やしてください",
+    ),
+}
+"""What each limit means and what to do about it: English, then Japanese."""
+
+
+def crowded_by(sample: MachineSample) -> Limit | None:
+    """Return what took processor time from the cluster in this sample, if anything did.
+
+    A cluster on other machines is not affected, and the generator measures its own delay.
+    """
+    own_share = (sample.generator_cores + sample.runner_cores) / sample.cores
+    is_full = sample.busy_share >= FULL_SHARE
+    if not (sample.cluster_cores and is_full and own_share + sample.others_share >= OUTSIDE_SHARE):
+        return None
+    return Limit.MACHINE if sample.others_share >= OUTSIDE_SHARE else Limit.GENERATOR
+
+
+@dataclass(frozen=True, slots=True)
+class Usage:
+    """A run's means of processor time, and its generator's longest event loop lag.
+
+    `generator_cores` covers the terminals of all workers. The other figures are about the machine
+    that ran the command, and are None or empty if it was not sampled. Shares are from 0 to 1.
+    """
+
+    generator_cores: float
+    max_lag_ms: float
+    cores: int | None
+    busy_share: float | None
+    others_share: float | None
+    pressure: float | None
+    cluster_cores: dict[str, float]
+
+
+def summarise_usage(history: History, from_ms: float, to_ms: float) -> Usage | None:
+    """Summarise the samples of an interval; None if the generator has none in it."""
+    generator = [each for each in history.generator if from_ms < each.at_ms <= to_ms]
+    if not generator:
+        return None
+    machine = [each for each in history.machine if from_ms < each.at_ms <= to_ms]
+    cluster: Counter[str] = Counter()
+    for each in machine:
+        cluster.update(each.cluster_cores)
+    workers = {each.worker for each in generator}
+    return Usage(
+        generator_cores=round(len(workers) * fmean(each.cpu_cores for each in generator), 3),
+        max_lag_ms=max(each.lag_ms for each in generator),
+        cores=machine[0].cores if machine else None,
+        busy_share=_mean([each.busy_share for each in machine]),
+        others_share=_mean([each.others_share for each in machine]),
+        pressure=_mean([each.pressure for each in machine if each.pressure is not None]),
+        cluster_cores={name: round(total / len(machine), 3) for name, total in cluster.items()},
+    )
+
+
+def _mean(values: list[float]) -> float | None:
+    """Return the rounded mean, or None without values."""
+    return round(fmean(values), 3) if values else None
