@@ -184,6 +184,7 @@ def _read_mix(file: Path, warn: _Warn) -> _Understood:
 def _read_replay(file: Path, warn: _Warn) -> _Understood:
     """Validate a replay file, and summarise its traffic."""
     summary = compile_replay(file, None).summary
+    assert summary is not None
     report_warnings(file, summary, warn)
     return vars(summary), summary.describe()
 

@@ -21,6 +21,7 @@ from google.protobuf.descriptor_pb2 import FieldDescriptorProto
 
 PUBLIC_MODULES = (
     "kessai",
+    "kessai_wire",
     "deploy.clusters.interface",
     "deploy.topology",
     "loadtest.checkers",
@@ -29,6 +30,7 @@ PUBLIC_MODULES = (
     "loadtest.evidence",
     "loadtest.load",
 )
+OWN_PACKAGES = ("coordinator", "deploy", "kessai_client", "kessai_wire", "loadtest", "node")
 
 
 def command_lines(command, path="kessai"):
@@ -161,14 +163,25 @@ def python_lines(path, owner, names):
     for name in names:
         if name.startswith("_"):
             continue
-        value = getattr(owner, name)
+        # A field without a default is only an annotation of its class.
+        value = getattr(owner, name) if inspect.ismodule(owner) else getattr(owner, name, None)
         yield f"python {path}.{name}{signature(value)}"
         if inspect.ismodule(owner) and inspect.isclass(value):
-            for base in value.__mro__:
-                if base.__module__.startswith(
-                    ("coordinator", "deploy", "kessai_client", "loadtest", "node")
-                ):
-                    yield from python_lines(f"{path}.{name}", value, vars(base))
+            yield from class_lines(f"{path}.{name}", value)
+
+
+def class_lines(path, kind):
+    """The methods and fields of a class, and the `except` clauses that catch an exception."""
+    for base in kind.__mro__:
+        if base.__module__.startswith(OWN_PACKAGES) and not is_generated(base.__module__):
+            yield from python_lines(path, kind, {*vars(base), *inspect.get_annotations(base)})
+        if base is not kind and issubclass(base, Exception):
+            yield f"exception {path} is {base.__name__}"
+
+
+def is_generated(module):
+    """Whether a module is a protobuf stub, which `protocol_lines` describes."""
+    return "_pb2" in module
 
 
 def module_lines(modules, names_of):
@@ -176,7 +189,17 @@ def module_lines(modules, names_of):
         module = importlib.import_module(name)
         yield from python_lines(name, module, names_of(module))
         children = pkgutil.iter_modules(getattr(module, "__path__", []), f"{name}.")
-        yield from module_lines([child.name for child in children], names_of)
+        written = [child.name for child in children if not is_generated(child.name)]
+        yield from module_lines(written, names_of)
+
+
+def exported_lines():
+    """The public names of modules whose other names are internal."""
+    from loadtest.drills import targets
+
+    for module in map(importlib.import_module, ("kessai", "kessai_client")):
+        yield from python_lines(module.__name__, module, getattr(module, "__all__", ()))
+    yield from python_lines(targets.__name__, targets, ["TargetKind"])
 
 
 def reexported_lines():
@@ -195,6 +218,7 @@ def main():
             if "--reexports" in sys.argv
             else module_lines(PUBLIC_MODULES, defined_names)
         ),
+        *exported_lines(),
         *command_lines(importlib.import_module("kessai").main),
         *launcher_lines(),
         *protocol_lines(),

@@ -4,6 +4,8 @@ import inspect
 import re
 import subprocess
 import sys
+from dataclasses import dataclass
+from types import ModuleType
 
 import pytest
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
@@ -13,6 +15,7 @@ from deploy.state import PROJECT
 from kessai import main
 from kessai_wire import control_pb2
 from tests.compatibility.releases import FIRST, RELEASES, lines
+from tests.compatibility.surface import python_lines
 
 
 @pytest.fixture(scope="module")
@@ -82,6 +85,27 @@ def test_public_interface_of_each_release_is_still_supported(release, current):
 )
 def test_compatibility_check_detects_an_incompatible_function_signature(now, compatible):
     assert (not breaks({"python f(a, b=)"}, {f"python {now}"})) is compatible
+
+
+def test_surface_lists_fields_parameters_and_exception_bases():
+    @dataclass
+    class Late(ValueError):
+        __module__ = "loadtest.example"
+        key: str
+        attempts: int = 1
+
+        def retry(self, node, /, wait_s=0.0, *, hedge): ...
+
+    module = ModuleType("example")
+    module.Late = Late
+    assert set(python_lines("m", module, ["Late"])) == {
+        "python m.Late(key, attempts=)",
+        "python m.Late.key",
+        "python m.Late.attempts",
+        "python m.Late.retry(self, node, /, wait_s=, *, hedge)",
+        "exception m.Late is ValueError",
+        "exception m.Late is Exception",
+    }
 
 
 def test_removed_field_numbers_are_reserved(current):

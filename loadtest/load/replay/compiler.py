@@ -94,7 +94,7 @@ class Replay:
     ignored_columns: list[str]
     peak_rate: int
     peak_at_s: float
-    summary: TrafficSummary
+    summary: TrafficSummary | None = None
 
 
 class _Original(NamedTuple):
