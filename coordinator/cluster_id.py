@@ -6,10 +6,12 @@ lost one would charge retries again and repeat reference numbers.
 
 from __future__ import annotations
 
-import os
-import tempfile
 from pathlib import Path
 from typing import Final
+
+from coordinator.atomic_files import (
+    write_atomically,
+)
 
 UNKNOWN: Final = "unknown"
 """Stands for the id in a record that exists but cannot be read."""
@@ -36,16 +38,7 @@ class ClusterIdFile:
         if self.read() == cluster_id:
             return
         self.path.parent.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(prefix=".", dir=self.path.parent) as scratch:
-            with Path(scratch, self.path.name).open("w") as part:
-                print(cluster_id, file=part, flush=True)
-                os.fsync(part.fileno())
-            os.replace(part.name, self.path)
-        directory = os.open(self.path.parent, os.O_RDONLY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+        write_atomically(self.path, f"{cluster_id}\n".encode())
 
     def delete(self) -> None:
         """Delete the recorded id, which permits a new ledger. Raises `OSError`."""

@@ -9,7 +9,6 @@ Both map a key to an ISO 8601 time:
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -18,6 +17,9 @@ from typing import Final
 
 import msgspec
 
+from coordinator.atomic_files import (
+    write_atomically,
+)
 from coordinator.identity import CertificateError, Identity
 from coordinator.keyvalue import Changed, Listing
 
@@ -49,12 +51,7 @@ def read_revocations(path: Path) -> dict[str, datetime]:
 
 def save_revocations(path: Path, revoked: RevocationList) -> None:
     """Replace the revocation list at `path` atomically. Raises `OSError`."""
-    part = path.with_suffix(".part")
-    with part.open("wb") as file:
-        file.write(msgspec.json.encode(revoked))
-        file.flush()
-        os.fsync(file.fileno())
-    part.replace(path)
+    write_atomically(path, msgspec.json.encode(revoked))
 
 
 class Revocations:

@@ -10,6 +10,9 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from coordinator.addresses import is_loopback, split_address
+from coordinator.atomic_files import (
+    write_atomically,
+)
 from coordinator.settings import SettingsError, read
 
 CHANGES_FILE: Final = "behaviour.json"
@@ -102,9 +105,7 @@ def change_behaviour(folder: Path, **fields: float | bool | str) -> None:
         apply_changes(Behaviour(), earlier)
         changes = msgspec.json.encode(msgspec.json.decode(earlier) | fields)
         apply_changes(Behaviour(), changes)
-        partial = folder / f"{CHANGES_FILE}.partial"
-        partial.write_bytes(changes)
-        partial.replace(folder / CHANGES_FILE)
+        write_atomically(folder / CHANGES_FILE, changes)
     finally:
         os.close(lock)
 

@@ -6,6 +6,7 @@ without its line feed is still being written, or was torn by a crash before any 
 
 from __future__ import annotations
 
+import codecs
 import csv
 import fcntl
 import os
@@ -17,6 +18,10 @@ from typing import BinaryIO, Final
 
 import msgspec
 
+from coordinator.atomic_files import (
+    open_atomically,
+    sync_folder,
+)
 from deploy.acquirer.books import Entry
 
 BOOKS_FILE: Final = "books-v1.log"
@@ -59,11 +64,7 @@ class BooksFile:
                     intact_bytes = file.tell()
             os.ftruncate(self._descriptor, intact_bytes)
             self.sync()
-            directory = os.open(path.parent, os.O_RDONLY)
-            try:
-                os.fsync(directory)
-            finally:
-                os.close(directory)
+            sync_folder(path.parent)
         except BlockingIOError as problem:
             raise BooksError(f"{path} is in use by another test acquirer") from problem
         except OSError as problem:
@@ -119,18 +120,14 @@ def write_daily_file(folder: Path, out: Path, business_date: int | None = None) 
 
     `out` appears only when it is complete. Raises `BooksError` or `OSError`.
     """
-    partial, rows = out.with_name(f"{out.name}.partial"), 0
-    try:
-        with partial.open("w", encoding="utf-8", newline="") as file:
-            writer = csv.writer(file, lineterminator="\n")
-            writer.writerow(DAILY_COLUMNS)
-            for entry in iterate_entries(folder):
-                if business_date in (None, entry.business_date):
-                    *values, at_ms = msgspec.structs.astuple(entry)
-                    time = datetime.fromtimestamp(at_ms / 1000, _JST)
-                    writer.writerow([*values, time.isoformat(timespec="milliseconds")])
-                    rows += 1
-        partial.replace(out)
-    finally:
-        partial.unlink(missing_ok=True)
+    rows = 0
+    with open_atomically(out) as file:
+        writer = csv.writer(codecs.getwriter("utf-8")(file), lineterminator="\n")
+        writer.writerow(DAILY_COLUMNS)
+        for entry in iterate_entries(folder):
+            if business_date in (None, entry.business_date):
+                *values, at_ms = msgspec.structs.astuple(entry)
+                time = datetime.fromtimestamp(at_ms / 1000, _JST)
+                writer.writerow([*values, time.isoformat(timespec="milliseconds")])
+                rows += 1
     return rows

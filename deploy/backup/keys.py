@@ -9,6 +9,10 @@ import zlib
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from coordinator.atomic_files import (
+    PRIVATE,
+    sync_folder_if_possible,
+)
 from deploy.backup import BackupError
 from deploy.inputs.files import read_text
 from deploy.inputs.values import InputError, clean, quote
@@ -20,13 +24,14 @@ def generate(path: Path) -> str:
 
     identity = x25519.Identity.generate()
     try:
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_SYNC, 0o600)
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_SYNC, PRIVATE)
         try:
             with open(descriptor, "w") as file:
                 file.write(f"# public key: {identity.to_public()}\n{identity}\n")
         except OSError:
             path.unlink()
             raise
+        sync_folder_if_possible(path.parent)
     except OSError as problem:
         raise BackupError(f"cannot create {path}: {problem.strerror}") from problem
     return str(identity.to_public())

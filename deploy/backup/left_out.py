@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from itertools import chain
 from pathlib import Path
 
@@ -44,15 +44,11 @@ class LeftOut:
         `disks` are stopped nodes' databases.
         """
         image, index = self._restored.image, self._restored.index
-        try:
-            with self._noting_gaps("the list was not written"), open_ledger(image) as kept:
-                sources = self._from_backup(kept), self._from_disks(kept, disks), self._uncertain()
-                lines = chain(*sources)
-                if first := next(lines, None):
-                    return forced_promotion.write(index, chain([first], lines), path)
-        finally:
-            with suppress(OSError):
-                path.with_suffix(".incomplete").unlink()
+        with self._noting_gaps("the list was not written"), open_ledger(image) as kept:
+            sources = self._from_backup(kept), self._from_disks(kept, disks), self._uncertain()
+            lines = chain(*sources)
+            if first := next(lines, None):
+                return forced_promotion.write(index, chain([first], lines), path)
         return LossReport(index, 0, 0)
 
     def _from_backup(self, kept: LedgerFile) -> Iterator[str]:

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-import errno
 import os
 import re
-import secrets
 import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, Protocol
 
+from coordinator.atomic_files import (
+    sync_folder_if_possible,
+    write_atomically,
+)
 from deploy.backup import BackupError
 from deploy.backup.s3 import S3Target
-from node.storage.recovery import sync_folder
 
 _S3_URL: Final = re.compile(r"s3://([\w.-]+)((?:/[^/]+)*)/*", re.ASCII | re.IGNORECASE)
 
@@ -58,22 +59,12 @@ class DirectoryTarget:
 
     def put(self, name: str, content: bytes) -> None:
         """Writes a file atomically and durably."""
-        path = self._root / name
-        part = path.with_name(f".{secrets.token_hex(8)}.part")
         with self._translating_errors("write", name):
             for folder in (self._root / each for each in reversed(Path(name).parents)):
                 if not folder.is_dir():
                     folder.mkdir(exist_ok=True)
-                    _sync_entries(folder.parent)
-            try:
-                with part.open("wb") as file:
-                    file.write(content)
-                    file.flush()
-                    os.fsync(file.fileno())
-                part.replace(path)
-            finally:
-                part.unlink(missing_ok=True)
-            _sync_entries(path.parent)
+                    sync_folder_if_possible(folder.parent)
+            write_atomically(self._root / name, content)
 
     def get(self, name: str) -> bytes | None:
         """A file's content; None if it does not exist."""
@@ -105,12 +96,3 @@ class DirectoryTarget:
             yield
         except OSError as problem:
             raise BackupError(f"cannot {verb} {self.url}/{name}: {problem.strerror}") from problem
-
-
-def _sync_entries(folder: Path) -> None:
-    """Syncs a directory, unless its file system lacks that operation, as some network ones do."""
-    try:
-        sync_folder(folder)
-    except OSError as problem:
-        if problem.errno not in (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS):
-            raise

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import secrets
 import threading
 from contextlib import suppress
@@ -11,6 +10,10 @@ from pathlib import Path
 
 import click
 
+from coordinator.atomic_files import (
+    PRIVATE,
+    write_atomically,
+)
 from deploy.cli import params
 from deploy.cli.console import current_topology
 from deploy.cli.json_output import json_option, print_result
@@ -71,8 +74,8 @@ def enrol(topology: Topology, merchant: str, legacy: bool, as_json: bool) -> Non
     with cli_errors():
         directory = certificates.enrol(topology, merchant)
     file = directory / f"{merchant}.p12"
-    with open(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as bundle:
-        bundle.write(certificates.browser_bundle(directory, password, legacy=legacy))
+    bundle = certificates.browser_bundle(directory, password, legacy=legacy)
+    write_atomically(file, bundle, PRIVATE)
     print_result(
         as_json,
         {"directory": str(directory), "file": str(file), "password": password},

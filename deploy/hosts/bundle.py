@@ -20,6 +20,10 @@ from typing import Final, Literal
 
 import msgspec
 
+from coordinator.atomic_files import (
+    PRIVATE,
+    write_atomically,
+)
 from coordinator.installation import doc_path
 from coordinator.settings import SettingsError, dump, read
 from deploy.clusters import ClusterError
@@ -107,8 +111,7 @@ def write_bundle(
             stale.unlink()
         for name, content in files.items():
             (folder / name).parent.mkdir(mode=0o700, exist_ok=True)
-            (folder / name).touch(0o600)
-            (folder / name).write_bytes(content)
+            write_atomically(folder / name, content, PRIVATE)
     except OSError as problem:
         raise ClusterError(f"cannot write the bundle {folder}: {problem}") from problem
     monitoring.write(topology, folder / "monitoring")

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import io
-import os
 import tarfile
-import tempfile
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from dataclasses import replace
 from importlib import metadata
 from pathlib import Path
-from typing import IO, Any, Final
+from typing import Any, Final
 
 import msgspec
 
+from coordinator.atomic_files import (
+    PRIVATE,
+    open_atomically,
+    write_atomically,
+)
 from deploy.incident.model import Entry, Gap, Incident
 from deploy.incident.page import format_time
 from deploy.incident.redaction import Redactor
@@ -72,28 +74,15 @@ def write_archive(
         tar.addfile(member, io.BytesIO(content))
         return True
 
-    with _replacing(archive) as file, tarfile.open(fileobj=file, mode="w:gz") as tar:
+    with open_atomically(archive, PRIVATE) as file, tarfile.open(fileobj=file, mode="w:gz") as tar:
         for name, content in _encode_files(incident):
             add_if_clean(name, content)
         page = render(incident).encode()
         if not add_if_clean(PAGE, page):
             page = b"<p>The timeline was left out, because it may have a secret.</p>\n"
         add_if_clean(SUMMARY, _encode_json(summarise(incident)))
-        with _replacing(page_beside(archive)) as beside:
-            beside.write(page)
+        write_atomically(page_beside(archive), page, PRIVATE)
     return incident
-
-
-@contextmanager
-def _replacing(path: Path) -> Iterator[IO[bytes]]:
-    """Opens a private temporary file that atomically replaces `path` if the block succeeds."""
-    descriptor, temporary = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
-    try:
-        with os.fdopen(descriptor, "wb") as file:
-            yield file
-        os.replace(temporary, path)
-    finally:
-        Path(temporary).unlink(missing_ok=True)
 
 
 def _encode_files(incident: Incident) -> Iterator[tuple[str, bytes]]:

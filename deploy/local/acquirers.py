@@ -9,6 +9,10 @@ from typing import Final
 
 import msgspec
 
+from coordinator.atomic_files import (
+    PRIVATE,
+    write_atomically,
+)
 from coordinator.tls import Role
 from deploy.acquirer.settings import Behaviour, Settings
 from deploy.tls.authority import CA_DAYS, generate_ca, sign
@@ -50,9 +54,8 @@ class LocalAcquirer:
         ca = generate_ca(f"test acquirer {name}")
         for file, hosts in ((_SERVER, (_SERVER_NAME,)), (_CLIENT, ())):
             pair = sign(ca, self._cluster, Role.GATEWAY, name, hosts=hosts, days=CA_DAYS)
-            (folder / file).touch(0o600)
-            (folder / file).write_bytes(pair.key_pem + pair.certificate_pem)
-        (folder / _CA).write_bytes(ca.certificate_pem)
+            write_atomically(folder / file, pair.key_pem + pair.certificate_pem, PRIVATE)
+        write_atomically(folder / _CA, ca.certificate_pem)
 
     def build_settings(self, books: Path) -> Settings:
         """Build the settings of its process, which keeps its books in the folder `books`."""

@@ -23,6 +23,9 @@ from typing import IO
 
 import msgspec
 
+from coordinator.atomic_files import (
+    write_atomically,
+)
 from coordinator.cluster_id import ClusterIdFile
 from coordinator.installation import doc_path
 from coordinator.settings import SettingsError, dump
@@ -218,11 +221,9 @@ class Folder:
             return None
 
     def write(self, path: Path, content: bytes) -> None:
-        """Replaces a file atomically."""
+        """Replace a file atomically, and create its directory if needed."""
         path.parent.mkdir(parents=True, exist_ok=True)
-        incomplete = path.with_name(f"{path.name}.incomplete")
-        incomplete.write_bytes(content)
-        incomplete.rename(path)
+        write_atomically(path, content)
 
     def clear(self) -> None:
         """Deletes the cluster's files, except its certificates. Stop all processes first."""

@@ -23,6 +23,9 @@ from typing import Any, Final
 import msgspec
 import psutil
 
+from coordinator.atomic_files import (
+    write_atomically,
+)
 from deploy.clusters import ClusterError
 from deploy.local import postmasters
 from deploy.state import PROJECT
@@ -93,9 +96,7 @@ class Program:
         started = _started(pid)
         if started is not None:
             record = ProcessRecord(pid, started, _boot_id(), tuple(command))
-            incomplete = self._record.with_suffix(".incomplete")
-            incomplete.write_bytes(msgspec.json.encode(record))
-            incomplete.rename(self._record)
+            write_atomically(self._record, msgspec.json.encode(record))
 
     def running(self) -> bool:
         """Whether the process exists, even if suspended. Reaps an exited child."""

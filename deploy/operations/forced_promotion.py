@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import os
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
@@ -19,6 +18,9 @@ from typing import Any, Final
 import msgspec
 
 from coordinator import site_switch
+from coordinator.atomic_files import (
+    open_atomically,
+)
 from coordinator.clocks import EventStamp, new_event_stamp
 from coordinator.configuration import ReplicaId, SwitchRefused
 from coordinator.keyvalue import EtcdRequestError, KeyValueStore
@@ -79,8 +81,7 @@ def write(after_index: int, lines: Iterable[str], path: Path) -> LossReport:
     amounts: dict[str, int] = {}
     digest = hashlib.sha256()
     path.parent.mkdir(parents=True, exist_ok=True)
-    incomplete = path.with_suffix(".incomplete")
-    with incomplete.open("wb") as file:
+    with open_atomically(path) as file:
         for line in lines:
             record: dict[str, Any] = msgspec.json.decode(line)
             data = line.encode() + b"\n"
@@ -94,9 +95,6 @@ def write(after_index: int, lines: Iterable[str], path: Path) -> LossReport:
                 approved += 1
                 currency = str(record.get("currency") or SETTLEMENT_CURRENCY)
                 amounts[currency] = amounts.get(currency, 0) + int(record.get("amount_minor", 0))
-        file.flush()
-        os.fsync(file.fileno())
-    incomplete.rename(path)
     return LossReport(after_index, count, approved, possible, amounts, path, digest.hexdigest())
 
 

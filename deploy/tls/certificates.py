@@ -17,6 +17,10 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from coordinator.addresses import split_address
+from coordinator.atomic_files import (
+    PRIVATE,
+    open_atomically,
+)
 from coordinator.identity import ALL, CertificateError, Role, read_identity
 from coordinator.revocations import RevocationList, is_revoked
 from coordinator.tls import CERTIFICATE
@@ -279,15 +283,12 @@ def _issue(folder: Path, ca: KeyPair, cluster: str, holder: Holder) -> None:
 
 def _write(path: Path, content: bytes) -> None:
     """Replace a file atomically. Only the directory's owner can read it, even if root writes it."""
-    part = path.with_suffix(".part")
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        part.unlink(missing_ok=True)
-        with open(os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+        with open_atomically(path, PRIVATE) as file:
             file.write(content)
             if os.geteuid() == 0:
                 owner = path.parent.stat()
                 os.fchown(file.fileno(), owner.st_uid, owner.st_gid)
-        part.replace(path)
     except OSError as problem:
         raise CertificateError(f"cannot write {path}: {problem.strerror}") from problem

@@ -10,6 +10,9 @@ from typing import Final
 
 import msgspec
 
+from coordinator.atomic_files import (
+    write_atomically,
+)
 from loadtest.review.observations import Run
 from loadtest.review.plan import Plan, ReviewError
 
@@ -41,11 +44,10 @@ class ReviewStore:
 
     def save(self) -> None:
         """Replaces the stored results atomically."""
-        incomplete = self.folder / f"{RESULTS}.incomplete"
         has_acquirers = self.plan.has_acquirers or any(r.topology.acquirers for r in self.runs)
         number = FORMAT if has_acquirers else _FORMAT_WITHOUT_ACQUIRERS
-        incomplete.write_bytes(msgspec.json.encode(_Results(number, self.plan, self.runs)))
-        incomplete.replace(self.folder / RESULTS)
+        results = _Results(number, self.plan, self.runs)
+        write_atomically(self.folder / RESULTS, msgspec.json.encode(results))
 
     @contextmanager
     def locked(self) -> Iterator[None]:

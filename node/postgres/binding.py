@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from coordinator.atomic_files import (
+    write_atomically,
+)
 from coordinator.clocks import steady_ms
 from node.postgres.errors import DatabaseError
 from node.postgres.numbering import MAX_INDEX, SKIP_MARGIN
-from node.storage.recovery import DISK, sync_folder
+from node.storage.recovery import DISK
 
 LEDGER_ID_FILE: Final = "postgres-ledger-id"
 _HIGH_WATER_FILE: Final = "postgres-high-water"
@@ -105,20 +107,10 @@ def bind(folder: Path, cluster_id: str) -> None:
 
     Raises `OSError`.
     """
-    _write_durably(folder / LEDGER_ID_FILE, cluster_id)
+    write_atomically(folder / LEDGER_ID_FILE, f"{cluster_id}\n".encode())
 
 
 def _try_write_durably(path: Path, line: str) -> None:
     """Atomically replace a file with one line and sync it, ignoring I/O errors."""
     with suppress(OSError):  # a full disk must not stop payments
-        _write_durably(path, line)
-
-
-def _write_durably(path: Path, line: str) -> None:
-    """Atomically replace a file with one line, and sync it."""
-    part = path.with_suffix(".part")
-    with part.open("w") as file:
-        print(line, file=file, flush=True)
-        os.fsync(file.fileno())
-    part.replace(path)
-    sync_folder(path.parent)
+        write_atomically(path, f"{line}\n".encode())

@@ -10,6 +10,9 @@ from pathlib import Path
 
 import msgspec
 
+from coordinator.atomic_files import (
+    sync_folder,
+)
 from coordinator.configuration import Configuration, ReplicaId
 from coordinator.installation import doc_path
 from node.ledger.audit import digest
@@ -22,7 +25,7 @@ from node.postgres.snapshot import Snapshot, snapshot_on
 from node.replication.log import Entry
 from node.storage import offline
 from node.storage.errors import StoreRefused, as_store_refused
-from node.storage.recovery import DISK, IMPORTED, Lock, sync_folder
+from node.storage.recovery import DISK, IMPORTED, Lock
 
 
 class Moved(msgspec.Struct, frozen=True):

@@ -6,17 +6,19 @@ aside-N/damage.txt    marks files that an automatic rebuild archived, and gives 
 
 from __future__ import annotations
 
-import os
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
+from coordinator.atomic_files import (
+    write_atomically,
+)
 from node.rebuild.policy import DiskIdentity
 from node.storage.database import DATABASE
 from node.storage.errors import LOG_BYTES, free_bytes
-from node.storage.recovery import DISK, sync_folder
+from node.storage.recovery import DISK
 
 IDENTITY_FILE: Final = "identity.json"
 DAMAGE_FILE: Final = "damage.txt"
@@ -37,7 +39,7 @@ def save_identity(folder: Path, identity: DiskIdentity) -> None:
     """Save the disk identity beside the database. After an I/O error it stays unknown."""
     if read_identity(folder) != identity:
         with suppress(OSError):
-            _write_durably(folder / DISK / IDENTITY_FILE, msgspec.json.encode(identity))
+            write_atomically(folder / DISK / IDENTITY_FILE, msgspec.json.encode(identity))
 
 
 def archives(folder: Path) -> list[str]:
@@ -67,13 +69,4 @@ def mark_damaged(folder: Path, reason: str) -> None:
 
     It is archived with the damaged files.
     """
-    _write_durably(folder / DISK / DAMAGE_FILE, f"{reason}\n".encode(errors="replace"))
-
-
-def _write_durably(path: Path, content: bytes) -> None:
-    """Write a file, then fsync it and its directory."""
-    with path.open("wb") as file:
-        file.write(content)
-        file.flush()
-        os.fsync(file.fileno())
-    sync_folder(path.parent)
+    write_atomically(folder / DISK / DAMAGE_FILE, f"{reason}\n".encode(errors="replace"))

@@ -15,6 +15,9 @@ from typing import Final
 
 import apsw
 
+from coordinator.atomic_files import (
+    sync_folder,
+)
 from node.storage import errors, pages, recovery, schema
 from node.storage.database import DATABASE, HIGH_WATER, Database
 from node.storage.errors import StoreFull, as_store_refused
@@ -52,9 +55,9 @@ def add_page_checksums(disk: Path) -> str:
             database.connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
             database.connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 0)
             database.connection.close()
-            recovery.sync_folder(disk)
+            sync_folder(disk)
             copy.rename(database.file)
-            recovery.sync_folder(disk)
+            sync_folder(disk)
             database.high_water.record_checksums(CLOSED)
     finally:
         database.close(tidy=False)

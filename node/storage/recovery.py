@@ -13,6 +13,9 @@ from typing import Final
 import apsw
 import msgspec
 
+from coordinator.atomic_files import (
+    sync_folder,
+)
 from node.replication.log import GENESIS_HASH, Entry
 from node.storage import errors, hard_state, ledger_tables, schema
 from node.storage.database import DATABASE, HIGH_WATER, Database
@@ -103,15 +106,6 @@ def set_aside(folder: Path) -> Path:
         return kept
     finally:
         lock.release()
-
-
-def sync_folder(folder: Path) -> None:
-    """Sync a directory, so that its entries are durable. Raises `OSError`."""
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 READ_AT_ONCE_BYTES: Final = 16 * 1024 * 1024

@@ -17,6 +17,9 @@ from typing import IO, Final
 import apsw
 import msgspec
 
+from coordinator.atomic_files import (
+    sync_folder,
+)
 from node.ledger.apply import apply_payload
 from node.ledger.commands import PayloadError, decode_batch
 from node.ledger.references import RESTORE_GAP, SERIAL_LIMIT, restore_index
@@ -27,7 +30,7 @@ from node.storage.database import DATABASE, HIGH_WATER
 from node.storage.errors import AuditFailed, StoreDamaged, StoreRefused, as_store_refused
 from node.storage.ledger_tables import PendingRows, WriteRows
 from node.storage.migration import copy_with_checksums
-from node.storage.recovery import DISK, Lock, sync_folder
+from node.storage.recovery import DISK, Lock
 from node.storage.routine_audit import audit_changes
 from node.storage.snapshot_check import check_contents
 

@@ -98,6 +98,7 @@ def write_file(path: Path, content: bytes) -> bool:
     part.write_bytes(content)
     run("sync", part)
     part.replace(path)
+    run("sync", path.parent)
     return True
 
 

@@ -9,6 +9,9 @@ from typing import Final, Literal
 
 import msgspec
 
+from coordinator.atomic_files import (
+    write_atomically,
+)
 from coordinator.clocks import wall_ms
 from coordinator.tls import CertificateError, Role
 from deploy.clusters import ClusterError
@@ -86,9 +89,7 @@ class Monitor:
     def _save_snapshot(self) -> None:
         """Atomically write the status page's latest cluster data to its file."""
         self._file.parent.mkdir(parents=True, exist_ok=True)
-        draft = self._file.with_suffix(".new")
-        draft.write_bytes(msgspec.json.encode(self.snapshot))
-        draft.replace(self._file)
+        write_atomically(self._file, msgspec.json.encode(self.snapshot))
 
     def _endpoints(self) -> dict[str, Endpoint]:
         """Return each node's control endpoint, with the TLS credentials of the watcher role."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import os
 import re
 import shutil
 import ssl
@@ -124,6 +125,15 @@ def test_client_certificate_is_also_written_as_separate_key_and_certificate_file
     ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(certificate, key)
     assert "PRIVATE" not in certificate.read_text()
     assert key.stat().st_mode & 0o777 == 0o600
+
+
+def test_every_private_key_is_synced_with_a_private_mode(tmp_path, monkeypatch):
+    synced = []
+    monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append(os.fstat(descriptor)))
+    assert run("create", "-t", "one-site-3node", "--folder", str(tmp_path)).exit_code == 0
+    modes = {each.st_ino: each.st_mode & 0o777 for each in synced}
+    keys = [each for each in tmp_path.rglob("*.pem") if "PRIVATE KEY" in each.read_text()]
+    assert {modes.get(key.stat().st_ino) for key in keys} == {0o600}
 
 
 @pytest.mark.parametrize("holder", ["terminal/M42/T7", "gateway/east", "watcher/night"])
