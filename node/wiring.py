@@ -20,10 +20,8 @@ from node.failover_events import FailoverReporter
 from node.group_commit import Pacer
 from node.health.monitor import HealthMonitor
 from node.health.processor import HostProcessor, Processor
-from node.ledger.availability import with_log_format_check, with_offered_check
-from node.ledger.contracts import with_registry_check
+from node.ledger.prechecks import build_admission
 from node.ledger.references import failover_offset
-from node.ledger.windows import with_window_check
 from node.replicated_ledger import ReplicatedLedger
 from node.replication import Identity, Log, Replica, Timings
 from node.replication.interface import Event, HandoverRequested
@@ -140,13 +138,14 @@ def make_engine(
     driver.on_clock = stamps.observe_peer_clock
     # A later stamp must not be less than the newest there (C3).
     stamps.observe_applied(newest_stamp(reversed(recovered.entries), recovered.meta.prune_stamp_ms))
-    admit = with_log_format_check(lambda: replica.state.log_format, store.admit)
-    admit = with_registry_check(lambda: engine.registry, admit)
     batcher = Batcher(
-        admit=with_window_check(
-            lambda: engine.windows,
-            with_offered_check(settings.site, settings.services, admit),
-            lambda merchant: engine.registry.contracts(merchant),
+        admit=build_admission(
+            store.admit,
+            log_format=lambda: replica.state.log_format,
+            registry=lambda: engine.registry,
+            windows=lambda: engine.windows,
+            site=settings.site,
+            services=settings.services,
         ),
         propose=driver.propose,
         may_propose=lambda: replica.accepting,

@@ -10,12 +10,12 @@ from functools import partial
 
 from node.ledger.admission import Answer, Refusal, admit
 from node.ledger.apply import apply_payload
-from node.ledger.availability import with_log_format_check, with_offered_check
 from node.ledger.commands import Batch, Command, Receipt, Type, encode_batch, newest_format
-from node.ledger.contracts import RegistryView, with_registry_check
+from node.ledger.contracts import RegistryView
+from node.ledger.prechecks import build_admission
 from node.ledger.registry import keys_for
 from node.ledger.tables import LedgerStorage, Table, WorkingSet
-from node.ledger.windows import read_schedule, with_window_check
+from node.ledger.windows import read_schedule
 from node.postgres.rows import Footprint, TransactionRows
 
 Read = Callable[[LedgerStorage, int], object]
@@ -66,11 +66,14 @@ class Work:
         self, rows: LedgerStorage, registry: RegistryView, stamp_ms: int, log_format: int
     ) -> list[Answer]:
         """Pre-check commands against log format, contracts, offered services and maintenance."""
-        supported = with_log_format_check(lambda: log_format, partial(admit, rows))
-        offered = with_offered_check(
-            self.site, self.services, with_registry_check(lambda: registry, supported)
+        admit_at = build_admission(
+            partial(admit, rows),
+            log_format=lambda: log_format,
+            registry=lambda: registry,
+            windows=partial(read_schedule, rows),
+            site=self.site,
+            services=self.services,
         )
-        admit_at = with_window_check(partial(read_schedule, rows), offered, registry.contracts)
         return admit_at(self.commands, stamp_ms)
 
     def _defer_dependent_refusals(self, answers: list[Answer]) -> list[Answer]:

@@ -7,11 +7,12 @@ import pytest
 
 from deploy.merchants.registry import Registry, download, split
 from node.ledger import registry, windows
-from node.ledger.admission import Refusal, admit
+from node.ledger.admission import Refusal, RefusalKind, admit
 from node.ledger.audit import digest, replay_and_compare, verify
 from node.ledger.availability import with_log_format_check
-from node.ledger.commands import Service, Type, control_command
-from node.ledger.contracts import RegistryView, interim_refusal, with_registry_check
+from node.ledger.commands import Service, Type, control_command, newest_format
+from node.ledger.contracts import RegistryView, interim_refusal
+from node.ledger.prechecks import build_admission
 from node.ledger.registry import Contract, Merchant
 from node.ledger.tables import Table
 from node.ledger.windows import TERMINAL_ACTS, Act, Stop, Window, Windows
@@ -42,12 +43,20 @@ def code(harness, merchant, service, kind, terminal="", **more):
     """Admit and apply a merchant's command, and return its response code."""
     terminal = terminal or f"{merchant}-1"
     command = harness.command(service, kind, merchant=merchant, terminal=terminal, **more)
-    view = RegistryView(harness.storage.get)
-    checked = with_registry_check(lambda: view, lambda commands: admit(harness.storage, commands))
-    at = windows.with_window_check(
-        lambda: windows.read_schedule(harness.storage), checked, view.contracts
+    return (precheck(harness, command) or harness.apply(command)[0]).response_code
+
+
+def precheck(harness, command, offered=()):
+    """Return the answer of the pre-checks to a command, at a site that offers these services."""
+    admit_at = build_admission(
+        lambda commands: admit(harness.storage, commands),
+        log_format=newest_format,
+        registry=lambda: RegistryView(harness.storage.get),
+        windows=lambda: windows.read_schedule(harness.storage),
+        site="a",
+        services=offered,
     )
-    return (at([command], harness.now_ms)[0] or harness.apply(command)[0]).response_code
+    return admit_at([command], harness.now_ms)[0]
 
 
 def schedule(acts, *services):
@@ -65,6 +74,19 @@ def test_a_registered_terminal_serves_only_its_merchant_and_contracts(harness):
     assert code(harness, "HOTEL", 0, Type.CLOSE, "MARKET-1") == "58"
     assert code(harness, "HOTEL", Service.CREDIT, Type.AUTHORISE, "PHONE") == "00"
     assert code(harness, "UNLISTED", Service.UNIONPAY, Type.SALE) == "00"
+
+
+def test_window_outranks_offered_services_which_outrank_the_registry(harness):
+    shop = {"merchant": "HOTEL", "terminal": "HOTEL-1"}
+    settled = harness.command(Service.UNIONPAY, Type.SALE, **shop)
+    approved(*harness.apply(settled))
+    sale = harness.command(Service.UNIONPAY, Type.SALE, **shop)
+    register(harness, SAMPLE_REGISTRY)
+    assert precheck(harness, sale).kind is RefusalKind.NOT_CONTRACTED
+    assert precheck(harness, sale, ["CREDIT"]).kind is RefusalKind.SERVICE_NOT_OFFERED
+    harness.apply(windows.schedule_command(schedule(TERMINAL_ACTS, Service.UNIONPAY)))
+    assert precheck(harness, sale, ["CREDIT"]).kind is RefusalKind.SERVICE_RESTRICTED
+    assert precheck(harness, settled, ["CREDIT"]).replayed
 
 
 def test_a_sale_can_be_replayed_and_refunded_after_its_contract_ends(harness):
