@@ -10,11 +10,8 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from concurrent.futures import Executor
-from contextlib import suppress
 from functools import partial
 from typing import Any, ParamSpec, TypeVar
-
-import msgspec
 
 from coordinator.election_messages import ConfigurationSeen, ElectionEvent
 from coordinator.records import PROBE_KEY
@@ -49,15 +46,7 @@ from node.ledger.apply import Interim
 from node.ledger.commands import Command, count_settled
 from node.ledger.contracts import RegistryView
 from node.ledger.tables import Table
-from node.ledger.windows import (
-    Windows,
-    boundary_command,
-    decode_windows,
-    encode_windows,
-    is_control_entry,
-    schedule_command,
-    schedule_events,
-)
+from node.ledger.windows import Windows, encode_windows, is_control_entry
 from node.replication import Replica
 from node.replication import interface as core
 from node.replication.follower import Follower
@@ -67,6 +56,7 @@ from node.replication.replica import Halted
 from node.stages import LogTimer
 from node.status import fence_reply, node_status
 from node.storage import Storage, StoreClosed, StoreFailed
+from node.window_keeper import WindowKeeper
 
 QUORUM_CHECK_MS = 50
 READS_BOUND = 4096
@@ -107,11 +97,15 @@ class ReplicatedLedger:
         self.cluster_id = cluster_id
         self._terminals = terminals
         self._connected = connected
-        self._on_event = on_event
         self.windows = Windows()
-        """The service windows, as of the last order that this leader has applied."""
+        """The service windows, as of the last control command that this leader has applied."""
         self.registry = RegistryView(lambda table, keys: {})  # loaded when this node leads
-        self._edge_ms = 0  # the last one that is marked in the log
+        self._window_keeper = WindowKeeper(
+            submit=lambda command: batcher.submit(command),
+            read_windows=self.read_windows,
+            record=lambda kind, detail: on_event(core.Event(kind, detail)),
+            retries_failed_marks=True,
+        )
         self._pending_requests: dict[int, asyncio.Future[Any]] = {}  # reads and fences
         self._last_request_number = 0
         self._inquiries = 0  # those that wait for a command in flight
@@ -249,16 +243,8 @@ class ReplicatedLedger:
         now_ms = self.batcher.stamps.next()
         if not self._serving:
             return WindowsReply(refused=not_leader_message(self._replica))
-        if self._replica.state.log_format < 2:
-            return WindowsReply(refused="the log format is too old: run `kessai upgrade finish`")
-        try:
-            wanted = decode_windows(text)
-        except msgspec.MsgspecError as problem:
-            return WindowsReply(refused=str(problem))
-        why = self.windows.refusal(wanted, now_ms, self._replica.state.log_format)
-        if not why and isinstance(await self.batcher.submit(schedule_command(wanted)), Refusal):
-            why = "the windows were changed concurrently"
-        return await self.read_windows(why)
+        log_format = self._replica.state.log_format
+        return await self._window_keeper.replace(text, self.windows, now_ms, log_format)
 
     async def read_windows(self, refused: str = "") -> WindowsReply:
         """Return the service window schedule and the ledger's current time.
@@ -400,23 +386,7 @@ class ReplicatedLedger:
         """
         self.registry = self.registry.refreshed()
         before, self.windows = self.windows, self._store.windows()
-        for kind, detail in schedule_events(self.windows, key, changed=self.windows != before):
-            self._on_event(core.Event(kind, detail))
-
-    def _log_window_boundary(self) -> None:
-        """Submit a ledger command that records a service window's start or end, if new."""
-        edge_ms = self.windows.last_edge_ms(self.batcher.stamps.next())
-        if edge_ms > self._edge_ms:
-            with suppress(Overloaded):  # tried again at the next look
-                self.batcher.submit(boundary_command(edge_ms)).add_done_callback(
-                    self._retry_boundary_on_failure
-                )
-                self._edge_ms = edge_ms
-
-    def _retry_boundary_on_failure(self, marked: asyncio.Future[Answer]) -> None:
-        """Schedule a retry if logging a service window's start or end has failed."""
-        if marked.cancelled() or marked.exception() is not None:
-            self._edge_ms = 0  # this leader, if it still is one, tries again
+        self._window_keeper.record_events(self.windows, key, changed=self.windows != before)
 
     def _is_fresh_entry(self, index: int) -> bool:
         """Whether this node is an in-sync follower and the current leader wrote entry `index`."""
@@ -465,7 +435,8 @@ class ReplicatedLedger:
             # What a snapshot brought was never in an entry seen here (C3).
             self.batcher.stamps.observe_applied(self._store.prune_stamp_ms)
             try:
-                self.windows, self._edge_ms = self._store.windows(), 0
+                self.windows = self._store.windows()
+                self._window_keeper.forget_boundary()
                 self.registry = RegistryView(self._store.read_rows)
             except StoreFailed:
                 self._serving = False  # the store is about to halt the replica
@@ -484,7 +455,7 @@ class ReplicatedLedger:
             self._quorum_checked_at = now
             self._no_quorum = role.missing_quorum(now)
             if self.windows.windows and self._accepting:
-                self._log_window_boundary()
+                self._window_keeper.mark_boundary(self.windows, self.batcher.stamps.next())
         was_accepting, self._accepting = self._accepting, replica.accepting
         if self._accepting and not was_accepting:
             self.batcher.propose_admitted()  # a move was called off: what it held back goes on

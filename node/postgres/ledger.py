@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from pathlib import Path
 from time import perf_counter
 from typing import Any, TypeVar
@@ -25,7 +25,6 @@ from node.engine import (
     RECENT_BATCHES_KEPT,
     AuditUnavailable,
     InquiryResult,
-    Overloaded,
     StorageDown,
     recent_batches_reply,
 )
@@ -47,6 +46,7 @@ from node.postgres.outboxes import OutboxFinder
 from node.postgres.writer import Transaction, Writer
 from node.settings import Postgres, Settings
 from node.stages import BatchTiming, StageRecorder
+from node.window_keeper import WindowKeeper
 
 T = TypeVar("T")
 
@@ -81,7 +81,13 @@ class PostgresLedger:
         self._reported: deque[str] = deque(maxlen=16)  # the problems of the current outage
         self._settled = 0
         self._recent_batches: deque[tuple[int, int, int]] = deque(maxlen=RECENT_BATCHES_KEPT)
-        self._edge_ms = 0
+        self._window_keeper = WindowKeeper(
+            submit=self.submit,
+            read_windows=self.read_windows,
+            record=record,
+            # Every commit marks the boundary, so a mark on a damaged row would repeat unpaced.
+            retries_failed_marks=False,
+        )
         self._audits: dict[object, int] = {}
 
     def submit(self, command: Command) -> asyncio.Future[Answer]:
@@ -144,17 +150,9 @@ class PostgresLedger:
 
     async def replace_windows(self, text: bytes) -> WindowsReply:
         """Replace the service windows, or reply with the reason for rejecting them."""
-        try:
-            wanted = windows.decode_windows(text)
-        except msgspec.MsgspecError as problem:
-            return WindowsReply(refused=str(problem))
         seen = await self.committer.fetch()
-        if seen.meta.log_format < 2:
-            return WindowsReply(refused="the log format is too old: run `kessai upgrade finish`")
-        why = windows.read_schedule(seen.rows).refusal(wanted, seen.stamp_ms, seen.meta.log_format)
-        if not why and isinstance(await self.submit(windows.schedule_command(wanted)), Refusal):
-            why = "the windows were changed concurrently"
-        return await self.read_windows(why)
+        current = windows.read_schedule(seen.rows)
+        return await self._window_keeper.replace(text, current, seen.stamp_ms, seen.meta.log_format)
 
     async def finish_upgrade(self, copies_min: int = 0) -> FinishUpgradeReply:
         """Switch the ledger to the newest log format, if every node has run this release.
@@ -246,7 +244,7 @@ class PostgresLedger:
     def _on_failure(self, problem: str) -> None:
         """Count a database failure, and log each distinct problem of an outage once."""
         self.metrics.failures += 1
-        self._edge_ms = 0  # its marker may have been lost
+        self._window_keeper.forget_boundary()
         if problem not in self._reported:
             self._reported.append(problem)
             self._record("database", f"not serving: {problem}")
@@ -271,21 +269,8 @@ class PostgresLedger:
                 self.stages.record_batch(applied[0].index, len(applied), timing)
         if windows.is_control_entry(applied):
             changed = Table.WINDOWS in transaction.rows.changed
-            for kind, detail in windows.schedule_events(schedule, applied[0].key, changed=changed):
-                self._record(kind, detail)
-        self._log_window_boundary(schedule.last_edge_ms(transaction.stamp_ms))
-
-    def _log_window_boundary(self, edge_ms: int) -> None:
-        """Submit a ledger command that records a service window's start or end, if it is new.
-
-        The ledger treats another node's copy of the command as a retry.
-        """
-        if edge_ms > self._edge_ms:
-            with suppress(Overloaded):  # retried after the next commit
-                self.submit(windows.boundary_command(edge_ms)).add_done_callback(
-                    asyncio.Future.exception
-                )
-                self._edge_ms = edge_ms
+            self._window_keeper.record_events(schedule, applied[0].key, changed=changed)
+        self._window_keeper.mark_boundary(schedule, transaction.stamp_ms)
 
 
 def _reject_historical_index(at_index: int) -> None:
