@@ -21,12 +21,13 @@ from deploy.clusters.directory import directory
 from deploy.operations.cutover import Step
 from deploy.state import STATE
 from deploy.topology import Topology, find
-from loadtest.cli.drill_batch import junit_option, write_junit
+from loadtest.cli.drill_batch import drill_junit_option, write_junit
 from loadtest.cli.drill_execution import run_and_print, runs_as_json
-from loadtest.cli.drill_exit import EXIT, DrillCommand
+from loadtest.cli.drill_exit import DrillCommand
 from loadtest.cli.drill_options import rate_option, seed_option
 from loadtest.cli.drill_traffic import TrafficFiles, fault_at_option, file_options
 from loadtest.cli.real_acquirers import find_real_acquirers
+from loadtest.cli.verdict_status import EXIT_CODES
 from loadtest.client.batch import send_batch
 from loadtest.client.request import JST, date_of
 from loadtest.drills import record
@@ -73,7 +74,7 @@ cutover = cutover_group(_test_payments)
     show_default=True,
     help="The time between the stops of a window.",
 )
-@junit_option
+@drill_junit_option
 @rate_option
 @seed_option
 @file_options
@@ -121,7 +122,7 @@ def rehearse(
         write_junit(junit, document, time.monotonic() - started)
     if as_json:
         click.echo(document)
-    sys.exit(EXIT[result.verdict.ruling])
+    sys.exit(EXIT_CODES[result.verdict.ruling])
 
 
 def _with_renewal(drill: Drill, renewal: Renewal) -> Drill:

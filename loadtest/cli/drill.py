@@ -16,15 +16,16 @@ from deploy.state import STATE
 from deploy.topology import find as find_topology
 from loadtest.cli.console import keep_open, start_live_page, watch_option
 from loadtest.cli.deprecated import planted_drills
-from loadtest.cli.drill_batch import junit_option, run_batch, runnable_drills
+from loadtest.cli.drill_batch import drill_junit_option, run_batch, runnable_drills
 from loadtest.cli.drill_execution import localize_title, run_and_print, runs_as_json, with_load
-from loadtest.cli.drill_exit import EXIT, DrillCommand
+from loadtest.cli.drill_exit import DrillCommand
 from loadtest.cli.drill_hosts import HostDrills, HostOptions, host_options, stop
 from loadtest.cli.drill_options import PagePath, find_drill, rate_option, repeat_option, seed_option
 from loadtest.cli.drill_random import random_
 from loadtest.cli.drill_reference import check, list_, new, show_, steps_
 from loadtest.cli.drill_traffic import TrafficFiles, adapt_drills, fault_at_option, file_options
 from loadtest.cli.output import print_summary
+from loadtest.cli.verdict_status import EXIT_CODES
 from loadtest.drills import record
 from loadtest.drills.drill import find
 from loadtest.drills.faults.process import Kill
@@ -54,7 +55,7 @@ def demo(rate: float | None, seed: int, as_json: bool) -> None:
     result = run_and_print(drill, console, rate=rate, seed=seed, root=STATE / "runs" / "demo")
     if as_json:
         click.echo(runs_as_json(drill, [result], result.verdict.ruling))
-    sys.exit(EXIT[result.verdict.ruling])
+    sys.exit(EXIT_CODES[result.verdict.ruling])
 
 
 @click.command(cls=DrillCommand)
@@ -100,7 +101,7 @@ def capacity(
     click.echo(f"Open the report: {out}", err=as_json)
     if as_json:
         click.echo(runs_as_json(planned, [result], result.verdict.ruling))
-    sys.exit(EXIT[result.verdict.ruling])
+    sys.exit(EXIT_CODES[result.verdict.ruling])
 
 
 @click.group()
@@ -115,7 +116,7 @@ for _command in (list_, new, check, show_, steps_, random_, stop):
 @drill.command(cls=DrillCommand)
 @click.argument("drills", nargs=-1, metavar="NAME...")
 @click.option("--all", "run_all", is_flag=True, help="Run every built-in drill.")
-@junit_option
+@drill_junit_option
 @repeat_option
 @rate_option
 @seed_option
@@ -227,7 +228,7 @@ def run(
         click.echo(runs_as_json(wanted, results, ruling))
     if watch:
         keep_open()
-    sys.exit(EXIT[ruling])
+    sys.exit(EXIT_CODES[ruling])
 
 
 def _repeat_suffix(number: int, repeat: int) -> str:

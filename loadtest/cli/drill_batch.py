@@ -21,13 +21,11 @@ from deploy.cli.json_output import print_result, progress_printer
 from deploy.cli.language import tr
 from deploy.state import PROJECT
 from deploy.topology import find as find_topology
-from loadtest.cli.params import OutputFile
+from loadtest.cli.verdict_status import EXIT_CODES, NOT_RUN, junit_option
 from loadtest.drills.drill import DrillError, catalogue, find, path_of
 from loadtest.reports.junit import junit_xml
 
 COMMAND: Final = (sys.executable, str(PROJECT / "kessai.py"), "drill", "run", "--json")
-_EXIT_CODES: Final = {"fail": 1, "not-run": 3, "inconclusive": 2, "pass": 0}
-"""By ruling, worst first."""
 
 
 def runnable_drills(topology: str) -> Iterator[str]:
@@ -48,20 +46,13 @@ def runnable_drills(topology: str) -> Iterator[str]:
             yield drill.name
 
 
-def _reset_junit(context: click.Context, _: click.Parameter, path: Path | None) -> Path | None:
-    """Mark the JUnit file as not run, so that CI never reads an earlier run's result."""
-    if path and not context.resilient_parsing:
-        result = {
-            "drill": " ".join(context.command_path.split()[-2:]),
-            **_not_run("did not start or finish; see its output"),
-        }
-        path.write_text(junit_xml([result]), encoding="utf-8")
-    return path
+def _unfinished_junit_xml(context: click.Context) -> str:
+    """Build the JUnit XML that stands for a drill until it has a result."""
+    name = " ".join(context.command_path.split()[-2:])
+    return junit_xml([{"drill": name, **_not_run("did not start or finish; see its output")}])
 
 
-junit_option: Final = click.option(
-    "--junit", type=OutputFile(), is_eager=True, callback=_reset_junit, help="Write JUnit XML."
-)
+drill_junit_option: Final = junit_option(_unfinished_junit_xml)
 
 
 def write_junit(path: Path, runs_json: str, elapsed_s: float) -> None:
@@ -100,7 +91,7 @@ def run_batch(
             break
     save()
     rulings = [result["ruling"] for result in results]
-    ruling = next(each for each in _EXIT_CODES if each in rulings)
+    ruling = next(each for each in EXIT_CODES if each in rulings)
     print_result(
         as_json,
         {"ruling": ruling, "drills": results},
@@ -108,7 +99,7 @@ def run_batch(
         *(f"{result['ruling'].upper():13} {result['drill']}" for result in results),
         f"{rulings.count('pass')} of {len(results)} passed" + (f"; wrote {junit}" if junit else ""),
     )
-    return _EXIT_CODES[ruling]
+    return EXIT_CODES[ruling]
 
 
 def _run_child(arguments: Sequence[str]) -> dict[str, Any]:
@@ -124,7 +115,7 @@ def _run_child(arguments: Sequence[str]) -> dict[str, Any]:
             child.communicate()
             raise
     try:
-        document = {"ruling": "not-run", **json.loads(output)}
+        document = {"ruling": NOT_RUN, **json.loads(output)}
     except ValueError:
         document = _not_run(f"the drill exited with status {child.returncode} and no result")
     return {**document, "elapsed_s": time.monotonic() - started}
@@ -132,4 +123,4 @@ def _run_child(arguments: Sequence[str]) -> dict[str, Any]:
 
 def _not_run(message: str) -> dict[str, Any]:
     """Build the JSON result of a drill that did not run."""
-    return {"ruling": "not-run", "error": {"message": message, "exit_code": _EXIT_CODES["not-run"]}}
+    return {"ruling": NOT_RUN, "error": {"message": message, "exit_code": EXIT_CODES[NOT_RUN]}}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, Final
+from typing import Any
 
 import click
 
@@ -13,17 +13,15 @@ from deploy.cli.options import cli_errors
 from deploy.clusters import ClusterError
 from deploy.inputs.values import InputError
 from deploy.topology import TopologyError
+from loadtest.cli.verdict_status import EXIT_CODES, NOT_RUN
 from loadtest.drills.drill import DrillError
-from loadtest.evidence.ruling import Ruling
 from loadtest.load.generator import GeneratorFailed
-
-EXIT: Final = {Ruling.PASS: 0, Ruling.FAIL: 1, Ruling.INCONCLUSIVE: 2}
 
 
 class NotRunError(click.UsageError):
     """The drill did not run, so there is no verdict."""
 
-    exit_code = 3
+    exit_code = EXIT_CODES[NOT_RUN]
 
 
 class DrillCommand(click.Command):

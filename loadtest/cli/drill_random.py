@@ -28,10 +28,11 @@ from deploy.topology import Topology
 from deploy.topology import find as find_topology
 from loadtest.cli.console import keep_open, start_live_page, watch_option
 from loadtest.cli.drill_execution import localize_title, run_and_print, runs_as_json
-from loadtest.cli.drill_exit import EXIT, DrillCommand
+from loadtest.cli.drill_exit import DrillCommand
 from loadtest.cli.drill_hosts import HostDrills, HostOptions, host_options
 from loadtest.cli.drill_options import rate_option
 from loadtest.cli.params import refuse_options
+from loadtest.cli.verdict_status import EXIT_CODES
 from loadtest.drills.attached.preflight import require_supported
 from loadtest.drills.drill import Drill, Load, load
 from loadtest.drills.faults import Fault
@@ -146,7 +147,7 @@ def random_(
         click.echo(runs_as_json(drill, [result], ruling, seed=seed, file=str(path.resolve())))
     if watch:
         keep_open()
-    sys.exit(EXIT[result.verdict.ruling])
+    sys.exit(EXIT_CODES[result.verdict.ruling])
 
 
 def _run(

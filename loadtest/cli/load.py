@@ -48,6 +48,7 @@ from loadtest.cli.load_options import (
 from loadtest.cli.output import progress_line
 from loadtest.cli.params import OutputFile, refuse_options
 from loadtest.cli.real_acquirers import allow_option, refuse_real_acquirers
+from loadtest.cli.verdict_status import EXIT_CODES, junit_option
 from loadtest.client.request import JST, date_of
 from loadtest.evidence.bundle import EvidenceError
 from loadtest.evidence.metrics import Figures
@@ -72,7 +73,6 @@ from loadtest.runs.acquirer_evidence import save_acquirers
 from loadtest.runs.progress import ProgressReporter
 
 _INTERRUPTED: Final = 130
-_EXIT: Final = {Ruling.PASS: 0, Ruling.FAIL: 1, Ruling.INCONCLUSIVE: 2}
 _MARKS: Final = {Ruling.PASS: "ok", Ruling.FAIL: "NO", Ruling.INCONCLUSIVE: "??"}
 _WEB_OPTIONS: Final = frozenset(
     {"topology", "rate", "peak", "duration", "terminals", "max_p99_ms", "html", "csv", "web_port"}
@@ -80,18 +80,15 @@ _WEB_OPTIONS: Final = frozenset(
 )
 
 
-def _reset_junit(context: click.Context, _: click.Parameter, path: Path | None) -> Path | None:
-    """Mark the JUnit file as not run, so that CI never reads an earlier run's result."""
-    if not context.resilient_parsing:
-        _write_not_run(path, "did not finish; see its output")
-    return path
+def _not_run_xml(reason: str) -> str:
+    """Build the JUnit XML that says why the load test did not run."""
+    return load_junit_xml([Check(Ruling.INCONCLUSIVE, f"load test: {reason}")])
 
 
 def _write_not_run(junit: Path | None, reason: str) -> None:
     """Write a JUnit file that says why the load test did not run."""
     if junit:
-        checks = [Check(Ruling.INCONCLUSIVE, f"load test: {reason}")]
-        junit.write_text(load_junit_xml(checks), encoding="utf-8")
+        junit.write_text(_not_run_xml(reason), encoding="utf-8")
 
 
 @click.command()
@@ -107,9 +104,7 @@ def _write_not_run(junit: Path | None, reason: str) -> None:
     help="Compare with an earlier run: its directory or --json output.",
 )
 @worker_options
-@click.option(
-    "--junit", type=OutputFile(), is_eager=True, callback=_reset_junit, help="Write JUnit XML."
-)
+@junit_option(lambda _: _not_run_xml("did not finish; see its output"))
 @click.option("--html", type=OutputFile(), help="Write Locust's HTML report.")
 @click.option("--csv", type=OutputFile(), help="File name prefix for Locust's CSV statistics.")
 @json_option
@@ -176,7 +171,7 @@ def load(
             plan, criteria, lambda: cluster_of(started.current(topology)), reporter, options
         )
         _report(result, traffic, Path(plan.history), junit, as_json=as_json)
-    sys.exit(_INTERRUPTED if result.interrupted else _EXIT[result.ruling])
+    sys.exit(_INTERRUPTED if result.interrupted else EXIT_CODES[result.ruling])
 
 
 def _record_acquirers(folder: Path, topology: Topology, log: Callable[[str], None]) -> None:
