@@ -7,7 +7,7 @@ import io
 import os
 import sys
 from collections.abc import Mapping
-from datetime import datetime, timedelta, timezone
+from datetime import datetime
 from pathlib import Path
 from typing import Final
 
@@ -15,13 +15,12 @@ import msgspec
 
 from coordinator.clocks import wall_ms
 from coordinator.log_rotation import LOG_FILE, rotate_stderr
+from kessai_wire.values import JST
 
 DETAIL_CHARACTERS: Final = 2000
 """Messages are truncated to this length because they may contain untrusted input."""
 
 NO_FACTS: Final[Mapping[str, int | str]] = {}
-
-_JST: Final = timezone(timedelta(hours=9))
 
 
 class StructuredLog:
@@ -61,7 +60,7 @@ class StructuredLog:
             fields["facts"] = facts
         try:
             at_ms = wall_ms()
-            time = datetime.fromtimestamp(at_ms / 1000, _JST).isoformat(timespec="milliseconds")
+            time = datetime.fromtimestamp(at_ms / 1000, JST).isoformat(timespec="milliseconds")
             rest = self._encode({"at_ms": at_ms, "time": time, **self._writer, **fields}) + b"\n"
             if self._torn:
                 rest = b"\n" + rest

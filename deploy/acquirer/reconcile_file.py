@@ -17,6 +17,7 @@ from deploy.acquirer.reconcile_rules import APPROVED, PAYMENT_TYPES, FileRow
 from deploy.inputs import values
 from deploy.inputs.csv_table import Column, CsvTable, Row
 from deploy.inputs.values import InputError, quote
+from kessai_wire.values import JST
 from node.acquirers.policy import CONDITIONAL_APPROVAL_CODES
 
 COLUMNS: Final = (
@@ -183,5 +184,5 @@ def _parse_time_ms(text: str) -> int | None:
     for parse in (datetime.fromisoformat, values.parse_datetime):  # the first is much faster
         with suppress(ValueError, OverflowError):
             moment = parse(text)
-            return round(1000 * moment.replace(tzinfo=moment.tzinfo or values.JST).timestamp())
+            return round(1000 * moment.replace(tzinfo=moment.tzinfo or JST).timestamp())
     return None

@@ -14,7 +14,7 @@ from deploy.acquirer.reconcile import Period, Summary
 from deploy.acquirer.reconcile_rules import Category, Finding
 from deploy.inputs.spreadsheet import as_text
 from deploy.inputs.summary import count_of
-from deploy.inputs.values import JST
+from kessai_wire.values import JST
 
 FORMAT: Final = 1
 SHOWN_PER_CATEGORY: Final = 20

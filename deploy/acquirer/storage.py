@@ -12,7 +12,7 @@ import fcntl
 import os
 import zlib
 from collections.abc import Callable, Iterable, Iterator
-from datetime import datetime, timedelta, timezone
+from datetime import datetime
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -23,12 +23,12 @@ from coordinator.atomic_files import (
     sync_folder,
 )
 from deploy.acquirer.books import Entry
+from kessai_wire.values import JST
 
 BOOKS_FILE: Final = "books-v1.log"
 
 DAILY_COLUMNS: Final = (*Entry.__struct_fields__[:-1], "processed_at")
 
-_JST: Final = timezone(timedelta(hours=9))
 _decode_entry: Final = msgspec.json.Decoder(Entry).decode
 
 
@@ -127,7 +127,7 @@ def write_daily_file(folder: Path, out: Path, business_date: int | None = None) 
         for entry in iterate_entries(folder):
             if business_date in (None, entry.business_date):
                 *values, at_ms = msgspec.structs.astuple(entry)
-                time = datetime.fromtimestamp(at_ms / 1000, _JST)
+                time = datetime.fromtimestamp(at_ms / 1000, JST)
                 writer.writerow([*values, time.isoformat(timespec="milliseconds")])
                 rows += 1
     return rows

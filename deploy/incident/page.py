@@ -13,7 +13,7 @@ import jinja2
 from deploy.incident.live import STATUS
 from deploy.incident.model import OPERATOR_HOST, Entry, Gap, Incident, Kind
 from deploy.incident.timeline import find_recoveries, group_key_moments
-from deploy.inputs.values import JST
+from kessai_wire.values import JST
 
 TEMPLATES: Final = Path(__file__).parent / "templates"
 MAX_ROWS: Final = 5000

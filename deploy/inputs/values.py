@@ -16,11 +16,11 @@ from decimal import Decimal
 from enum import Enum
 from typing import Final, Literal, NamedTuple, TypeVar
 
+from kessai_wire.values import JST
 from node.ledger.commands import Service
 from node.ledger.services import WORDINGS
 from node.ledger.validation import holds_card_number
 
-JST: Final = timezone(timedelta(hours=9), "JST")
 INT64_MAX: Final = 2**63 - 1
 
 Unit = Literal["ms", "s", "min"]

@@ -12,8 +12,9 @@ import msgspec
 from deploy.clusters import ClusterError
 from deploy.clusters.node_client import Control
 from deploy.inputs import files, schema
-from deploy.inputs.values import JST, InputError
+from deploy.inputs.values import InputError
 from kessai_wire import control_pb2
+from kessai_wire.values import JST
 from node.ledger.commands import Service
 from node.ledger.services import WORDINGS
 from node.ledger.windows import Act, Stop, Window, Windows, decode_windows, encode_windows

@@ -24,11 +24,12 @@ from coordinator.identity import CertificateError, Role
 from coordinator.revocations import is_revoked
 from coordinator.tls import Credentials
 from deploy.clusters import ClusterError
-from deploy.inputs.values import JST, InputError, clean, parse_date, parse_enum, parse_service
+from deploy.inputs.values import InputError, clean, parse_date, parse_enum, parse_service
 from deploy.sales import formats
 from deploy.sales.source import Day, SalesSource
 from deploy.sales.transactions import Filter, Transaction, summarise
 from deploy.web import server as web
+from kessai_wire.values import JST
 from node.ledger.commands import State
 from node.ledger.tables import business_date_of
 from node.ledger.windows import Act, Windows

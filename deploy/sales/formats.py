@@ -8,8 +8,8 @@ from datetime import datetime
 from typing import IO, Final
 
 from deploy.inputs.spreadsheet import as_text
-from deploy.inputs.values import JST
 from deploy.sales.transactions import Transaction
+from kessai_wire.values import JST
 from node.ledger.commands import Service, State, Type
 from node.ledger.services import WORDINGS
 

@@ -37,6 +37,7 @@ from deploy.inputs import files, values
 from deploy.inputs.values import InputError
 from deploy.state import STATE
 from deploy.topology import Topology
+from kessai_wire.values import JST
 from loadtest.drills.incident_entries import read_drills
 from loadtest.reports.page import environment
 
@@ -177,7 +178,7 @@ def scan(
 def _choose_path(out: Path, cluster: str, now_ms: int) -> Path:
     """Return the path for the incident archive; a usage error if it exists or is unwritable."""
     if out.is_dir():
-        stamp = f"{datetime.fromtimestamp(now_ms / 1000, values.JST):%Y%m%d-%H%M%S}"
+        stamp = f"{datetime.fromtimestamp(now_ms / 1000, JST):%Y%m%d-%H%M%S}"
         out /= f"incident-{cluster}-{stamp}{archive.SUFFIX}"
     if not out.name.removeprefix(".").endswith(archive.SUFFIX):
         raise click.UsageError(f"--out: {out} is not a directory, and does not end in .tar.gz")

@@ -12,7 +12,8 @@ from typing import Final, Literal, NamedTuple
 from deploy.inputs import values
 from deploy.inputs.csv_table import Column, CsvTable, Row
 from deploy.inputs.header import list_headings
-from deploy.inputs.values import JST, InputError, quote
+from deploy.inputs.values import InputError, quote
+from kessai_wire.values import JST
 from loadtest.load.time_checks import BareNumbers, IgnoredDates, MidnightCheck
 
 _ELAPSED_UNITS: Final = {

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from datetime import datetime, timedelta, timezone
+from datetime import datetime
 from typing import Final
 
 import msgspec
 
+from kessai_wire.values import JST
 from node.ledger.admission import (
     DECLINE_CODE,
     charges_nothing,
@@ -131,7 +132,6 @@ _ADVICE: Final = int(Type.ADVICE)
 _OUTCOME_APPROVED: Final = int(Outcome.APPROVED)
 _OUTCOME_DECLINED: Final = int(Outcome.DECLINED)
 _COUPON: Final = int(Service.COUPON)
-_JAPAN: Final = timezone(timedelta(hours=9))
 
 _SIGN: Final[dict[int, int]] = {Type.SALE: -1, Type.REDEEM: -1, Type.TOP_UP: 1, Type.EARN: 1}
 """What beginning a transaction does to the account it is of; undoing it does the opposite."""
@@ -192,7 +192,7 @@ def earn(ledger: WorkingSet, command: Command) -> Verdict:
         return pay_in_one_step(ledger, command)
     receipt_key = command.original_key if ledger.log_format >= 4 else ""
     purchased = business_date_of(receipt_key) if receipt_key else command.business_date
-    now = datetime.fromtimestamp(ledger.stamp_ms // 1000, _JAPAN)
+    now = datetime.fromtimestamp(ledger.stamp_ms // 1000, JST)
     if purchased < int((now - RECEIPT_LIFE).strftime("%Y%m%d")):
         return declined(NOT_PERMITTED, f"points are given for {RECEIPT_LIFE.days} days")
     if ledger.log_format >= 4 and (problem := check_receipt(ledger, command)):

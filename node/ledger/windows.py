@@ -8,18 +8,19 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Collection, Iterator, Sequence
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Annotated, Final
 
 import msgspec
 
+from kessai_wire.values import JST
 from node.ledger.admission import ALWAYS, Admit, Answer, Refusal, RefusalKind
 from node.ledger.commands import Command, Receipt, Service, Type, control_command, newest_format
 from node.ledger.services import WORDINGS
 from node.ledger.tables import WINDOWS_KEY, LedgerStorage, Table, WorkingSet
 
 _LAST_MS: Final = 253_402_300_799_999
-_JST_OFFSET_MS: Final = 9 * 3_600_000
+_JST_OFFSET_MS: Final = JST.utcoffset(None) // timedelta(milliseconds=1)
 
 Time = Annotated[int, msgspec.Meta(ge=0, le=_LAST_MS)]
 Name = Annotated[str, msgspec.Meta(pattern="^[A-Za-z0-9-]{1,40}$")]

@@ -5,9 +5,14 @@ Log entries and ledger rows store these numbers and field orders, so neither may
 
 from __future__ import annotations
 
+import datetime
 import enum
+from typing import Final
 
 import msgspec
+
+JST: Final = datetime.timezone(datetime.timedelta(hours=9), "JST")
+"""Japan time, which decides business dates. It has no daylight saving time."""
 
 
 class Service(enum.IntEnum):

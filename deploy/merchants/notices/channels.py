@@ -18,7 +18,7 @@ import aiosmtplib
 import httpx
 import msgspec
 
-from deploy.inputs.values import JST, InputError
+from deploy.inputs.values import InputError
 from deploy.merchants.notices.message import Message
 from deploy.merchants.notices.replies import (
     Failure,
@@ -29,6 +29,7 @@ from deploy.merchants.notices.replies import (
 from deploy.merchants.notices.settings import Settings, Smtp
 from deploy.merchants.notices.signing import merchant_secret, signature
 from deploy.merchants.wording import public_fields
+from kessai_wire.values import JST
 from node.ledger.registry import Channel
 
 

@@ -26,8 +26,8 @@ from coordinator.keyvalue import (
 from coordinator.records import Keys
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import with_etcd
-from deploy.inputs.values import JST
 from deploy.topology import Topology
+from kessai_wire.values import JST
 
 _POLL_TIMEOUT_S: Final = 1.0
 

@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 
 from deploy.cli import params
 from deploy.inputs import values
-from deploy.inputs.values import JST, InputError
+from deploy.inputs.values import InputError
+from kessai_wire.values import JST
 from node.ledger.commands import Service
 
 # For each parser: a value, its spellings, and text to refuse.
