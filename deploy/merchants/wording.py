@@ -4,22 +4,17 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection
-from typing import Final, NamedTuple
+from typing import Final
 
+from deploy.bilingual import BilingualText
 from deploy.operations.service_windows import ACT_NAMES, local
 from node.ledger.commands import Service
 from node.ledger.services import WORDINGS
 from node.ledger.windows import Act, Stop, Window
 
-
-class Text(NamedTuple):
-    """The same text in both languages."""
-
-    en: str
-    ja: str
-
-
-RETRY_LATER: Final = Text("try again when service resumes", "再開後にもう一度操作してください")
+RETRY_LATER: Final = BilingualText(
+    "try again when service resumes", "再開後にもう一度操作してください"
+)
 
 
 def hours(start_ms: int, end_ms: int) -> str:
@@ -28,27 +23,27 @@ def hours(start_ms: int, end_ms: int) -> str:
     return f"{day}{local(start_ms, '%H:%M')} – {local(end_ms).removeprefix(day)}"
 
 
-def stopped(stop: Stop) -> Text:
+def stopped(stop: Stop) -> BilingualText:
     """Describe in English and Japanese the operations and services that maintenance blocks."""
-    acts = ", ".join(ACT_NAMES[act][0] for act in stop.acts).capitalize()
-    acts_ja = "・".join(ACT_NAMES[act][1] for act in stop.acts)
+    acts = ", ".join(ACT_NAMES[act].en for act in stop.acts).capitalize()
+    acts_ja = "・".join(ACT_NAMES[act].ja for act in stop.acts)
     if set(stop.acts) == {Act.WEB}:
-        return Text(acts, acts_ja)
+        return BilingualText(acts, acts_ja)
     names = (
         _bilingual_service_names(stop.services)
         if stop.services
-        else Text("all services", "全サービス")
+        else BilingualText("all services", "全サービス")
     )
-    return Text(f"{acts} ({names.en})", f"{acts_ja}（{names.ja}）")
+    return BilingualText(f"{acts} ({names.en})", f"{acts_ja}（{names.ja}）")
 
 
-def instructions(stop: Stop) -> list[Text]:
+def instructions(stop: Stop) -> list[BilingualText]:
     """Tell merchants how to take payments while these services are stopped for maintenance."""
-    by_fallback: dict[Text, list[Service]] = defaultdict(list)
+    by_fallback: dict[BilingualText, list[Service]] = defaultdict(list)
     for service in (stop.services or Service) if Act.PAY in stop.acts else ():
         by_fallback[fallback(service)].append(service)
     lines = [
-        Text(
+        BilingualText(
             f"For {_bilingual_service_names(services).en}: {text.en}.",
             f"{_bilingual_service_names(services).ja}：{text.ja}。",
         )
@@ -58,41 +53,47 @@ def instructions(stop: Stop) -> list[Text]:
     return [*lines, _close_of_all(stop.services)] if is_partial else lines
 
 
-def partial_stop(services: Collection[Service]) -> Text:
+def partial_stop(services: Collection[Service]) -> BilingualText:
     """Tell merchants that maintenance blocks the end-of-day close for some services only.
 
     Explain, without final punctuation, that closes are stopped for `services` only.
     """
     names, combined = _bilingual_service_names(services), _close_of_all(services)
-    return Text(
+    return BilingualText(
         f"stopped for {names.en} only. {combined.en.removesuffix('.')}",
         f"対象サービスは{names.ja}のみです。{combined.ja.removesuffix('。')}",
     )
 
 
-def _close_of_all(services: Collection[Service]) -> Text:
+def _close_of_all(services: Collection[Service]) -> BilingualText:
     """Return the notice sentence on who cannot run end-of-day settlement during maintenance.
 
     It is about the combined close of all services, and is in English and Japanese.
     """
     e_money = Service.E_MONEY in services
-    exempt = Text(", other than transit IC", "（交通系ICを除く）") if e_money else Text("", "")
-    return Text(
+    exempt = (
+        BilingualText(", other than transit IC", "（交通系ICを除く）")
+        if e_money
+        else BilingualText("", "")
+    )
+    return BilingualText(
         "A close of all services is unavailable only if you have a contract for one of these "
         f"services{exempt.en}.",
         f"対象サービス{exempt.ja}をご契約の加盟店様は、一括日計もご利用いただけません。",
     )
 
 
-def fallback(service: Service) -> Text:
+def fallback(service: Service) -> BilingualText:
     """Return the bilingual text telling merchants what to do while a payment service is down."""
-    return Text(WORDINGS[service].fallback, WORDINGS[service].fallback_ja)
+    return BilingualText(WORDINGS[service].fallback, WORDINGS[service].fallback_ja)
 
 
-def _bilingual_service_names(services: Collection[Service]) -> Text:
+def _bilingual_service_names(services: Collection[Service]) -> BilingualText:
     """Join the display names of payment services into an English and a Japanese list."""
     words = [WORDINGS[each] for each in services]
-    return Text(", ".join(each.name for each in words), "・".join(each.name_ja for each in words))
+    return BilingualText(
+        ", ".join(each.name for each in words), "・".join(each.name_ja for each in words)
+    )
 
 
 def public_fields(window: Window) -> dict[str, object]:

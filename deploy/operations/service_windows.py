@@ -9,6 +9,7 @@ from typing import Annotated, Final
 
 import msgspec
 
+from deploy.bilingual import BilingualText
 from deploy.clusters import ClusterError
 from deploy.clusters.node_client import Control
 from deploy.inputs import files, schema
@@ -152,10 +153,10 @@ def local(at_ms: int, form: str = "%Y-%m-%d %H:%M JST") -> str:
 
 
 ACT_NAMES: Final = {
-    Act.PAY: ("payments", "決済"),
-    Act.CLOSE: ("daily close", "日計"),
-    Act.INTERIM: ("interim totals", "中間計"),
-    Act.WEB: ("sales site", "売上照会サイト"),
+    Act.PAY: BilingualText("payments", "決済"),
+    Act.CLOSE: BilingualText("daily close", "日計"),
+    Act.INTERIM: BilingualText("interim totals", "中間計"),
+    Act.WEB: BilingualText("sales site", "売上照会サイト"),
 }
 
 

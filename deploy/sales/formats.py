@@ -7,38 +7,41 @@ from collections.abc import Iterable
 from datetime import datetime
 from typing import IO, Final
 
+from deploy.bilingual import BilingualText
 from deploy.inputs.spreadsheet import as_text
 from deploy.sales.transactions import Transaction
 from kessai_wire.values import JST
 from node.ledger.commands import Service, State, Type
 from node.ledger.services import WORDINGS
 
-SERVICES: Final = {service: (each.name, each.name_ja) for service, each in WORDINGS.items()}
+SERVICES: Final = {
+    service: BilingualText(each.name, each.name_ja) for service, each in WORDINGS.items()
+}
 TYPES: Final = {
-    Type.AUTHORISE: ("authorisation", "オーソリ"),
-    Type.CAPTURE: ("capture", "承認後売上"),
-    Type.SALE: ("sale", "売上"),
-    Type.VOID: ("void", "取消"),
-    Type.REFUND: ("refund", "返品"),
-    Type.REVERSAL: ("reversal", "障害取消"),
-    Type.TOP_UP: ("top-up", "チャージ"),
-    Type.BALANCE: ("balance inquiry", "残高照会"),
-    Type.EARN: ("points earned", "付与"),
-    Type.REDEEM: ("redemption", "利用"),
-    Type.CANCEL: ("cancellation", "取消"),
-    Type.ADVICE: ("card write result", "書込結果"),
+    Type.AUTHORISE: BilingualText("authorisation", "オーソリ"),
+    Type.CAPTURE: BilingualText("capture", "承認後売上"),
+    Type.SALE: BilingualText("sale", "売上"),
+    Type.VOID: BilingualText("void", "取消"),
+    Type.REFUND: BilingualText("refund", "返品"),
+    Type.REVERSAL: BilingualText("reversal", "障害取消"),
+    Type.TOP_UP: BilingualText("top-up", "チャージ"),
+    Type.BALANCE: BilingualText("balance inquiry", "残高照会"),
+    Type.EARN: BilingualText("points earned", "付与"),
+    Type.REDEEM: BilingualText("redemption", "利用"),
+    Type.CANCEL: BilingualText("cancellation", "取消"),
+    Type.ADVICE: BilingualText("card write result", "書込結果"),
 }
 STATES: Final = {
-    State.AUTHORISED: ("authorised", "承認済"),
-    State.CAPTURED: ("paid", "確定"),
-    State.VOIDED: ("voided", "取消済"),
-    State.REFUNDED: ("has refund", "返品あり"),
-    State.REVERSED: ("reversed", "障害取消済"),
-    State.EXPIRED: ("expired", "期限切れ"),
-    State.DECLINED: ("declined", "不承認"),
-    State.UNKNOWN: ("unconfirmed", "処理未了"),
-    State.NOT_DONE: ("not completed", "不成立"),
-    State.DONE: ("completed", "完了"),
+    State.AUTHORISED: BilingualText("authorised", "承認済"),
+    State.CAPTURED: BilingualText("paid", "確定"),
+    State.VOIDED: BilingualText("voided", "取消済"),
+    State.REFUNDED: BilingualText("has refund", "返品あり"),
+    State.REVERSED: BilingualText("reversed", "障害取消済"),
+    State.EXPIRED: BilingualText("expired", "期限切れ"),
+    State.DECLINED: BilingualText("declined", "不承認"),
+    State.UNKNOWN: BilingualText("unconfirmed", "処理未了"),
+    State.NOT_DONE: BilingualText("not completed", "不成立"),
+    State.DONE: BilingualText("completed", "完了"),
 }
 _COLUMNS: Final = (
     "time_jst terminal service brand type state response_code amount net closed "

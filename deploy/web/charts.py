@@ -11,13 +11,11 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
+from deploy.bilingual import BilingualText
 from deploy.clusters.node_client import AcquirerStatus
 from deploy.operations.service_windows import local
 from deploy.web.outages import Outage, OutageFinder
 from node.metrics import LATENCY_S
-
-Pair = tuple[str, str]
-"""A text in English and Japanese."""
 
 FLOOR_MS: Final = 1.0
 CEILING_MS: Final = 10_000.0
@@ -131,7 +129,7 @@ class TrafficHistory:
                 for ms, words in ((1, "1 ms"), (10, "10 ms"), (100, "0.1 s"), (CEILING_MS, "10 s"))
             ],
             "axis": _axis(now_ms),
-            "said": (
+            "said": BilingualText(
                 f"Throughput over five minutes, now {seconds[-1]} requests/s",
                 f"直近 5 分の決済件数、現在 {seconds[-1]} 件／秒",
             ),

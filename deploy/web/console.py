@@ -7,13 +7,14 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from coordinator.records import Reach
+from deploy.bilingual import BilingualText, same
 from deploy.clusters.cluster_status import ClusterStatus, strip_disk_ids
 from deploy.clusters.node_client import NodeStatus
 from deploy.downtime import OUTAGE_MS
 from deploy.operations.alarms import Alarm, alarms, fresh
 from deploy.operations.service_windows import local
 from deploy.web import database as database_view
-from deploy.web.charts import Pair, TrafficHistory
+from deploy.web.charts import TrafficHistory
 from deploy.web.observer import ConsoleSnapshot
 from deploy.web.outages import Outage
 from deploy.web.redundancy import (
@@ -26,7 +27,7 @@ from deploy.web.redundancy import (
 from node.ledger.windows import Act
 
 _MAX_EVENTS: Final = 8
-_UNREACHABLE: Final = ("unreachable", "応答なし")
+_UNREACHABLE: Final = BilingualText("unreachable", "応答なし")
 
 
 def page(snapshot: ConsoleSnapshot, history: TrafficHistory) -> dict[str, Any]:
@@ -66,11 +67,11 @@ def _banner(snapshot: ConsoleSnapshot) -> dict[str, Any]:
         banner = _leader_banner(snapshot, leader, counts)
     failed = (link.name for node in cluster.serving for link in node.acquirers if link.failed)
     if names := ", ".join(dict.fromkeys(failed)):
-        reserve = (f"acquirer down: {names}", f"接続先が不通：{names}")
+        reserve = BilingualText(f"acquirer down: {names}", f"接続先が不通：{names}")
         return banner | {"level": "amber", "reserve": reserve}
     if until_ms := _restricted_until_ms(snapshot):
         clock = local(until_ms, "%H:%M JST")
-        reserve = (f"restricted until {clock}", f"利用制限中（{clock} まで）")
+        reserve = BilingualText(f"restricted until {clock}", f"利用制限中（{clock} まで）")
         return banner | {"level": "amber", "reserve": reserve}
     return banner
 
@@ -83,40 +84,43 @@ def _leader_banner(
     survives_site_loss = tolerates_site_loss(cluster, counts)
     node = counts.survives(active=1) and can_elect_leader(cluster)
     site = leader.active_site
-    left, more = ("nothing", "なし"), ("any failure stops payments", "次の故障で決済停止")
+    left, more = (
+        BilingualText("nothing", "なし"),
+        BilingualText("any failure stops payments", "次の故障で決済停止"),
+    )
     if survives_site_loss:
-        left = ("a whole site", "サイト 1 つ全部")
-        more = ("with no lost payments", "決済は継続し、データも失われません")
+        left = BilingualText("a whole site", "サイト 1 つ全部")
+        more = BilingualText("with no lost payments", "決済は継続し、データも失われません")
     elif node:
-        left = ("one node", "ノード 1 台")
-        more = (f"not site {site}", f"サイト {site} を失うと決済停止")
+        left = BilingualText("one node", "ノード 1 台")
+        more = BilingualText(f"not site {site}", f"サイト {site} を失うと決済停止")
     served = [
         each for each in snapshot.events if each.kind == "serving" and each.epoch == leader.epoch
     ]
     since = f" {local(served[-1].at_ms, '%m-%d %H:%M')}" if served else ""
-    where = (f"in site {site} only", f"サイト {site} のみ")
+    where = BilingualText(f"in site {site} only", f"サイト {site} のみ")
     reserve = (
-        ("site failover ready", "余力は十分です")
+        BilingualText("site failover ready", "余力は十分です")
         if survives_site_loss
-        else ("reduced redundancy", "余力はわずかです")
+        else BilingualText("reduced redundancy", "余力はわずかです")
     )
     return {
         "level": "good" if survives_site_loss else "amber",
-        "word": ("Serving", "稼働中"),
+        "word": BilingualText("Serving", "稼働中"),
         "reserve": reserve,
         "facts": [
             (
                 _FROM,
-                (f"Site {site}", f"サイト {site}"),
-                (
+                BilingualText(f"Site {site}", f"サイト {site}"),
+                BilingualText(
                     f"leader {leader.node}{' since' * bool(since)}{since}",
                     f"リーダー {leader.node}{since}{'から' * bool(since)}",
                 ),
             ),
             (
                 _COPIES,
-                (f"{counts.copies} disks or more", f"ディスク {counts.copies} 台以上"),
-                ("in both sites", "両サイトに保存") if counts.standby else where,
+                BilingualText(f"{counts.copies} disks or more", f"ディスク {counts.copies} 台以上"),
+                BilingualText("in both sites", "両サイトに保存") if counts.standby else where,
             ),
             (_LEFT, left, more),
         ],
@@ -140,8 +144,13 @@ def _restricted_until_ms(snapshot: ConsoleSnapshot) -> int:
 def _no_leader_banner(cluster: ClusterStatus, counts: ReplicaCounts) -> dict[str, Any]:
     """The banner when no leader responds: the cluster is down, or unreachable from here."""
     if not cluster.at_ms:
-        facts = [(each, ("…", "…"), NONE) for each in (_FROM, _COPIES, _LEFT)]
-        return {"level": "stale", "word": ("Loading", "確認中"), "reserve": NONE, "facts": facts}
+        facts = [(each, same("…"), NONE) for each in (_FROM, _COPIES, _LEFT)]
+        return {
+            "level": "stale",
+            "word": BilingualText("Loading", "確認中"),
+            "reserve": NONE,
+            "facts": facts,
+        }
     serving = [
         (node.node, report.place)
         for report in fresh(cluster)
@@ -152,12 +161,16 @@ def _no_leader_banner(cluster: ClusterStatus, counts: ReplicaCounts) -> dict[str
         node, place = serving[0]
         return {
             "level": "amber",
-            "word": ("Unknown", "確認不可"),
-            "reserve": ("may still be serving", "決済は継続中の可能性"),
+            "word": BilingualText("Unknown", "確認不可"),
+            "reserve": BilingualText("may still be serving", "決済は継続中の可能性"),
             "facts": [
-                (_FROM, (node, node), (f"reported from {place}", f"{place} からの確認")),
-                (_COPIES, ("?", "?"), NONE),
-                (_LEFT, ("?", "?"), ("unreachable from this machine", "この端末からは到達不可")),
+                (_FROM, same(node), BilingualText(f"reported from {place}", f"{place} からの確認")),
+                (_COPIES, same("?"), NONE),
+                (
+                    _LEFT,
+                    same("?"),
+                    BilingualText("unreachable from this machine", "この端末からは到達不可"),
+                ),
             ],
         }
     leads = [each for each in cluster.statuses.values() if each and each.role == "leader"]
@@ -165,43 +178,52 @@ def _no_leader_banner(cluster: ClusterStatus, counts: ReplicaCounts) -> dict[str
     why = strip_disk_ids(leads[0].reason) if leads else missing
     return {
         "level": "bad",
-        "word": ("Down", "決済停止"),
-        "reserve": ("payments unavailable", "加盟店は決済できません"),
+        "word": BilingualText("Down", "決済停止"),
+        "reserve": BilingualText("payments unavailable", "加盟店は決済できません"),
         "facts": [
-            (_FROM, ("none", "なし"), (why, why)),
-            (_COPIES, (f"{counts.least} required", f"必要数 {counts.least}"), NONE),
-            (_LEFT, ("nothing", "なし"), ("approved payments are kept", "承認済みの決済は保持")),
+            (_FROM, BilingualText("none", "なし"), same(why)),
+            (_COPIES, BilingualText(f"{counts.least} required", f"必要数 {counts.least}"), NONE),
+            (
+                _LEFT,
+                BilingualText("nothing", "なし"),
+                BilingualText("approved payments are kept", "承認済みの決済は保持"),
+            ),
         ],
     }
 
 
-_FROM: Final = ("serving from", "決済拠点")
-_COPIES: Final = ("each payment stored on", "承認 1 件の保存先")
-_LEFT: Final = ("tolerates the loss of", "失っても継続できる範囲")
+_FROM: Final = BilingualText("serving from", "決済拠点")
+_COPIES: Final = BilingualText("each payment stored on", "承認 1 件の保存先")
+_LEFT: Final = BilingualText("tolerates the loss of", "失っても継続できる範囲")
 
 
 def _figures(
     cluster: ClusterStatus, history: TrafficHistory, outage: Outage | None
-) -> list[tuple[Pair, str, str, str]]:
+) -> list[tuple[BilingualText, str, str, str]]:
     """Builds the console's headline figures, such as throughput, latency and longest downtime."""
     latency = history.latency(cluster.at_ms)
     long = outage is not None and 1000 * outage.seconds >= OUTAGE_MS
     rate = history.rate(cluster.at_ms)
     return [
-        (("throughput", "決済件数／秒"), f"{rate}", "/s", "" if cluster.leader else "bad"),
         (
-            ("max downtime, last 5 min", "最長の途切れ（5 分間）"),
+            BilingualText("throughput", "決済件数／秒"),
+            f"{rate}",
+            "/s",
+            "" if cluster.leader else "bad",
+        ),
+        (
+            BilingualText("max downtime, last 5 min", "最長の途切れ（5 分間）"),
             f"{outage.seconds:.2f}" if outage else "–",
             "s",
             "bad" if long else "",
         ),
         (
-            ("server latency p50", "p50（ノード内）"),
+            BilingualText("server latency p50", "p50（ノード内）"),
             f"{latency[0]:g}" if latency else "–",
             "ms",
             "",
         ),
-        (("p99", "p99"), f"{latency[1]:g}" if latency else "–", "ms", ""),
+        (same("p99"), f"{latency[1]:g}" if latency else "–", "ms", ""),
     ]
 
 
@@ -221,13 +243,17 @@ def _site(cluster: ClusterStatus, name: str) -> dict[str, Any]:
     elif found.role == "active":
         settles = cluster.leader is not None
         kind = "settles" if settles else "behind"
-        role = ("active", "稼働系・決済中") if settles else ("active, not serving", "決済停止中")
+        role = (
+            BilingualText("active", "稼働系・決済中")
+            if settles
+            else BilingualText("active, not serving", "決済停止中")
+        )
     elif cluster.batch_every_ms(name):
-        kind, role = "behind", ("standby, asynchronous", "待機系・一括送信")
+        kind, role = "behind", BilingualText("standby, asynchronous", "待機系・一括送信")
     elif found.in_sync:
-        kind, role = "standby", ("standby, in sync", "待機系・常時同期")
+        kind, role = "standby", BilingualText("standby, in sync", "待機系・常時同期")
     else:
-        kind, role = "behind", ("standby, not in sync", "待機系・同期外")
+        kind, role = "behind", BilingualText("standby, not in sync", "待機系・同期外")
     return {
         "name": name,
         "kind": kind,
@@ -239,29 +265,31 @@ def _site(cluster: ClusterStatus, name: str) -> dict[str, Any]:
 
 def _node(
     cluster: ClusterStatus, name: str, in_sync: tuple[str, ...]
-) -> tuple[str, str, Pair, Pair]:
+) -> tuple[str, str, BilingualText, BilingualText]:
     """Returns (name, CSS class, state label, detail label) to draw a node in the web console."""
     status, leader = cluster.statuses.get(name), cluster.leader
     lag = next((peer.lag for peer in leader.peers if peer.node == name), 0) if leader else 0
     if status is None:
         return name, "silent", _UNREACHABLE, NONE
-    epoch = (f"epoch {status.epoch}", f"エポック {status.epoch}")
+    epoch = BilingualText(f"epoch {status.epoch}", f"エポック {status.epoch}")
     if status is leader:
-        return name, "leader", ("leader", "リーダー"), epoch
-    behind = (f"lag {lag:,}", f"遅延 {lag:,} 件")
+        return name, "leader", BilingualText("leader", "リーダー"), epoch
+    behind = BilingualText(f"lag {lag:,}", f"遅延 {lag:,} 件")
     if status.replica in in_sync and leader is not None:
-        return name, "synced", ("in sync", "同期済み"), behind
+        return name, "synced", BilingualText("in sync", "同期済み"), behind
     if leader is None:
-        return name, "lagging", ("waiting", "待機中"), epoch
-    return name, "lagging", ("not in sync", "同期外"), behind
+        return name, "lagging", BilingualText("waiting", "待機中"), epoch
+    return name, "lagging", BilingualText("not in sync", "同期外"), behind
 
 
-def _control_plane(cluster: ClusterStatus, places: set[str]) -> list[tuple[Pair, str, str]]:
+def _control_plane(
+    cluster: ClusterStatus, places: set[str]
+) -> list[tuple[BilingualText, str, str]]:
     """Returns (type, name, CSS class) for each etcd server and coordinator at these locations."""
     reports = {report.source for report in fresh(cluster)}
     found = [
         (
-            ("etcd", "etcd"),
+            same("etcd"),
             each.name,
             cluster.etcd.get(each.name, True) or each.name in cluster.etcd_alarms,
         )
@@ -269,27 +297,31 @@ def _control_plane(cluster: ClusterStatus, places: set[str]) -> list[tuple[Pair,
         if each.place in places
     ]
     found += [
-        (("coordinator", "監視役"), each.name, each.name in reports or cluster.records is None)
+        (
+            BilingualText("coordinator", "監視役"),
+            each.name,
+            each.name in reports or cluster.records is None,
+        )
         for each in cluster.topology.coordinators
         if each.place in places
     ]
     return [(kind, name, "up" if up else "silent") for kind, name, up in found]
 
 
-def _link(cluster: ClusterStatus) -> tuple[str, Pair] | None:
+def _link(cluster: ClusterStatus) -> tuple[str, BilingualText] | None:
     """Returns the CSS class and label that the console shows for the link between two sites."""
     if len(cluster.topology.sites) < 2:
         return None
     if cluster.database and not cluster.mode:
-        return "ready", ("PostgreSQL", "PostgreSQL")
+        return "ready", same("PostgreSQL")
     kinds = {
-        "in sync": ("carries", ("in sync", "同期済み")),
-        "batches": ("ready", ("asynchronous", "一括送信")),
+        "in sync": ("carries", BilingualText("in sync", "同期済み")),
+        "batches": ("ready", BilingualText("asynchronous", "一括送信")),
     }
-    return kinds.get(cluster.mode, ("cut", ("✕ not in sync", "✕ 同期外")))
+    return kinds.get(cluster.mode, ("cut", BilingualText("✕ not in sync", "✕ 同期外")))
 
 
-def _witness(cluster: ClusterStatus) -> list[tuple[Pair, str, str]]:
+def _witness(cluster: ClusterStatus) -> list[tuple[BilingualText, str, str]]:
     """Lists the etcd members and coordinators outside both sites, for the console's cluster map."""
     topology = cluster.topology
     places = {each.place for each in topology.etcd} | {each.place for each in topology.coordinators}
@@ -298,18 +330,24 @@ def _witness(cluster: ClusterStatus) -> list[tuple[Pair, str, str]]:
 
 # --- alarms --------------------------------------------------------------------------------------
 
-_NEXT_STEPS: Final[dict[str, Pair]] = {
-    "unavailable": (
+_NEXT_STEPS: Final[dict[str, BilingualText]] = {
+    "unavailable": BilingualText(
         "Next: start the stopped nodes. If all data is lost, restore a backup instead.",
         "次に停止中のノードを起動します。全データを失った場合はバックアップから復元します。",
     ),
-    "standby-down": ("Next: start the standby's nodes.", "次に待機系のノードを起動します。"),
-    "standby-out-of-sync": (
+    "standby-down": BilingualText(
+        "Next: start the standby's nodes.", "次に待機系のノードを起動します。"
+    ),
+    "standby-out-of-sync": BilingualText(
         "Next: if the standby's nodes are running, check the link. Do not switch over.",
         "待機系が稼働中なら回線を確認します。サイトを切り替えないでください。",
     ),
-    "failover-proposed": ("Next: decide whether to fail over.", "判断して実行します。"),
-    "node-unreachable": ("Next: find out why it exited.", "次に停止の原因を確認します。"),
+    "failover-proposed": BilingualText(
+        "Next: decide whether to fail over.", "判断して実行します。"
+    ),
+    "node-unreachable": BilingualText(
+        "Next: find out why it exited.", "次に停止の原因を確認します。"
+    ),
 }
 _COMMANDS: Final = {
     "unavailable": "kessai up",
@@ -337,7 +375,7 @@ def _alarm(alarm: Alarm) -> dict[str, Any]:
     sentence = re.sub(r" \(no heartbeat for \d+ s\)", "", strip_disk_ids(alarm.sentence))
     return {
         "level": "bad" if alarm.type.severity == "critical" else "amber",
-        "what": (sentence, alarm.summary_ja),
+        "what": BilingualText(sentence, alarm.summary_ja),
         "step": _NEXT_STEPS.get(alarm.kind, NONE),
         "command": _COMMANDS.get(alarm.kind, "").format(alarm.about),
         "runbook": alarm.type.runbook,
@@ -372,7 +410,7 @@ _EVENTS: Final = {
 }
 
 
-def _event(event: Any) -> tuple[str, str, Pair, str]:
+def _event(event: Any) -> tuple[str, str, BilingualText, str]:
     """The template data of one row in the event list."""
     at = local(event.at_ms, "%H:%M:%S")
     tone, japanese = _EVENTS.get(event.kind, ("", event.kind))
@@ -380,12 +418,12 @@ def _event(event: Any) -> tuple[str, str, Pair, str]:
     return (
         f"{at}.{event.at_ms % 1000 // 10:02d}",
         tone,
-        (f"{event.kind}: {why}", f"{japanese}：{why}"),
+        BilingualText(f"{event.kind}: {why}", f"{japanese}：{why}"),
         event.source,
     )
 
 
-def _upcoming_window_rows(snapshot: ConsoleSnapshot) -> Iterator[tuple[str, Pair]]:
+def _upcoming_window_rows(snapshot: ConsoleSnapshot) -> Iterator[tuple[str, BilingualText]]:
     """Yield the start time and bilingual label of each service window that has not ended."""
     for window in snapshot.windows:
         if window.end_ms > snapshot.cluster.at_ms:
@@ -393,4 +431,4 @@ def _upcoming_window_rows(snapshot: ConsoleSnapshot) -> Iterator[tuple[str, Pair
             japanese = f"利用制限 {window.id}（{local(window.end_ms)[11:]} まで）"
             if window.is_open(snapshot.cluster.at_ms):
                 words, japanese = f"active now: {words}", f"実施中：{japanese}"
-            yield local(window.start_ms), (words, japanese)
+            yield local(window.start_ms), BilingualText(words, japanese)

@@ -4,21 +4,21 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from deploy.bilingual import BilingualText, same
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.database import DatabaseStatus
 from deploy.operations.alarms import faults
 from deploy.topology import Site
-from deploy.web.charts import Pair
 from deploy.web.redundancy import NONE
 
-_UNREACHABLE: Final = ("unreachable", "応答なし")
-_SERVING: Final = ("serving", "決済中")
-_NOT_SERVING: Final = ("not serving", "決済停止中")
+_UNREACHABLE: Final = BilingualText("unreachable", "応答なし")
+_SERVING: Final = BilingualText("serving", "決済中")
+_NOT_SERVING: Final = BilingualText("not serving", "決済停止中")
 _SERVER_ROLES: Final = {
-    "primary": ("primary", "DB 主系"),
-    "standby": ("standby", "待機"),
-    "sync standby": ("sync", "同期"),
-    "async standby": ("async", "非同期"),
+    "primary": BilingualText("primary", "DB 主系"),
+    "standby": BilingualText("standby", "待機"),
+    "sync standby": BilingualText("sync", "同期"),
+    "async standby": BilingualText("async", "非同期"),
 }
 
 
@@ -29,17 +29,19 @@ def banner(cluster: ClusterStatus, database: DatabaseStatus) -> dict[str, Any]:
     healthy = not faults(cluster)
     return {
         "level": "good" if healthy else "amber",
-        "word": ("Serving", "稼働中"),
-        "reserve": ("on PostgreSQL", "PostgreSQL で稼働") if healthy else ("degraded", "縮退運転"),
+        "word": BilingualText("Serving", "稼働中"),
+        "reserve": BilingualText("on PostgreSQL", "PostgreSQL で稼働")
+        if healthy
+        else BilingualText("degraded", "縮退運転"),
         "facts": [
             (
-                ("nodes serving", "稼働ノード"),
-                (f"{serving} of {total}", f"{total} 台中 {serving} 台"),
+                BilingualText("nodes serving", "稼働ノード"),
+                BilingualText(f"{serving} of {total}", f"{total} 台中 {serving} 台"),
                 NONE,
             ),
-            (("database primary", "DB プライマリ"), (database.primary,) * 2, NONE),
+            (BilingualText("database primary", "DB プライマリ"), same(database.primary), NONE),
             (
-                ("synchronous standbys", "同期スタンバイ"),
+                BilingualText("synchronous standbys", "同期スタンバイ"),
                 (standbys or "none", standbys or "なし"),
                 NONE,
             ),
@@ -60,12 +62,14 @@ def site(cluster: ClusterStatus, database: DatabaseStatus, of: Site) -> dict[str
 
 def _node(
     cluster: ClusterStatus, database: DatabaseStatus, name: str
-) -> tuple[str, str, Pair, Pair]:
+) -> tuple[str, str, BilingualText, BilingualText]:
     """A node's name, CSS class, state and database role on the cluster map."""
     status, role = cluster.statuses.get(name), database.role_of(name)
-    server = _SERVER_ROLES.get(role, ("DB fault", "DB 異常")) if database.members else NONE
+    server = (
+        _SERVER_ROLES.get(role, BilingualText("DB fault", "DB 異常")) if database.members else NONE
+    )
     if status is None:
         return name, "silent", _UNREACHABLE, NONE
     if not status.serving:
-        return name, "lagging", ("waiting", "待機中"), server
+        return name, "lagging", BilingualText("waiting", "待機中"), server
     return name, "leader" if name == database.primary else "synced", _SERVING, server

@@ -10,17 +10,17 @@ from typing import Final
 from coordinator.configuration import majority
 from coordinator.monitor.settings import Mode
 from coordinator.records import EventRecord
+from deploy.bilingual import BilingualText, same
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.node_client import NodeStatus
 from deploy.operations.alarms import fresh
 from deploy.state import STATE
 from deploy.topology import Topology
-from deploy.web.charts import Pair
 
-Row = tuple[Pair, Pair, Pair, str]
+Row = tuple[BilingualText, BilingualText, BilingualText, str]
 """Failed component, downtime, note, and CSS class ("", amber or bad)."""
 
-NONE: Final = ("", "")
+NONE: Final = same("")
 _FAILOVER_QUORUM: Final = 2  # coordinators that must agree on a site failover
 
 
@@ -80,13 +80,17 @@ def forecast_failure_impact(
     counts, leader = ReplicaCounts(cluster), cluster.leader
     if leader is None:
         return
-    stops = ("until repaired", "復旧まで")
+    stops = BilingualText("until repaired", "復旧まで")
     recovers = counts.survives(active=1) and can_elect_leader(cluster)
-    yield _row(cluster, ("the leader", "リーダー"), "leader-crash" if recovers else "", stops)
+    yield _row(
+        cluster, BilingualText("the leader", "リーダー"), "leader-crash" if recovers else "", stops
+    )
     if min(site.switches for site in cluster.topology.sites) > 1:
-        yield _row(cluster, ("a network switch", "スイッチ 1 台"), "switch-down", stops)
+        yield _row(
+            cluster, BilingualText("a network switch", "スイッチ 1 台"), "switch-down", stops
+        )
     if len(cluster.topology.sites) > 1:
-        link = ("the inter-site link", "サイト間回線")
+        link = BilingualText("the inter-site link", "サイト間回線")
         if counts.standby:
             yield _row(
                 cluster,
@@ -98,11 +102,20 @@ def forecast_failure_impact(
     if cluster.topology.external_etcd:  # its members are unknown
         return
     left = sum(cluster.etcd.values()) - 1 >= majority(len(cluster.topology.etcd))
-    more = NONE if left else ("leader election becomes impossible", "以後リーダー交代不可")
-    yield ("an etcd member", "etcd 1 台"), ("0 s", "0 秒"), more, "" if left else "amber"
+    more = (
+        NONE
+        if left
+        else BilingualText("leader election becomes impossible", "以後リーダー交代不可")
+    )
+    yield (
+        BilingualText("an etcd member", "etcd 1 台"),
+        BilingualText("0 s", "0 秒"),
+        more,
+        "" if left else "amber",
+    )
 
 
-def _row(cluster: ClusterStatus, what: Pair, drill: str, stops: Pair) -> Row:
+def _row(cluster: ClusterStatus, what: BilingualText, drill: str, stops: BilingualText) -> Row:
     """Build the console's row for one possible failure, with the downtime that a drill measured.
 
     If `drill` is empty, the row shows `stops` instead.
@@ -111,8 +124,8 @@ def _row(cluster: ClusterStatus, what: Pair, drill: str, stops: Pair) -> Row:
         return what, stops, NONE, "bad"
     gap_ms = measured_downtime_ms(drill, cluster.topology)
     if gap_ms is None:
-        return what, ("not measured", "未訓練"), (f"kessai drill run {drill}",) * 2, ""
-    return what, (f"{gap_ms / 1000:.1f} s", f"{gap_ms / 1000:.1f} 秒"), NONE, ""
+        return what, BilingualText("not measured", "未訓練"), same(f"kessai drill run {drill}"), ""
+    return what, BilingualText(f"{gap_ms / 1000:.1f} s", f"{gap_ms / 1000:.1f} 秒"), NONE, ""
 
 
 def _site_loss_row(
@@ -120,17 +133,17 @@ def _site_loss_row(
 ) -> Row:
     """Build the console's row with the downtime and data loss if the active site failed."""
     site = leader.active_site
-    what = (f"all of site {site}", f"サイト {site} 全体")
+    what = BilingualText(f"all of site {site}", f"サイト {site} 全体")
     if counts.can_switch:
         if tolerates_site_loss(cluster, counts):
             return _row(cluster, what, "site-loss", NONE)
-        return what, ("until manual failover", "運用者の切替まで"), NONE, "amber"
+        return what, BilingualText("until manual failover", "運用者の切替まで"), NONE, "amber"
     lost = NONE
     if (missing := _entries_missing_from_standby(cluster, leader, events)) is None:
-        lost = ("recent payments may be lost", "直近の決済を失うおそれ")
+        lost = BilingualText("recent payments may be lost", "直近の決済を失うおそれ")
     elif missing:
-        lost = (f"{missing:,} entries may be lost", f"{missing:,} 件を失うおそれ")
-    return what, ("until forced failover", "運用者の判断まで"), lost, "bad"
+        lost = BilingualText(f"{missing:,} entries may be lost", f"{missing:,} 件を失うおそれ")
+    return what, BilingualText("until forced failover", "運用者の判断まで"), lost, "bad"
 
 
 def _entries_missing_from_standby(

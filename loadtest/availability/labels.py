@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from loadtest.reports.words import BilingualText
+from deploy.bilingual import BilingualText
 
 _LABELS: Final = {
     "traffic": ("traffic", "取引量"),

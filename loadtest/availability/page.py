@@ -8,11 +8,11 @@ from pathlib import Path
 import jinja2
 from markupsafe import Markup
 
+from deploy.bilingual import BilingualText
 from loadtest.availability import labels
 from loadtest.availability.assumptions import Assumptions
 from loadtest.availability.estimate import Estimate
 from loadtest.reports.page import both
-from loadtest.reports.words import BilingualText
 
 
 def html_section(estimates: Sequence[Estimate], assumptions: Assumptions) -> Markup:

@@ -9,6 +9,7 @@ from dataclasses import replace
 from itertools import pairwise
 from typing import Final
 
+from deploy.bilingual import BilingualText
 from deploy.clusters.interface import SITE
 from deploy.local.open import Kind
 from deploy.topology import Topology
@@ -42,7 +43,6 @@ from loadtest.reports.model import (
     Span,
     Timeline,
 )
-from loadtest.reports.words import BilingualText
 
 TERMINATING_FAULTS: Final = frozenset({"kill", "stop", "lose-disk"})
 """Faults that terminate a node."""

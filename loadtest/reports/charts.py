@@ -8,8 +8,9 @@ from dataclasses import dataclass
 from itertools import groupby
 from typing import Final
 
+from deploy.bilingual import BilingualText
 from loadtest.reports.model import SecondMetrics, Span, Timeline
-from loadtest.reports.words import BilingualText, fault_label, word
+from loadtest.reports.words import fault_label, word
 
 LEFT: Final = 132.0
 """Left edge of the plot area, after the labels. All coordinates are in SVG units."""

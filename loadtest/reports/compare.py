@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
+from deploy.bilingual import BilingualText, same
 from deploy.downtime import OUTAGE_MS
 from loadtest.evidence.metrics import Spread
 from loadtest.evidence.ruling import Ruling, worst
@@ -17,7 +18,7 @@ from loadtest.reports.model import (
     DrillReport,
     UpgradeSummary,
 )
-from loadtest.reports.words import BilingualText, filled, same, word
+from loadtest.reports.words import filled, word
 
 _LONGER: Final = 2.0
 _LONGER_MS: Final = 300.0

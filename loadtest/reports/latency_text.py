@@ -8,10 +8,11 @@ from typing import Final
 
 from rich.cells import cell_len
 
+from deploy.bilingual import BilingualText, same
 from loadtest.client.request import JST
 from loadtest.evidence.attribution import Stage
 from loadtest.evidence.breakdown import EXPLANATIONS, LatencyBreakdown, SlowRequest
-from loadtest.reports.words import BilingualText, filled, same, word
+from loadtest.reports.words import filled, word
 
 Table = list[Sequence[BilingualText]]
 """A row of headings, then the rows of values."""

@@ -19,10 +19,11 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
+from deploy.bilingual import BilingualText, same
 from deploy.clusters.cluster_status import strip_disk_ids
 from deploy.state import STATE
 from deploy.topology import Topology
-from deploy.web.charts import Pair, steps, top_of
+from deploy.web.charts import steps, top_of
 from loadtest.client.history import SETTLED, Intent, Line, Result, ResultRecord
 from loadtest.drills import record
 from loadtest.drills.drill import Drill
@@ -45,7 +46,7 @@ from loadtest.evidence.events import (
 from loadtest.evidence.metrics import Payment, is_new_payment
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.build import TERMINATING_FAULTS, faults, hit
-from loadtest.reports.words import BilingualText, fault_label, filled, same, word
+from loadtest.reports.words import fault_label, filled, word
 
 PATH: Final = "/drill"
 
@@ -54,15 +55,15 @@ _AFTER_S: Final = (16.0, 40.0, 90.0, 240.0, 600.0)
 _BINS: Final = 100
 _SHOWN: Final = 12
 _OLD: Final = "legacy-2node"
-_STEPS: Final[dict[str, Pair]] = {
-    "steady": ("Steady load", "定常負荷"),
-    "hold": ("Wait", "観察"),
-    "operators": ("Operator response", "運用者の対応"),
-    "services": ("All seven services", "全 7 サービス"),
-    "heal": ("Repair", "復旧"),
-    "whole": ("All in sync", "全ノード同期"),
-    "renewal": ("Service windows and notices", "利用制限と同報"),
-    "cutover": ("Cutover", "切替"),
+_STEPS: Final[dict[str, BilingualText]] = {
+    "steady": BilingualText("Steady load", "定常負荷"),
+    "hold": BilingualText("Wait", "観察"),
+    "operators": BilingualText("Operator response", "運用者の対応"),
+    "services": BilingualText("All seven services", "全 7 サービス"),
+    "heal": BilingualText("Repair", "復旧"),
+    "whole": BilingualText("All in sync", "全ノード同期"),
+    "renewal": BilingualText("Service windows and notices", "利用制限と同報"),
+    "cutover": BilingualText("Cutover", "切替"),
 }
 
 
@@ -206,7 +207,7 @@ def page(found: Sequence[Recording]) -> dict[str, Any]:
     to_s = next((each for each in _AFTER_S if each >= elapsed_s), _AFTER_S[-1])
     return {
         "d": {
-            "title": (main.drill.title, main.drill.title_ja),
+            "title": BilingualText(main.drill.title, main.drill.title_ja),
             "about": main.drill.about,
             "playing": playing.folder.name if playing else "",
             "clock": f"{max(0.0, elapsed_s):.1f}",
@@ -226,16 +227,16 @@ def _seconds_since_fault(each: Recording, at_ms: float) -> float:
     return (at_ms - each.fault_ms) / 1000 if each.fault_ms is not None else _BEFORE_S / 2
 
 
-def _step_states(each: Recording) -> Iterator[tuple[Pair, str]]:
+def _step_states(each: Recording) -> Iterator[tuple[BilingualText, str]]:
     """Yield each drill step's label and its progress, for the live page."""
     playing = each.playing
     given_up = any(isinstance(event, CheckFailed | Stopped) for event in each.events)
     now = playing.step if playing else 0 if given_up else len(each.drill.steps) + 1
     for number, step in enumerate(each.drill.steps, start=1):
         tag = str(step.__struct_config__.tag)
-        words = _STEPS.get(tag, (describe_step(step),) * 2)
+        words = _STEPS.get(tag, same(describe_step(step)))
         if isinstance(step, Fault):
-            words = _english_and_japanese(fault_label(tag, step.target))
+            words = fault_label(tag, step.target)
         yield words, "done" if number < now else "now" if number == now else ""
 
 
@@ -267,8 +268,12 @@ def _system_panel(each: Recording, to_s: float, now_s: float | None) -> dict[str
         "topology": each.drill.topology,
         "tone": "bad" if stopped or failed or gap_ms > limit_ms else "good" if fault else "",
         "gap": f"{gap_s:.1f}" if fault else "–",
-        "state": ("downtime, ongoing", "決済停止中") if stopped else ("downtime", "決済停止"),
-        "more": (f"{count} payments waiting", f"待機中の取引 {count} 件") if live else ("", ""),
+        "state": BilingualText("downtime, ongoing", "決済停止中")
+        if stopped
+        else BilingualText("downtime", "決済停止"),
+        "more": BilingualText(f"{count} payments waiting", f"待機中の取引 {count} 件")
+        if live
+        else same(""),
         "sites": [
             (site.name, [(n.name, "silent" if n.name in each.silent() else "") for n in site.nodes])
             for site in each.topology.sites
@@ -283,10 +288,12 @@ def _system_panel(each: Recording, to_s: float, now_s: float | None) -> dict[str
         else None,
         "moment": _axis_percent(0.0, to_s) if fault else None,
         "now": _axis_percent(now_s, to_s) if now_s is not None else None,
-        "tape": ("live", "実施中")
+        "tape": BilingualText("live", "実施中")
         if live
-        else (f"recorded {_start_time_label(each)}", f"{_start_time_label(each)} の記録"),
-        "said": (f"downtime {gap_s:.1f} s", f"決済停止 {gap_s:.1f} 秒"),
+        else BilingualText(
+            f"recorded {_start_time_label(each)}", f"{_start_time_label(each)} の記録"
+        ),
+        "said": BilingualText(f"downtime {gap_s:.1f} s", f"決済停止 {gap_s:.1f} 秒"),
     }
 
 
@@ -322,7 +329,9 @@ def _axis_ticks(to_s: float) -> list[tuple[float, str, str]]:
     return [(at, words, "end" if at > 97 else anchor) for at, words, anchor in marks]
 
 
-def _verdict_rows(found: Sequence[Recording]) -> Iterator[tuple[Pair, str, list[tuple[str, Pair]]]]:
+def _verdict_rows(
+    found: Sequence[Recording],
+) -> Iterator[tuple[BilingualText, str, list[tuple[str, BilingualText]]]]:
     """Yield the verdict table's rows: metric, threshold, and each system's value and class."""
     judged = [
         {row.what: row for row in each.verdict.rows if row.limit} if each.verdict else {}
@@ -331,30 +340,30 @@ def _verdict_rows(found: Sequence[Recording]) -> Iterator[tuple[Pair, str, list[
     rows = {what: row for each in judged for what, row in each.items()}
     for what, row in rows.items():
         yield (
-            (row.label, row.what_ja),
+            BilingualText(row.label, row.what_ja),
             row.limit,
             [_verdict_cell(each.get(what)) for each in judged],
         )
     if rows:
         rulings = [each.verdict.ruling if each.verdict else None for each in found]
-        yield _english_and_japanese(word("verdict")), "", [_ruling_cell(each) for each in rulings]
+        yield word("verdict"), "", [_ruling_cell(each) for each in rulings]
 
 
-_LATER: Final[tuple[str, Pair]] = ("quiet", ("pending", "終了後"))
+_LATER: Final[tuple[str, BilingualText]] = ("quiet", BilingualText("pending", "終了後"))
 
 
-def _verdict_cell(row: Row | None) -> tuple[str, Pair]:
+def _verdict_cell(row: Row | None) -> tuple[str, BilingualText]:
     """Return the CSS class and text for a threshold's result, or a placeholder."""
-    return ("good" if row.good else "bad", (row.value,) * 2) if row else _LATER
+    return ("good" if row.good else "bad", same(row.value)) if row else _LATER
 
 
-def _ruling_cell(ruling: Ruling | None) -> tuple[str, Pair]:
+def _ruling_cell(ruling: Ruling | None) -> tuple[str, BilingualText]:
     """Return the CSS class and text for the overall verdict, or a placeholder."""
     tones = {Ruling.PASS: "good", Ruling.FAIL: "bad", Ruling.INCONCLUSIVE: ""}
-    return (tones[ruling], _english_and_japanese(word(ruling))) if ruling else _LATER
+    return (tones[ruling], word(ruling)) if ruling else _LATER
 
 
-def _event_row(each: Recording, event: AnyEvent) -> tuple[str, Pair]:
+def _event_row(each: Recording, event: AnyEvent) -> tuple[str, BilingualText]:
     """Return an event's time since the fault and its bilingual description."""
     at = f"{_seconds_since_fault(each, event.at_ms):+.1f}" if each.fault_ms is not None else "–"
     words = same(strip_disk_ids(sentence(event)))
@@ -365,12 +374,7 @@ def _event_row(each: Recording, event: AnyEvent) -> tuple[str, Pair]:
             words = fault_label("healed", target)
         case OperatorCommand(command):
             words = filled("typed", command)
-    return at, _english_and_japanese(words)
-
-
-def _english_and_japanese(words: BilingualText) -> Pair:
-    """Convert a bilingual text to an (English, Japanese) tuple."""
-    return words.en, words.ja
+    return at, words
 
 
 class StopHandler:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import enum
 from dataclasses import dataclass
 
+from deploy.bilingual import BilingualText
 from deploy.topology import Topology
 from loadtest.checkers import Finding
 from loadtest.drills.verdict import Row
@@ -18,7 +19,6 @@ from loadtest.evidence.latency import FaultLatency
 from loadtest.evidence.metrics import Figures, Spread
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.latency_plot import LatencyPlot
-from loadtest.reports.words import BilingualText
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,13 +10,14 @@ import jinja2
 import msgspec
 from markupsafe import Markup, escape
 
+from deploy.bilingual import BilingualText, same
 from deploy.state import PROJECT
 from loadtest.checkers import Finding, checkers
 from loadtest.evidence.ruling import Ruling, worst
 from loadtest.reports import charts, compare, latency_text
 from loadtest.reports.model import Comparison, DrillReport
 from loadtest.reports.old_keys import add_old_keys
-from loadtest.reports.words import BilingualText, fault_label, filled, same, word
+from loadtest.reports.words import fault_label, filled, word
 
 FORMAT: Final = 1
 _TEMPLATES: Final = Path(__file__).parent / "templates"

@@ -3,27 +3,13 @@
 from __future__ import annotations
 
 import tomllib
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from deploy.bilingual import BilingualText, same
 from deploy.clusters.interface import SITE, SWITCH
 from loadtest.drills.faults import FAULTS
 from loadtest.drills.targets import BETWEEN_SITES, TERMINALS_LINK
-
-
-@dataclass(frozen=True, slots=True)
-class BilingualText:
-    """A text in English and Japanese."""
-
-    en: str
-    ja: str
-
-
-def same(text: str) -> BilingualText:
-    """Wrap a text that needs no translation, such as a name or number, as bilingual text."""
-    return BilingualText(text, text)
-
 
 _FILE: Final = Path(__file__).with_name("words.toml")
 TABLE: Final[dict[str, BilingualText]] = {

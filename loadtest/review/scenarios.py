@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from deploy.bilingual import BilingualText
 from deploy.local.open import Kind
 from deploy.topology import Topology
 from loadtest.drills import targets
@@ -27,7 +28,6 @@ from loadtest.drills.steps import (
     Step,
 )
 from loadtest.load.schedule import MAX_TERMINALS
-from loadtest.reports.words import BilingualText
 
 STEADY_STATE_S: Final = 10.0
 _BASELINE_S: Final = 1.5

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from deploy.bilingual import BilingualText, same
 from loadtest.availability import majority
 from loadtest.availability.estimate import Estimate
 from loadtest.availability.labels import format_count, format_duration
@@ -13,7 +14,6 @@ from loadtest.evidence.metrics import Spread
 from loadtest.reports.compare import seconds
 from loadtest.reports.markdown import escape_markdown, markdown
 from loadtest.reports.model import DowntimeEnd
-from loadtest.reports.words import BilingualText, same
 from loadtest.review import modelled, words
 from loadtest.review.observations import Capacity
 from loadtest.review.scenarios import (

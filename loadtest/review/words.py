@@ -10,11 +10,11 @@ from typing import Final
 
 from msgspec import UNSET
 
+from deploy.bilingual import BilingualText, same
 from loadtest.client.services import OFFERED
 from loadtest.evidence.metrics import Spread
 from loadtest.reports.compare import seconds
 from loadtest.reports.model import DowntimeEnd
-from loadtest.reports.words import BilingualText, same
 from loadtest.review.machine_load import MAX_IDLE_SHARE
 from loadtest.review.observations import Capacity, Observation, SteadyState
 from loadtest.review.scenarios import SCENARIOS

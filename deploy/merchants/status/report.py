@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import enum
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Final
 
+from deploy.bilingual import BilingualText
 from deploy.merchants.status.monitor import Snapshot
-from deploy.merchants.wording import RETRY_LATER, Text, fallback, partial_stop, public_fields
+from deploy.merchants.wording import RETRY_LATER, fallback, partial_stop, public_fields
 from deploy.operations.service_windows import ACT_NAMES
 from node.ledger.commands import Service
 from node.ledger.services import WORDINGS
@@ -37,10 +38,10 @@ class Component:
     """
 
     id: str
-    name: Text
+    name: BilingualText
     state: State
     resumes_ms: int | None
-    instead: Text
+    instead: BilingualText
     stopped_for: tuple[Service, ...] = ()
 
 
@@ -81,7 +82,7 @@ class Report:
                 each.id: {
                     "state": each.state,
                     "resumes_ms": each.resumes_ms,
-                    "instead": each.instead._asdict(),
+                    "instead": asdict(each.instead),
                     "stopped_for": [service.name for service in each.stopped_for],
                 }
                 for each in self.components
@@ -100,7 +101,9 @@ def build_report(snapshot: Snapshot, now_ms: int) -> Report:
     if stale:
         usual = State.UNAVAILABLE if now_ms - snapshot.outage_ms <= STALE_MS else State.UNKNOWN
 
-    def component(key: str, name: Text, instead: Text, act: Act, *services: Service) -> Component:
+    def component(
+        key: str, name: BilingualText, instead: BilingualText, act: Act, *services: Service
+    ) -> Component:
         """Build the status page's entry for one payment service, with its current state."""
         if found := snapshot.schedule.find(act, services, "", now_ms):
             stopped = tuple(s for s in Service if snapshot.schedule.find(act, (s,), "", now_ms))
@@ -114,7 +117,7 @@ def build_report(snapshot: Snapshot, now_ms: int) -> Report:
             state = State.UNAVAILABLE
         elif key in snapshot.partly_stopped and not stale:
             state = State.LIMITED
-            instead = Text(
+            instead = BilingualText(
                 f"stopped for some brands. If a card is not accepted, {instead.en}",
                 f"一部のブランドをご利用いただけません。その場合は{instead.ja}",
             )
@@ -123,11 +126,13 @@ def build_report(snapshot: Snapshot, now_ms: int) -> Report:
         return Component(key, name, state, None, instead)
 
     components = [
-        component(each.name, Text(words.name, words.name_ja), fallback(each), Act.PAY, each)
+        component(
+            each.name, BilingualText(words.name, words.name_ja), fallback(each), Act.PAY, each
+        )
         for each, words in WORDINGS.items()
     ]
     for act in (Act.CLOSE, Act.INTERIM, Act.WEB):
-        components.append(component(act.name, Text(*ACT_NAMES[act]), RETRY_LATER, act))
+        components.append(component(act.name, ACT_NAMES[act], RETRY_LATER, act))
     windows = [each for each in snapshot.schedule.windows if each.end_ms > now_ms - _RECENT_MS]
     windows.sort(key=lambda each: (each.end_ms <= now_ms, each.start_ms))
     return Report(now_ms, snapshot.at_ms, stale, components, windows)

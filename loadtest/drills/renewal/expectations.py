@@ -77,7 +77,7 @@ def missing_notices(
                 if each.address == contact.address
                 and each.text.splitlines()[0].endswith((f"({name})", f"（{name}）"))
                 for kind, subject in SUBJECTS.items()
-                if each.subject.startswith(subject)
+                if each.subject.startswith((subject.en, subject.ja))
             ]
             if got != kinds:
                 who = f"{name} by {contact.channel}"

@@ -73,7 +73,7 @@ def test_operator_commands_work_on_postgres_with_the_first_node_down(checkout):
     )
     await_on_running_nodes(topology, "approved")
     assert "2 of 3 nodes serve" in book.inline("kessai status")
-    assert asyncio.run(console_page(topology))["answer"]["word"][0] == "Serving"
+    assert asyncio.run(console_page(topology))["answer"]["word"].en == "Serving"
     assert "is consistent" in book.inline("kessai audit")
     assert "no log to cross-check" in checkout.shell(VERIFY)
 

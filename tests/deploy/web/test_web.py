@@ -81,8 +81,8 @@ def test_console_headline_shows_severity_and_remaining_fault_tolerance(
 ) -> None:
     told = page(snapshot_without(*down), TrafficHistory())
     assert told["answer"]["level"] == level
-    assert told["answer"]["facts"][2][1][0] == left
-    assert [each["what"][1] for each in told["alarms"]][:1] == ([alarm] if alarm else [])
+    assert told["answer"]["facts"][2][1].en == left
+    assert [each["what"].ja for each in told["alarms"]][:1] == ([alarm] if alarm else [])
 
 
 def event(kind, site, index, why=""):
@@ -104,5 +104,5 @@ def test_console_counts_entries_the_standby_site_lacks_as_possible_data_loss(lag
     leader = replace(snapshot.cluster.leader, peers=peers, last_index=1080)
     cluster = replace(snapshot.cluster, statuses={**snapshot.cluster.statuses, "a1": leader})
     rows = page(ConsoleSnapshot(cluster, events), TrafficHistory())["next"]
-    (site_loss,) = (row for row in rows if row[0][0] == "all of site a")
-    assert site_loss[2][0].startswith(note)
+    (site_loss,) = (row for row in rows if row[0].en == "all of site a")
+    assert site_loss[2].en.startswith(note)

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 from deploy import topology
+from deploy.bilingual import BilingualText
 from loadtest.checkers import checkers
 from loadtest.client.history import History
 from loadtest.drills import record
@@ -30,7 +31,7 @@ from loadtest.reports.build import build, recoveries
 from loadtest.reports.charts import lanes_of
 from loadtest.reports.compare import compare
 from loadtest.reports.model import DowntimeEnd, DrillReport, FailoverStage, LeaderTerm, Span
-from loadtest.reports.words import TABLE, BilingualText, fault_label
+from loadtest.reports.words import TABLE, fault_label
 from tests.compatibility.releases import unpack
 from tests.loadtest.drills.test_verdict import figures
 from tests.loadtest.sample_drill import (
@@ -279,9 +280,9 @@ def test_live_page_shows_the_verdict_rows_of_a_finished_drill(tmp_path: Path) ->
     (system,) = told["systems"]
     assert (system["gap"], system["tone"], told["playing"]) == ("1.2", "good", "")
     assert {state for _, state in told["steps"]} == {"done"}
-    rows = {what[0]: (limit, *answers) for what, limit, answers in told["rows"]}
-    assert rows["lost payments (RPO)"] == ("0", ("good", ("0", "0")))
-    assert rows["Verdict"] == ("", ("good", ("Pass", "合格")))
+    rows = {what.en: (limit, *answers) for what, limit, answers in told["rows"]}
+    assert rows["lost payments (RPO)"] == ("0", ("good", BilingualText("0", "0")))
+    assert rows["Verdict"] == ("", ("good", BilingualText("Pass", "合格")))
 
 
 # --- beside each other ----------------------------------------------------------------------------
