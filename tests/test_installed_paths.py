@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.installation import install_advice
-from deploy.operations.alarms import ALARM_TYPES
+from deploy.operations.alarm_types import ALARM_TYPES
 from tests.house import ROOT, module, parsed, sources, within
 from tests.test_docs import LINK
 from tests.test_wheel import LEFT_OUT

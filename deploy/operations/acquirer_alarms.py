@@ -1,4 +1,4 @@
-"""The alarm conditions of acquirer links, as (code, message, subject)."""
+"""The alarms of acquirer links."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final
 from deploy.clusters.acquirer_status import UNCONFIGURED, links_by_acquirer, summarise_acquirers
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.node_client import AcquirerStatus, NodeStatus
-from deploy.operations.database_alarms import Condition
+from deploy.operations.alarm_types import Alarm
 from deploy.topology import Topology
 from node.acquirers.policy import list_routes
 from node.ledger.commands import ACQUIRER_FORMAT
@@ -18,25 +18,24 @@ BACKLOG_ALARM_MS: Final = 300_000
 """How long an advice or reversal may wait, apart from the delay of a second reversal."""
 
 
-def urgent_acquirer_conditions(cluster: ClusterStatus) -> Iterator[Condition]:
+def urgent_acquirer_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     """Yield alarms for payments that are being declined, or that may bypass their acquirer."""
-    yield from _mismatch_conditions(cluster)
+    yield from _mismatch_alarms(cluster)
     for node in cluster.serving[:1]:
         if _describe_settings(node) and 0 < node.log_format < ACQUIRER_FORMAT:
-            yield (
+            yield Alarm(
                 "acquirer-log-format",
                 f"acquirer payments are refused: they need log format {ACQUIRER_FORMAT}, and the "
                 f"cluster writes format {node.log_format}; run `kessai upgrade finish`",
-                "",
             )
     serving = {each.node for each in cluster.serving}
     for name, links in links_by_acquirer(cluster).items():
         failed = {node: each for node, each in links.items() if node in serving and each.failed}
         if failed:
-            yield "acquirer-down", f"acquirer {name} {_describe_failure(failed)}", name
+            yield Alarm("acquirer-down", f"acquirer {name} {_describe_failure(failed)}", name)
 
 
-def acquirer_conditions(cluster: ClusterStatus) -> Iterator[Condition]:
+def acquirer_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     """Yield warnings about standby links, undelivered messages and rejected advices."""
     serving, by_acquirer = {each.node for each in cluster.serving}, links_by_acquirer(cluster)
     settings = {each.name: each for each in cluster.topology.acquirers}
@@ -46,17 +45,19 @@ def acquirer_conditions(cluster: ClusterStatus) -> Iterator[Condition]:
         down = {node: each for node, each in links.items() if each.failed and each.state == "down"}
         if down and not any(links[node].failed for node in serving & links.keys()):
             text = f"{_describe_failure(down)}; its payments would be declined after a failover"
-            yield "acquirer-unreachable", f"acquirer {name} {text}", name
+            yield Alarm("acquirer-unreachable", f"acquirer {name} {text}", name)
         backlog = f"{summary.queued} queued, the oldest for {summary.oldest_queued_ms // 1000} s"
         own = settings.get(name)
         held_ms = own.reverse_again_ms if own and not own.remembers_reversals else 0
         if summary.state == UNCONFIGURED:
             text = f"acquirer {name} is not configured, but has undelivered messages: {backlog}"
-            yield "acquirer-unconfigured", text, name
+            yield Alarm("acquirer-unconfigured", text, name)
         elif summary.oldest_queued_ms > BACKLOG_ALARM_MS + held_ms:
-            yield "acquirer-backlog", f"acquirer {name} has undelivered messages: {backlog}", name
+            yield Alarm(
+                "acquirer-backlog", f"acquirer {name} has undelivered messages: {backlog}", name
+            )
         if rejected := {node: count for node in links if (count := links[node].rejected_advices)}:
-            yield (
+            yield Alarm(
                 "acquirer-rejected",
                 f"acquirer {name} has rejected advices or reversals, so its books may differ: "
                 f"{sum(rejected.values())} since the start of {', '.join(rejected)}",
@@ -71,7 +72,7 @@ def acquirer_differences(topology: Topology, node: NodeStatus) -> Iterator[str]:
         yield f"its acquirers are {theirs or 'none'}"
 
 
-def _mismatch_conditions(cluster: ClusterStatus) -> Iterator[Condition]:
+def _mismatch_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     """Yield an alarm if the nodes would route a payment differently."""
     groups: defaultdict[str, list[str]] = defaultdict(list)
     for name, node in cluster.statuses.items():
@@ -80,7 +81,7 @@ def _mismatch_conditions(cluster: ClusterStatus) -> Iterator[Condition]:
     if len(groups) > 1:
         views = "; ".join(f"{' '.join(nodes)}: {text or 'none'}" for text, nodes in groups.items())
         risk = "a node without an acquirer approves its payments by itself"
-        yield "acquirer-mismatch", f"the nodes have different acquirers ({views}); {risk}", ""
+        yield Alarm("acquirer-mismatch", f"the nodes have different acquirers ({views}); {risk}")
 
 
 def _reports_acquirers(node: NodeStatus) -> bool:

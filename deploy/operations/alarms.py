@@ -3,31 +3,29 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
 from datetime import UTC, datetime
-from itertools import starmap, takewhile
+from itertools import takewhile
 from typing import Final
 
 from coordinator.configuration import majority
 from coordinator.identity import EXPIRY_WARNING
-from coordinator.installation import doc_path
 from coordinator.records import Reach, ReportRecord
 from deploy.clusters import etcd_health
 from deploy.clusters.cluster_status import ClusterStatus, strip_disk_ids
 from deploy.clusters.database import DatabaseStatus
 from deploy.clusters.node_client import NodeStatus
-from deploy.operations.acquirer_alarms import acquirer_conditions, urgent_acquirer_conditions
-from deploy.operations.alarm_types import ADVISORY, ALARM_TYPES, AlarmType
+from deploy.operations.acquirer_alarms import acquirer_alarms, urgent_acquirer_alarms
+from deploy.operations.alarm_types import Alarm
 from deploy.operations.database_alarms import (
     INDEX_ALARM,
-    database_conditions,
-    outage_conditions,
-    revocation_conditions,
+    database_alarms,
+    outage_alarms,
+    revocation_alarms,
 )
 from deploy.operations.deployment_alarms import (
-    host_conditions,
-    refusal_conditions,
-    topology_conditions,
+    host_alarms,
+    refusal_alarms,
+    topology_alarms,
 )
 from deploy.operations.service_windows import local
 from node.ledger.commands import Service
@@ -45,41 +43,9 @@ QUIET_ALARM_MS: Final = 5000
 """A coordinator counts as down after this long without a report."""
 
 
-@dataclass(frozen=True, slots=True)
-class Alarm:
-    """A cluster condition that needs an operator's attention.
-
-    `kind` is a key of `ALARM_TYPES`; `about` is the node, site or other subject, if any.
-    """
-
-    kind: str
-    sentence: str
-    about: str = ""
-
-    @property
-    def type(self) -> AlarmType:
-        """The definition of this kind of alarm, with its severity and runbook."""
-        return ALARM_TYPES[self.kind]
-
-    @property
-    def summary_ja(self) -> str:
-        """The alarm's summary in Japanese."""
-        return self.type.summary_ja.format(self.about)
-
-    @property
-    def runbook_path(self) -> str:
-        """The runbook's path in the source tree, which is the same in every installation."""
-        return f"docs/operations/{self.type.runbook}.md"
-
-    @property
-    def runbook_file(self) -> str:
-        """The runbook's path in this installation."""
-        return doc_path(f"operations/{self.type.runbook}.md")
-
-
 def faults(cluster: ClusterStatus) -> list[Alarm]:
     """Return the active alarms that indicate a failure, leaving out the advisory ones."""
-    return [alarm for alarm in alarms(cluster) if alarm.kind not in ADVISORY]
+    return [alarm for alarm in alarms(cluster) if not alarm.type.advisory]
 
 
 def tolerates_node_loss(leader: NodeStatus) -> bool:
@@ -91,22 +57,22 @@ def tolerates_node_loss(leader: NodeStatus) -> bool:
 def alarms(cluster: ClusterStatus) -> list[Alarm]:
     """The cluster's active alarms; empty if it is healthy."""
     if cluster.is_locked_out:  # every other alarm would be a guess
-        return list(starmap(Alarm, refusal_conditions(cluster)))
+        return list(refusal_alarms(cluster))
     database = cluster.database
     ledger = list(_postgres_alarms(cluster, database) if database else _embedded_alarms(cluster))
     critical = len(list(takewhile(lambda alarm: alarm.type.severity == "critical", ledger)))
     return [
-        *starmap(Alarm, topology_conditions(cluster)),  # first: they may explain the others
+        *topology_alarms(cluster),  # first: they may explain the others
         *ledger[:critical],
-        *starmap(Alarm, urgent_acquirer_conditions(cluster)),
+        *urgent_acquirer_alarms(cluster),
         *ledger[critical:],
-        *starmap(Alarm, acquirer_conditions(cluster)),
-        *starmap(Alarm, host_conditions(cluster)),
+        *acquirer_alarms(cluster),
+        *host_alarms(cluster),
     ]
 
 
 def _embedded_alarms(cluster: ClusterStatus) -> list[Alarm]:
-    """Returns the alarms of a cluster with the embedded engine."""
+    """Return the alarms of a cluster with the embedded engine."""
     return [
         *_availability_alarms(cluster),
         *_cluster_id_mismatch_alarms(cluster),
@@ -131,15 +97,15 @@ def _embedded_alarms(cluster: ClusterStatus) -> list[Alarm]:
 
 
 def _postgres_alarms(cluster: ClusterStatus, database: DatabaseStatus) -> Iterator[Alarm]:
-    """Yields the alarms of a cluster whose ledger is in PostgreSQL."""
-    yield from starmap(Alarm, outage_conditions(cluster))
+    """Yield the alarms of a cluster whose ledger is in PostgreSQL."""
+    yield from outage_alarms(cluster)
     yield from _cluster_id_mismatch_alarms(cluster)
     if cluster.topology.patroni:  # its failover depends on this etcd
         yield from (*_etcd_alarms(cluster), *_etcd_member_alarms(cluster))
     else:
-        yield from starmap(Alarm, revocation_conditions(cluster))
+        yield from revocation_alarms(cluster)
     yield from _overload_alarms(cluster)
-    yield from starmap(Alarm, database_conditions(cluster, database))
+    yield from database_alarms(cluster, database)
     yield from _clock_skew_alarms(cluster)
     yield from _certificate_expiry_alarms(cluster)
 
@@ -151,7 +117,7 @@ def fresh(cluster: ClusterStatus) -> list[ReportRecord]:
 
 
 def _availability_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Yields an alarm if the cluster cannot accept payments."""
+    """Yield an alarm if the cluster cannot accept payments."""
     statuses = cluster.statuses
     if cluster.leader is None:
         reasons = sorted({each.reason for each in statuses.values() if each and each.reason})
@@ -165,7 +131,7 @@ def _availability_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _cluster_id_mismatch_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Yields an alarm if the nodes' data belongs to different clusters."""
+    """Yield an alarm if the nodes' data belongs to different clusters."""
     statuses = cluster.statuses
     identities = {each.cluster_id for each in statuses.values() if each and each.cluster_id}
     if len(identities) > 1:
@@ -174,14 +140,14 @@ def _cluster_id_mismatch_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _overload_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Yields an alarm for each node that is shedding load."""
+    """Yield an alarm for each node that is shedding load."""
     for name, status in cluster.statuses.items():
         if status is not None and status.overloaded:
             yield Alarm("overloaded", f"{name} is overloaded and is shedding load", name)
 
 
 def _limited_services_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Yields an alarm if the active site offers only some of the payment services."""
+    """Yield an alarm if the active site offers only some of the payment services."""
     if cluster.leader is not None:
         offered = cluster.topology.site(cluster.leader.site).services
         refused = [each.name for each in Service if offered and each.name not in offered]
@@ -195,7 +161,7 @@ def _limited_services_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _reference_number_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Yields an alarm if most of the payment reference numbers have been used."""
+    """Yield an alarm if most of the payment reference numbers have been used."""
     if cluster.leader and cluster.leader.index_used >= INDEX_ALARM:
         yield Alarm(
             "reference-numbers-low",
@@ -205,7 +171,7 @@ def _reference_number_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _failover_paused_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Yields an alarm if an operator has paused automatic site failover."""
+    """Yield an alarm if an operator has paused automatic site failover."""
     if pause := cluster.pause:
         text = f"automatic site failover was paused by {pause.by} at {local(pause.at_ms)}"
         yield Alarm(
@@ -214,7 +180,7 @@ def _failover_paused_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _standby_down(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Yields an alarm if no node of the standby site can be reached.
+    """Yield an alarm if no node of the standby site can be reached.
 
     If only the link between the sites has failed, a coordinator still reaches the standby.
     """
@@ -233,7 +199,7 @@ def _standby_down(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _standby_out_of_sync_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Yields an alarm if payments are committed without the standby site."""
+    """Yield an alarm if payments are committed without the standby site."""
     if cluster.mode != "degraded":
         return
     for site in cluster.sites():
@@ -248,7 +214,7 @@ def _standby_out_of_sync_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _asynchronous_standby(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Yields an alarm if an asynchronous standby has stopped receiving batches.
+    """Yield an alarm if an asynchronous standby has stopped receiving batches.
 
     Its recovery point is a time, so it is monitored in seconds instead of log entries.
     """
@@ -266,13 +232,13 @@ def _asynchronous_standby(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _failover_proposal_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Yields an alarm for each site failover that a coordinator has proposed."""
+    """Yield an alarm for each site failover that a coordinator has proposed."""
     for proposal in sorted({report.proposal for report in fresh(cluster)} - {""}):
         yield Alarm("failover-proposed", f"proposed: {proposal}")
 
 
 def _nodes(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Yields alarms for nodes that are unreachable, halted, discarded, out of sync or lagging."""
+    """Yield alarms for nodes that are unreachable, halted, discarded, out of sync or lagging."""
     leader, given_up = cluster.leader, cluster.given_up()
     silent_s = {peer.node: peer.silent_ms / 1000 for peer in leader.peers} if leader else {}
     for name, each in cluster.statuses.items():
@@ -307,14 +273,14 @@ def _nodes(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _slow_node_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Yields an alarm for each node that reports itself as slow."""
+    """Yield an alarm for each node that reports itself as slow."""
     for name, status in cluster.statuses.items():
         if status is not None and status.slow_cause:
             yield Alarm("slow-node", f"{name} is slow: {status.slow_detail}", name)
 
 
 def _catch_up(status: NodeStatus, leader: NodeStatus) -> str:
-    """Returns text on how a lagging node is catching up, to append to an alarm; or ""."""
+    """Return text on how a lagging node is catching up, to append to an alarm; or ""."""
     if status.snapshot:
         return f": {status.snapshot}"
     feed = next((peer.feed for peer in leader.peers if peer.node == status.node), "")
@@ -322,7 +288,7 @@ def _catch_up(status: NodeStatus, leader: NodeStatus) -> str:
 
 
 def _redundancy(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Yields alarms if too few replicas are in sync to survive a node or site failure."""
+    """Yield alarms if too few replicas are in sync to survive a node or site failure."""
     leader = cluster.leader
     if leader is None:
         return
@@ -353,14 +319,14 @@ def _redundancy(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _etcd_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Yields an alarm for each alarm that etcd itself has raised, such as NOSPACE."""
+    """Yield an alarm for each alarm that etcd itself has raised, such as NOSPACE."""
     for alarm in sorted(set(cluster.etcd_alarms.values())):
         kind = "etcd-full" if alarm == etcd_health.NOSPACE else "etcd-faulty"
         yield Alarm(kind, etcd_health.describe_alarm(alarm))
 
 
 def _etcd_member_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Yields an alarm if etcd is unreachable or some of its members are down."""
+    """Yield an alarm if etcd is unreachable or some of its members are down."""
     if cluster.records is None and not cluster.etcd_alarms:
         if cluster.etcd_problem:
             text = "etcd is unreachable, so failover is impossible now"
@@ -379,7 +345,7 @@ def _etcd_member_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _coordinator_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Yields alarms for coordinators that have not reported recently."""
+    """Yield alarms for coordinators that have not reported recently."""
     if cluster.records is None or cluster.etcd_alarms:  # they report through etcd
         return
     for coordinator in cluster.topology.coordinators:
@@ -396,7 +362,7 @@ def _coordinator_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _clock_skew_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Yields an alarm for each node whose wall clock is too far off."""
+    """Yield an alarm for each node whose wall clock is too far off."""
     for name, status in cluster.statuses.items():
         if status and abs(skew_ms := status.clock_skew_ms) > SKEW_ALARM_MS:
             offset = f"{abs(skew_ms) / 1000:.1f} s {'ahead of' if skew_ms > 0 else 'behind'}"
@@ -404,7 +370,7 @@ def _clock_skew_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _page_checksum_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Yields an alarm for each node whose database has no page checksums."""
+    """Yield an alarm for each node whose database has no page checksums."""
     for name, status in cluster.statuses.items():
         if status and status.page_checksums_off:
             text = f"{name} has no page checksums: free space for a copy of its data and restart it"
@@ -412,7 +378,7 @@ def _page_checksum_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _certificate_expiry_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Yields alarms for node, CA and client certificates that expire soon."""
+    """Yield alarms for node, CA and client certificates that expire soon."""
     soon_ms = cluster.at_ms + EXPIRY_WARNING.total_seconds() * 1000
     nodes = [each for each in cluster.statuses.values() if each]
     for what, expiries in (

@@ -1,4 +1,4 @@
-"""The alarm conditions of an installation, as (code, message, subject).
+"""The alarms of an installation.
 
 They cover the caller's own files, disk space, stray nodes, unfinished changes and the backup.
 """
@@ -16,7 +16,7 @@ from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.node_client import NodeStatus
 from deploy.inputs.values import InputError, parse_duration
 from deploy.operations.acquirer_alarms import acquirer_differences
-from deploy.operations.database_alarms import Condition
+from deploy.operations.alarm_types import Alarm
 from deploy.topology import HostService, Topology
 
 DISK_LOW_FRACTION: Final = 0.05
@@ -29,33 +29,31 @@ BACKUP_STALE_S: Final = 360.0
 """How far the backup may be behind, beyond its upload interval."""
 
 
-def refusal_conditions(cluster: ClusterStatus) -> Iterator[Condition]:
-    """Yields a "certificate-rejected" alarm if the nodes refuse our TLS certificate."""
+def refusal_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
+    """Yield a "certificate-rejected" alarm if the nodes refuse our TLS certificate."""
     if cluster.is_locked_out:
         reason = Counter(cluster.refusals.values()).most_common(1)[0][0]
-        yield (
+        yield Alarm(
             "certificate-rejected",
             f"the state of {cluster.topology.cluster} is unknown: its nodes are reachable "
             f"({', '.join(cluster.refusals)}), but {reason}",
-            "",
         )
 
 
-def topology_conditions(cluster: ClusterStatus) -> Iterator[Condition]:
-    """Yields an alarm if a reconfiguration is unfinished, or the nodes run another topology."""
+def topology_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
+    """Yield an alarm if a reconfiguration is unfinished, or the nodes run another topology."""
     if change := cluster.records.reconfiguration if cluster.records else None:
-        yield (
+        yield Alarm(
             "reconfiguration-unfinished",
             f"a reconfiguration by {change.by} is unfinished, at step {change.done + 1} of "
             f"{len(change.steps)}: if `kessai reconfigure` has exited, run it again",
-            "",
         )
     elif differences := "; ".join(_topology_differences(cluster)):
-        yield "topology-mismatch", f"this is not the running topology: {differences}", ""
+        yield Alarm("topology-mismatch", f"this is not the running topology: {differences}")
 
 
 def _topology_differences(cluster: ClusterStatus) -> Iterator[str]:
-    """Yields each difference between the caller's topology and the one that the nodes have."""
+    """Yield each difference between the caller's topology and the one that the nodes have."""
     if (node := _reference_node(cluster)) is None:
         return
     topology = cluster.topology
@@ -86,20 +84,22 @@ def _reference_node(cluster: ClusterStatus) -> NodeStatus | None:
     return max(nodes, key=lambda each: votes[frozenset(each.members)], default=None)
 
 
-def host_conditions(cluster: ClusterStatus) -> Iterator[Condition]:
-    """Yields alarms for low disk space, rejected peers, bad config files and overdue backups."""
+def host_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
+    """Yield alarms for low disk space, rejected peers, bad config files and overdue backups."""
     nodes = {name: each for name, each in cluster.statuses.items() if each}
     for name, node in nodes.items():
         if is_disk_low(cluster.topology, node):
-            yield "disk-low", f"the disk of {name} is almost full: {describe_free(node)} free", name
+            yield Alarm(
+                "disk-low", f"the disk of {name} is almost full: {describe_free(node)} free", name
+            )
     rejected = {peer.node: peer.reason for node in nodes.values() for peer in node.rejected_peers}
     for name, reason in rejected.items():
-        yield "node-rejected", f"a process that runs as {name} is rejected: {reason}", name
+        yield Alarm("node-rejected", f"a process that runs as {name} is rejected: {reason}", name)
     for name, node in nodes.items():
         if node.settings_error:
             text = f"{name} could not restart with its settings file: {node.settings_error}"
-            yield "settings-invalid", text, name
-    yield from _backup_conditions(cluster, list(nodes.values()))
+            yield Alarm("settings-invalid", text, name)
+    yield from _backup_alarms(cluster, list(nodes.values()))
 
 
 def is_disk_low(topology: Topology, node: NodeStatus) -> bool:
@@ -115,8 +115,8 @@ def describe_free(node: NodeStatus) -> str:
     return f"{node.disk_free_bytes / 1e9:.1f} GB ({percent}%)"
 
 
-def _backup_conditions(cluster: ClusterStatus, nodes: list[NodeStatus]) -> Iterator[Condition]:
-    """Yields a "backup-stale" alarm if backups are configured and the latest is too old."""
+def _backup_alarms(cluster: ClusterStatus, nodes: list[NodeStatus]) -> Iterator[Alarm]:
+    """Yield a "backup-stale" alarm if backups are configured and the latest is too old."""
     services = [
         service
         for host in cluster.topology.hosts
@@ -134,7 +134,7 @@ def _backup_conditions(cluster: ClusterStatus, nodes: list[NodeStatus]) -> Itera
         age_s = max(node.uptime_ms for node in nodes) / 1000
         text = f"no backup has been reported since the nodes started, {age_s / 60:.0f} minutes ago"
     if age_s > BACKUP_STALE_S + min(map(_upload_interval_s, services)):
-        yield "backup-stale", f"{text}: see `kessai logs {services[0].name}`", ""
+        yield Alarm("backup-stale", f"{text}: see `kessai logs {services[0].name}`")
 
 
 def _upload_interval_s(service: HostService) -> float:

@@ -11,7 +11,8 @@ from deploy.bilingual import BilingualText, same
 from deploy.clusters.cluster_status import ClusterStatus, strip_disk_ids
 from deploy.clusters.node_client import NodeStatus
 from deploy.downtime import OUTAGE_MS
-from deploy.operations.alarms import Alarm, alarms, fresh
+from deploy.operations.alarm_types import Alarm
+from deploy.operations.alarms import alarms, fresh
 from deploy.operations.service_windows import local
 from deploy.web import database as database_view
 from deploy.web.charts import TrafficHistory
