@@ -22,11 +22,6 @@ class FrameReader:
         self._buffer = bytearray()
         self._bytes_to_skip = 0  # the part of an oversized message that has not arrived
 
-    @property
-    def buffered_bytes(self) -> int:
-        """How many received bytes are held. Less than one frame once `read_message` gives None."""
-        return len(self._buffer)
-
     def feed(self, data: bytes) -> None:
         """Add the next bytes of the stream."""
         skipped = min(self._bytes_to_skip, len(data))

@@ -56,16 +56,6 @@ MAY_CALL: Final[Mapping[str, frozenset[Role]]] = {
 """Any other RPC requires the operator role."""
 
 
-def render_role_table() -> str:
-    """Render the roles that may call each RPC as a Markdown table."""
-    rows = ["| RPC | roles |", "|---|---|"]
-    for method, roles in MAY_CALL.items():
-        service, _, call = method[1:].partition("/")
-        who = "all" if roles == frozenset(Role) else ", ".join(sorted(roles))
-        rows.append(f"| {service.split('.')[-1]} {call} | {who} |")
-    return "\n".join([*rows, "| any other | operator |"])
-
-
 TERMINAL_CALLS_S: Final = 5.0
 """A terminal's rate limit in calls per second; a gateway's limit is in the topology."""
 

@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from deploy.acquirer.storage import read_entries
+from deploy.acquirer.storage import iterate_entries
 from deploy.clusters.acquirer_status import summarise_acquirers
 from deploy.local.program import recorded
 from deploy.state import PROJECT
@@ -72,6 +72,6 @@ def test_books_outlive_a_kill_and_a_restore_of_the_ledger(tmp_path):
         )
         await_state(cluster, lambda view: summarise_acquirers(view)[0].state == "up")
         checkout.shell("./kessai pay --service credit --amount 200")
-        entries = read_entries(cluster.acquirer_folder("cards"))
+        entries = list(iterate_entries(cluster.acquirer_folder("cards")))
         assert [each.amount for each in entries] == [100, 200]
         checkout.shell("./kessai down")

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from coordinator.settings import dump
 from deploy.acquirer.settings import Settings, change_behaviour
-from deploy.acquirer.storage import BOOKS_FILE, read_entries
+from deploy.acquirer.storage import BOOKS_FILE, iterate_entries
 from deploy.tls.authority import generate_ca
 from node.acquirers.messages import Kind
 from tests.node.acquirers.sockets import SALE, TOKEN, request_of, run_link, write_certificate
@@ -50,7 +50,7 @@ async def test_books_and_duplicate_detection_survive_a_kill_with_a_torn_line(tmp
             process.terminate()
             assert await asyncio.to_thread(process.wait, LIMIT_S) == 0
             log = process.stderr.read()
-    booked = [(entry.type, entry.response_code) for entry in read_entries(folder)]
+    booked = [(entry.type, entry.response_code) for entry in iterate_entries(folder)]
     assert booked == [("SALE", "00"), ("REVERSAL", "25"), ("SALE", "12")]
     assert "Traceback" not in log
     assert TOKEN not in log + (folder / BOOKS_FILE).read_text()

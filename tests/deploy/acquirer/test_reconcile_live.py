@@ -9,7 +9,7 @@ from contextlib import closing, contextmanager
 
 import pytest
 
-from deploy.acquirer.storage import read_entries
+from deploy.acquirer.storage import iterate_entries
 from deploy.clusters.node_client import Control
 from kessai_client import KessaiError
 from loadtest.checkers.acquirer_books import WITHOUT_SALE, compare_books
@@ -101,7 +101,7 @@ def test_legacy_site_loss_leaves_charges_without_a_sale_and_reconcile_lists_exac
         return None if ledger.outbox else ledger
 
     ledger = until(export_once_resolved, "the new leader has resolved its pending payments")
-    entries = to_entries(read_entries(cluster.acquirer_folder("cards")))
+    entries = to_entries(iterate_entries(cluster.acquirer_folder("cards")))
     books = AcquirerBooks("cards", ("CREDIT",), entries=entries)
     found = compare_books([books], ledger, History((), (), (), (), ()))
     expected = {each.rrn: each.amount_minor for each in found if each.kind in WITHOUT_SALE}

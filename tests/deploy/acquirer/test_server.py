@@ -20,7 +20,7 @@ from deploy.acquirer.settings import (
     read_changes,
     reset_behaviour,
 )
-from deploy.acquirer.storage import BooksError, BooksFile, read_entries
+from deploy.acquirer.storage import BooksError, BooksFile, iterate_entries
 from node.acquirers import iso8583
 from node.acquirers.messages import Kind
 from tests.node.acquirers.sockets import SALE, request_of, run_in_background
@@ -67,7 +67,7 @@ async def connect(folder, **behaviour):
 
 
 def booked_rrns(folder):
-    return [entry.rrn for entry in read_entries(folder)]
+    return [entry.rrn for entry in iterate_entries(folder)]
 
 
 async def test_payment_is_booked_on_receipt_and_answered_after_the_latency(tmp_path):

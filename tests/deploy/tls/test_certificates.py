@@ -30,7 +30,7 @@ from deploy.topology import Site, load
 from kessai import main
 from kessai_wire import settlement_pb2 as pb
 from kessai_wire.settlement_pb2_grpc import SettlementStub
-from node.api.access import render_role_table
+from node.api.access import MAY_CALL
 from node.settings import Gateway
 from tests import pki
 from tests.deploy import small
@@ -85,6 +85,16 @@ def test_revoke_rejects_a_malformed_holder_name() -> None:
     """
     for holder in ("terminal/M42", "terminal/T7/M42/", "till/M42/T7", "node"):
         assert run("revoke", holder, "-t", "one-site-3node").exit_code == 2
+
+
+def render_role_table() -> str:
+    """Render the roles that may call each RPC as a Markdown table."""
+    rows = ["| RPC | roles |", "|---|---|"]
+    for method, roles in MAY_CALL.items():
+        service, _, call = method[1:].partition("/")
+        who = "all" if roles == frozenset(Role) else ", ".join(sorted(roles))
+        rows.append(f"| {service.split('.')[-1]} {call} | {who} |")
+    return "\n".join([*rows, "| any other | operator |"])
 
 
 def test_documented_certificate_role_permissions_match_the_code() -> None:

@@ -25,7 +25,7 @@ def read_in_pieces(stream, chance):
             except InvalidMessage:
                 message = INVALID
             found.append(message)
-        assert reader.buffered_bytes < MESSAGE_MAX_BYTES + 2
+        assert len(reader._buffer) < MESSAGE_MAX_BYTES + 2
     return found
 
 
