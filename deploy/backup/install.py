@@ -137,10 +137,7 @@ class LocalNodes:
         return state
 
     def replaced_disks(self) -> list[Path] | None:
-        """Lists the local node databases that a restore would archive; None if they are in use.
-
-        The databases that `--replace` would archive; None while the cluster runs.
-        """
+        """List the local databases that `--replace` would archive; None while the cluster runs."""
         if not self._replace:
             return []
         return None if self._cluster.running() else sorted(self._data.glob(f"*/{DISK}/{DATABASE}"))

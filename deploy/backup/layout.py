@@ -151,9 +151,9 @@ class _Envelope(msgspec.Struct, frozen=True):
 
 
 def encode_record(record: Head | Manifest) -> bytes:
-    """Encodes a backup's head record or snapshot manifest.
+    """Encode a backup's head record or snapshot manifest as JSON with a checksum.
 
-    JSON with a checksum. Records are not encrypted, because the service has to read them.
+    Records are not encrypted, because the service has to read them.
     """
     content = msgspec.json.encode(record)
     return msgspec.json.encode(_Envelope(zlib.crc32(content), msgspec.Raw(content)))

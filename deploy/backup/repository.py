@@ -187,10 +187,7 @@ class Repository:
     def put_revocations(
         self, timeline: Timeline, content: bytes, keys: Encryptor, *, overwrite: bool = False
     ) -> str:
-        """Uploads a certificate revocation list to the backup, and returns its object name.
-
-        Uploads a revocation list if it is new or `overwrite` is set, and returns its name.
-        """
+        """Upload a revocation list if it is new or `overwrite` is set, and return its name."""
         name = f"{timeline.path}/revocations/{hashlib.sha256(content).hexdigest()[:16]}.gz.age"
         if overwrite or self.target.get(name) is None:
             self.target.put(name, keys.encrypt(content))

@@ -49,10 +49,10 @@ class Restored:
 
 
 def from_snapshot_file(file: Path, folder: Path, used_serial: int = 0) -> Restored:
-    """Creates a new cluster's ledger from an unencrypted snapshot file.
+    """Create a new cluster's ledger in `folder` from an unencrypted snapshot file.
 
-    Restores an unencrypted snapshot in `folder`. Raises `StoreRefused`, `OSError`.
-    New reference numbers are above `used_serial` (node/ledger/references.py).
+    New reference numbers are above `used_serial` (node/ledger/references.py). Raises
+    `StoreRefused`, `OSError`.
     """
     try:
         with closing(LedgerImage(shutil.copyfile(file, folder / "ledger.db"))) as image:
@@ -107,10 +107,10 @@ class BackupReader:
         record: bool,
         used_serial: int = 0,
     ) -> Restored:
-        """Restores a backup's snapshot and log into a ledger file with a new cluster id.
+        """Restore a backup's snapshot and log into `folder`, as a ledger with a new cluster id.
 
-        Creates a new cluster's ledger in `folder`. `record` reserves its reference numbers.
-        They are above all that the backup knows of, and above `used_serial`.
+        `record` reserves its reference numbers. They are above all that the backup knows of, and
+        above `used_serial`.
         """
         snapshots = self.choose(number, until_ms)
         if number is None and until_ms is None:
@@ -158,9 +158,9 @@ class BackupReader:
                 self._on_damage(ObjectDamaged(f"{url} has a later log, but no complete snapshot"))
 
     def head(self, timeline: Timeline) -> Head | None:
-        """Reads the record of how far the log of one backup timeline was uploaded.
+        """Read the record of how far one timeline's log was uploaded, unless it is damaged.
 
-        The head, unless it is damaged. Raises `BackupError` if the keys are the wrong ones.
+        Raises `BackupError` if the keys are the wrong ones.
         """
         if problem := self._describe_key_mismatch(timeline):
             raise BackupError(problem)
@@ -172,11 +172,7 @@ class BackupReader:
     def rebuild(
         self, snapshots: list[Snapshot], until_ms: int | None, folder: Path
     ) -> Iterator[LedgerImage]:
-        """Rebuilds the ledger at a point in time by replaying the log onto a backup snapshot.
-
-        Rebuilds the ledger as of `until_ms` from the first intact snapshot and the log.
-        The ledger is written in `folder`.
-        """
+        """Rebuild the ledger in `folder` as of `until_ms` from the first intact snapshot and log."""
         timeline = snapshots[0].timeline
         head = self.head(timeline)
         if head is not None and until_ms is not None:

@@ -60,11 +60,11 @@ class SnapshotCheck:
             yield part
 
     def verify(self, index: int, logged: Entry | None, stop: threading.Event) -> Meta | None:
-        """Checks the temporary copy of a backup snapshot for damage, and returns its metadata.
+        """Check a snapshot copy's pages, row checksums, tallies, keys and log `index`.
 
-        Checks the snapshot's pages, row checksums, tallies and keys, and its log `index`.
-        `logged` is that entry of the verified log, if available. Returns None if there is a
-        `problem`. Raises `ValueError` for a damaged snapshot, and `BackupError` after `stop`.
+        `logged` is that entry of the verified log, if available. Returns the snapshot's metadata,
+        or None if there is a `problem`. Raises `ValueError` for a damaged snapshot, and
+        `BackupError` after `stop`.
         """
         if self.problem:
             return None

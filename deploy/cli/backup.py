@@ -38,11 +38,10 @@ _STOP_GRACE_S: Final = 10.0
 
 
 def parse_retention(text: str, warn: Callable[[str], None] = lambda message: None) -> float:
-    """Parses a retention period into seconds.
+    """Parse a retention period into seconds.
 
-    Seconds. A plausible misreading must not delete history, so a unit is required.
-
-    `6M` is refused. `6m` is accepted, as by earlier releases, but with the longer of its meanings.
+    A plausible misreading must not delete history, so a unit is required. `6M` is refused. `6m` is
+    accepted, as by earlier releases, but with the longer of its meanings.
     """
     if clean(text).lower() == "forever":
         return math.inf

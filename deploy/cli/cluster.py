@@ -165,9 +165,9 @@ def up(topology: Topology, new_ledger: bool, as_json: bool) -> None:
 
 
 def _start_cluster(cluster: ProcessCluster | SshCluster, new_ledger: bool) -> None:
-    """Starts the cluster's stopped processes, optionally allowing a new, empty ledger.
+    """Start the cluster's stopped processes.
 
-    Starts the stopped processes. With `new_ledger`, records an abandoned ledger as an event.
+    `new_ledger` allows a new, empty ledger, and records an abandoned one as an event.
     """
     if not new_ledger:
         cluster.start()

@@ -163,9 +163,9 @@ def _outbox_folder(topology: Topology, state: Path | None) -> Path:
 
 
 def _broadcasts(outbox: Outbox, window: str, *, delivered: bool = False) -> list[Broadcast]:
-    """Lists the merchant notices and their delivery state, for one service window or all.
+    """List the notices and their delivery state, for one service window or all.
 
-    Returns the outbox's notices for one service window or all. Raises if `window` has none.
+    Raises if `window` has none.
     """
     found = outbox.broadcasts(window, delivered=delivered)
     if window and not found:

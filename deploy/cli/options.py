@@ -66,10 +66,7 @@ def _option(
     *,
     must_run: Callable[[Topology], bool] = lambda _: False,
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Builds the `--topology` command-line option, which selects the cluster to act on.
-
-    Builds a `--topology` option that rejects a stopped cluster if `must_run` is true for it.
-    """
+    """Build the `--topology` option. It rejects a stopped cluster if `must_run` is true for it."""
 
     def callback(
         ctx: click.Context, param: click.Parameter, given: Topology | None

@@ -39,10 +39,7 @@ def check_service_commands(root: click.Command, topology: Topology) -> None:
 def _check_command(
     command: click.Command, name: str, words: Sequence[str], service: HostService
 ) -> None:
-    """Validates the `kessai` command line of a host's service, without running it.
-
-    Parses `words` for a command and its subcommands. Raises `click.UsageError`.
-    """
+    """Validate a host service's command line without running it. Raises `click.UsageError`."""
     settings = dict(command.context_settings)
     if isinstance(command, click.Group):
         settings.update(allow_extra_args=True, allow_interspersed_args=False)
@@ -93,10 +90,7 @@ def _input_files(command: click.Command, context: click.Context) -> Iterator[Pat
 
 
 def _is_provided(path: Path, service: HostService) -> bool:
-    """Returns False if a relative path is not among the files deployed with the service.
-
-    Whether a path is in the service's working directory, or outside it and so not known here.
-    """
+    """Whether a path is in the service's working directory, or outside it and so not known here."""
     if path.is_absolute() or not path.parts:
         return True
     return path.parts[0] in ("..", *_PROVIDED, *(Path(each).name for each in service.files))

@@ -162,10 +162,7 @@ def _acquirer_table(summaries: Sequence[AcquirerSummary]) -> Table:
 
 
 def installations(cluster: ClusterStatus) -> Table:
-    """Builds the `kessai status` table of each node's software build, CAs and free disk space.
-
-    The status table of each reachable node's build, CAs, free space and pending settings.
-    """
+    """Build the table of each reachable node's build, CAs, free space and pending settings."""
     result = _empty_table("node", "build", "cluster CA", "merchant CA", "disk free")
     result.add_column(_translate_term("pending restart"), overflow="fold")
     for name, each in cluster.statuses.items():

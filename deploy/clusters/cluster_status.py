@@ -44,10 +44,7 @@ class ReconfigurationProgress(msgspec.Struct, frozen=True):
 
     @classmethod
     def from_json(cls, stored: bytes) -> ReconfigurationProgress:
-        """Parses the stored progress of a change to the cluster's topology.
-
-        Parses a stored plan. An unreadable one still counts as an unfinished change.
-        """
+        """Parse a stored reconfiguration plan. An unreadable one counts as an unfinished change."""
         try:
             return msgspec.json.decode(stored, type=cls)
         except (msgspec.MsgspecError, UnicodeDecodeError):

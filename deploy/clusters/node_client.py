@@ -310,10 +310,7 @@ class Control:
         return reply
 
     def finish_upgrade(self, copies_min: int = 0) -> control_pb2.FinishUpgradeReply:
-        """Ask the leader to finish an upgrade by enabling the newest log format.
-
-        Ask the leader to enable the newest log format and raise `copies_min` (E6).
-        """
+        """Ask the leader to enable the newest log format and raise `copies_min` (E6)."""
         request = control_pb2.FinishUpgradeRequest(copies_min=copies_min)
         reply: control_pb2.FinishUpgradeReply
         with _rpc_errors(self.endpoint):
@@ -383,10 +380,9 @@ class Control:
     def begin_audit(
         self, at_index: int, timeout_s: float | None = None, *, incremental: bool = False
     ) -> Any:
-        """Starts a consistency check of the node's ledger, and returns a future of its result.
+        """Start a ledger audit at `at_index` (0: the applied index), and return its future.
 
-        Starts an audit at `at_index` (0: the applied index). Pass the future to `audited`.
-        The node waits for a future index and rejects a past one.
+        Pass the future to `audited`. The node waits for a future index and rejects a past one.
         """
         request = control_pb2.AuditRequest(at_index=at_index, incremental=incremental)
         return self._stub.Audit.future(request, timeout=timeout_s)

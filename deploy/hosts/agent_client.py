@@ -36,9 +36,9 @@ class AgentClient(LiveCluster):
     # Status ---------------------------------------------------------------------------------------
 
     def running(self) -> tuple[str, ...]:
-        """Lists the processes that are running or suspended on the remote hosts.
+        """List the processes that are running or suspended on the hosts.
 
-        The running processes. Outside a drill, those of a broken host do not count.
+        Outside a drill, those of a broken host do not count.
         """
         states = self._states(self.topology.hosts)
         return tuple(name for name, state in states.items() if state in ("running", "paused"))
@@ -66,10 +66,7 @@ class AgentClient(LiveCluster):
         return self._ssh.command(host, words + ["--follow"] * follow, root=True)
 
     def clock_offsets_ms(self) -> dict[str, int]:
-        """Measures how far the clock of each process's host is ahead of this machine's.
-
-        Returns each program's host clock minus ours, to within one SSH round trip.
-        """
+        """Measure the clock of each process's host minus ours, to within one SSH round trip."""
         offsets = on_each(self.topology.hosts, partial(clock_offset_ms, self._ssh))
         return {name: offset for host, offset in offsets.items() for name in host.programs}
 

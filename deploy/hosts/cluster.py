@@ -90,10 +90,7 @@ class SshCluster(FaultInjector):
     # Starting and stopping ------------------------------------------------------------------------
 
     def start(self, names: Sequence[str] = (), *, wait_s: float = 60.0) -> None:
-        """Starts cluster processes on their hosts over SSH, and enables them at boot.
-
-        Starts processes and enables them at boot. With names, `wait_s=0` does not wait.
-        """
+        """Start processes and enable them at boot. With names, `wait_s=0` does not wait."""
         if names:
             self._start(self._resolve(names), wait_s)
             return
@@ -255,9 +252,9 @@ class SshCluster(FaultInjector):
         condition: Callable[[], object],
         involved: Sequence[str] = (),
     ) -> None:
-        """Waits for a condition on the remote hosts; raises on a timeout or a process crash.
+        """Wait for `condition`. Raises if a `needed` process crashes, or on timeout.
 
-        Waits for `condition` or a `needed` crash. A timeout names any `involved` crash.
+        A timeout names any `involved` process that crashed.
         """
         timed_out = (
             f"timed out after {wait_s:.0f} s waiting for {what}: see `kessai logs NAME`, "

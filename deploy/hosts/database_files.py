@@ -16,9 +16,8 @@ _FILE_OPTIONS: Final = ("passfile", "sslrootcert", "sslcert", "sslkey", "sslcrl"
 
 
 def relocate_dsn(topology: Topology, folder: Path) -> Generator[tuple[str, bytes], None, Topology]:
-    """Yields the files named in the PostgreSQL DSN to copy to a host, and rewrites their paths.
+    """Yield the PostgreSQL DSN's files to copy to a host, and return a topology that uses them.
 
-    Yields the PostgreSQL DSN's files for copying to a host; returns a topology using them.
     The yielded paths of the copies are relative to `folder`.
     """
     if topology.postgres is None:

@@ -152,10 +152,7 @@ class EtcdPeerMigration:
         self._backup.rmdir()
 
     def _update_urls(self, member: EtcdMember) -> bool:
-        """Switches etcd's stored peer URLs between http and https; True if none needed it.
-
-        Updates outdated peer URLs through the etcd `member`; True if none was outdated.
-        """
+        """Update outdated peer URLs through the etcd `member`; True if none was outdated."""
         listed = self._call_member_api(member, "list").get("members", [])
         done = bool(listed)
         for each in listed:
@@ -200,10 +197,7 @@ class EtcdPeerMigration:
         return command
 
     def _wait(self, member: EtcdMember, what: str, done: Callable[[], bool]) -> None:
-        """Waits for an etcd member to complete a step of the peer URL migration.
-
-        Waits until `done`. Raises `ProgramFailed` on timeout or if the member exits.
-        """
+        """Wait until `done`. Raises `ProgramFailed` on timeout or if the etcd member exits."""
         program = self._programs[member.name]
 
         def describe_failure() -> str:

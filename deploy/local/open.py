@@ -51,10 +51,9 @@ PATRONI_KINDS: Final[dict[Kind, type[ProcessCluster]]] = {
 
 
 def choose(who: str, needs: Collection[Ability], kind: Kind | None = None) -> Kind:
-    """Picks plain processes, network namespaces or Docker, based on the faults a test needs.
+    """Return the first cluster backend that supports `needs`, trying only `kind` if given.
 
-    Returns the first cluster backend that supports `needs`, trying only `kind` if given.
-    Raises `NotAble`.
+    The backends are plain processes, network namespaces and Docker. Raises `NotAble`.
     """
     if kind is Kind.SSH:
         raise NotAble(f"{who}: only `kessai drill run --on ssh` selects installed hosts")

@@ -419,10 +419,7 @@ class ProcessCluster(DeprecatedMethods, FileFaults):
     def _await(
         self, what: str, names: Iterable[str], wait_s: float, condition: Callable[[], bool]
     ) -> None:
-        """Waits for a condition on local processes; raises on timeout or if one of them exits.
-
-        Waits for `condition`. Raises `ProgramFailed` on timeout or if a named process exits.
-        """
+        """Wait for `condition`. Raises `ProgramFailed` on timeout or if a named process exits."""
         needed = [self._programs[name] for name in names]
         logs = ", ".join(str(program.log) for program in needed) or self.root / "log"
         wait_for_process(

@@ -59,10 +59,7 @@ def current(topology: Topology, clusters: Path = CLUSTERS) -> Topology:
 
 
 def mark_dead_clusters_down(clusters: Path, but: str) -> None:
-    """Marks the other local clusters as stopped if none of their processes is running.
-
-    Marks local clusters as stopped if none of their processes runs. Skips cluster `but`.
-    """
+    """Mark each local cluster except `but` as stopped if none of its processes is running."""
     for root in started(clusters):
         if root.name != but and not any(program.running() for program in recorded(root)):
             mark_down(root)

@@ -36,9 +36,9 @@ def main(command: Sequence[str]) -> int:
 
 
 def supervise(command: Sequence[str], folder: str) -> int:
-    """Runs a command, then kills its leftover processes and deletes its temporary folder.
+    """Run `command` with `folder` as TMPDIR, then kill its leftover processes and delete `folder`.
 
-    Runs `command` with `folder` as TMPDIR, in a new session so it gets each signal once.
+    It runs in a new session, so that it gets each signal once.
     """
     if ctypes.CDLL(None).prctl(_ADOPT_ORPHANS, 1, 0, 0, 0):
         raise OSError("prctl(PR_SET_CHILD_SUBREAPER) failed")

@@ -129,10 +129,7 @@ def _parse_contract(text: str) -> Contract:
 
 
 def split_list(text: str, *, spaces: bool = True) -> list[str]:
-    """Split a spreadsheet cell that holds a list into its items.
-
-    The items of a cell, separated by punctuation, line breaks or `spaces`.
-    """
+    """Split a spreadsheet cell into its items, at punctuation, line breaks or `spaces`."""
     items = re.split(rf"[{_LIST_SEPARATORS}\s]" if spaces else f"[{_LIST_SEPARATORS}]", clean(text))
     return [each.strip() for each in items if each.strip()]
 
@@ -147,10 +144,9 @@ def parse_email(text: str) -> str:
 
 
 def parse_recipient(text: str) -> str:
-    """Parse a recipient's mail address, also accepting old ones with misplaced dots.
+    """Parse a mail address like `parse_email`, but accept misplaced dots, as in `a..b.@x.example`.
 
-    Like `parse_email`, but `a..b.@x.example` is accepted, and quoted as RFC 5321 requires.
-    Japanese mobile carriers issued such addresses until 2009.
+    Japanese mobile carriers issued such addresses until 2009. They are quoted as RFC 5321 requires.
     """
     found = _CARRIER_EMAIL.fullmatch(clean(text))
     if found is None:

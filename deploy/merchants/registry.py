@@ -110,9 +110,8 @@ def _describe_merchant(merchant: Merchant) -> dict[str, str]:
 
 
 def split(old: Registry, new: Registry, base: int, message_bytes: int = _PART_BYTES) -> list[bytes]:
-    """Encode the changes to the merchant registry as parts that each fit in one message.
+    """Encode the update from registry `old` to `new` as parts that each fit in one message.
 
-    Encode the update from registry `old` to `new` as parts that each fit in one message.
     `base` is the revision of `old`. Raises `ClusterError`.
     """
     shards: dict[int, dict[str, Any]] = {

@@ -54,10 +54,7 @@ def instructions(stop: Stop) -> list[BilingualText]:
 
 
 def partial_stop(services: Collection[Service]) -> BilingualText:
-    """Tell merchants that maintenance blocks the end-of-day close for some services only.
-
-    Explain, without final punctuation, that closes are stopped for `services` only.
-    """
+    """Explain, without final punctuation, that daily closes are stopped for `services` only."""
     names, combined = _bilingual_service_names(services), _close_of_all(services)
     return BilingualText(
         f"stopped for {names.en} only. {combined.en.removesuffix('.')}",
@@ -66,10 +63,7 @@ def partial_stop(services: Collection[Service]) -> BilingualText:
 
 
 def _close_of_all(services: Collection[Service]) -> BilingualText:
-    """Return the notice sentence on who cannot run end-of-day settlement during maintenance.
-
-    It is about the combined close of all services, and is in English and Japanese.
-    """
+    """Explain which merchants cannot run the combined close while `services` are stopped."""
     e_money = Service.E_MONEY in services
     exempt = (
         BilingualText(", other than transit IC", "（交通系ICを除く）")
@@ -97,10 +91,7 @@ def _bilingual_service_names(services: Collection[Service]) -> BilingualText:
 
 
 def public_fields(window: Window) -> dict[str, object]:
-    """Return the JSON fields of a service window that merchants may see.
-
-    Return a service window's public JSON fields, without its exempt terminal prefixes.
-    """
+    """Return a service window's public JSON fields, without its exempt terminal prefixes."""
     return {
         "id": window.id,
         "start_ms": window.start_ms,

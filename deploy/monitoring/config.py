@@ -65,10 +65,7 @@ def write(
 
 
 def _services(topology: Topology, command: str, option: str) -> Iterator[str]:
-    """Yield the listen address of each host service that runs a given `kessai` subcommand.
-
-    Yield the address in `option` of each host service that runs the subcommand `command`.
-    """
+    """Yield the address in `option` of each host service that runs the subcommand `command`."""
     for host in topology.hosts:
         for service in (each for each in host.services if each.command[0] == command):
             words = [part for word in service.command for part in word.split("=", 1)]

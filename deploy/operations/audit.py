@@ -136,10 +136,7 @@ def _highest_applied_index(controls: Mapping[str, Control]) -> int:
 
 
 def _choose_index(controls: Mapping[str, Control], ahead: int) -> int:
-    """Pick a log index at which to compare the replicas, that none of them has passed yet.
-
-    Pick a log index to audit that no replica has passed; `ahead` scales the margin.
-    """
+    """Pick a log index to audit that no replica has passed; `ahead` scales the margin."""
     before = _highest_applied_index(controls)
     time.sleep(_POLL_INTERVAL_S)
     after = _highest_applied_index(controls)

@@ -334,10 +334,7 @@ class CutoverRunner:
     # Internals ----------------------------------------------------------------------------------
 
     def _planned(self) -> tuple[Cutover, int]:
-        """Read the migration plan from etcd, with its service window's current times.
-
-        Read the cutover plan and its etcd revision, with its service window's current times.
-        """
+        """Read the cutover plan and its etcd revision, with its service window's current times."""
         cutover, revision = self._read()
         if cutover is None:
             raise ClusterError("no cutover is planned: `kessai cutover plan`")

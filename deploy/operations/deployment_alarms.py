@@ -72,9 +72,8 @@ def _topology_differences(cluster: ClusterStatus) -> Iterator[str]:
 
 
 def _reference_node(cluster: ClusterStatus) -> NodeStatus | None:
-    """Returns the node whose list of cluster members to trust, normally the leader.
+    """Return the leader or, without one, a node with the most common list of members.
 
-    Returns the leader or, without one, a node with the most common list of members.
     A replaced node that still runs has an outdated list. Nodes of earlier releases have none.
     """
     if cluster.leader and cluster.leader.members and not cluster.topology.postgres:

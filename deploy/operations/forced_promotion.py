@@ -296,9 +296,8 @@ class Promotion:
         return {name: each for name, each in zip(endpoints, answers, strict=True) if each}
 
     def _preview(self, old: str) -> int:
-        """Print what a forced failover would lose, or that the old site cannot be reached.
+        """Print the payments that a forced failover would lose, as far as the old site responds.
 
-        Print the payments that a forced failover would lose, as far as the old site responds.
         Returns the number of log entries, or 0 if it is unknown.
         """
         statuses = cluster_status.poll_nodes(self.topology.control_endpoints, 1.0)
@@ -359,9 +358,9 @@ class Promotion:
     def _fetch_report(
         self, node: str, after_index: int, path: Path, disk_id: str = ""
     ) -> LossReport:
-        """Fetch the payments lost by a forced failover from a node, and write them to a file.
+        """Fetch the payments that a forced failover loses from `node`, and write them to a file.
 
-        Fetch from `node`, on `disk_id` if given, the payments lost by a forced failover.
+        With `disk_id`, the node must be on that disk.
         """
         with Control(self.topology.control_endpoints[node]) as control:
             if disk_id and control.status().disk_id != disk_id:

@@ -50,14 +50,11 @@ class Survivors:
 def choose_survivors(
     replies: Mapping[str, FenceReply], given_up: frozenset[ReplicaId]
 ) -> Survivors | None:
-    """Select the standby replicas whose logs are complete enough to serve after a failover.
+    """Select the replicas of the promoted site that may form its in-sync set; None if none may.
 
-    Select the replicas of the promoted site that may form its in-sync set; None if none may.
-    `replies` are that site's fence replies.
-
-    A survivor must hold every entry that any replica knows to be committed, or its election could
-    truncate committed entries. So it either has the highest commit index, or its log ends in the
-    latest epoch and reaches that index.
+    `replies` are that site's fence replies. A survivor must hold every entry that any replica knows
+    to be committed, or its election could truncate committed entries. So it either has the highest
+    commit index, or its log ends in the latest epoch and reaches that index.
     """
     logs = {
         replica: fenced
@@ -149,9 +146,8 @@ def reference_warning(configuration: Configuration, lost_entries: int) -> str:
 def split_by_site(
     replies: Mapping[str, FenceReply], sites: Mapping[str, str], to: str
 ) -> FenceReplies:
-    """Group the replicas' replies to a fencing request into old site and promoted site.
+    """Split fence replies into the old site and site `to`. `sites` maps nodes to sites.
 
-    Split fence replies into the old site and site `to`. `sites` maps nodes to sites.
     Raises `ConcurrentChange` if a replica has already promised a later epoch.
     """
     if not all(each.promised for each in replies.values()):

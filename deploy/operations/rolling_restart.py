@@ -11,10 +11,10 @@ from deploy.operations.alarms import faults, tolerates_node_loss
 
 
 def restart_order(status: ClusterStatus, names: Iterable[str]) -> list[str]:
-    """Orders processes for a rolling restart, after checking that the cluster is healthy.
+    """Sort `names` for a rolling restart, after checking that the cluster is healthy.
 
-    Sorts `names`: standby nodes, followers, the leader, then coordinators and etcd members.
-    Raises `ClusterError` unless the cluster can spare a process now.
+    The order is standby nodes, followers, the leader, then coordinators and etcd members. Raises
+    `ClusterError` unless the cluster can spare a process now.
     """
     if found := faults(status):
         raise ClusterError(f"a rolling restart needs a healthy cluster: {found[0].sentence}")

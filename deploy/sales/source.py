@@ -151,9 +151,8 @@ class SalesSource:
             time.sleep(_LEADER_POLL_S)
 
     def _acknowledged_index(self) -> int | None:
-        """Ask the leader which log index a node must have applied to show up-to-date sales.
+        """Ask the leader which log index a complete view of sales needs; None if no leader serves.
 
-        Ask the leader which log index a complete view needs; None if no leader serves.
         It is 0 with PostgreSQL, where each node compares its standby with the primary.
         """
         for _ in range(2):  # the cached leader may have been replaced
@@ -169,9 +168,8 @@ class SalesSource:
     def _read_from_any(
         self, merchant: str, day: date, consume: Callable[[Day], T], index: int | None
     ) -> T:
-        """Read a merchant's sales of one day from the first node that is up to date enough.
+        """Read a day's sales from the first node that has applied `index` or, with None, responds.
 
-        Read from the first node that has applied `index`, or with None, that responds.
         Raises `_Behind` if no node has applied it, or another `ClusterError`.
         """
         problem, tried = ClusterError("no node is reachable"), set[str]()

@@ -166,9 +166,9 @@ def new_servers(folder: Path, topology: Topology) -> list[Holder]:
 
 
 def add_new_servers(folder: Path, topology: Topology) -> None:
-    """Issue TLS certificates to the topology's servers that have none yet.
+    """Issue certificates to the topology's servers that have none yet (`new_servers`).
 
-    Issue certificates to `new_servers`, changing no existing file. Raises `CertificateError`.
+    No existing file is changed. Raises `CertificateError`.
     """
     for holder in new_servers(folder, topology):
         _issue(folder, load_ca(folder / bundle_for(holder.role)), topology.cluster, holder)

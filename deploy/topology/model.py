@@ -275,10 +275,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return tuple(dict.fromkeys(found))
 
     def at(self, place: str) -> tuple[str, ...]:
-        """List the processes in one failure domain: a site, or the witness.
-
-        Names the nodes, etcd members and coordinators at a site or the witness, or raises.
-        """
+        """List the nodes, etcd members and coordinators in a failure domain. Raises `KeyError`."""
         if place not in self.places():
             raise KeyError(place)
         found = [node.name for site in self.sites if site.name == place for node in site.nodes]
@@ -305,10 +302,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         raise KeyError(node)
 
     def settings(self, node: str, folder: Path) -> Settings:
-        """Build the settings with which one node's process is started.
-
-        The process settings of `node`, with its data in `folder`. Raises `KeyError`.
-        """
+        """Build the process settings of `node`, with its data in `folder`. Raises `KeyError`."""
         site = self._site_of(node)
         own = next(each for each in site.nodes if each.name == node)
         return Settings(
@@ -403,10 +397,9 @@ def with_certificates(topology: Topology, root: Path) -> Topology:
 
 
 def readdressed(topology: Topology, hosts: Mapping[str, Sequence[str]]) -> Topology:
-    """Return a copy of the topology with new IP addresses for its hosts and the same ports.
+    """Return a copy with each host at its IP addresses in `hosts` (main address first).
 
-    Move each host to the IP addresses in `hosts` (main address first), keeping the ports.
-    A test acquirer moves only if `hosts` names it.
+    The ports are kept. A test acquirer moves only if `hosts` names it.
     """
 
     def moved(shape: msgspec.Struct, name: str, *fields: str) -> dict[str, object]:

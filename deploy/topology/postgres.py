@@ -81,10 +81,7 @@ class DatabaseServer:
 
     @classmethod
     def beside(cls, node: str, peers: str) -> DatabaseServer:
-        """Describe the PostgreSQL server on a node's host, with ports derived from the node's.
-
-        Build the PostgreSQL server for a node's host, with ports offset from `peers`.
-        """
+        """Build the PostgreSQL server for a node's host, with ports offset from `peers`."""
         host, port = split_address(peers)
         above = (_POSTGRES_ABOVE, _PATRONI_ABOVE)
         return cls(node, *(join_address(host, port + each) for each in above))

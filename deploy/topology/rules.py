@@ -255,10 +255,7 @@ def split(address: str) -> tuple[str, int]:
 
 
 def _standby_site_errors(topology: Topology) -> Iterator[str]:
-    """Yield an error if the active site is set as asynchronous, or a site has unknown services.
-
-    Yield a message if the active site has `batch_every_ms`, or a site has unknown services.
-    """
+    """Yield a message if the active site has `batch_every_ms`, or a site has unknown services."""
     for site in topology.sites:
         if site.batch_every_ms and site.name == topology.active_site:
             yield f"batch_every_ms: expected none for {site.name!r}, the initial active site"
@@ -267,10 +264,7 @@ def _standby_site_errors(topology: Topology) -> Iterator[str]:
 
 
 def _copies_min_errors(topology: Topology) -> Iterator[str]:
-    """Yield an error if the required number of copies per payment is below 1 or unattainable.
-
-    Yield a message if `copies_min` is below 1 or more than the synchronous sites guarantee.
-    """
+    """Yield a message if `copies_min` is below 1 or more than the synchronous sites guarantee."""
     synchronous = [site for site in topology.sites if not site.batch_every_ms]
     possible = sum(majority(len(site.nodes)) for site in synchronous)
     if not 1 <= topology.copies_min <= possible:

@@ -159,10 +159,7 @@ def _axis(now_ms: int) -> list[tuple[float, str, str]]:
 
 
 def steps(values: Sequence[float], most: float) -> str:
-    """Builds the SVG path that draws a series of values as a step area chart.
-
-    The SVG path of a step area chart, in a box of len(values) by 100.
-    """
+    """Build the SVG path of a step area chart, in a box of `len(values)` by 100."""
     path = "M0 100"
     for offset, value in enumerate(values, start=1):
         path += f"V{100 - 100 * min(value, most) / most:.0f}H{offset}"

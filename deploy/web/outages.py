@@ -145,9 +145,9 @@ def _longest_pause(commits: Commits, from_ms: float, to_ms: float) -> Outage:
 
 
 def _is_steady(commits: Commits, from_ms: float, to_ms: float, missed: int = 1) -> bool:
-    """Whether payments were frequent enough that a gap in commits means downtime, not idleness.
+    """Whether payments arrived steadily until `from_ms`, so that `missed` were due before `to_ms`.
 
-    Whether payments arrived steadily until `from_ms`, so that `missed` were due before `to_ms`.
+    Only then does a gap in commits mean downtime rather than idleness.
     """
     recent = _between(commits, from_ms - _RECENT_MS, from_ms)
     requests = sum(count for _, count in recent)

@@ -171,10 +171,7 @@ def _entries_missing_from_standby(
 
 
 def measured_downtime_ms(drill: str, topology: Topology) -> float | None:
-    """Read the downtime that the latest conclusive run of a failure drill measured, if any.
-
-    The downtime in the latest conclusive local run of `drill` on this topology, if any.
-    """
+    """Read the downtime in the latest conclusive local run of `drill` on this topology, if any."""
     wanted = [[node.name for node in site.nodes] for site in topology.sites]
     for folder in sorted((STATE / "evidence").glob(f"*-{drill}"), reverse=True):
         with suppress(OSError, ValueError, KeyError, TypeError):

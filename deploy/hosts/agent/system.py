@@ -115,10 +115,7 @@ def states(manifest: Manifest) -> dict[str, str]:
 
 
 def _read_log(manifest: Manifest, name: str, cursor: str) -> dict[str, str]:
-    """Reads a process's systemd journal from a cursor; returns the text and the next cursor.
-
-    A process's output after `cursor` (empty: its recent output), and the next cursor.
-    """
+    """Return a process's output after `cursor` (empty: its recent output), and the next cursor."""
     start = f"--after-cursor={cursor}" if cursor else f"--lines={_FIRST_JOURNAL_LINES}"
     match = f"_SYSTEMD_UNIT={manifest.unit(name)}"
     output = run("journalctl", "--quiet", "--all", "--output=cat", "--show-cursor", start, match)

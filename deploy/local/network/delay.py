@@ -58,9 +58,9 @@ def main(interface: str, delay_ms: str) -> None:
 def forward_delayed(
     source: socket.socket, target: socket.socket, wait_s: float, until: int
 ) -> None:
-    """Forwards packets between two sockets after a fixed delay, to emulate network latency.
+    """Forward packets between two sockets after `wait_s`, to emulate network latency.
 
-    Forwards packets after `wait_s`, until EOF on descriptor `until` and an empty queue.
+    Returns after EOF on the descriptor `until`, once the queue is empty.
     """
     waiting: deque[tuple[float, bytes]] = deque()
     files: list[socket.socket | int] = [source, until]

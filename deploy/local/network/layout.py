@@ -132,10 +132,7 @@ class Layout:
         return tuple(link for link in self.links if host in link.ends)
 
     def place(self, name: str) -> str:
-        """Returns the failure domain (a site or the witness) that contains a host.
-
-        Returns the site or witness of a host or a selector like "site:a", or raises.
-        """
+        """Return the site or witness of a host or of a selector like "site:a", or raise."""
         for place, names in self.places.items():
             if name == SITE + place or name in names:
                 return place
@@ -256,16 +253,10 @@ class Layout:
         yield Route(switch, self._net(place, number), None, metric=3)
 
     def _net(self, place: str, path: int) -> str:
-        """Returns the /24 subnet of one failure domain on one of its virtual network switches.
-
-        Returns the /24 subnet of a site or the witness on network switch number `path`.
-        """
+        """Return the /24 subnet of a site or the witness on network switch number `path`."""
         return _net(list(self.places).index(place) + 1, path, 24)
 
 
 def _net(third: int, path: int, length: int) -> str:
-    """Formats a subnet of the 198.18.x.x test network in CIDR notation.
-
-    Formats a subnet of the test network, shifting the `third` octet by the switch number.
-    """
+    """Format a test subnet in CIDR notation, shifting the `third` octet by the switch number."""
     return f"198.18.{third + _PATHS_APART * path}.0/{length}"

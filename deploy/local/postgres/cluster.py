@@ -235,10 +235,7 @@ class PatroniCluster(PostgresCluster):
     def _await_servers(
         self, what: str, names: Iterable[str], wait_s: float, condition: Callable[[], bool]
     ) -> None:
-        """Waits for a condition on the database servers; raises on timeout or if Patroni exits.
-
-        Waits for `condition`. Raises `ProgramFailed` on timeout or if Patroni exits.
-        """
+        """Wait for `condition`. Raises `ProgramFailed` on timeout or if Patroni exits."""
         patronis = [server.patroni for server in self._servers_of(names)]
 
         def describe_exit() -> str:

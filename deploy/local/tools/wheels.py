@@ -36,9 +36,8 @@ def with_dependencies(names: Iterable[str]) -> set[str]:
 
 
 def requirements(names: Collection[str], python: str) -> str:
-    """Builds pip requirements, with pinned versions and hashes, for the named packages.
+    """Build pinned pip requirements with hashes for `names` on Python `python`, such as "3.13".
 
-    The pinned requirements for `names` on Python `python`, such as "3.13".
     Version markers are evaluated here, because pip would apply them to its own interpreter.
     """
     minor, lines = int(python.partition(".")[2]), []

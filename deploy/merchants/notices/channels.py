@@ -77,10 +77,7 @@ class Channels:
         self._http_tls = _tls_context(settings.ca_file)
 
     def connections(self, channel: Channel) -> int:
-        """Return the limit on concurrent deliveries for a channel: mail, fax or webhook.
-
-        Return how many first attempts, and as many retries, a channel may send at once.
-        """
+        """Return how many first attempts, and as many retries, a channel may send at once."""
         table = self.settings.webhooks if channel is Channel.WEBHOOK else self.settings.smtp
         return table.connections if table else 1
 

@@ -91,7 +91,7 @@ def _schedule_change_events(before: Windows, revision: Revision, at_ms: int) -> 
 def _classify(old: Window | None, new: Window | None, at_ms: int) -> Kind | None:
     """Classify a change to a service window, such as announced, extended or cancelled.
 
-    Return the kind of event for a change to a service window. None means absent or ended.
+    None stands for a window that is absent or has ended.
     """
     was_open = old is not None and old.is_open(at_ms)
     if new is None:

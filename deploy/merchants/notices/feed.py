@@ -24,9 +24,9 @@ class Feed:
         self._head = Head()
 
     def poll(self, cursor: Cursor, control: Control) -> tuple[Cursor, list[Event]]:
-        """Fetch from the cluster the maintenance starts, ends and changes since the last poll.
+        """Fetch the service window events since the last poll, and the next `cursor`.
 
-        Fetch new service window events, and the next `cursor`. Raises `ControlError`.
+        Raises `ControlError`.
         """
         # Read first, so that a contact registered before an event is certain to receive it.
         reply = control.windows()

@@ -23,9 +23,8 @@ class ChannelPause:
     def record(
         self, failure: Failure | None, failures_before: int, retry: Retry, now_ms: int
     ) -> None:
-        """Back off or resume a notice delivery channel, depending on an attempt's outcome.
+        """Pause or resume the channel after an attempt; `failure` is None if it succeeded.
 
-        Pause or resume the channel after an attempt; `failure` is None if it succeeded.
         `failures_before` is `failures` when it started, so that concurrent attempts count once.
         """
         if failure is Failure.CHANNEL_DOWN:

@@ -43,8 +43,8 @@ _NO_RELAYING: Final = re.compile(r"relay|sender|client host|authenticat", re.I)
 def classify_smtp(code: int, text: str, *, after_data: bool) -> Failure:
     """Classify an SMTP error as temporary, a rejection, a refused sender or a relay outage.
 
-    Classify an error reply to RCPT or, with `after_data`, to the message itself.
-    The command does not identify the cause: Postfix reports a refused client or sender at RCPT.
+    The error is the reply to RCPT or, with `after_data`, to the message itself. The command does
+    not identify the cause: Postfix reports a refused client or sender at RCPT.
     """
     found = _ENHANCED_STATUS.match(text)
     status = found[1] if found else ""

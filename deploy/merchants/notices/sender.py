@@ -81,10 +81,7 @@ class Dispatcher:
         self._pauses = {channel: ChannelPause() for channel in Channel}
 
     def start(self, tasks: asyncio.TaskGroup) -> None:
-        """Start a background task that delivers notices for each channel: mail, fax and webhook.
-
-        Start a delivery task per channel in `tasks`, and replace the loop's default executor.
-        """
+        """Start a delivery task per channel in `tasks`, and replace the loop's default executor."""
         # A DNS lookup holds a thread of the default executor, even after its attempt has timed out.
         attempts = 2 * sum(map(self._channels.connections, Channel))
         asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(2 * attempts))

@@ -143,9 +143,9 @@ class StepRunner:
             self._await(obstacle, needed=name)
 
     def _await(self, obstacle: Callable[[], str], needed: str = "") -> None:
-        """Wait until nothing blocks a reconfiguration step, reporting each reason for waiting.
+        """Poll until `obstacle()` returns an empty string, reporting each reason for waiting.
 
-        Poll until `obstacle()` returns an empty string. Fail if the process `needed` exits.
+        Fails if the process `needed` exits.
         """
         why = reported = ""
 
