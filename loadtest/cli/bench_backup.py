@@ -17,6 +17,7 @@ from deploy.cli.options import TopologyFile
 from deploy.topology import Topology
 from loadtest.bench.backup import NO_BACKUP, BackupBenchmark, BackupResult
 from loadtest.bench.clusters import cluster_target
+from loadtest.cli.machine_check import require_free_machine
 
 _BYTES_PER_RECORD: Final = 350
 
@@ -59,6 +60,7 @@ def bench_backup(
     extras.require("backup")
     if topology.postgres or topology.hosts:
         raise click.UsageError("--topology must be a local one with the embedded engine")
+    require_free_machine()
     log, results = partial(click.echo, err=True), list[BackupResult]()
     needed = max(sizes) * _BYTES_PER_RECORD * (len(topology.nodes) + 2)
     for size in sizes:

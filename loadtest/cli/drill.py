@@ -24,6 +24,7 @@ from loadtest.cli.drill_options import PagePath, find_drill, rate_option, repeat
 from loadtest.cli.drill_random import random_
 from loadtest.cli.drill_reference import check, list_, new, show_, steps_
 from loadtest.cli.drill_traffic import TrafficFiles, adapt_drills, fault_at_option, file_options
+from loadtest.cli.machine_check import require_free_machine
 from loadtest.cli.output import print_summary
 from loadtest.cli.verdict_status import EXIT_CODES
 from loadtest.drills import record
@@ -96,6 +97,7 @@ def capacity(
         console.print(f"{planned.topology} has one site, so the loss of a site is not measured.")
         before_site_loss = planned.steps[: planned.steps.index(Kill("active-site"))]
         planned = msgspec.structs.replace(planned, steps=(*before_site_loss, planned.steps[-1]))
+    require_free_machine()
     result = run_and_print(planned, console, rate=None, seed=seed)
     page.write(compare([build(record.read(result.folder), ())]), out)
     click.echo(f"Open the report: {out}", err=as_json)

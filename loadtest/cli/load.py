@@ -45,6 +45,7 @@ from loadtest.cli.load_options import (
     traffic_options,
     worker_options,
 )
+from loadtest.cli.machine_check import require_free_machine
 from loadtest.cli.output import progress_line
 from loadtest.cli.params import OutputFile, refuse_options
 from loadtest.cli.real_acquirers import allow_option, refuse_real_acquirers
@@ -164,6 +165,8 @@ def load(
         workers = distribution.resolve(traffic.profile.terminals)
         plan = _plan(_reachable_nodes(topology), traffic, sending.seed, script, workers)
         plan = msgspec.structs.replace(plan, no_hedge=no_hedge)
+        if sending.profile == "ramp":
+            require_free_machine(cluster_of(started.current(topology)))
         _announce(traffic.profile, plan, log)
         _record_acquirers(Path(plan.history).parent, topology, log)
         reporter = ProgressReporter(log, lambda second: log(progress_line(second)))

@@ -159,7 +159,7 @@ class ClusterDrillRunner:
                 raise DrillNotRun(f"{system}: {course.unplayed}")
             rates.append(course.fit.played)
             if course.fit.played < self.plan.rate:
-                self.log(f"{system} limits the load: capacity {course.fit.served:.0f} requests/s")
+                self.log(f"{system} served {course.fit.served:.0f} requests/s on this machine")
         return min(self.plan.rate, float(round(min(rates))))
 
     def _calibrate(self, system: str) -> RunSummary:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import datetime
-import os
 import platform
 from collections.abc import Iterator
 from typing import Final
@@ -12,6 +11,7 @@ from loadtest.reports.compare import count, gap, services, verdict
 from loadtest.reports.markdown import Markers, escape_markdown, markdown
 from loadtest.reports.model import Comparison, ComparisonCell, ComparisonRow
 from loadtest.reports.words import filled, word
+from loadtest.runs.machine_load import count_cores
 
 TABLE: Final = Markers(
     "<!-- before and after: made by `kessai compare --write` -->",
@@ -73,7 +73,7 @@ def machine() -> str:
         system = platform.freedesktop_os_release()["PRETTY_NAME"]
     except (OSError, KeyError):
         system = platform.system()
-    cores = len(os.sched_getaffinity(0))
+    cores = count_cores()
     return f"a machine with {cores} processor core{'s' * (cores != 1)} ({system})"
 
 

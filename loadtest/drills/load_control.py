@@ -22,6 +22,9 @@ STEADY_SHARE: Final = 0.8
 DEFAULT_MIN_RATE: Final = 20.0
 """Default for the lowest rate, in requests/s, to which a drill's load may be reduced."""
 
+TOO_BUSY: Final = "this machine is too busy or slow"
+"""Begins the reason of a drill that could not sustain its minimum rate."""
+
 _EXACT_SHARE: Final = 0.95
 """Replaces `STEADY_SHARE` when checking that a rate chosen by the user is reached."""
 
@@ -182,7 +185,7 @@ class LoadControl:
     def _too_slow_error(self, measured: str) -> DrillFailed:
         """Build the error for a machine that cannot sustain the minimum rate."""
         return DrillFailed(
-            f"this machine is too busy or slow ({measured}): a drill needs {self._min_rate:g} "
+            f"{TOO_BUSY} ({measured}): a drill needs {self._min_rate:g} "
             "requests/s and as much again in reserve; stop other programs, or set a lower --rate"
         )
 

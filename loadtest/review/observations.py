@@ -10,6 +10,7 @@ import msgspec
 
 from deploy.topology import Topology
 from loadtest.checkers import Verdict
+from loadtest.drills.load_control import TOO_BUSY
 from loadtest.drills.record import DrillEvidence
 from loadtest.drills.verdict import summarise_events
 from loadtest.evidence.downtime import (
@@ -34,6 +35,7 @@ from loadtest.evidence.metrics import (
     payments_of,
 )
 from loadtest.review.scenarios import CAPACITY, STEADY, STEADY_STATE_S, Scenario
+from loadtest.runs.machine_load import MAX_IDLE_SHARE
 
 _FORCED: Final = "--allow-data-loss"
 _ORDINARY_MS: Final = 2_000.0
@@ -121,6 +123,16 @@ class Run(msgspec.Struct, frozen=True):
     date: str = ""
     version: str = ""
     busy_share: float | None = None
+
+    @property
+    def was_busy(self) -> bool:
+        """Whether other programs ran on the machine just before or after this run."""
+        return (self.busy_share or 0.0) > MAX_IDLE_SHARE
+
+    @property
+    def is_starved(self) -> bool:
+        """Whether this run is incomplete, and the machine was too busy or slow for it."""
+        return bool(self.problem) and (self.was_busy or TOO_BUSY in self.problem)
 
 
 def observe(evidence: DrillEvidence, batch: Sequence[Scenario]) -> dict[str, Observation]:

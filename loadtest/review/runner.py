@@ -6,7 +6,6 @@ import dataclasses
 import importlib.metadata
 import math
 import time
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime
 from functools import partial
@@ -29,7 +28,10 @@ from loadtest.review.store import EVIDENCE, REPORTS, ReviewStore
 from loadtest.review.words import describe
 from loadtest.runs.progress import ProgressReporter
 
-_CLUSTER_S, _FAULT_S, _CAPACITY_S = 20.0, 10.0, 30.0  # first estimates of the time left
+MAX_BUSY_RUNS: Final = 2
+"""A review stops when this many runs in a row are incomplete on a busy machine."""
+
+_CLUSTER_S, _FAULT_S, _CAPACITY_S = 20.0, 10.0, 45.0  # first estimates of the time left
 _ROOT: Final = STATE / "runs" / "review"
 
 
@@ -51,28 +53,18 @@ def run_missing(
     machine: str,
     log: Callable[[str], None],
     sample_busy_share: Callable[[], float] = lambda: 0.0,
-) -> None:
+    *,
+    stop_if_busy: bool = True,
+) -> bool:
     """Run and save each review job that has no result, retrying unmeasured ones once at the end.
 
     A failed check is a result, and is kept whatever a later run shows. `sample_busy_share` is
-    called between runs, to detect other work on the machine.
+    called between runs, to detect other work on the machine. Returns whether it stopped early,
+    because the machine was too busy for `MAX_BUSY_RUNS` runs in a row.
     """
-    queue = deque(store.plan.missing(store.runs))
-    planned, started = len(queue), time.monotonic()
-    done: list[Job] = []
-
-    def next_jobs() -> Iterator[Job]:
-        """Yield the queued jobs, logging the progress and estimated time left before each."""
-        while queue:
-            pace = (time.monotonic() - started) / _estimate_duration_s(done) if done else 1.0
-            minutes = math.ceil(pace * _estimate_duration_s(queue) / 60)
-            done.append(job := queue.popleft())
-            position = f"[{len(done)}/{len(done) + len(queue)}]"
-            log(f"{position} {job.name}, run {job.seed}; about {minutes} min left")
-            yield job
-
-    busy_after = sample_busy_share() if queue else 0.0
-    for job, evidence in run_series(next_jobs(), execute):
+    queue = _JobQueue(list(store.plan.missing(store.runs)), log)
+    busy_after, busy_runs = sample_busy_share() if queue.jobs else 0.0, 0
+    for job, evidence in run_series(queue, execute):
         busy_before, busy_after = busy_after, sample_busy_share()
         run = Run(
             job.name,
@@ -93,8 +85,43 @@ def run_missing(
             log(f"  failed: {run.failed_checks}")
         if run.problem:
             log(f"  incomplete: {run.problem}")
-        if len(done) <= planned:
-            queue += _retry_jobs(job, run)
+        queue.retry(_retry_jobs(job, run))
+        busy_runs = busy_runs + 1 if run.is_starved else 0
+        if stop_if_busy and busy_runs >= MAX_BUSY_RUNS and queue.started < len(queue.jobs):
+            return True
+    return False
+
+
+class _JobQueue:
+    """The planned jobs and then their retries. Iterating over it logs the progress.
+
+    Retries are numbered by themselves, so that neither total changes once it has been shown.
+    """
+
+    def __init__(self, planned: list[Job], log: Callable[[str], None]) -> None:
+        self.jobs = planned
+        self.started = 0
+        self._planned = len(planned)
+        self._log = log
+
+    def retry(self, jobs: Iterable[Job]) -> None:
+        """Queue these retries of the current job, unless that is itself a retry."""
+        if self.started <= self._planned:
+            self.jobs += jobs
+
+    def __iter__(self) -> Iterator[Job]:
+        began, promised_min = time.monotonic(), math.inf
+        for index, job in enumerate(self.jobs):  # it includes the jobs appended meanwhile
+            done, self.started = self.jobs[:index], index + 1
+            pace = (time.monotonic() - began) / _estimate_duration_s(done) if done else 1.0
+            minutes = math.ceil(pace * _estimate_duration_s(self.jobs[index:]) / 60)
+            left = f"about {minutes} min left" if minutes <= promised_min else "behind schedule"
+            promised_min = min(promised_min, minutes)
+            position = f"{self.started}/{self._planned}"
+            if self.started > self._planned:
+                position = f"retry {self.started - self._planned}/{len(self.jobs) - self._planned}"
+            self._log(f"[{position}] {job.name}, run {job.seed}; {left}")
+            yield job
 
 
 def _complete_run(job: Job, run: Run, evidence: DrillEvidence | DrillNotRun) -> Run:

@@ -125,11 +125,6 @@ class System:
         """The acquirer metrics of each measured failure; empty without acquirers."""
         return {k: v.acquirers for k, v in self.failures.items() if v.acquirers is not UNSET}
 
-    @property
-    def applicable(self) -> int:
-        """Return the number of failure scenarios that apply to this system, measured or not."""
-        return len(self.failures) + len(self.not_measured)
-
     def longest_tolerated(self, *, wait: bool) -> tuple[float, str] | None:
         """Return the worst downtime or latency among tolerated failures, and its scenario.
 

@@ -315,7 +315,7 @@ def worst_cases(system: System) -> list[Cell]:
     unchecked = not all(each.ledgers_checked for each in found.values())
     loss_details = (text("assumed_lag", lag_s),) if lag_s else ()
     cells = [
-        Cell(text("count_of", system.tolerated, system.applicable), everything),
+        Cell(text("count_of", system.tolerated, len(found)), everything),
         Cell(
             words.downtime(worst),
             anchor(system.name, slowest),

@@ -15,7 +15,6 @@ from loadtest.client.services import OFFERED
 from loadtest.evidence.metrics import Spread
 from loadtest.reports.compare import seconds
 from loadtest.reports.model import DowntimeEnd
-from loadtest.review.machine_load import MAX_IDLE_SHARE
 from loadtest.review.observations import Capacity, Observation, SteadyState
 from loadtest.review.scenarios import SCENARIOS
 from loadtest.review.summary import AcquirerOutcome, Outcome, Review, System
@@ -113,10 +112,11 @@ def describe(result: Observation | Outcome) -> BilingualText:
 
 
 def headline(system: System) -> BilingualText:
-    """State in one sentence how many failures a topology tolerated."""
+    """State in one sentence how many of the measured failures a topology tolerated."""
     if not system.failures:
         return text("no_headline", system.name)
-    return text("headline", system.name, system.tolerated, system.applicable)
+    key = "partial_headline" if system.not_measured else "headline"
+    return text(key, system.name, system.tolerated, len(system.failures), len(system.not_measured))
 
 
 def worst_case(system: System) -> Iterator[BilingualText]:
@@ -158,23 +158,41 @@ def _format_range(ordered: Sequence[object]) -> BilingualText:
 
 
 def warnings(review: Review) -> Iterator[BilingualText]:
-    """Yield caveats about the measurements, such as missing or failed runs or a busy machine."""
-    if review.missing:
-        yield text("incomplete", review.missing)
-    if review.crashes_only:
-        yield text("crashes_only")
-    if review.chosen_scenarios:
-        yield text("chosen_scenarios", ", ".join(review.chosen_scenarios))
-    if busy := [r for r in review.runs if r.observations and (r.busy_share or 0) > MAX_IDLE_SHARE]:
-        names = ", ".join(dict.fromkeys(run.name for run in busy))
-        yield text("not_idle", len(busy), names, max(run.busy_share or 0 for run in busy))
-    if failed := sum(bool(run.problem) for run in review.runs):
-        yield text("failed_runs", failed)
+    """Yield everything that qualifies the review's answer: its problems, then its caveats."""
+    yield from problems(review)
+    yield from caveats(review)
+
+
+def problems(review: Review) -> Iterator[BilingualText]:
+    """Yield the failed checks, then what is missing or distorted, with a single remedy."""
     for run in review.runs:
         if run.violations:
             yield text("violation", run.name, ", ".join(run.violations))
         if run.failed_checks:
             yield text("failed_checks", run.name, run.failed_checks)
+    distorted = [run for run in review.runs if run.observations and run.was_busy]
+    sentences = [text("incomplete", review.missing)] if review.missing else []
+    if distorted:
+        names = ", ".join(dict.fromkeys(run.name for run in distorted))
+        share = max(run.busy_share or 0 for run in distorted)
+        sentences += [text("not_idle", len(distorted), names, share), text("start_again")]
+    elif review.missing and (starved := sum(run.is_starved for run in review.runs)):
+        sentences += [text("starved", starved), text("resume_when_idle")]
+    elif review.missing:
+        sentences.append(text("resume"))
+    if sentences:
+        yield BilingualText(" ".join(s.en for s in sentences), "".join(s.ja for s in sentences))
+
+
+def caveats(review: Review) -> Iterator[BilingualText]:
+    """Yield notes on what the review covers, and on single runs and figures."""
+    if review.crashes_only:
+        yield text("crashes_only")
+    if review.chosen_scenarios:
+        yield text("chosen_scenarios", ", ".join(review.chosen_scenarios))
+    if failed := sum(bool(run.problem) for run in review.runs):
+        yield text("failed_runs", failed)
+    for run in review.runs:
         if run.observations and run.actual_rate < run.rate:
             yield text("reduced", run.name, run.actual_rate)
     for system in review.systems.values():

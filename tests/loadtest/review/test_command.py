@@ -116,6 +116,18 @@ def test_review_json_contains_the_verdict_and_the_warnings(small):
     assert document["warnings"][0].startswith("Incomplete")
 
 
+def test_incomplete_review_on_a_busy_machine_has_one_banner_and_one_remedy(tmp_path):
+    plan = plan_of("renewed-3node", attribution=False, chosen_scenarios=("leader", "site-hangs"))
+    first, second = (replace(each, busy_share=0.99) for each in completed(plan))
+    stored(tmp_path, plan, [first, replace(second, observations={}, problem="no steady state")])
+    assert review(tmp_path, "--no-run").exit_code == 2
+    top = (tmp_path / "review.html").read_text().partition('<section id="failures">')[0]
+    assert re.findall(r'class="(verdict|warning)', top) == ["verdict"]
+    assert (top.count("new directory"), top.count("resume")) == (1, 0)
+    assert re.findall(r"\b1 of (?:the )?(\d+)", top) == ["1", "1"]
+    assert "1 not measured" in top
+
+
 def test_mistyped_node_count_can_be_replaced_in_a_stored_review(small):
     """A saved design review with a wrong `--nodes` value accepts a corrected one."""
     stored(small.folder, replace(small.plan, nodes=(9,)), small.runs)

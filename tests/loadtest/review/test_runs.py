@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
+from itertools import count, cycle
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -10,6 +13,7 @@ import pytest
 from loadtest.checkers import Verdict
 from loadtest.client.history import Result
 from loadtest.drills import record
+from loadtest.drills.load_control import TOO_BUSY
 from loadtest.evidence.events import (
     LAG_MAX,
     Admitted,
@@ -29,7 +33,7 @@ from loadtest.review.plan import ReviewError
 from loadtest.review.scenarios import LEADER, SITE, STEADY
 from loadtest.review.store import ReviewStore
 from loadtest.review.summary import Outcome, summarise
-from loadtest.review.words import describe, warnings
+from loadtest.review.words import describe, problems, warnings
 from tests.loadtest.review.results import IMPACT, completed, plan_of, stored
 from tests.loadtest.sample_drill import KILLED_MS, write_sample_drill
 
@@ -232,6 +236,60 @@ def test_review_warns_when_other_work_starts_on_the_machine(store, evidence, lat
     assert all(run.date and run.version for run in runs)
     found = [each.en for each in warnings(summarise(store.plan, runs)) if "not idle" in each.en]
     assert ["1 (renewed-3node)" in each for each in found] == [True] * warns
+
+
+def crash(_):
+    raise RuntimeError("no etcd")
+
+
+def too_slow(evidence):
+    course = replace(evidence.verdict.course, unplayed=f"{TOO_BUSY} (3 served)")
+    return replace(evidence, verdict=replace(evidence.verdict, course=course))
+
+
+@pytest.mark.parametrize(
+    ("busy_share", "is_slow", "stop_if_busy", "stops"),
+    [
+        (0.9, False, True, True),
+        (0.0, True, True, True),
+        (0.0, False, True, False),
+        (0.9, True, False, False),
+    ],
+)
+def test_review_stops_early_only_if_the_machine_keeps_ending_its_runs(
+    store, evidence, monkeypatch, busy_share, is_slow, stop_if_busy, stops
+):
+    monkeypatch.setattr(runner, "observe", lambda *_: {})
+    execute = (lambda _: too_slow(evidence)) if is_slow else crash
+    stopped = runner.run_missing(
+        store, execute, "a laptop", print, lambda: busy_share, stop_if_busy=stop_if_busy
+    )
+    runs = ReviewStore(store.folder).runs
+    assert (stopped, len(runs) == runner.MAX_BUSY_RUNS) == (stops, stops)
+    (problem,) = problems(summarise(store.plan, runs))
+    assert ("too busy" in problem.en) is bool(busy_share or is_slow)
+
+
+def test_review_continues_after_single_runs_that_a_busy_machine_ended(store, evidence):
+    executes = cycle([crash, lambda _: evidence])
+    store.plan = msgspec.structs.replace(store.plan, chosen_scenarios=("leader",), repeat=2)
+    stopped = runner.run_missing(store, lambda job: next(executes)(job), "", print, lambda: 0.9)
+    assert (stopped, len(store.runs)) == (False, 6)
+
+
+def test_review_progress_never_goes_backwards(store, monkeypatch):
+    monkeypatch.setattr(runner, "time", Mock(monotonic=(n**2 * 20 for n in count()).__next__))
+    said = []
+    runner.run_missing(store, crash, "a laptop", said.append)
+    log = "\n".join(said)
+    for label in ("", "retry "):
+        positions = re.findall(rf"\[{label}(\d+)/(\d+)]", log)
+        total = len(positions)
+        assert total >= 16
+        assert positions == [(str(number + 1), str(total)) for number in range(total)]
+    minutes = list(map(int, re.findall(r"about (\d+) min", log)))
+    assert minutes == sorted(minutes, reverse=True)
+    assert "behind schedule" in log
 
 
 def test_two_reviews_cannot_share_a_directory(store):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 from msgspec.structs import replace
 
@@ -87,13 +89,12 @@ def reviewed(name, repeat=1, crashes_only=False, **first_run):
     return summarise(plan, runs)
 
 
-def test_total_of_failure_scenarios_includes_those_not_measured():
-    """A review's "N of M failures tolerated" counts unmeasured failures in M, and says so."""
+def test_failures_that_were_not_measured_are_counted_apart_from_the_others():
     plan = plan_of("renewed-3node")
     design = summarise(plan, completed(plan)[:1]).systems[plan.design]
-    assert "6 of 14" in headline(design).en
+    assert re.findall(r" (\d+)", headline(design).en) == ["6", "6", "8"]
     tolerated, downtime, lost = tables.worst_cases(design)
-    assert tolerated.value.en == "6 of 14"
+    assert tolerated.value.en == "6 of 6"
     assert {each.details[-1].en for each in (tolerated, downtime, lost)} == {"8 not measured"}
 
 

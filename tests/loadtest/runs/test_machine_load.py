@@ -1,0 +1,109 @@
+"""Long measurements check the machine first."""
+
+import subprocess
+import sys
+from itertools import chain, repeat
+from unittest.mock import Mock
+
+import pytest
+from click.testing import CliRunner
+
+from loadtest.cli import bench, compare, drill, machine_check, review
+from loadtest.cli.machine_check import ALLOW_BUSY, MachineBusyError, require_free_machine
+from loadtest.runs import machine_load
+
+
+@pytest.fixture
+def use(monkeypatch):
+    """Turns the check on, and returns a function that sets its samples; the last one repeats."""
+    monkeypatch.delenv(ALLOW_BUSY)
+
+    def set_samples(*shares, cores=2):
+        sample = Mock(side_effect=chain(shares, repeat(shares[-1])))
+        monkeypatch.setattr(machine_check, "sample_busy_share", sample)
+        monkeypatch.setattr(machine_load.os, "sched_getaffinity", lambda _: set(range(cores)))
+        return sample
+
+    return set_samples
+
+
+@pytest.mark.parametrize(
+    ("shares", "cores", "stops"),
+    [
+        ([0.05], 2, False),
+        ([1.0, 1.0, 1.0, 1.0, 0.05], 2, False),
+        ([0.5], 2, True),
+        ([0.9, 0.1, 0.9], 2, True),
+        ([0.5], 16, False),
+        ([0.9], 16, True),
+    ],
+)
+def test_only_lasting_work_that_leaves_few_cores_stops_a_command(use, shares, cores, stops):
+    use(*shares, cores=cores)
+    if stops:
+        with pytest.raises(MachineBusyError, match=f"{shares[-1]:.0%} of its {cores} "):
+            require_free_machine()
+    else:
+        require_free_machine()
+
+
+@pytest.mark.parametrize(
+    ("command", "arguments"),
+    [
+        (review.review, []),
+        (compare.compare, ["--quick"]),
+        (drill.capacity, []),
+        (bench.bench, []),
+        *((bench.bench, [name]) for name in bench.bench.commands),
+    ],
+)
+def test_long_command_exits_with_2_on_a_busy_machine(
+    use, monkeypatch, tmp_path, command, arguments
+):
+    use(0.99)
+    monkeypatch.chdir(tmp_path)
+    for module, name in ((review, "enter"), (compare, "enter"), (compare, "choose")):
+        monkeypatch.setattr(module, name, Mock())
+    monkeypatch.setattr(compare, "STATE", tmp_path)
+    result = CliRunner().invoke(command, arguments, catch_exceptions=False)
+    assert result.exit_code == 2
+    assert "99%" in result.stderr
+    assert ALLOW_BUSY in result.stderr
+
+
+def test_variable_skips_the_check(use, monkeypatch):
+    sample = use(0.99)
+    monkeypatch.setenv(ALLOW_BUSY, "1")
+    require_free_machine()
+    assert not sample.called
+    monkeypatch.setenv(ALLOW_BUSY, "0")
+    with pytest.raises(MachineBusyError):
+        require_free_machine()
+    monkeypatch.setenv(ALLOW_BUSY, "maybe")
+    assert ALLOW_BUSY in CliRunner().invoke(drill.capacity).stderr
+
+
+def test_local_cluster_under_test_is_not_other_work(use):
+    sample, cluster = use(0.0), Mock(pid={"a1": 17, "a2": None}.get)
+    cluster.running.return_value, cluster.topology.hosts = ("a1", "a2"), ()
+    require_free_machine(cluster)
+    sample.assert_called_once_with([17])
+
+
+def test_processor_time_of_own_processes_is_subtracted(monkeypatch):
+    spin = "import time\nprint(input(), flush=True)\nt = time.process_time()\n"
+    spin += "while time.process_time() < t + 0.3: pass\nprint(flush=True)\ninput()"
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "bufsize": 1}
+    with subprocess.Popen([sys.executable, "-c", spin], **pipes) as child:
+
+        def one_full_core(*_, **__):
+            child.stdin.write("\n")
+            child.stdout.readline()
+            child.stdout.readline()
+            return [100.0]
+
+        monkeypatch.setattr(machine_load.psutil, "cpu_percent", one_full_core)
+        monkeypatch.setattr(machine_load, "monotonic", iter((0.0, 1.0)).__next__)
+        share = machine_load.sample_busy_share([child.pid])
+        child.stdin.write("\n")
+    assert 0.2 < share < 0.75
