@@ -93,6 +93,9 @@ class Session:
     `on_event` is called in order and may re-enter the session. `incarnation` is a random id;
     `clock_ms` is the wall clock, used only for records. A campaign completes within
     `CAMPAIGN_DEADLINES` times `deadline_ms`, or twice that after a late win.
+
+    `on_clock` gets another process's name and wall clock. `on_change` gets the cluster's initial
+    listing, and then every watch event.
     """
 
     def __init__(
@@ -106,6 +109,8 @@ class Session:
         *,
         incarnation: str,
         clock_ms: Callable[[], int],
+        on_clock: Callable[[str, int], None],
+        on_change: Callable[[Listing | tuple[Changed, ...]], None],
     ) -> None:
         self._keys = Keys(cluster)
         self._node = me.node
@@ -120,6 +125,8 @@ class Session:
             retry_ms=RETRY_MS,
         )
         self._on_event = on_event
+        self._on_clock = on_clock
+        self._on_change = on_change
         self._lease = LeaseKeeper(
             etcd, -(-lease_ms // 1000), self._on_lease_granted, self._on_lease_lost
         )
@@ -135,10 +142,6 @@ class Session:
         self._over: asyncio.Future[None] | None = None
         self.nodes: dict[str, NodeRecord] = {}
         """What every node last said of itself, by name; without those whose lease has gone."""
-        self.on_clock: Callable[[str, int], None] = lambda who, wall_ms: None
-        """Called with another process's name and wall clock."""
-        self.on_news: Callable[[Listing | tuple[Changed, ...]], None] = lambda news: None
-        """Called with the cluster's initial listing, then with every watch event."""
 
     # --- For the owner ------------------------------------------------------------------------
 
@@ -279,7 +282,7 @@ class Session:
 
         `news` is either a full listing or a batch of watch events.
         """
-        self.on_news(news)
+        self._on_change(news)
         if isinstance(news, Listing):
             self.nodes = {}
             for pair in news.pairs:
@@ -294,7 +297,7 @@ class Session:
                 else None
             )
             if clock is not None and clock[0] != self._node:
-                self.on_clock(*clock)
+                self._on_clock(*clock)
             input = transactions.input_from_change(self._keys, change)
             if input is not None:
                 self._step(input)

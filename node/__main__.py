@@ -29,7 +29,8 @@ from coordinator.tls import CertificateError, Credentials, checked_credentials
 from node.acquirers.connection import require_codec
 from node.damaged_process import DamagedNode
 from node.drill_faults import watch_fault_files
-from node.process import DISK_FULL, REBUILD, Node
+from node.process import Node
+from node.serving import REBUILD, RESTART_CODES
 from node.settings import Postgres, Settings, load
 from node.storage import Recovered, Store, StoreCorrupt, StoreFull, StoreRefused, set_aside
 from node.storage.errors import as_store_refused
@@ -77,7 +78,7 @@ def main() -> int:
     except (CertificateError, SettingsError, StoreRefused) as problem:
         print_error(f"refused to start: {problem}")
         return 2
-    if exit_code in (DISK_FULL, REBUILD):
+    if exit_code in RESTART_CODES:
         # Re-execute, so that no state of the failed incarnation survives.
         os.execv(sys.executable, [sys.executable, "-m", "node", str(arguments.settings)])
     return exit_code

@@ -12,7 +12,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from node.command_queue import Batch, CommandQueue, Pending
+from node.command_queue import Batch, CommandQueue, OnAnswers, OnBatch, Pending
 from node.engine import EngineError, NotProposed, OutcomeUnknown, StorageDown
 from node.group_commit import Pacer, PipelinedGroupCommit
 from node.ledger.admission import Refusal
@@ -33,24 +33,33 @@ class Batcher(CommandQueue):
         admit: AdmitAt,
         propose: Callable[[int, bytes], None],
         may_propose: Callable[[], bool],
-        prove: Callable[[], asyncio.Future[None]],
+        confirm_leadership: Callable[[], asyncio.Future[None]],
         leader_endpoint: Callable[[], str],
         log_format: Callable[[], int],
         stamps: TimestampSource,
         limits: Limits,
         pacer: Pacer,
-        reference_offset: Callable[[], int] = lambda: 0,
+        reference_offset: Callable[[], int],
+        on_batch: OnBatch,
+        on_answers: OnAnswers,
     ) -> None:
-        """`admit` reads the ledger, a batch at a time: on the loop, because a change of threads
-        costs more than the read. `propose(ticket, payload)` hands a batch
-        to the core; `may_propose` is false during a planned move (H1, H2); `prove` is done once
-        this node is known to have led after the call (R1); `log_format` is the cluster's (E6),
-        and so is `reference_offset` (N2).
+        """Create a batcher for one replica.
+
+        `admit` reads the ledger on the loop, because a change of threads costs more than the read.
+        `propose(ticket, payload)` hands a batch to the replica. `may_propose` is false during a
+        leadership transfer (H1, H2). `confirm_leadership` resolves once this node is known to have
+        led after the call (R1). `log_format` (E6) and `reference_offset` (N2) are the cluster's.
         """
-        super().__init__(limits, PipelinedGroupCommit(limits, pacer), may_propose)
+        super().__init__(
+            limits,
+            PipelinedGroupCommit(limits, pacer),
+            may_propose=may_propose,
+            on_batch=on_batch,
+            on_answers=on_answers,
+        )
         self._admit = admit
         self._propose = propose
-        self._prove = prove
+        self._confirm_leadership = confirm_leadership
         self._leader_endpoint = leader_endpoint
         self._log_format = log_format
         self._reference_offset = reference_offset
@@ -68,7 +77,7 @@ class Batcher(CommandQueue):
         original = pending.command.original_key
         return answer.may_change and (original in self._by_key or self._follow_ups[original] > 1)
 
-    # -- the way in -----------------------------------------------------------------------------
+    # -- proposing ------------------------------------------------------------------------------
 
     def _prepare(self, batch: Batch) -> None:
         """Answer a batch's duplicate and invalid commands, and queue the rest for replication."""
@@ -121,7 +130,7 @@ class Batcher(CommandQueue):
                 else:
                     pending.fail(self._not_proposed_factory())
 
-        self._prove().add_done_callback(on_leader_check_done)
+        self._confirm_leadership().add_done_callback(on_leader_check_done)
 
     def pad_log(self) -> None:
         """Queue empty log entries, so that new payments do not reuse an old leader's log indexes.
@@ -147,12 +156,12 @@ class Batcher(CommandQueue):
             self._tickets += 1
             self._proposing[self._tickets] = batch
             if batch.pending:
-                self.on_batch(len(batch.pending))
+                self._on_batch(len(batch.pending))
             self._propose(self._tickets, batch.payload)
         if self._waiting:
             self._schedule_batching()
 
-    # -- the way out ----------------------------------------------------------------------------
+    # -- completing -----------------------------------------------------------------------------
 
     def on_placed(self, placed: Placed) -> None:
         """Record the log index at which the replica appended a proposed batch."""

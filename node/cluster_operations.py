@@ -27,8 +27,8 @@ def not_leader_message(replica: Replica) -> str:
 class ClusterOperations:
     """Passes an operator's requests to the replica, and builds the replies. Event loop only."""
 
-    def __init__(self, driver: Driver) -> None:
-        self.before_transfer: Callable[[], Awaitable[None]] | None = None
+    def __init__(self, driver: Driver, *, before_transfer: Callable[[], Awaitable[None]]) -> None:
+        self._before_transfer = before_transfer
         self._driver = driver
         self._no_change_in_flight = asyncio.Event()  # refers to configuration changes
 
@@ -50,8 +50,7 @@ class ClusterOperations:
         self, request: core.HandoverRequested | core.SwitchRequested
     ) -> MoveReply:
         """Start a leadership transfer; reply with its target or the reason for rejecting it."""
-        if self.before_transfer is not None:
-            await self.before_transfer()
+        await self._before_transfer()
         leader = self._replica.role
         if not isinstance(leader, Leader):
             return MoveReply(reason=not_leader_message(self._replica))
@@ -67,7 +66,7 @@ class ClusterOperations:
         Also raise `copies_min`, the fewest disks that must hold a commit.
         """
         state, leader = self._replica.state, self._replica.role
-        if not isinstance(leader, Leader) or self._driver.session is None:
+        if not isinstance(leader, Leader):
             return FinishUpgradeReply(refused=not_leader_message(self._replica))
         reads = {state.me.node: newest_format()}
         for node in state.identity.peers:
@@ -92,8 +91,6 @@ class ClusterOperations:
 
         Promising a fabricated epoch would lock out every leader below it.
         """
-        if self._driver.session is None:
-            raise EtcdUnavailable("this node is still starting")
         try:
             return await self._driver.session.promotion_epoch() == epoch
         except EtcdRequestError as problem:

@@ -70,6 +70,13 @@ class Batch:
     payload: bytes = b""
 
 
+OnBatch = Callable[[int], None]
+"""Gets the number of commands in each batch."""
+
+OnAnswers = Callable[[Sequence[Pending], Sequence[Answer]], None]
+"""Gets the commands of each committed batch, and their answers."""
+
+
 class CommandQueue(ABC):
     """Groups commands into batches, paced by `GroupCommit`. Event loop only.
 
@@ -80,7 +87,10 @@ class CommandQueue(ABC):
         self,
         limits: Limits,
         group_commit: GroupCommit,
-        may_propose: Callable[[], bool] = lambda: True,
+        *,
+        may_propose: Callable[[], bool],
+        on_batch: OnBatch,
+        on_answers: OnAnswers,
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._max_batches = group_commit.max_in_flight
@@ -94,8 +104,8 @@ class CommandQueue(ABC):
         self._batches_in_flight = 0
         self._batching_scheduled = False
         self._last_was_control = False
-        self.on_batch: Callable[[int], None] = lambda commands: None
-        self.on_answers: Callable[[Sequence[Pending], Sequence[Answer]], None] = lambda *_: None
+        self._on_batch = on_batch
+        self._on_answers = on_answers
 
     def __len__(self) -> int:
         return len(self._by_key)
@@ -235,7 +245,7 @@ class CommandQueue(ABC):
         for pending, answer in zip(batch.pending, answers, strict=True):
             self._forget(pending)
             pending.resolve(answer)
-        self.on_answers(batch.pending, answers)
+        self._on_answers(batch.pending, answers)
 
     def _fail(self, batch: Batch, error: Callable[[], EngineError]) -> None:
         """Fail every command of a batch with a new instance of `error`."""

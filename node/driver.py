@@ -72,34 +72,42 @@ Receipts = list[tuple[int, tuple[Receipt, ...]]]
 class Driver:
     """Feeds inputs to a `Replica` and performs the I/O that it requests.
 
-    The owner sets the callbacks `on_answer`, `on_receipts`, `on_abandon` (the leader stepped down)
-    and `on_step` (the role or indices may have changed).
+    `send` queues a message for a node, and `readers` runs log reads off the event loop.
+
+    `on_abandon` is called when the leader has stepped down, and `on_step` when the role or the
+    indexes may have changed. `on_clock` gets a peer's name and current wall clock.
     """
 
     def __init__(
         self,
         replica: Replica,
         store: Storage,
+        session: Session,
         *,
         send: Callable[[str, Message], None],
-        on_event: Callable[[Event], None],
         log: Callable[[str, str], None],
         fetch_file: FetchFile,
         readers: Executor,
+        on_event: Callable[[Event], None],
+        on_answer: Callable[[Answer], None],
+        on_receipts: Callable[[Receipts], None],
+        on_abandon: Callable[[], None],
+        on_step: Callable[[], None],
+        before_apply: Callable[[], None],
+        on_clock: Callable[[str, int], None],
+        on_health: Callable[[str, HealthReport], None],
     ) -> None:
-        """`send` queues a message for a node; `readers` runs log reads off the event loop."""
         self.replica = replica
-        self.session: Session | None = None
-        """With etcd; none while the node is only starting."""
+        self.session = session
         self.snapshots = Snapshots(store, fetch_file, self.process, log)
-        self.on_answer: Callable[[Answer], None] = lambda answer: None
-        self.on_receipts: Callable[[Receipts], None] = lambda receipts: None
-        self.on_abandon: Callable[[], None] = lambda: None
-        self.on_step: Callable[[], None] = lambda: None
-        self.before_apply: Callable[[], None] = lambda: None
-        self.on_clock: Callable[[str, int], None] = lambda node, wall_ms: None
-        """Called with another node's current wall clock time."""
-        self.on_health: Callable[[str, HealthReport], None] = lambda node, report: None
+        self.on_receipts = on_receipts
+        """Public, so that the simulator can observe the receipts on their way."""
+        self._on_answer = on_answer
+        self._on_abandon = on_abandon
+        self._on_step = on_step
+        self._before_apply = before_apply
+        self._on_clock = on_clock
+        self._on_health = on_health
         self._store = store
         self._send = send
         self._on_event = on_event
@@ -119,7 +127,7 @@ class Driver:
         # An idle replica ticks once per heartbeat, and timers fire slightly late.
         self._awake = AwakeClock(loop.time, 0.6 * self._heartbeat_ms)
 
-    # -- in -------------------------------------------------------------------------------------
+    # -- inputs ---------------------------------------------------------------------------------
 
     def start(self) -> None:
         """Start the replica's periodic timer."""
@@ -146,7 +154,7 @@ class Driver:
             while self._inbox:
                 self._perform(self._step(self._inbox.popleft()))
                 if not self._inbox:
-                    self.on_step()  # may feed more
+                    self._on_step()  # may feed more
         finally:
             self._busy = False
         self._tick_sooner_if_urgent()
@@ -159,10 +167,10 @@ class Driver:
         received = []
         for message in messages:
             if isinstance(message, HealthReport):
-                self.on_health(sender.node, message)
+                self._on_health(sender.node, message)
                 continue
             if isinstance(message, Promise):
-                self.on_clock(sender.node, message.wall_ms)
+                self._on_clock(sender.node, message.wall_ms)
             received.append(Received(sender, message))
         if not received:
             return
@@ -239,7 +247,7 @@ class Driver:
             self._perform(self._fail(problem, applied))
         self.process(applied)
 
-    # -- out ------------------------------------------------------------------------------------
+    # -- outputs --------------------------------------------------------------------------------
 
     def _perform(self, out: Output) -> None:
         """Perform the sends, writes and other actions of one replica step."""
@@ -268,12 +276,11 @@ class Driver:
         for node, offer in out.fetch_snapshot:
             self.snapshots.fetch(node, offer)
         if out.abandon:
-            self.on_abandon()
+            self._on_abandon()
         for answer in out.responses:
-            self.on_answer(answer)
-        if self.session is not None:
-            for request in out.etcd_requests:
-                self.session.submit(request)
+            self._on_answer(answer)
+        for request in out.etcd_requests:
+            self.session.submit(request)
         for event in out.events:
             self._on_event(event)
 
@@ -290,7 +297,7 @@ class Driver:
         entries, self._unapplied, self._apply_due = self._unapplied, [], False
         size, self._unapplied_bytes = self._unapplied_bytes, 0
         is_awaited = isinstance(self.replica.role, Leader) and size < APPLY_BYTES
-        self.before_apply()
+        self._before_apply()
         self._store.apply(entries, inline=is_awaited)
 
     def _load(self, load: Load) -> None:
@@ -320,8 +327,7 @@ class Driver:
             self._apply()
         while self._prunes and self._prunes[0][0] <= self._loop.time():
             self._store.prune(self._prunes.popleft()[1])
-        if self.session is not None:
-            self.session.set_health_checks(self.replica.has_late_peer(self.now_ms()))
+        self.session.set_health_checks(self.replica.has_late_peer(self.now_ms()))
 
     def _tick_sooner_if_urgent(self) -> None:
         """Bring the next tick forward if the replica is waiting for a timeout."""

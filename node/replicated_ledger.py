@@ -76,17 +76,25 @@ class ReplicatedLedger:
         readers: Executor,
         *,
         health: HealthMonitor,
+        operations: ClusterOperations,
         cluster_id: str,
         terminals: Mapping[str, str],
         connected: Callable[[], Mapping[str, bool]],
         on_event: Callable[[core.Event], None],
+        on_serving: Callable[[], None],
+        extend_status: Callable[[NodeStatus], None],
+        latency_histogram: Callable[[], Sequence[int]],
+        log_timer: LogTimer | None,
     ) -> None:
-        """`cluster_id` is the one on disk; `terminals` maps every node's name to its
-        terminal-facing endpoint; `connected` reports which peers are connected.
+        """Create the engine for the replica that `driver` runs.
+
+        `cluster_id` is the one on disk. `terminals` maps node names to payment addresses, and
+        `connected` reports which peers are connected. `on_serving` is called after each takeover.
         """
         self.driver = driver
         self.batcher = batcher
         self.health = health
+        self._operations = operations
         self.admission: AdmissionQueue[Any] = AdmissionQueue(batcher.limits, self._is_backlogged)
         """Where the API server holds calls until this engine has room for them."""
         self._loop = asyncio.get_running_loop()
@@ -116,17 +124,10 @@ class ReplicatedLedger:
         self._quorum_checked_at = 0.0
         self._settled = 0
         self._recent_batches: deque[tuple[int, int, int]] = deque(maxlen=RECENT_BATCHES_KEPT)
-        self.waits: Callable[[], Sequence[int]] = tuple
-        """Returns this node's latency histogram; set by the owner of the metrics."""
-        self.log_timer: LogTimer | None = None
-        self.extend_status: Callable[[NodeStatus], object] = lambda status: None
-        self.operations = ClusterOperations(driver)
-        self.on_serving: Callable[[], None] = lambda: None
-        driver.on_answer = self._on_answer
-        driver.on_receipts = self._on_receipts
-        driver.on_abandon = self._on_abandon
-        driver.on_step = self._on_step
-        driver.before_apply = self._advance_stage_timer  # an inline apply must not count as commit
+        self._latency_histogram = latency_histogram
+        self._log_timer = log_timer
+        self._extend_status = extend_status
+        self._on_serving = on_serving
 
     @property
     def _replica(self) -> Replica:
@@ -257,28 +258,28 @@ class ReplicatedLedger:
 
     async def handover(self, target: str) -> MoveReply:
         """Start transferring leadership to node `target`, or to any member if it is "" (H1)."""
-        return await self.operations.start_transfer(core.HandoverRequested(target))
+        return await self._operations.start_transfer(core.HandoverRequested(target))
 
     async def switch_site(self, site: str) -> MoveReply:
         """Start a planned switchover that makes `site` the active site (H2)."""
-        return await self.operations.start_transfer(core.SwitchRequested(site))
+        return await self._operations.start_transfer(core.SwitchRequested(site))
 
     async def finish_upgrade(self, copies_min: int = 0) -> FinishUpgradeReply:
         """Switch the cluster to the newest log format once every node supports it (E6).
 
         Also raise `copies_min`, the fewest disks that must hold a commit.
         """
-        return await self.operations.finish_upgrade(copies_min)
+        return await self._operations.finish_upgrade(copies_min)
 
     async def recent_batches(self, after_index: int) -> CourseReply:
         """Return statistics of the recent batches after an index, and the latency histogram."""
-        return recent_batches_reply(self._recent_batches, after_index, self.waits())
+        return recent_batches_reply(self._recent_batches, after_index, self._latency_histogram())
 
     async def fence(self, epoch: int) -> FenceReply:
         """Durably promise to reject leaders from before a forced failover's epoch (X4)."""
         if isinstance(self._replica.role, Halted):
             raise StorageDown(self._replica.role.reason)
-        if not await self.operations.is_forced_failover_epoch(epoch):
+        if not await self._operations.is_forced_failover_epoch(epoch):
             return fence_reply(self._replica, promised=False)
         reply: FenceReply = await self._request_from_replica(
             lambda number: core.FenceRequested(number, epoch)
@@ -316,7 +317,7 @@ class ReplicatedLedger:
         if self._serving:
             status.open_windows.extend(self.windows.open_at(self.batcher.stamps.next()))
         self.health.add_to(status)
-        self.extend_status(status)
+        self._extend_status(status)
         return status
 
     # -- events from etcd -----------------------------------------------------------------------
@@ -341,13 +342,13 @@ class ReplicatedLedger:
 
     # -- callbacks of the driver ----------------------------------------------------------------
 
-    def _on_answer(self, answer: core.Answer) -> None:
+    def on_answer(self, answer: core.Answer) -> None:
         """Deliver the replica's reply to the write, read or failover request that awaits it."""
         match answer:
             case core.Placed():
                 self.batcher.on_placed(answer)
-                if self.log_timer:
-                    self.log_timer.on_proposed(answer.index)
+                if self._log_timer:
+                    self._log_timer.on_proposed(answer.index)
             case core.NotProposed():
                 self.batcher.on_not_proposed(answer)
             case core.ReadReady(number) | core.ReadRefused(number) | core.Fenced(number):
@@ -362,13 +363,13 @@ class ReplicatedLedger:
                 else:
                     request.set_exception(OutcomeUnknown(self.leader_endpoint()))
 
-    def _on_receipts(self, receipts: Receipts) -> None:
+    def on_receipts(self, receipts: Receipts) -> None:
         """Update statistics and timestamps for applied entries, and complete their commands."""
         for index, answers in receipts:
             settled = count_settled(answers)
             self._settled += settled
-            if self.log_timer:
-                self.log_timer.on_applied(index, len(answers))
+            if self._log_timer:
+                self._log_timer.on_applied(index, len(answers))
             # A replay's receipt bears the time of what it repeats.
             stamp_ms = max((each.settled_at_ms for each in answers if not each.replayed), default=0)
             self.batcher.stamps.observe_applied(stamp_ms)
@@ -410,22 +411,22 @@ class ReplicatedLedger:
         previous = role.start_index - 1
         return not log.holds(previous) or log.at(previous).epoch > 0
 
-    def _on_abandon(self) -> None:
+    def on_abandon(self) -> None:
         """Stop serving and fail the commands in flight, because the leader stepped down."""
         self._serving = False
         self.batcher.on_abandon()
-        if self.log_timer:
-            self.log_timer.clear()
+        if self._log_timer:
+            self._log_timer.clear()
 
-    def _advance_stage_timer(self) -> None:
+    def advance_stage_timer(self) -> None:
         """Report the durable and committed log indexes to the per-stage latency timer, if any."""
-        if self.log_timer:
-            self.log_timer.advance(self._replica.state.durable_index, self._replica.state.commit)
+        if self._log_timer:
+            self._log_timer.advance(self._replica.state.durable_index, self._replica.state.commit)
 
-    def _on_step(self) -> None:
+    def on_step(self) -> None:
         """Refresh the cached serving, quorum and transfer state after each replica step."""
         replica = self._replica
-        self.operations.on_step()
+        self._operations.on_step()
         if isinstance(replica.role, Leader) and replica.role.move is not None:
             self._transfer_target = replica.role.move.target.node
         elif replica.leader:
@@ -443,12 +444,12 @@ class ReplicatedLedger:
                 return
             if self._needs_padding():
                 self.batcher.pad_log()
-            self.on_serving()
+            self._on_serving()
         if not self._serving:
             self._no_quorum = ""
             self._accepting = False
             return
-        self._advance_stage_timer()
+        self.advance_stage_timer()
         now = self.driver.now_ms()
         role = replica.role
         if isinstance(role, Leader) and now - self._quorum_checked_at >= QUORUM_CHECK_MS:
@@ -458,4 +459,4 @@ class ReplicatedLedger:
                 self._window_keeper.mark_boundary(self.windows, self.batcher.stamps.next())
         was_accepting, self._accepting = self._accepting, replica.accepting
         if self._accepting and not was_accepting:
-            self.batcher.propose_admitted()  # a move was called off: what it held back goes on
+            self.batcher.propose_admitted()  # a cancelled transfer releases the batches it held

@@ -1,32 +1,54 @@
-"""What a node runs with either engine: gRPC servers, the liveness file and overload events."""
+"""What every node process does, whatever its engine: signals, TLS, servers, liveness, shutdown."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import Callable, Sequence
+import signal
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 import grpc.aio
+from prometheus_client.registry import Collector
 
-from coordinator.tls import Credentials
-from node.api import control, messages
+from coordinator.certificate_changes import log_certificate_changes
+from coordinator.clocks import wall_ms
+from coordinator.etcd import EtcdClient
+from coordinator.event_log import EventRecorder
+from coordinator.keyvalue import Changed, Listing
+from coordinator.records import Keys
+from coordinator.revocations import REVOKED_FILE, Revocations
+from coordinator.structured_log import StructuredLog, print_error
+from coordinator.tls import CertificateError, Credentials
+from coordinator.watch import Watcher
+from kessai_wire.control_pb2 import NodeStatus
+from node.api import control, http, messages
 from node.api.access import Access
 from node.api.forwarding import Relay
 from node.api.health import Health, payment_health
-from node.api.server import build_server, listen
+from node.api.server import ListenError, build_server, listen
 from node.api.settlement import SettlementService
 from node.api.shedding import COOLDOWN_S, AdmissionQueue
+from node.certificate_expiry import ExpiryMonitor
 from node.engine import Engine, Payments
-from node.metrics import Metrics
+from node.host_monitor import HostMonitor
 from node.settings import Peer, Settings
-from node.stages import StageRecorder
+from node.telemetry import Telemetry
 
 ALIVE_S = 1.0
 """How often the liveness file `alive` is touched. Its age shows only that the event loop runs, so a
 lost quorum causes no restarts.
 """
+
+DISK_FULL: Final = 75
+"""Exit code for a full disk (EX_TEMPFAIL in sysexits.h)."""
+
+REBUILD: Final = 65
+"""Exit code for damaged data that must be archived now (EX_DATAERR in sysexits.h)."""
+
+RESTART_CODES: Final = (DISK_FULL, REBUILD)
+"""The exit codes after which the node starts itself again."""
 
 
 class ServedEngine(Engine, Protocol):
@@ -35,56 +57,217 @@ class ServedEngine(Engine, Protocol):
     admission: AdmissionQueue[Any]
 
 
-def make_servers(
-    settings: Settings,
-    engine: ServedEngine,
-    metrics: Metrics,
-    relay: Relay | None,
-    tls: Credentials | None = None,
-    access_checks: Sequence[Access | None] = (None, None),
-    control_handlers: Sequence[grpc.GenericRpcHandler] = (),
-    nodes: Sequence[Settings | Peer] = (),
-    stages: StageRecorder | None = None,
-    payments: Payments | None = None,
-) -> tuple[grpc.aio.Server, ...]:
-    """Bind the payment and operator gRPC servers to all addresses, without starting them.
+class NodeRuntime:
+    """Runs one node process from its start to its exit code.
 
-    `nodes` is the list for `ListNodes`, if it can change. `payments` takes the payment calls in the
-    engine's place. Raises `ListenError` for a busy address.
+    Whatever is started registers its end in `cleanup`, so shutdown reverses the order of startup.
+    That also holds for a startup that fails halfway.
     """
-    nodes = nodes or [settings, *settings.others]
-    service = SettlementService(
-        payments or engine, metrics, relay=relay, nodes=nodes, stages=stages
-    )
-    terminals = build_server(
-        [service.handler()],
-        services=[messages.SERVICE],
-        health=payment_health(engine.status),
-        message_bytes=settings.limits.message_bytes,
-        access=access_checks[0],
-        admission=engine.admission,
-    )
-    for address in settings.addresses_to_bind(settings.terminals):
-        listen(terminals, address, tls.server(shops=True) if tls else None)
-    operators = build_server(
-        [control.build_handler(engine), *control_handlers],
-        services=[control.SERVICE],
-        health=Health({control.SERVICE: lambda: True}),
-        message_bytes=settings.limits.message_bytes,
-        access=access_checks[1],
-    )
-    for address in settings.addresses_to_bind(settings.peers):
-        listen(operators, address, tls.server() if tls else None)
-    return terminals, operators
+
+    def __init__(
+        self, settings: Settings, tls: Credentials | None, settings_file: Path | None
+    ) -> None:
+        self.log = StructuredLog("node", settings.node)
+        self.cleanup = AsyncExitStack()
+        self.stopping = asyncio.Event()
+        self._settings = settings
+        self._tls = tls
+        self._keys = Keys(settings.cluster)
+        self._host = HostMonitor(settings, settings_file)
+        self._expiry = ExpiryMonitor(tls) if tls else None
+        self._revocations: Revocations | None = None
+        self._recorder: EventRecorder | None = None
+        self._tasks: list[asyncio.Task[object]] = []
+        self._exit_code = 0
+
+    # -- lifecycle ------------------------------------------------------------------------------
+
+    async def run(
+        self,
+        start: Callable[[], Awaitable[None]],
+        serve: Callable[[], Awaitable[None]],
+        startup_errors: tuple[type[Exception], ...] = (),
+    ) -> int:
+        """Await `start` and then `serve`, shut down, and return the exit code.
+
+        `serve` must return once `stopping` is set, which SIGTERM and SIGINT do. The exit code is 2
+        if `start` fails on a certificate, an address, a file or one of `startup_errors`.
+        """
+        for signum in (signal.SIGTERM, signal.SIGINT):
+            asyncio.get_running_loop().add_signal_handler(signum, self._on_signal)
+        refusals: tuple[type[Exception], ...] = (
+            CertificateError,
+            ListenError,
+            OSError,
+            *startup_errors,
+        )
+        async with self.cleanup:
+            self.spawn(self._host.run())
+            try:
+                await start()
+            except refusals as problem:
+                print_error(f"refused to start: {problem}")
+                return 2
+            await serve()
+        self.log.write("stopped", "")
+        return self._exit_code
+
+    def request_stop(self, exit_code: int) -> None:
+        """Make the node shut down with `exit_code`."""
+        self._exit_code = exit_code
+        self.stopping.set()
+
+    def _on_signal(self) -> None:
+        """Stop the node, and cancel any restart that it was about to make."""
+        self.request_stop(0 if self._exit_code in RESTART_CODES else self._exit_code)
+
+    def spawn(self, work: Coroutine[Any, Any, object]) -> None:
+        """Start a background task, which is cancelled and awaited at shutdown."""
+        task = asyncio.create_task(work)
+        self._tasks.append(task)
+        self.cleanup.push_async_callback(asyncio.wait, [task])
+        self.cleanup.callback(task.cancel)
+
+    def cancel_tasks(self) -> None:
+        """Cancel the background tasks ahead of the shutdown, the newest first."""
+        for task in reversed(self._tasks):
+            task.cancel()
+
+    async def supervise_tasks(self) -> None:
+        """Wait for a stop request or the end of any background task, and raise the task's error."""
+        self.spawn(self.stopping.wait())
+        done, _ = await asyncio.wait(self._tasks, return_when=asyncio.FIRST_COMPLETED)
+        for task in done:
+            task.result()
+
+    # -- liveness and status --------------------------------------------------------------------
+
+    async def keep_alive(self) -> None:
+        """Touch the liveness file periodically, until cancelled."""
+        while True:
+            await self.keep_alive_once()
+
+    async def keep_alive_once(self) -> None:
+        """Touch the liveness file, and wait for `ALIVE_S`.
+
+        A failed or hung disk neither raises nor blocks the loop (T10).
+        """
+        with suppress(OSError):
+            await asyncio.to_thread((Path(self._settings.folder) / "alive").touch)
+        await asyncio.sleep(ALIVE_S)
+
+    def add_to(self, status: NodeStatus) -> None:
+        """Add the details of the host and the certificates to a status."""
+        self._host.add_to(status)
+        if self._expiry is not None:
+            self._expiry.add_to(status)
+
+    def report_changes(
+        self, admission: AdmissionQueue[Any], log_event: Callable[[str, str], None]
+    ) -> None:
+        """Start reporting load shedding as events, and replaced certificates in the log."""
+        self.spawn(_report_overload(admission, log_event))
+        self.spawn(log_certificate_changes(self._tls, self.log.write))
+
+    # -- etcd and revocations -------------------------------------------------------------------
+
+    def connect_etcd(self) -> EtcdClient:
+        """Create an etcd client, which is closed at shutdown. Raises `CertificateError`."""
+        settings = self._settings
+        deadline_ms = settings.timings.etcd_deadline_ms
+        etcd = EtcdClient(settings.etcd, deadline_ms, self._tls, settings.external_etcd)
+        self.cleanup.push_async_callback(etcd.close)
+        return etcd
+
+    def load_revocations(self) -> None:
+        """With TLS, apply the revocations that are saved on disk. Raises `CertificateError`."""
+        if self._tls is not None:
+            path = Path(self._settings.folder) / REVOKED_FILE
+            self._revocations = Revocations(self._keys.revoked, path, self._tls.revoke)
+
+    def update_revocations(self, change: Listing | tuple[Changed, ...]) -> None:
+        """Apply the revocations in an etcd listing or in watch events, after `load_revocations`."""
+        if self._revocations is not None:
+            self._revocations.deliver(change)
+
+    def watch_revocations(self, etcd: EtcdClient) -> None:
+        """With TLS, follow the revocations in etcd. For a node that has no etcd session."""
+        if self._tls is not None:
+            deadline_ms = self._settings.timings.etcd_deadline_ms
+            watcher = Watcher(etcd, self._keys.revoked, self.update_revocations, deadline_ms)
+            self.spawn(watcher.run())
+
+    def start_event_log(self, etcd: EtcdClient) -> None:
+        """Make `log_event` write to etcd as well. For a node that has no etcd session."""
+        settings = self._settings
+        self._recorder = EventRecorder(etcd, self._keys, settings.node, settings.site, wall_ms)
+        self.spawn(etcd.run_health_checks())
+        self.spawn(self._recorder.run())
+        self.cleanup.push_async_callback(self._recorder.flush)
+
+    def log_event(self, kind: str, detail: str) -> None:
+        """Write an event to the node's log and, after `start_event_log`, to etcd."""
+        self.log.write(kind, detail)
+        if self._recorder is not None:
+            self._recorder.record(kind, detail)
+
+    # -- servers --------------------------------------------------------------------------------
+
+    def bind_payment_server(
+        self,
+        engine: ServedEngine,
+        payments: Payments,
+        telemetry: Telemetry,
+        *,
+        relay: Relay | None,
+        nodes: Sequence[Settings | Peer],
+    ) -> grpc.aio.Server:
+        """Bind the payment server to all its addresses, without starting it.
+
+        `payments` takes the calls, and `ListNodes` reports `nodes`. Raises `ListenError`.
+        """
+        settings, tls = self._settings, self._tls
+        service = SettlementService(
+            payments, telemetry.metrics, relay=relay, nodes=nodes, stages=telemetry.stages
+        )
+        server = build_server(
+            [service.handler()],
+            services=[messages.SERVICE],
+            health=payment_health(engine.status),
+            message_bytes=settings.limits.message_bytes,
+            access=Access(tls, settings.gateways) if tls else None,
+            admission=engine.admission,
+        )
+        for address in settings.addresses_to_bind(settings.terminals):
+            listen(server, address, tls.server(shops=True) if tls else None)
+        return server
+
+    def bind_control_server(self, handlers: Sequence[grpc.GenericRpcHandler]) -> grpc.aio.Server:
+        """Bind the operators' server to all its addresses, without starting it.
+
+        Raises `ListenError`.
+        """
+        settings, tls = self._settings, self._tls
+        server = build_server(
+            handlers,
+            services=[control.SERVICE],
+            health=Health({control.SERVICE: lambda: True}),
+            message_bytes=settings.limits.message_bytes,
+            access=Access(tls) if tls else None,
+        )
+        for address in settings.addresses_to_bind(settings.peers):
+            listen(server, address, tls.server() if tls else None)
+        return server
+
+    def serve_metrics(
+        self, metrics: Collector, status: Callable[[], NodeStatus], disk: Collector | None
+    ) -> None:
+        """Serve the metrics and the health checks over HTTP. Raises `OSError`."""
+        address = self._settings.addresses_to_bind(self._settings.metrics)[0]
+        http.serve(metrics, status, address, self._tls, disk)
 
 
-async def touch_alive(settings: Settings) -> None:
-    """Touch the liveness file. A failed or hung disk neither raises nor blocks the loop (T10)."""
-    with contextlib.suppress(OSError):
-        await asyncio.to_thread((Path(settings.folder) / "alive").touch)
-
-
-async def report_overload(
+async def _report_overload(
     admission: AdmissionQueue[Any], record: Callable[[str, str], None]
 ) -> None:
     """Record an event when sustained load shedding starts, and when it ends."""

@@ -1,42 +1,347 @@
-"""Joins replica, driver, batcher and engine over a given store, for the node and the simulator.
+"""Connects the parts of the embedded engine, for the node's process and for the simulator.
 
-Nothing here knows of sockets or of the machine.
+Nothing here knows of sockets or of the machine: the caller supplies them as an `Environment`.
+Every connection is a required argument, so a missing one fails the type check and the start.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from concurrent.futures import Executor
-from typing import Final
+from dataclasses import dataclass
+from typing import Any, Final
 
 import msgspec
 
 from coordinator.configuration import ReplicaId
+from coordinator.election_messages import ConfigurationSeen, ElectionEvent
+from coordinator.keyvalue import Changed, KeyValueStore, Listing
+from coordinator.records import NodeRecord
+from coordinator.session import Session
+from kessai_wire.control_pb2 import NodeStatus
 from node import settings as node_settings
+from node.acquirers.front import AcquirerFront
+from node.acquirers.messages import Connection
 from node.batcher import Batcher
+from node.cluster_operations import ClusterOperations
 from node.driver import Driver, FetchFile
+from node.engine import Payments
 from node.failover_events import FailoverReporter
 from node.group_commit import Pacer
 from node.health.monitor import HealthMonitor
-from node.health.processor import HostProcessor, Processor
+from node.health.processor import Processor
+from node.ledger.commands import newest_format
 from node.ledger.prechecks import build_admission
 from node.ledger.references import failover_offset
+from node.rebuild.policy import READY
 from node.replicated_ledger import ReplicatedLedger
 from node.replication import Identity, Log, Replica, Timings
 from node.replication.interface import Event, HandoverRequested
 from node.replication.leader import Leader
 from node.replication.messages import PeerMessage, Promise
-from node.settings import Limits, Settings
-from node.storage import Recovered, Storage
+from node.settings import Acquirer, Limits, Settings
+from node.stages import LogTimer
+from node.storage import Recovered, Storage, StoreRefused
 from node.storage.log_table import newest_stamp
+from node.telemetry import Telemetry
 from node.timestamps import TimestampSource
+from node.transport.handshake import log_format_error
+
+RECORDED: Final = frozenset(
+    {"alarm", "breach", "fenced", "follower", "handover", "in-sync", "rolled-back", "serving"}
+    | {"failover", "halted", "overload", "set-change", "snapshot", "switch", "window", "windows"}
+    | {"healthy", "peer-rejected", "rebuild", "acquirer"}
+)
+"""Event kinds that are written to etcd as well as to the node's log."""
 
 _HANDOVER_ATTEMPTS: Final = 3
 """Handover attempts before a leader shuts down."""
 
 _POLLS_PER_ATTEMPT: Final = 50
 _POLL_S: Final = 0.01
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Environment:
+    """Everything that differs between a real node and a simulated one."""
+
+    store: Storage
+    recovered: Recovered
+    readers: Executor
+    """Runs reads of the store off the event loop."""
+    etcd: KeyValueStore
+    send: Callable[[str, PeerMessage], None]
+    connected: Callable[[], Mapping[str, bool]]
+    fetch_file: FetchFile
+    connect_to_acquirer: Callable[[Acquirer], Coroutine[Any, Any, Connection]]
+    clock_ms: Callable[[], int]
+    steady_ms: Callable[[], float]
+    """For both clocks, see `TimestampSource`."""
+    random: Callable[[], float]
+    random_id: Callable[[int], str]
+    """Returns an id of that many random bytes, which no earlier process of this node has used."""
+    pacer: Pacer
+    processor: Processor
+    build_replica: Callable[..., Replica]
+    log: Callable[[str, str], None]
+    """Writes a line that is not an event, such as a snapshot's failure."""
+    log_acquirer: Callable[[str, str], None]
+    """Reports a change of a link to an acquirer."""
+    on_event: Callable[[Event], None]
+    """Gets every event, after those in `RECORDED` have been queued for etcd."""
+    on_etcd_change: Callable[[Listing | tuple[Changed, ...]], None]
+    on_refused: Callable[[str], None]
+    """Gets the reason if this node must not take part in the cluster that it finds in etcd."""
+    extend_status: Callable[[NodeStatus], None]
+
+
+class Wiring:
+    """One node's engine, etcd session and acquirer front. Construct it on the running event loop.
+
+    After `start`, the owner starts `session` and runs `acquirers`. The parts refer to each other
+    in cycles, so a callback into a part that is built later is a lambda.
+    """
+
+    def __init__(self, settings: Settings, environment: Environment) -> None:
+        self._settings = settings
+        self._environment = environment
+        self.configured = asyncio.Event()
+        """Set once this node's disk belongs to a cluster."""
+        self.telemetry: Telemetry = self._build_telemetry()
+        self._stamps: TimestampSource = self._build_timestamps()
+        self.session: Session = self._build_session()
+        self.driver: Driver = self._build_driver()
+        self._health: HealthMonitor = self._build_health_monitor()
+        self.engine: ReplicatedLedger = self._build_engine()
+        self.acquirers: AcquirerFront = self._build_acquirer_front()
+        self.payments: Payments = self.acquirers if settings.acquirers else self.engine
+        """What the payment API calls."""
+
+    # -- starting and stopping ------------------------------------------------------------------
+
+    def start(self) -> None:
+        """Start the store, the replica's timer and the health monitor."""
+        self._environment.store.start(self.driver)
+        self.driver.start()
+        self._health.start()
+
+    async def step_down(self, cancel_tasks: Callable[[], object]) -> None:
+        """Finish the payments that a new leader could not repeat, then hand over leadership.
+
+        `cancel_tasks` is called in between, and must cancel the task that runs `acquirers`.
+        """
+        await self.acquirers.authoriser.drain()
+        cancel_tasks()
+        await hand_over(self.driver)
+
+    def stop(self) -> None:
+        """Stop the timers that `start` has set. The owner then stops `session` and the store."""
+        self._health.stop()
+        self.driver.stop()
+
+    # -- the parts ------------------------------------------------------------------------------
+
+    def _build_telemetry(self) -> Telemetry:
+        """Build the metrics and the other recorders."""
+        store = self._environment.store
+        return Telemetry(
+            self._settings,
+            self._environment.log,
+            status=lambda: self.engine.status(),
+            fsyncs=lambda: (store.fsyncs, store.fsync_seconds),
+            etcd_reachable=lambda: self.session.etcd_reachable,
+            queued=lambda: len(self.engine.admission) + self.engine.batcher.queued,
+            engine_metrics=tuple,
+        )
+
+    def _build_timestamps(self) -> TimestampSource:
+        """Build the source of timestamps, which continues from the newest on disk (C3)."""
+        environment, recovered = self._environment, self._environment.recovered
+        stamps = TimestampSource(
+            environment.clock_ms,
+            environment.steady_ms,
+            lambda message: self.log_event("alarm", message),
+        )
+        stamps.observe_applied(
+            newest_stamp(reversed(recovered.entries), recovered.meta.prune_stamp_ms)
+        )
+        return stamps
+
+    def _build_session(self) -> Session:
+        """Build the etcd session, with the record that announces this node."""
+        settings, environment = self._settings, self._environment
+        recovered = environment.recovered
+        record = NodeRecord(
+            settings.node,
+            recovered.meta.disk_id,
+            settings.site,
+            settings.terminals,
+            settings.peers,
+            recovered.end.index,
+            READY,
+            newest_format(),
+            restored=recovered.restored,
+        )
+        return Session(
+            environment.etcd,
+            settings.cluster,
+            record,
+            settings.timings.lease_ms,
+            settings.timings.etcd_deadline_ms,
+            on_event=self._on_election,
+            incarnation=environment.random_id(8),
+            clock_ms=environment.clock_ms,
+            on_clock=self._stamps.observe_peer_clock,
+            on_change=environment.on_etcd_change,
+        )
+
+    def _build_driver(self) -> Driver:
+        """Build the replica and its driver."""
+        environment = self._environment
+        replica = make_replica(
+            self._settings,
+            environment.recovered,
+            asyncio.get_running_loop().time() * 1000,
+            incarnation=environment.random_id(4),
+            random=environment.random,
+            build=environment.build_replica,
+        )
+        return Driver(
+            replica,
+            environment.store,
+            self.session,
+            send=self._send_with_wall_clock,
+            log=environment.log,
+            fetch_file=environment.fetch_file,
+            readers=environment.readers,
+            on_event=FailoverReporter(self._settings.node, self._on_event, environment.steady_ms),
+            on_answer=lambda answer: self.engine.on_answer(answer),
+            on_receipts=lambda receipts: self.engine.on_receipts(receipts),
+            on_abandon=lambda: self.engine.on_abandon(),
+            on_step=lambda: self.engine.on_step(),
+            # An inline apply must not count as commit time.
+            before_apply=lambda: self.engine.advance_stage_timer(),
+            on_clock=self._stamps.observe_peer_clock,
+            on_health=lambda peer, report: self._health.receive(peer, report),
+        )
+
+    def _build_health_monitor(self) -> HealthMonitor:
+        """Build the detector of slow nodes."""
+        environment = self._environment
+        return HealthMonitor(
+            self.driver,
+            environment.store,
+            environment.processor,
+            self._settings.timings.slow_node_ms,
+            send=environment.send,
+            on_event=self._on_event,
+        )
+
+    def _build_batcher(self) -> Batcher:
+        """Build the batcher, with the pre-checks."""
+        settings, replica = self._settings, self.driver.replica
+        return Batcher(
+            admit=build_admission(
+                self._environment.store.admit,
+                log_format=lambda: replica.state.log_format,
+                registry=lambda: self.engine.registry,
+                windows=lambda: self.engine.windows,
+                site=settings.site,
+                services=settings.services,
+            ),
+            propose=self.driver.propose,
+            may_propose=lambda: replica.accepting,
+            confirm_leadership=lambda: self.engine.confirm_leadership(),
+            leader_endpoint=lambda: self.engine.leader_endpoint(),
+            log_format=lambda: replica.state.log_format,
+            stamps=self._stamps,
+            limits=settings.limits,
+            pacer=self._environment.pacer,
+            reference_offset=lambda: failover_offset(
+                replica.state.discarded_replicas, replica.state.log_format
+            ),
+            on_batch=self.telemetry.metrics.record_batch,
+            on_answers=self.telemetry.first_payment.observe_commit,
+        )
+
+    def _build_engine(self) -> ReplicatedLedger:
+        """Build the engine that the API calls."""
+        settings, environment = self._settings, self._environment
+        store, stages = environment.store, self.telemetry.stages
+        return ReplicatedLedger(
+            self.driver,
+            self._build_batcher(),
+            store,
+            environment.readers,
+            health=self._health,
+            operations=ClusterOperations(
+                self.driver, before_transfer=lambda: self.acquirers.authoriser.drain()
+            ),
+            cluster_id=environment.recovered.meta.cluster_id,
+            terminals={
+                settings.node: settings.terminals,
+                **{peer.node: peer.terminals for peer in settings.others},
+            },
+            connected=environment.connected,
+            on_event=self._on_event,
+            on_serving=self._on_serving,
+            extend_status=environment.extend_status,
+            latency_histogram=self.telemetry.metrics.latency_bucket_counts,
+            log_timer=LogTimer(stages, lambda: store.fsync_seconds) if stages else None,
+        )
+
+    def _build_acquirer_front(self) -> AcquirerFront:
+        """Build the links to the acquirers. Without any, it reports what a removed one has left."""
+        return AcquirerFront(
+            self.engine,
+            self._settings.acquirers,
+            self._environment.connect_to_acquirer,
+            log=self._environment.log_acquirer,
+            clock_ms=self._stamps.next,
+            is_serving=self.engine.is_serving,
+            on_response_time=self.telemetry.metrics.record_acquirer_response,
+            is_shared=False,
+        )
+
+    # -- callbacks ------------------------------------------------------------------------------
+
+    def log_event(self, kind: str, detail: str) -> None:
+        """Report an event that does not come from the replica."""
+        self._on_event(Event(kind, detail))
+
+    def _on_event(self, event: Event) -> None:
+        """Queue an important event for etcd, and pass every event to the owner."""
+        self.telemetry.first_payment.observe_event(event.kind)
+        if event.kind in RECORDED:
+            state = self.driver.replica.state
+            self.session.record(event.kind, event.detail, state.promised, state.commit)
+        self._environment.on_event(event)
+
+    def _on_election(self, event: ElectionEvent) -> None:
+        """Pass an etcd event to the engine, or refuse a wrong cluster or log format (E6)."""
+        newest = newest_format()
+        if isinstance(event, ConfigurationSeen) and event.configuration.log_format > newest:
+            log_format = event.configuration.log_format
+            self._environment.on_refused(log_format_error(self._settings.node, newest, log_format))
+            return
+        try:
+            self.engine.on_election(event)
+        except StoreRefused as problem:
+            self._environment.on_refused(str(problem))
+        if self.engine.cluster_id:
+            self.configured.set()
+
+    def _on_serving(self) -> None:
+        """Count the takeover, and resume the previous leader's exchanges with acquirers."""
+        self.telemetry.metrics.record_takeover()
+        self.acquirers.on_serving()
+
+    def _send_with_wall_clock(self, node: str, message: PeerMessage) -> None:
+        """Send a message to a peer, adding this node's wall clock time if it is a `Promise`."""
+        if isinstance(message, Promise):  # a new leader may have no reference clock yet (C3)
+            message = msgspec.structs.replace(message, wall_ms=self._environment.clock_ms())
+        self._environment.send(node, message)
 
 
 def make_replica(
@@ -46,7 +351,7 @@ def make_replica(
     *,
     incarnation: str,
     random: Callable[[], float],
-    build: Callable[..., Replica] = Replica,
+    build: Callable[..., Replica],
 ) -> Replica:
     """Build the replication state machine from the settings and the state read from disk.
 
@@ -94,91 +399,6 @@ def _standby_intervals_ms(settings: Settings) -> dict[str, int]:
     every = {peer.site: peer.batch_every_ms for peer in settings.others}
     every[settings.site] = settings.batch_every_ms
     return {site: every_ms for site, every_ms in every.items() if every_ms}
-
-
-def make_engine(
-    settings: Settings,
-    replica: Replica,
-    store: Storage,
-    recovered: Recovered,
-    *,
-    readers: Executor,
-    send: Callable[[str, PeerMessage], None],
-    on_event: Callable[[Event], None],
-    log: Callable[[str, str], None],
-    fetch_file: FetchFile,
-    connected: Callable[[], Mapping[str, bool]],
-    clock_ms: Callable[[], int],
-    steady_ms: Callable[[], float],
-    pacer: Pacer,
-    processor: Processor | None = None,
-) -> ReplicatedLedger:
-    """Build the driver, batcher and engine for `replica`, on the running event loop.
-
-    The driver and the health monitor are not started, and there is no etcd session yet. For the
-    clocks, see `TimestampSource`. `processor` defaults to this machine's.
-    """
-
-    def send_with_wall_clock(node: str, message: PeerMessage) -> None:
-        """Send a message to a peer, adding this node's wall clock time if it is a `Promise`."""
-        if isinstance(message, Promise):  # a new leader may have no reference clock yet (C3)
-            message = msgspec.structs.replace(message, wall_ms=clock_ms())
-        send(node, message)
-
-    driver = Driver(
-        replica,
-        store,
-        send=send_with_wall_clock,
-        on_event=FailoverReporter(settings.node, on_event, steady_ms),
-        log=log,
-        fetch_file=fetch_file,
-        readers=readers,
-    )
-    stamps = TimestampSource(clock_ms, steady_ms, lambda message: on_event(Event("alarm", message)))
-    driver.on_clock = stamps.observe_peer_clock
-    # A later stamp must not be less than the newest there (C3).
-    stamps.observe_applied(newest_stamp(reversed(recovered.entries), recovered.meta.prune_stamp_ms))
-    batcher = Batcher(
-        admit=build_admission(
-            store.admit,
-            log_format=lambda: replica.state.log_format,
-            registry=lambda: engine.registry,
-            windows=lambda: engine.windows,
-            site=settings.site,
-            services=settings.services,
-        ),
-        propose=driver.propose,
-        may_propose=lambda: replica.accepting,
-        prove=lambda: engine.confirm_leadership(),
-        leader_endpoint=lambda: engine.leader_endpoint(),
-        log_format=lambda: replica.state.log_format,
-        stamps=stamps,
-        limits=settings.limits,
-        pacer=pacer,
-        reference_offset=lambda: failover_offset(
-            replica.state.discarded_replicas, replica.state.log_format
-        ),
-    )
-    threshold_ms = settings.timings.slow_node_ms
-    health = HealthMonitor(
-        driver, store, processor or HostProcessor(), threshold_ms, send=send, on_event=on_event
-    )
-    driver.on_health = health.receive
-    engine = ReplicatedLedger(
-        driver,
-        batcher,
-        store,
-        readers,
-        health=health,
-        cluster_id=recovered.meta.cluster_id,
-        terminals={
-            settings.node: settings.terminals,
-            **{peer.node: peer.terminals for peer in settings.others},
-        },
-        connected=connected,
-        on_event=on_event,
-    )
-    return engine
 
 
 async def hand_over(driver: Driver) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -21,7 +21,6 @@ from loadtest.simulator.grpc import raise_if_failed
 from loadtest.simulator.loop import VirtualLoop
 from loadtest.simulator.plan import AcquirerSetup
 from node.acquirers import forwarder, tasks
-from node.acquirers.front import AcquirerFront
 from node.acquirers.messages import (
     MESSAGE_TYPE,
     ONLINE_KINDS,
@@ -33,6 +32,7 @@ from node.acquirers.messages import (
 from node.driver import Receipts
 from node.ledger.commands import Outcome
 from node.replicated_ledger import ReplicatedLedger
+from node.wiring import Wiring
 
 _ERROR_CODES: Final = ("09", "68", "91", "96")
 """In progress, timed out, issuer unavailable and malfunction."""
@@ -218,30 +218,14 @@ class SimAcquirer:
             self._sim.network.send(self.name, connection.node, deliver, "response", stream=True)
 
 
-def start_front(
-    sim: SimContext,
-    node: str,
-    loop: VirtualLoop,
-    engine: ReplicatedLedger,
-    acquirers: Mapping[str, SimAcquirer],
-) -> tuple[AcquirerFront, asyncio.Task[None]]:
-    """Wire the real acquirer logic as node/process.py does, and return it with its running task."""
-    front = AcquirerFront(
-        engine,
-        [each.settings for each in acquirers.values()],
-        lambda settings: acquirers[settings.name].connect(node, loop),
-        log=lambda kind, detail: sim.emit(EventKind.ACQUIRER_LINK, node, detail),
-        clock_ms=engine.batcher.stamps.next,
-        is_serving=engine.is_serving,
-    )
-    engine.on_serving = front.on_serving
-    engine.operations.before_transfer = front.authoriser.drain
-    _report_pending_payments(sim, node, engine)
+def start_front(sim: SimContext, node: str, wiring: Wiring) -> asyncio.Task[None]:
+    """Run a node's acquirer front in a task of the current loop, and fail the run on its errors."""
+    _report_pending_payments(sim, node, wiring.engine)
     for module in (tasks, forwarder):
         logging.getLogger(module.__name__).addFilter(_fail_run_on_error)
-    task = loop.create_task(front.run())
+    task = asyncio.create_task(wiring.acquirers.run())
     task.add_done_callback(raise_if_failed)
-    return front, task
+    return task
 
 
 def _report_pending_payments(sim: SimContext, node: str, engine: ReplicatedLedger) -> None:

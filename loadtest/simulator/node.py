@@ -1,4 +1,4 @@
-"""Simulated settlement nodes: process lifecycle, disks and wiring of the real node code."""
+"""Simulated settlement nodes: process lifecycle, disks, and the I/O of the real node code."""
 
 from __future__ import annotations
 
@@ -10,9 +10,6 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from coordinator.configuration import ReplicaId
-from coordinator.election_messages import ElectionEvent
-from coordinator.records import NodeRecord
-from coordinator.session import Session
 from loadtest.simulator.acquirer import SimAcquirer, start_front
 from loadtest.simulator.context import SimContext
 from loadtest.simulator.disk import SimDisk
@@ -28,19 +25,14 @@ from loadtest.simulator.grpc import (
 from loadtest.simulator.host import RestartableHost
 from loadtest.simulator.loop import VirtualLoop
 from loadtest.simulator.observer import ObservedReplica, check_step
-from loadtest.simulator.plan import CLUSTER
 from loadtest.simulator.processor import SimProcessor
 from loadtest.simulator.store import SimStore
-from node.acquirers.front import AcquirerFront
-from node.driver import Progress
-from node.engine import Payments
+from node.driver import Driver, Progress
 from node.group_commit import FixedPacer
-from node.ledger.commands import newest_format
-from node.process import RECORDED
 from node.replication.interface import Event, Input, Output, PeerRefused
 from node.replication.messages import Offer, PeerMessage
 from node.storage import DAMAGED, FULL, SnapshotFile, StoreFull, StoreRefused
-from node.wiring import hand_over, make_engine, make_replica
+from node.wiring import Environment, Wiring
 
 T = TypeVar("T")
 
@@ -74,71 +66,51 @@ class NodeIncarnation:
         self._loop = loop
         self._rng = sim.rngs.of(f"replica {node.name}")
         self.store = store
-        disk = store.recovered
-        self.me = ReplicaId(node.name, disk.meta.disk_id)
+        self.me = ReplicaId(node.name, store.recovered.meta.disk_id)
         settings = sim.settings(node.name)
-        self.replica = make_replica(
-            settings,
-            disk,
-            loop.time() * 1000,
-            incarnation=f"{node.name}.{node.incarnation}",
-            random=self._rng.random,
-            build=partial(ObservedReplica, on_step=self._on_step),
-        )
-        self.engine = make_engine(
-            settings,
-            self.replica,
-            store,
-            disk,
+        self._wiring: Wiring = Wiring(settings, self._build_environment())
+        self.engine = self._wiring.engine
+        self.driver: Driver = self._wiring.driver
+        self.replica = self.driver.replica
+        self.payments = self._wiring.payments
+        self.service = service(self.payments)
+        self._tasks: list[asyncio.Task[None]] = []
+        if settings.acquirers:  # without any, a real node's front only reads empty outboxes
+            self._tasks.append(start_front(sim, node.name, self._wiring))
+        self._wiring.start()
+        loop.create_task(self._run_session()).add_done_callback(raise_if_failed)
+
+    def _build_environment(self) -> Environment:
+        """Build the simulated disk, network, clocks and randomness for the production wiring."""
+        node, sim, loop = self._node, self._sim, self._loop
+        return Environment(
+            store=self.store,
+            recovered=self.store.recovered,
             readers=loop.threads,
+            etcd=sim.etcd_client(node.name, loop),
             send=self._send,
-            on_event=self._on_event,
-            log=lambda kind, words: None,
-            fetch_file=self._fetch_file,
             connected=self._connected,
+            fetch_file=self._fetch_file,
+            connect_to_acquirer=lambda each: sim.acquirers[each.name].connect(node.name, loop),
             clock_ms=node.wall_ms,
             steady_ms=lambda: loop.time() * 1000,
+            random=self._rng.random,
+            random_id=lambda size: f"{node.name}.{node.incarnation}",
             pacer=FixedPacer(gap_s=0.004),
             processor=SimProcessor(),
+            build_replica=partial(ObservedReplica, on_step=self._on_step),
+            log=lambda kind, detail: None,
+            log_acquirer=lambda kind, detail: sim.emit(EventKind.ACQUIRER_LINK, node.name, detail),
+            on_event=self._on_event,
+            on_etcd_change=lambda change: None,
+            on_refused=lambda why: sim.report_violation("E1", f"{self.me}: {why}"),
+            extend_status=lambda status: None,
         )
-        self.payments: Payments = self.engine
-        """What the payment API calls."""
-        self._acquirers: tuple[AcquirerFront, asyncio.Task[None]] | None = None
-        if settings.acquirers:
-            self._acquirers = start_front(sim, node.name, loop, self.engine, sim.acquirers)
-            self.payments = self._acquirers[0]
-        self.service = service(self.payments)
-        self.driver = self.engine.driver
-        self.session = Session(
-            sim.etcd_client(node.name, loop),
-            CLUSTER,
-            NodeRecord(
-                node.name,
-                self.me.disk,
-                node.site,
-                settings.terminals,
-                settings.peers,
-                disk.end.index,
-                "ready",
-                newest_format(),
-            ),
-            settings.timings.lease_ms,
-            settings.timings.etcd_deadline_ms,
-            self._on_election,
-            incarnation=f"{node.name}.{node.incarnation}",
-            clock_ms=node.wall_ms,
-        )
-        self.session.on_clock = self.engine.batcher.stamps.observe_peer_clock
-        self.driver.session = self.session
-        store.start(self.driver)
-        self.driver.start()
-        self.engine.health.start()
-        loop.create_task(self._run_session()).add_done_callback(raise_if_failed)
 
     async def _run_session(self) -> None:
         """Run the etcd session until it stops, re-raising session and driver errors."""
-        await self.session.start()
-        await self.session.wait()
+        await self._wiring.session.start()
+        await self._wiring.session.wait()
 
     def _send(self, target: str, message: PeerMessage) -> None:
         """Send a replication message to a peer over the simulated network."""
@@ -195,19 +167,9 @@ class NodeIncarnation:
             if name != me
         }
 
-    def _on_election(self, event: ElectionEvent) -> None:
-        """Forward an etcd election event to the node's engine; `StoreRefused` fails the run."""
-        try:
-            self.engine.on_election(event)
-        except StoreRefused as problem:
-            self._sim.report_violation("E1", f"{self.me}: {problem}")
-
     def _on_event(self, event: Event) -> None:
         """Log a replica's event, and fail the run on a halt or rollback that no fault explains."""
         self._node.log.append((self._node.wall_ms(), event))
-        if event.kind in RECORDED:
-            state = self.replica.state
-            self.session.record(event.kind, event.detail, state.promised, state.commit)
         if event.kind == "halted":
             if not self._is_expected_halt(event.detail):
                 self._sim.report_violation(
@@ -262,16 +224,16 @@ class NodeIncarnation:
             listener(step)
 
     async def shut_down(self) -> None:
-        """Hand over leadership, then stop the node, as node/process.py does (H1)."""
-        if self._acquirers is not None:
-            front, running = self._acquirers
-            await front.authoriser.drain()
-            running.cancel()
-        await hand_over(self.driver)
-        self.engine.health.stop()
-        self.driver.stop()
-        await self.session.stop()
+        """Hand over leadership, then stop the node (H1)."""
+        await self._wiring.step_down(self._cancel_tasks)
+        self._wiring.stop()
+        await self._wiring.session.stop()
         self.store.close()
+
+    def _cancel_tasks(self) -> None:
+        """Cancel the node's background tasks."""
+        for task in self._tasks:
+            task.cancel()
 
 
 _SPACE_POLL_MS: Final = 500.0

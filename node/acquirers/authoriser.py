@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
-from functools import partial
 from typing import Final, TypeVar
 
 from msgspec.structs import replace
@@ -57,8 +56,8 @@ class Authoriser:
         *,
         clock_ms: Callable[[], int],
         is_shared: bool,
+        on_response_time: Callable[[str, float], None],
     ) -> None:
-        self.on_response_time: Callable[[str, float], None] = lambda acquirer, seconds: None
         self.keys_at_acquirers: set[str] = set()
         self._loop = asyncio.get_running_loop()
         self._engine = engine
@@ -67,13 +66,12 @@ class Authoriser:
         self._tasks = tasks
         self._clock_ms = clock_ms
         self._is_shared = is_shared
+        self._on_response_time = on_response_time
         self._draining: asyncio.Event | None = None
         self._drained = asyncio.Event()
         self._uncommitted: OrderedDict[str, AcquirerResult] = OrderedDict()  # by RRN
         self._unapproved: OrderedDict[str, OutboxItem] = OrderedDict()  # sent payments, by RRN
         self._watched: set[str] = set()  # the RRNs of approvals whose fate is being read
-        for link in links.values():
-            link.on_late_response = partial(self._on_late_response, link)
 
     async def run(self, command: Command) -> Answer:
         """Return the final answer to a payment that names its acquirer. Raises `EngineError`."""
@@ -182,7 +180,7 @@ class Authoriser:
             if response is not None:
                 link.record_payment(is_answered=True)
                 link.counts["approved" if response.code == APPROVED else "declined"] += 1
-                self.on_response_time(link.settings.name, self._loop.time() - started)
+                self._on_response_time(link.settings.name, self._loop.time() - started)
                 if response.code == APPROVED:  # after any other code, an approval may still follow
                     self._unapproved.pop(item.rrn, None)
                 return policy.result_of_response(item, response)
@@ -212,7 +210,7 @@ class Authoriser:
                 self._forwarder.mark(key)
         return _answer_to(item.command, None if is_discarded else receipt)
 
-    def _on_late_response(self, link: Link, response: Response) -> bool:
+    def on_late_response(self, link: Link, response: Response) -> bool:
         """Reverse a payment if its approval follows a timeout or another response (Q6).
 
         Returns whether the response is about a payment that this node has sent.

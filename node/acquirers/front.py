@@ -14,7 +14,7 @@ from kessai_wire.control_pb2 import NodeStatus
 from node.acquirers.authoriser import Authoriser
 from node.acquirers.forwarder import Backlog, Forwarder
 from node.acquirers.link import Link, Log
-from node.acquirers.messages import Connection
+from node.acquirers.messages import Connection, Response
 from node.acquirers.policy import Router, list_routes
 from node.acquirers.tasks import Tasks
 from node.command_queue import Answer, Pending
@@ -35,6 +35,7 @@ class AcquirerFront:
 
     `is_shared` is true if other nodes write to the ledger too. Otherwise the owner must call
     `on_serving` whenever this node becomes the leader. `clock_ms` returns Unix time.
+    `on_response_time` gets an acquirer's name and the seconds that it took to answer a payment.
     """
 
     def __init__(
@@ -46,7 +47,8 @@ class AcquirerFront:
         log: Log,
         clock_ms: Callable[[], int],
         is_serving: Callable[[], bool],
-        is_shared: bool = False,
+        on_response_time: Callable[[str, float], None],
+        is_shared: bool,
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._engine = engine
@@ -56,13 +58,20 @@ class AcquirerFront:
         self._payments: dict[str, Pending] = {}
         self._adopted: set[str] = set()  # the keys in `_payments` that the forwarder saw pending
         self.links = {
-            each.name: Link(each, partial(connect, each), log, clock_ms) for each in acquirers
+            each.name: Link(each, partial(connect, each), log, clock_ms, self._on_late_response)
+            for each in acquirers
         }
         self._forwarder = Forwarder(
             engine, self.links, self._adopt, is_serving=is_serving, is_shared=is_shared
         )
         self.authoriser = Authoriser(
-            engine, self.links, self._forwarder, self._tasks, clock_ms=clock_ms, is_shared=is_shared
+            engine,
+            self.links,
+            self._forwarder,
+            self._tasks,
+            clock_ms=clock_ms,
+            is_shared=is_shared,
+            on_response_time=on_response_time,
         )
 
     async def run(self) -> None:
@@ -156,6 +165,10 @@ class AcquirerFront:
             self._adopted.discard(key)
         if was_adopted and not isinstance(answer, Receipt):  # the next sweep may be a minute away
             self._forwarder.retry_payment(key)
+
+    def _on_late_response(self, link: Link, response: Response) -> bool:
+        """Pass on a response that no request awaits; return whether its payment is known."""
+        return self.authoriser.on_late_response(link, response)
 
     def _adopt(self, item: OutboxItem) -> None:
         """Resolve a pending payment that no node is working on."""

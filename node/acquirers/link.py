@@ -39,10 +39,19 @@ _Waiter = asyncio.Future[Response | None]
 
 
 class Link:
-    """Keeps one acquirer signed on while `run` runs, and exchanges messages with it."""
+    """Keeps one acquirer signed on while `run` runs, and exchanges messages with it.
+
+    `on_late_response` gets each response that no request awaits, and returns whether it knows the
+    payment.
+    """
 
     def __init__(
-        self, settings: Acquirer, connect: Connect, log: Log, clock_ms: Callable[[], int]
+        self,
+        settings: Acquirer,
+        connect: Connect,
+        log: Log,
+        clock_ms: Callable[[], int],
+        on_late_response: Callable[[Link, Response], bool],
     ) -> None:
         self.settings = settings
         self.timeout_s = settings.timeout_ms / 1000
@@ -52,8 +61,7 @@ class Link:
         self.payments_in_flight = 0
         self.problem = CONNECTING
         """Why the link is down; empty while it is signed on."""
-        self.on_late_response: Callable[[Response], bool] = lambda response: False
-        """Gets each response that no request awaits, and returns whether it knows the payment."""
+        self._on_late_response = on_late_response
         self._loop = asyncio.get_running_loop()
         self._connect = connect
         self._log = log
@@ -189,7 +197,7 @@ class Link:
         identity = (response.request_type, response.rrn)
         request, waiters = self._waiting.get(identity, (None, []))
         if request is None or all(waiter.done() for waiter in waiters):
-            is_known = self.on_late_response(response)
+            is_known = self._on_late_response(self, response)
             if not is_known and request is None and identity not in self._finished:
                 # Its fields are the acquirer's text, so they are not logged.
                 raise InvalidMessage("a response to no request of this node")

@@ -6,13 +6,13 @@ import asyncio
 import math
 from collections import Counter
 from collections.abc import Callable
-from typing import Final
+from typing import Final, Protocol
 
 from kessai_wire.control_pb2 import NodeStatus
-from node.driver import Driver
 from node.health.detector import Sample, SlowNodeDetector
 from node.health.processor import Processor
-from node.replication.interface import Event, HealthAssessed
+from node.replication import Replica
+from node.replication.interface import Event, HealthAssessed, Input
 from node.replication.leader import Leader
 from node.replication.messages import HealthReport, PeerMessage
 from node.storage import Storage
@@ -31,12 +31,24 @@ PROBE_VALID_MS: Final = 1_500.0
 _HEALTHY: Final = HealthAssessed()
 
 
+class ReplicaDriver(Protocol):
+    """What the monitor needs of the driver that runs this node's replica."""
+
+    replica: Replica
+
+    def now_ms(self) -> float:
+        """Return the replica's clock in milliseconds."""
+
+    def process(self, *inputs: Input) -> None:
+        """Step the replica with each input."""
+
+
 class HealthMonitor:
     """Runs a `SlowNodeDetector` on a timer, at no cost per request or batch. Event loop only."""
 
     def __init__(
         self,
-        driver: Driver,
+        driver: ReplicaDriver,
         store: Storage,
         processor: Processor,
         threshold_ms: int,

@@ -11,7 +11,7 @@ from itertools import islice
 from typing import Final
 
 from coordinator.clocks import wait_for_event
-from node.command_queue import Answer, Batch, CommandQueue, Pending
+from node.command_queue import Answer, Batch, CommandQueue, OnAnswers, OnBatch, Pending
 from node.engine import CommitUnconfirmed, Overloaded, StorageDown
 from node.group_commit import GroupCommit
 from node.ledger.commands import Command
@@ -79,14 +79,30 @@ class Committer(CommandQueue):
     """Runs one transaction at a time. After a failure, it rejects calls until one succeeds.
 
     Damaged data fails only the calls that need it, since no other node could serve them either.
+    `on_commit` gets each committed transaction and its seconds, and `on_failure` each `problem`.
     """
 
-    def __init__(self, settings: Settings, writer: Writer) -> None:
-        super().__init__(settings.limits, GroupCommit(settings.limits))
+    def __init__(
+        self,
+        settings: Settings,
+        writer: Writer,
+        *,
+        on_batch: OnBatch,
+        on_answers: OnAnswers,
+        on_commit: Callable[[Transaction, float], None],
+        on_failure: Callable[[str], None],
+    ) -> None:
+        super().__init__(
+            settings.limits,
+            GroupCommit(settings.limits),
+            may_propose=lambda: True,
+            on_batch=on_batch,
+            on_answers=on_answers,
+        )
         self.problem = "connecting to PostgreSQL"
         """Why calls are rejected; empty while serving."""
-        self.on_commit: Callable[[Transaction, float], None] = lambda transaction, seconds: None
-        self.on_failure: Callable[[str], None] = lambda problem: None
+        self._on_commit = on_commit
+        self._on_failure = on_failure
         self._settings = settings
         self._writer = writer
         self._batch: Batch | None = None
@@ -119,7 +135,7 @@ class Committer(CommandQueue):
                     await self._commit_next()
                 except DatabaseError as problem:
                     self._reject_all(str(problem))
-                    self.on_failure(self.problem)
+                    self._on_failure(self.problem)
                     await asyncio.sleep(RECONNECT_S[min(failures, len(RECONNECT_S) - 1)])
                     failures += 1
                 else:
@@ -159,7 +175,7 @@ class Committer(CommandQueue):
                 raise
             self.problem = ""
             if batch.pending and not parts:
-                self.on_batch(len(batch.pending))
+                self._on_batch(len(batch.pending))
                 self._complete(Batch(calls.pending, batch.started_at), transaction.answers)
                 self._schedule_batching()
             else:
@@ -169,7 +185,7 @@ class Committer(CommandQueue):
             for _, future in calls.reads:
                 if not future.done():
                     future.set_result(transaction)
-            self.on_commit(transaction, self._loop.time() - started)
+            self._on_commit(transaction, self._loop.time() - started)
         for _ in reads:
             self._reads.popleft()
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import aclosing
 from pathlib import Path
 from time import perf_counter
@@ -45,7 +45,8 @@ from node.postgres.numbering import MAX_INDEX
 from node.postgres.outboxes import OutboxFinder
 from node.postgres.writer import Transaction, Writer
 from node.settings import Postgres, Settings
-from node.stages import BatchTiming, StageRecorder
+from node.stages import BatchTiming
+from node.telemetry import Telemetry
 from node.window_keeper import WindowKeeper
 
 T = TypeVar("T")
@@ -55,7 +56,13 @@ class PostgresLedger:
     """Serves payments, reads and operator calls while `committer.run` runs. Event loop only."""
 
     def __init__(
-        self, settings: Settings, database: Postgres, record: Callable[[str, str], None]
+        self,
+        settings: Settings,
+        database: Postgres,
+        record: Callable[[str, str], None],
+        *,
+        telemetry: Telemetry,
+        extend_status: Callable[[NodeStatus], None],
     ) -> None:
         """`record(kind, detail)` logs an event. Raises `DatabaseError` for a malformed DSN."""
         self._settings = settings
@@ -65,18 +72,22 @@ class PostgresLedger:
         self._alarms = Alarms(record)
         folder = Path(settings.folder) if settings.folder else None
         self._writer = Writer(database, settings.cluster, settings.node, folder, self._alarms)
-        self.committer = Committer(settings, self._writer)
-        self.committer.on_commit = self._on_commit
-        self.committer.on_failure = self._on_failure
+        self.committer = Committer(
+            settings,
+            self._writer,
+            on_batch=telemetry.metrics.record_batch,
+            on_answers=telemetry.first_payment.observe_commit,
+            on_commit=self._on_commit,
+            on_failure=self._on_failure,
+        )
         self.admission: AdmissionQueue[Any] = AdmissionQueue(
             settings.limits, self.committer.is_backlogged
         )
         self.outbox_finder = OutboxFinder(database.timeout_ms)
         self.metrics = DatabaseMetrics(self.status)
-        self.stages: StageRecorder | None = None
-        self.waits: Callable[[], Sequence[int]] = tuple
-        """Returns this node's latency histogram; set by the owner of the metrics."""
-        self.extend_status: Callable[[NodeStatus], object] = lambda status: None
+        self._stages = telemetry.stages
+        self._latency_histogram = telemetry.metrics.latency_bucket_counts
+        self._extend_status = extend_status
         self._last: Transaction | None = None
         self._reported: deque[str] = deque(maxlen=16)  # the problems of the current outage
         self._settled = 0
@@ -175,7 +186,7 @@ class PostgresLedger:
 
     async def recent_batches(self, after_index: int) -> CourseReply:
         """Return statistics of the recent batches after an index, and the latency histogram."""
-        return recent_batches_reply(self._recent_batches, after_index, self.waits())
+        return recent_batches_reply(self._recent_batches, after_index, self._latency_histogram())
 
     async def audit(self, at_index: int, incremental: bool = False) -> AuditReply:
         """Run a full audit in a child process. This engine has no incremental audit."""
@@ -224,7 +235,7 @@ class PostgresLedger:
             status.database_alarms.add(code=code, message=message)
         if self._last is not None:
             self._add_database_status(status, self._last)
-        self.extend_status(status)
+        self._extend_status(status)
         return status
 
     def _add_database_status(self, status: NodeStatus, last: Transaction) -> None:
@@ -262,11 +273,11 @@ class PostgresLedger:
             settled = count_settled(applied)
             self._settled += settled
             self._recent_batches.append((transaction.index, transaction.stamp_ms, settled))
-            if self.stages:  # the rules run before the commit here
+            if self._stages:  # the rules run before the commit here
                 commit_s = self._writer.last_commit_s
                 apply_s = self._writer.last_prepare_s
                 timing = BatchTiming(commit_s, apply_s, completed_at=perf_counter())
-                self.stages.record_batch(applied[0].index, len(applied), timing)
+                self._stages.record_batch(applied[0].index, len(applied), timing)
         if windows.is_control_entry(applied):
             changed = Table.WINDOWS in transaction.rows.changed
             self._window_keeper.record_events(schedule, applied[0].key, changed=changed)

@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from node.ledger.tables import EMPTY_OUTBOX, Table
-from node.postgres.session import Session
+from node.postgres.session import Session, ignore_warning
 
 # It reads one row per terminal that has used an acquirer. A partial index on `value` would avoid
 # that, but would also cost every update of a total or a balance an index write.
@@ -33,7 +33,8 @@ class OutboxFinder:
             self.close()
         try:
             if self._session is None:
-                self._session, self._dsn = await Session.open(dsn, self._timeout_ms), dsn
+                self._session = await Session.open(dsn, self._timeout_ms, ignore_warning)
+                self._dsn = dsn
             return _decode(*await self._session.execute(_FIND))
         except BaseException:
             self.close()

@@ -29,17 +29,25 @@ from node.postgres.connection import (
 from node.postgres.errors import DatabaseError, DataDamaged
 from node.postgres.servers import READ_STATE, Candidate, ServerSearch
 
+OnWarning = Callable[[str, str], None]
+"""Gets the SQLSTATE and the text of each warning that leaves no commit in doubt."""
+
+
+def ignore_warning(sqlstate: str, message: str) -> None:
+    """Discard a warning of the server."""
+
 
 class Session:
     """One connection to the primary. It can only be closed after an error, except `DataDamaged`."""
 
-    def __init__(self, connection: psycopg.AsyncConnection[Any], timeout_ms: int) -> None:
+    def __init__(
+        self, connection: psycopg.AsyncConnection[Any], timeout_ms: int, on_warning: OnWarning
+    ) -> None:
         self.server = join_address(connection.info.host, connection.info.port)
         self.route = route_of(connection.info)
         self.doubts: list[str] = []
         """The warnings during the last `execute` that leave its commit in doubt."""
-        self.on_warning: Callable[[str, str], None] = lambda sqlstate, message: None
-        """Receives all other warnings."""
+        self._on_warning = on_warning
         self._connection = connection
         self._pgconn = connection.pgconn
         self._escaping = pq.Escaping(connection.pgconn)
@@ -47,7 +55,7 @@ class Session:
         connection.add_notice_handler(self._on_notice)
 
     @classmethod
-    async def open(cls, dsn: str, timeout_ms: int) -> Session:
+    async def open(cls, dsn: str, timeout_ms: int, on_warning: OnWarning) -> Session:
         """Connect. `timeout_ms` limits each `execute`. Raises `DatabaseError`."""
         with database_errors():
             search = ServerSearch(with_defaults(dsn))
@@ -59,6 +67,7 @@ class Session:
                 search.record_skipped(candidate, problem)
             else:
                 session._timeout_ms = timeout_ms
+                session._on_warning = on_warning
                 return session
         raise no_server_error(dsn, search)
 
@@ -66,7 +75,7 @@ class Session:
     async def _connect_to_candidate(cls, candidate: Candidate, timeout_ms: int) -> Session:
         """Open a session to one candidate server, and check its encryption and state."""
         connection = await psycopg.AsyncConnection.connect(candidate.conninfo, autocommit=True)
-        session = cls(connection, timeout_ms)
+        session = cls(connection, timeout_ms, ignore_warning)  # it may be the wrong server
         try:
             check_encryption(connection.info)
             (state,) = await session.execute(READ_STATE)
@@ -81,7 +90,7 @@ class Session:
         if leaves_commit_in_doubt(notice):
             self.doubts.append(_diagnostic_text(notice))
         else:
-            self.on_warning(notice.sqlstate or "", _diagnostic_text(notice))
+            self._on_warning(notice.sqlstate or "", _diagnostic_text(notice))
 
     def close(self) -> None:
         """Disconnect. An open transaction is rolled back, and a waiting COMMIT keeps waiting."""

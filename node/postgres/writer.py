@@ -185,8 +185,9 @@ class Writer:
         timeout_ms = self._settings.timeout_ms
         self._registry = RegistryCache()  # a failover may have lost what an unconfirmed batch read
         self._inspect_at_ms = 0.0
-        self._session = session = await Session.open(self._settings.dsn, timeout_ms)
-        session.on_warning = self._on_warning
+        self._session = session = await Session.open(
+            self._settings.dsn, timeout_ms, self._on_warning
+        )
         *_, has_meta = await session.execute(
             SESSION_SETUP.encode(),
             # These two release the locks of a node that is frozen or partitioned.

@@ -38,6 +38,7 @@ from node.storage.rounds import (
     Bind,
     Fail,
     InstallFile,
+    Listener,
     Prune,
     ReadAt,
     Request,
@@ -69,6 +70,10 @@ class Storage(ABC):
         self._audits: list[AuditJob] = []
         self._bulk_reads = 0
         self._snapshot: Future[SnapshotFile] | None = None
+
+    @abstractmethod
+    def start(self, listener: Listener) -> None:
+        """Start writing and scanning, and report to `listener`. Earlier requests go first."""
 
     # -- writing ---------------------------------------------------------------------------------
 

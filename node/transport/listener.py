@@ -55,16 +55,18 @@ class Listener:
         on_stranger: Callable[[str], None],
         send_snapshot: SendSnapshot,
         *,
+        on_rejected_peer: Callable[[str], None],
         now_s: Callable[[], float] = time.monotonic,
         tls: Credentials | None = None,
     ) -> None:
         """Create a listener for connections from peer nodes.
 
         `sites` maps known peers to sites. `on_stranger` receives rate-limited rejections.
+        `on_rejected_peer` receives the reason once for each peer whose handshake is rejected.
         """
         self.hello = hello
         self.validator = HandshakeValidator(hello, sites, now_s)
-        self.rejected = RejectedPeers(now_s)
+        self.rejected = RejectedPeers(now_s, on_rejected_peer)
         self.on_messages = on_messages
         self._on_stranger = on_stranger
         self.send_snapshot = send_snapshot

@@ -16,10 +16,10 @@ _MAX_PEERS: Final = 16
 class RejectedPeers:
     """The peers whose latest handshake was rejected. `on_new` is called once per rejected peer."""
 
-    def __init__(self, now_s: Callable[[], float]) -> None:
+    def __init__(self, now_s: Callable[[], float], on_new: Callable[[str], None]) -> None:
         self._now_s = now_s
         self._rejected: dict[ReplicaId, tuple[str, float]] = {}
-        self.on_new: Callable[[str], None] = lambda reason: None
+        self._on_new = on_new
 
     def record_handshake(self, peer: ReplicaId, reason: str) -> None:
         """Record why a peer was rejected; an empty `reason` means that it was accepted."""
@@ -29,7 +29,7 @@ class RejectedPeers:
         elif peer in known or len(known) < _MAX_PEERS:
             self._rejected[peer] = reason, self._now_s()
             if peer not in known:
-                self.on_new(reason)
+                self._on_new(reason)
 
     def current(self) -> dict[ReplicaId, str]:
         """Return the reason for each peer that is still being rejected."""

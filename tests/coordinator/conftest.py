@@ -111,6 +111,8 @@ def new_session(
         tell,
         incarnation=secrets.token_hex(8),
         clock_ms=wall_ms,
+        on_clock=lambda source, wall_ms: None,
+        on_change=lambda change: None,
     )
 
 

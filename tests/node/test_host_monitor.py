@@ -72,8 +72,7 @@ def test_moved_peer_is_pending_only_with_the_engine_that_does_not_follow_it(sett
 def test_rejected_peer_is_announced_once_and_forgotten_when_it_stops_or_is_accepted():
     """A rejected peer is reported once, and unlisted when it stops retrying or is accepted."""
     now_s, announced, peer = [0.0], [], ReplicaId("a2", "old")
-    rejected = RejectedPeers(lambda: now_s[0])
-    rejected.on_new = announced.append
+    rejected = RejectedPeers(lambda: now_s[0], announced.append)
     for _ in range(3):
         rejected.record_handshake(peer, "duplicate")
         rejected.record_handshake(ReplicaId("a2", "new"), "")

@@ -20,9 +20,10 @@ from coordinator.tls import Credentials
 from deploy.tls import certificates
 from deploy.topology import find
 from node.__main__ import raise_file_limit
-from node.process import Node, make_servers
+from node.process import Node
 from node.replication.log import BEGINNING
 from node.replication.replica import Halted
+from node.serving import NodeRuntime
 from node.storage import Recovered, Store
 from node.storage.faults import DiskFault
 from node.storage.schema import Meta
@@ -90,8 +91,11 @@ async def test_with_certificates_a_node_listens_at_each_of_its_addresses(tmp_pat
         peers=peers,
         paths=("127.0.0.2", "127.0.0.3"),
     )
-    served = make_servers(
-        settings, FakeEngine(), cast(Any, None), cast(Any, None), Credentials(tmp_path / "a1")
+    runtime, engine = NodeRuntime(settings, Credentials(tmp_path / "a1"), None), FakeEngine()
+    telemetry = SimpleNamespace(metrics=None, stages=None)
+    served = (
+        runtime.bind_payment_server(engine, engine, telemetry, relay=None, nodes=[settings]),
+        runtime.bind_control_server([]),
     )
     for server in served:
         await server.start()
@@ -122,7 +126,7 @@ async def test_halted_node_publishes_its_state_to_etcd_even_if_its_directory_is_
 
     A failing disk is often remounted read-only, so every write to it fails.
     """
-    monkeypatch.setattr("node.process.ALIVE_S", 0)
+    monkeypatch.setattr("node.serving.ALIVE_S", 0)
     settings = find("one-site-3node").settings("a1", tmp_path / "gone")
     node = Node(settings, cast(Any, None), Recovered(Meta("d"), BEGINNING, ()), None)
     state = SimpleNamespace(log=SimpleNamespace(last_index=7))
@@ -130,7 +134,8 @@ async def test_halted_node_publishes_its_state_to_etcd_even_if_its_directory_is_
     node._driver = cast(Any, SimpleNamespace(replica=SimpleNamespace(role=halted, state=state)))
     said: asyncio.Queue[tuple[int, str]] = asyncio.Queue()
     session = SimpleNamespace(publish=lambda *what: said.put_nowait(what))
-    telling = asyncio.create_task(node._publish_liveness(cast(Any, session)))
+    node._wiring = cast(Any, SimpleNamespace(session=session))
+    telling = asyncio.create_task(node._publish_liveness())
     hearing = asyncio.create_task(said.get())
     await asyncio.wait((hearing, telling), return_when=asyncio.FIRST_COMPLETED)
     telling.cancel()
@@ -152,6 +157,6 @@ async def test_T10_hung_data_directory_does_not_block_the_event_loop(
     monkeypatch.setattr(Path, "touch", hang)
     settings = find("one-site-3node").settings("a1", tmp_path)
     node = Node(settings, cast(Any, None), Recovered(Meta("d"), BEGINNING, ()), None)
-    telling = asyncio.create_task(node._publish_liveness(cast(Any, None)))
+    telling = asyncio.create_task(node._publish_liveness())
     assert await touched.get()
     telling.cancel()

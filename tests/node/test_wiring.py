@@ -29,7 +29,7 @@ def build_replica(name: str) -> Replica:
     """Build the replica of a node of the legacy topology, on an empty disk."""
     empty = Recovered(Meta("d"), BEGINNING, ())
     settings = LEGACY.settings(name, Path("nowhere"))
-    return make_replica(settings, empty, 0.0, incarnation="one", random=lambda: 0.5)
+    return make_replica(settings, empty, 0.0, incarnation="one", random=lambda: 0.5, build=Replica)
 
 
 def test_active_site_leader_replicates_to_the_standby_in_batches_and_locally_at_once() -> None:

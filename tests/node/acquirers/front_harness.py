@@ -137,6 +137,7 @@ class Centre:
             log=lambda kind, detail: self.logged.append(detail),
             clock_ms=lambda: self.ledger.now_ms,
             is_serving=lambda: engine.is_serving,
+            on_response_time=lambda acquirer, seconds: None,
             is_shared=self._is_shared,
         )
         front.engine, front.task = engine, asyncio.create_task(front.run())

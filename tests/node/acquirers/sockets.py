@@ -86,6 +86,12 @@ async def run_link(address, log=None, **fields):
     """Yield a running `Link`, which appends its log lines to the list `log`."""
     settings, lines = settings_for(address, **fields), [] if log is None else log
     connect = partial(connect_to_acquirer, settings)
-    link = Link(settings, connect, lambda kind, detail: lines.append(detail), wall_ms)
+    link = Link(
+        settings,
+        connect,
+        lambda kind, detail: lines.append(detail),
+        wall_ms,
+        lambda link, response: False,
+    )
     async with run_in_background(link.run()):
         yield link

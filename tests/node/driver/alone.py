@@ -10,7 +10,9 @@ from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import cast
+from unittest import mock
+
+import pytest
 
 from coordinator.clocks import wall_ms
 from coordinator.configuration import Configuration, ReplicaId
@@ -18,6 +20,7 @@ from coordinator.election_messages import (
     Campaign,
     ChangeConfiguration,
     ConfigurationSeen,
+    ElectionEvent,
     ElectionRequest,
     GuardPassed,
     LeaderSeen,
@@ -25,16 +28,17 @@ from coordinator.election_messages import (
     Won,
 )
 from coordinator.records import NodeRecord
-from coordinator.session import Session
-from node.driver import Driver, Progress
+from node.driver import Progress
 from node.group_commit import FixedPacer
+from node.health.processor import HostProcessor
 from node.ledger.commands import newest_format
 from node.replicated_ledger import ReplicatedLedger
+from node.replication import Replica
 from node.replication.interface import Event
 from node.replication.messages import Ack, Append, Fence, Message, Offer, Promise
 from node.settings import Peer, Settings, Timings
 from node.storage import Store
-from node.wiring import make_engine, make_replica
+from node.wiring import Environment, Wiring
 
 CLUSTER = "tokyo"
 
@@ -51,7 +55,8 @@ class _Elections:
         self,
         me: ReplicaId,
         peers: Collection[ReplicaId],
-        driver: Driver,
+        deliver: Callable[[ElectionEvent], None],
+        promised: int,
         resign: Callable[[int], None],
         log_format: int,
     ) -> None:
@@ -59,8 +64,8 @@ class _Elections:
         self.configuration = Configuration(CLUSTER, "a", members, 1, log_format=log_format)
         self._resign = resign
         self._me = me
-        self._driver = driver
-        self._epoch = driver.replica.state.promised + 10
+        self._deliver = deliver
+        self._epoch = promised + 10
         self.nodes: dict[str, NodeRecord] = {}
 
     def submit(self, request: ElectionRequest) -> None:
@@ -68,7 +73,7 @@ class _Elections:
             self._resign(request.epoch)
             return
         if isinstance(request, ChangeConfiguration):
-            self._driver.process(GuardPassed(request.change, request.revision + 1))
+            self._deliver(GuardPassed(request.change, request.revision + 1))
             return
         assert isinstance(request, Campaign), "there is no other site"
         self._epoch += 1
@@ -76,10 +81,13 @@ class _Elections:
             LeaderSeen(self._epoch, self._me.node, self._me.disk, self._epoch),
             Won(request.attempt, self._epoch, self.configuration, 5),
         ):
-            asyncio.get_running_loop().call_soon(self._driver.process, event)
+            asyncio.get_running_loop().call_soon(self._deliver, event)
 
     def set_health_checks(self, enabled: bool) -> None:
         """Ignore the health checks, because this fake has no etcd session."""
+
+    def record(self, kind: str, why: str, epoch: int, index: int) -> None:
+        """Ignore an event for the cluster's event log."""
 
     async def promotion_epoch(self) -> int:
         return 0
@@ -124,35 +132,52 @@ async def leading(
     store, recovered = Store.open(folder, node="a1", fault_file=fault_file)
     store.bind_cluster(CLUSTER)
     loop, readers = asyncio.get_running_loop(), ThreadPoolExecutor(4)
-    replica = make_replica(
-        settings, recovered, loop.time() * 1000, incarnation="one", random=lambda: 0.5
-    )
+    serves = asyncio.Event()
 
     def send(node: str, message: Message) -> None:
         if node in peers and (answer := _answer(message)):
             loop.call_soon(engine.driver.receive, ReplicaId(node, f"d{node}"), (answer,))
 
-    engine = make_engine(
-        settings,
-        replica,
-        store,
-        recovered,
+    def observe(event: Event) -> None:
+        on_event(event)
+        if event.kind == "serving":
+            serves.set()
+
+    environment = Environment(
+        store=store,
+        recovered=recovered,
         readers=readers,
+        etcd=None,
         send=send,
-        on_event=on_event,
-        log=lambda kind, detail: None,
-        fetch_file=no_snapshot,
         connected=dict,
+        fetch_file=no_snapshot,
+        connect_to_acquirer=None,
         clock_ms=clock_ms,
         steady_ms=lambda: loop.time() * 1000,
+        random=lambda: 0.5,
+        random_id=lambda size: "one",
         pacer=FixedPacer(0.0),
+        processor=HostProcessor(),
+        build_replica=Replica,
+        log=lambda kind, detail: None,
+        log_acquirer=lambda kind, detail: None,
+        on_event=observe,
+        on_etcd_change=lambda change: None,
+        on_refused=pytest.fail,
+        extend_status=lambda status: None,
     )
     members = [ReplicaId(name, f"d{name}") for name in peers]
     me = ReplicaId("a1", recovered.meta.disk_id)
-    elections = _Elections(me, members, engine.driver, resign, log_format)
-    engine.driver.session = cast(Session, elections)
-    serves = asyncio.Event()
-    engine.on_serving = serves.set
+    elections = _Elections(
+        me,
+        members,
+        lambda event: engine.driver.process(event),
+        recovered.meta.promised,
+        resign,
+        log_format,
+    )
+    with mock.patch("node.wiring.Session", return_value=elections):
+        engine = Wiring(settings, environment).engine
     store.start(engine.driver)
     engine.driver.start()
     engine.driver.process(ConfigurationSeen(elections.configuration, 5))

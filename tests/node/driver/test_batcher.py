@@ -42,12 +42,15 @@ class BatcherHarness:
             admit=self._admit,
             propose=lambda ticket, payload: self.proposed.append((ticket, payload)),
             may_propose=lambda: self.accepting,
-            prove=self._prove,
+            confirm_leadership=self._prove,
             leader_endpoint=lambda: "127.0.0.1:7102",
             log_format=newest_format,
             stamps=TimestampSource(lambda: 1000, lambda: 0.0, lambda words: None),
             limits=Limits(waiting_commands, 64, batches_under_way, batch_interval_ms),
             pacer=FixedPacer(gap_s),
+            reference_offset=lambda: 0,
+            on_batch=lambda commands: None,
+            on_answers=lambda batch, answers: None,
         )
 
     def _admit(self, commands: Sequence[Command], stamp_ms: int) -> list[Receipt | Refusal | None]:

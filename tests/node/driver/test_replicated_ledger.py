@@ -49,6 +49,11 @@ def follower(store: Store, readers: ThreadPoolExecutor) -> ReplicatedLedger:
         connected=dict,
         on_event=lambda event: None,
         health=SimpleNamespace(),
+        operations=SimpleNamespace(),
+        on_serving=lambda: None,
+        extend_status=lambda status: None,
+        latency_histogram=tuple,
+        log_timer=None,
     )
 
 

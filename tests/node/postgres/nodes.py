@@ -13,6 +13,7 @@ import psycopg
 from node.postgres.ledger import PostgresLedger
 from node.postgres.writer import Writer
 from node.settings import Limits, Peer, Postgres, Settings
+from node.telemetry import Telemetry
 from tests.postgres_server import PostgresServer
 from tests.waiting import until_async
 
@@ -48,7 +49,19 @@ async def serving(
     """Node a1 or a2 of a two-node cluster, once it serves."""
     others = tuple(Peer(name, "a", "", "") for name in ("a1", "a2") if name != node)
     settings = Settings(CLUSTER, node, "a", *[""] * 5, (), others, limits=limits or Limits())
-    engine = PostgresLedger(settings, Postgres(dsn, **DEFAULTS | options), record)
+    telemetry = Telemetry(
+        settings,
+        lambda kind, detail: None,
+        status=lambda: engine.status(),
+        fsyncs=lambda: (0, 0.0),
+        etcd_reachable=lambda: False,
+        queued=lambda: 0,
+        engine_metrics=tuple,
+    )
+    database = Postgres(dsn, **DEFAULTS | options)
+    engine = PostgresLedger(
+        settings, database, record, telemetry=telemetry, extend_status=lambda status: None
+    )
     task = asyncio.create_task(engine.committer.run())
     try:
         await until_async(lambda: engine.status().serving or (task.done() and task.result()))

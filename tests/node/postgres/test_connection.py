@@ -26,7 +26,7 @@ from node.postgres.connection import (
 )
 from node.postgres.errors import DatabaseError
 from node.postgres.locks import LEDGER_LOCK
-from node.postgres.session import Session
+from node.postgres.session import Session, ignore_warning
 from tests.node.ledger.harness import LedgerHarness, approved
 from tests.node.postgres.nodes import CLUSTER, writer
 from tests.pki import minimal_pair
@@ -110,7 +110,7 @@ async def test_connection_error_message_is_independent_of_host_order(empty_datab
 
 async def test_lock_timeout_error_mentions_the_standby_as_a_likely_cause(database):
     with (
-        closing(await Session.open(database, 60_000)) as session,
+        closing(await Session.open(database, 60_000, ignore_warning)) as session,
         schema.exclusive_transaction(database),
         pytest.raises(DatabaseError, match="standby"),
     ):

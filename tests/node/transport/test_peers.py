@@ -116,6 +116,7 @@ async def listening(
         inbox.on_messages,
         inbox.strangers.append,
         unexpected_snapshot_request,
+        on_rejected_peer=lambda reason: None,
         now_s=now_s,
         tls=tls,
     )

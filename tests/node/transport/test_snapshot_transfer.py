@@ -79,7 +79,7 @@ async def serving(
         lambda: "c1", {"b1", "b2"}, find, 1000, told, sleep=pauses or GatedSleep()
     )
     us = Hello("kessai", "c1", "a1", "disk-a1", "a")
-    listener = Listener(lambda: us, {}, unheard, unheard, sender.send)
+    listener = Listener(lambda: us, {}, unheard, unheard, sender.send, on_rejected_peer=unheard)
     port = await listener.listen("127.0.0.1:0")
     try:
         yield f"127.0.0.1:{port}"
