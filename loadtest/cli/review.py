@@ -176,7 +176,7 @@ def _apply_options_to_plan(
         chosen = () if _ALL in names else (name for name in SCENARIOS if name in names)
         given["chosen_scenarios"] = tuple(chosen)
     if given.get("acquirers") is False:
-        given["acquirers"] = UNSET  # earlier releases' format has no such key
+        given["acquirers"] = UNSET  # as in a review that never had the option
     if given.get("quick", plan.quick) != plan.quick:
         given.setdefault("repeat", 1 if given["quick"] else Plan().repeat)
     return replace(plan, **given).with_topologies(topologies, design)

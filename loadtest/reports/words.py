@@ -10,6 +10,7 @@ from deploy.bilingual import BilingualText, same
 from deploy.clusters.interface import SITE, SWITCH
 from loadtest.drills.faults import FAULTS
 from loadtest.drills.targets import BETWEEN_SITES, TERMINALS_LINK
+from loadtest.evidence.usage import REMEDIES, Limit
 
 _FILE: Final = Path(__file__).with_name("words.toml")
 TABLE: Final[dict[str, BilingualText]] = {
@@ -25,6 +26,11 @@ def filled(name: str, *values: object) -> BilingualText:
     """Look up a report text in English and Japanese, and fill in its placeholders."""
     words = word(name)
     return BilingualText(words.en.format(*values), words.ja.format(*values))
+
+
+def describe_limit(limit: Limit | None) -> BilingualText:
+    """Say why a capacity is only a lower bound, and what to do. None: the run did not record it."""
+    return BilingualText(*REMEDIES[limit]) if limit else word("limit_not_recorded")
 
 
 def fault_label(kind: str, names: str) -> BilingualText:

@@ -34,6 +34,7 @@ from loadtest.evidence.metrics import (
     measure,
     payments_of,
 )
+from loadtest.evidence.usage import Limit
 from loadtest.review.scenarios import CAPACITY, STEADY, STEADY_STATE_S, Scenario
 from loadtest.runs.machine_load import MAX_IDLE_SHARE
 
@@ -52,11 +53,13 @@ class SteadyState(msgspec.Struct, frozen=True, tag="steady"):
 class Capacity(msgspec.Struct, frozen=True, tag="capacity"):
     """The highest throughput with acceptable latency, in requests/s.
 
-    It is a `lower_bound` if the ramp ran out of terminals before the cluster reached its limit.
+    It is a `lower_bound` unless the cluster was the limit. `limited_by` then names the limit, if
+    the run recorded it.
     """
 
     rate: float
     lower_bound: bool = False
+    limited_by: Limit | None = None
 
 
 class AcquirerImpact(msgspec.Struct, frozen=True):
@@ -153,7 +156,7 @@ def observe(evidence: DrillEvidence, batch: Sequence[Scenario]) -> dict[str, Obs
             found[STEADY.name] = SteadyState(latency)
     if CAPACITY in batch and verdict.course.carried and verdict.course.carried[0].rate:
         measured = verdict.course.carried[0]
-        found[CAPACITY.name] = Capacity(measured.rate, measured.lower_bound)
+        found[CAPACITY.name] = Capacity(measured.rate, measured.lower_bound, measured.limited_by)
     return found | dict(_measure_impacts(evidence, batch))
 
 

@@ -36,7 +36,7 @@ _PATRONI_FAILOVER_S: Final = 60.0
 _HUNG_SITE_ALLOWANCE_S: Final = 5.0  # coordinators are slower to give up a site that is connected
 _SLOW_DISK_S: Final = 5.0  # payments never stop, so nothing else would keep the fault in place
 _CAPACITY_RATE: Final = 2000.0  # requests/s
-_CAPACITY_LATENCY_S: Final = 0.25
+_CAPACITY_LATENCY_S: Final = 0.75
 
 
 @dataclass(frozen=True, slots=True)
@@ -241,7 +241,8 @@ def _capacity_terminals(topology: Topology) -> int:
     """Return how many terminals a capacity run needs so that latency does not limit its rate.
 
     The ramp ends when half of them wait. At `_CAPACITY_RATE`, that allows each request
-    `_CAPACITY_LATENCY_S` and two round trips between the sites.
+    `_CAPACITY_LATENCY_S` and two round trips between the sites. With less, the backlog of a
+    saturated cluster would use up the terminals before its throughput visibly fell behind.
     """
     in_flight = _CAPACITY_RATE * (_CAPACITY_LATENCY_S + 2 * topology.rtt_ms / 1000)
     return min(MAX_TERMINALS, round(2 * in_flight))

@@ -13,13 +13,11 @@ import msgspec
 from coordinator.atomic_files import (
     write_atomically,
 )
-from loadtest.review.observations import Run
+from loadtest.evidence.usage import Limit
+from loadtest.review.observations import Capacity, Run
 from loadtest.review.plan import Plan, ReviewError
 
-FORMAT: Final = 3
-_FORMAT_WITHOUT_ACQUIRERS: Final = 2
-"""Format 3 only adds acquirers, so a review that has none keeps its number."""
-
+FORMAT: Final = 4
 RESULTS: Final = "results.json"
 EVIDENCE: Final = "evidence"
 REPORTS: Final = "reports"
@@ -44,9 +42,7 @@ class ReviewStore:
 
     def save(self) -> None:
         """Replaces the stored results atomically."""
-        has_acquirers = self.plan.has_acquirers or any(r.topology.acquirers for r in self.runs)
-        number = FORMAT if has_acquirers else _FORMAT_WITHOUT_ACQUIRERS
-        results = _Results(number, self.plan, self.runs)
+        results = _Results(FORMAT, self.plan, self.runs)
         write_atomically(self.folder / RESULTS, msgspec.json.encode(results))
 
     @contextmanager
@@ -74,6 +70,8 @@ def _read_results(path: Path) -> _Results:
         results = msgspec.json.decode(data, type=_Results)
         if found == 1:  # it keeps the scenarios that it was planned with, and so stays complete
             results.plan = msgspec.structs.replace(results.plan, crashes_only=True)
+        for run in results.runs if found < 4 else ():
+            _mark_capacity_as_lower_bound(run)
         if results.plan.design not in results.plan.topologies:
             raise ValueError("its design is not one of its topologies")
     except FileNotFoundError:
@@ -81,3 +79,11 @@ def _read_results(path: Path) -> _Results:
     except (OSError, ValueError, msgspec.MsgspecError) as problem:
         raise ReviewError(f"cannot read {path}: {problem}; choose another --out") from problem
     return results
+
+
+def _mark_capacity_as_lower_bound(run: Run) -> None:
+    """Correct a run of formats 1 to 3, which could not tell a busy generator from the cluster."""
+    for name, each in run.observations.items():
+        if isinstance(each, Capacity):
+            limit = Limit.TERMINALS if each.lower_bound else None
+            run.observations[name] = Capacity(each.rate, lower_bound=True, limited_by=limit)

@@ -12,6 +12,7 @@ from msgspec import UNSET, UnsetType
 from deploy.topology import Topology
 from loadtest.evidence.metrics import Spread
 from loadtest.evidence.ruling import Ruling
+from loadtest.evidence.usage import Limit
 from loadtest.reports.model import DowntimeEnd
 from loadtest.review.observations import AcquirerImpact, Capacity, Impact, Run, SteadyState
 from loadtest.review.plan import Plan
@@ -102,7 +103,11 @@ class Outcome:
 
 @dataclass(frozen=True, slots=True)
 class System:
-    """The results of one topology. Unmeasured costs are None; `not_measured` names failures."""
+    """The results of one topology. Unmeasured costs are None; `not_measured` names failures.
+
+    `capacity` is only a lower bound if `capacity_limits` is not empty. It lists what limited the
+    runs instead of the cluster, with None for a limit that was not recorded.
+    """
 
     name: str
     topology: Topology
@@ -110,6 +115,7 @@ class System:
     p50_ms: Spread | None
     p99_ms: Spread | None
     capacity: Spread | None
+    capacity_limits: tuple[Limit | None, ...]
     failures: dict[str, Outcome]
     not_measured: tuple[str, ...]
     not_applicable: dict[str, str]
@@ -302,6 +308,7 @@ def _summarise_system(
 ) -> System:
     """Aggregate one topology's runs into its latency, capacity and failure outcomes."""
     latencies = [each.latency for each in samples(runs, STEADY, SteadyState)]
+    capacities = samples(runs, CAPACITY, Capacity)
     failures = {s.name: Outcome.of(found) for s in wanted if (found := samples(runs, s, Impact))}
     applicable = (s.name for s in wanted if s.faults and not s.unsupported(topology))
     return System(
@@ -310,7 +317,8 @@ def _summarise_system(
         servers=len(topology.nodes),
         p50_ms=Spread.of_known([each.p50_ms for each in latencies]),
         p99_ms=Spread.of_known([each.p99_ms for each in latencies]),
-        capacity=Spread.of_known([each.rate for each in samples(runs, CAPACITY, Capacity)]),
+        capacity=Spread.of_known([each.rate for each in capacities]),
+        capacity_limits=tuple(dict.fromkeys(c.limited_by for c in capacities if c.lower_bound)),
         failures=failures,
         not_measured=tuple(each for each in applicable if each not in failures),
         not_applicable={s.name: why for s in wanted if (why := s.unsupported(topology))},

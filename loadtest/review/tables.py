@@ -15,7 +15,6 @@ from loadtest.reports.compare import seconds
 from loadtest.reports.markdown import escape_markdown, markdown
 from loadtest.reports.model import DowntimeEnd
 from loadtest.review import modelled, words
-from loadtest.review.observations import Capacity
 from loadtest.review.scenarios import (
     CAPACITY,
     DOUBLE_FAILURES,
@@ -31,7 +30,7 @@ from loadtest.review.scenarios import (
     SWITCH,
     Scenario,
 )
-from loadtest.review.summary import Attribution, Benefit, Outcome, Review, System, samples
+from loadtest.review.summary import Attribution, Benefit, Outcome, Review, System
 from loadtest.review.words import text
 from loadtest.review.yearly import anchor, model_recovers
 
@@ -194,6 +193,8 @@ def as_markdown(review: Review, estimates: Mapping[str, Estimate]) -> list[str]:
     """Format the review's conclusion and all its tables as Markdown."""
     lines = _conclusion(review)
     lines += _markdown_table([text("metric").en, *review.columns], summary(review, estimates))
+    for bound in words.capacity_bounds(review):
+        lines += [escape_markdown(bound.en), ""]
     if note := unavoidable(estimates):
         lines += [note.en, ""]
     if review.failures:
@@ -283,8 +284,9 @@ def _summary_cells(system: System, estimate: Estimate) -> Iterator[Cell]:
     yield _cost_cell(system, STEADY, system.p50_ms, " ms")
     yield _cost_cell(system, STEADY, system.p99_ms, " ms")
     capacity = _cost_cell(system, CAPACITY, system.capacity, "/s")
-    is_bound = any(each.lower_bound for each in samples(system.runs, CAPACITY, Capacity))
-    yield replace(capacity, details=(text("lower_bound"),)) if is_bound else capacity
+    if system.capacity_limits:  # a range would suggest an upper bound
+        capacity = replace(capacity, value=text("at_least", capacity.value), extent="")
+    yield capacity
 
 
 def _longest_tolerated_cell(system: System, *, wait: bool) -> Cell:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import tomllib
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Final
 
@@ -15,6 +16,7 @@ from loadtest.client.services import OFFERED
 from loadtest.evidence.metrics import Spread
 from loadtest.reports.compare import seconds
 from loadtest.reports.model import DowntimeEnd
+from loadtest.reports.words import describe_limit
 from loadtest.review.observations import Capacity, Observation, SteadyState
 from loadtest.review.scenarios import SCENARIOS
 from loadtest.review.summary import AcquirerOutcome, Outcome, Review, System
@@ -102,7 +104,10 @@ def describe(result: Observation | Outcome) -> BilingualText:
     if isinstance(result, SteadyState):
         return same(f"p50 / p99: {result.latency}")
     if isinstance(result, Capacity):
-        return text("requests_s", result.rate)
+        rate = text("requests_s", result.rate)
+        if result.lower_bound:
+            return text("because", text("at_least", rate), describe_limit(result.limited_by))
+        return rate
     outcome = result if isinstance(result, Outcome) else Outcome.of([result])
     median, spread = downtime(outcome), downtime_extent(outcome)
     parts = [BilingualText(median.en + spread, median.ja + spread), *consequences(outcome)]
@@ -198,6 +203,14 @@ def caveats(review: Review) -> Iterator[BilingualText]:
     for system in review.systems.values():
         if names := ", ".join(contradictions(system)):
             yield text("contradicted", system.name, names)
+
+
+def capacity_bounds(review: Review) -> Iterator[BilingualText]:
+    """Yield a sentence for each limit that left columns with only a lower bound of capacity."""
+    limits = {name: review.systems[name].capacity_limits for name in review.columns}
+    for limit in dict.fromkeys(chain.from_iterable(limits.values())):
+        names = ", ".join(name for name, found in limits.items() if limit in found)
+        yield text("lower_bound", names, describe_limit(limit))
 
 
 def conditions(review: Review) -> BilingualText:

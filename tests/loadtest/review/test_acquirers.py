@@ -118,11 +118,10 @@ def test_books_that_were_not_compared_never_read_as_zero():
     assert str(cell).startswith("charges without a sale unknown")
 
 
-def test_review_without_acquirers_keeps_its_format_and_mentions_none(tmp_path):
+def test_review_without_acquirers_mentions_none(tmp_path):
     plan = plan_of("one-site-3node", attribution=False)
     stored(tmp_path, plan, completed(plan))
     assert review(tmp_path, "--no-acquirers").exit_code == 0
-    assert json.loads((tmp_path / RESULTS).read_text())["format"] == 2
     for name in (RESULTS, "review.json", "review.html"):
         text = (tmp_path / name).read_text().replace(str(tmp_path), "")
         assert "acquirer" not in re.sub(r'"acquirers": ?\[\]', "", text)  # a topology's empty list

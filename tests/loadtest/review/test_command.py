@@ -218,7 +218,7 @@ def test_only_a_complete_review_is_published(small, published):
         (None, ["renewed-3nod"], "did you mean"),
         (None, ["--nodes", "2,x"], "--nodes"),
         (None, ["--assumptions", "absent.toml"], "absent.toml"),
-        ('{"format": 4}', [], "has format 4"),
+        ('{"format": 5}', [], "has format 5"),
         ('{"format": 1, "pl', [], "cannot read"),
     ],
 )
@@ -243,6 +243,17 @@ def test_review_in_file_format_1_is_complete_unless_all_failures_are_requested(t
     assert "--all-failures" in json.loads(result.stdout)["warnings"][0]
     wider = json.loads(review(tmp_path, "--no-run", "--json", "--all-failures").stdout)
     assert wider["review"]["missing"] == 6
+
+
+def test_capacity_of_an_earlier_format_stays_a_lower_bound_when_saved_again(tmp_path):
+    shutil.copy(Path(__file__).with_name("format1") / RESULTS, tmp_path)
+    ReviewStore(tmp_path).save()
+    document = json.loads(review(tmp_path, "--no-run", "--json").stdout)
+    systems = document["review"]["systems"].values()
+    assert [each["capacity_limits"] for each in systems if each["capacity"]] == [[None]]
+    html = (tmp_path / "review.html").read_text()
+    assert "at least 611/s" in html
+    assert "do not compare designs" in html
 
 
 def test_review_results_in_file_format_2_can_be_read():

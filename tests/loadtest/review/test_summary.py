@@ -11,10 +11,11 @@ from loadtest.availability.assumptions import load_assumptions
 from loadtest.availability.estimate import estimate
 from loadtest.availability.measurements import SILENT
 from loadtest.evidence.ruling import Ruling
+from loadtest.evidence.usage import REMEDIES, Limit
 from loadtest.review import tables
 from loadtest.review.observations import Capacity
 from loadtest.review.summary import Benefit, Outcome, benefit, summarise
-from loadtest.review.words import describe, headline, warnings
+from loadtest.review.words import capacity_bounds, describe, headline, warnings
 from loadtest.review.yearly import measurements
 from tests.loadtest.review.results import FORCED, IMPACT, OUTAGE, completed, plan_of
 
@@ -143,14 +144,20 @@ def test_longest_wait_is_shown_beside_downtime():
     assert cells[3:5] == ["4.20 s, Active site hangs", "4.90 s, Active site hangs"]
 
 
-@pytest.mark.parametrize("lower_bound", [True, False])
-def test_capacity_that_the_generator_limited_is_shown_as_a_lower_bound(lower_bound):
-    """If the load generator was the bottleneck, a review shows capacity as "or more"."""
-    review = reviewed("one-site-3node", capacity=Capacity(900, lower_bound))
+@pytest.mark.parametrize("limit", [None, *Limit])
+def test_capacity_is_a_lower_bound_with_a_remedy_if_any_run_had_another_limit(limit):
+    plan = plan_of("one-site-3node", attribution=False, repeat=2)
+    runs = completed(plan)
+    last = [each for each in runs if "capacity" in each.observations][-1]
+    last.observations["capacity"] = measured = Capacity(901, limit is not None, limit)
+    review = summarise(plan, runs)
     design = review.systems[review.design]
     estimates = {design.name: estimate(design.name, design.topology, load_assumptions(), {})}
     *_, capacity = tables.summary(review, estimates)
-    assert ("or more" in str(capacity.cells[0])) is lower_bound
+    assert str(capacity.cells[0]) == ("at least 601/s" if limit else "601/s (301–901)")
+    assert describe(measured).en.startswith("at least") is bool(limit)
+    notes = [each.en for each in capacity_bounds(review)]
+    assert [REMEDIES[limit][0] in each for each in notes] == ([True] if limit else [])
 
 
 def test_consistency_violation_in_a_topology_variant_fails_the_review():
