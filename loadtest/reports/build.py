@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import pairwise
 from typing import Final
@@ -16,7 +16,7 @@ from deploy.topology import Topology
 from loadtest.checkers import Verdict
 from loadtest.client.history import SETTLED, History, Result
 from loadtest.drills.record import DrillEvidence
-from loadtest.drills.verdict import DrillVerdict
+from loadtest.drills.verdict import DrillVerdict, Row
 from loadtest.evidence import bundle
 from loadtest.evidence.breakdown import break_down
 from loadtest.evidence.downtime import DowntimeEnd, ended_by
@@ -43,6 +43,8 @@ from loadtest.reports.model import (
     Span,
     Timeline,
 )
+from loadtest.reports.usage_plot import plot_usage
+from loadtest.reports.verdict_text import describe_verdict
 
 TERMINATING_FAULTS: Final = frozenset({"kill", "stop", "lose-disk"})
 """Faults that terminate a node."""
@@ -153,21 +155,22 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
     done = faults(evidence.events)
     found = recoveries(done, log_entries, evidence.history)
     outcome = _build_outcome(evidence)
-    breakdown = plot = None
+    breakdown = plot = usage = None
     if figures:  # from the history, because earlier verdicts have no breakdown
         acquirers = bundle.list_acquirers(evidence.folder)
         breakdown = break_down(evidence.history, figures.began_ms, summary.steady_ms, acquirers)
         plot = plot_latency(evidence.history, figures.began_ms, figures.stopped_ms)
+        usage = plot_usage(evidence.history, figures.began_ms, figures.stopped_ms)
     return DrillReport(
         name=evidence.manifest.name,
         title=BilingualText(drill.title, drill.title_ja),
         about=drill.about,
         ruling=verdict.ruling,
-        sentence=_verdict_sentence(verdict, outcome),
+        sentence=describe_verdict(evidence, outcome),
         reason="; ".join(filter(None, (summary.broken, summary.unplayed))),
         outcome=outcome,
         gap_limit_ms=drill.thresholds.longest_gap_ms,
-        rows=tuple(row for row in verdict.rows if row.limit or row.what not in _IN_RESPONSES_TABLE),
+        rows=tuple(_shown_rows(verdict)),
         timeline=_build_timeline(evidence, figures, log_entries, done) if figures else None,
         recoveries=tuple(
             replace(each, at_s=_seconds_since_load_start(each.at_s, figures))
@@ -188,7 +191,16 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
         latencies=verdict.latencies,
         latency_breakdown=breakdown,
         latency_plot=plot,
+        usage_plot=usage,
     )
+
+
+def _shown_rows(verdict: DrillVerdict) -> Iterator[Row]:
+    """Yield the rows of the table of thresholds. A drill without a verdict has missed none."""
+    for row in verdict.rows:
+        if row.limit or row.what not in _IN_RESPONSES_TABLE:
+            is_void = verdict.ruling is Ruling.INCONCLUSIVE and row.good is False
+            yield replace(row, good=None) if is_void else row
 
 
 def _actual_rate(evidence: DrillEvidence) -> float:
@@ -226,40 +238,6 @@ def _build_outcome(evidence: DrillEvidence) -> Outcome:
         services=summary.services,
         operator_steps=summary.operator_steps,
         gap_ended=gap_ended(figures, evidence.events) if figures else DowntimeEnd.ITSELF,
-    )
-
-
-def _verdict_sentence(verdict: DrillVerdict, outcome: Outcome) -> BilingualText:
-    """Summarise a drill's verdict and its reasons in one line, in English and Japanese."""
-    ruling, summary = verdict.ruling, verdict.course
-    if ruling is Ruling.INCONCLUSIVE:
-        why = summary.unplayed or "a checker reached no result"
-        return BilingualText(f"There is no verdict: {why}.", f"判定できません：{why}")
-    if ruling is Ruling.FAIL:
-        bad = [row for row in verdict.rows if row.good is False]
-        en = [f"{row.label}: {row.value} (threshold {row.limit})" for row in bad]
-        ja = [f"{row.what_ja} {row.value}（基準 {row.limit}）" for row in bad]
-        broken = [summary.broken] if summary.broken else []
-        breached = [each.checker for each in verdict.findings if each.verdict is Verdict.FAIL]
-        broken += [f"{checker} ✗" for checker in breached]
-        return BilingualText(
-            f"Failed: {'; '.join([*broken, *en])}.",
-            f"基準を満たしません。{'、'.join([*broken, *ja])}。",
-        )
-    if summary.carried:
-        en = [f"{'at least ' * c.lower_bound}{c.rate:,.0f} ({c.state})" for c in summary.carried]
-        ja = [f"{c.rate:,.0f} 件{'以上' * c.lower_bound}（{c.state_ja}）" for c in summary.carried]
-        peak = f"{summary.carried[0].peak:,.0f}"
-        return BilingualText(
-            f"Capacity in requests/s: {', '.join(en)}. The planned peak is {peak}.",
-            f"毎秒の処理能力は{'、'.join(ja)}。計画ピークは {peak} 件です。",
-        )
-    gap = f"{(outcome.gap_ms or 0.0) / 1000.0:.2f}"
-    return BilingualText(
-        f"The longest downtime was {gap} s, with no lost payments, duplicate charges "
-        "or unknown outcomes.",
-        f"決済できなかった時間は最長 {gap} 秒。"
-        "承認の消失、二重計上、結果不明はいずれもありません。",
     )
 
 

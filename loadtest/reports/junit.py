@@ -70,8 +70,9 @@ def _serialise(root: Element) -> str:
 
 def _failure_reasons(run: Document) -> Iterator[str]:
     """Yield the reasons why a drill run did not pass."""
-    yield from filter(None, (run["broken"], run["unplayed"]))
-    for row in run["rows"]:
+    reasons = (run.get("reason"), run["broken"], run["unplayed"])
+    yield from dict.fromkeys(filter(None, reasons))
+    for row in run["rows"] if run["ruling"] == "fail" else ():
         if row["good"] is False:
             yield f"{row_label(row['what'])}: {row['value']} (threshold {row['limit']})"
     for finding in run["findings"]:

@@ -11,22 +11,29 @@ from loadtest.client import history_file
 from loadtest.evidence import bundle
 from loadtest.evidence.breakdown import LatencyBreakdown, break_down
 from loadtest.evidence.bundle import EvidenceError, Manifest
+from loadtest.evidence.ruling import Ruling
 from loadtest.gate.result import LoadResult
 from loadtest.reports import page
 from loadtest.reports.latency_plot import LatencyPlot, plot_latency
+from loadtest.reports.usage_plot import UsagePlot, plot_usage
 from loadtest.runs.seal import VERDICT
 
 
 @dataclass(frozen=True, slots=True)
 class LoadTestReport:
-    """Everything that the report shows. `altered`: files that do not match the manifest."""
+    """Everything that the report shows. `altered`: files that do not match the manifest.
+
+    `reason` says why the test is inconclusive, and is otherwise empty.
+    """
 
     folder: str
     manifest: Manifest
     altered: tuple[str, ...]
     result: LoadResult
+    reason: str
     latency_breakdown: LatencyBreakdown | None
     latency_plot: LatencyPlot | None
+    usage_plot: UsagePlot | None
 
 
 def read(folder: Path) -> LoadTestReport:
@@ -42,9 +49,17 @@ def read(folder: Path) -> LoadTestReport:
         bundle.read_manifest(folder),
         tuple(bundle.altered(folder)),
         replace(result, latency_breakdown=None),
+        _inconclusive_reason(result) if result.ruling is Ruling.INCONCLUSIVE else "",
         break_down(history, figures.began_ms, None, bundle.list_acquirers(folder)),
         plot_latency(history, figures.began_ms, figures.stopped_ms),
+        plot_usage(history, figures.began_ms, figures.stopped_ms),
     )
+
+
+def _inconclusive_reason(result: LoadResult) -> str:
+    """Say why a load test has no verdict."""
+    doubts = "; ".join(each.text for each in result.checks if each.ruling is Ruling.INCONCLUSIVE)
+    return doubts or "the test was interrupted"
 
 
 def write(report: LoadTestReport, out: Path) -> None:

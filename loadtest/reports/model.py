@@ -19,6 +19,7 @@ from loadtest.evidence.latency import FaultLatency
 from loadtest.evidence.metrics import Figures, Spread
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.latency_plot import LatencyPlot
+from loadtest.reports.usage_plot import UsagePlot
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,6 +161,7 @@ class DrillReport:
     latencies: tuple[FaultLatency, ...] = ()
     latency_breakdown: LatencyBreakdown | None = None
     latency_plot: LatencyPlot | None = None
+    usage_plot: UsagePlot | None = None
 
 
 @dataclass(frozen=True, slots=True)

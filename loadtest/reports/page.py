@@ -17,6 +17,7 @@ from loadtest.evidence.ruling import Ruling, worst
 from loadtest.reports import charts, compare, latency_text
 from loadtest.reports.model import Comparison, DrillReport
 from loadtest.reports.old_keys import add_old_keys
+from loadtest.reports.usage_panels import build_panels
 from loadtest.reports.words import fault_label, filled, word
 
 FORMAT: Final = 1
@@ -119,6 +120,7 @@ def environment(*folders: Path) -> jinja2.Environment:
         latency_findings=latency_text.findings,
         stage_table=latency_text.stage_table,
         request_table=latency_text.request_table,
+        usage_panels=build_panels,
         left=charts.LEFT,
         right=charts.RIGHT,
         settled=charts.SETTLED,

@@ -1,0 +1,80 @@
+"""Lays out a `UsagePlot` as line charts."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from deploy.bilingual import BilingualText, same
+from loadtest.reports.charts import round_step
+from loadtest.reports.usage_plot import Series, UsagePlot
+from loadtest.reports.words import filled, word
+
+
+@dataclass(frozen=True, slots=True)
+class Line:
+    """One series of a chart. `style` names its colour and dashes in style.css."""
+
+    label: BilingualText
+    style: str
+    series: Series
+
+    @property
+    def peak(self) -> float:
+        """The highest value."""
+        return max(value for _, value in self.series)
+
+
+@dataclass(frozen=True, slots=True)
+class Panel:
+    """A chart whose axis reaches at least `min_top`. `value_format` is for `str.format`."""
+
+    title: BilingualText
+    value_format: str
+    min_top: float
+    lines: tuple[Line, ...]
+
+    @property
+    def top(self) -> float:
+        """The round value at the top of the axis."""
+        peak = max(each.peak for each in self.lines)
+        if peak <= self.min_top:
+            return self.min_top
+        step = round_step(peak / 10)
+        return 2 * step * math.ceil(peak / (2 * step))
+
+    def ticks(self) -> Iterator[tuple[int, str]]:
+        """Yield each axis tick's position, in percent from the top, and its label."""
+        for percent in (0, 50, 100):
+            yield percent, self.value_format.format(self.top * (100 - percent) / 100)
+
+    def path(self, line: Line) -> str:
+        """Return a line's SVG path, in seconds from the left and percent from the top."""
+        top = self.top
+        points = (f"{at_s:.1f} {100 * (1 - value / top):.1f}" for at_s, value in line.series)
+        return f"M{' '.join(points)}h0"
+
+
+def build_panels(plot: UsagePlot) -> Iterator[Panel]:
+    """Yield the charts that have samples: event loop lag, CPU per process and the machine."""
+    name = filled("plot_workers", plot.workers) if plot.workers > 1 else word("plot_generator")
+    processes = (
+        Line(name, "generator", plot.generator_cores),
+        *(
+            Line(same(process), f"process-{number}", series)
+            for number, (process, series) in enumerate(plot.cluster_cores.items(), 1)
+        ),
+        Line(word("plot_rest"), "rest", plot.rest_cores),
+    )
+    machine = (
+        Line(word("plot_pressure"), "pressure", plot.pressure),
+        Line(word("plot_others"), "others", plot.others_share),
+    )
+    for title, value_format, min_top, lines in (
+        (word("plot_lag"), "{:,.0f} ms", 20.0, (Line(name, "generator", plot.lag_ms),)),
+        (word("plot_cpu"), "{:.2f}", 1.0, processes),
+        (filled("plot_machine", plot.cores), "{:.0%}", 1.0, machine),
+    ):
+        if sampled := tuple(each for each in lines if each.series):
+            yield Panel(title, value_format, min_top, sampled)

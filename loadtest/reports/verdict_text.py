@@ -1,0 +1,73 @@
+"""The sentence at the top of a drill's report."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from deploy.bilingual import BilingualText
+from loadtest.checkers import Verdict
+from loadtest.drills.record import DrillEvidence
+from loadtest.drills.verdict import DrillVerdict
+from loadtest.evidence.events import CapacityMeasured
+from loadtest.evidence.ruling import Ruling
+from loadtest.reports.model import Outcome
+from loadtest.reports.words import describe_limit, filled
+
+
+def describe_verdict(evidence: DrillEvidence, outcome: Outcome) -> BilingualText:
+    """Summarise a drill's verdict and its reasons in one line, in English and Japanese."""
+    verdict = evidence.verdict
+    ruling, summary = verdict.ruling, verdict.course
+    if ruling is Ruling.INCONCLUSIVE:
+        return filled("no_verdict", _inconclusive_reason(verdict))
+    if ruling is Ruling.FAIL:
+        bad = [row for row in verdict.rows if row.good is False]
+        en = [f"{row.label}: {row.value} (threshold {row.limit})" for row in bad]
+        ja = [f"{row.what_ja} {row.value}（基準 {row.limit}）" for row in bad]
+        broken = [summary.broken] if summary.broken else []
+        breached = [each.checker for each in verdict.findings if each.verdict is Verdict.FAIL]
+        broken += [f"{checker} ✗" for checker in breached]
+        return BilingualText(
+            f"Failed: {'; '.join([*broken, *en])}.",
+            f"基準を満たしません。{'、'.join([*broken, *ja])}。",
+        )
+    if summary.carried:
+        return _capacity_sentence(summary.carried, is_sampled=bool(evidence.history.generator))
+    gap = f"{(outcome.gap_ms or 0.0) / 1000.0:.2f}"
+    return BilingualText(
+        f"The longest downtime was {gap} s, with no lost payments, duplicate charges "
+        "or unknown outcomes.",
+        f"決済できなかった時間は最長 {gap} 秒。"
+        "承認の消失、二重計上、結果不明はいずれもありません。",
+    )
+
+
+def _inconclusive_reason(verdict: DrillVerdict) -> str:
+    """Say why a drill has no verdict."""
+    unknown = (
+        ": ".join((f"{each.checker} reached no result", *each.problems[:1], *each.notes[:1]))
+        for each in verdict.findings
+        if each.verdict is Verdict.UNKNOWN
+    )
+    nothing = "no ledger was checked" if verdict.figures else "no load was measured"
+    return verdict.course.unplayed or next(unknown, nothing)
+
+
+def _capacity_sentence(measured: Sequence[CapacityMeasured], *, is_sampled: bool) -> BilingualText:
+    """State the capacities, as lower bounds with a remedy unless the cluster was the limit.
+
+    Without samples of the generator, that is not known.
+    """
+    en, ja, limits = [], [], []
+    for each in measured:
+        is_bound = each.lower_bound or not is_sampled
+        en.append(f"{'at least ' if is_bound else ''}{each.rate:,.0f} ({each.state})")
+        ja.append(f"{each.rate:,.0f} 件{'以上' if is_bound else ''}（{each.state_ja}）")
+        limits += [describe_limit(each.limited_by)] if is_bound else []
+    peak, remedies = f"{measured[0].peak:,.0f}", list(dict.fromkeys(limits))
+    return BilingualText(
+        f"Capacity in requests/s: {', '.join(en)}. The planned peak is {peak}."
+        + "".join(f" The cluster's limit may be higher: {each.en}." for each in remedies),
+        f"毎秒の処理能力は{'、'.join(ja)}。計画ピークは {peak} 件です。"
+        + "".join(f"クラスタの限界はより高い可能性があります。{each.ja}。" for each in remedies),
+    )

@@ -1,0 +1,97 @@
+"""A report says only what its evidence supports, and why it has no verdict."""
+
+import re
+from dataclasses import replace
+from xml.etree import ElementTree
+
+import msgspec
+import pytest
+
+from loadtest.checkers import Verdict
+from loadtest.client.history import GeneratorSample
+from loadtest.drills import record
+from loadtest.evidence.breakdown import break_down
+from loadtest.evidence.events import CapacityMeasured
+from loadtest.evidence.ruling import Ruling
+from loadtest.evidence.usage import REMEDIES, Limit
+from loadtest.reports import page
+from loadtest.reports.build import build
+from loadtest.reports.compare import compare
+from loadtest.reports.junit import junit_xml
+from tests.loadtest.sample_drill import write_sample_drill
+from tests.loadtest.timed_history import timed_history
+
+
+@pytest.fixture(scope="module")
+def evidence(tmp_path_factory):
+    return record.read(write_sample_drill(tmp_path_factory.mktemp("drill")))
+
+
+def with_verdict(evidence, course=None, **changes):
+    course = replace(evidence.verdict.course, **(course or {}))
+    return replace(evidence, verdict=replace(evidence.verdict, course=course, **changes))
+
+
+def banner(html):
+    return re.search(r'(?s)<p class="verdict.*?</p>', html)[0]
+
+
+@pytest.mark.parametrize(
+    ("limit", "is_sampled", "remedy"),
+    [
+        (None, True, ""),
+        (None, False, "did not record"),
+        *((each, True, REMEDIES[each][0]) for each in Limit),
+    ],
+)
+def test_capacity_is_a_lower_bound_unless_the_cluster_was_the_limit(
+    evidence, limit, is_sampled, remedy
+):
+    measured = CapacityMeasured("healthy", "全系", 900, 150, limit is not None, limit)
+    generator = (GeneratorSample(1000, 0, 0.5, 3),) if is_sampled else ()
+    evidence = replace(evidence, history=replace(evidence.history, generator=generator))
+    sentence = build(with_verdict(evidence, {"carried": (measured,)})).sentence
+    assert ("at least 900" in sentence.en, "900 件以上" in sentence.ja) == (bool(remedy),) * 2
+    assert remedy in sentence.en
+
+
+@pytest.mark.parametrize("ruling", Ruling)
+def test_only_a_passing_run_hides_its_causes_until_asked(evidence, ruling):
+    breakdown = break_down(timed_history(change=lambda _: {"network_ms": 300}), 1000.0)
+    html = page.html(
+        compare([replace(build(evidence), ruling=ruling, latency_breakdown=breakdown)])
+    )
+    shown = re.sub(r'(?s)<details class="causes">.*?</details>', "", html)
+    for text in ("Likely cause", '<span lang="en">cause</span>'):
+        assert text in html
+        assert (text in shown) is (ruling is not Ruling.PASS)
+
+
+@pytest.fixture
+def aborted(evidence):
+    """An earlier release's verdict on a drill that never reached its fault."""
+    rows = tuple(replace(each, good=False) for each in evidence.verdict.rows if each.limit)
+    findings = tuple(replace(each, verdict=Verdict.UNKNOWN) for each in evidence.verdict.findings)
+    course = {"unplayed": "no steady <load>"}
+    return with_verdict(evidence, course, ruling=Ruling.INCONCLUSIVE, rows=rows, findings=findings)
+
+
+@pytest.mark.parametrize("runs", [1, 2])
+def test_drill_that_never_ran_says_why_and_fails_nothing(aborted, runs):
+    html = page.html(compare([build(aborted)] * runs))
+    assert "no steady &lt;load&gt;" in banner(html)
+    assert not re.search('✗|class="tile bad', html)
+
+
+def test_inconclusive_drill_names_the_checker_without_a_result(aborted):
+    sentence = build(with_verdict(aborted, {"unplayed": ""})).sentence
+    assert aborted.verdict.findings[0].checker in sentence.en
+
+
+def test_junit_gives_the_reason_of_an_inconclusive_drill_and_no_missed_threshold(aborted):
+    run = msgspec.to_builtins(aborted.verdict)
+    run |= {"reason": "a busy generator", "broken": "", "unplayed": "", "evidence": "here"}
+    xml = junit_xml([{"drill": "demo", "elapsed_s": 1.0, "runs": [run]}])
+    error = ElementTree.fromstring(xml).find(".//error")
+    assert error.get("message") == "a busy generator"
+    assert "threshold" not in error.text
