@@ -1,13 +1,12 @@
 """`kessai pay`, `reverse` and `inquire`: a terminal on the command line.
 
 Each terminal has a journal in `.kessai/terminals`. A request is validated before it is journaled,
-so a card number typed by mistake is never stored or sent.
+so a card number typed by mistake is never stored or sent. The client library decides each outcome.
 """
 
 from __future__ import annotations
 
 import datetime
-import random
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -31,16 +30,14 @@ from deploy.cli.pay_output import (
     print_json,
     print_slip,
 )
+from deploy.cli.pay_session import TopologyRouter
 from deploy.cli.receipt import receipt
-from deploy.clusters.directory import directory
 from deploy.inputs import values
 from deploy.state import STATE
 from deploy.topology import Topology
-from kessai_client.call import CallContext, RecordedCall
-from kessai_client.discovery import detect_proxy
-from kessai_client.exceptions import JournalError
-from kessai_client.journal import TerminalJournal
-from kessai_client.records import SETTLED, Intent, Result, ResultRecord
+from kessai_client.exceptions import InvalidRequestError, JournalError
+from kessai_client.outcomes import Outcome
+from kessai_client.records import Result, ResultRecord
 from kessai_client.request import (
     JST,
     REVERSIBLE,
@@ -53,7 +50,7 @@ from kessai_client.request import (
     date_of,
 )
 from kessai_client.retry import RetryPolicy
-from kessai_client.transport import ChannelPool, monotonic_ms, run_call
+from kessai_client.session import Session
 from kessai_client.validation import field_problems
 from kessai_wire import settlement_pb2 as pb
 from node.api import errors
@@ -229,30 +226,25 @@ def pay(
         )
     _exit_if_invalid(field_problems(request), as_json)
     require_reachable(topology)
-    with _open_journal(terminal) as journal:
-        if stan and not date:
-            request = _with_original_date(journal, request, day)
-        intent = journal.begin(request) if stan else journal.begin_new(request)
-    request = intent.request
+    policy = RetryPolicy(deadline_ms=deadline * 1000.0).with_hedging(not no_hedge)
+    router = TopologyRouter(topology, policy)
     try:
-        result, call = _send(topology, journal, intent, deadline, not no_hedge)
-        cause = find_cause(topology, result, call)
+        with _open_session(router, terminal) as session:
+            if stan and not date:
+                request = _with_original_date(session, request, day)
+            outcome = router.run(session.send(request) if stan else session.submit(request))
+        cause = find_cause(topology, outcome)
     except KeyboardInterrupt:
+        if (sent := request if stan else router.last_request) is None:
+            raise
         raise _OutcomeUnknown(
-            f"Interrupted: the outcome is unknown.\n{_retry_advice(request)}"
+            f"Interrupted: the outcome is unknown.\n{_retry_advice(sent)}"
         ) from None
-    response = call.attempt.response
     if as_json:
-        print_json(result, response, cause)
+        print_json(outcome.record, outcome.response, cause)
     else:
-        print_slip([*receipt(request, result, tr), *format_totals(response), *format_cause(cause)])
-        if result.result is Result.UNKNOWN:
-            click.echo(_retry_advice(request))
-        if request.type in REVERSIBLE and (result.result is Result.UNKNOWN or call.needs_reversal):
-            click.echo(
-                f"{tr('Paid by other means', '別手段で支払済')}: kessai reverse {request.key}"
-            )
-    sys.exit(_EXIT[result.result])
+        _print_payment(outcome, cause)
+    sys.exit(_EXIT[outcome.result])
 
 
 @click.command()
@@ -267,27 +259,24 @@ def reverse(topology: Topology, key: str, as_json: bool) -> None:
     undone. If it is interrupted, run the same command again.
 
     Exit status 0: nothing is charged, 1: declined or not this terminal's payment, 2: refused or
-    not sent.
+    not sent, 3: outcome unknown.
     """
     _exit_if_invalid(check_key(key), as_json)
-    with _open_journal(terminal_of(key)) as journal:
-        payments = journal.reversible(key) if journal.path.exists() else []
-        # Earlier releases also journaled invalid requests, which cannot have been settled.
-        payments = [each for each in payments if not field_problems(replace(each, memo=""))]
-        if not payments:
-            raise click.ClickException(f"{key} is not a reversible payment in {journal.path}")
+    router = TopologyRouter(topology, RetryPolicy(deadline_ms=_REVERSAL_DEADLINE_S * 1000.0))
+    with _open_session(router, terminal_of(key)) as session:
+        path = session.journal.path
+        if not (path.exists() and session.reversible(key)):
+            raise click.ClickException(f"{key} is not a reversible payment in {path}")
         require_reachable(topology)
-        for payment in payments:
-            intent = journal.begin_reversal(payment)
-            result, call = _send(topology, journal, intent, _REVERSAL_DEADLINE_S)
-            if result.result in (Result.OK, Result.UNKNOWN):
-                break
-    cause = find_cause(topology, result, call)
+        outcome = router.run(session.reverse(key))
+    cause = find_cause(topology, outcome)
     if as_json:
-        print_json(result, cause=cause)
+        print_json(outcome.record, cause=cause)
     else:
-        print_slip([*receipt(intent.request, result, tr), *format_cause(cause)])
-    sys.exit(_EXIT[result.result])
+        print_slip([*receipt(outcome.request, outcome.record, tr), *format_cause(cause)])
+        if outcome.result is Result.UNKNOWN:
+            click.echo(f"The payment may still be charged. Repeat: kessai reverse {key}")
+    sys.exit(_EXIT[outcome.result])
 
 
 @click.command()
@@ -309,10 +298,10 @@ def inquire(topology: Topology, key: str, merchant: str, as_json: bool) -> None:
     """
     _exit_if_invalid(check_inquiry(key, merchant), as_json)
     require_reachable(topology)
-    with _open_journal("inquiries") as journal:
-        intent = journal.begin(Request(merchant, "", 0, call=Call.INQUIRE, target=key))
-    result, call = _send(topology, journal, intent, _DEADLINE_S)
-    answer, cause = call.attempt.response, find_cause(topology, result, call)
+    router = TopologyRouter(topology, RetryPolicy(deadline_ms=_DEADLINE_S * 1000.0))
+    with _open_session(router, "inquiries") as session:
+        outcome = router.run(session.inquire(merchant, key))
+    result, answer, cause = outcome.record, outcome.response, find_cause(topology, outcome)
     if as_json:
         print_json(result, answer, cause)
     if not isinstance(answer, pb.InquireReply):
@@ -356,96 +345,43 @@ def _exit_if_invalid(problems: list[FieldProblem], as_json: bool) -> None:
 
 
 @contextmanager
-def _open_journal(name: str) -> Iterator[TerminalJournal]:
-    """Open the file that logs a payment terminal's requests, for use in a `with` block.
-
-    A journal error in the block is reported as a request that was not sent.
-    """
+def _open_session(router: TopologyRouter, journal: str) -> Iterator[Session]:
+    """Open a terminal's session, and report a journal error as a request that was not sent."""
     try:
-        yield TerminalJournal(STATE / "terminals" / f"{name}.ndjson")
-    except JournalError as problem:
+        yield Session(router, STATE / "terminals" / f"{journal}.ndjson")
+    except (JournalError, InvalidRequestError) as problem:
         raise _NotSent(f"the request was not sent: {problem}") from problem
 
 
-def _with_original_date(
-    journal: TerminalJournal, request: Request, today: datetime.date
-) -> Request:
-    """Returns the request, with yesterday's date if it retries one that timed out then.
+def _with_original_date(session: Session, request: Request, today: datetime.date) -> Request:
+    """Give `--stan` without `--date` the date of the timed-out request that it retries, if any.
 
-    Give `--stan` without `--date` the date of the timed-out request that it retries, if any.
-    Scripts may use the same STANs every day, so only an unresolved request of yesterday with the
-    same content is taken for a retry. A doubtful case is refused: a wrong guess would charge twice,
-    or answer a new sale with an earlier approval.
+    Raises `_NotSent` if the request could be either a retry or a new payment.
     """
-    requests = journal.requests()
-    sent = [each for each in requests if each[0].stan == request.stan]
-    if not sent:
+    yesterday = date_of(today - datetime.timedelta(days=1))
+    if (found := session.journal.find_timed_out(request, yesterday)) is None:
         return request
-    retry = replace(request, business_date=sent[0][0].business_date)
-    results = {
-        result
-        for earlier, result in sent
-        if replace(earlier, memo=retry.memo, card_last4=retry.card_last4) == retry
-    }
-    is_reversed = any(
-        (each.type, each.original_key, result) == (Type.REVERSAL, retry.key, Result.OK)
-        for each, result in requests
-    )
-    if retry == request or Result.UNKNOWN not in results or is_reversed:
-        return request
-    recent = retry.business_date == date_of(today - datetime.timedelta(days=1))
-    unresolved = results.isdisjoint(SETTLED)
-    if recent and unresolved:
-        click.echo(f"Retrying {retry.key}, which timed out.", err=True)
-        return retry
-    if recent or unresolved:
+    retry, is_certain = found
+    if not is_certain:
         raise _NotSent(
             f"the same request timed out as {retry.key}: add --date {retry.business_date} to "
             f"repeat it, or --date {request.business_date} for a new payment"
         )
-    return request
+    click.echo(f"Retrying {retry.key}, which timed out.", err=True)
+    return retry
 
 
-def _send(
-    topology: Topology, journal: TerminalJournal, intent: Intent, limit_s: float, hedge: bool = True
-) -> tuple[ResultRecord, RecordedCall]:
-    """Send a journaled request, and retry until it gets a response or the deadline passes."""
-    results: list[ResultRecord] = []
-
-    def record(line: Intent | ResultRecord) -> None:
-        """Appends a request or its result to the terminal's journal file; warns on failure."""
-        try:
-            if isinstance(line, ResultRecord):
-                results.append(line)
-                if _may_still_settle(journal, intent, call):
-                    line = results[-1] = replace(line, result=Result.UNKNOWN)
-            journal.record(line)
-        except JournalError as problem:  # must not hide an approval from the operator
-            click.echo(f"Warning: the result was not journaled: {problem}", err=True)
-
-    policy = RetryPolicy(deadline_ms=limit_s * 1000.0).with_hedging(hedge)
-    with ChannelPool((nodes := directory(topology)).tls) as lines:
-        call = RecordedCall(
-            intent.ask,
-            intent.request,
-            intended_ms=intent.intended_ms,
-            selector=detect_proxy(nodes, lines, policy).selector(),
-            policy=policy,
-            context=CallContext(monotonic_ms, random.SystemRandom().random, record),
-        )
-        run_call(call, lines, within_ms=limit_s * 1000.0)
-    return results[-1], call
-
-
-def _may_still_settle(journal: TerminalJournal, intent: Intent, call: RecordedCall) -> bool:
-    """Whether a declined request could still succeed through an earlier, unanswered attempt.
-
-    This applies only if it was declined because of its original transaction's state.
-    """
-    if not call.attempt.depends_on_state:
-        return False
-    earlier_unknown = journal.requests().count((intent.request, Result.UNKNOWN)) > 1
-    return (call.in_doubt or earlier_unknown) and journal.may_become_valid(intent)
+def _print_payment(outcome: Outcome, cause: FailureCause) -> None:
+    """Print a payment's slip and, if its outcome is unknown, the commands that resolve it."""
+    request = outcome.request
+    slip = receipt(request, outcome.record, tr)
+    print_slip([*slip, *format_totals(outcome.response), *format_cause(cause)])
+    if outcome.result is Result.UNKNOWN:
+        click.echo(_retry_advice(request))
+        if request.type in REVERSIBLE:
+            click.echo(
+                f"{tr('Paid by other means', '別手段で支払済')}: kessai reverse {request.key}"
+            )
 
 
 def _retry_advice(request: Request) -> str:

@@ -11,8 +11,8 @@ from coordinator.tls import CertificateError
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import poll_nodes
 from deploy.topology import Topology
-from kessai_client.call import RecordedCall
-from kessai_client.records import Result, ResultRecord
+from kessai_client.outcomes import Outcome
+from kessai_client.records import SETTLED, Result
 
 _STATUS_TIMEOUT_S: Final = 2.0
 
@@ -26,15 +26,17 @@ class FailureCause(msgspec.Struct, frozen=True, omit_defaults=True):
     not_serving: dict[str, str] = {}
 
 
-def find_cause(topology: Topology, result: ResultRecord, call: RecordedCall) -> FailureCause:
-    """Works out why a payment was refused or has an unknown outcome.
-
-    Explain a refused or unknown result. Any other has an empty cause.
-    """
-    if result.result is Result.REFUSED:
-        return FailureCause(call.attempt.response_code, call.attempt.reason)
-    if result.result is not Result.UNKNOWN:
+def find_cause(topology: Topology, outcome: Outcome) -> FailureCause:
+    """Explain a refused or unknown outcome. Any other has an empty cause."""
+    call = outcome.call
+    if outcome.result is Result.REFUSED:
+        if call and call.attempt.result is Result.REFUSED:
+            return FailureCause(call.attempt.response_code, call.attempt.reason)
+        return FailureCause(reason=outcome.rejection().reason)
+    if outcome.result is not Result.UNKNOWN:
         return FailureCause()
+    if call is None or call.attempt.result in SETTLED:  # the doubt arose after the response
+        return FailureCause(last_error=outcome.doubt)
     if (rejection := call.last_rejection) is None:
         return FailureCause(last_error=call.last_error)
     not_serving = _ask_why_not_serving(topology) if rejection.reason == "STORAGE_DOWN" else {}
@@ -42,9 +44,8 @@ def find_cause(topology: Topology, result: ResultRecord, call: RecordedCall) -> 
 
 
 def _ask_why_not_serving(topology: Topology) -> dict[str, str]:
-    """Asks the nodes why they are not serving payments, and returns the reasons by node.
+    """Return each stopped node's reason, or nothing without an operator's certificate.
 
-    Return each stopped node's reason, or nothing without an operator's certificate.
     Nodes do not tell terminals, because a database's error names hosts and roles.
     """
     with suppress(CertificateError, ClusterError, OSError):

@@ -1,9 +1,9 @@
 """The client library: `from kessai_client import Client`. `api` lists the public names.
 
 `client` and `aio` are the journaled API, over the operations in `session`; `gateway` is the API
-without a journal, over those in `stateless`. Both run on a `connection`, and route their calls with
-`cluster`. Below that, `retry`, `endpoints` and `call` decide on retries without I/O, and
-`transport` and `journal` do the I/O.
+without a journal, over those in `stateless`. Both run on a `connection`, route their calls with
+`cluster`, and leave each verdict to `outcomes`. Below that, `retry`, `endpoints` and `call` decide
+on retries without I/O, and `transport` and `journal` do the I/O.
 
 The public names load on first use, so that importing a module without I/O does not import gRPC.
 """

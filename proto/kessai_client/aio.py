@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 from kessai_client.client import BaseClient
 from kessai_client.connection import AsyncConnection, advance
 from kessai_client.discovery import Operation, Step
+from kessai_client.outcomes import Outcome
 from kessai_client.request import Request, Total
 from kessai_client.results import Receipt, Transaction
 from kessai_client.transport import AsyncChannelPool
@@ -43,9 +44,9 @@ class AsyncClient(BaseClient[Coroutine[Any, Any, Receipt], AsyncChannelPool], As
         """List at least the last 200 journaled requests, newest first."""
         return await asyncio.to_thread(self._session.recent)
 
-    async def _settle(self, operation: Operation[Receipt]) -> Receipt:
+    async def _settle(self, operation: Operation[Outcome]) -> Receipt:
         """Run a payment operation, with its blocking journal steps in a worker thread."""
-        return await self._run(operation, _advance_in_thread)
+        return (await self._run(operation, _advance_in_thread)).require_approval()
 
 
 async def _advance_in_thread(operation: Operation[T]) -> Step | list[T]:

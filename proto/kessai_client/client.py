@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from kessai_client.connection import BlockingConnection, Connection, PoolT, StrPath
 from kessai_client.discovery import Operation
 from kessai_client.exceptions import ConfigurationError, InvalidRequestError
+from kessai_client.outcomes import Outcome
 from kessai_client.request import JST, Call, Request, Total, Type, date_of
 from kessai_client.results import Receipt, Transaction
 from kessai_client.retry import RetryPolicy
@@ -155,7 +156,7 @@ class BaseClient(Connection[PoolT], Generic[ReceiptT, PoolT]):
         return self._settle(self._session.reverse(key))
 
     @abstractmethod
-    def _settle(self, operation: Operation[Receipt]) -> ReceiptT:
+    def _settle(self, operation: Operation[Outcome]) -> ReceiptT:
         """Run a payment operation for its receipt; subclasses do so blocking or with asyncio."""
 
 
@@ -178,9 +179,9 @@ class Client(BaseClient[Receipt, ChannelPool], BlockingConnection):
         """List at least the last 200 journaled requests, newest first."""
         return self._session.recent()
 
-    def _settle(self, operation: Operation[Receipt]) -> Receipt:
+    def _settle(self, operation: Operation[Outcome]) -> Receipt:
         """Run a payment operation to its end, blocking, and return its receipt."""
-        return self._run(operation)
+        return self._run(operation).require_approval()
 
 
 def _business_date(date: datetime.date | None) -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import logging
 import math
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final
@@ -21,21 +22,78 @@ from kessai_client.discovery import (
 )
 from kessai_client.endpoints import Directory
 from kessai_client.node_cache import NodeCache
+from kessai_client.outcomes import Outcome
 from kessai_client.records import Result
-from kessai_client.request import Call, Request, Total
+from kessai_client.request import REVERSIBLE, Call, Request, Total
 from kessai_client.results import Transaction
 from kessai_client.retry import RetryPolicy
 from kessai_client.transport import BasePool, monotonic_ms
 from kessai_client.validation import validate
 from kessai_client.wire import Response
 from kessai_wire import settlement_pb2 as pb
+from kessai_wire.values import State
 
 REFRESH_INTERVAL_MS: Final = 60_000.0
 _RECONNECT_INTERVAL_MS: Final = 5_000.0
 _log = logging.getLogger("kessai.client")
 
 
-class ClusterView:
+class Router(ABC):
+    """Sends calls to the nodes of a cluster, and reads its ledger."""
+
+    @abstractmethod
+    def connect(self) -> Operation[None]:
+        """Prepare for the first call. May raise `UnavailableError`."""
+
+    @abstractmethod
+    def call(self, request: Request) -> Operation[RecordedCall]:
+        """Retry a request until it has a result or its deadline passes."""
+
+    def inquire(self, merchant: str, key: str) -> Operation[Transaction | None]:
+        """Look up a key in the ledger."""
+        response = yield from self._read(Request(merchant, "", 0, call=Call.INQUIRE, target=key))
+        assert isinstance(response, pb.InquireReply)
+        return results.to_transaction(response) if response.found else None
+
+    def totals(self, merchant: str, terminal: str) -> Operation[tuple[Total, ...]]:
+        """Read a terminal's totals since its last daily close."""
+        response = yield from self._read(Request(merchant, terminal, 0, call=Call.INTERIM))
+        assert isinstance(response, pb.InterimReply)
+        return results.to_totals(response.totals)
+
+    def check_reversal(self, outcome: Outcome) -> Operation[Outcome]:
+        """Look up a replayed approval, and return it only if it has not been reversed since.
+
+        The cluster replays a payment's approval even after its reversal. Any other outcome is
+        returned as it is.
+        """
+        request = outcome.request
+        if not (outcome.result is Result.OK and outcome.is_replayed and request.type in REVERSIBLE):
+            return outcome
+        try:
+            found = yield from self.inquire(request.merchant, request.key)
+        except (exceptions.RejectedError, exceptions.UnavailableError) as error:
+            return outcome.as_unknown(
+                f"{request.key} was approved, but may have been reversed since ({error})"
+            )
+        if found is not None and found.state is State.REVERSED:
+            return outcome.as_refused("REVERSED", f"{request.key} was reversed")
+        return outcome
+
+    def _read(self, request: Request) -> Operation[Response | None]:
+        """Send a read-only request and return its response; raise if it is refused or fails."""
+        validate(request)
+        yield from self.connect()
+        call = yield from self.call(request)
+        outcome = outcomes.decide_read(call)
+        if outcome.result is Result.REFUSED:
+            raise outcome.rejection()
+        if outcome.result is Result.UNKNOWN:
+            raise _unavailable_error(call)
+        return outcome.response
+
+
+class ClusterView(Router):
     """Discovers the nodes and routes calls to them. Its operations may run concurrently.
 
     `proxy` says whether the seeds are the only way to the cluster; None finds that out.
@@ -78,7 +136,7 @@ class ClusterView:
         if not self._connected:
             call = yield from self._discover(self._policy.deadline_ms)
             if not self._connected:
-                raise self._unavailable_error(call)
+                raise _unavailable_error(call, "; check the address and the `tls` certificate")
 
     def call(self, request: Request) -> Operation[RecordedCall]:
         """Retry a request until it has a result or its deadline passes."""
@@ -91,29 +149,6 @@ class ClusterView:
         if call.attempt.result is None and self.nodes.proxied:
             self._reconnect()
         return call
-
-    def inquire(self, merchant: str, key: str) -> Operation[Transaction | None]:
-        """Look up a key in the ledger."""
-        response = yield from self._read(Request(merchant, "", 0, call=Call.INQUIRE, target=key))
-        assert isinstance(response, pb.InquireReply)
-        return results.to_transaction(response) if response.found else None
-
-    def totals(self, merchant: str, terminal: str) -> Operation[tuple[Total, ...]]:
-        """Read a terminal's totals since its last daily close."""
-        response = yield from self._read(Request(merchant, terminal, 0, call=Call.INTERIM))
-        assert isinstance(response, pb.InterimReply)
-        return results.to_totals(response.totals)
-
-    def _read(self, request: Request) -> Operation[Response | None]:
-        """Send a read-only request and return its response; raise if it is refused or fails."""
-        validate(request)
-        yield from self.connect()
-        call = yield from self.call(request)
-        if call.last and call.last.result is Result.REFUSED:
-            raise outcomes.rejection(call.last, call.attempt.reason)
-        if call.attempt.result is None:
-            raise self._unavailable_error(call)
-        return call.attempt.response
 
     def _reconnect(self) -> None:
         """Drop the connections to the proxy, so that it can choose another node.
@@ -219,12 +254,12 @@ class ClusterView:
             self._remembered = remembered
             self._cache.save(remembered)
 
-    def _unavailable_error(self, call: RecordedCall) -> exceptions.UnavailableError:
-        """Build the `UnavailableError` that names a failed call's endpoints and last error."""
-        advice = "" if self._connected else "; check the address and the `tls` certificate"
-        return exceptions.UnavailableError(
-            f"request to {', '.join(call.endpoints)} failed ({call.last_error}){advice}"
-        )
+
+def _unavailable_error(call: RecordedCall, advice: str = "") -> exceptions.UnavailableError:
+    """Build the `UnavailableError` that names a failed call's endpoints and last error."""
+    return exceptions.UnavailableError(
+        f"request to {', '.join(call.endpoints)} failed ({call.last_error}){advice}"
+    )
 
 
 def _parse_addresses(address: str | Sequence[str]) -> tuple[str, ...]:

@@ -127,9 +127,10 @@ class TerminalJournal:
                 self._append(file, line)
 
     def record_if_only_call(self, record: ResultRecord) -> bool:
-        """Write a result only if no other call used its idempotency key; return whether written."""
+        """Write a result only if every other call with its key was refused; return whether so."""
         with self._lock_and_catch_up() as file:
-            if [each.ask for each in self._by_key.get(record.key, ())] != [record.ask]:
+            intents = self._by_key.get(record.key, ())
+            if [e.ask for e in intents if self._result(e) is not Result.REFUSED] != [record.ask]:
                 return False
             self._append(file, record)
             return True
@@ -159,6 +160,28 @@ class TerminalJournal:
         sent = self._search(key).calls
         settled = [each for each in sent if each[1] in SETTLED]
         return (settled or sent)[-1][0] if sent else None
+
+    def find_timed_out(self, request: Request, yesterday: int) -> tuple[Request, bool] | None:
+        """Find a timed-out request of another date with the STAN and content of `request`.
+
+        Returns `request` with that date, and whether it is certainly a retry. Scripts may use the
+        same STANs every day, so only an unresolved request of yesterday is. A wrong guess would
+        charge twice, or answer a new sale with an earlier approval.
+        """
+        requests = self.requests()
+        sent = [each for each in requests if each[0].stan == request.stan]
+        if not sent:
+            return None
+        retry = replace(request, business_date=sent[0][0].business_date)
+        results = {result for earlier, result in sent if earlier.has_same_content(retry)}
+        is_reversed = any(
+            (each.type, each.original_key, result) == (Type.REVERSAL, retry.key, Result.OK)
+            for each, result in requests
+        )
+        if retry == request or Result.UNKNOWN not in results or is_reversed:
+            return None
+        is_recent, is_unresolved = retry.business_date == yesterday, results.isdisjoint(SETTLED)
+        return (retry, is_recent and is_unresolved) if is_recent or is_unresolved else None
 
     def is_reversed(self, key: str) -> bool:
         """Whether a reversal of `key` is approved or pending."""
@@ -393,7 +416,7 @@ class TerminalJournal:
         recent_dates = sorted(self._checkpoint.used)[-2:]
         for key, intents in self._by_key.items():
             unresolved = self._is_unresolved(key)
-            # `kessai pay --stan` recognises a retry after midnight by the call that timed out.
+            # `find_timed_out` recognises a retry after midnight by the call that timed out.
             timed_out = Result.UNKNOWN in map(self._result, intents)
             if unresolved or (timed_out and intents[0].request.business_date in recent_dates):
                 keys.add(key)

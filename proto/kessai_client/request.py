@@ -152,6 +152,10 @@ class Request(msgspec.Struct, frozen=True, omit_defaults=True):
             return f"{self.terminal}.{self.business_date:08d}.{self.stan:06d}.{_CLOSE_CLASS}"
         return ""
 
+    def has_same_content(self, other: Request) -> bool:
+        """Whether the cluster would take `other` for a retry of this request."""
+        return msgspec.structs.replace(self, memo=other.memo, card_last4=other.card_last4) == other
+
     def to_json(self) -> str:
         """Serialise the request for storage. Later releases can read it."""
         return msgspec.json.encode(self).decode()

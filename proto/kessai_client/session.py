@@ -1,153 +1,191 @@
-"""The journaled operations that `Client` and `AsyncClient` share.
+"""The journaled operations that `Client`, `AsyncClient` and `kessai pay` share.
 
-Each operation is a generator that yields the calls it needs and returns its result. The client runs
-each call to completion before it advances the generator, which may block on the journal.
+Each operation is a generator that yields the calls it needs and returns its `Outcome`. The caller
+runs each call to completion before it advances the generator, which may block on the journal.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import logging
 import time
 from pathlib import Path
-from typing import Final
 
 from msgspec.structs import replace
 
-from kessai_client import exceptions, outcomes, results
-from kessai_client.cluster import ClusterView
+from kessai_client import exceptions, outcomes
+from kessai_client.cluster import Router
 from kessai_client.discovery import Operation
 from kessai_client.journal import TerminalJournal
+from kessai_client.outcomes import Outcome
 from kessai_client.records import Intent, Result, ResultRecord
-from kessai_client.request import Request, Type
-from kessai_client.results import Receipt
+from kessai_client.request import Call, Request, Type
 from kessai_client.transport import monotonic_ms
-from kessai_client.validation import validate
-from kessai_client.wire import AttemptResult
-from kessai_wire import settlement_pb2 as pb
+from kessai_client.validation import field_problems, validate
 
-_MAX_CLOCK_SKEW_MS: Final = 10_000.0
 _log = logging.getLogger("kessai.client")
 
 
 class Session:
     """One terminal's payments and their journal. Its operations may run concurrently."""
 
-    def __init__(self, cluster: ClusterView, journal: Path) -> None:
+    def __init__(self, cluster: Router, journal: Path) -> None:
         self._cluster = cluster
-        self._journal = TerminalJournal(journal)
+        self.journal = TerminalJournal(journal)
 
-    def submit(self, request: Request) -> Operation[Receipt]:
-        """Validate, number, journal and send a new payment request, and return its receipt.
-
-        It gets the next STAN.
-        """
+    def submit(self, request: Request) -> Operation[Outcome]:
+        """Validate, journal and send a new request under the next free STAN."""
         validate(request)
         yield from self._cluster.connect()
-        return (yield from self._settle(self._journal.begin_new(request), resumed=False))
+        intent = self.journal.begin_new(request)
+        return (yield from self._settle(intent, sent_before=False, is_new_key=True))
 
-    def resume(self, key: str) -> Operation[Receipt]:
-        """Send a journaled request again."""
+    def send(self, request: Request) -> Operation[Outcome]:
+        """Validate, journal and send a request under the caller's STAN, which may be a retry.
+
+        Unlike `resume`, it sends a refused request again, unless the key is another payment's.
+        """
+        validate(request)
+        if reversal := (yield from self._finish_reversal(request)):
+            return reversal
+        conflict, earlier = self._find_conflict(request.key), self.journal.find(request.key)
+        if conflict and earlier and earlier.has_same_content(request):
+            return Outcome(request, conflict)
+        sent_before = earlier is not None and self.journal.refusal(request.key) is None
+        outcome = yield from self._settle(self.journal.begin(request), sent_before=sent_before)
+        # The caller's STAN may be older than this journal, which then lacks its reversal.
+        return (yield from self._cluster.check_reversal(outcome))
+
+    def resume(self, key: str) -> Operation[Outcome]:
+        """Send a journaled request again, unless it is reversed or its refusal was final."""
         request = self._find(key)
-        if (yield from self._finish_reversal(key)):  # the cluster would replay the approval
-            raise exceptions.RejectedError(
-                f"{key} has a reversal and cannot be resumed", "REVERSED"
-            )
-        retry = self._journal.begin_retry(request)
+        if reversal := (yield from self._finish_reversal(request)):
+            return reversal
+        retry = self.journal.begin_retry(request)
         if isinstance(retry, ResultRecord):
-            raise outcomes.rejection(retry)
-        return (yield from self._settle(retry, resumed=True))
+            return Outcome(request, retry)
+        return (yield from self._settle(retry, sent_before=True))
 
-    def reverse(self, key: str) -> Operation[Receipt]:
+    def reverse(self, key: str) -> Operation[Outcome]:
         """Reverse a journaled payment. The reversal is journaled even if no node is reachable."""
         if (request := self._find(key)).type == Type.REVERSAL:
             key = request.original_key
-        refusal = self._journal.refusal(key)
-        if refusal and refusal.code == "ALREADY_EXISTS":  # the key belongs to another payment
-            raise outcomes.rejection(refusal)
-        payments = self._journal.reversible(key)
+        if conflict := self._find_conflict(key):
+            return Outcome(request, conflict)
+        payments = self.reversible(key)
         if not payments:
             raise exceptions.InvalidRequestError(
-                f"{key} is not a reversible payment in {self._journal.path}"
+                f"{key} is not a reversible payment in {self.journal.path}"
             )
-        return (yield from self._settle(self._journal.begin_reversal(payments[0]), resumed=True))
+        for payment in payments:
+            intent = self.journal.begin_reversal(payment)
+            outcome = yield from self._settle(intent, sent_before=True)
+            if outcome.result in (Result.OK, Result.UNKNOWN):
+                break
+        return outcome
+
+    def inquire(self, merchant: str, key: str) -> Operation[Outcome]:
+        """Look up a key in the ledger, and journal the inquiry and its result."""
+        request = Request(merchant, "", 0, call=Call.INQUIRE, target=key)
+        validate(request)
+        intent = self.journal.begin(request)
+        outcome = outcomes.decide_read((yield from self._cluster.call(request)))
+        outcome = _attribute(outcome, intent)
+        try:
+            self.journal.record(outcome.record)
+        except exceptions.JournalError as error:
+            _log.warning("the inquiry's result was not journaled: %s", error)
+        return outcome
+
+    def reversible(self, key: str) -> list[Request]:
+        """List the journaled payments that a reversal of `key` could undo, the likeliest first."""
+        # Earlier releases also journaled invalid requests, which cannot have been settled.
+        payments = self.journal.reversible(key)
+        return [each for each in payments if not field_problems(replace(each, memo=""))]
 
     def pending(self) -> list[Request]:
         """List the journaled requests of unknown outcome."""
-        return self._journal.pending()
+        return self.journal.pending()
 
     def recent(self) -> list[Request]:
         """List the latest journaled requests, newest first."""
-        return list(dict.fromkeys(request for request, _ in self._journal.requests()))
+        return list(dict.fromkeys(request for request, _ in self.journal.requests()))
 
     def _find(self, key: str) -> Request:
         """Return the journaled request with this key, or raise `JournalError`."""
-        if request := self._journal.find(key):
+        if request := self.journal.find(key):
             return request
         raise exceptions.JournalError(
-            f"{key} is not in {self._journal.path}; use `inquire` to find its outcome"
+            f"{key} is not in {self.journal.path}; use `inquire` to find its outcome"
         )
 
-    def _finish_reversal(self, key: str) -> Operation[bool]:
-        """Resend any unfinished reversal of payment `key`; return whether it is now reversed."""
-        if not self._journal.is_reversed(key):
-            return False
-        if any(each.type == Type.REVERSAL and each.original_key == key for each in self.pending()):
-            try:
-                yield from self.reverse(key)
-            except exceptions.OutcomeUnknownError as error:
-                raise exceptions.OutcomeUnknownError(f"reversing {key}: {error}", key) from None
-            except exceptions.RejectedError:
-                return False
-        return self._journal.is_reversed(key)
+    def _find_conflict(self, key: str) -> ResultRecord | None:
+        """Return the refusal, if any, which showed that `key` belongs to another payment."""
+        refusal = self.journal.refusal(key)
+        return refusal if refusal and refusal.code == "ALREADY_EXISTS" else None
 
-    def _settle(self, intent: Intent, *, resumed: bool) -> Operation[Receipt]:
-        """Send a journaled request, journal its result, and return the receipt if approved."""
+    def _finish_reversal(self, payment: Request) -> Operation[Outcome | None]:
+        """Resend any unfinished reversal of a payment, and return the outcome that it implies.
+
+        Returns None if the payment stands. Otherwise it must not be sent, because the cluster would
+        replay its approval.
+        """
+        key = payment.key
+        if not self.journal.is_reversed(key):
+            return None
+        unsent = Outcome(payment, ResultRecord("", key, Result.UNKNOWN, 0.0, 0.0, 0.0, 0, ""))
+        for request in self.pending():
+            if request.type == Type.REVERSAL and request.original_key == key:
+                reversal = yield from self._settle(self.journal.begin(request), sent_before=True)
+                if reversal.result is Result.UNKNOWN:
+                    outcome = dataclasses.replace(unsent, call=reversal.call)
+                    return outcome.as_unknown(f"reversing {key}: {reversal.doubt}")
+        if not self.journal.is_reversed(key):
+            return None
+        return unsent.as_refused("REVERSED", f"{key} has a reversal and cannot be resumed")
+
+    def _settle(
+        self, intent: Intent, *, sent_before: bool, is_new_key: bool = False
+    ) -> Operation[Outcome]:
+        """Send a journaled request, then decide and journal its outcome."""
         call = yield from self._cluster.call(intent.request)
         assert call.last is not None
-        record, in_doubt = replace(call.last, ask=intent.ask), resumed or call.in_doubt
-        if not in_doubt and _predates_call(record):
-            detail = f"{intent.key} belongs to an earlier payment: was the journal lost or copied?"
-            record = replace(
-                record, result=Result.REFUSED, reply=None, code="ALREADY_EXISTS", detail=detail
-            )
-        result = self._record(intent, record, call.attempt, in_doubt)
-        if result is Result.UNKNOWN:
-            raise outcomes.unknown(call)
-        if result is Result.REFUSED:
-            raise outcomes.rejection(record, call.attempt.reason)
-        assert isinstance(call.attempt.response, pb.SettleReply | pb.CloseReply)
-        receipt = results.to_receipt(call.attempt.response)
-        if receipt.replayed and not in_doubt:
+        sent_at_ms = time.time() * 1000.0 - (monotonic_ms() - call.last.sent_ms)
+        outcome = outcomes.decide(
+            call,
+            sent_before=sent_before,
+            original_may_change=call.attempt.depends_on_state and self._may_become_valid(intent),
+            new_since_ms=sent_at_ms if is_new_key else None,
+        )
+        is_only_attempt = not (sent_before or call.in_doubt)
+        if outcome.is_replayed and is_only_attempt:
             _log.warning("%s was already settled: has this terminal another journal?", intent.key)
-        return outcomes.require_approval(receipt, result)
+        return self._record(_attribute(outcome, intent), is_only_attempt)
 
-    def _record(
-        self, intent: Intent, record: ResultRecord, attempt: AttemptResult, in_doubt: bool
-    ) -> Result:
-        """Write a call's outcome to the journal and return it; an uncertain refusal is UNKNOWN.
-
-        A refusal is uncertain if the request may still settle.
-        """
+    def _may_become_valid(self, intent: Intent) -> bool:
+        """Whether a delayed attempt could still succeed. True if the journal cannot tell."""
         try:
-            if record.result is Result.REFUSED:
-                if not in_doubt and self._journal.record_if_only_call(record):
-                    return Result.REFUSED
-                conclusive = in_doubt and record.code in outcomes.CONCLUSIVE
-                if not conclusive or (
-                    attempt.depends_on_state and self._journal.may_become_valid(intent)
-                ):
-                    record = replace(record, result=Result.UNKNOWN)
-            self._journal.record(record)
+            return self.journal.may_become_valid(intent)
+        except exceptions.JournalError:
+            return True
+
+    def _record(self, outcome: Outcome, is_only_attempt: bool) -> Outcome:
+        """Journal an outcome and return it. A refusal is unknown unless the journal accepts it."""
+        key, refusal = outcome.record.key, f"{outcome.record.code}: {outcome.record.detail}"
+        unknown = f"the outcome of {key} is unknown ({refusal})"
+        try:
+            if outcome.result is Result.REFUSED and is_only_attempt:
+                if self.journal.record_if_only_call(outcome.record):
+                    return outcome
+                outcome = outcome.as_unknown(unknown)  # another process has resumed it meanwhile
+            self.journal.record(outcome.record)
         except exceptions.JournalError as error:  # must not hide an approval from the caller
-            _log.warning("the result of %s was not journaled: %s", record.key, error)
-            if record.result is Result.REFUSED:  # it stays pending, and will be resumed
-                return Result.UNKNOWN
-        return record.result
+            _log.warning("the result of %s was not journaled: %s", key, error)
+            if outcome.result is Result.REFUSED:  # it stays pending, and will be resumed
+                return outcome.as_unknown(unknown)
+        return outcome
 
 
-def _predates_call(record: ResultRecord) -> bool:
-    """Whether the reply is the receipt of an older payment that used the same idempotency key."""
-    if record.reply is None or not record.reply.replayed:
-        return False
-    sent_at_ms = time.time() * 1000.0 - (monotonic_ms() - record.sent_ms)
-    return record.reply.settled_at_ms < sent_at_ms - _MAX_CLOCK_SKEW_MS
+def _attribute(outcome: Outcome, intent: Intent) -> Outcome:
+    """Return `outcome` with the call ID under which the journal knows its request."""
+    return dataclasses.replace(outcome, record=replace(outcome.record, ask=intent.ask))

@@ -13,17 +13,14 @@ from typing import Unpack
 
 from msgspec.structs import replace
 
-from kessai_client import exceptions, outcomes, results
-from kessai_client.call import RecordedCall
+from kessai_client import exceptions, outcomes
 from kessai_client.cluster import ClusterView
 from kessai_client.discovery import Operation
-from kessai_client.records import Result
 from kessai_client.request import REVERSIBLE, STAN_MAX, Call, Request, Total, Type, date_of
 from kessai_client.results import Receipt
 from kessai_client.transaction_options import TransactionOptions, check_option_names
 from kessai_client.validation import validate
-from kessai_wire import settlement_pb2 as pb
-from kessai_wire.values import Service, State
+from kessai_wire.values import Service
 
 _log = logging.getLogger("kessai.client")
 
@@ -77,21 +74,18 @@ def send(cluster: ClusterView, request: Request) -> Operation[Receipt]:
     _require_valid(request)
     yield from cluster.connect()
     call = yield from cluster.call(request)
-    receipt = _to_receipt(call, in_doubt=call.in_doubt, original_is_final=False)
-    if receipt.replayed and not call.in_doubt:
+    outcome = outcomes.decide(call, sent_before=False, original_may_change=_may_change(request))
+    if outcome.is_replayed and not call.in_doubt:
         _log.warning("%s was already settled: was its STAN used twice?", request.key)
-    if receipt.replayed:
-        yield from _reject_if_reversed(cluster, request)
-    return receipt
+    return (yield from cluster.check_reversal(outcome)).require_approval()
 
 
 def resume(cluster: ClusterView, request: Request, original_is_final: bool) -> Operation[Receipt]:
     """Resend a payment that may be settled or in flight, and return its approved receipt."""
     call = yield from cluster.call(_require_valid(request))
-    receipt = _to_receipt(call, in_doubt=True, original_is_final=original_is_final)
-    if receipt.replayed:
-        yield from _reject_if_reversed(cluster, request)
-    return receipt
+    may_change = _may_change(request) and not original_is_final
+    outcome = outcomes.decide(call, sent_before=True, original_may_change=may_change)
+    return (yield from cluster.check_reversal(outcome)).require_approval()
 
 
 def reverse(cluster: ClusterView, payment: Request, stan: int | None) -> Operation[Receipt]:
@@ -114,37 +108,10 @@ def reverse(cluster: ClusterView, payment: Request, stan: int | None) -> Operati
         raise exceptions.OutcomeUnknownError(message, payment.key) from None
 
 
-def _to_receipt(call: RecordedCall, *, in_doubt: bool, original_is_final: bool) -> Receipt:
-    """Return a finished call's receipt, or raise if it is declined, refused or in doubt."""
-    record, attempt = call.last, call.attempt
-    assert record is not None
-    if record.result is Result.UNKNOWN:
-        raise outcomes.unknown(call)
-    if record.result is Result.REFUSED:
-        # A reversal that its original's state rules out can later succeed only as a no-op.
-        final = original_is_final or call.request.type == Type.REVERSAL
-        conclusive = record.code in outcomes.CONCLUSIVE and (final or not attempt.depends_on_state)
-        if in_doubt and not conclusive:
-            raise outcomes.unknown(call)
-        raise outcomes.rejection(record, attempt.reason)
-    assert isinstance(attempt.response, pb.SettleReply | pb.CloseReply)
-    return outcomes.require_approval(results.to_receipt(attempt.response), record.result)
-
-
-def _reject_if_reversed(cluster: ClusterView, request: Request) -> Operation[None]:
-    """Look up an approved payment, and raise `RejectedError` if it has since been reversed.
-
-    The cluster replays a payment's approval even after its reversal.
-    """
-    if request.type not in REVERSIBLE:
-        return
-    try:
-        found = yield from cluster.inquire(request.merchant, request.key)
-    except (exceptions.RejectedError, exceptions.UnavailableError) as error:
-        message = f"{request.key} was approved, but may have been reversed since ({error})"
-        raise exceptions.OutcomeUnknownError(message, request.key) from None
-    if found is not None and found.state is State.REVERSED:
-        raise exceptions.RejectedError(f"{request.key} was reversed", "REVERSED")
+def _may_change(request: Request) -> bool:
+    """Whether a change to the original's state could let a delayed attempt move money."""
+    # A reversal that its original's state rules out can later succeed only as a no-op.
+    return request.type != Type.REVERSAL
 
 
 def _require_valid(request: Request) -> Request:

@@ -15,7 +15,7 @@ import pytest
 
 from coordinator.tls import CertificateError
 from deploy.cli import pay
-from kessai_client import wire
+from kessai_client import discovery, wire
 from kessai_client.exceptions import JournalError
 from kessai_client.journal import TerminalJournal
 from kessai_wire import settlement_pb2 as pb
@@ -241,7 +241,7 @@ def test_an_interrupted_payment_is_unknown_and_says_how_to_retry(cli_harness, cl
     def interrupt(*args, **kwargs):
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(pay, "run_call", interrupt)
+    monkeypatch.setattr(discovery, "run_call", interrupt)
     done = cli_harness.run("pay")
     assert done.exit_code == 3
     assert "--date 20261123 --stan 1" in done.output
@@ -386,7 +386,7 @@ def test_fault_slip_shows_why_the_nodes_refused(cli_harness, monkeypatch, is_ope
     poll = Mock(
         side_effect=None if is_operator else CertificateError("none"), return_value=statuses
     )
-    monkeypatch.setattr(pay, "run_call", refused_then_unreachable)
+    monkeypatch.setattr(discovery, "run_call", refused_then_unreachable)
     monkeypatch.setattr("deploy.cli.pay_failure.poll_nodes", poll)
     done = cli_harness.run("pay", "--no-hedge")
     assert done.exit_code == 3
