@@ -2,7 +2,7 @@
 
 `service` copies from a cluster (`source`) into a `repository`, which is a layout of objects in a
 `target`. `retention` deletes old objects; `restore` and `verify` read them, and `install` starts a
-cluster from the result.
+cluster from the result, as far as `restore_rules` allows.
 """
 
 from deploy.clusters import ClusterError

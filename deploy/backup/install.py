@@ -31,7 +31,7 @@ from deploy.topology import Topology
 from node.storage import StoreRefused
 from node.storage.database import DATABASE
 from node.storage.recovery import DISK
-from node.storage.restore import check_unused, install_disk
+from node.storage.restore import check_unused, highest_serial, install_disk
 
 _ADVICE: Final = "after `kessai down`, --replace archives the data and restores in its place"
 _START_ERRORS: Final = (CertificateError, ClusterError, EtcdRequestError, InitialiseError)
@@ -62,6 +62,9 @@ class Destination(Protocol):
     def replaced_disks(self) -> list[Path] | None:
         """Lists the node databases that a restore would archive; None if they are unreadable."""
 
+    def highest_serial(self) -> int:
+        """Return the highest reference serial on the disks that would be replaced, or 0."""
+
     def install(self, image: Path, state: RetainedState) -> None:
         """Copies the restored payments database file `image` to every node."""
 
@@ -88,6 +91,10 @@ class Directories:
     def replaced_disks(self) -> list[Path] | None:
         """Returns an empty list: restoring into plain directories replaces no existing database."""
         return []
+
+    def highest_serial(self) -> int:
+        """Return 0, because no disk is replaced."""
+        return 0
 
     def install(self, image: Path, state: RetainedState) -> None:
         """Writes the restored ledger into each node directory."""
@@ -141,6 +148,10 @@ class LocalNodes:
         if not self._replace:
             return []
         return None if self._cluster.running() else sorted(self._data.glob(f"*/{DISK}/{DATABASE}"))
+
+    def highest_serial(self) -> int:
+        """Return the highest reference serial on the stopped nodes' disks, or 0."""
+        return max(map(highest_serial, self._data.glob("*/")), default=0)
 
     def install(self, image: Path, state: RetainedState) -> None:
         """Installs the restored ledger on every local node, and starts the cluster."""
@@ -198,6 +209,10 @@ class HostNodes:
         None means that the replaced databases cannot be read from this machine.
         """
         return None if self._replace and self._processes_with_data() else []
+
+    def highest_serial(self) -> int:
+        """Return 0, because the hosts' disks cannot be read from this machine."""
+        return 0
 
     def install(self, image: Path, state: RetainedState) -> None:
         """Archives old data, copies the restored ledger to each host, and starts the cluster."""

@@ -17,6 +17,7 @@ from coordinator.installation import docs_epilog
 from deploy.backup import BackupError, ObjectDamaged, install
 from deploy.backup.left_out import LeftOut
 from deploy.backup.restore import BackupReader, Restored, format_time, from_snapshot_file
+from deploy.backup.restore_rules import RestoreRules
 from deploy.backup.retained import RetainedState
 from deploy.cli import backup_options as options
 from deploy.cli import params
@@ -31,7 +32,6 @@ from deploy.operations.forced_promotion import LossReport
 from deploy.topology import Topology
 from node.ledger.references import serial_of
 from node.storage import StoreRefused
-from node.storage.restore import highest_serial
 
 
 @click.command(epilog=docs_epilog("operations/backup.md"))
@@ -92,26 +92,23 @@ def restore(
         with cli_errors():
             topology = started.current(topology)
     with options.scratch_folder(scratch) as folder:
-        rebuild, is_rehearsal = partial(from_snapshot_file, Path(target)), False
-        on_damage, reader, backup = (
-            _warn_of_damage if skip_damaged else _abort_on_damage,
-            None,
-            None,
-        )
+        rebuild = partial(from_snapshot_file, Path(target))
+        on_damage = _warn_of_damage if skip_damaged else _abort_on_damage
+        reader = backup = owner = None
         if not is_file:
             repository = options.open_repository(target, instance_credentials)
             backup = repository, options.read_identities(identities)
             reader = BackupReader(*backup, on_damage, report)
-            if is_default and (owner := repository.label().cluster) != topology.cluster:
+            owner = repository.label().cluster
+            if is_default and owner != topology.cluster:
                 raise BackupError(
                     f"{repository.url} holds backups of {owner}, but the default cluster is "
                     f"{topology.cluster}: name the cluster to restore with --topology"
                 )
             until_ms = round(until.timestamp() * 1000) if until else None
             rebuild = partial(reader.restore, timeline, until_ms, record=not (read_only or dry_run))
-            is_rehearsal = read_only and repository.label().cluster != topology.cluster
-        if is_rehearsal or (is_file and read_only):
-            _refuse_real_acquirers(topology)
+        rules = RestoreRules(topology, owner, read_only)
+        rules.check_acquirers()
         destination = _destination(topology, out, replace, as_json)
         if revocations_only:
             state = destination.retained_state(_warn_of_damage, start_etcd=False)
@@ -119,9 +116,8 @@ def restore(
             return
         refusal = _check(destination, dry_run)
         state = destination.retained_state(on_damage, start_etcd=not dry_run)
-        # Repeated rehearsals on one spare cluster must not use up its reference numbers.
-        replaced = _replaced_serial(topology) if replace and not (is_rehearsal or refusal) else 0
-        restored = rebuild(folder, used_serial=max(replaced, after_reference or 0))
+        replaced = destination if replace and not refusal else None
+        restored = rebuild(folder, used_serial=rules.used_serial(replaced, after_reference))
         state.add_revocations(restored.revoked)
         restored = dataclasses.replace(restored, revoked=state.revoked)
         left_out = LeftOut(restored, backup)
@@ -148,10 +144,7 @@ def restore(
 
 
 def _check(destination: install.Destination, dry_run: bool) -> str:
-    """Checks that the destination of a backup restore is not in use.
-
-    Raises for a destination in use. A preview goes on, and gets the reason.
-    """
+    """Raise if the destination is in use. A preview returns the reason instead."""
     try:
         destination.check()
     except (ClusterError, StoreRefused) as problem:
@@ -162,11 +155,9 @@ def _check(destination: install.Destination, dry_run: bool) -> str:
 
 
 def _list_path(folder: Path, dry_run: bool) -> Path:
-    """Returns the path of the file that lists the payments that a backup restore loses.
-
-    A new file name, so that an earlier list is never overwritten.
-    """
-    stem, suffix = time.strftime("restore-%Y%m%d-%H%M%S"), "-preview" * dry_run + ".jsonl"
+    """Return a path for the list of lost payments that overwrites no earlier list."""
+    stem = time.strftime("restore-%Y%m%d-%H%M%S")
+    suffix = "-preview.jsonl" if dry_run else ".jsonl"
     while (folder / f"{stem}{suffix}").exists():
         stem += "+"
     return folder / f"{stem}{suffix}"
@@ -187,15 +178,6 @@ def _list_left_out(
     return loss
 
 
-def _refuse_real_acquirers(topology: Topology) -> None:
-    """Raise `BackupError` if a rehearsal's cluster would act on real customers' payments."""
-    if names := [each.name for each in topology.acquirers if not each.simulated]:
-        raise BackupError(
-            f"{topology.cluster} is linked to the real acquirer {names[0]}, and would reverse the "
-            "payments that were pending in the backup: rehearse on a topology without it"
-        )
-
-
 def _destination(
     topology: Topology, out: Path | None, replace: bool, as_json: bool
 ) -> install.Destination:
@@ -207,17 +189,6 @@ def _destination(
     if isinstance(cluster, SshCluster):
         return install.HostNodes(cluster, replace, report)
     return install.LocalNodes(cluster, replace, report)
-
-
-def _replaced_serial(topology: Topology) -> int:
-    """Returns the highest payment reference serial on the disks that a restore would replace.
-
-    Returns 0 for installed hosts.
-    """
-    cluster = cluster_of(topology)
-    if isinstance(cluster, SshCluster):
-        return 0
-    return max(map(highest_serial, (cluster.root / "data").glob("*/")), default=0)
 
 
 def _restore_revocations(

@@ -1,0 +1,62 @@
+"""Decides whether a node's disk may be discarded, and restarts the node with an empty one."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from coordinator.installation import doc_path
+from deploy.clusters import ClusterError
+from deploy.clusters.cluster_status import ClusterStatus, fetch_status
+from deploy.clusters.interface import Cluster
+from deploy.clusters.node_client import NodeStatus, leader_of
+
+_OUTAGE_RUNBOOK: Final = doc_path("operations/two-nodes-lost.md")
+_POLL_S: Final = 0.2
+
+
+def check_discardable(cluster: Cluster, node: str, *, force: bool, election_wait_s: float) -> None:
+    """Raise `ClusterError` if payments may depend on the disk of `node`.
+
+    A running in-sync replica is always refused. A disk that may be needed during an outage is
+    refused unless `force` is set, or a leader serves within `election_wait_s`.
+    """
+    if node not in cluster.topology.terminal_endpoints:
+        raise ClusterError(f"{node} is not a settlement node")
+    current = fetch_status(cluster.topology)
+    status = current.statuses.get(node)
+    in_sync = {replica for site in current.sites() for replica in site.in_sync}
+    if status is not None and status.replica in in_sync:
+        raise ClusterError(
+            f"reinitialising {node} would remove an in-sync replica of site {status.site}. "
+            "If its disk is faulty, stop the node first: "
+            f"`kessai stop {node}`"
+            + ("" if current.leader else f". But no leader serves: see {_OUTAGE_RUNBOOK}")
+        )
+    if force or not _may_hold_only_copy(cluster, current, node):
+        return
+    if not cluster.wait(lambda: leader_of(cluster.statuses()), election_wait_s, _POLL_S):
+        raise ClusterError(
+            f"no leader is serving, and the disk of {node} may be the copy that the cluster needs. "
+            f"An empty replica cannot end the outage: see {_OUTAGE_RUNBOOK}. "
+            "--force archives the disk anyway"
+        )
+
+
+def reinitialise(cluster: Cluster, node: str) -> NodeStatus | None:
+    """Archive a node's data and restart it. Returns its status, or None if it does not respond."""
+    cluster.stop([node])
+    cluster.replace_disk(node)
+    cluster.start([node])
+    return cluster.statuses()[node]
+
+
+def _may_hold_only_copy(cluster: Cluster, current: ClusterStatus, node: str) -> bool:
+    """Whether no leader serves and the disk may be in sync, with the only copy of a payment."""
+    if current.leader or cluster.topology.postgres:
+        return False
+    configuration = current.records.configuration if current.records else None
+    if configuration and node not in {each.node for each in configuration.members}:
+        return False
+    if current.statuses.get(node) and configuration:
+        return False  # it reports a disk that is not the member
+    return not cluster.has_empty_disk(node)
