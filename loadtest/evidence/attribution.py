@@ -6,15 +6,17 @@ slow ones: that time is charged to whatever made those slow.
 
 from __future__ import annotations
 
+import bisect
 import enum
 import math
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from kessai_client.stages import NodeStages
-from loadtest.client.history import History, Result, ResultRecord
+from loadtest.client.history import History, MachineSample, Result, ResultRecord
 from loadtest.evidence.books import AcquirerBooks, responsible_acquirer
+from loadtest.evidence.usage import crowded_by
 
 
 class Stage(enum.StrEnum):
@@ -34,6 +36,7 @@ class Cause(enum.StrEnum):
 
     TERMINALS = "terminals"
     GENERATOR = "generator"
+    MACHINE = "machine"
     RETRIES = "retries"
     NETWORK = "network"
     QUEUE = "queue"
@@ -61,7 +64,46 @@ QUEUED_BATCHES: Final = 2.0
 TURNAROUND_MS: Final = 20.0
 """The time that a busy terminal may need between a response and its next request."""
 
+LOOP_TURNS: Final = 4
+"""The turns of an event loop that a request needs. Each can delay it by the loop's lag."""
+
+STARVED_MS: Final = 20.0
+"""A node whose event loop lags this much is short of CPU."""
+
+SLOW_DESPITE_CROWDING_MS: Final = 80.0
+"""On a crowded machine, a disk or a link is named only if a batch waited this long for it."""
+
+_SAMPLE_SPAN_MS: Final = 2_000.0
+
 Causes = dict[Cause, float]
+
+
+class ResponseTime(NamedTuple):
+    """The time from a request's first attempt to its result."""
+
+    generator_ms: float
+    retry_ms: float
+    last_attempt_ms: float
+
+
+def split_response_time(record: ResultRecord) -> ResponseTime:
+    """Split a response time into the generator's own part, retries and the last attempt.
+
+    The generator gets as much as its lag can explain of what the node has not reported.
+    """
+    total_ms = max(0.0, record.heard_ms - (record.sent_ms or record.intended_ms))
+    retry_ms = total_ms if _is_unanswered(record) else min(record.retry_ms, total_ms)
+    last_ms, node = total_ms - retry_ms, record.stages
+    in_node_ms = node.queue_ms + node.commit_ms + node.apply_ms if node else 0.0
+    lagged_ms = LOOP_TURNS * record.lag_ms
+    of_last_ms = min(lagged_ms, max(0.0, last_ms - in_node_ms))
+    of_retry_ms = min(lagged_ms - of_last_ms, retry_ms)
+    return ResponseTime(of_last_ms + of_retry_ms, retry_ms - of_retry_ms, last_ms - of_last_ms)
+
+
+def _is_unanswered(record: ResultRecord) -> bool:
+    """Whether a request ended without a response of its own."""
+    return record.result in (Result.UNKNOWN, Result.REVERSED)
 
 
 @dataclass(slots=True)
@@ -87,18 +129,19 @@ class _Terminal:
     wait: Causes = field(default_factory=dict)
     service: Causes = field(default_factory=dict)
 
-    def attribute_wait(self, record: ResultRecord) -> Causes:
+    def attribute_wait(self, record: ResultRecord, late_start: Cause) -> Causes:
         """Return the milliseconds that a request waited to be sent, broken down by cause.
 
+        `late_start` is the cause of waiting while the terminal was free.
         A backlog keeps the causes that built it. Only its growth is charged to the last request.
         """
         wait_ms = max(0.0, record.sent_ms - record.intended_ms)
         blocked_ms = min(wait_ms, self.free_at_ms - record.intended_ms)
         if blocked_ms <= 0:
-            return {Cause.GENERATOR: wait_ms}
+            return {late_start: wait_ms}
         causes: Causes = {}
         if wait_ms - blocked_ms > TURNAROUND_MS:
-            causes[Cause.GENERATOR] = wait_ms - blocked_ms
+            causes[late_start] = wait_ms - blocked_ms
             wait_ms = blocked_ms
         inherited_ms = min(wait_ms, sum(self.wait.values()))
         _add_scaled(causes, self.wait, inherited_ms)
@@ -112,8 +155,10 @@ _HEALTHY_SERVICE: Final = {Cause.TERMINALS: 1.0}
 class _Attributor:
     """Attributes results in the order of their arrival, with constant state per terminal."""
 
-    def __init__(self, acquired_calls: Container[str]) -> None:
+    def __init__(self, acquired_calls: Container[str], machine: Sequence[MachineSample]) -> None:
         self._acquired_calls = acquired_calls
+        self._sampled_at_ms = [each.at_ms for each in machine]
+        self._crowding = [Cause(each) if each else None for each in map(crowded_by, machine)]
         self._terminals: dict[str, _Terminal] = {}
         self._last_slow: dict[str, tuple[float, Cause]] = {}  # by node
 
@@ -122,9 +167,12 @@ class _Attributor:
 
         This result frees the terminal. Also returns the causes of the request's late start.
         """
-        terminal = self._terminal_state(record)
-        wait = terminal.attribute_wait(record)
+        terminal, crowding = self._terminal_state(record), self._crowding_at(record.heard_ms)
+        wait = terminal.attribute_wait(record, crowding or Cause.GENERATOR)
         stages, service, is_slow = self._split_service(record, terminal.node)
+        if crowding and _may_be_crowding(record, service):
+            service = _charge_to(crowding, service)
+            is_slow |= service[crowding] >= STARVED_MS
         terminal.free_at_ms, terminal.wait = record.heard_ms, wait
         terminal.service = service if is_slow else _HEALTHY_SERVICE
         if record.stages:
@@ -141,6 +189,13 @@ class _Attributor:
         name = record.ask.partition("/")[0]
         return self._terminals.get(name) or self._terminals.setdefault(name, _Terminal())
 
+    def _crowding_at(self, at_ms: float) -> Cause | None:
+        """Return what was taking processor time from the cluster at a time, if anything was."""
+        index = min(bisect.bisect_left(self._sampled_at_ms, at_ms), len(self._crowding) - 1)
+        if index < 0 or at_ms > self._sampled_at_ms[index] + _SAMPLE_SPAN_MS:
+            return None
+        return self._crowding[index]
+
     def _split_service(
         self, record: ResultRecord, previous_node: str
     ) -> tuple[dict[Stage, float], Causes, bool]:
@@ -148,46 +203,36 @@ class _Attributor:
 
         Also returns whether that time was abnormally long.
         """
-        service_ms = max(0.0, record.heard_ms - (record.sent_ms or record.intended_ms))
-        is_slow = service_ms >= SLOW_RESPONSE_MS
-        unanswered = record.result in (Result.UNKNOWN, Result.REVERSED)
-        retry_ms = service_ms if unanswered else min(record.retry_ms, service_ms)
-        last_ms, node = service_ms - retry_ms, record.stages
-        if node is None or unanswered:
-            stages = {Stage.RETRIES: retry_ms, Stage.UNREPORTED: last_ms}
-            return stages, {Cause.RETRIES: retry_ms, Cause.UNREPORTED: last_ms}, is_slow
-        batch_ms = node.commit_ms + node.apply_ms
-        network_ms = max(0.0, last_ms - node.queue_ms - batch_ms)
-        stages = {
-            Stage.RETRIES: retry_ms,
-            Stage.NETWORK: network_ms,
-            Stage.QUEUE: node.queue_ms,
-            Stage.COMMIT: node.commit_ms,
-            Stage.APPLY: node.apply_ms,
-        }
-        is_slow |= network_ms + node.queue_ms >= CONGESTED_MS
-        causes = _batch_causes(node)
-        resource = max(causes, key=causes.__getitem__)
-        causes[Cause.NETWORK], causes[Cause.QUEUE] = network_ms, node.queue_ms
-        if has_slow_batch := causes[resource] >= SLOW_RESOURCE_MS.get(resource, math.inf):
-            is_slow = True
-            self._last_slow[node.node] = record.heard_ms, resource
-            queued_ms = min(node.queue_ms, QUEUED_BATCHES * batch_ms)
-            causes[Cause.QUEUE] -= queued_ms
-            causes[resource] += queued_ms
-        if is_acquired := record.ask in self._acquired_calls:
-            causes[Cause.ACQUIRER] = causes.pop(Cause.QUEUE)  # where a node reports that wait
+        own_ms, retry_ms, last_ms = split_response_time(record)
+        is_slow = own_ms + retry_ms + last_ms >= SLOW_RESPONSE_MS
+        stages, node = {Stage.GENERATOR: own_ms, Stage.RETRIES: retry_ms}, record.stages
+        if node is None or _is_unanswered(record):
+            stages[Stage.UNREPORTED] = last_ms
+            return stages, {Cause(stage): ms for stage, ms in stages.items()}, is_slow
+        outside_ms = max(0.0, last_ms - node.queue_ms - node.commit_ms - node.apply_ms)
+        unread_ms = min(outside_ms, LOOP_TURNS * node.lag_ms)  # in the node, before it could tell
+        stages[Stage.NETWORK], stages[Stage.QUEUE] = (
+            outside_ms - unread_ms,
+            node.queue_ms + unread_ms,
+        )
+        stages[Stage.COMMIT], stages[Stage.APPLY] = node.commit_ms, node.apply_ms
+        is_acquired = record.ask in self._acquired_calls
+        causes, bottleneck = _node_causes(node, stages[Stage.QUEUE], is_acquired=is_acquired)
+        causes[Cause.GENERATOR], causes[Cause.NETWORK] = own_ms, stages[Stage.NETWORK]
+        if bottleneck:
+            self._last_slow[node.node] = record.heard_ms, bottleneck
         if retry_ms:
-            # Without a change of leader, attempts time out or are shed because commits are slow.
+            # Without a change of leader, attempts time out or are shed because the node is slow.
             slow_at_ms, cause = self._last_slow.get(node.node, (-math.inf, Cause.RETRIES))
             if node.node != previous_node:
                 cause = Cause.RETRIES
-            elif is_acquired and not has_slow_batch:
+            elif is_acquired and not bottleneck:
                 cause = Cause.ACQUIRER  # a long wait for it overlaps with some slow batch by chance
             elif slow_at_ms < record.sent_ms:
                 cause = Cause.RETRIES
             causes[cause] = causes.get(cause, 0.0) + retry_ms
-        return stages, causes, is_slow
+        is_congested = own_ms + outside_ms + node.queue_ms >= CONGESTED_MS
+        return stages, causes, is_slow or is_congested or bottleneck is not None
 
 
 def attribute(
@@ -200,7 +245,8 @@ def attribute(
             ask
             for ask, it in requests
             if responsible_acquirer(acquirers, it.service, it.type, it.brand)
-        }
+        },
+        history.machine,
     )
     timed_out: dict[str, Causes] = {}
     for record in history.heard:
@@ -221,6 +267,45 @@ def attribute(
         yield attributor.late_result(final[call_id], wait)
 
 
+def _node_causes(
+    node: NodeStages, queue_ms: float, *, is_acquired: bool
+) -> tuple[Causes, Cause | None]:
+    """Split a request's time in a node by cause. Also return what was slow there, if anything."""
+    causes, bottleneck = _batch_causes(node), None
+    if node.lag_ms >= STARVED_MS:  # a paused process also measures long waits for disks and peers
+        bottleneck = Cause.PROCESSING
+        paused = {cause: min(ms, LOOP_TURNS * node.lag_ms) for cause, ms in causes.items()}
+        causes = {cause: ms - paused[cause] for cause, ms in causes.items()}
+        causes[bottleneck] = causes.get(bottleneck, 0.0) + sum(paused.values())
+    resource = max(causes, key=causes.__getitem__)
+    if causes[resource] >= SLOW_RESOURCE_MS.get(resource, math.inf):
+        bottleneck = resource
+    if bottleneck:
+        explained_ms = QUEUED_BATCHES * (node.commit_ms + node.apply_ms)
+        if bottleneck is Cause.PROCESSING and not is_acquired:
+            explained_ms = math.inf
+        causes[bottleneck] += min(queue_ms, explained_ms)
+        queue_ms -= min(queue_ms, explained_ms)
+    # A node reports the wait for an acquirer as time in its queue.
+    causes[Cause.ACQUIRER if is_acquired else Cause.QUEUE] = queue_ms
+    return causes, bottleneck
+
+
+def _may_be_crowding(record: ResultRecord, service: Causes) -> bool:
+    """Whether a crowded machine can explain a response time, unlike an outage or a slow disk."""
+    if _is_unanswered(record):
+        return False
+    batch = _batch_causes(record.stages) if record.stages else {}
+    waits_ms = (min(batch.get(each, 0.0), service.get(each, 0.0)) for each in SLOW_RESOURCE_MS)
+    return max(waits_ms) < SLOW_DESPITE_CROWDING_MS
+
+
+def _charge_to(cause: Cause, service: Causes) -> Causes:
+    """Charge a whole response time to one cause, except for the wait for an acquirer."""
+    acquirer_ms = service.get(Cause.ACQUIRER, 0.0)
+    return {cause: sum(service.values()) - acquirer_ms, Cause.ACQUIRER: acquirer_ms}
+
+
 def _batch_causes(node: NodeStages) -> Causes:
     """Split the time that a node spent committing a batch by cause, such as disk."""
     if node.fsync_ms is None or node.replication_ms is None:
@@ -237,7 +322,7 @@ def _attributed_request(
     record: ResultRecord, wait: Causes, stages: dict[Stage, float], service: Causes
 ) -> AttributedRequest:
     """Return a request's full latency breakdown: its wait to be sent plus its response time."""
-    stages[Stage.GENERATOR] = max(0.0, record.sent_ms - record.intended_ms)
+    stages[Stage.GENERATOR] += max(0.0, record.sent_ms - record.intended_ms)
     causes = dict(service)
     for cause, ms in wait.items():
         causes[cause] = causes.get(cause, 0.0) + ms

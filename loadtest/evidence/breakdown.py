@@ -16,8 +16,16 @@ from loadtest.evidence.books import AcquirerBooks
 SLOW_SHARE: Final = 0.1
 """The slowest requests from which the dominant stage is determined."""
 
-UNREMARKABLE_MS: Final = 20.0
+UNREMARKABLE_MS: Final = 50.0
 """No cause is named if those requests are faster than this on average."""
+
+MAJORITY_SHARE: Final = 0.6
+"""No cause is named unless it explains this share of their latency."""
+
+NO_SINGLE_CAUSE: Final = (
+    "none stands out. The table of causes shows how the time is divided",
+    "特定の原因はありません。内訳は原因別の表を参照してください",
+)
 
 LISTED: Final = 10
 
@@ -32,21 +40,26 @@ EXPLANATIONS: Final[Mapping[Cause | None, tuple[str, str]]] = {
         "端末を増やすか、レートを下げてください",
     ),
     Cause.GENERATOR: (
-        "a busy load generator, which sent late although the terminal was free. Give it more CPU "
-        "or more processes",
-        "負荷生成側の CPU 不足。端末が空いているのに送信が遅れました",
+        "the load generator, which was short of CPU or filled the cluster's machine. Give it more "
+        "cores, or a machine of its own",
+        "負荷生成側の CPU 不足、または負荷生成によるマシンの占有。"
+        "コアを増やすか、専用のマシンで実行してください",
+    ),
+    Cause.MACHINE: (
+        "other programs, which filled the machine. Stop them and run again",
+        "他のプログラムによるマシンの占有。停止してから再実行してください",
     ),
     Cause.RETRIES: (
         "failed attempts, as during a failover, load shedding or the loss of a connection",
         "失敗した試行（フェイルオーバー、過負荷による拒否、接続断など）",
     ),
     Cause.NETWORK: (
-        "a slow network between the terminals and the node, or a shortage of CPU at either end",
-        "端末とノードの間の回線遅延、またはどちらかの CPU 不足",
+        "a slow network between the terminals and the node, or a slow relay or load balancer",
+        "端末とノードの間の回線遅延、または中継ノード・ロードバランサーの遅延",
     ),
     Cause.QUEUE: (
-        "a busy node. Commits were quick, but requests waited for a batch or for the CPU",
-        "ノードの混雑。コミットは高速ですが、バッチまたは CPU を待っていました",
+        "a busy node. Requests waited in its queue for longer than its commits explain",
+        "ノードの混雑。コミット時間では説明できない待ちがキューで発生していました",
     ),
     Cause.DISK: (
         "a slow disk. Commits waited for the leader's own fsync",
@@ -59,8 +72,8 @@ EXPLANATIONS: Final[Mapping[Cause | None, tuple[str, str]]] = {
         "リーダーの書き込み完了後も、他のノードを待っていました",
     ),
     Cause.PROCESSING: (
-        "a leader that was short of CPU or paused. It waited neither for fsync nor for other nodes",
-        "リーダーの CPU 不足または一時停止。fsync や他のノードは待っていません",
+        "a leader that was short of CPU or paused",
+        "リーダーの CPU 不足または一時停止",
     ),
     Cause.DATABASE_COMMIT: (
         "slow commits in PostgreSQL: its disks, or the link to its synchronous standbys",
@@ -84,7 +97,6 @@ EXPLANATIONS: Final[Mapping[Cause | None, tuple[str, str]]] = {
 
 _STAGE_OF: Final = {
     Cause.TERMINALS: Stage.GENERATOR,
-    Cause.GENERATOR: Stage.GENERATOR,
     Cause.RETRIES: Stage.RETRIES,
     Cause.NETWORK: Stage.NETWORK,
     Cause.QUEUE: Stage.QUEUE,
@@ -137,7 +149,9 @@ class LatencyBreakdown:
     """Where the time went. `slow` is about the slowest tenth of `overall`, and decides the rest.
 
     `cause_share` is the part of their latency that the largest cause explains, including the
-    queueing behind it. `is_knock_on`: they spent more time in such queues than in `dominant_stage`.
+    queueing behind it, and `causes_ms` is the mean of each cause, largest first. `cause` is None
+    unless it stands out. `is_knock_on`: they spent more time in such queues than in
+    `dominant_stage`.
     """
 
     dominant_stage: Stage
@@ -148,6 +162,12 @@ class LatencyBreakdown:
     overall: StageMeans
     slow: StageMeans
     slowest: tuple[SlowRequest, ...]
+    causes_ms: dict[Cause, float] = field(default_factory=dict)
+
+    @property
+    def explanations(self) -> tuple[str, str]:
+        """The cause in words: English, then Japanese."""
+        return _explain(self.cause, self.slow)
 
 
 @dataclass(slots=True)
@@ -230,14 +250,16 @@ def break_down(
     slow = _Totals.merge(descending, SLOW_SHARE * overall.requests)
     stage, largest = _dominant_stage_and_cause(slow.stages, slow.causes)
     means = slow.means()
-    cause = largest if means.latency_ms >= UNREMARKABLE_MS else None
+    share = round(slow.causes[largest] / (sum(slow.causes.values()) or 1.0), 3)
+    cause = largest if means.latency_ms >= UNREMARKABLE_MS and share >= MAJORITY_SHARE else None
+    by_size = sorted(slow.causes.items(), key=lambda each: -each[1])
     queues = (Stage.GENERATOR, Stage.RETRIES, Stage.QUEUE)
     unix_at_zero_ms = history.headers[0].unix_at_zero_ms if history.headers else None
     return LatencyBreakdown(
         dominant_stage=stage,
         cause=cause,
-        explanation=EXPLANATIONS[cause][0],
-        cause_share=round(slow.causes[largest] / (sum(slow.causes.values()) or 1.0), 3),
+        explanation=_explain(cause, means)[0],
+        cause_share=share,
         is_knock_on=any(slow.stages[each] > slow.stages[stage] for each in queues),
         overall=overall.means(),
         slow=means,
@@ -245,7 +267,14 @@ def break_down(
             _to_slow_request(request, began_ms, unix_at_zero_ms)
             for *_, request in sorted(slowest, reverse=True)
         ),
+        causes_ms={each: round(ms / slow.requests, 2) for each, ms in by_size if ms},
     )
+
+
+def _explain(cause: Cause | None, slow: StageMeans) -> tuple[str, str]:
+    """Return a cause in words, or why there is none."""
+    is_divided = cause is None and slow.latency_ms >= UNREMARKABLE_MS
+    return NO_SINGLE_CAUSE if is_divided else EXPLANATIONS[cause]
 
 
 def _dominant_stage_and_cause(
@@ -253,8 +282,9 @@ def _dominant_stage_and_cause(
 ) -> tuple[Stage, Cause]:
     """Return the processing stage and the cause that contribute most to latency."""
     cause = max(causes, key=causes.__getitem__)
-    longer = max(Stage.COMMIT, Stage.APPLY, key=lambda stage: stages.get(stage, 0.0))
-    return _STAGE_OF.get(cause, longer), cause
+    candidates = (Stage.COMMIT, Stage.APPLY) if cause is Cause.DISK else Stage
+    longest = max(candidates, key=lambda stage: stages.get(stage, 0.0))
+    return _STAGE_OF.get(cause, longest), cause
 
 
 def _to_slow_request(
@@ -268,7 +298,7 @@ def _to_slow_request(
         at_s=round((record.intended_ms - began_ms) / 1000, 3),
         unix_ms=None if unix_at_zero_ms is None else round(unix_at_zero_ms + record.intended_ms),
         latency_ms=round(request.latency_ms, 2),
-        wait_ms=round(request.stages[Stage.GENERATOR], 2),
+        wait_ms=round(max(0.0, record.sent_ms - record.intended_ms), 2),
         attempts=record.attempts,
         hedges=record.hedges,
         node=record.stages.node if record.stages else record.endpoint,

@@ -10,28 +10,59 @@ from rich.cells import cell_len
 
 from deploy.bilingual import BilingualText, same
 from loadtest.client.request import JST
-from loadtest.evidence.attribution import Stage
-from loadtest.evidence.breakdown import EXPLANATIONS, LatencyBreakdown, SlowRequest
+from loadtest.evidence.attribution import Cause, Stage
+from loadtest.evidence.breakdown import LatencyBreakdown, SlowRequest
+from loadtest.evidence.usage import Usage
 from loadtest.reports.words import filled, word
 
 Table = list[Sequence[BilingualText]]
 """A row of headings, then the rows of values."""
 
 _LISTED_IN_TEXT: Final = 5
+_LEAST_SHARE: Final = 0.005
 _REQUEST_HEADINGS: Final = ("key", "latency", "wait", "attempts", "node", "cause", "at", "clock")
 
 
 def findings(breakdown: LatencyBreakdown) -> Iterator[BilingualText]:
-    """Yield sentences that name the stage that dominates latency, and its likely cause."""
-    stage, template = word(f"stage_{breakdown.dominant_stage}"), word("dominant_stage")
-    figures = f"{breakdown.cause_share:.0%}", f"{breakdown.slow.requests:,}"
-    yield BilingualText(
-        template.en.format(stage.en, *figures), template.ja.format(stage.ja, *figures)
-    )
-    template, (en, ja) = word("likely_cause"), EXPLANATIONS[breakdown.cause]
+    """Yield sentences that name the likely cause of latency, or say that there is none."""
+    template, (en, ja) = word("likely_cause"), breakdown.explanations
+    if breakdown.cause is None:
+        template = word("no_cause")
     yield BilingualText(template.en.format(en), template.ja.format(ja))
-    if breakdown.is_knock_on and breakdown.cause:
+    if breakdown.cause is None:
+        return
+    yield filled("cause_share", f"{breakdown.cause_share:.0%}", f"{breakdown.slow.requests:,}")
+    if breakdown.cause is Cause.MACHINE:  # it slows every stage
+        return
+    stage, template = word(f"stage_{breakdown.dominant_stage}"), word("dominant_stage")
+    yield BilingualText(template.en.format(stage.en), template.ja.format(stage.ja))
+    if breakdown.is_knock_on:
         yield word("knock_on")
+
+
+def cause_table(breakdown: LatencyBreakdown) -> Table:
+    """The mean time and share of each cause among the slowest tenth, with the queues it causes."""
+    total_ms = sum(breakdown.causes_ms.values()) or 1.0
+    shares = [ms / total_ms for ms in breakdown.causes_ms.values()]
+    shares[:1] = [breakdown.cause_share] if shares else []  # rounded as in the sentence
+    slow = filled("slow_requests", f"{breakdown.slow.requests:,}")
+    return [
+        (word("cause_heading"), slow, word("share_heading")),
+        *(
+            (word(f"cause_{cause}"), _format_ms(ms), same(f"{share:.0%}"))
+            for (cause, ms), share in zip(breakdown.causes_ms.items(), shares, strict=True)
+            if share >= _LEAST_SHARE
+        ),
+    ]
+
+
+def describe_usage(usage: Usage) -> BilingualText:
+    """Say in one line what the generator and other programs used of the processors."""
+    parts = [filled("usage_generator", f"{usage.generator_cores:.2f}", f"{usage.max_lag_ms:,.0f}")]
+    if usage.busy_share is not None and usage.others_share is not None:
+        shares = f"{usage.busy_share:.0%}", f"{usage.others_share:.0%}"
+        parts.append(filled("usage_machine", usage.cores, *shares))
+    return BilingualText("; ".join(e.en for e in parts), "。".join(e.ja for e in parts))
 
 
 def stage_table(breakdown: LatencyBreakdown) -> Table:
@@ -54,15 +85,20 @@ def stage_table(breakdown: LatencyBreakdown) -> Table:
     return [headings, *((word(name), *map(_format_ms, values)) for name, values in rows)]
 
 
-def request_table(requests: Sequence[SlowRequest]) -> Table:
-    """Build the table of slow requests, one row each."""
-    return [[word(f"request_{each}") for each in _REQUEST_HEADINGS], *map(_request_row, requests)]
+def request_table(requests: Sequence[SlowRequest], *, causes: bool = True) -> Table:
+    """Build the table of slow requests, one row each, with or without their causes."""
+    rows = [[word(f"request_{each}") for each in _REQUEST_HEADINGS], *map(_request_row, requests)]
+    left_out = None if causes else _REQUEST_HEADINGS.index("cause")
+    return [[cell for number, cell in enumerate(row) if number != left_out] for row in rows]
 
 
 def as_text(
-    breakdown: LatencyBreakdown, translate: Callable[[str, str], str] = lambda en, ja: en
+    breakdown: LatencyBreakdown,
+    translate: Callable[[str, str], str] = lambda en, ja: en,
+    *,
+    causes: bool = True,
 ) -> str:
-    """Format a latency breakdown as plain text for a console or a CI log."""
+    """Format a latency breakdown as text for a console or a CI log, with or without causes."""
 
     def aligned(table: Table) -> Iterator[str]:
         """Yield a table's rows as text with aligned columns."""
@@ -73,12 +109,13 @@ def as_text(
             padded = (" " * (width - cell_len(cell)) + cell for cell, width in cells)
             yield "  ".join(("", first + " " * (widths[0] - cell_len(first)), *padded))
 
+    diagnosis = [translate(each.en, each.ja) for each in findings(breakdown)]
     return "\n".join(
         (
-            *(translate(each.en, each.ja) for each in findings(breakdown)),
+            *((*diagnosis, *aligned(cause_table(breakdown)), "") if causes else ()),
             *aligned(stage_table(breakdown)),
             translate(word("slowest").en, word("slowest").ja) + ":",
-            *aligned(request_table(breakdown.slowest[:_LISTED_IN_TEXT])),
+            *aligned(request_table(breakdown.slowest[:_LISTED_IN_TEXT], causes=causes)),
         )
     )
 

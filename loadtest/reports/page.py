@@ -118,6 +118,7 @@ def environment(*folders: Path) -> jinja2.Environment:
         chart_of=charts.Chart,
         round_step=charts.round_step,
         latency_findings=latency_text.findings,
+        cause_table=latency_text.cause_table,
         stage_table=latency_text.stage_table,
         request_table=latency_text.request_table,
         usage_panels=build_panels,

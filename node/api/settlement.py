@@ -35,6 +35,7 @@ from node.engine import AcquirerWaits, EngineError, NotLeader, OutcomeUnknown, P
 from node.ledger.admission import Refusal
 from node.ledger.commands import Command, Receipt
 from node.ledger.validation import FieldProblem, check_interim, check_key
+from node.loop_lag import LoopLag
 from node.settings import Peer, Settings
 from node.stages import TIMING_KEY, StageRecorder
 
@@ -201,6 +202,7 @@ class SettlementService:
         stages: StageRecorder | None = None,
     ) -> None:
         self._stages = stages
+        self._loop_lag = LoopLag()
         self._engine = engine
         self._acquirer_waits = engine if isinstance(engine, AcquirerWaits) else None
         self._observer = observer
@@ -283,7 +285,8 @@ class SettlementService:
             received_at = getattr(context, "queued_at", 0.0) or started  # only `UnaryCall` has it
             describe = timing_requested(context)
             if text := self._stages.record_reply(answer.index, received_at, now, describe):
-                context.set_trailing_metadata(((TIMING_KEY, text),))
+                lag_ms = self._loop_lag.peak_ms(now - received_at)
+                context.set_trailing_metadata(((TIMING_KEY, f"{text},lag={lag_ms:.2f}"),))
         return answer
 
     def _unary_handler(

@@ -40,11 +40,15 @@ def describe_resolution(result: Result, reply: Reply | None) -> str:
 
 @dataclass(frozen=True, slots=True)
 class CallContext:
-    """The clock (in milliseconds), random source and record sink of a call."""
+    """The clock (in milliseconds), random source and record sink of a call.
+
+    `lag_ms`, if given, returns the driver's longest event loop lag in that many past seconds.
+    """
 
     clock: Callable[[], float]
     random: Callable[[], float]
     record: Callable[[Intent | ResultRecord], None]
+    lag_ms: Callable[[float], float] | None = None
 
 
 class RecordedCall:
@@ -221,6 +225,7 @@ class RecordedCall:
 
     def _write_result(self, result: Result, now_ms: float, resolved: str = "") -> None:
         """Record the call's result with its timings and attempt count, and keep it in `last`."""
+        lag_ms = self._context.lag_ms
         self.last = ResultRecord(
             ask=self.call_id,
             key=self.request.key,
@@ -237,5 +242,6 @@ class RecordedCall:
             hedges=self._hedges,
             retry_ms=round(self._last_sent_ms - self._sent_ms, 3),
             stages=self.attempt.stages,
+            lag_ms=round(lag_ms((now_ms - self._sent_ms) / 1000.0), 2) if lag_ms else 0.0,
         )
         self._context.record(self.last)

@@ -69,6 +69,7 @@ class ResultRecord(msgspec.Struct, frozen=True, tag="heard", tag_field="kind", o
     A late response adds a second record, with `resolved` set. `code` is a refusal's gRPC status.
     `attempts` does not include `hedges`. `retry_ms` is the time from the first attempt to the one
     that got this result, and `stages` are those that the node reported for that one.
+    A load generator sets `lag_ms` to its event loop's longest lag since the first attempt.
     """
 
     ask: str
@@ -86,3 +87,4 @@ class ResultRecord(msgspec.Struct, frozen=True, tag="heard", tag_field="kind", o
     hedges: int = 0
     retry_ms: float = 0.0
     stages: NodeStages | None = None
+    lag_ms: float = 0.0

@@ -51,11 +51,14 @@ class BasePool:
     """
 
     _api: ModuleType
-    _metadata: tuple[tuple[str, str], ...] = ()
 
-    def __init__(self, tls: str = "", *, server_name: str | None = None) -> None:
+    def __init__(
+        self, tls: str = "", *, timing: bool = False, server_name: str | None = None
+    ) -> None:
+        """With `timing`, results have the stages that the node reports."""
         self.closed = False
-        self._tls = tls
+        self._metadata = TIMING_REQUESTED if timing else ()
+        self.tls = tls
         self._server_name = server_name or wire.SHARED_SERVER_NAME
         self._lock = threading.Lock()
         self._channels: dict[str, Any] = {}
@@ -94,11 +97,12 @@ class BasePool:
                 self._by_server_name ^= {address}
                 self._discard(address)
 
-    def _start(self, request: Request, send: Send, until_ms: float, *, future: bool = False) -> Any:
-        """Send one gRPC request to a node, and return its response, an awaitable or a future."""
+    def _start(
+        self, request: Request, send: Send, until_ms: float, method: str = "__call__"
+    ) -> Any:
+        """Send one gRPC request to a node, and return what the stub's `method` returns."""
         stubs = self._stubs.get(send.address) or self._connect(send.address)
-        stub = stubs[request.call]
-        return (stub.future if future else stub.with_call if self._metadata else stub)(
+        return getattr(stubs[request.call], method)(
             wire.encode(request),
             timeout=min(send.timeout_ms, until_ms - monotonic_ms()) / 1000.0,
             metadata=wire.metadata(send) + self._metadata,
@@ -122,10 +126,10 @@ class BasePool:
         options: list[tuple[str, object]] = [*wire.CHANNEL_OPTIONS]
         if address in self._discarded_addresses:  # otherwise gRPC may reuse the old connection
             options.append(("grpc.use_local_subchannel_pool", 1))
-        if not self._tls:
+        if not self.tls:
             return self._api.insecure_channel(address, options)
         try:
-            self._credentials = wire.credentials(self._tls)
+            self._credentials = wire.credentials(self.tls)
         except OSError:  # a request may already be journaled, so use what was read earlier
             if self._credentials is None:
                 raise
@@ -149,9 +153,7 @@ class ChannelPool(BasePool):
     def __init__(
         self, tls: str = "", *, timing: bool = False, server_name: str | None = None
     ) -> None:
-        """With `timing`, results have the stages that the node reports."""
-        super().__init__(tls, server_name=server_name)
-        self._metadata = TIMING_REQUESTED if timing else ()
+        super().__init__(tls, timing=timing, server_name=server_name)
         self._reconnecting: dict[str, Any] = {}
 
     def __enter__(self) -> Self:
@@ -195,7 +197,9 @@ class ChannelPool(BasePool):
         try:
             if hedged.due_ms < math.inf:
                 return self._send_hedged(call, hedged, until_ms)
-            return self._receive(send.address, partial(self._start, call.request, send, until_ms))
+            method = "with_call" if self._metadata else "__call__"
+            start = partial(self._start, call.request, send, until_ms, method)
+            return self._receive(send.address, start)
         except ValueError:
             if self.closed:
                 return _CLOSED
@@ -211,7 +215,7 @@ class ChannelPool(BasePool):
         try:
             while True:
                 if send is not None:
-                    rpc = self._start(call.request, send, until_ms, future=True)
+                    rpc = self._start(call.request, send, until_ms, "future")
                     in_flight[rpc], send = send, None
                     rpc.add_done_callback(finished.put)
                 try:
@@ -260,9 +264,17 @@ class AsyncChannelPool(BasePool):
 
     _api = grpc.aio
 
-    def __init__(self, tls: str = "", *, server_name: str | None = None) -> None:
-        super().__init__(tls, server_name=server_name)
+    def __init__(
+        self, tls: str = "", *, timing: bool = False, server_name: str | None = None
+    ) -> None:
+        super().__init__(tls, timing=timing, server_name=server_name)
         self._discarded: list[Any] = []
+
+    def connect(self, addresses: Iterable[str]) -> None:
+        """Start connecting to `addresses` ahead of the first request."""
+        for address in addresses:
+            self._connect(address)
+            self._channels[address].get_state(try_to_connect=True)
 
     async def send(self, call: RecordedCall, send: Send, within_ms: float) -> AttemptResult:
         """Send a request to one node, and to others too if the reply is late; return the result."""
@@ -315,7 +327,11 @@ class AsyncChannelPool(BasePool):
     async def _send_one(self, request: Request, send: Send, until_ms: float) -> AttemptResult:
         """Make one RPC without hedging, and decode its response or error."""
         try:
-            return wire.decode(await self._start(request, send, until_ms))
+            rpc = self._start(request, send, until_ms)
+            result = wire.decode(await rpc)
+            if self._metadata:
+                return replace(result, stages=parse_stages(await rpc.trailing_metadata()))
+            return result
         except grpc.RpcError as error:
             return wire.decode_error(error)
         except ValueError:
@@ -364,10 +380,16 @@ def run_call(
             on_result(call)
 
 
-async def run_call_async(call: RecordedCall, channels: AsyncChannelPool, within_ms: float) -> None:
-    """Run a call on the event loop until it is done, or give up after `within_ms`."""
+async def run_call_async(
+    call: RecordedCall,
+    channels: AsyncChannelPool,
+    within_ms: float,
+    on_result: Callable[[RecordedCall], None] = lambda call: None,
+) -> None:
+    """Do what `run_call` does, on the event loop."""
     until_ms = monotonic_ms() + within_ms
     action = call.begin()
+    reported = call.last
     while action is not None:
         if isinstance(action, Send):
             attempt = await channels.send(call, action, until_ms - monotonic_ms())
@@ -377,6 +399,9 @@ async def run_call_async(call: RecordedCall, channels: AsyncChannelPool, within_
             if action.at_ms >= until_ms:
                 call.give_up()
             action = call.on_timer()
+        if call.last is not reported:
+            reported = call.last
+            on_result(call)
 
 
 def _begin_attempt(call: RecordedCall, send: Send) -> HedgedAttempt:
