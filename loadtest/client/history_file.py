@@ -23,6 +23,7 @@ class Recorder:
 
     def __init__(self, path: Path) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
+        self.path = path
         self._file = open_for_append(path)
         self._encode = msgspec.json.Encoder(decimal_format="number").encode
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
 import site
 import subprocess
 import sys
@@ -146,6 +147,11 @@ class Generator:
         self.kill()
 
     @property
+    def pid(self) -> int:
+        """Locust's process id."""
+        return self._process.pid
+
+    @property
     def running(self) -> bool:
         """Whether Locust has not exited yet."""
         return self._process.poll() is None
@@ -196,9 +202,9 @@ class Generator:
             raise GeneratorFailed(f"locust exited with status {code}:\n{self._log_tail()}")
 
     def kill(self) -> None:
-        """Kill Locust if it is still running."""
+        """Kill Locust and its child processes if it is still running."""
         if self._process.poll() is None:
-            self._process.kill()
+            os.killpg(self._process.pid, signal.SIGKILL)
             self._process.wait()
         self._close_stdin()
         self._reader.join(timeout=5)

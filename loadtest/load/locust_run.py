@@ -2,21 +2,31 @@
 
 from __future__ import annotations
 
-from typing import Any
+import time
+from collections.abc import Callable
+from typing import Any, Final
 
 from loadtest.client.history import Result, ResultRecord
 from loadtest.client.request import Request
-from loadtest.load.plan import LoadPlan
-from loadtest.load.terminals import HistoryWriter, TerminalPool, count, count_failure, open_lines
+from loadtest.load.plan import LoadPlan, Progress
+from loadtest.load.terminals import HistoryWriter, TerminalPool, count, count_failure
+
+_RECENT_S: Final = 60  # Locust's current rates look back 12 s
 
 
 class LocustRun:
     """A process's `pool` of terminals. Locust counts each request once, with its final outcome."""
 
-    def __init__(self, environment: Any, plan: LoadPlan, history: HistoryWriter) -> None:
+    def __init__(
+        self,
+        environment: Any,
+        plan: LoadPlan,
+        history: HistoryWriter,
+        on_progress: Callable[[Progress], None] = lambda progress: None,
+    ) -> None:
         self._environment = environment
         self._timed_out: dict[str, tuple[Request, ResultRecord]] = {}
-        self.pool = TerminalPool(plan, history, open_lines(plan.nodes.tls), self._add)
+        self.pool = TerminalPool(plan, history, None, self._add, on_progress)
         environment.pool.set(self.pool)
 
     def finish(self) -> None:
@@ -38,3 +48,12 @@ class LocustRun:
         else:
             self._timed_out.pop(record.ask, None)
             count(self._environment, request, record)
+
+
+def forget_old_seconds(stats: Any) -> None:
+    """Drop the counts that Locust keeps for every past second of every kind of request."""
+    oldest = time.time() - _RECENT_S
+    for entry in (stats.total, *stats.entries.values()):
+        for counts in (entry.num_reqs_per_sec, entry.num_fail_per_sec):
+            for second in [each for each in counts if each < oldest]:
+                del counts[second]

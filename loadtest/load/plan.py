@@ -85,7 +85,8 @@ class Progress(msgspec.Struct, frozen=True):
     """The load generator's statistics for one second.
 
     Latencies run from the scheduled start. `heard` counts all responses so far. `waiting` requests
-    are in flight, and `unknown` of those have timed out.
+    are in flight, and `unknown` of those have timed out. `generator_share` is the part of the
+    response times and late starts that was spent in the generator itself.
     """
 
     at_s: float
@@ -96,12 +97,14 @@ class Progress(msgspec.Struct, frozen=True):
     unknown: int
     waiting: int
     refused: int = 0
+    generator_share: float = 0.0
 
     @classmethod
     def combine(cls, workers: Sequence[Progress]) -> Progress:
         """Sum the progress reports of several workers, keeping the highest latencies."""
         values = {name: [getattr(each, name) for each in workers] for name in cls.__struct_fields__}
-        highest = {name: max(values.pop(name)) for name in ("at_s", "p50_ms", "p99_ms")}
+        not_summed = ("at_s", "p50_ms", "p99_ms", "generator_share")
+        highest = {name: max(values.pop(name)) for name in not_summed}
         return cls(**highest, **{name: sum(each) for name, each in values.items()})
 
 

@@ -23,20 +23,20 @@ from locust.exception import StopUser
 from loadtest.client.history_file import Recorder
 from loadtest.load.distributed.master import Master
 from loadtest.load.distributed.worker import Worker
-from loadtest.load.locust_run import LocustRun
+from loadtest.load.generator import GeneratorFailed
+from loadtest.load.locust_run import LocustRun, forget_old_seconds
 from loadtest.load.plan import Order, Progress, Stop, load_plan
 from loadtest.load.shutdown import OrderlyShutdown
-from loadtest.load.terminals import TerminalPool
 
 _LINE: Final = 1 << 10
 
 
 class Terminal(User):
-    """A Locust user that follows its own arrival schedule instead of Locust's wait times."""
+    """A Locust user that stands for one terminal of the pool, which has its own schedule."""
 
     @task
     def day(self) -> None:
-        """Send this simulated terminal's requests until the load ends."""
+        """Stay active until the load ends."""
         self.environment.pool.get().work()
         raise StopUser
 
@@ -62,20 +62,28 @@ def _prepare(environment: Any, **_: Any) -> None:
             gevent.spawn(_read_commands, lambda order: None, worker.abandon)
         return
     plan = load_plan(Path(options.plan))
+
+    def on_progress(progress: Progress) -> None:
+        """Pass a second's statistics to the parent, and keep Locust's from growing."""
+        _print_progress(progress)
+        forget_old_seconds(environment.stats)
+
     if plan.workers:
-        master = Master(environment, plan, plan.workers, _print_progress)
+        master = Master(environment, plan, plan.workers, on_progress)
         gevent.spawn(_read_commands, master.obey, master.abandon)
         return
-    run = LocustRun(environment, plan, Recorder(Path(plan.history)))
+    run = LocustRun(environment, plan, Recorder(Path(plan.history)), on_progress)
     environment.events.spawning_complete.add_listener(lambda **_: run.pool.begin())
     gevent.spawn(_read_commands, run.pool.obey, run.pool.abandon)
     gevent.spawn(_finish, environment, run)
-    gevent.spawn(_print_progress_every_second, run.pool)
 
 
 def _finish(environment: Any, run: LocustRun) -> None:
-    """Wait for the load to end, then make Locust exit with status 0."""
-    run.finish()
+    """Wait for the load to end, then make Locust exit, with status 0 unless it failed."""
+    try:
+        run.finish()
+    except GeneratorFailed as problem:
+        sys.exit(str(problem))
     environment.process_exit_code = 0  # the verdict comes from the history
     environment.runner.quit()
 
@@ -97,14 +105,7 @@ def _read_commands(obey: Callable[[Order], None], abandon: Callable[[], None]) -
                 return
 
 
-def _print_progress_every_second(pool: TerminalPool) -> None:
-    """Print the load's statistics to standard output once per second, forever."""
-    while True:
-        gevent.sleep(1.0)
-        _print_progress(pool.progress())
-
-
 def _print_progress(progress: Progress) -> None:
     """Write one progress report to standard output as a JSON line."""
-    with suppress(BrokenPipeError):  # the parent died, which `_listen` handles
+    with suppress(BrokenPipeError):  # the parent died, which `_read_commands` handles
         os.write(sys.stdout.fileno(), msgspec.json.encode(progress) + b"\n")

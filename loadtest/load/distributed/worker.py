@@ -16,7 +16,7 @@ from kessai_client.transport import monotonic_ms
 from loadtest.client.history import Header, Line
 from loadtest.load.distributed import messages
 from loadtest.load.locust_run import LocustRun
-from loadtest.load.plan import LoadPlan, Order
+from loadtest.load.plan import LoadPlan, Order, Progress
 from loadtest.load.preflight import certificate_problem
 
 _CLOCK_SAMPLES: Final = 10
@@ -82,6 +82,12 @@ class Worker:
             raise ValueError(problem)
         _, offset_ms = min(self._sample_clock() for _ in range(_CLOCK_SAMPLES))
         history = _RemoteHistory(self._runner, offset_ms)
+
+        def on_progress(progress: Progress) -> None:
+            """Send a second's history and statistics to the master."""
+            history.flush()
+            self._runner.send_message(messages.PROGRESS, msgspec.json.encode(progress))
+
         # The pool opens the script, which stays readable after it is deleted.
         with tempfile.NamedTemporaryFile(prefix="kessai-replay-") as script:
             if plan.script:
@@ -89,14 +95,10 @@ class Worker:
                     script.write(chunk)
                 script.flush()
                 plan = replace(plan, script=script.name)
-            run = LocustRun(self._environment, plan, history)
+            run = LocustRun(self._environment, plan, history, on_progress)
         self._request(messages.READY)
         run.pool.begin()
-        finishing = gevent.spawn(run.finish)
-        while not gevent.wait([finishing], timeout=1.0):
-            history.flush()
-            self._runner.send_message(messages.PROGRESS, msgspec.json.encode(run.pool.progress()))
-        finishing.get()
+        run.finish()
         self._runner.send_message(messages.DONE)
 
     def _sample_clock(self) -> tuple[float, float]:

@@ -8,6 +8,7 @@ import sys
 import time
 import urllib.request
 from pathlib import Path
+from types import SimpleNamespace
 
 import gevent
 import msgspec
@@ -15,15 +16,17 @@ import psutil
 import pytest
 
 from kessai_client.endpoints import Directory
-from kessai_client.transport import ChannelPool
+from kessai_client.transport import AsyncChannelPool, ChannelPool
 from loadtest.client import history_file
-from loadtest.client.history import History, Mark, Result
+from loadtest.client.history import History, Intent, Mark, Result, gathered
 from loadtest.client.history_file import Recorder
 from loadtest.client.request import Call, following
 from loadtest.drills.survey import service_probes
+from loadtest.evidence.attribution import Stage, attribute
 from loadtest.evidence.metrics import measure
 from loadtest.load.generator import Generator, GeneratorFailed
 from loadtest.load.plan import LoadPlan, Progress
+from loadtest.load.terminal_loop import TerminalLoop
 from loadtest.load.terminals import TerminalPool
 from tests.loadtest.fake_api import CliHarness, FakeSettlementApi
 from tests.ports import free_port
@@ -196,36 +199,97 @@ def check_rolled_over(load: LoadPlan, history: History) -> None:
 # --- the terminals of one process, without Locust -------------------------------------------------
 
 
-def test_history_is_complete_and_unchanged_after_the_terminal_pool_closes(plan: LoadPlan) -> None:
-    """Stopping the simulated terminals completes their request log; nothing is written later."""
-    path = Path(plan.history)
-    pool = TerminalPool(plan, Recorder(path), ChannelPool(), lambda request, heard: None)
+def test_history_is_complete_and_no_process_is_left_after_the_terminal_pool_closes(plan):
+    before = set(psutil.Process().children())
+    reported = []
+    pool = TerminalPool(
+        plan, Recorder(Path(plan.history)), ChannelPool(), lambda *result: reported.append(result)
+    )
+    (child,) = set(psutil.Process().children()) - before
     pool.begin()
-    gevent.sleep(0)  # lets it begin to watch for stalls
-    time.sleep(0.1)  # this process stands still, as on a busy machine
-    pool.stop()
+    until(lambda: gevent.sleep(0.01) or reported)
     pool.close()
-    closed = path.read_bytes()
-    gevent.wait(timeout=60)  # until no greenlet is left
-    assert path.read_bytes() == closed
-    history = history_file.read([path])
-    assert [mark.name for mark in history.marks] == ["load began", "drained"]
-    assert [stall.for_ms >= 50 for stall in history.stalls] == [True]
+    assert not child.is_running()
+    history = read(plan)
+    assert [mark.name for mark in history.marks] == ["load began", "arrivals stopped", "drained"]
+    assert len(reported) == len(history.heard) == len(history.intents)
 
 
-def test_load_start_time_is_recorded_with_the_same_precision_as_requests(
-    plan: LoadPlan, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The load's start time is rounded like request times, so the first request is counted.
-
-    Otherwise the metrics omit a replay's first row, which is due exactly at the start.
-    """
-    monkeypatch.setattr("loadtest.load.terminals.monotonic_ms", lambda: 1000.99622)
-    pool = TerminalPool(plan, Recorder(Path(plan.history)), ChannelPool(), lambda *_: None)
+def test_terminal_pool_passes_its_history_to_a_writer_that_is_not_a_file(plan):
+    lines = []
+    writer = SimpleNamespace(write=lines.append, close=lambda: None)
+    pool = TerminalPool(msgspec.structs.replace(plan, duration_s=0.5), writer, None, print)
     pool.begin()
-    pool.stop()
+    pool.wait_until_over()
     pool.close()
-    assert read(plan).marks[0] == Mark("load began", 1000.996)
+    history = gathered(lines)
+    assert len(history.heard) == len(history.intents) > 0
+    assert not Path(plan.history).exists()
+
+
+def test_pause_of_the_terminals_is_recorded_and_not_booked_as_network(plan, tmp_path):
+    listener = Listener()
+    with Generator(plan, tmp_path, listener) as running:
+        listener.wait_for(responses=20)
+        (terminals,) = psutil.Process(running.pid).children()
+        terminals.suspend()
+        time.sleep(0.4)  # the length of the fault
+        terminals.resume()
+        listener.wait_for(seconds=2)
+        running.stop()
+        running.wait()
+    history = read(plan)
+    assert max(each.for_ms for each in history.stalls) > 350
+    assert max(each.lag_ms for each in history.generator) > 350
+    assert all(each.cpu_cores > 0 for each in history.generator)
+    assert max(each.stages[Stage.GENERATOR] for each in attribute(history)) > 200
+
+
+def test_load_generator_fails_if_its_terminals_are_killed(plan, tmp_path):
+    listener = Listener()
+    with Generator(plan, tmp_path, listener) as running:
+        listener.wait_for(responses=1)
+        psutil.Process(running.pid).children()[0].kill()
+        with pytest.raises(GeneratorFailed, match="terminals' process exited with status -9"):
+            running.wait()
+
+
+@pytest.mark.parametrize("only_locust", [True, False])
+def test_terminals_end_when_the_load_generator_is_killed(plan, tmp_path, only_locust):
+    listener = Listener()
+    with Generator(plan, tmp_path, listener) as running:
+        listener.wait_for(responses=1)
+        locust = psutil.Process(running.pid)
+        (terminals,) = locust.children()
+        (locust if only_locust else running).kill()
+        until(lambda: has_exited(terminals))
+
+
+def has_exited(process):
+    try:
+        return process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
+async def test_load_start_time_is_recorded_with_the_same_precision_as_requests(plan, monkeypatch):
+    """Otherwise the metrics omit a replay's first row, which is due exactly at the start."""
+    monkeypatch.setattr("loadtest.load.terminal_loop.monotonic_ms", lambda: 1000.99622)
+    lines = []
+    terminals = TerminalLoop(plan, AsyncChannelPool(), lines.append, print)
+    terminals.abandon()
+    await terminals.run()
+    assert gathered(lines).marks[0] == Mark("load began", 1000.996)
+
+
+async def test_load_ends_with_the_error_if_a_request_cannot_be_recorded(fake_api, plan):
+    def write(line):
+        if isinstance(line, Intent):
+            raise OSError("disk full")
+
+    with pytest.raises(OSError, match="disk full"):
+        await TerminalLoop(plan, AsyncChannelPool(), write, print).run()
+    assert not fake_api.ledger
 
 
 def test_writing_to_a_closed_history_file_raises(tmp_path: Path) -> None:

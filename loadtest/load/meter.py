@@ -1,0 +1,88 @@
+"""Measures a process of terminals: its results each second, and how much it delays them itself."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Final
+
+from kessai_client.transport import monotonic_ms
+from loadtest.client.history import GeneratorSample, Line, Result, ResultRecord, Stall
+from loadtest.client.request import Request, Type
+from loadtest.evidence.attribution import split_response_time
+from loadtest.evidence.metrics import quantile
+from loadtest.load.plan import Progress
+from node.loop_lag import LoopLag
+
+_STALL_MS: Final = 50.0
+
+
+class Meter:
+    """Adds the event loop's lag and the process's CPU time to a history. Event loop only."""
+
+    def __init__(self, worker: int, write: Callable[[Line], None]) -> None:
+        self._worker = worker
+        self._write = write
+        self.lag = LoopLag(self._on_tick)
+        self._is_running = False
+        self._begin_ms = self._taken_ms = monotonic_ms()
+        self._cpu_s = 0.0
+        self._responses = 0
+        self._reset()
+
+    def _reset(self) -> None:
+        """Begin a new interval of statistics."""
+        self._latencies_ms: list[float] = []
+        self._served = self._refused = 0
+        self._own_ms = self._total_ms = 0.0
+
+    def start(self) -> None:
+        """Begin the first interval."""
+        self._is_running = True
+        self._begin_ms = self._taken_ms = monotonic_ms()
+        self._cpu_s = time.process_time()
+        self.lag.peak_ms(0.0)
+
+    def stop(self) -> None:
+        """Record no more stalls."""
+        self._is_running = False
+
+    def _on_tick(self, lag_ms: float) -> None:
+        """Record a long lag as a stall."""
+        if lag_ms >= _STALL_MS and self._is_running:
+            self._write(Stall(round(monotonic_ms() - lag_ms, 3), round(lag_ms, 3)))
+
+    def count(self, request: Request, last: ResultRecord, ready_ms: float) -> None:
+        """Count a response or timeout. Its terminal could have sent the request from `ready_ms`."""
+        is_answered = last.result is not Result.UNKNOWN
+        self._responses += is_answered
+        if last.result is Result.REFUSED:
+            self._refused += 1
+        elif request.type != Type.REVERSAL:
+            self._served += is_answered
+            self._latencies_ms.append(last.heard_ms - last.intended_ms)
+            late_ms = max(0.0, last.sent_ms - ready_ms)
+            self._own_ms += late_ms + split_response_time(last).generator_ms
+            self._total_ms += late_ms + last.heard_ms - last.sent_ms
+
+    def take_progress(self, *, waiting: int, unknown: int) -> Progress:
+        """Record the process's own load since the previous call, and return its statistics."""
+        now_ms, cpu_s = monotonic_ms(), time.process_time()
+        elapsed_s = (now_ms - self._taken_ms) / 1000.0
+        cpu_cores = round((cpu_s - self._cpu_s) / elapsed_s, 3)
+        lag_ms = round(self.lag.peak_ms(elapsed_s), 2)
+        self._write(GeneratorSample(round(now_ms, 3), self._worker, cpu_cores, lag_ms))
+        progress = Progress(
+            at_s=round((now_ms - self._begin_ms) / 1000.0, 1),
+            rate=round(self._served / elapsed_s, 1),
+            p50_ms=round(quantile(self._latencies_ms, 0.50), 1),
+            p99_ms=round(quantile(self._latencies_ms, 0.99), 1),
+            heard=self._responses,
+            unknown=unknown,
+            waiting=waiting,
+            refused=self._refused,
+            generator_share=round(self._own_ms / self._total_ms, 3) if self._total_ms else 0.0,
+        )
+        self._taken_ms, self._cpu_s = now_ms, cpu_s
+        self._reset()
+        return progress

@@ -1,0 +1,348 @@
+"""Runs the simulated terminals of one load generator process on an asyncio event loop.
+
+A terminal that is still waiting for a response starts its next request late, and latency counts
+from the scheduled start. When the load ends, late and in-flight requests have `drain_s` to finish,
+and those never sent are counted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import itertools
+import math
+import random
+import threading
+import time
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from kessai_client.call import CallContext, RecordedCall
+from kessai_client.discovery import new_call
+from kessai_client.endpoints import EndpointSelector
+from kessai_client.retry import RetryPolicy
+from kessai_client.transport import AsyncChannelPool, monotonic_ms, run_call_async
+from loadtest.client.batch import send_batch
+from loadtest.client.history import Header, Line, Mark, Result, ResultRecord, Unsent
+from loadtest.client.request import Request
+from loadtest.load.meter import Meter
+from loadtest.load.mix import MixedTraffic
+from loadtest.load.plan import ChangeRate, LoadPlan, Order, Progress, RollOver, SendBatch, Stop
+from loadtest.load.replay.script import ReplayedTraffic, Script
+from loadtest.load.schedule import ScheduleClock, arrivals
+from loadtest.load.traffic import TrafficGenerator
+
+_STARTS_PER_TURN: Final = 32
+"""Late requests started before responses get a turn. Past the generator's limit, the backlog then
+stays in the schedule, instead of growing into timeouts and retries that add to the work."""
+
+_MIN_SLEEP_S: Final = 0.001  # uvloop would spin through a shorter one
+_FIND_LEADER_MS: Final = 2_000.0
+
+Report = Callable[[Request, ResultRecord], None]
+
+
+def reversal_after(call: RecordedCall, traffic: TrafficGenerator) -> Request | None:
+    """Tell a terminal's traffic about a call's result, and return the reversal that it requires."""
+    if call.last is not None and call.last.result is Result.DECLINED:
+        traffic.record_decline(call.request)
+    return traffic.take_back(call.request) if call.needs_reversal else None
+
+
+@dataclass(slots=True, eq=False)
+class _Terminal:
+    """One terminal. `slot_ms` is the place of its next request in `schedule`, or infinite."""
+
+    traffic: TrafficGenerator
+    selector: EndpointSelector
+    context: CallContext
+    schedule: Iterator[float]
+    slot_ms: float = math.inf
+    sent: int = 0
+    dates_closed: int = 0
+    free_at_ms: float = -math.inf
+
+
+class TerminalLoop:
+    """Sends a plan's requests, and passes every record to `write` before acting on it.
+
+    `report` is called for every final result and every timeout.
+    """
+
+    def __init__(
+        self,
+        plan: LoadPlan,
+        channels: AsyncChannelPool,
+        write: Callable[[Line], None],
+        report: Report,
+    ) -> None:
+        self._plan = plan
+        self._channels = channels
+        self._write = write
+        self._report = report
+        self._meter = Meter(plan.worker_index, write)
+        self._policy = RetryPolicy().with_hedging(not plan.no_hedge)
+        self._script = Script(Path(plan.script)) if plan.script else None
+        self._clock = ScheduleClock()
+        for at_s, times in plan.tempo:
+            self._clock.change(at_s * 1000.0, times)
+        self._terminals = [self._create_terminal(number) for number in plan.own_terminals]
+        self._idle: list[tuple[float, int]] = []  # a heap of next slots, with the terminal's index
+        self._calls: set[RecordedCall] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._timer: asyncio.Handle | None = None
+        self._begin_ms: float | None = None
+        self._stop_ms = math.inf
+        self._dates_closed = 0
+        self._stopping = asyncio.Event()
+        self._drained = asyncio.Event()
+        self._failure: BaseException | None = None
+
+    # --- lifecycle -------------------------------------------------------------------------------
+
+    async def connect(self) -> None:
+        """Open the connections and find the leader, so that the first requests do not pay for it.
+
+        A cluster that does not answer is left to the test itself.
+        """
+        nodes = self._plan.nodes
+        self._channels.connect(nodes.endpoints)
+        selector = nodes.selector()
+        inquiry = new_call(self._create_traffic(0).interim(), selector, self._policy)
+        await run_call_async(inquiry, self._channels, _FIND_LEADER_MS)
+        if inquiry.attempt.result is not None and not nodes.proxied:
+            for terminal in self._terminals:
+                terminal.selector.preferred = selector.preferred
+
+    async def run(self) -> int:
+        """Send the load and drain it. Return the number of requests that were never sent."""
+        plan = self._plan
+        # Rounded like the requests' times, so that none appears to precede the start.
+        self._begin_ms = now_ms = round(monotonic_ms(), 3)
+        unix_at_zero_ms = time.time() * 1000.0 - now_ms
+        self._write(Header(plan.run, plan.seed, unix_at_zero_ms, plan.rate, plan.terminals))
+        self._write(Mark("load began", now_ms))
+        self._stop_ms = now_ms + (0.0 if self._stopping.is_set() else plan.duration_s * 1000.0)
+        self._meter.start()
+        for index in range(len(self._terminals)):
+            self._schedule_next(index)
+        await _wait_for(self._stopping, plan.duration_s)
+        self._stopping.set()
+        self._write(Mark("arrivals stopped", self._stop_ms))
+        self._reschedule()
+        await _wait_for(self._drained, plan.drain_s)
+        self._abandon_calls()
+        self._meter.stop()
+        if self._failure is not None:
+            raise self._failure
+        unsent = sum(map(self._count_unsent, self._terminals))
+        self._write(Mark("drained", monotonic_ms()))
+        return unsent
+
+    def apply(self, order: Order) -> None:
+        """Apply a generator command. Rate changes and roll-overs are recorded in the history."""
+        match order:
+            case Stop():
+                self._stop()
+                return
+            case SendBatch(requests, history, within_s):
+                arguments = self._plan.nodes, requests, Path(history), within_s
+                threading.Thread(target=send_batch, args=arguments, daemon=True).start()
+                return
+            case ChangeRate(times):
+                elapsed_ms = 0.0 if self._begin_ms is None else monotonic_ms() - self._begin_ms
+                self._clock.change(elapsed_ms, times)
+                self._reschedule()
+            case RollOver():
+                self._dates_closed += 1
+        self._write(Mark(str(order), monotonic_ms()))
+
+    def abandon(self) -> None:
+        """Stop the load without waiting for the requests in flight."""
+        self._stop()
+        self._drained.set()
+
+    def take_progress(self) -> Progress:
+        """Return the statistics since the previous call, and record the process's own load."""
+        unknown = sum(each.last is not None for each in self._calls)
+        return self._meter.take_progress(waiting=len(self._calls), unknown=unknown)
+
+    def _stop(self) -> None:
+        """Schedule no more requests. Those that are late or in flight continue."""
+        self._stop_ms = min(self._stop_ms, monotonic_ms())
+        self._stopping.set()
+
+    def _abandon_calls(self) -> None:
+        """End the open calls with an unknown outcome, and start no others."""
+        self._idle.clear()
+        for task in self._tasks:
+            task.cancel()
+        for call in self._calls:
+            previous = call.last
+            call.give_up()
+            if call.last is not previous:  # otherwise its timeout was already reported
+                self._count(call, math.inf)
+
+    def _count_unsent(self, terminal: _Terminal) -> int:
+        """Record and return how many of a terminal's requests were due but never sent."""
+        slots_ms = itertools.chain([terminal.slot_ms], terminal.schedule)
+        due = itertools.takewhile(lambda slot_ms: self._due_ms(slot_ms) <= self._stop_ms, slots_ms)
+        if unsent := sum(1 for _ in due):
+            self._write(Unsent(terminal.traffic.terminal, unsent))
+        return unsent
+
+    # --- the schedule ----------------------------------------------------------------------------
+
+    def _due_ms(self, slot_ms: float) -> float:
+        """Convert a place in the schedule to the time at which its request is due."""
+        assert self._begin_ms is not None
+        return self._begin_ms + self._clock.when(slot_ms)
+
+    def _schedule_next(self, index: int) -> None:
+        """Queue a free terminal for its next request."""
+        heapq.heappush(self._idle, (self._terminals[index].slot_ms, index))
+        if self._idle[0][1] == index:
+            self._reschedule()
+
+    def _reschedule(self) -> None:
+        """Look for due requests in the loop's next turn."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = asyncio.get_running_loop().call_soon(self._start_due_requests)
+
+    def _start_due_requests(self) -> None:
+        """Start the requests that are due, oldest first, and set the timer for the next."""
+        now_ms = monotonic_ms()
+        for _ in range(_STARTS_PER_TURN):
+            due_ms = self._due_ms(self._idle[0][0]) if self._idle else math.inf
+            if due_ms > self._stop_ms or not self._idle:
+                if self._stopping.is_set() and not self._tasks:
+                    self._drained.set()
+                return
+            if due_ms > now_ms:
+                delay_s = max(_MIN_SLEEP_S, (due_ms - now_ms) / 1000.0)
+                loop = asyncio.get_running_loop()
+                self._timer = loop.call_later(delay_s, self._start_due_requests)
+                return
+            self._spawn(self._serve(heapq.heappop(self._idle)[1], due_ms))
+        self._reschedule()
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run a call in the background."""
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._on_task_done)
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        """End the load if a call failed, as when its history cannot be written."""
+        self._tasks.discard(task)
+        if not task.cancelled() and (failure := task.exception()) is not None:
+            self._failure = self._failure or failure
+            self.abandon()
+        elif not self._tasks and self._stopping.is_set():
+            self._reschedule()
+
+    # --- one terminal ----------------------------------------------------------------------------
+
+    def _create_terminal(self, number: int) -> _Terminal:
+        """Create a terminal with its own traffic, schedule and view of the cluster."""
+        jitter = random.Random(f"terminal/{self._plan.seed}/{number}")
+        schedule = self._create_schedule(number)
+        return _Terminal(
+            self._create_traffic(number),
+            self._plan.nodes.selector(number),
+            CallContext(monotonic_ms, jitter.random, self._write, self._meter.lag.peak_ms),
+            schedule,
+            slot_ms=next(schedule, math.inf),
+        )
+
+    def _create_traffic(self, number: int) -> TrafficGenerator:
+        """Create a terminal's traffic generator: a replay, a user's mix or the default mix."""
+        plan = self._plan
+        create: Callable[..., TrafficGenerator] = TrafficGenerator
+        if self._script:
+            create = partial(ReplayedTraffic, self._script)
+        elif plan.mix:
+            create = partial(MixedTraffic, plan.mix)
+        return create(seed=plan.seed, number=number, tag=plan.tag, business_date=plan.business_date)
+
+    def _create_schedule(self, number: int) -> Iterator[float]:
+        """Return a terminal's send times in ms from the load's start, before any rate change."""
+        plan = self._plan
+        if self._script:
+            return (step.at_ms for step in self._script.steps(number))
+        if plan.constant:
+            return (1000.0 * slot / plan.rate for slot in itertools.count(number, plan.terminals))
+        return arrivals(seed=plan.seed, terminal=number, terminals=plan.terminals, rate=plan.rate)
+
+    async def _serve(self, index: int, due_ms: float) -> None:
+        """Send a terminal's next request. Its first response or timeout frees the terminal.
+
+        After a timeout, retries continue, or the payment is reversed if the customer paid by
+        another method.
+        """
+        terminal = self._terminals[index]
+        traffic, number = terminal.traffic, terminal.sent
+        while terminal.dates_closed < self._dates_closed:
+            traffic.roll_over()
+            terminal.dates_closed += 1
+        action = traffic.next()
+        terminal.sent += 1
+        terminal.slot_ms = next(terminal.schedule, math.inf)
+        ready_ms = max(due_ms, terminal.free_at_ms)
+        is_waiting = True
+
+        def on_result(call: RecordedCall) -> None:
+            """Count a result, reverse the payment if that is required, and free the terminal."""
+            nonlocal is_waiting
+            self._count(call, ready_ms)
+            self._reverse(call, reversal_after(call, traffic))
+            if is_waiting:
+                is_waiting = False
+                if not call.done:
+                    self._reverse(call, traffic.after_slip(call.request))
+                terminal.free_at_ms = monotonic_ms()
+                self._schedule_next(index)
+
+        call = RecordedCall(
+            f"{traffic.terminal}/{number}",
+            action.request,
+            intended_ms=due_ms,
+            selector=terminal.selector,
+            policy=self._policy,
+            context=terminal.context,
+            again=action.again,
+        )
+        await self._run_call(call, on_result)
+
+    def _reverse(self, call: RecordedCall, request: Request | None) -> None:
+        """Start sending the reversal of a call's payment, if there is one."""
+        if request is not None:
+            count = partial(self._count, ready_ms=math.inf)
+            self._spawn(self._run_call(call.reversal(request), count))
+
+    async def _run_call(
+        self, call: RecordedCall, on_result: Callable[[RecordedCall], None]
+    ) -> None:
+        """Run a call with its retries until it is done."""
+        self._calls.add(call)
+        try:
+            await run_call_async(call, self._channels, math.inf, on_result)
+        finally:
+            self._calls.discard(call)
+
+    def _count(self, call: RecordedCall, ready_ms: float) -> None:
+        """Count and report a call's latest result. It could have been sent from `ready_ms`."""
+        assert call.last is not None
+        self._meter.count(call.request, call.last, ready_ms)
+        self._report(call.request, call.last)
+
+
+async def _wait_for(event: asyncio.Event, within_s: float) -> None:
+    """Wait until the event is set or the time has passed."""
+    with suppress(TimeoutError):
+        await asyncio.wait_for(event.wait(), within_s)

@@ -1,0 +1,134 @@
+"""The child process in which a Locust process runs its terminals, and their messages.
+
+Under gevent, grpcio passes every completion through a thread pool, which doubles the cost of a
+request. asyncio cannot run beside gevent's patches, so it gets a process of its own.
+
+Messages are lines of JSON. The parent sends `Setup`, then `Begin` and generator commands. The child
+sends a `Batch` when it is ready, one each second of the load, and a last one. It abandons the load
+when its standard input closes, so it cannot outlive the parent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import os
+import signal
+import socket
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import uvloop
+
+from kessai_client.transport import AsyncChannelPool
+from loadtest.client.history import Line, ResultRecord
+from loadtest.client.history_file import Recorder
+from loadtest.client.request import Request
+from loadtest.load.plan import LoadPlan, Order, Progress
+from loadtest.load.terminal_loop import TerminalLoop
+
+_MAX_MESSAGE_BYTES: Final = 1 << 26
+_ALLOCATIONS_PER_COLLECTION: Final = 20_000
+
+
+class Setup(msgspec.Struct, frozen=True):
+    """What to run. Without a `history` file to append to, the batches carry its lines."""
+
+    plan: LoadPlan
+    tls: str
+    history: str
+
+
+class Begin(msgspec.Struct, frozen=True, tag_field="order", tag="begin"):
+    """Starts the terminals' schedules."""
+
+
+class Batch(msgspec.Struct):
+    """What has happened since the previous batch. Only the last has `unsent`."""
+
+    results: list[tuple[Request, ResultRecord]] = []
+    lines: list[Line] = []
+    progress: Progress | None = None
+    unsent: int | None = None
+
+
+class _Child:
+    """Connects the terminals to the parent process."""
+
+    def __init__(self, setup: Setup, output: asyncio.StreamWriter) -> None:
+        self._output = output
+        self._batch = Batch()
+        self._begun = asyncio.Event()
+        self._channels = AsyncChannelPool(setup.tls, timing=True)
+        write = Recorder(Path(setup.history)).write if setup.history else self._add_line
+        self._terminals = TerminalLoop(setup.plan, self._channels, write, self._add_result)
+
+    async def run(self, commands: asyncio.StreamReader) -> None:
+        """Connect, run the load once it is begun, and send the last batch."""
+        await self._terminals.connect()
+        gc.freeze()
+        gc.set_threshold(_ALLOCATIONS_PER_COLLECTION)
+        self._send_batch()
+        async with asyncio.TaskGroup() as tasks:
+            reading = tasks.create_task(self._read_commands(commands))
+            await self._begun.wait()
+            reporting = tasks.create_task(self._report_every_second())
+            unsent = await self._terminals.run()
+            reading.cancel()
+            reporting.cancel()
+        self._batch.unsent = unsent
+        self._send_batch()
+        await self._channels.close()
+
+    async def _read_commands(self, commands: asyncio.StreamReader) -> None:
+        """Apply the parent's commands, and abandon the load when there are no more."""
+        with suppress(ConnectionError):  # the parent was killed
+            async for line in commands:
+                command = msgspec.json.decode(line, type=Order | Begin)
+                if isinstance(command, Begin):
+                    self._begun.set()
+                    await asyncio.sleep(0)  # the load begins before the next command applies
+                else:
+                    self._terminals.apply(command)
+        self._terminals.abandon()
+        self._begun.set()
+
+    async def _report_every_second(self) -> None:
+        """Send the results and statistics of each second."""
+        while True:
+            await asyncio.sleep(1.0)
+            self._batch.progress = self._terminals.take_progress()
+            self._send_batch()
+
+    def _add_line(self, line: Line) -> None:
+        """Keep a history line for the next batch."""
+        self._batch.lines.append(line)
+
+    def _add_result(self, request: Request, last: ResultRecord) -> None:
+        """Keep a result for the next batch."""
+        self._batch.results.append((request, last))
+
+    def _send_batch(self) -> None:
+        """Send the batch without waiting for the parent, and begin the next."""
+        batch, self._batch = self._batch, Batch()
+        if not self._output.is_closing():
+            self._output.write(msgspec.json.encode(batch) + b"\n")
+
+
+async def _run() -> None:
+    """Serve the parent, which is connected to standard input by a socket."""
+    commands, output = await asyncio.open_unix_connection(
+        sock=socket.socket(fileno=os.dup(sys.stdin.fileno())), limit=_MAX_MESSAGE_BYTES
+    )
+    await _Child(msgspec.json.decode(await commands.readline(), type=Setup), output).run(commands)
+    output.close()
+    with suppress(ConnectionError):  # the parent has exited
+        await output.wait_closed()
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent drains the load
+    uvloop.run(_run())
