@@ -175,6 +175,10 @@ class Cluster(ABC):
         """The process id, or None if the process is not running on this machine."""
         return None
 
+    def names_by_pid(self) -> dict[int, str]:
+        """The processes that run on this machine. Another thread may call this."""
+        return {}
+
     @abstractmethod
     def statuses(self, timeout_s: float = 1.0) -> dict[str, NodeStatus | None]:
         """Each node's status; None for an unreachable node."""

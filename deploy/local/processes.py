@@ -246,6 +246,10 @@ class ProcessCluster(DeprecatedMethods, FileFaults):
         """Returns the named process's id, or None if it is not running."""
         return self._program(name).pid()
 
+    def names_by_pid(self) -> dict[int, str]:
+        """The names of the running processes, by their ids."""
+        return {pid: name for name, each in list(self._programs.items()) if (pid := each.pid())}
+
     def log(self, name: str) -> Path:
         """The path of a process's log."""
         return self._program(name).log

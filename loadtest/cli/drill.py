@@ -25,7 +25,7 @@ from loadtest.cli.drill_random import random_
 from loadtest.cli.drill_reference import check, list_, new, show_, steps_
 from loadtest.cli.drill_traffic import TrafficFiles, adapt_drills, fault_at_option, file_options
 from loadtest.cli.machine_check import require_free_machine
-from loadtest.cli.output import print_summary
+from loadtest.cli.output import explain_option, print_summary
 from loadtest.cli.verdict_status import EXIT_CODES
 from loadtest.drills import record
 from loadtest.drills.drill import find
@@ -43,6 +43,7 @@ from loadtest.reports.compare import compare
 @rate_option
 @seed_option
 @json_option
+@explain_option
 def demo(rate: float | None, seed: int, as_json: bool) -> None:
     """Kill the leader of a temporary cluster under load.
 
@@ -132,6 +133,7 @@ for _command in (list_, new, check, show_, steps_, random_, stop):
 )
 @host_options
 @json_option
+@explain_option
 @watch_option
 @planted_drills
 def run(

@@ -46,7 +46,7 @@ from loadtest.cli.load_options import (
     worker_options,
 )
 from loadtest.cli.machine_check import require_free_machine
-from loadtest.cli.output import progress_line
+from loadtest.cli.output import explain, explain_option, progress_line
 from loadtest.cli.params import OutputFile, refuse_options
 from loadtest.cli.real_acquirers import allow_option, refuse_real_acquirers
 from loadtest.cli.verdict_status import EXIT_CODES, junit_option
@@ -68,7 +68,6 @@ from loadtest.load.plan import LoadPlan, Workers, new_tag
 from loadtest.load.preflight import certificate_problem
 from loadtest.load.schedule import Profile
 from loadtest.load.verdict import Check, LoadThresholds
-from loadtest.reports import latency_text
 from loadtest.reports.junit import load_junit_xml
 from loadtest.runs.acquirer_evidence import save_acquirers
 from loadtest.runs.progress import ProgressReporter
@@ -109,6 +108,7 @@ def _write_not_run(junit: Path | None, reason: str) -> None:
 @click.option("--html", type=OutputFile(), help="Write Locust's HTML report.")
 @click.option("--csv", type=OutputFile(), help="File name prefix for Locust's CSV statistics.")
 @json_option
+@explain_option
 @click.option("--web", is_flag=True, help="Control the test from Locust's web UI.")
 @click.option(
     "--web-port",
@@ -267,8 +267,8 @@ def _report(
             f"{step.error_percent:6.1f}%{'' if step.sustained else '  not sustained'}"
         )
     summary = _summary(figures)
-    if result.latency_breakdown:
-        summary += f"\n\n{latency_text.as_text(result.latency_breakdown)}\n"
+    if explanation := explain(result):
+        summary += f"\n\n{explanation}\n"
     summary += f"\nhistory: {history}\nevidence: {history.parent}"
     log(f"\n{summary}")
     for each in result.checks:
@@ -277,7 +277,7 @@ def _report(
         log("interrupted: the results cover the run so far")
         _write_not_run(junit, "interrupted")
     else:
-        log(result.ruling.name)
+        log(result.ruling.name + (f": {result.reason}" if result.reason else ""))
         if junit:
             elapsed_s = (figures.stopped_ms - figures.began_ms) / 1000
             junit.write_text(load_junit_xml(result.checks, summary, elapsed_s), encoding="utf-8")

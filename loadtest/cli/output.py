@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
+import click
 from rich.console import Console
 from rich.markdown import Markdown
 from rich.table import Table
@@ -13,9 +14,11 @@ from deploy.cli.language import tr
 from deploy.cli.terminal import plain_console
 from loadtest.checkers import Finding, Verdict
 from loadtest.drills.runner import DrillResult
+from loadtest.drills.verdict import DrillVerdict
 from loadtest.evidence.latency import FaultLatency
 from loadtest.evidence.metrics import Spread
 from loadtest.evidence.ruling import Ruling
+from loadtest.gate.result import LoadResult
 from loadtest.load.plan import Progress
 from loadtest.reports import latency_text
 from loadtest.reports.compare import seconds
@@ -23,6 +26,17 @@ from loadtest.reports.words import word
 
 _WIDTH = 140
 """Minimum console width; a narrower one truncates table cells."""
+
+
+_EXPLAIN = "kessai.explain"
+
+explain_option = click.option(
+    "--explain",
+    is_flag=True,
+    expose_value=False,
+    callback=lambda context, _, value: context.meta.update({_EXPLAIN: value}),
+    help="Name the likely cause of latency even if the run passes.",
+)
 
 
 def show_markdown(lines: Sequence[str]) -> None:
@@ -47,6 +61,22 @@ def progress_line(progress: Progress) -> str:
     )
 
 
+def explain(
+    result: DrillVerdict | LoadResult, translate: Callable[[str, str], str] = lambda en, ja: en
+) -> str:
+    """Return where a run's time went, with a cause only on request or if it did not pass."""
+    parts = []
+    if breakdown := result.latency_breakdown:
+        context = click.get_current_context(silent=True)
+        asked = context is not None and context.meta.get(_EXPLAIN, False)
+        causes = asked or result.ruling is not Ruling.PASS
+        parts.append(latency_text.as_text(breakdown, translate, causes=causes))
+    if result.usage:
+        usage = latency_text.describe_usage(result.usage)
+        parts.append(translate(usage.en, usage.ja))
+    return "\n\n".join(parts)
+
+
 def show(console: Console, result: DrillResult) -> None:
     """Print a drill's verdict, its reasons and the evidence directory."""
     verdict, summary = result.verdict, result.verdict.course
@@ -65,10 +95,8 @@ def show(console: Console, result: DrillResult) -> None:
         console.print(table)
     if verdict.latencies:
         console.print("", _latency_table(verdict.latencies), "")
-    if verdict.latency_breakdown:
-        console.print(
-            Text(latency_text.as_text(verdict.latency_breakdown, tr) + "\n"), soft_wrap=True
-        )
+    if explanation := explain(verdict, tr):
+        console.print(Text(explanation + "\n"), soft_wrap=True)
     for finding in verdict.findings:
         print_finding(console, finding)
         for note in finding.notes:
@@ -84,10 +112,12 @@ def show(console: Console, result: DrillResult) -> None:
     ]
     if bad and not summary.unplayed:
         console.print(Text("thresholds missed:", "red"), "; ".join(bad), soft_wrap=True)
-    if summary.broken:
+    if summary.broken and verdict.ruling is Ruling.FAIL:
         console.print(Text("step failed:", "red"), summary.broken, soft_wrap=True)
     if summary.unplayed:
         console.print(Text("not run as written:", "yellow"), summary.unplayed, soft_wrap=True)
+    elif verdict.reason:
+        console.print(Text("inconclusive:", "yellow"), Text(verdict.reason), soft_wrap=True)
     colour = COLOURS[verdict.ruling]
     console.print(
         Text(f"\n{tr(verdict.ruling.upper(), _RULINGS_JA[verdict.ruling])}", f"bold {colour}"),

@@ -89,7 +89,7 @@ class FileTrafficSender:
         )
         self._file, self._fault_at_s = file, traffic.fault_at_s
         self._load, self._log, self._on_host, self._stack = load, log, on_host, stack
-        self._generator: Generator | None = None
+        self.generator: Generator | None = None
         self._began_ms = float("inf")
         load.added = str(traffic)
 
@@ -98,10 +98,10 @@ class FileTrafficSender:
 
         Further calls have no effect.
         """
-        if self._generator:
+        if self.generator:
             return
         self._log.note(f"sending {self._file.profile.about}")
-        self._generator = self._stack.enter_context(
+        self.generator = self._stack.enter_context(
             Generator(
                 self._plan,
                 self._history.parent,
@@ -118,8 +118,8 @@ class FileTrafficSender:
         self.start()
         self._log.note(f"waiting for the end of {self._file.path.name}")
         self._hold_until(self._plan.duration_s)
-        assert self._generator is not None
-        self._generator.wait()
+        assert self.generator is not None
+        self.generator.wait()
         faults_ms = [each.at_ms for each in self._log.events if isinstance(each, Injected)]
         history = history_file.read([self._history])
         self._note_missed_steps(measure(history).stopped_ms)
@@ -127,9 +127,9 @@ class FileTrafficSender:
 
     def stop(self) -> None:
         """Stop sending, and wait for the requests in flight. Raises `GeneratorFailed`."""
-        if self._generator:
-            self._generator.stop()
-            self._generator.wait()
+        if self.generator:
+            self.generator.stop()
+            self.generator.wait()
 
     def _note_missed_steps(self, stopped_ms: float) -> None:
         """Log a note if the traffic file ran out before some of the migration's steps finished."""
@@ -142,10 +142,10 @@ class FileTrafficSender:
 
     def _hold_until(self, at_s: float) -> None:
         """Wait until `at_s` into the file's traffic, or until its generator exits."""
-        assert self._generator is not None
+        assert self.generator is not None
         while now_ms() < self._began_ms + 1000 * at_s:
-            if not self._generator.running:
-                self._generator.wait()
+            if not self.generator.running:
+                self.generator.wait()
                 return
             self._load.hold(POLL_INTERVAL_S)
 

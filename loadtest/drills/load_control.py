@@ -9,9 +9,12 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from deploy.clusters.interface import Cluster
+from loadtest.client.history import MachineSample
 from loadtest.client.request import following
 from loadtest.evidence.events import EventLog, LoadFitted, Steady
+from loadtest.evidence.interference import LIMITING_SHARE
 from loadtest.evidence.metrics import MAX_REFUSED_PERCENT, SLOW_MS
+from loadtest.evidence.usage import Limit, crowded_by
 from loadtest.load.plan import Progress
 from loadtest.load.schedule import MAX_TERMINALS
 from loadtest.runs.watch import DrillFailed, WaitTimeout
@@ -76,12 +79,12 @@ class LoadControl:
     `rate`: the target in requests/s. `greatest`: the drill's highest multiple of it. `fitted`: skip
     the capacity measurement. `exact`: never reduce the rate. `min_rate`: never reduce it below
     this. The attribute `first` is the starting rate. `added` describes a second generator's load.
-    `terminals_exhausted`: the last ramp ended for lack of idle terminals, with latency still good.
+    `limited_by`: what ended the last ramp, unless it was the cluster.
     """
 
     generator: Load
     added = ""
-    terminals_exhausted = False
+    limited_by: Limit | None = None
 
     def __init__(
         self,
@@ -110,12 +113,18 @@ class LoadControl:
         self._log = log
         self._lock = threading.Lock()
         self._recent: deque[Progress] = deque(maxlen=3)
+        self._crowding: deque[Limit | None] = deque(maxlen=2)
         self._lagged_ms = -math.inf
 
     def record_progress(self, progress: Progress) -> None:
         """Record one second of progress. Called on the generator's thread."""
         with self._lock:
             self._recent.append(progress)
+
+    def record_machine(self, sample: MachineSample) -> None:
+        """Record one second of the machine's processor time. Called on the sampler's thread."""
+        with self._lock:
+            self._crowding.append(crowded_by(sample))
 
     def mark_added_load_lagging(self) -> None:
         """Note the current time as the last at which the traffic file's requests were slow.
@@ -153,7 +162,7 @@ class LoadControl:
         if not self._fitted and self.requested_rate > self._min_rate:
             served = self._calibrate()
             if served < _MIN_HEADROOM * self._min_rate:
-                raise self._too_slow_error(f"its capacity is {served:.0f} requests/s")
+                raise self._too_slow_error(f"it reached {served:.0f} requests/s")
             if served < STEADY_SHARE * self._headroom * self.requested_rate:
                 rate = max(self._min_rate, served / self._headroom)
         while True:
@@ -224,12 +233,20 @@ class LoadControl:
             healthy = second.p99_ms <= SLOW_MS and not _is_refusing(second)
             in_time = healthy and second.waiting < self._terminals / 2
             if not bad:  # later seconds show the backlog of the first bad one
-                keeping_up = second.rate >= STEADY_SHARE * rate
-                self.terminals_exhausted = healthy and keeping_up and not in_time
+                out_of_terminals = healthy and second.rate >= STEADY_SHARE * rate and not in_time
+                self.limited_by = Limit.TERMINALS if out_of_terminals else None
+            if not in_time:
+                self.limited_by = self._outside_limit(second) or self.limited_by
             best = max(best, second.rate) if in_time else best
             bad = 0 if in_time else bad + 1
             rate = min(top, rate * times)
         return best
+
+    def _outside_limit(self, second: Progress) -> Limit | None:
+        """Return the generator or the machine if it held back this second's requests."""
+        with self._lock:
+            crowding = next((each for each in self._crowding if each), None)
+        return crowding or (Limit.GENERATOR if second.generator_share >= LIMITING_SHARE else None)
 
     def _set_rate(self, rate: float) -> None:
         """Set the load generator's target to `rate` requests per second."""

@@ -24,13 +24,17 @@ from loadtest.drills import old_evidence as old_layout
 from loadtest.drills import survey, verdict
 from loadtest.drills.acquirer_metrics import measure_acquirers
 from loadtest.drills.drill import Drill, Thresholds
+from loadtest.drills.excuses import excuse
 from loadtest.drills.verdict import DrillVerdict, RunSummary, summarise_events
 from loadtest.evidence import bundle, events, format1, format2, latency, metrics
 from loadtest.evidence.breakdown import break_down
 from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.events import AnyEvent, Entry
+from loadtest.evidence.interference import FIRST_FORMAT, Interference
 from loadtest.evidence.ledger import Evidence
-from loadtest.evidence.metrics import NothingMeasured
+from loadtest.evidence.metrics import Figures, NothingMeasured
+from loadtest.evidence.ruling import Ruling
+from loadtest.evidence.usage import summarise_usage
 from loadtest.runs.seal import EVENTS, VERDICT, versions, write_json
 
 DRILL: Final = "drill.json"
@@ -206,9 +210,20 @@ def evaluate_evidence(
         summary = verdict.with_fault_medians(summary, payments, after_ms, figures.stopped_ms)
     findings = run_checkers(replace(evidence, before_format_3=evidence_format < 3))
     acquirers = measure_acquirers(evidence, logged, summary.steady_ms)
-    return verdict.compute_verdict(
-        thresholds, figures, summary, findings, evidence_format, acquirers
-    )
+
+    def judge(figures: Figures) -> DrillVerdict:
+        """Compute the verdict that these figures would get."""
+        return verdict.compute_verdict(
+            thresholds, figures, summary, findings, evidence_format, acquirers
+        )
+
+    judged = judge(figures)
+    if judged.ruling is Ruling.FAIL and evidence_format >= FIRST_FORMAT:
+        interference = Interference.find(evidence.history, evidence.acquirers)
+        best = interference.excuse(measure(interference.history, summary.steady_ms, disturbed))
+        judged = excuse(judged, judge(best).rows, interference, logged)
+    from_ms = figures.began_ms if summary.steady_ms is None else summary.steady_ms
+    return replace(judged, usage=summarise_usage(evidence.history, from_ms, figures.stopped_ms))
 
 
 def begin(folder: Path, drill: Drill, topology: Topology) -> None:

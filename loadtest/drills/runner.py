@@ -48,6 +48,7 @@ from loadtest.evidence.events import (
 from loadtest.load.generator import Generator
 from loadtest.load.plan import LoadPlan, Progress
 from loadtest.runs.collect import gather
+from loadtest.runs.machine import sampling_machine
 from loadtest.runs.progress import CurrentStep, ProgressReporter
 from loadtest.runs.seal import EVENTS
 from loadtest.runs.watch import (
@@ -134,7 +135,8 @@ def _run_steps(
     except WaitTimeout as timeout:
         # Before the first fault this is a missing precondition; after it, a failure to recover.
         disturbed = any(isinstance(each, Injected | RateChanged) for each in context.log.events)
-        context.log.add(CheckFailed(str(timeout)) if disturbed else Stopped(str(timeout)))
+        why = str(timeout)
+        context.log.add(CheckFailed(why, timed_out=True) if disturbed else Stopped(why))
     except (NoTarget, DrillFailed, ClusterError) as problem:
         context.log.add(Stopped(str(problem)))
 
@@ -306,6 +308,11 @@ class DrillRunner:
                 )
             generator = Generator(plan, self.folder, self._record_progress, self._on_host)
             self._generator = self._load.generator = stack.enter_context(generator)
+            stack.enter_context(
+                sampling_machine(
+                    self.folder, cluster, self._generator_pids, self._load.record_machine
+                )
+            )
             context = StepContext(
                 cluster=cluster,
                 observer=observer,
@@ -325,6 +332,11 @@ class DrillRunner:
             log.note(ENDED)
             generator.stop()
             generator.wait()
+
+    def _generator_pids(self) -> list[int]:
+        """Return the process ids of the drill's own generator and that of a traffic file."""
+        added = self._file_sender.generator if self._file_sender else None
+        return [each.pid for each in (self._generator, added) if each]
 
     def _finish_file_traffic(self, sender: FileTrafficSender) -> None:
         """Send the rest of the traffic file unless the drill has already failed, then stop."""

@@ -250,7 +250,8 @@ class MeasureCapacity(Step, frozen=True, tag="carries"):
         """Measure and log the cluster's highest throughput, then wait for the load to be steady."""
         rate, peak = context.load.measure_capacity(), context.load.requested_rate
         labels = self.state, self.state_ja or self.state
-        context.log.add(CapacityMeasured(*labels, rate, peak, context.load.terminals_exhausted))
+        limit = context.load.limited_by
+        context.log.add(CapacityMeasured(*labels, rate, peak, limit is not None, limit))
         context.load.await_steady(30.0)
 
 

@@ -39,14 +39,17 @@ from loadtest.evidence.events import (
     Stopped,
     sentence,
 )
+from loadtest.evidence.interference import FIRST_FORMAT
 from loadtest.evidence.latency import FaultLatency, latency_between
 from loadtest.evidence.metrics import Figures, Payment
 from loadtest.evidence.overload import OverloadResult
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.thresholds import bounded_downtime_ms, is_at_least, is_at_most
+from loadtest.evidence.usage import REMEDIES, Limit, Usage
 
 _REASON_WIDTH: Final = 70
 _NOBODY: Final = "nobody"
+_WAIT_IN_FAULTS: Final = "longest wait while disturbed"
 _ON_THE_WAY_MS: Final = 200.0  # payments scheduled this long before a fault may be in flight
 
 
@@ -114,7 +117,7 @@ def summarise_events(events: Sequence[AnyEvent]) -> RunSummary:
     stopped += [Stopped(each.inconclusive) for each in overloads if each.inconclusive]
     capacities = tuple(event for event in events if isinstance(event, CapacityMeasured))
     stopped += [
-        Stopped(f"{sentence(each)}; the drill has too few terminals to reach the peak")
+        Stopped(f"{sentence(each)} is below the peak; {_describe_limit(each)}")
         for each in capacities
         if each.inconclusive
     ]
@@ -144,6 +147,7 @@ class DrillVerdict:
     """A drill's result with its metrics and findings, as stored in `verdict.json`.
 
     `figures` is None if no load was measured, and `acquirers` also if the topology has none.
+    `reason` says why the drill is inconclusive, and `limited_by` names it if it is such a limit.
     """
 
     ruling: Ruling
@@ -154,6 +158,9 @@ class DrillVerdict:
     latencies: tuple[FaultLatency, ...] = ()
     latency_breakdown: LatencyBreakdown | None = None
     acquirers: AcquirerMetrics | None = None
+    reason: str = ""
+    limited_by: Limit | None = None
+    usage: Usage | None = None
 
 
 def compute_verdict(
@@ -165,7 +172,7 @@ def compute_verdict(
     acquirers: AcquirerMetrics | None = None,
 ) -> DrillVerdict:
     """Decide pass, fail or inconclusive from a drill's metrics, thresholds and checker findings."""
-    rows = _rows(thresholds, figures, summary, findings, evidence_format > 1) if figures else ()
+    rows = _rows(thresholds, figures, summary, findings, evidence_format) if figures else ()
     rows += tuple(acquirer_rows(thresholds, acquirers)) if figures else ()
     proven = combine_verdicts(findings)
     # A cluster cannot be blamed for not reacting to a fault that had no effect.
@@ -173,7 +180,18 @@ def compute_verdict(
     if proven is Verdict.FAIL or (summary.broken and not ineffective):
         ruling = Ruling.FAIL
     elif proven is Verdict.UNKNOWN or summary.unplayed or figures is None:
-        ruling = Ruling.INCONCLUSIVE  # thresholds mean little if the drill did not run as written
+        if summary.unplayed and evidence_format >= FIRST_FORMAT:
+            rows = _unjudged(rows, summary)
+        return DrillVerdict(
+            Ruling.INCONCLUSIVE,
+            rows,
+            findings,
+            figures,
+            summary,
+            acquirers=acquirers,
+            reason=_why_inconclusive(summary, findings),
+            limited_by=next((e.limited_by for e in summary.carried if e.inconclusive), None),
+        )
     elif any(row.good is False for row in rows):
         ruling = Ruling.FAIL
     else:
@@ -181,17 +199,38 @@ def compute_verdict(
     return DrillVerdict(ruling, rows, findings, figures, summary, acquirers=acquirers)
 
 
+def _unjudged(rows: Sequence[Row], summary: RunSummary) -> tuple[Row, ...]:
+    """Return the rows of a drill that did not run as written, in which a miss means little."""
+    never_disturbed = summary.disturbed_from_ms is None
+    return tuple(
+        replace(row, good=None) if row.good is False else row
+        for row in rows
+        if not (never_disturbed and row.what == _WAIT_IN_FAULTS)
+    )
+
+
+def _why_inconclusive(summary: RunSummary, findings: Sequence[Finding]) -> str:
+    """Say why a drill that found no violation cannot pass."""
+    undecided = (
+        "; ".join([f"the check {each.checker} reached no result", *each.notes[:1]])
+        for each in findings
+        if each.verdict is Verdict.UNKNOWN
+    )
+    return summary.unplayed or next(undecided, "no load was measured")
+
+
 def _rows(
     thresholds: Thresholds,
     figures: Figures,
     summary: RunSummary,
     findings: tuple[Finding, ...],
-    strict: bool,
+    evidence_format: int,
 ) -> tuple[Row, ...]:
     """Build a drill verdict's rows, which compare each measurement with its threshold.
 
     Evidence format 1 is not `strict`: it ignored refusals and missing data.
     """
+    strict = evidence_format > 1
 
     def require_data(row: Row, has_data: bool) -> Row:
         """Return `row`, or, if its data is missing, a copy that shows "no data" and cannot pass."""
@@ -230,7 +269,7 @@ def _rows(
             f"{figures.unserved:,} of {figures.slots:,}",
             *check_limit(figures.unserved, thresholds.unserved),
         ),
-        *_capacity_rows(summary),
+        *_capacity_rows(summary, evidence_format),
         *_overload_rows(thresholds, summary.overloads),
         Row("answered", "応答件数", _describe_responses(figures)),
         *(_payment_rows(thresholds, figures) if strict else ()),
@@ -246,7 +285,7 @@ def _rows(
         ),
         require_data(
             _duration_row(
-                "longest wait while disturbed",
+                _WAIT_IN_FAULTS,
                 "障害中の端末の最長待ち時間",
                 figures.longest_wait_ms,
                 thresholds.longest_wait_ms,
@@ -390,19 +429,28 @@ def _overload_rows(thresholds: Thresholds, overloads: Sequence[OverloadResult]) 
         )
 
 
-def _capacity_rows(summary: RunSummary) -> Iterator[Row]:
+def _capacity_rows(summary: RunSummary, evidence_format: int) -> Iterator[Row]:
     """Yield result table rows for the request rate used and each maximum throughput measured."""
     if summary.fit:
-        yield Row("load", "負荷", sentence(summary.fit).removeprefix("load: "))
+        text = sentence(summary.fit).removeprefix("load: ")
+        if evidence_format < FIRST_FORMAT:
+            text = text.replace("(this machine reached ", "(capacity ")
+        yield Row("load", "負荷", text)
     for each in summary.carried:
         value = f"{each.rate:,.0f} requests/s, {each.rate / each.peak:.1f} x the peak"
         yield Row(
             f"carries, {each.state}",
             f"処理能力、{each.state_ja}",
-            f"at least {value}; limited by the number of terminals" if each.lower_bound else value,
+            f"at least {value}; {_describe_limit(each)}" if each.lower_bound else value,
             f">= {each.peak:,.0f}",
             None if each.inconclusive else is_at_least(each.rate, each.peak),
         )
+
+
+def _describe_limit(capacity: CapacityMeasured) -> str:
+    """Say why a capacity is only a lower bound."""
+    limit = capacity.limited_by
+    return REMEDIES[limit][0] if limit else "limited by the number of terminals"
 
 
 def _service_rows(thresholds: Thresholds, summary: RunSummary) -> list[Row]:

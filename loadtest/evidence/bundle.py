@@ -2,7 +2,7 @@
 
 | file | what |
 |---|---|
-| `history-*.ndjson` | the terminals' requests and responses (loadtest/client/history.py) |
+| `history-*.ndjson` | requests, responses and samples of CPU use (loadtest/client/history.py) |
 | `ledger-NODE.ndjson` | one replica's log and ledger as of one index (node/storage/export.py) |
 | `replicas.json` | each replica's status and audit at the end, and which were in sync |
 | `acquirers.json`, `acquirer-NAME.csv` | the acquirers, and each test acquirer's books |
@@ -43,7 +43,7 @@ from loadtest.evidence.ledger import (
 MANIFEST: Final = "manifest.json"
 ACQUIRERS: Final = "acquirers.json"
 REPLICAS: Final = "replicas.json"
-FORMAT: Final = 4
+FORMAT: Final = 5
 """The evidence format that this release writes; docs/evidence.md lists the differences."""
 _LEDGER_FORMAT: Final = 1
 

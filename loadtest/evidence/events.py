@@ -36,9 +36,10 @@ class Noted(Event, frozen=True, tag="noted"):
 
 
 class LoadFitted(Event, frozen=True, tag="fitted"):
-    """Event: the load was fitted to the machine's capacity.
+    """Event: the load was fitted to what this machine sustains.
 
-    In requests/s, `asked` is the drill's rate, `played` the rate used and `served` the capacity.
+    In requests/s, `asked` is the drill's rate, `played` the rate used and `served` the most that
+    generator and cluster reached together.
     `added` describes a replay or rate table that is sent as well.
     """
 
@@ -135,7 +136,7 @@ class CapacityMeasured(Event, frozen=True, tag="carried"):
 
     @property
     def inconclusive(self) -> bool:
-        """Whether the load generator, not the cluster, capped the rate below the required peak."""
+        """Whether something other than the cluster capped the rate below the required peak."""
         return self.lower_bound and self.rate < self.peak
 
 
@@ -161,9 +162,10 @@ class ServicesProbed(Event, frozen=True, tag="surveyed"):
 
 
 class CheckFailed(Event, frozen=True, tag="broken"):
-    """Event: the cluster failed a step's check."""
+    """Event: the cluster failed a step's check. `timed_out`: it was only not ready in time."""
 
     why: str
+    timed_out: bool = False
 
 
 class Stopped(Event, frozen=True, tag="stopped"):
@@ -199,9 +201,8 @@ def sentence(event: AnyEvent) -> str:
         case Noted(what, detail):
             return f"{what}: {detail}" if detail else what
         case LoadFitted(asked, played, served) if played < asked:
-            return (
-                f"load: {played:.0f} requests/s, reduced from {asked:.0f} (capacity {served:.0f})"
-            )
+            reached = f"this machine reached {served:.0f}"
+            return f"load: {played:.0f} requests/s, reduced from {asked:.0f} ({reached})"
         case LoadFitted(played=rate, added=added):
             return f"load: {rate:.0f} requests/s" + (f", plus {added}" if added else "")
         case LeaderObserved(leader, epoch):
@@ -227,7 +228,8 @@ def sentence(event: AnyEvent) -> str:
         case Overloaded(result):
             return f"overload: {result}"
         case CapacityMeasured(state, _, rate, lower_bound=lower_bound):
-            return f"capacity: {'at least ' * lower_bound}{rate:.0f} requests/s ({state})"
+            bound = "at least " if lower_bound else ""
+            return f"capacity: {bound}{rate:.0f} requests/s ({state})"
         case CutoverStepDone(step, took_ms, said):
             return f"cutover, {step}: {said.splitlines()[0]} ({took_ms / 1000:.1f} s)"
         case ServicesProbed(offered, refused):

@@ -1,4 +1,4 @@
-"""A ramp raises the rate in steps until the cluster saturates."""
+"""A ramp raises the rate in steps until the cluster or something else saturates."""
 
 from __future__ import annotations
 
@@ -9,8 +9,12 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from loadtest.client.history import SETTLED, History, Result
+from loadtest.evidence.attribution import attribute
+from loadtest.evidence.books import AcquirerBooks
+from loadtest.evidence.interference import Interference, find_limit
 from loadtest.evidence.metrics import MAX_REFUSED_PERCENT, Figures, quantile
 from loadtest.evidence.ruling import Ruling
+from loadtest.evidence.usage import REMEDIES, Limit
 from loadtest.load.plan import Progress
 from loadtest.load.schedule import Profile
 from loadtest.load.verdict import (
@@ -23,6 +27,7 @@ from loadtest.load.verdict import (
 
 RAMP: Final = Profile("ramp", "rises in steps until saturation", 3000, 120, 600)
 START_RATE: Final = 100.0
+SUSTAINED_RATE: Final = "highest sustained rate"
 _STEP_S: Final = 3
 _MAX_STEPS: Final = 100
 _DEFAULT_P99_MS: Final = 500.0
@@ -135,19 +140,54 @@ def sustained_rate(steps: Sequence[RampStep]) -> float:
     return max((each.rate for each in steps if each.sustained), default=0.0)
 
 
+def find_ramp_limit(
+    history: History,
+    figures: Figures,
+    profile: Profile,
+    limits: LoadThresholds,
+    acquirers: Sequence[AcquirerBooks] = (),
+) -> Limit | None:
+    """Return what ended a ramp; None if it was the cluster, or if the ramp reached its peak.
+
+    The step after the highest sustained one decides. The cluster is its limit only if nothing else
+    held it back, and it also fails without the delays that were not the cluster's.
+    """
+    steps = list(measure_steps(history, figures, profile, limits))
+    rate = sustained_rate(steps)
+    number = next((n for n, each in enumerate(steps) if each.rate > rate), None)
+    if number is None or not figures.payments_approved:
+        return None
+    start_ms, end_ms = (figures.began_ms + 1000 * at_s for at_s in profile.intervals[number][:2])
+    due = (e for e in attribute(history, acquirers) if start_ms <= e.record.intended_ms < end_ms)
+    if limit := find_limit(due, terminals=True):
+        return limit
+    interference = Interference.find(history, acquirers)
+    # Only the latencies change: each request stays in the step in which it was due.
+    undisturbed = replace(interference.history, intents=history.intents)
+    steps = list(measure_steps(undisturbed, figures, profile, limits))
+    return interference.source if steps[number].sustained else None
+
+
 def check_ramp(
-    steps: Sequence[RampStep], figures: Figures, limits: LoadThresholds
+    steps: Sequence[RampStep],
+    figures: Figures,
+    limits: LoadThresholds,
+    limited_by: Limit | None = None,
 ) -> Iterator[Check]:
     """Yield checks of a ramp test: its highest sustained rate, then the user's other thresholds.
 
-    Errors beyond saturation fail no default threshold.
+    Errors beyond saturation fail no default threshold. `limited_by` makes the rate a lower bound.
     """
     rate = sustained_rate(steps) if figures.payments_approved else 0.0
     saturated = not (rate and steps[-1].sustained)
-    text = f"highest sustained rate: {rate:,.0f} requests/s"
-    text += "" if saturated else " (not saturated; raise --peak)"
+    text = f"{rate:,.0f} requests/s"
+    if limited_by:
+        text = f"{f'at least {text}' if rate else 'not measured'} ({REMEDIES[limited_by][0]})"
+    elif not saturated:
+        text += " (not saturated; raise --peak)"
+    text = f"{SUSTAINED_RATE}: {text}"
     text += f", minimum {limits.min_rate:,g}" if limits.min_rate else ""
-    missed = Ruling.FAIL if saturated else Ruling.INCONCLUSIVE
+    missed = Ruling.FAIL if saturated and not limited_by else Ruling.INCONCLUSIVE
     yield Check(Ruling.PASS if rate and rate >= (limits.min_rate or 0) else missed, text)
     whole_run = replace(limits, max_p99_ms=None, max_error_percent=None, max_refused_percent=None)
     yield from check_thresholds(figures, whole_run, defaults=False)

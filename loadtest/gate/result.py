@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -11,25 +11,21 @@ import msgspec
 
 from loadtest.checkers import Finding, Verdict, run_checkers
 from loadtest.client import history_file
-from loadtest.client.history import History, Result
 from loadtest.evidence import bundle, events, format2
 from loadtest.evidence.breakdown import LatencyBreakdown, break_down
 from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.events import Stopped
 from loadtest.evidence.metrics import Figures, NothingMeasured, measure
 from loadtest.evidence.ruling import Ruling, worst
+from loadtest.evidence.usage import Limit, Usage, summarise_usage
 from loadtest.gate import ramp
-from loadtest.gate.baseline import Baseline, Workload, compare
-from loadtest.load.replay.compiler import Totals, add_to
-from loadtest.load.replay.script import SETUP_PREFIX
-from loadtest.load.schedule import Profile
+from loadtest.gate.baseline import Workload
+from loadtest.gate.criteria import Criteria as Criteria
+from loadtest.gate.criteria import check_traffic
+from loadtest.load.replay.compiler import Totals
 from loadtest.load.verdict import (
     Check,
-    LoadThresholds,
-    check,
-    check_undecided,
     error_percent,
-    served_share,
 )
 from loadtest.runs.seal import (
     EVENTS,
@@ -50,22 +46,12 @@ _RULINGS: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class Criteria:
-    """What a load test must meet. `exact_rate`: the user chose it. `totals`: those of a replay."""
-
-    workload: Workload
-    profile: Profile
-    thresholds: LoadThresholds
-    exact_rate: bool = False
-    verify: bool = False
-    totals: Totals | None = None
-    baseline: Baseline | None = None
-    interrupted: bool = False
-
-
-@dataclass(frozen=True, slots=True)
 class LoadResult:
-    """The content of `verdict.json`. `totals` are those that a replay had approved."""
+    """The content of `verdict.json`. `totals` are those that a replay had approved.
+
+    `reason` says why the test is inconclusive. `limited_by` is what limited it instead of the
+    cluster; a ramp's `sustained_rate` is then a lower bound.
+    """
 
     ruling: Ruling
     checks: tuple[Check, ...]
@@ -80,6 +66,9 @@ class LoadResult:
     totals: Totals | None
     interrupted: bool
     latency_breakdown: LatencyBreakdown | None = None
+    reason: str = ""
+    limited_by: Limit | None = None
+    usage: Usage | None = None
 
 
 def evaluate(folder: Path, criteria: Criteria, evidence_format: int = bundle.FORMAT) -> LoadResult:
@@ -95,27 +84,17 @@ def evaluate(folder: Path, criteria: Criteria, evidence_format: int = bundle.FOR
         figures = format2.measure(history) if evidence_format == 2 else measure(history)
     except (NothingMeasured, history_file.HistoryError, OSError) as problem:
         raise EvidenceError(f"{folder}: {problem}") from problem
-    profile, limits = criteria.profile, criteria.thresholds
-    steps: tuple[ramp.RampStep, ...] = ()
-    sustained = totals = None
-    if profile.name == ramp.RAMP.name:
-        steps = tuple(ramp.measure_steps(history, figures, profile, limits))
-        sustained = ramp.sustained_rate(steps)
-        checks = list(ramp.check_ramp(steps, figures, limits))
-    else:
-        served = served_share(history, figures, profile) if criteria.exact_rate else None
-        checks = [*check(figures, limits, served), *check_undecided(history, figures, limits)]
-    if criteria.totals is not None:
-        totals = _approved_totals(history)
-        checks += _check_totals(totals, criteria.totals)
-    if criteria.baseline:
-        checks += compare(criteria.baseline, figures, sustained, limits.max_regression_percent)
+    acquirers = bundle.list_acquirers(folder)
+    checked = check_traffic(history, figures, criteria, acquirers, evidence_format)
+    checks = list(checked.checks)
     checks += ledger_checks
     if verify and figures.unknown_at_end:
         text = f"ledger check: {figures.unknown_at_end:,} outcomes are still unknown"
         checks.append(Check(Ruling.INCONCLUSIVE, text))
+    ruling = Ruling.INCONCLUSIVE if criteria.interrupted else worst(c.ruling for c in checks)
+    reason = "the test was interrupted" if criteria.interrupted else _describe_doubt(checks)
     return LoadResult(
-        ruling=Ruling.INCONCLUSIVE if criteria.interrupted else worst(c.ruling for c in checks),
+        ruling=ruling,
         checks=() if criteria.interrupted else tuple(checks),
         requests=figures.slots,
         outcomes=figures.outcomes,
@@ -123,14 +102,20 @@ def evaluate(folder: Path, criteria: Criteria, evidence_format: int = bundle.FOR
         figures=figures,
         workload=criteria.workload,
         findings=findings,
-        steps=steps,
-        sustained_rate=sustained,
-        totals=totals,
+        steps=checked.steps,
+        sustained_rate=checked.sustained_rate,
+        totals=checked.totals,
         interrupted=criteria.interrupted,
-        latency_breakdown=break_down(
-            history, figures.began_ms, None, bundle.list_acquirers(folder)
-        ),
+        latency_breakdown=break_down(history, figures.began_ms, None, acquirers),
+        reason=reason if ruling is Ruling.INCONCLUSIVE else "",
+        limited_by=checked.limited_by,
+        usage=summarise_usage(history, figures.began_ms, figures.stopped_ms),
     )
+
+
+def _describe_doubt(checks: Sequence[Check]) -> str:
+    """Join the texts of the inconclusive checks."""
+    return "; ".join(each.text for each in checks if each.ruling is Ruling.INCONCLUSIVE)
 
 
 def _check_ledgers(folder: Path, evidence_format: int) -> tuple[tuple[Finding, ...], list[Check]]:
@@ -158,28 +143,6 @@ def _describe(finding: Finding) -> str:
     """Summarise a checker's finding on one line."""
     counts = f"{finding.checker}: {finding.affected:,} found, {finding.looked_at:,} compared"
     return "; ".join((counts, *finding.problems[:1], *finding.notes))
-
-
-def _approved_totals(history: History) -> Totals:
-    """Return the count and amount of approved customer transactions per service and type."""
-    totals: Totals = {}
-    final = history.final()
-    for intent in history.customers():
-        request, last = intent.request, final.get(intent.ask)
-        if last and last.result is Result.OK and not request.terminal.startswith(SETUP_PREFIX):
-            add_to(totals, request.service, request.type, request.amount_minor)
-    return dict(sorted(totals.items()))
-
-
-def _check_totals(approved: Totals, expected: Totals) -> Iterator[Check]:
-    """Yield checks that the approved counts and amounts match the replayed traffic file."""
-    for label in expected | approved:
-        got, wanted = approved.get(label, (0, 0)), expected.get(label, (0, 0))
-        yield Check(
-            Ruling.PASS if got == wanted else Ruling.FAIL,
-            f"replayed {label}: {got[0]:,} of {wanted[0]:,} approved, "
-            f"amount {got[1]:,} of {wanted[1]:,}",
-        )
 
 
 def seal(folder: Path, criteria: Criteria, result: LoadResult, manifest: Manifest) -> None:
@@ -217,8 +180,8 @@ def recheck(folder: Path) -> VerificationResult:
 
 def _flatten_result(result: LoadResult) -> dict[str, object]:
     """Flatten a load test's result into named values, to compare it with the stored result."""
-    # The breakdown is a diagnosis, which decides nothing and may improve between releases.
-    values = asdict(replace(result, checks=(), findings=(), latency_breakdown=None))
+    # The breakdown and the reason decide nothing, and may improve between releases.
+    values = asdict(replace(result, checks=(), findings=(), latency_breakdown=None, reason=""))
     figures = values.pop("figures")
     checks = {f"check {n}": f"{c.ruling}, {c.text}" for n, c in enumerate(result.checks, 1)}
     return {**values, **figures, **checks, **{each.checker: each for each in result.findings}}

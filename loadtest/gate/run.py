@@ -19,6 +19,7 @@ from loadtest.gate.result import Criteria, LoadResult, evaluate, seal
 from loadtest.load.generator import Generator, GeneratorFailed
 from loadtest.load.plan import LoadPlan, Progress
 from loadtest.runs import collect
+from loadtest.runs.machine import sampling_machine
 from loadtest.runs.progress import ProgressReporter
 from loadtest.runs.seal import EVENTS, versions
 
@@ -37,9 +38,10 @@ def run_load_test(
     """
     folder = Path(plan.history).parent
     started = datetime.datetime.now(JST).isoformat(timespec="seconds")
-    start_index = collect.attach(open_cluster()) if criteria.verify else None
+    cluster = open_cluster()
+    start_index = collect.attach(cluster) if criteria.verify else None
     try:
-        _generate(plan, criteria, reporter, locust_options)
+        _generate(plan, criteria, cluster, reporter, locust_options)
         if criteria.verify:
             log = EventLog(folder / EVENTS, reporter.log)
             log.note("exporting and auditing the ledgers")
@@ -58,18 +60,26 @@ def run_load_test(
 
 
 def _generate(
-    plan: LoadPlan, criteria: Criteria, reporter: ProgressReporter, options: Sequence[str]
+    plan: LoadPlan,
+    criteria: Criteria,
+    cluster: Cluster,
+    reporter: ProgressReporter,
+    options: Sequence[str],
 ) -> None:
     """Run the load generator to its end. On Ctrl-C, drain the requests in flight."""
     detector = SaturationDetector(criteria.thresholds)
 
     def on_progress(second: Progress) -> None:
-        """Report a second of load, and stop a ramp once the cluster is saturated."""
+        """Report a second of load, and stop a ramp once it is saturated."""
         reporter.progress(second)
         if criteria.profile.name == RAMP.name and detector.is_saturated(second):
             generator.stop()
 
-    with Generator(plan, Path(plan.history).parent, on_progress, options=options) as generator:
+    folder = Path(plan.history).parent
+    with (
+        Generator(plan, folder, on_progress, options=options) as generator,
+        sampling_machine(folder, cluster, lambda: [generator.pid]),
+    ):
         try:
             generator.wait()
         except KeyboardInterrupt:

@@ -130,6 +130,13 @@ class PatroniCluster(PostgresCluster):
         """The database servers, by node name."""
         return {s.name: PatroniServer(s, self._folder) for s in self.topology.database_servers}
 
+    def names_by_pid(self) -> dict[int, str]:
+        """The names of the running processes by their ids; Patroni and PostgreSQL are `NODE.db`."""
+        servers = self.servers.values()
+        return super().names_by_pid() | {
+            pid: each.patroni.name for each in servers for pid in each.pids()
+        }
+
     def log(self, name: str) -> Path:
         """Returns a process's log path; the name `NODE.db` selects Patroni's and PostgreSQL's."""
         logs = {each.patroni.name: each.patroni.log for each in self.servers.values()}

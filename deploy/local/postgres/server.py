@@ -33,6 +33,13 @@ class PatroniServer:
         """Returns a list with this server's PostgreSQL postmaster process, if it is running."""
         return postmasters.find(self.folder)
 
+    def pids(self) -> list[int]:
+        """Return the ids of Patroni and the postmaster, from their pid files."""
+        found = [self.patroni.pid()]
+        with suppress(OSError, ValueError):
+            found.append(int((self.folder / "data/postmaster.pid").read_text().partition("\n")[0]))
+        return [pid for pid in found if pid]
+
     def signal(self, number: signal.Signals) -> None:
         """Signals Patroni, PostgreSQL and all their children."""
         postmasters.signal_trees(self._patroni_processes(), number)

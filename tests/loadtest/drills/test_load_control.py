@@ -50,8 +50,13 @@ class LimitedCluster(FakeCluster):
     ("capacity", "greatest", "fitted_rate", "message"),
     [
         (2000, 1.0, 300, "300 requests/s"),
-        (200, 1.0, 45, "45 requests/s, reduced from 300 (capacity 134)"),
-        (1000, 4.0, 152, "152 requests/s, reduced from 300 (capacity 606)"),  # for its burst
+        (200, 1.0, 45, "45 requests/s, reduced from 300 (this machine reached 134)"),
+        (
+            1000,
+            4.0,
+            152,
+            "152 requests/s, reduced from 300 (this machine reached 606)",
+        ),  # for its burst
     ],
 )
 def test_drill_rate_is_set_below_the_machines_capacity_to_leave_headroom(
@@ -81,7 +86,7 @@ def test_capacity_is_the_highest_rate_served_within_the_latency_limit() -> None:
     cluster = LimitedCluster(500)
     assert cluster.control.measure_capacity() == pytest.approx(300 * 1.1**5)
     assert cluster.due[-1] == 300
-    assert not cluster.control.terminals_exhausted
+    assert cluster.control.limited_by is None
 
 
 def test_the_load_is_never_reduced_below_the_minimum_rate():
@@ -149,9 +154,8 @@ def measure_constant_latency_cluster(peak, terminals, latency_s):
         )
 
     control.hold = report_second
-    return CapacityMeasured(
-        "healthy", "", control.measure_capacity(), peak, control.terminals_exhausted
-    )
+    rate, limit = control.measure_capacity(), control.limited_by
+    return CapacityMeasured("healthy", "", rate, peak, limit is not None, limit)
 
 
 @pytest.mark.parametrize(
