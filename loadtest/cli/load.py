@@ -66,6 +66,7 @@ from loadtest.load.generator import (
 )
 from loadtest.load.plan import LoadPlan, Workers, new_tag
 from loadtest.load.preflight import certificate_problem
+from loadtest.load.replay.row_index import save_index
 from loadtest.load.schedule import Profile
 from loadtest.load.verdict import Check, LoadThresholds
 from loadtest.reports.junit import load_junit_xml
@@ -167,6 +168,7 @@ def load(
         plan = msgspec.structs.replace(plan, no_hedge=no_hedge)
         if sending.profile == "ramp":
             require_free_machine(cluster_of(started.current(topology)))
+        save_index(plan)
         _announce(traffic.profile, plan, log)
         _record_acquirers(Path(plan.history).parent, topology, log)
         reporter = ProgressReporter(log, lambda second: log(progress_line(second)))

@@ -25,6 +25,7 @@ from loadtest.evidence.events import CutoverStepDone, EventLog, Injected, now_ms
 from loadtest.evidence.metrics import SLOW_MS, measure
 from loadtest.load.generator import Generator
 from loadtest.load.plan import LoadPlan, Progress, new_tag
+from loadtest.load.replay.row_index import save_index
 from loadtest.load.timed_file import TimedFile
 from loadtest.load.verdict import MIN_RATE_SHARE
 from loadtest.runs.watch import POLL_INTERVAL_S, DrillFailed, StepCheckFailed
@@ -87,6 +88,7 @@ class FileTrafficSender:
             duration_s=file.profile.duration_s,
             tempo=file.profile.tempo,
         )
+        save_index(self._plan)
         self._file, self._fault_at_s = file, traffic.fault_at_s
         self._load, self._log, self._on_host, self._stack = load, log, on_host, stack
         self.generator: Generator | None = None

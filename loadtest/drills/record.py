@@ -35,6 +35,7 @@ from loadtest.evidence.ledger import Evidence
 from loadtest.evidence.metrics import Figures, NothingMeasured
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import summarise_usage
+from loadtest.load.replay.row_index import name_rows
 from loadtest.runs.seal import EVENTS, VERDICT, versions, write_json
 
 DRILL: Final = "drill.json"
@@ -178,12 +179,12 @@ def evaluate_folder(
     if evidence_format == 1 or evaluated.figures is None:
         return evaluated
     payments, stopped_ms = metrics.payments_of(evidence.history), evaluated.figures.stopped_ms
+    began_ms = evaluated.figures.began_ms
+    breakdown = break_down(evidence.history, began_ms, summary.steady_ms, evidence.acquirers)
     return replace(
         evaluated,
         latencies=tuple(latency.around_faults(payments, logged, stopped_ms)),
-        latency_breakdown=break_down(
-            evidence.history, evaluated.figures.began_ms, summary.steady_ms, evidence.acquirers
-        ),
+        latency_breakdown=name_rows(breakdown, folder),
     )
 
 

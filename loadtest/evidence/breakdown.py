@@ -12,6 +12,7 @@ from typing import Final
 from loadtest.client.history import History, Result
 from loadtest.evidence.attribution import AttributedRequest, Cause, Stage, attribute
 from loadtest.evidence.books import AcquirerBooks
+from loadtest.evidence.replay_rows import FileRow
 
 SLOW_SHARE: Final = 0.1
 """The slowest requests from which the dominant stage is determined."""
@@ -128,6 +129,7 @@ class SlowRequest:
     """One request, scheduled `at_s` after the load began. `wait_ms` passed before it was sent.
 
     `node` is a name if the node reported its stages, and otherwise the last address tried.
+    A replayed request has its `row`, unless it `is_setup`.
     """
 
     key: str
@@ -142,6 +144,8 @@ class SlowRequest:
     stage: Stage
     cause: Cause
     stages_ms: dict[Stage, float]
+    row: FileRow | None = None
+    is_setup: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,7 @@
 | `acquirers.json`, `acquirer-NAME.csv` | the acquirers, and each test acquirer's books |
 | `events.ndjson` | what the runner did and saw, and when |
 | `drill.json`, `load-plan.json` | what was run |
+| `replay-rows.ndjson` | the row of each replayed request (loadtest/evidence/replay_rows.py) |
 | `verdict.json` | figures and findings |
 | `manifest.json` | versions, command, and the SHA-256 of every other file |
 """

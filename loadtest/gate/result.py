@@ -23,6 +23,7 @@ from loadtest.gate.baseline import Workload
 from loadtest.gate.criteria import Criteria as Criteria
 from loadtest.gate.criteria import check_traffic
 from loadtest.load.replay.compiler import Totals
+from loadtest.load.replay.row_index import name_rows
 from loadtest.load.verdict import (
     Check,
     error_percent,
@@ -106,7 +107,7 @@ def evaluate(folder: Path, criteria: Criteria, evidence_format: int = bundle.FOR
         sustained_rate=checked.sustained_rate,
         totals=checked.totals,
         interrupted=criteria.interrupted,
-        latency_breakdown=break_down(history, figures.began_ms, None, acquirers),
+        latency_breakdown=name_rows(break_down(history, figures.began_ms, None, acquirers), folder),
         reason=reason if ruling is Ruling.INCONCLUSIVE else "",
         limited_by=checked.limited_by,
         usage=summarise_usage(history, figures.began_ms, figures.stopped_ms),

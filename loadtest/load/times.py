@@ -7,13 +7,14 @@ import math
 import re
 from datetime import date, datetime, timedelta
 from functools import cached_property
-from typing import Final, Literal, NamedTuple
+from typing import Final, NamedTuple
 
 from deploy.inputs import values
 from deploy.inputs.csv_table import Column, CsvTable, Row
 from deploy.inputs.header import list_headings
 from deploy.inputs.values import InputError, quote
 from kessai_wire.values import JST
+from loadtest.evidence.replay_rows import TimeKind
 from loadtest.load.time_checks import BareNumbers, IgnoredDates, MidnightCheck
 
 _ELAPSED_UNITS: Final = {
@@ -54,7 +55,6 @@ TIME_COLUMNS: Final = (
     ),
 )
 
-_Kind = Literal["an elapsed time", "a time of day", "a date and time"]
 _DAY_S: Final = 86_400
 _ANY_DAY: Final = date(2000, 1, 1)
 _EPOCH: Final = date(1970, 1, 1)
@@ -70,7 +70,7 @@ _EXAMPLE: Final = "expected a time such as 2017/5/29 12:00:05 or 12:00:05"
 
 
 class _Time(NamedTuple):
-    kind: _Kind
+    kind: TimeKind
     at_s: float
     resolution_s: int
     length_s: float | None = None
@@ -100,7 +100,7 @@ class TimeReader:
             )
         self.resolution_s = 60.0
         self.length_s: float | None = None
-        self._kind: _Kind | None = None
+        self._kind: TimeKind | None = None
         self._last: tuple[tuple[str, str], _Time] | None = None
         self._bare, self._midnight = BareNumbers(), MidnightCheck()
         self._ignored_dates = IgnoredDates(table)
@@ -146,14 +146,14 @@ class TimeReader:
                 "seconds; write hours, minutes and seconds, or add dates"
             )
 
+    @property
+    def kind(self) -> TimeKind:
+        """The form of the times that were read."""
+        return self._kind or "a time of day"
+
     def format(self, at_s: float) -> str:
         """Format a time in seconds as the kind of time that the file uses."""
-        if self._kind == "an elapsed time":
-            return f"{at_s:,.10g} s"
-        moment = datetime.fromtimestamp(at_s, JST)
-        if self._kind == "a date and time":
-            return f"{moment:%Y-%m-%d %H:%M:%S}"
-        return f"{moment.hour + 24 * max(0, (moment.date() - _ANY_DAY).days):02}:{moment:%M:%S}"
+        return format_time(self.kind, at_s)
 
     def _has_dates(self) -> bool:
         """Whether to take the rows' dates from the date column.
@@ -198,7 +198,7 @@ class TimeReader:
                 self._late_row = self._late_row or row
         if observe and not dated:
             self._midnight.add(row.line, at_s, day)
-        kind: _Kind = "a date and time" if day else "a time of day"
+        kind: TimeKind = "a date and time" if day else "a time of day"
         return _Time(kind, at_s, clock.resolution_s, length_s)
 
     def _parse_time_of_day(self, text: str, dated: bool) -> tuple[values.Clock, float | None]:
@@ -282,6 +282,16 @@ class TimeReader:
         """Infer the day and month order from the first unambiguous date, like `12/18/2026`."""
         texts = (row[column] for row in self._table.scan() for column in ("time", "date"))
         return next(filter(None, map(values.date_order, texts)), None)
+
+
+def format_time(kind: TimeKind, at_s: float) -> str:
+    """Format a time on a file's clock, in seconds, in the form `kind`."""
+    if kind == "an elapsed time":
+        return f"{at_s:,.10g} s"
+    moment = datetime.fromtimestamp(at_s, JST)
+    if kind == "a date and time":
+        return f"{moment:%Y-%m-%d %H:%M:%S}"
+    return f"{moment.hour + 24 * max(0, (moment.date() - _ANY_DAY).days):02}:{moment:%M:%S}"
 
 
 def _range_length_s(first: str, last: str) -> float:

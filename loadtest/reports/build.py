@@ -31,6 +31,7 @@ from loadtest.evidence.events import (
 )
 from loadtest.evidence.metrics import Figures, acknowledgements, payments_of, quantile
 from loadtest.evidence.ruling import Ruling
+from loadtest.load.replay.row_index import name_rows
 from loadtest.reports.latency_plot import plot_latency
 from loadtest.reports.model import (
     DrillReport,
@@ -159,7 +160,7 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
     if figures:  # from the history, because earlier verdicts have no breakdown
         acquirers = bundle.list_acquirers(evidence.folder)
         breakdown = break_down(evidence.history, figures.began_ms, summary.steady_ms, acquirers)
-        plot = plot_latency(evidence.history, figures.began_ms, figures.stopped_ms)
+        plot = plot_latency(evidence.history, figures.began_ms, figures.stopped_ms, evidence.folder)
         usage = plot_usage(evidence.history, figures.began_ms, figures.stopped_ms)
     return DrillReport(
         name=evidence.manifest.name,
@@ -189,7 +190,7 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
         seal=evidence.seal,
         altered=tuple(altered),
         latencies=verdict.latencies,
-        latency_breakdown=breakdown,
+        latency_breakdown=name_rows(breakdown, evidence.folder),
         latency_plot=plot,
         usage_plot=usage,
     )

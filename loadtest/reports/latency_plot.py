@@ -10,9 +10,11 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final
 
 from loadtest.client.history import History, Result, ResultRecord
+from loadtest.reports.replayed_file import FileClock, find_file_clock
 
 COLUMNS: Final = 240
 ROWS: Final = 60
@@ -39,6 +41,7 @@ class LatencyPlot:
     min_exponent: int
     max_exponent: int
     rows: tuple[str, ...]
+    file_clock: FileClock | None = None
 
     def path(self, mark: str) -> str:
         """Return the SVG path for the latency scatter plot's points of the kind `mark`."""
@@ -74,10 +77,12 @@ class LatencyPlot:
             yield round(100 * share, 2), label
 
 
-def plot_latency(history: History, began_ms: float, stopped_ms: float) -> LatencyPlot | None:
+def plot_latency(
+    history: History, began_ms: float, stopped_ms: float, folder: Path | None = None
+) -> LatencyPlot | None:
     """Plot each request's final latency against its start time; None if there are no requests.
 
-    Automatic reversals are left out.
+    Automatic reversals are left out. A replay's clock is read from the evidence `folder`.
     """
 
     def points() -> Iterator[tuple[float, float, bool]]:
@@ -107,7 +112,8 @@ def plot_latency(history: History, began_ms: float, stopped_ms: float) -> Latenc
     rows = tuple(
         "".join(marks.get((row, column), EMPTY) for column in range(COLUMNS)) for row in range(ROWS)
     )
-    return LatencyPlot(counts.total(), length_ms / 1000, bottom, top, rows)
+    clock = find_file_clock(folder, history, began_ms) if folder else None
+    return LatencyPlot(counts.total(), length_ms / 1000, bottom, top, rows, clock)
 
 
 def _last_results(history: History) -> Iterator[ResultRecord]:

@@ -13,6 +13,7 @@ from loadtest.client.request import JST
 from loadtest.evidence.attribution import Cause, Stage
 from loadtest.evidence.breakdown import LatencyBreakdown, SlowRequest
 from loadtest.evidence.usage import Usage
+from loadtest.reports.replayed_file import add_row_columns
 from loadtest.reports.words import filled, word
 
 Table = list[Sequence[BilingualText]]
@@ -89,7 +90,8 @@ def request_table(requests: Sequence[SlowRequest], *, causes: bool = True) -> Ta
     """Build the table of slow requests, one row each, with or without their causes."""
     rows = [[word(f"request_{each}") for each in _REQUEST_HEADINGS], *map(_request_row, requests)]
     left_out = None if causes else _REQUEST_HEADINGS.index("cause")
-    return [[cell for number, cell in enumerate(row) if number != left_out] for row in rows]
+    shown = [[cell for number, cell in enumerate(row) if number != left_out] for row in rows]
+    return add_row_columns(shown, requests)
 
 
 def as_text(

@@ -13,6 +13,7 @@ from loadtest.evidence.breakdown import LatencyBreakdown, break_down
 from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.ruling import Ruling
 from loadtest.gate.result import LoadResult
+from loadtest.load.replay.row_index import name_rows
 from loadtest.reports import page
 from loadtest.reports.latency_plot import LatencyPlot, plot_latency
 from loadtest.reports.usage_plot import UsagePlot, plot_usage
@@ -50,8 +51,10 @@ def read(folder: Path) -> LoadTestReport:
         tuple(bundle.altered(folder)),
         replace(result, latency_breakdown=None),
         _inconclusive_reason(result) if result.ruling is Ruling.INCONCLUSIVE else "",
-        break_down(history, figures.began_ms, None, bundle.list_acquirers(folder)),
-        plot_latency(history, figures.began_ms, figures.stopped_ms),
+        name_rows(
+            break_down(history, figures.began_ms, None, bundle.list_acquirers(folder)), folder
+        ),
+        plot_latency(history, figures.began_ms, figures.stopped_ms, folder),
         plot_usage(history, figures.began_ms, figures.stopped_ms),
     )
 

@@ -20,6 +20,8 @@ from deploy.inputs.files import naming
 from deploy.inputs.values import InputError, quote
 from loadtest.client.request import PAYS, STAN_MAX, Type
 from loadtest.client.services import Service
+from loadtest.evidence.replay_rows import RowsHeader
+from loadtest.load.replay.row_index import writing_index
 from loadtest.load.replay.rows import ReplayFile, Transaction
 from loadtest.load.replay.script import SCHEMA, Step
 from loadtest.load.schedule import MAX_TERMINALS, NEAR_PEAK
@@ -121,14 +123,23 @@ def compile_replay(
             database.execute(f"{_WORK_TABLES}; {SCHEMA}; BEGIN").fetchall()
             database.executemany("INSERT INTO input VALUES (?, ?, ?, ?, ?, ?, ?, ?)", file)
             scheduler = _Scheduler(database, terminals or usual)
-            for elapsed_s, each in _in_time_order(database, file.times.resolution_s):
-                with naming(f"{path}: line {each.line}"):
-                    scheduler.add(each, 1000 * elapsed_s / speed)
+            with writing_index(script, _describe(file, database, speed)) as record:
+                for elapsed_s, each in _in_time_order(database, file.times.resolution_s):
+                    with naming(f"{path}: line {each.line}"):
+                        record(scheduler.add(each, 1000 * elapsed_s / speed), each)
             replay = scheduler.finish(file)
             database.execute("COMMIT")
-    except (apsw.FullError, apsw.IOError, apsw.CantOpenError) as problem:
+    except (apsw.FullError, apsw.IOError, apsw.CantOpenError, OSError) as problem:
         raise InputError(f"{path}: cannot write temporary files (TMPDIR): {problem}") from problem
     return replay
+
+
+def _describe(file: ReplayFile, database: apsw.Connection, speed: float) -> RowsHeader:
+    """Describe a file that has been read, for the index of its rows."""
+    start_s, last_s = database.execute("SELECT min(at_s), max(at_s) FROM input").get
+    name = file.path.name.encode(errors="replace").decode()
+    end_s = last_s + file.times.resolution_s
+    return RowsHeader(name, file.table.summary().format, file.times.kind, start_s, end_s, speed)
 
 
 def _in_time_order(
@@ -158,12 +169,14 @@ class _Scheduler:
         self._spent: Counter[Step] = Counter()
         self._totals: Totals = {}
 
-    def add(self, each: Transaction, at_ms: float) -> None:
-        """Add a transaction to the replay. Raises `InputError` if the ledger would refuse it."""
+    def add(self, each: Transaction, at_ms: float) -> Step:
+        """Add a transaction, and return its step. Raises `InputError` if a ledger would refuse."""
         service, kind, amount = each.service, each.type, each.amount
         if kind in FOLLOWS:
             payment = _apply_follow_up(self._original(each, at_ms), each)
-            self._append(payment.terminal, at_ms, service, kind, amount, original=payment.stan)
+            step = self._append(
+                payment.terminal, at_ms, service, kind, amount, original=payment.stan
+            )
             self._execute(
                 "UPDATE originals SET state = ?, amount = ? WHERE terminal = ? AND stan = ?",
                 (payment.state, payment.amount, payment.terminal, payment.stan),
@@ -181,6 +194,7 @@ class _Scheduler:
                         f"id: {quote(each.id)} is not unique, and line {line} refers to it"
                     ) from None
         add_to(self._totals, service, kind, amount)
+        return step
 
     def finish(self, file: ReplayFile) -> Replay:
         """Set each prepaid account's initial top-up to its total spending; return the `Replay`."""

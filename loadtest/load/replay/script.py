@@ -12,13 +12,12 @@ from msgspec.structs import replace
 
 from loadtest.client.request import REVERSIBLE, Request, Type
 from loadtest.client.services import Service
+from loadtest.evidence.replay_rows import SETUP_PREFIX as SETUP_PREFIX
 from loadtest.load.traffic import Action, TrafficGenerator, dcc_offer
 
 SCHEMA: Final = """
 CREATE TABLE steps(terminal, stan, at_ms, service, type, amount, setup, original,
     PRIMARY KEY (terminal, stan)) WITHOUT ROWID"""
-SETUP_PREFIX: Final = "S"
-"""Starts the ids of the terminals that send what a file presupposes, such as stored value."""
 
 
 class Step(NamedTuple):

@@ -22,6 +22,7 @@ from loadtest.evidence.metrics import measure
 from loadtest.evidence.ruling import Ruling
 from loadtest.load.replay.script import ReplayedTraffic, Script
 from loadtest.load.timed_file import TimedFile
+from loadtest.reports.build import build
 from loadtest.runs.progress import ProgressReporter
 from loadtest.runs.watch import DrillFailed, StepCheckFailed, WaitTimeout
 from tests.deploy.small import topology
@@ -77,6 +78,17 @@ def test_drill_kills_the_leader_during_a_replay(tmp_path, monkeypatch):
     (kill,) = (each for each in record.read_events(done.folder) if isinstance(each, Injected))
     assert kill.at_ms - figures.began_ms > 2900
     assert not list(tmp_path.glob("kessai-drill-*"))
+    (tmp_path / "in.csv").unlink()
+    report = build(record.read(done.folder))
+    assert report.latency_breakdown.slowest == done.verdict.latency_breakdown.slowest
+    lines = {
+        each.request.key: 2 + round((each.intended_ms - figures.began_ms) / 250)
+        for each in history.intents
+    }
+    named = {each.key: each.row and each.row.line for each in report.latency_breakdown.slowest}
+    assert named == {key: lines.get(key) for key in named}
+    began_s = (figures.began_ms - done.verdict.figures.began_ms) / 1000
+    assert report.latency_plot.file_clock.began_s == pytest.approx(began_s, abs=0.1)
 
 
 def test_rehearsed_maintenance_windows_do_not_block_terminals_that_replay_traffic(tmp_path):
