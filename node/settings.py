@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal
 
@@ -195,31 +195,43 @@ def load(path: Path) -> Settings:
 def check_acquirers(acquirers: Sequence[Acquirer]) -> None:
     """Raise `ValueError` for an unusable link, or for a name or route that two acquirers share."""
     names: set[str] = set()
-    routes: dict[str, str] = {}
     for acquirer in acquirers:
         name = acquirer.name
         if not name or name in names:
             raise ValueError(f"acquirers: each needs a name of its own, not {name!r}")
         names.add(name)
-        if problem := _find_link_problem(acquirer):
-            raise ValueError(f"acquirer {name}: {problem}")
-        for service in acquirer.services:
-            for brand in acquirer.brands or ("",):
-                route = f"{service} payments of {brand.upper() or 'any brand'}"
-                if routes.setdefault(route, name) != name:
-                    raise ValueError(f"acquirers {routes[route]} and {name} both take {route}")
+        try:
+            host, _ = split_address(acquirer.address)
+        except ValueError as problem:
+            raise ValueError(f"address of {name}: {problem}") from problem
+        if error := next(acquirer_tls_errors(acquirer, host), ""):
+            raise ValueError(error)
+    if error := next(acquirer_route_conflicts(acquirers), ""):
+        raise ValueError(error)
 
 
-def _find_link_problem(acquirer: Acquirer) -> str:
-    """Return what is wrong with an acquirer's address or TLS settings, or else ""."""
-    try:
-        host, _ = split_address(acquirer.address)
-    except ValueError as problem:
-        return f"address: {problem}"
-    if acquirer.key and not acquirer.certificate:
-        return "`key` needs `certificate`"
-    if not acquirer.ca and (acquirer.certificate or acquirer.server_name):
-        return "`certificate` and `server_name` need `ca`"
+def acquirer_tls_errors(acquirer: Acquirer, host: str) -> Iterator[str]:
+    """Yield a message per error in the TLS keys of an acquirer whose address is on `host`."""
+    name = acquirer.name
     if not acquirer.ca and not is_loopback(host):
-        return f"{acquirer.address} is not on loopback and needs TLS: set `ca`"
-    return ""
+        yield (
+            f"address of {name}: {acquirer.address} is not on loopback and needs TLS: "
+            "set `ca` to the CA file of the acquirer's certificate"
+        )
+    for key, needed in (("certificate", "ca"), ("key", "certificate"), ("server_name", "ca")):
+        if getattr(acquirer, key) and not getattr(acquirer, needed):
+            yield f"{key} of {name}: needs `{needed}` as well"
+
+
+def acquirer_route_conflicts(acquirers: Sequence[Acquirer]) -> Iterator[str]:
+    """Yield a message per service and brand that two acquirers both take."""
+    owners: dict[tuple[str, str], str] = {}
+    for each in acquirers:
+        for service in each.services:
+            for brand in each.brands or ("",):
+                if (other := owners.setdefault((service, brand.upper()), each.name)) != each.name:
+                    payments = f"{service} payments of {brand or 'every brand'}"
+                    yield (
+                        f"acquirers: {other} and {each.name} both take {payments}; "
+                        "expected different services or brands"
+                    )

@@ -10,8 +10,8 @@ from typing import Annotated, ClassVar, Final, get_args, get_type_hints
 
 import msgspec
 
-from coordinator.addresses import is_loopback, split_address
-from coordinator.settings import WILDCARDS, Positive
+from coordinator.addresses import split_address
+from coordinator.settings import WILDCARDS
 from deploy.inputs import files
 from deploy.inputs.values import InputError, parse_service, quote
 from deploy.topology.values import Address, Name
@@ -73,27 +73,18 @@ class Simulation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     remembers_reversals: bool | None = None
 
 
-class Acquirer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Acquirer(settings.Acquirer, frozen=True, forbid_unknown_fields=True):
     """A real acquirer or, if `simulated`, a test acquirer that a local cluster runs itself.
 
-    `node.settings.Acquirer` describes the other keys.
+    It has the keys of a node's settings. Those that are declared again here are parsed as input.
     """
 
     OMIT_IF_DEFAULT: ClassVar = (*_FILE_KEYS, "server_name", "simulation")
 
     name: Name
     address: Address
-    services: tuple[AcquiredService, ...]
+    services: tuple[AcquiredService, ...]  # type: ignore[assignment]  # parsed to those literals
     brands: tuple[Brand, ...] = ()
-    repeats: bool = False
-    remembers_reversals: bool = False
-    timeout_ms: Positive = 5000
-    echo_ms: Positive = 2000
-    reverse_again_ms: Positive = 30_000
-    max_in_flight: Positive = 1000
-    ca: str = ""
-    certificate: str = ""
-    key: str = ""
     server_name: ServerName = ""
     simulated: bool = False
     simulation: Simulation = Simulation()
@@ -242,18 +233,10 @@ def likely_mistakes(acquirers: Sequence[Acquirer]) -> Iterator[str]:
 
 def route_errors(acquirers: Sequence[Acquirer]) -> Iterator[str]:
     """Yield a message per acquirer that takes no payments, or the same ones as another."""
-    owners: dict[tuple[str, str], str] = {}
     for each in acquirers:
         if not each.services:
             yield f"services of {each.name}: expected at least one of {', '.join(SERVICES)}"
-        for service in each.services:
-            for brand in each.brands or ("",):
-                if (other := owners.setdefault((service, brand.upper()), each.name)) != each.name:
-                    payments = f"{service} payments of {brand or 'every brand'}"
-                    yield (
-                        f"acquirers: {other} and {each.name} both take {payments}; "
-                        "expected different services or brands"
-                    )
+    yield from settings.acquirer_route_conflicts(acquirers)
 
 
 def lost_routes(old: Sequence[Acquirer], new: Sequence[Acquirer]) -> Iterator[str]:
@@ -282,11 +265,4 @@ def link_errors(acquirer: Acquirer) -> Iterator[str]:
         return
     if acquirer.simulation != Simulation():
         yield f"simulation of {name}: needs simulated = true"
-    if not acquirer.ca and not is_loopback(host):
-        yield (
-            f"address of {name}: {address} is not on loopback and needs TLS: "
-            "set `ca` to the CA file of the acquirer's certificate"
-        )
-    for key, needed in (("certificate", "ca"), ("key", "certificate"), ("server_name", "ca")):
-        if getattr(acquirer, key) and not getattr(acquirer, needed):
-            yield f"{key} of {name}: needs `{needed}` as well"
+    yield from settings.acquirer_tls_errors(acquirer, host)

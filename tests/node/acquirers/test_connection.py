@@ -306,11 +306,11 @@ def test_settings_accept_a_brands_acquirer_beside_one_for_any_brand(tmp_path):
     ("changes", "cause"),
     [
         ({"name": "visa"}, "name of its own"),
-        ({"brands": ("visa",)}, "visa and bank both take CREDIT payments of VISA"),
+        ({"brands": ("visa",)}, "visa and bank both take CREDIT payments of visa"),
         ({"address": "198.18.0.1:9"}, "not on loopback"),
         ({"address": "127.bank.test:9"}, "not on loopback"),
         ({"address": "127.0.0.1"}, "host:port"),
-        ({"certificate": "node.pem"}, "need `ca`"),
+        ({"certificate": "node.pem"}, "needs `ca`"),
         ({"ca": "ca.pem", "key": "node.key"}, "needs `certificate`"),
     ],
 )
