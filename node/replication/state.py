@@ -34,18 +34,21 @@ _STEPS = 8
 
 
 class Timings(msgspec.Struct, frozen=True):
-    """Timeouts and size limits of the replication core. They affect liveness, never safety."""
+    """Timeouts and size limits of the replication core. They affect liveness, never safety.
 
-    heartbeat_ms: int = 50
-    suspicion_ms: int = 500
-    eviction_ms: int = 1500
-    etcd_deadline_ms: int = 800
-    handover_ms: int = 200
-    retransmit_ms: int = 300
-    append_bytes: int = 1_048_576
+    The defaults of those that can be configured are in `node.settings`.
+    """
+
+    heartbeat_ms: int
+    suspicion_ms: int
+    eviction_ms: int
+    etcd_deadline_ms: int
+    handover_ms: int
+    retransmit_ms: int
+    append_bytes: int
+    entries_in_memory: int
+    log_keep_entries: int
     max_appends_in_flight: int = 8
-    entries_in_memory: int = 4096
-    log_keep_entries: int = 20_000
 
     @property
     def watchful_ms(self) -> float:

@@ -17,6 +17,7 @@ from node.replication.interface import Applied, Input, Output, Persisted, Propos
 from node.replication.leader import Leader
 from node.replication.log import BEGINNING, GENESIS_HASH, Entry, chain_hash
 from node.replication.messages import Ack, Append, Message, Promise
+from tests.node.replication.timings import default_timings
 
 Kind = TypeVar("Kind")
 
@@ -77,7 +78,7 @@ class ReplicaHarness:
         others = {name: "a" for name in ("a1", "a2", "a3") if name != me.node}
         self.replica = Replica(
             Identity(me, me.node[0], peers if peers is not None else others, "life", batches or {}),
-            timings or Timings(),
+            timings or default_timings(),
             lambda: 0.5,
             Log(base or BEGINNING, entries),
             now=self.now,

@@ -7,10 +7,10 @@ from itertools import pairwise
 
 from coordinator.configuration import Configuration
 from coordinator.election_messages import Campaign, ChangeConfiguration
-from node.replication import Timings
 from node.replication.interface import Applied, Output, Proposed, SwitchRequested
 from node.replication.messages import Ack, Append, Fence, Mismatch, Suspect
 from tests.node.replication.solo import A1, A2, B1, ReplicaHarness, sent, until
+from tests.node.replication.timings import default_timings
 from tests.node.replication.world import SimulatedCluster, events, payloads
 
 LEGACY = {"a": ["a1", "a2"], "b": ["b1"]}
@@ -40,7 +40,7 @@ def standby() -> tuple[ReplicaHarness, Callable[[], Output]]:
         peers={"a2": "a", "b1": "b"},
         configuration=BESIDE,
         batches={"b": 1000},
-        timings=Timings(log_keep_entries=2),
+        timings=default_timings(log_keep_entries=2),
     )
     leader = solo.serve(10)
 

@@ -10,7 +10,6 @@ from msgspec.structs import replace as with_fields
 
 from coordinator.configuration import Configuration, ReplicaId
 from coordinator.election_messages import Campaign, CampaignLost, ConfigurationSeen, LeaderSeen
-from node.replication import Timings
 from node.replication.follower import DISTRUST
 from node.replication.interface import (
     Inquired,
@@ -45,9 +44,10 @@ from tests.node.replication.solo import (
     sent,
     serving,
 )
+from tests.node.replication.timings import default_timings
 from tests.node.replication.world import Packet, SimulatedCluster, events
 
-TIMINGS = Timings()
+TIMINGS = default_timings()
 
 
 def test_M1_follower_acknowledges_and_commits_only_up_to_the_matched_index() -> None:
@@ -285,9 +285,9 @@ def test_T1_only_an_active_site_member_campaigns_when_the_leader_key_is_absent(
 def test_T2_suspicion_timeout_restarts_when_a_new_epoch_is_first_seen() -> None:
     """A newly elected leader gets a full failure detection timeout before it is challenged."""
     solo = following()
-    campaigns_within(solo, 500)
+    campaigns_within(solo, TIMINGS.suspicion_ms)
     solo.feed(LeaderSeen(9, "a3", "da3", 9))
-    campaigns_within(solo, 500)
+    campaigns_within(solo, TIMINGS.suspicion_ms)
     assert not solo.follower.suspects_leader(solo.now)
     campaigns_within(solo, 100)
     assert solo.follower.suspects_leader(solo.now)
@@ -304,7 +304,7 @@ def follower_after_gaps(*gaps_ms):
 
 @pytest.mark.parametrize(
     ("gaps_ms", "timeout_ms"),
-    [([50, 100, 50], 500), ([50, 150], 800), ([5_000], 1_500), ([150, *[100] * 100], 650)],
+    [([50, 100, 50], 200), ([50, 150], 500), ([5_000], 600), ([150, *[100] * 100], 350)],
 )
 def test_T2_suspicion_timeout_grows_after_late_messages_from_the_leader(gaps_ms, timeout_ms):
     """A follower lengthens its failure detection timeout after late heartbeats."""

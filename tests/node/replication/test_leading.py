@@ -7,7 +7,6 @@ import copy
 import pytest
 
 from coordinator.election_messages import LeaderSeen, Resign
-from node.replication import Timings
 from node.replication.interface import (
     Applied,
     HandoverRequested,
@@ -21,6 +20,7 @@ from node.replication.interface import (
     Received,
 )
 from node.replication.messages import Ack, Fence, Handover, Promise, Refuse
+from node.replication.state import BUSY_DISK_MS
 from tests.node.replication.solo import (
     A1,
     A2,
@@ -32,6 +32,7 @@ from tests.node.replication.solo import (
     sent,
     serving,
 )
+from tests.node.replication.timings import default_timings
 from tests.node.replication.world import SimulatedCluster, events, payloads
 
 THREE = {"a": ["a1", "a2", "a3"]}
@@ -190,7 +191,7 @@ def test_W1_new_epoch_is_elected_after_the_leaders_lease_expires() -> None:
 # -- T10: a disk that hangs without an error -----------------------------------------------------
 
 
-EVICTION_MS = Timings().eviction_ms
+HUNG_MS = max(default_timings().eviction_ms, BUSY_DISK_MS)
 
 
 def tick_for(solo: ReplicaHarness, ms: float, *answering: str) -> list[object]:
@@ -211,10 +212,10 @@ def test_T10_leader_resigns_once_when_its_disk_hangs() -> None:
     The followers commit without it (D4), but receipts need its storage thread.
     """
     solo = serving(b"x")
-    assert tick_for(solo, EVICTION_MS - 100, "a2", "a3") == []
+    assert tick_for(solo, HUNG_MS - 100, "a2", "a3") == []
     assert solo.state.commit == 2
     assert solo.leader.missing_quorum(solo.now) == ""
-    assert tick_for(solo, EVICTION_MS, "a2", "a3") == [Resign(10)]
+    assert tick_for(solo, HUNG_MS, "a2", "a3") == [Resign(10)]
     assert "the disk of a1 hangs" in solo.leader.missing_quorum(solo.now)
 
 
@@ -224,7 +225,7 @@ def test_T10_resigning_leader_serves_until_etcd_confirms_the_key_deletion() -> N
     No peer can take over during an etcd outage, and the disk may recover first (W1).
     """
     solo = serving(b"x")
-    assert tick_for(solo, 2 * EVICTION_MS, "a2", "a3") == [Resign(10)]
+    assert tick_for(solo, 2 * HUNG_MS, "a2", "a3") == [Resign(10)]
     solo.persist()
     solo.feed(Applied(2))
     assert solo.replica.accepting
@@ -239,7 +240,7 @@ def test_T10_leader_with_hung_disk_does_not_resign_without_responsive_peers() ->
     Otherwise an isolated leader would resign and be re-elected forever.
     """
     solo = serving(b"x")
-    assert tick_for(solo, 3 * EVICTION_MS) == []
+    assert tick_for(solo, 3 * HUNG_MS) == []
     assert "hangs" in solo.leader.missing_quorum(solo.now)
 
 
@@ -269,7 +270,7 @@ def test_T10_leader_does_not_resign_while_its_slow_disk_makes_progress() -> None
     for _ in range(5):
         solo.feed(Proposed(1, b"x"))
         solo.feed(Proposed(1, b"y"))
-        assert tick_for(solo, EVICTION_MS - 100, "a2", "a3") == []
+        assert tick_for(solo, HUNG_MS - 100, "a2", "a3") == []
         solo.feed(Persisted(solo.last_write - 1))  # there is always something that waits
 
 
@@ -278,10 +279,10 @@ def test_T10_follower_does_not_campaign_while_its_disk_hangs() -> None:
     solo = ReplicaHarness()
     solo.follow(5)
     solo.state.write()
-    tick_for(solo, 2 * EVICTION_MS)
+    tick_for(solo, 2 * HUNG_MS)
     assert solo.receive(A1, Handover(5)).etcd_requests == []
     solo.feed(LeaderSeen(0, "", "", REVISION + 5))
-    assert tick_for(solo, 2 * EVICTION_MS) == []
+    assert tick_for(solo, 2 * HUNG_MS) == []
     solo.persist()
     assert solo.next_campaign()
 

@@ -9,7 +9,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coordinator.configuration import ReplicaId
-from node.replication import Timings
 from node.replication.interface import (
     Applied,
     HandoverRequested,
@@ -23,6 +22,7 @@ from node.replication.interface import (
 from node.replication.log import BEGINNING
 from node.replication.messages import Ack, Append, Entries, Mismatch, Promise
 from tests.node.replication.solo import A2, A3, ReplicaHarness, chain, sent, serving
+from tests.node.replication.timings import default_timings
 from tests.node.replication.world import SimulatedCluster, events
 
 
@@ -98,7 +98,7 @@ def test_D5_leader_detects_a_disk_rollback_on_a_peer_that_is_far_behind(keep: in
 
     Its acknowledged entries have left the leader's memory and, with `keep` 2, its log too.
     """
-    timings = Timings(eviction_ms=400, entries_in_memory=4, log_keep_entries=keep)
+    timings = default_timings(eviction_ms=400, entries_in_memory=4, log_keep_entries=keep)
     world = SimulatedCluster({"a": ["a1", "a2", "a3"]}, copies_min=1, timings=timings)
     world.elect("a1")
     image = copy.deepcopy(world.nodes["a3"].disk)
@@ -124,7 +124,7 @@ def test_D5_new_leader_detects_a_peers_disk_rollback_from_before_its_election(ke
 
     a3 never replied to a2, but as a member it must have every entry up to the floor.
     """
-    timings = Timings(entries_in_memory=4, log_keep_entries=keep)
+    timings = default_timings(entries_in_memory=4, log_keep_entries=keep)
     world = SimulatedCluster({"a": ["a1", "a2", "a3"]}, timings=timings)
     world.elect("a1")
     image = copy.deepcopy(world.nodes["a3"].disk)
@@ -143,7 +143,7 @@ def test_D5_new_leader_detects_a_peers_disk_rollback_from_before_its_election(ke
 
 
 def test_M3_in_flight_appends_per_peer_are_limited() -> None:
-    solo = serving(timings=Timings(max_appends_in_flight=3))
+    solo = serving(timings=default_timings(max_appends_in_flight=3))
     outs = [solo.feed(Proposed(ticket, b"x")) for ticket in range(6)]
     assert [len(sent(out, Append, "a2")) for out in outs] == [1, 1, 1, 0, 0, 0]
     (fed,) = sent(solo.acked(A2, index=2), Append, "a2")
@@ -210,7 +210,7 @@ def test_M3_leader_never_sends_stale_disk_entries_while_a_truncation_is_pending(
     common = chain(*[1] * 6)
     old = common + chain(*[3] * 4, after=common[-1], mark="old")
     solo = ReplicaHarness(
-        old[6:], promised=5, applied=6, base=old[5], timings=Timings(entries_in_memory=1)
+        old[6:], promised=5, applied=6, base=old[5], timings=default_timings(entries_in_memory=1)
     )
     disk, log = list(old), {entry.index: entry.hash for entry in (BEGINNING, *common)}
     solo.win(7)

@@ -6,7 +6,6 @@ import pytest
 
 from coordinator.configuration import Configuration
 from coordinator.election_messages import ConfigurationSeen, LeaderSeen, Resign, Won
-from node.replication import Timings
 from node.replication.interface import (
     Applied,
     Inquired,
@@ -29,6 +28,7 @@ from tests.node.replication.solo import (
     sent,
     serving,
 )
+from tests.node.replication.timings import default_timings
 
 
 def test_D2_an_ack_waits_for_the_fsync_of_its_entries() -> None:
@@ -231,7 +231,7 @@ def test_D1_new_promise_and_appended_entries_are_persisted_in_one_write() -> Non
 
 
 def test_applied_log_entries_are_trimmed_from_memory_only_once_durable() -> None:
-    solo = ReplicaHarness(promised=3, timings=Timings(entries_in_memory=4))
+    solo = ReplicaHarness(promised=3, timings=default_timings(entries_in_memory=4))
     entries = chain(*[3] * 12)
     solo.receive(A2, append(3, entries[:4], commit=4))
     solo.persist()

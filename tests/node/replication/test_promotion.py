@@ -8,7 +8,6 @@ from msgspec.structs import replace
 from coordinator.configuration import Configuration, ReplicaId
 from coordinator.election_messages import ConfigurationSeen, LeaderSeen, Resign
 from loadtest.simulator.invariants import Violation
-from node.replication import Timings
 from node.replication.interface import Fenced, FenceRequested, NotProposed, Output, Proposed
 from node.replication.membership import with_replica
 from node.replication.messages import Ack, Append, Fence, Mismatch, Promise, Refuse
@@ -24,6 +23,7 @@ from tests.node.replication.solo import (
     sent,
     serving,
 )
+from tests.node.replication.timings import default_timings
 from tests.node.replication.world import Promotion, SimulatedCluster, events, payloads
 
 RENEWED = {"a": ["a1", "a2", "a3"], "b": ["b1", "b2", "b3"]}
@@ -280,7 +280,9 @@ def test_X4_snapshot_from_the_old_leader_is_not_installed_after_a_forced_failove
 
     The downloads from site a finish after site b has committed new entries.
     """
-    world = SimulatedCluster(RENEWED, timings=Timings(log_keep_entries=2, entries_in_memory=4))
+    world = SimulatedCluster(
+        RENEWED, timings=default_timings(log_keep_entries=2, entries_in_memory=4)
+    )
     world.elect("a1")
     cut_off(world)
     for _ in range(40):

@@ -44,9 +44,9 @@ def changes_requested(output: Output) -> list[ChangeConfiguration]:
 
 
 def leading_without_a3() -> ReplicaHarness:
-    """A serving leader that has had Acks from a2 but none from a3."""
+    """A serving leader that has had Acks from a2 but none from a3, for half the timeout."""
     solo = serving()
-    for _ in range(20):
+    for _ in range(solo.state.timings.eviction_ms // 2 // 50):
         solo.tick(50)
         solo.acked(A2)
     return solo
@@ -190,7 +190,7 @@ def test_S4_membership_change_with_unknown_outcome_is_resent_unchanged() -> None
 def test_S4_unsent_membership_change_is_abandoned_after_a_timeout() -> None:
     """A change of the in-sync set that was never sent to etcd is dropped after a timeout."""
     solo = eviction_waiting_for_a2()
-    for _ in range(40):
+    for _ in range(solo.state.timings.eviction_ms // 50 + 2):
         solo.acked(A2, index=1)
         solo.acked(A3)
         assert not changes_requested(solo.tick(50))

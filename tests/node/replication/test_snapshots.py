@@ -7,7 +7,6 @@ from msgspec.structs import replace as with_fields
 
 from coordinator.configuration import Configuration, ReplicaId
 from coordinator.election_messages import LeaderSeen, Resign
-from node.replication import Timings
 from node.replication.interface import (
     Applied,
     Install,
@@ -35,9 +34,10 @@ from tests.node.replication.solo import (
     until,
     won,
 )
+from tests.node.replication.timings import default_timings
 from tests.node.replication.world import SimulatedCluster, events
 
-SMALL = Timings(log_keep_entries=2, entries_in_memory=4, append_bytes=40)
+SMALL = default_timings(log_keep_entries=2, entries_in_memory=4, append_bytes=40)
 TEN = chain(*[5] * 10)
 OFFER = Offer(7, 10, 5, TEN[9].hash)
 
@@ -203,7 +203,7 @@ def test_M4_late_fsync_of_entries_replaced_by_a_snapshot_does_not_advance_durabl
 
 def pruned_leader() -> ReplicaHarness:
     """A leader at index 21 with its log pruned up to 18, and no contact with a3."""
-    timings = Timings(log_keep_entries=2, entries_in_memory=4)
+    timings = default_timings(log_keep_entries=2, entries_in_memory=4)
     solo = won(base=chain(*[3] * 20)[19], applied=20, timings=timings, pruned=18)
     solo.receive(A2, Promise(10, 3, 20, 20))
     solo.persist()
@@ -241,7 +241,7 @@ def test_M4_leader_requests_the_snapshot_again_while_the_peer_still_needs_it() -
     solo = pruned_leader()
     request_pruned_entries(solo)
     made = 0
-    for _ in range(40):
+    for _ in range(solo.state.timings.eviction_ms // 50 + 5):
         solo.acked(A2)
         solo.receive(A3, Mismatch(10, solo.leader.round, 5))
         made += len(solo.tick(50).make_snapshot)
@@ -385,7 +385,9 @@ def test_log_is_never_pruned_beyond_the_applied_index_or_the_leaders_prune_floor
 
     It is also skipped if it would free too few entries.
     """
-    solo = ReplicaHarness(TEN, promised=5, applied=applied, timings=Timings(log_keep_entries=keep))
+    solo = ReplicaHarness(
+        TEN, promised=5, applied=applied, timings=default_timings(log_keep_entries=keep)
+    )
     message = append(7, after=TEN[9], commit=10)
     outs = [solo.receive(A2, with_fields(message, floor=floor)) for floor in floors]
     assert [out.prune for out in outs] == pruned

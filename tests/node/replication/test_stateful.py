@@ -17,8 +17,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 
 from coordinator.configuration import majority, switch_refusal
 from loadtest.simulator.world import why_unavailable
-from node.replication import Timings
 from node.replication.interface import HandoverRequested, PeerRefused, SwitchRequested
+from tests.node.replication.timings import default_timings
 from tests.node.replication.world import Packet, Promotion, SimulatedCluster, events
 
 EXAMPLES = int(os.environ.get("KESSAI_WALK", "10"))
@@ -33,7 +33,7 @@ WALK = settings(
 
 PICK = st.integers(min_value=0, max_value=10_000)
 
-QUICK = Timings(
+QUICK = default_timings(
     heartbeat_ms=50,
     suspicion_ms=200,
     eviction_ms=400,

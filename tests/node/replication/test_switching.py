@@ -280,7 +280,7 @@ def test_X2_unreachable_standby_site_is_evicted_at_once_and_readmitted_node_by_n
     for name in RENEWED["b"]:
         world.isolate(name)
     world.propose("a1")
-    world.run(1_400)
+    world.run(world.timings.eviction_ms - 100)
     assert world.checker.last_committed == 1
     world.run(600)
     assert world.checker.last_committed == 2

@@ -48,6 +48,7 @@ from node.replication.leader import Leader
 from node.replication.log import BEGINNING, Entry
 from node.replication.messages import Message, Offer, Promise
 from tests.node.replication.fake_etcd import FakeEtcd, PlannedSwitch, Request, WatchEvent, unknown
+from tests.node.replication.timings import default_timings
 
 MAX_ROUNDS = 20_000
 """More steps than any settling needs: the replicas talk in circles."""
@@ -174,7 +175,7 @@ class SimulatedCluster:
     ) -> None:
         self.now = 0.0
         self.batches = batches or {}
-        self.timings = timings or Timings()
+        self.timings = timings or default_timings()
         self.nodes = {
             name: Node(name, site, Disk(f"d{name}"))
             for site, names in sites.items()

@@ -1,0 +1,13 @@
+"""The timings of the protocol tests, which are those of a node with default settings."""
+
+from msgspec.structs import replace
+
+from node.replication import Timings
+from node.settings import Limits
+from node.settings import Timings as NodeTimings
+from node.wiring import core_timings
+
+
+def default_timings(**changes: int) -> Timings:
+    """Return the replication timings of a node with default settings, with some changed."""
+    return replace(core_timings(NodeTimings(), Limits()), **changes)
