@@ -32,8 +32,9 @@ class Peer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Timings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A node's configurable timeouts and intervals, in milliseconds.
 
-    `suspicion_ms` is multiplied by a random factor between 1 and 2. `slow_node_ms` is the least
-    delay for which a node counts as slow (`node.health`); 0 turns that detection off.
+    `suspicion_ms` is the election timeout. It grows up to threefold while the leader's messages are
+    late. `slow_node_ms` is the least delay for which a node counts as slow (`node.health`); 0 turns
+    that detection off.
     """
 
     OMIT_IF_DEFAULT: ClassVar = ("slow_node_ms",)

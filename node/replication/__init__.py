@@ -18,9 +18,9 @@ The entry point is `Replica.step(input, now) -> Output`. Rule numbers refer to d
 
 The caller's contract:
 
-1. Feed inputs one at a time. Perform each Output before the next step, in this order: `persist`
-   (queue in order), `send`, `apply`, `load`, `prune`, `make_snapshot`, `fetch_snapshot`, `abandon`,
-   `responses`, `etcd_requests`, `events`.
+1. Feed inputs one at a time. Perform each Output before the next step, in this order: `send`,
+   `persist` (queue in order), `apply`, `load`, `prune`, `make_snapshot`, `fetch_snapshot`,
+   `abandon`, `responses`, `etcd_requests`, `events`.
 2. Send only what is in `send`, which may go out at once. The core withholds promises and
    acknowledgements until `Persisted`.
 3. After each durable transaction, feed `Persisted` with its highest write number, which covers all
