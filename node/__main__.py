@@ -27,9 +27,9 @@ from coordinator.settings import SettingsError
 from coordinator.structured_log import print_error
 from coordinator.tls import CertificateError, Credentials, checked_credentials
 from node.acquirers.connection import require_codec
-from node.damaged_process import DamagedNode
 from node.drill_faults import watch_fault_files
-from node.process import Node
+from node.embedded.damaged_process import DamagedNode
+from node.embedded.process import Node
 from node.serving import REBUILD, RESTART_CODES
 from node.settings import Postgres, Settings, load
 from node.storage import Recovered, Store, StoreCorrupt, StoreFull, StoreRefused, set_aside

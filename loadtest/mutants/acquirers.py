@@ -11,8 +11,8 @@ from node.acquirers import forwarder, policy
 from node.acquirers.authoriser import Authoriser
 from node.acquirers.front import AcquirerFront
 from node.acquirers.link import Link
-from node.batcher import Batcher
 from node.command_queue import Answer
+from node.embedded.batcher import Batcher
 from node.engine import InquiryResult
 from node.ledger import acquired
 from node.ledger.commands import Command

@@ -14,8 +14,9 @@ from loadtest.mutants.mutant import Mutant, Patch, mutant
 from loadtest.simulator.disk import SimDisk
 from loadtest.simulator.store import SimStore
 from node import timestamps
-from node.batcher import Batcher
 from node.command_queue import Answer, CommandQueue, Pending
+from node.embedded.batcher import Batcher
+from node.embedded.replicated_ledger import ReplicatedLedger
 from node.ledger import admission, apply
 from node.ledger.admission import Refusal
 from node.ledger.apply import _apply_new_command, apply_payload, inquire
@@ -29,7 +30,6 @@ from node.ledger.tables import (
     WorkingSet,
     replay_receipt,
 )
-from node.replicated_ledger import ReplicatedLedger
 from node.replication.interface import Install
 from node.replication.leader import Leader, Read
 from node.storage import Storage, Store

@@ -29,10 +29,10 @@ from node.acquirers.messages import (
     Request,
     Response,
 )
-from node.driver import Receipts
+from node.embedded.driver import Receipts
+from node.embedded.replicated_ledger import ReplicatedLedger
+from node.embedded.wiring import Wiring
 from node.ledger.commands import Outcome
-from node.replicated_ledger import ReplicatedLedger
-from node.wiring import Wiring
 
 _ERROR_CODES: Final = ("09", "68", "91", "96")
 """In progress, timed out, issuer unavailable and malfunction."""

@@ -27,12 +27,12 @@ from loadtest.simulator.loop import VirtualLoop
 from loadtest.simulator.observer import ObservedReplica, check_step
 from loadtest.simulator.processor import SimProcessor
 from loadtest.simulator.store import SimStore
-from node.driver import Driver, Progress
+from node.embedded.driver import Driver, Progress
+from node.embedded.wiring import Environment, Wiring
 from node.group_commit import FixedPacer
 from node.replication.interface import Event, Input, Output, PeerRefused
 from node.replication.messages import Offer, PeerMessage
 from node.storage import DAMAGED, FULL, SnapshotFile, StoreFull, StoreRefused
-from node.wiring import Environment, Wiring
 
 T = TypeVar("T")
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from node import cpu_pressure
-from node.cpu_pressure import COST_FACTOR, SAMPLE_S, CpuPacer
+from node.embedded import cpu_pressure
+from node.embedded.cpu_pressure import COST_FACTOR, SAMPLE_S, CpuPacer
 
 COST_S = 0.0003
 

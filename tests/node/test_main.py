@@ -20,7 +20,7 @@ from coordinator.tls import Credentials
 from deploy.tls import certificates
 from deploy.topology import find
 from node.__main__ import raise_file_limit
-from node.process import Node
+from node.embedded.process import Node
 from node.replication.log import BEGINNING
 from node.replication.replica import Halted
 from node.serving import NodeRuntime

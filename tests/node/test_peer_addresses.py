@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from coordinator.settings import SettingsError
 from deploy.topology import find
-from node import peer_addresses
+from node.embedded import peer_addresses
 
 
 async def test_each_address_change_of_a_known_peer_is_reported_once(tmp_path, monkeypatch):

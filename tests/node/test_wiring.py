@@ -10,14 +10,14 @@ import pytest
 from coordinator.configuration import Configuration, ReplicaId
 from coordinator.election_messages import ChangeConfiguration, ElectionRequest, GuardPassed
 from deploy import topology
+from node.embedded.status import replication_mode
+from node.embedded.wiring import hand_over, make_replica
 from node.ledger.commands import newest_format
 from node.replication import Replica
 from node.replication.interface import UpgradeRequested
 from node.replication.log import BEGINNING
-from node.status import replication_mode
 from node.storage import Recovered
 from node.storage.schema import Meta
-from node.wiring import hand_over, make_replica
 from tests.node.driver.alone import leading
 
 LEGACY = topology.load(topology.FOLDER / "legacy-2node.toml")

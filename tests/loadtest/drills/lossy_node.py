@@ -4,8 +4,8 @@ import asyncio
 import sys
 
 from node.__main__ import main
+from node.embedded.replicated_ledger import ReplicatedLedger
 from node.ledger.commands import Outcome, Receipt, State
-from node.replicated_ledger import ReplicatedLedger
 
 LOST_YEN = 77_777
 _submit = ReplicatedLedger.submit

@@ -9,7 +9,7 @@ import pytest
 from loadtest.checkers.double_effect import reissued_references
 from loadtest.simulator import final_checks
 from loadtest.simulator.events import EventKind
-from node.batcher import Batcher
+from node.embedded.batcher import Batcher
 from node.ledger.references import failover_offset, serial_of
 from tests.loadtest.simulator.two_sites import A, B, TwoSiteSimulation
 from tests.node.storage.parts import sale
@@ -94,7 +94,7 @@ def test_N2_reference_numbers_are_unique_if_promoted_site_crashes_before_serving
 @pytest.mark.soak
 def test_N2_reference_numbers_repeat_if_the_failover_offset_is_disabled(cluster, monkeypatch):
     """Control: without the gap that a forced failover adds, payment reference numbers repeat."""
-    monkeypatch.setattr("node.wiring.failover_offset", lambda *_: 0)
+    monkeypatch.setattr("node.embedded.wiring.failover_offset", lambda *_: 0)
     cluster.degrade()
     for _ in range(cluster.setup.limits.batches_under_way):  # more than the padding (N3) hides
         cluster.serve()

@@ -28,17 +28,17 @@ from coordinator.election_messages import (
     Won,
 )
 from coordinator.records import NodeRecord
-from node.driver import Progress
+from node.embedded.driver import Progress
+from node.embedded.replicated_ledger import ReplicatedLedger
+from node.embedded.wiring import Environment, Wiring
 from node.group_commit import FixedPacer
 from node.health.processor import HostProcessor
 from node.ledger.commands import newest_format
-from node.replicated_ledger import ReplicatedLedger
 from node.replication import Replica
 from node.replication.interface import Event
 from node.replication.messages import Ack, Append, Fence, Message, Offer, Promise
 from node.settings import Peer, Settings, Timings
 from node.storage import Store
-from node.wiring import Environment, Wiring
 
 CLUSTER = "tokyo"
 
@@ -176,7 +176,7 @@ async def leading(
         resign,
         log_format,
     )
-    with mock.patch("node.wiring.Session", return_value=elections):
+    with mock.patch("node.embedded.wiring.Session", return_value=elections):
         engine = Wiring(settings, environment).engine
     store.start(engine.driver)
     engine.driver.start()

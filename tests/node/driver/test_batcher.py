@@ -8,8 +8,8 @@ from collections.abc import Sequence
 import pytest
 from msgspec.structs import replace
 
-from node.batcher import Batcher
 from node.command_queue import BACKLOG_S
+from node.embedded.batcher import Batcher
 from node.engine import NotProposed, OutcomeUnknown, Overloaded, StorageDown
 from node.group_commit import HISTORY, MIN_GAP_S, SPACING, FixedPacer, GroupCommit
 from node.ledger.admission import Refusal, RefusalKind

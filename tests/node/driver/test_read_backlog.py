@@ -38,7 +38,7 @@ async def test_health_probe_overtakes_a_backlog_of_reads(tmp_path, monkeypatch, 
 
 
 async def test_ledger_reads_beyond_the_concurrency_limit_fail_as_overloaded(tmp_path, monkeypatch):
-    monkeypatch.setattr("node.replicated_ledger.READS_BOUND", 3)
+    monkeypatch.setattr("node.embedded.replicated_ledger.READS_BOUND", 3)
     async with leading(tmp_path) as engine:
         for _ in range(2):
             reads = (engine.read_interim_totals("T0000001", 1) for _ in range(4))

@@ -15,12 +15,12 @@ import pytest
 from coordinator.election_messages import LeaderSeen
 from coordinator.records import NodeRecord
 from kessai_wire.control_pb2 import FinishUpgradeReply
-from node.batcher import Batcher
-from node.driver import Driver
+from node.embedded.batcher import Batcher
+from node.embedded.driver import Driver
+from node.embedded.replicated_ledger import ReplicatedLedger
 from node.engine import StorageDown
 from node.ledger.apply import Interim
 from node.ledger.commands import LOG_FORMATS, ServiceTotal, decode_batch, newest_format
-from node.replicated_ledger import ReplicatedLedger
 from node.replication.interface import Event, Input, Output, Tick
 from node.settings import Limits
 from node.storage import Store

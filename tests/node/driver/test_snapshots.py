@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from node.driver import Progress, Snapshots
+from node.embedded.driver import Progress, Snapshots
 from node.replication.interface import (
     Input,
     Install,

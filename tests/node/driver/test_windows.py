@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from node.embedded.replicated_ledger import ReplicatedLedger
 from node.engine import OutcomeUnknown, Overloaded
 from node.ledger.admission import Refusal, RefusalKind
 from node.ledger.apply import Interim
@@ -23,7 +24,6 @@ from node.ledger.windows import (
     encode_windows,
     schedule_command,
 )
-from node.replicated_ledger import ReplicatedLedger
 from node.replication.interface import Event
 from tests.node.driver.alone import leading
 from tests.node.driver.test_in_flight import make_command

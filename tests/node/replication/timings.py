@@ -2,10 +2,10 @@
 
 from msgspec.structs import replace
 
+from node.embedded.wiring import core_timings
 from node.replication import Timings
 from node.settings import Limits
 from node.settings import Timings as NodeTimings
-from node.wiring import core_timings
 
 
 def default_timings(**changes: int) -> Timings:

@@ -26,10 +26,11 @@ from kessai_wire.control_pb2 import (
 )
 from node import audit
 from node.api.shedding import AdmissionQueue
-from node.batcher import Batcher
-from node.cluster_operations import ClusterOperations, not_leader_message
 from node.command_queue import Answer
-from node.driver import Driver, Receipts
+from node.embedded.batcher import Batcher
+from node.embedded.cluster_operations import ClusterOperations, not_leader_message
+from node.embedded.driver import Driver, Receipts
+from node.embedded.status import fence_reply, node_status
 from node.engine import (
     RECENT_BATCHES_KEPT,
     InquiryResult,
@@ -54,7 +55,6 @@ from node.replication.leader import Leader
 from node.replication.messages import Promise
 from node.replication.replica import Halted
 from node.stages import LogTimer
-from node.status import fence_reply, node_status
 from node.storage import Storage, StoreClosed, StoreFailed
 from node.window_keeper import WindowKeeper
 

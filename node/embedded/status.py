@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 
 from coordinator.configuration import Configuration
 from kessai_wire.control_pb2 import FenceReply, NodeStatus, PeerStatus
-from node.driver import Driver
+from node.embedded.driver import Driver
 from node.ledger.commands import newest_format
 from node.ledger.references import SERIAL_LIMIT, failover_offset
 from node.replication import Replica

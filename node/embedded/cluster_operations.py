@@ -10,13 +10,13 @@ from collections.abc import Awaitable, Callable
 
 from coordinator.keyvalue import EtcdRequestError
 from kessai_wire.control_pb2 import FinishUpgradeReply, MoveReply
-from node.driver import Driver
+from node.embedded.driver import Driver
+from node.embedded.status import upgrade_blocker
 from node.engine import EtcdUnavailable
 from node.ledger.commands import newest_format
 from node.replication import Replica
 from node.replication import interface as core
 from node.replication.leader import Leader
-from node.status import upgrade_blocker
 
 
 def not_leader_message(replica: Replica) -> str:

@@ -18,6 +18,7 @@ from kessai_wire.control_pb2 import NodeStatus, StatusRequest
 from node.api import control
 from node.api.errors import REASONS, refuse, rejection_for_engine_error
 from node.api.server import deserializer
+from node.embedded.status import add_damage
 from node.engine import StorageDown
 from node.ledger.commands import newest_format
 from node.metrics import DiskMetrics, Metrics
@@ -25,7 +26,6 @@ from node.rebuild.files import read_identity
 from node.rebuild.rebuilder import Rebuilder
 from node.serving import REBUILD, NodeRuntime
 from node.settings import Settings
-from node.status import add_damage
 from node.storage import DAMAGED, StoreCorrupt
 
 

@@ -23,11 +23,12 @@ from kessai_wire.control_pb2 import NodeStatus
 from node import settings as node_settings
 from node.acquirers.front import AcquirerFront
 from node.acquirers.messages import Connection
-from node.batcher import Batcher
-from node.cluster_operations import ClusterOperations
-from node.driver import Driver, FetchFile
+from node.embedded.batcher import Batcher
+from node.embedded.cluster_operations import ClusterOperations
+from node.embedded.driver import Driver, FetchFile
+from node.embedded.failover_events import FailoverReporter
+from node.embedded.replicated_ledger import ReplicatedLedger
 from node.engine import Payments
-from node.failover_events import FailoverReporter
 from node.group_commit import Pacer
 from node.health.monitor import HealthMonitor
 from node.health.processor import Processor
@@ -35,7 +36,6 @@ from node.ledger.commands import newest_format
 from node.ledger.prechecks import build_admission
 from node.ledger.references import failover_offset
 from node.rebuild.policy import READY
-from node.replicated_ledger import ReplicatedLedger
 from node.replication import Identity, Log, Replica, Timings
 from node.replication.interface import Event, HandoverRequested
 from node.replication.leader import Leader

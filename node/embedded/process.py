@@ -25,12 +25,14 @@ from node.acquirers.connection import connect_to_acquirer
 from node.api import control, sales
 from node.api.backup import BackupHandler
 from node.api.forwarding import Relay
-from node.cpu_pressure import CpuPacer
-from node.driver import Progress
+from node.embedded.cpu_pressure import CpuPacer
+from node.embedded.driver import Progress
+from node.embedded.peer_addresses import watch_peer_addresses
+from node.embedded.status import add_damage
+from node.embedded.wiring import Environment, Wiring
 from node.health.processor import HostProcessor
 from node.ledger.commands import newest_format
 from node.metrics import DiskMetrics
-from node.peer_addresses import watch_peer_addresses
 from node.rebuild.files import save_identity
 from node.rebuild.policy import READY, DiskIdentity
 from node.rebuild.rebuilder import Rebuilder
@@ -39,14 +41,12 @@ from node.replication.messages import Offer
 from node.replication.replica import Halted, Replica
 from node.serving import DISK_FULL, REBUILD, NodeRuntime
 from node.settings import Peer, Settings
-from node.status import add_damage
 from node.storage import DAMAGED, Recovered, Store
 from node.storage.sales import READ_ERRORS, SalesReader
 from node.transport.handshake import Hello, SnapshotRequest
 from node.transport.listener import Listener
 from node.transport.peers import PeerLink, Peers
 from node.transport.snapshot_transfer import SnapshotSender, fetch
-from node.wiring import Environment, Wiring
 
 _LIVENESS_INTERVALS_PER_RECORD = 5
 """Liveness intervals between updates of the node's record in etcd."""
