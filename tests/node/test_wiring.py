@@ -1,8 +1,9 @@
-"""Building a replica from a node's settings, and the handover at shutdown."""
+"""Building a node's parts from its settings, and the handover at shutdown."""
 
 from __future__ import annotations
 
 import asyncio
+import inspect
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from coordinator.configuration import Configuration, ReplicaId
 from coordinator.election_messages import ChangeConfiguration, ElectionRequest, GuardPassed
 from deploy import topology
+from node.embedded import wiring
 from node.embedded.status import replication_mode
 from node.embedded.wiring import hand_over, make_replica
 from node.ledger.commands import newest_format
@@ -30,6 +32,27 @@ def build_replica(name: str) -> Replica:
     empty = Recovered(Meta("d"), BEGINNING, ())
     settings = LEGACY.settings(name, Path("nowhere"))
     return make_replica(settings, empty, 0.0, incarnation="one", random=lambda: 0.5, build=Replica)
+
+
+@pytest.mark.parametrize(
+    "part",
+    [
+        wiring.AcquirerFront,
+        wiring.Batcher,
+        wiring.ClusterOperations,
+        wiring.Driver,
+        wiring.Environment,
+        wiring.HealthMonitor,
+        wiring.ReplicatedLedger,
+        wiring.Session,
+        wiring.Telemetry,
+        wiring.build_admission,
+    ],
+)
+def test_wired_part_has_no_optional_argument(part) -> None:
+    """A default would hide a connection that the wiring omits."""
+    parameters = inspect.signature(part).parameters.values()
+    assert [each.name for each in parameters if each.default is not each.empty] == []
 
 
 def test_active_site_leader_replicates_to_the_standby_in_batches_and_locally_at_once() -> None:
