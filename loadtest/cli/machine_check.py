@@ -40,9 +40,7 @@ def require_free_machine(cluster: Cluster | None = None) -> None:
     """
     if is_busy_allowed():
         return
-    names = cluster.running() if cluster and not cluster.topology.hosts else ()
-    own_pids = [pid for name in names if cluster and (pid := cluster.pid(name))]
-    share, cores = measure_busy_share(partial(sample_busy_share, own_pids)), count_cores()
+    share, cores = measure_busy_share(partial(sample_busy_share, cluster)), count_cores()
     if is_too_busy(share):
         raise MachineBusyError(
             f"this machine is too busy to measure on: other programs used {share:.0%} of its "

@@ -60,9 +60,9 @@ def read(folder: Path) -> LoadTestReport:
 
 
 def _inconclusive_reason(result: LoadResult) -> str:
-    """Say why a load test has no verdict."""
+    """Say why a load test has no verdict, also if its evidence is too old to have a `reason`."""
     doubts = "; ".join(each.text for each in result.checks if each.ruling is Ruling.INCONCLUSIVE)
-    return doubts or "the test was interrupted"
+    return result.reason or doubts or "the test was interrupted"
 
 
 def write(report: LoadTestReport, out: Path) -> None:

@@ -43,14 +43,14 @@ def describe_verdict(evidence: DrillEvidence, outcome: Outcome) -> BilingualText
 
 
 def _inconclusive_reason(verdict: DrillVerdict) -> str:
-    """Say why a drill has no verdict."""
+    """Say why a drill has no verdict, also if its evidence is too old to have a `reason`."""
     unknown = (
         ": ".join((f"{each.checker} reached no result", *each.problems[:1], *each.notes[:1]))
         for each in verdict.findings
         if each.verdict is Verdict.UNKNOWN
     )
     nothing = "no ledger was checked" if verdict.figures else "no load was measured"
-    return verdict.course.unplayed or next(unknown, nothing)
+    return verdict.reason or verdict.course.unplayed or next(unknown, nothing)
 
 
 def _capacity_sentence(measured: Sequence[CapacityMeasured], *, is_sampled: bool) -> BilingualText:

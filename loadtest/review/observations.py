@@ -34,6 +34,7 @@ from loadtest.evidence.metrics import (
     measure,
     payments_of,
 )
+from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import Limit
 from loadtest.review.scenarios import CAPACITY, STEADY, STEADY_STATE_S, Scenario
 from loadtest.runs.machine_load import MAX_IDLE_SHARE
@@ -106,9 +107,9 @@ class Run(msgspec.Struct, frozen=True):
 
     `rate` is the planned load and `actual_rate` the one sustained. `evidence` names the evidence
     directory. `problem` says why scenarios are missing. `violations` lists the failed checkers, and
-    `failed_checks` the step checks that would fail a drill. `busy_share` is the larger share
-    of the processors that other programs used just before or after the run. Older results lack it,
-    `date` and `version`.
+    `failed_checks` the step checks that would fail a drill. `busy_share` is the largest share
+    of the processors that other programs used before, during or after the run. Older results lack
+    it, `date` and `version`. `limited_by` is what left the drill without a verdict, if a limit did.
     """
 
     name: str
@@ -126,16 +127,18 @@ class Run(msgspec.Struct, frozen=True):
     date: str = ""
     version: str = ""
     busy_share: float | None = None
+    limited_by: Limit | None = None
 
     @property
     def was_busy(self) -> bool:
-        """Whether other programs ran on the machine just before or after this run."""
+        """Whether other programs ran on the machine before, during or after this run."""
         return (self.busy_share or 0.0) > MAX_IDLE_SHARE
 
     @property
     def is_starved(self) -> bool:
         """Whether this run is incomplete, and the machine was too busy or slow for it."""
-        return bool(self.problem) and (self.was_busy or TOO_BUSY in self.problem)
+        is_short_of_cpu = self.was_busy or self.limited_by in (Limit.GENERATOR, Limit.MACHINE)
+        return bool(self.problem) and (is_short_of_cpu or TOO_BUSY in self.problem)
 
 
 def observe(evidence: DrillEvidence, batch: Sequence[Scenario]) -> dict[str, Observation]:
@@ -174,8 +177,10 @@ def violations(evidence: DrillEvidence) -> tuple[str, ...]:
 def failed_checks(evidence: DrillEvidence) -> str:
     """Return the message of a drill's failed step checks, or "" if none failed.
 
-    Checks after a fault that had no effect are ignored.
+    Checks after a fault that had no effect are ignored, and so are excused ones.
     """
+    if _are_checks_excused(evidence):
+        return ""
     starts = [each.at_ms for each in _events_of_type(Injected, evidence.events)]
     ineffective = [
         e.at_ms for e in _events_of_type(Observed, evidence.events) if e.took_effect is False
@@ -185,6 +190,12 @@ def failed_checks(evidence: DrillEvidence) -> str:
         return summarise_events(evidence.events).broken
     until_ms = max((at_ms for at_ms in starts if at_ms <= first_ms), default=first_ms)
     return summarise_events([each for each in evidence.events if each.at_ms < until_ms]).broken
+
+
+def _are_checks_excused(evidence: DrillEvidence) -> bool:
+    """Whether the generator or other programs can explain every step that failed in a drill."""
+    verdict = evidence.verdict
+    return verdict.ruling is Ruling.INCONCLUSIVE and verdict.limited_by is not None
 
 
 def _ledgers_checked(evidence: DrillEvidence) -> bool:
@@ -205,7 +216,8 @@ def _measure_impacts(
         following = first + len(scenario.faults)
         end_ms = starts[following] if following < len(starts) else math.inf
         events = [each for each in evidence.events if starts[first] <= each.at_ms < end_ms]
-        if _has_result(events):
+        is_excused = _are_checks_excused(evidence) and summarise_events(events).broken
+        if _has_result(events) and not is_excused:
             yield scenario.name, _measure_impact(evidence, events, end_ms)
         first = following
 

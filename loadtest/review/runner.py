@@ -128,9 +128,13 @@ def _complete_run(job: Job, run: Run, evidence: DrillEvidence | DrillNotRun) -> 
     """Complete a review run with its job's measurements, or with the reason why it has none."""
     if isinstance(evidence, DrillNotRun):
         return replace(run, problem=f"{type(evidence.error).__name__}: {evidence.error}")
+    verdict = evidence.verdict
+    busy_during = verdict.usage and verdict.usage.others_share
     try:
         run = replace(
             run,
+            busy_share=max(run.busy_share or 0.0, busy_during or 0.0),
+            limited_by=verdict.limited_by,
             evidence=evidence.folder.name,
             seal=evidence.seal,
             violations=violations(evidence),
@@ -139,9 +143,12 @@ def _complete_run(job: Job, run: Run, evidence: DrillEvidence | DrillNotRun) -> 
         observations = observe(evidence, job.batch)
     except Exception as problem:  # whatever went wrong, the other clusters can still run
         return replace(run, problem=f"{type(problem).__name__}: {problem}")
-    course = evidence.verdict.course
+    course = verdict.course
     missing = ", ".join(each.name for each in job.batch if each.name not in observations)
-    reasons = (missing and f"no result for {missing}", course.unplayed)
+    reasons = (
+        missing and f"no result for {missing}",
+        course.unplayed or (missing and verdict.reason),
+    )
     return replace(
         run,
         observations=observations,

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Collection
-from contextlib import suppress
-from statistics import fmean, median
-from time import monotonic
+import time
+from collections.abc import Callable
+from statistics import median
 from typing import Final
 
-import psutil
+from deploy.clusters.interface import Cluster
+from loadtest.runs.machine import find_owners, read_counters, sample_between
 
 MAX_IDLE_SHARE: Final = 0.25
 """A machine counts as idle up to this share of processor time."""
@@ -30,19 +30,11 @@ def is_too_busy(busy_share: float) -> bool:
     return busy_share > _MAX_BUSY_SHARE and (1 - busy_share) * count_cores() < _ENOUGH_CORES
 
 
-def sample_busy_share(own_pids: Collection[int] = ()) -> float:
-    """Sample the utilisation, from 0 to 1, of the CPUs that this process may use.
-
-    The processes `own_pids` and their children do not count.
-    """
-    before_s, started = _read_cpu_s(own_pids), monotonic()
-    percents = psutil.cpu_percent(_SAMPLE_S, percpu=True)
-    own_s = sum(now - before_s.get(pid, 0.0) for pid, now in _read_cpu_s(own_pids).items())
-    allowed = os.sched_getaffinity(0)
-    # A container may number the processors that it shows differently.
-    usable = [each for number, each in enumerate(percents) if number in allowed] or percents
-    own_share = own_s / (monotonic() - started) / len(usable)
-    return round(max(0.0, fmean(usable) / 100 - own_share), 2)
+def sample_busy_share(cluster: Cluster | None = None) -> float:
+    """Sample the share of the cores that programs other than this one and `cluster` use."""
+    before = read_counters()
+    time.sleep(_SAMPLE_S)
+    return round(sample_between(before, read_counters(), find_owners(cluster)).others_share, 2)
 
 
 def measure_busy_share(sample: Callable[[], float] = sample_busy_share) -> float:
@@ -54,15 +46,3 @@ def measure_busy_share(sample: Callable[[], float] = sample_busy_share) -> float
     if first <= MAX_IDLE_SHARE:
         return first
     return round(median([first, *(sample() for _ in range(_CONFIRMING_SAMPLES))]), 2)
-
-
-def _read_cpu_s(pids: Collection[int]) -> dict[int, float]:
-    """Read the CPU seconds of these processes and their descendants, leaving out any that ended."""
-    found = {}
-    for pid in pids:
-        with suppress(psutil.Error):
-            parent = psutil.Process(pid)
-            for each in (parent, *parent.children(recursive=True)):
-                times = each.cpu_times()
-                found[each.pid] = times.user + times.system
-    return found

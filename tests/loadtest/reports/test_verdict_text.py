@@ -1,7 +1,10 @@
 """A report says only what its evidence supports, and why it has no verdict."""
 
+import json
 import re
+import tarfile
 from dataclasses import replace
+from pathlib import Path
 from xml.etree import ElementTree
 
 import msgspec
@@ -14,7 +17,7 @@ from loadtest.evidence.breakdown import break_down
 from loadtest.evidence.events import CapacityMeasured
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import REMEDIES, Limit
-from loadtest.reports import page
+from loadtest.reports import load_test, page
 from loadtest.reports.build import build
 from loadtest.reports.compare import compare
 from loadtest.reports.junit import junit_xml
@@ -65,6 +68,39 @@ def test_only_a_passing_run_hides_its_causes_until_asked(evidence, ruling):
     for text in ("Likely cause", '<span lang="en">cause</span>'):
         assert text in html
         assert (text in shown) is (ruling is not Ruling.PASS)
+
+
+def test_share_in_the_sentence_is_in_the_table_of_causes(evidence):
+    slow = {"network_ms": 300}
+    breakdown = break_down(timed_history(change=lambda _: slow), 1000.0)
+    report = replace(build(evidence), ruling=Ruling.FAIL, latency_breakdown=breakdown)
+    html = page.html(compare([report]))
+    (share,) = re.findall(r"explains (\d+%)", html)
+    assert f'<td class="num">{share}</td>' in html
+
+
+def test_inconclusive_drill_shows_its_own_reason(evidence):
+    excused = with_verdict(evidence, ruling=Ruling.INCONCLUSIVE, reason="a busy generator")
+    assert "a busy generator" in banner(page.html(compare([build(excused)])))
+
+
+@pytest.mark.parametrize(
+    ("changes", "reason"),
+    [
+        ({"reason": "a <busy> generator"}, "a &lt;busy&gt; generator"),
+        ({"checks": [{"ruling": "inconclusive", "text": "rate: 17% served"}]}, "rate: 17% served"),
+        ({"checks": [], "interrupted": True}, "interrupted"),
+    ],
+)
+def test_inconclusive_load_test_says_why_in_its_banner(tmp_path, changes, reason):
+    with tarfile.open(Path(__file__).parents[1] / "gate/load-evidence-3.tar.xz") as archive:
+        for member in archive:
+            (tmp_path / member.name).write_bytes(archive.extractfile(member).read())
+    verdict = tmp_path / "verdict.json"
+    stored = json.loads(verdict.read_text())
+    verdict.write_text(json.dumps(stored | changes | {"ruling": "inconclusive"}))
+    load_test.write(load_test.read(tmp_path), out := tmp_path / "report.html")
+    assert reason in banner(out.read_text())
 
 
 @pytest.fixture

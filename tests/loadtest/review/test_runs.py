@@ -26,6 +26,7 @@ from loadtest.evidence.events import (
 )
 from loadtest.evidence.metrics import is_new_payment
 from loadtest.evidence.ruling import Ruling
+from loadtest.evidence.usage import Limit, Usage
 from loadtest.reports.model import DowntimeEnd
 from loadtest.review import runner
 from loadtest.review.observations import failed_checks, observe, violations
@@ -164,6 +165,24 @@ def test_review_fails_without_a_retry_if_the_cluster_never_recovers(evidence, tm
     assert (len(attempts), review.missing, review.ruling) == (1, 0, Ruling.FAIL)
     assert (outcome.ended_by, outcome.tolerated) == (DowntimeEnd.NEVER, False)
     assert ("0 lost" in describe(outcome).en) is ledgers
+
+
+def test_timeout_that_a_busy_machine_explains_is_no_result(evidence, tmp_path):
+    dead = never_recovered(evidence)
+    excuse = {"ruling": Ruling.INCONCLUSIVE, "limited_by": Limit.MACHINE, "reason": "crowded"}
+    excused = replace(dead, verdict=replace(dead.verdict, **excuse))
+    plan = plan_of("renewed-3node", attribution=False, chosen_scenarios=("leader",), repeat=3)
+    store = stored(tmp_path, plan, [])
+    assert runner.run_missing(store, lambda _: excused, "a laptop", print)
+    assert summarise(plan, store.runs).ruling is Ruling.INCONCLUSIVE
+    assert "crowded" in store.runs[0].problem
+
+
+def test_review_records_other_work_during_a_run(evidence, store):
+    usage = Usage(0.1, 5.0, 2, 0.9, 0.6, None, {})
+    crowded = replace(evidence, verdict=replace(evidence.verdict, usage=usage))
+    runner.run_missing(store, lambda _: crowded, "a laptop", print)
+    assert {run.busy_share for run in store.runs} == {0.6}
 
 
 def test_review_ignores_a_failed_check_after_a_fault_that_had_no_effect(evidence):

@@ -1,8 +1,7 @@
 """Long measurements check the machine first."""
 
-import subprocess
-import sys
-from itertools import chain, repeat
+from contextlib import nullcontext
+from itertools import chain, count, repeat
 from unittest.mock import Mock
 
 import pytest
@@ -11,6 +10,7 @@ from click.testing import CliRunner
 from loadtest.cli import bench, compare, drill, machine_check, review
 from loadtest.cli.machine_check import ALLOW_BUSY, MachineBusyError, require_free_machine
 from loadtest.runs import machine_load
+from loadtest.runs.machine import Reading
 
 
 @pytest.fixture
@@ -83,27 +83,13 @@ def test_variable_skips_the_check(use, monkeypatch):
     assert ALLOW_BUSY in CliRunner().invoke(drill.capacity).stderr
 
 
-def test_local_cluster_under_test_is_not_other_work(use):
-    sample, cluster = use(0.0), Mock(pid={"a1": 17, "a2": None}.get)
-    cluster.running.return_value, cluster.topology.hosts = ("a1", "a2"), ()
-    require_free_machine(cluster)
-    sample.assert_called_once_with([17])
-
-
-def test_processor_time_of_own_processes_is_subtracted(monkeypatch):
-    spin = "import time\nprint(input(), flush=True)\nt = time.process_time()\n"
-    spin += "while time.process_time() < t + 0.3: pass\nprint(flush=True)\ninput()"
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "bufsize": 1}
-    with subprocess.Popen([sys.executable, "-c", spin], **pipes) as child:
-
-        def one_full_core(*_, **__):
-            child.stdin.write("\n")
-            child.stdout.readline()
-            child.stdout.readline()
-            return [100.0]
-
-        monkeypatch.setattr(machine_load.psutil, "cpu_percent", one_full_core)
-        monkeypatch.setattr(machine_load, "monotonic", iter((0.0, 1.0)).__next__)
-        share = machine_load.sample_busy_share([child.pid])
-        child.stdin.write("\n")
-    assert 0.2 < share < 0.75
+@pytest.mark.parametrize(("pids", "stops"), [({}, True), ({2**30: "a1"}, False)])
+def test_cluster_under_test_is_not_other_work(monkeypatch, pids, stops):
+    """One process, whose id no real one can have, uses one of two cores."""
+    readings = (Reading(n, 2, 2 * n, n, 0, None, {2**30: (0, n)}) for n in count())
+    monkeypatch.delenv(ALLOW_BUSY)
+    monkeypatch.setattr(machine_load, "read_counters", readings.__next__)
+    monkeypatch.setattr(machine_load, "time", Mock())
+    monkeypatch.setattr(machine_load, "count_cores", lambda: 2)
+    with pytest.raises(MachineBusyError) if stops else nullcontext():
+        require_free_machine(Mock(names_by_pid=lambda: pids))
