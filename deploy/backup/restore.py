@@ -172,7 +172,7 @@ class BackupReader:
     def rebuild(
         self, snapshots: list[Snapshot], until_ms: int | None, folder: Path
     ) -> Iterator[LedgerImage]:
-        """Rebuild the ledger in `folder` as of `until_ms` from the first intact snapshot and log."""
+        """Replay the log up to `until_ms` onto the first intact snapshot, in `folder`."""
         timeline = snapshots[0].timeline
         head = self.head(timeline)
         if head is not None and until_ms is not None:
