@@ -28,8 +28,9 @@ from loadtest.cli.machine_check import require_free_machine
 from loadtest.cli.output import explain_option, print_summary
 from loadtest.cli.verdict_status import EXIT_CODES
 from loadtest.drills import record
-from loadtest.drills.drill import find
+from loadtest.drills.drill import Drill, find
 from loadtest.drills.faults.process import Kill
+from loadtest.drills.file_traffic import FileTraffic
 from loadtest.drills.load_control import terminals_for_capacity
 from loadtest.drills.runner import DrillResult
 from loadtest.drills.series import DrillNotRun, run_series
@@ -201,10 +202,30 @@ def run(
         if watch:
             keep_open()
         sys.exit(status)
-    console = plain_console(stderr=as_json)
     wanted = found[drills[0]]
     if on is not None:
         wanted = msgspec.structs.replace(wanted, on=Kind(on))
+    ruling = _run_in_this_process(
+        wanted, hosts, traffic, repeat=repeat, rate=rate, seed=seed, as_json=as_json, watch=watch
+    )
+    if watch:
+        keep_open()
+    sys.exit(EXIT_CODES[ruling])
+
+
+def _run_in_this_process(
+    wanted: Drill,
+    hosts: HostDrills | None,
+    traffic: FileTraffic | None,
+    *,
+    repeat: int,
+    rate: float | None,
+    seed: int,
+    as_json: bool,
+    watch: bool,
+) -> Ruling:
+    """Run one drill `repeat` times, print its results, and return the worst ruling."""
+    console = plain_console(stderr=as_json)
     kind = Kind.SSH if hosts else choose(wanted.name, wanted.needs, wanted.on)
     if watch:
         start_live_page()
@@ -230,9 +251,7 @@ def run(
     ruling = worst([each.verdict.ruling for each in results])
     if as_json:
         click.echo(runs_as_json(wanted, results, ruling))
-    if watch:
-        keep_open()
-    sys.exit(EXIT_CODES[ruling])
+    return ruling
 
 
 def _repeat_suffix(number: int, repeat: int) -> str:

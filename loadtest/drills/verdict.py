@@ -17,6 +17,7 @@ from loadtest.client.services import OFFERED
 from loadtest.drills.acquirer_metrics import AcquirerMetrics
 from loadtest.drills.acquirer_rows import acquirer_rows
 from loadtest.drills.drill import Thresholds
+from loadtest.drills.request_rows import describe_responses, unanswered_rows
 from loadtest.drills.rows import Row as Row
 from loadtest.drills.rows import check_limit
 from loadtest.drills.rows import row_label as row_label
@@ -238,12 +239,7 @@ def _rows(
             return row
         return replace(row, value="no data", good=None if row.good is None else False)
 
-    has_leader = summary.leader_after != _NOBODY or not strict
     found = {finding.checker: finding for finding in findings}
-    changed = summary.epoch_before != summary.epoch_after
-    led = f"{summary.leader_after}, epoch {summary.epoch_after}"
-    if changed:
-        led += f" (before: {summary.leader_before}, epoch {summary.epoch_before})"
     rows = [
         require_data(
             _downtime_row(figures, thresholds.longest_gap_ms),
@@ -251,27 +247,10 @@ def _rows(
         ),
         _finding_row("approvals lost", "失われた承認", found.get("lost_approval")),
         _finding_row("double effects", "二重計上", found.get("double_effect")),
-        Row(
-            "results unknown at the deadline",
-            "期限内に結果不明",
-            _describe_timeouts(figures),
-            *check_limit(figures.failed, thresholds.failed),
-        ),
-        Row(
-            "results unknown at the end",
-            "最後まで結果不明",
-            f"{figures.unknown_at_end}",
-            *check_limit(figures.unknown_at_end, 0),
-        ),
-        Row(
-            "payments not served",
-            "処理されなかった取引",
-            f"{figures.unserved:,} of {figures.slots:,}",
-            *check_limit(figures.unserved, thresholds.unserved),
-        ),
+        *unanswered_rows(thresholds, figures),
         *_capacity_rows(summary, evidence_format),
         *_overload_rows(thresholds, summary.overloads),
-        Row("answered", "応答件数", _describe_responses(figures)),
+        Row("answered", "応答件数", describe_responses(figures)),
         *(_payment_rows(thresholds, figures) if strict else ()),
         *_fault_rows(summary.observed),
         require_data(
@@ -297,26 +276,42 @@ def _rows(
             "負荷生成側の最長停止",
             f"{figures.generator_stall_ms:,.0f} ms",
         ),
-        Row(
-            "leader and epoch",
-            "リーダーとエポック",
-            led,
-            "" if thresholds.new_leader is None else "new" if thresholds.new_leader else "the same",
-            None
-            if thresholds.new_leader is None
-            else has_leader and changed is thresholds.new_leader,
-        ),
+        _leader_row(thresholds, summary, strict),
     ]
+    return (
+        *rows,
+        *_resumption_rows(thresholds, summary),
+        *_p50_rows(thresholds, summary),
+        *_service_rows(thresholds, summary),
+    )
+
+
+def _leader_row(thresholds: Thresholds, summary: RunSummary, strict: bool) -> Row:
+    """Build the row that says who leads after the drill, and whether that is as expected."""
+    has_leader = summary.leader_after != _NOBODY or not strict
+    changed = summary.epoch_before != summary.epoch_after
+    led = f"{summary.leader_after}, epoch {summary.epoch_after}"
+    if changed:
+        led += f" (before: {summary.leader_before}, epoch {summary.epoch_before})"
+    expected = thresholds.new_leader
+    return Row(
+        "leader and epoch",
+        "リーダーとエポック",
+        led,
+        "" if expected is None else "new" if expected else "the same",
+        None if expected is None else has_leader and changed is expected,
+    )
+
+
+def _resumption_rows(thresholds: Thresholds, summary: RunSummary) -> Iterator[Row]:
+    """Yield the row for the time from the repair to the next settlement, if it has a threshold."""
     if thresholds.resumed_ms is not None:
-        rows.append(
-            _duration_row(
-                "from the repair to the next settlement",
-                "復旧から決済再開まで",
-                float("inf") if summary.resumed_ms is None else summary.resumed_ms,
-                thresholds.resumed_ms,
-            )
+        yield _duration_row(
+            "from the repair to the next settlement",
+            "復旧から決済再開まで",
+            float("inf") if summary.resumed_ms is None else summary.resumed_ms,
+            thresholds.resumed_ms,
         )
-    return (*rows, *_p50_rows(thresholds, summary), *_service_rows(thresholds, summary))
 
 
 def with_fault_medians(
@@ -482,19 +477,3 @@ def _finding_row(what: str, what_ja: str, finding: Finding | None) -> Row:
     if finding is None or finding.verdict is Verdict.UNKNOWN:
         return Row(what, what_ja, "unknown", "0")
     return Row(what, what_ja, str(finding.affected), "0", finding.affected == 0)
-
-
-def _describe_timeouts(figures: Figures) -> str:
-    """Format the number of timed-out requests, and how they were resolved."""
-    how = ", ".join(
-        f"{count} {resolution}" for resolution, count in figures.unknown_resolved.items()
-    )
-    return f"{figures.failed:,}" + (f" ({how})" if how else "")
-
-
-def _describe_responses(figures: Figures) -> str:
-    """Format the number of responses by result, with retries and deliberate repeats."""
-    return (
-        f"{figures.answered:,} of {figures.slots:,}: {figures.breakdown}; of these, "
-        f"{figures.retried:,} were retried and {figures.repeats:,} were deliberate repeats"
-    )

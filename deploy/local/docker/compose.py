@@ -89,21 +89,51 @@ def document(
     folder = Folder(root)
     if new_ledger:
         folder.record_id(topology, "")
-    id_file = folder.id_file(topology)
     has_data = any((folder.data(node.name) / DISK).exists() for node in topology.nodes)
-    if (former_id := id_file.read()) and not has_data:
+    if (former_id := folder.id_file(topology).read()) and not has_data:
         raise LedgerLost(topology.cluster, former_id, command="compose")
     folder.prepare(topology, in_use=False)
     folder.identity.mkdir(exist_ok=True)
-    order = BootstrapRequest(
+    _write_bootstrap_request(topology, folder)
+    services = {
+        name: _service_definition(root, name, image, command)
+        | {"networks": {"centre": {"ipv4_address": hosts[name]}}, "restart": "unless-stopped"}
+        for name, command in _commands(topology, folder).items()
+    }
+    for node in topology.nodes:
+        alive = shlex.quote(str(folder.data(node.name) / "alive"))
+        test = _escape(f'at=$(stat -c %Y {alive}) && [ "$(date +%s)" -lt $((at + 10)) ]')
+        services[node.name]["healthcheck"] = {"test": ["CMD-SHELL", test], "interval": "10s"}
+    make = [PYTHON, "-m", "coordinator.bootstrap", str(folder.settings(INIT))]
+    loop = f'until "$@"; do [ $? -ne {EXIT_LEDGER_LOST} ] || exit {EXIT_LEDGER_LOST}; sleep 1; done'
+    with_retries = ["sh", "-c", loop, "sh", *make]
+    services[INIT] = _service_definition(root, INIT, image, with_retries) | {"networks": ["centre"]}
+    for each in topology.coordinators:  # before initialisation they would see a failed site
+        services[each.name]["depends_on"] = {INIT: {"condition": "service_completed_successfully"}}
+    return {
+        "name": f"kessai-{topology.cluster}",
+        "services": services,
+        "networks": {
+            "centre": {"ipam": {"config": [{"subnet": f"{subnet(topology.cluster)}.0/24"}]}}
+        },
+    }
+
+
+def _write_bootstrap_request(topology: Topology, folder: Folder) -> None:
+    """Write the settings of the container that creates the initial configuration."""
+    request = BootstrapRequest(
         topology.cluster,
         topology.etcd_endpoints,
         topology.timings.etcd_deadline_ms,
-        str(root / "certificates" / "operator"),
+        str(folder.root / "certificates" / "operator"),
         plan_of(topology),
-        str(id_file.path),
+        str(folder.id_file(topology).path),
     )
-    folder.write(folder.settings(INIT), msgspec.json.encode(order))
+    folder.write(folder.settings(INIT), msgspec.json.encode(request))
+
+
+def _commands(topology: Topology, folder: Folder) -> dict[str, Sequence[str]]:
+    """Build the command line of each etcd member, node and coordinator."""
     # A member without data beside a majority with data is a replacement.
     with_data = [each for each in topology.etcd if etcd.has_data(folder.data(each.name))]
     exists = len(with_data) >= majority(len(topology.etcd))
@@ -124,28 +154,7 @@ def document(
         each.name: coordinator_command(folder.settings(each.name), PYTHON)
         for each in topology.coordinators
     }
-    services = {
-        name: _service_definition(root, name, image, command)
-        | {"networks": {"centre": {"ipv4_address": hosts[name]}}, "restart": "unless-stopped"}
-        for name, command in commands.items()
-    }
-    for node in topology.nodes:
-        alive = shlex.quote(str(folder.data(node.name) / "alive"))
-        test = _escape(f'at=$(stat -c %Y {alive}) && [ "$(date +%s)" -lt $((at + 10)) ]')
-        services[node.name]["healthcheck"] = {"test": ["CMD-SHELL", test], "interval": "10s"}
-    make = [PYTHON, "-m", "coordinator.bootstrap", str(folder.settings(INIT))]
-    loop = f'until "$@"; do [ $? -ne {EXIT_LEDGER_LOST} ] || exit {EXIT_LEDGER_LOST}; sleep 1; done'
-    with_retries = ["sh", "-c", loop, "sh", *make]
-    services[INIT] = _service_definition(root, INIT, image, with_retries) | {"networks": ["centre"]}
-    for each in topology.coordinators:  # before initialisation they would see a failed site
-        services[each.name]["depends_on"] = {INIT: {"condition": "service_completed_successfully"}}
-    return {
-        "name": f"kessai-{topology.cluster}",
-        "services": services,
-        "networks": {
-            "centre": {"ipam": {"config": [{"subnet": f"{subnet(topology.cluster)}.0/24"}]}}
-        },
-    }
+    return commands
 
 
 def _service_definition(
