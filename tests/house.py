@@ -18,6 +18,11 @@ import pytest
 ROOT: Final = Path(__file__).resolve().parent.parent
 PACKAGES: Final = ("proto", "node", "coordinator", "deploy", "loadtest")
 MAX_LINES: Final = 500
+# A module that is almost entirely one class may be longer, so that no class is cut into pieces.
+MAX_LINES_OF_ONE_CLASS: Final = 700
+ONE_CLASS_SHARE: Final = 0.8
+# Counted without the signature and the docstring, and with nested functions.
+MAX_FUNCTION_LINES: Final = 70
 
 # Each library may be imported only by the listed modules and packages.
 IMPORTERS: Final[dict[str, tuple[str, ...]]] = {
@@ -108,14 +113,54 @@ def location(path: Path, line: int) -> str:
     return f"{path.relative_to(ROOT)}:{line}"
 
 
+def line_limit(tree: ast.Module, lines: int) -> int:
+    """Return the most lines that a module may have, given that it has `lines`."""
+    classes = (each for each in tree.body if isinstance(each, ast.ClassDef))
+    largest = max((each.end_lineno - each.lineno + 1 for each in classes), default=0)
+    return MAX_LINES_OF_ONE_CLASS if largest >= ONE_CLASS_SHARE * lines else MAX_LINES
+
+
+def function_lengths(tree: ast.Module) -> Iterator[tuple[ast.AST, int]]:
+    """Yield each function with the number of lines in its body, after the docstring."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            body = node.body[1:] if ast.get_docstring(node) else node.body
+            yield node, node.end_lineno - body[0].lineno + 1 if body else 0
+
+
 def test_modules_stay_within_the_line_limit() -> None:
     long = [
-        f"{path.relative_to(ROOT)}: {count} lines, at most {MAX_LINES}"
+        f"{path.relative_to(ROOT)}: {count} lines, at most {limit}"
         for path in sources()
         if not within(module(path), ("tests",))
-        and (count := len(path.read_text().splitlines())) > MAX_LINES
+        and (count := len(path.read_text().splitlines()))
+        > (limit := line_limit(parsed(path), count))
     ]
     assert not long, "\n".join(long)
+
+
+def test_functions_stay_within_the_line_limit() -> None:
+    long = [
+        f"{location(path, function.lineno)}: {function.name} has {count} lines, "
+        f"at most {MAX_FUNCTION_LINES}"
+        for path in sources()
+        if not within(module(path), ("tests",))
+        for function, count in function_lengths(parsed(path))
+        if count > MAX_FUNCTION_LINES
+    ]
+    assert not long, "\n".join(long)
+
+
+def test_only_a_module_of_one_class_has_the_higher_line_limit() -> None:
+    half = "class Half:\n" + "    field = 1\n" * 299
+    assert line_limit(ast.parse(half * 2), 600) == MAX_LINES
+    assert line_limit(ast.parse(half + "    field = 1\n" * 300), 600) == MAX_LINES_OF_ONE_CLASS
+
+
+def test_function_length_includes_nested_functions_but_not_the_docstring() -> None:
+    source = 'async def outer(\n):\n  """Text."""\n  def inner():\n    pass\n\n  return inner'
+    lengths = {each.name: count for each, count in function_lengths(ast.parse(source))}
+    assert lengths == {"outer": 4, "inner": 1}
 
 
 def test_no_module_has_a_generic_name() -> None:
