@@ -110,7 +110,7 @@ def test_cli_output_language_follows_the_option_or_the_locale(
 
 def test_every_alarm_code_is_documented_with_its_runbook():
     page = (PROJECT / "docs/operations/reading-status.md").read_text()
-    for code, (severity, runbook, _) in ALARM_TYPES.items():
+    for code, (severity, runbook, *_) in ALARM_TYPES.items():
         assert re.search(rf"`{code}` \| {severity} .*\({runbook}\.md\)", page), code
 
 

@@ -28,7 +28,7 @@ CHECKOUT_ONLY = re.compile(
 ALLOWED = {
     "coordinator/installation.py": "docs/",
     "deploy/state.py": ".kessai",
-    "deploy/operations/alarms.py": "docs/operations/",  # a stable JSON value
+    "deploy/operations/alarm_types.py": "docs/operations/",  # a stable JSON value
     "loadtest/reports/page.py": "deploy/web/static",  # not a message
     "loadtest/cli/main.py": "Development: ./kessai",  # shown only in a checkout
     # These are about another release's checkout.
