@@ -1,10 +1,10 @@
-"""Finds certificate mistakes before a load test starts; gRPC reports them only as UNAVAILABLE."""
+"""Finds certificate and network mistakes before a load test; gRPC reports only UNAVAILABLE."""
 
 from __future__ import annotations
 
 import socket
 import ssl
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -41,10 +41,24 @@ def certificate_problem(folder: str, endpoints: Iterable[str]) -> str:
     return ""
 
 
+def network_problem(endpoints: Sequence[str]) -> str:
+    """Return an error message if no endpoint accepts a connection, or else ""."""
+    for endpoint in endpoints:
+        with suppress(OSError, ValueError):
+            _connect(endpoint).close()
+            return ""
+    return f"it cannot reach any node at {', '.join(endpoints)}; check its routes and firewall"
+
+
+def _connect(endpoint: str) -> socket.socket:
+    """Open a TCP connection. Raises `OSError` and `ValueError`."""
+    address = urlsplit(f"//{endpoint}")
+    return socket.create_connection((address.hostname, address.port or 0), _TIMEOUT_S)
+
+
 def _handshake_problem(context: ssl.SSLContext, endpoint: str, folder: str) -> str:
     """Try a TLS handshake with a node, and describe any certificate mistake that it shows."""
-    address = urlsplit(f"//{endpoint}")
-    with socket.create_connection((address.hostname, address.port or 0), _TIMEOUT_S) as connection:
+    with _connect(endpoint) as connection:
         try:
             context.wrap_socket(connection).close()
         except ssl.SSLCertVerificationError as error:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -19,7 +20,6 @@ from loadtest.load.generator import worker_command
 from loadtest.load.plan import LoadPlan, Order, Progress, Workers
 
 _CHUNK_BYTES: Final = 1024 * 1024
-_MISSED_HEARTBEATS: Final = 20  # a saturated worker misses Locust's default of three
 _EXIT_TIMEOUT_S: Final = 5.0
 
 
@@ -37,9 +37,10 @@ class Master:
         self._members: list[str] = []
         self._ready: set[str] = set()
         self._done: set[str] = set()
+        self._history_bytes: Counter[str] = Counter()
         self._latest: dict[str, Progress] = {}
         self._failure = ""
-        runners.HEARTBEAT_LIVENESS = _MISSED_HEARTBEATS
+        runners.HEARTBEAT_LIVENESS = messages.SILENCE_S
         for kind in messages.TO_MASTER:
             self._runner.register_message(kind, self._receive)
         environment.process_exit_code = 1  # until every worker is done
@@ -87,12 +88,18 @@ class Master:
                     self._runner.send_message(messages.REPLY)
             case messages.HISTORY:
                 with Path(self._plan.history).open("ab") as history:
-                    history.write(data)
+                    self._history_bytes[worker] += history.write(data)
             case messages.PROGRESS:
                 self._latest[worker] = msgspec.json.decode(data, type=Progress)
                 if len(self._latest) == self._expected:
                     self._show(Progress.combine(list(self._latest.values())))
                     self._latest.clear()
+            case messages.DONE if data != self._history_bytes[worker]:
+                # ZeroMQ reconnects silently, and drops what a broken connection was carrying.
+                self._failure = (
+                    f"the history of worker {worker} is incomplete: "
+                    f"{self._history_bytes[worker]:,} of {data:,} bytes arrived. Check the network"
+                )
             case messages.DONE:
                 self._done.add(worker)
             case messages.FAILED:
@@ -116,13 +123,20 @@ class Master:
         for child in self._children:
             if child.poll() is not None:
                 return f"a worker process exited with status {child.returncode}"
+        for client in clients.missing:  # also one that has not asked for the plan yet
+            return (
+                f"worker {client.id} was lost: no heartbeat for {messages.SILENCE_S} s, so its "
+                "process has ended or its network has failed. Without its requests, the run has no "
+                "verdict"
+            )
         for name in self._members:
-            if name not in clients or clients[name].state == runners.STATE_MISSING:
-                return f"worker {name} was lost"
+            if name not in clients:
+                return f"worker {name} was lost: it was stopped before the end of the run"
         return ""
 
     def _fail(self, reason: str) -> NoReturn:
         """Stop all workers, and exit with `reason` as the error."""
+        self._runner.update_state(runners.STATE_STOPPING)  # or Locust redistributes the users
         self._runner.send_message("quit")
         for child in self._children:
             child.kill()

@@ -2,6 +2,9 @@
 
 from typing import Final
 
+SILENCE_S: Final = 20
+"""How long without a heartbeat either side counts as lost. A busy worker misses Locust's 3 s."""
+
 # A worker's requests. The master answers each with REPLY.
 CLOCK: Final = "kessai_clock"
 PLAN: Final = "kessai_plan"
@@ -11,7 +14,7 @@ READY: Final = "kessai_ready"  # answered once every worker is ready
 # A worker's reports.
 HISTORY: Final = "kessai_history"
 PROGRESS: Final = "kessai_progress"
-DONE: Final = "kessai_done"
+DONE: Final = "kessai_done"  # with the number of history bytes that were sent
 FAILED: Final = "kessai_failed"
 
 TO_MASTER: Final = (CLOCK, PLAN, SCRIPT, READY, HISTORY, PROGRESS, DONE, FAILED)

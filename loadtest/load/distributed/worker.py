@@ -17,7 +17,7 @@ from loadtest.client.history import Header, Line
 from loadtest.load.distributed import messages
 from loadtest.load.locust_run import LocustRun
 from loadtest.load.plan import LoadPlan, Order, Progress
-from loadtest.load.preflight import certificate_problem
+from loadtest.load.preflight import certificate_problem, network_problem
 
 _CLOCK_SAMPLES: Final = 10
 _TIMES: Final = frozenset({"at_ms", "intended_ms", "written_ms", "sent_ms", "heard_ms"})
@@ -30,6 +30,7 @@ class _RemoteHistory:
         self._runner = runner
         self._offset_ms = offset_ms
         self._lines: list[Line] = []
+        self.sent_bytes = 0
 
     def write(self, line: Line) -> None:
         """Buffer a history line, with its times converted to the master's clock."""
@@ -42,7 +43,9 @@ class _RemoteHistory:
     def flush(self) -> None:
         """Send the buffered history lines to the master."""
         lines, self._lines = self._lines, []
-        self._runner.send_message(messages.HISTORY, msgspec.json.Encoder().encode_lines(lines))
+        data = msgspec.json.Encoder().encode_lines(lines)
+        self.sent_bytes += len(data)
+        self._runner.send_message(messages.HISTORY, data)
 
     def close(self) -> None:
         """Send the remaining history lines to the master."""
@@ -58,7 +61,9 @@ class Worker:
         self._replies = gevent.queue.Queue()
         runner.register_message(messages.REPLY, lambda msg, **_: self._replies.put(msg.data))
         runner.register_message(messages.ORDER, self._obey, concurrent=True)
+        self._silent_s = 0
         environment.events.test_start.add_listener(self._start)
+        environment.events.heartbeat_received.add_listener(self._on_heartbeat)
 
     def abandon(self) -> None:
         """Exit at once, because the master is gone."""
@@ -66,9 +71,25 @@ class Worker:
 
     def _start(self, **_: Any) -> None:
         """Start this worker's load in a greenlet, and report any failure to the master."""
+        gevent.spawn(self._watch_master)
         gevent.spawn(self._run).link_exception(
             lambda failed: self._runner.send_message(messages.FAILED, str(failed.exception))
         )
+
+    def _on_heartbeat(self, **_: Any) -> None:
+        """Note that the master has answered."""
+        self._silent_s = 0
+
+    def _watch_master(self) -> None:
+        """Exit once the master is silent, so as not to send payments that nobody records.
+
+        Locust would go on for a minute, and exit with status 0. Counting sleeps instead of reading
+        a clock keeps a pause of this process from looking like silence.
+        """
+        while self._silent_s < messages.SILENCE_S:
+            gevent.sleep(1)
+            self._silent_s += 1
+        sys.exit(f"the master was lost: no heartbeat for {messages.SILENCE_S} s")
 
     def _obey(self, msg: Any, **_: Any) -> None:
         """Apply a generator command that the master forwarded."""
@@ -78,7 +99,8 @@ class Worker:
         """Fetch the plan, run this worker's terminals, and stream the results to the master."""
         plan = msgspec.json.decode(self._request(messages.PLAN), type=LoadPlan)
         tls = os.environ.get("KESSAI_TLS", plan.nodes.tls)
-        if problem := certificate_problem(tls, plan.nodes.endpoints):
+        endpoints = plan.nodes.endpoints
+        if problem := network_problem(endpoints) or certificate_problem(tls, endpoints):
             raise ValueError(problem)
         _, offset_ms = min(self._sample_clock() for _ in range(_CLOCK_SAMPLES))
         history = _RemoteHistory(self._runner, offset_ms)
@@ -99,7 +121,7 @@ class Worker:
         self._request(messages.READY)
         run.pool.begin()
         run.finish()
-        self._runner.send_message(messages.DONE)
+        self._runner.send_message(messages.DONE, history.sent_bytes)
 
     def _sample_clock(self) -> tuple[float, float]:
         """Measure the round-trip time to the master, and the offset of the master's clock.

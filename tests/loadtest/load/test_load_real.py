@@ -57,12 +57,16 @@ def without_unset(table):
     return {key: value for key, value in table.items() if value not in (None, "", [])}
 
 
+def write_topology(cluster, folder):
+    table = json.loads(msgspec.json.encode(cluster.topology), object_hook=without_unset)
+    (folder / "topology.toml").write_text(tomlkit.dumps(table))
+
+
 @contextmanager
 def started(folder, **options):
     with opened(Kind.PROCESSES, find("one-site-3node"), folder / "cluster", **options) as cluster:
         cluster.start()
-        table = json.loads(msgspec.json.encode(cluster.topology), object_hook=without_unset)
-        (folder / "topology.toml").write_text(tomlkit.dumps(table))
+        write_topology(cluster, folder)
         yield cluster
 
 
