@@ -64,7 +64,7 @@ QUEUED_BATCHES: Final = 2.0
 TURNAROUND_MS: Final = 20.0
 """The time that a busy terminal may need between a response and its next request."""
 
-LOOP_TURNS: Final = 4
+LOOP_TURNS: Final = 6
 """The turns of an event loop that a request needs. Each can delay it by the loop's lag."""
 
 STARVED_MS: Final = 20.0

@@ -40,7 +40,6 @@ _STARTS_PER_TURN: Final = 32
 """Late requests started before responses get a turn. Past the generator's limit, the backlog then
 stays in the schedule, instead of growing into timeouts and retries that add to the work."""
 
-_MIN_SLEEP_S: Final = 0.001  # uvloop would spin through a shorter one
 _FIND_LEADER_MS: Final = 2_000.0
 
 Report = Callable[[Request, ResultRecord], None]
@@ -224,7 +223,7 @@ class TerminalLoop:
                     self._drained.set()
                 return
             if due_ms > now_ms:
-                delay_s = max(_MIN_SLEEP_S, (due_ms - now_ms) / 1000.0)
+                delay_s = math.ceil(due_ms - now_ms) / 1000.0  # uvloop spins through less than 1 ms
                 loop = asyncio.get_running_loop()
                 self._timer = loop.call_later(delay_s, self._start_due_requests)
                 return

@@ -9,6 +9,8 @@ from __future__ import annotations
 import random
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import cached_property
+from itertools import accumulate
 from random import Random
 from typing import Final
 
@@ -197,11 +199,18 @@ class TrafficGenerator(RequestBuilder):
         if self._recent_requests and self._random.random() < self._repeated_share:
             self._repeated = self._random.choice(self._recent_requests)
             return Action(self._repeated, again=True)
-        act = self._random.choices(list(self._weights), list(self._weights.values()))[0]
+        acts, cumulative_weights = self._choices
+        act = self._random.choices(acts, cum_weights=cumulative_weights)[0]
         request = self._non_payment_request(act) if isinstance(act, Call) else self.pay(*act)
         if request.key:
-            self._recent_requests = [*self._recent_requests[-30:], request]
+            del self._recent_requests[:-30]
+            self._recent_requests.append(request)
         return Action(request)
+
+    @cached_property
+    def _choices(self) -> tuple[list[tuple[Service, Type] | Call], list[float]]:
+        """The kinds of request in the mix, and their cumulative weights."""
+        return list(self._weights), list(accumulate(self._weights.values()))
 
     def roll_over(self) -> None:
         """Queue the terminal's end-of-day close, and advance to the next business date.
@@ -263,10 +272,8 @@ class TrafficGenerator(RequestBuilder):
 
     def _remember(self, request: Request) -> None:
         """Keep a payment as a candidate for later follow-ups."""
-        self._payments = [
-            *self._payments[-_REMEMBERED:],
-            _Payment(request, request.amount_minor),
-        ]
+        del self._payments[:-_REMEMBERED]
+        self._payments.append(_Payment(request, request.amount_minor))
 
     def _follow_up(self, service: Service, kind: Type) -> Request:
         """Build a follow-up, such as a refund, to an earlier payment with an amount left."""

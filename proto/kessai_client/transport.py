@@ -12,7 +12,6 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from dataclasses import replace
 from functools import lru_cache, partial
 from types import ModuleType
 from typing import Any, Final, Self
@@ -116,7 +115,9 @@ class BasePool:
             if address not in self._stubs:
                 channel = self._channels[address] = self._open_channel(address)
                 self._stubs[address] = {
-                    call: channel.unary_unary(method.path, method.serialize, method.parse)
+                    call: channel.unary_unary(
+                        method.path, method.serialize, method.parse, _registered_method=True
+                    )
                     for call, method in wire.METHODS.items()
                 }
             return self._stubs[address]
@@ -251,7 +252,7 @@ class ChannelPool(BasePool):
             result = wire.decode_error(error)
             self._drive_reconnect(address, result)
             return result
-        return replace(wire.decode(response), stages=parse_stages(rpc.trailing_metadata()))
+        return wire.decode(response, parse_stages(rpc.trailing_metadata()))
 
     def close(self) -> None:
         """Close the channels. Calls in flight end with an unknown outcome."""
@@ -302,47 +303,43 @@ class AsyncChannelPool(BasePool):
     async def _send(self, call: RecordedCall, send: Send, within_ms: float) -> AttemptResult:
         """Send an attempt and any hedges until one decides the result, then cancel the rest."""
         hedged, until_ms = _begin_attempt(call, send), monotonic_ms() + within_ms
-        if hedged.due_ms == math.inf:
-            return await self._send_one(call.request, send, until_ms)
-        in_flight = {asyncio.create_task(self._send_one(call.request, send, until_ms)): send}
+        finished: asyncio.Queue[Any] = asyncio.Queue()  # RPCs, and None when a hedge is due
+        in_flight: dict[Any, Send] = {}
+        due: Send | None = send
         try:
             while True:
-                finished, _ = await asyncio.wait(
-                    in_flight,
-                    timeout=_seconds_until_hedge(call, hedged),
-                    return_when=asyncio.FIRST_COMPLETED,
-                )
-                for task in finished:
-                    if result := hedged.on_result(
-                        in_flight.pop(task), task.result(), call.now_ms()
-                    ):
+                if due is not None:
+                    rpc = self._start(call.request, due, until_ms)
+                    in_flight[rpc], due = due, None
+                    rpc.add_done_callback(finished.put_nowait)
+                rpc = await _next_finished(finished, _seconds_until_hedge(call, hedged))
+                if rpc is not None:
+                    attempt = await self._receive(rpc)
+                    if result := hedged.on_result(in_flight.pop(rpc), attempt, call.now_ms()):
                         return result
-                if not finished and (hedge := hedged.next_hedge(call.now_ms())):
-                    task = asyncio.create_task(self._send_one(call.request, hedge, until_ms))
-                    in_flight[task] = hedge
-        finally:
-            for task in in_flight:
-                task.cancel()
-
-    async def _send_one(self, request: Request, send: Send, until_ms: float) -> AttemptResult:
-        """Make one RPC without hedging, and decode its response or error."""
-        try:
-            rpc = self._start(request, send, until_ms)
-            result = wire.decode(await rpc)
-            if self._metadata:
-                return replace(result, stages=parse_stages(await rpc.trailing_metadata()))
-            return result
-        except grpc.RpcError as error:
-            return wire.decode_error(error)
+                elif finished.empty() and call.now_ms() >= hedged.due_ms:
+                    due = hedged.next_hedge(call.now_ms())
         except ValueError:
             if self.closed:
                 return _CLOSED
             raise
+        finally:
+            for rpc in in_flight:
+                rpc.cancel()
+
+    async def _receive(self, rpc: Any) -> AttemptResult:
+        """Decode the response or error of an RPC that has ended."""
+        try:
+            response = await rpc
+        except grpc.RpcError as error:
+            return wire.decode_error(error)
         except asyncio.CancelledError:  # closing a channel cancels its calls
             task = asyncio.current_task()
             if task is None or task.cancelling():
                 raise
             return _CLOSED if self.closed else _DISCARDED
+        stages = parse_stages(await rpc.trailing_metadata()) if self._metadata else None
+        return wire.decode(response, stages)
 
     async def close(self) -> None:
         """Close the channels. Calls in flight end with an unknown outcome."""
@@ -402,6 +399,17 @@ async def run_call_async(
         if call.last is not reported:
             reported = call.last
             on_result(call)
+
+
+async def _next_finished(finished: asyncio.Queue[Any], within_s: float | None) -> Any:
+    """Return the queue's next RPC, or None after `within_s`. This needs no task of its own."""
+    if within_s is None:
+        return await finished.get()
+    timer = asyncio.get_running_loop().call_later(within_s, finished.put_nowait, None)
+    try:
+        return await finished.get()
+    finally:
+        timer.cancel()
 
 
 def _begin_attempt(call: RecordedCall, send: Send) -> HedgedAttempt:

@@ -192,7 +192,7 @@ def metadata(send: Send) -> tuple[tuple[str, str], ...]:
     return RELAY if send.relay else ()
 
 
-def decode(response: Response) -> AttemptResult:
+def decode(response: Response, stages: NodeStages | None = None) -> AttemptResult:
     """Convert a protobuf response to an `AttemptResult`; an unknown outcome is retryable."""
     if isinstance(response, pb.InterimReply | pb.ListNodesReply):
         return AttemptResult(Responded(), Result.READ, response=response)
@@ -205,7 +205,7 @@ def decode(response: Response) -> AttemptResult:
         return AttemptResult(
             AttemptFailed(), code="OK", detail=f"outcome {reply.outcome}?", response=response
         )
-    return AttemptResult(Responded(), result, _to_reply(reply), response=response)
+    return AttemptResult(Responded(), result, _to_reply(reply), response=response, stages=stages)
 
 
 def _to_service_enum(number: int) -> pb.Service:
