@@ -1,12 +1,25 @@
 """Constructed histories: terminals that send on a schedule to a node with given stages."""
 
+import dataclasses
+
+from msgspec.structs import replace
+
 from kessai_client.stages import NodeStages
-from loadtest.client.history import Header, Mark, Result, ResultRecord, gathered
+from loadtest.client.history import Header, MachineSample, Mark, Result, ResultRecord, gathered
 
 HEALTHY = NodeStages("a1", 1.0, 3.0, 0.5, 2.0, 0.8)
 SLOW_DISK = NodeStages("a1", 150.0, 90.0, 30.0, 105.0, 12.0)
 SLOW_LINK = NodeStages("a1", 110.0, 104.0, 0.5, 3.0, 100.0)
 NETWORK_MS = 1.0
+QUIET = MachineSample(0.0, 2, 0.5, 0.02, 0.1, 0.2, 0.02, {"a1": 0.7})
+FULL_OF_OTHERS = replace(QUIET, busy_share=1.0, others_share=0.6, pressure=0.9)
+
+
+def sampled(history, machine):
+    """Return the history with the same sample of the machine in each of its seconds."""
+    end_ms = int(max(each.heard_ms for each in history.heard)) + 1000
+    samples = tuple(replace(machine, at_ms=at_ms) for at_ms in range(1000, end_ms, 1000))
+    return dataclasses.replace(history, machine=samples)
 
 
 def timed_history(stages=lambda due_ms: HEALTHY, *, rate=100, terminals=50, seconds=5, change=None):

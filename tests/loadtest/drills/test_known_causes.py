@@ -1,11 +1,23 @@
 """Real runs with one known cause of latency each. The summary must name that cause."""
 
 import json
-from contextlib import closing
+import os
+import subprocess
+import sys
+from contextlib import ExitStack, closing
+from types import SimpleNamespace
 
+import psutil
 import pytest
 
+from deploy.clusters.node_client import leader_of
+from loadtest.load import terminal_process
+from loadtest.stress.cpu_limit import cpu_limit
 from tests.deploy.runbooks import Checkout
+from tests.loadtest.load.test_load import load_command
+from tests.loadtest.load.test_load_real import started
+from tests.loadtest.load.test_load_results import running
+from tests.waiting import LIMIT_S, until
 
 pytestmark = pytest.mark.soak
 
@@ -26,6 +38,7 @@ method = [{ do = "slow", target = "between-sites", delay_ms = 100 }]
 """
 # Enough terminals for a healthy cluster, but they fall behind while commits are slow.
 LOAD = "hold_s = 6\nwhole = false\nload = { rate = 60, terminals = 10 }\n"
+BUSY_PROGRAM = (sys.executable, "-c", "while True: pass")
 
 
 @pytest.fixture
@@ -47,7 +60,7 @@ def summary_of(checkout, command):
 )
 def test_drill_summary_names_the_injected_fault_as_the_latency_cause(checkout, drill, cause, words):
     (checkout.root / "slow.toml").write_text(drill + LOAD)
-    text, result = summary_of(checkout, "drill run slow.toml --rate 60 --lang en")
+    text, result = summary_of(checkout, "drill run slow.toml --rate 60 --lang en --explain")
     breakdown = result["runs"][0]["latency_breakdown"]
     assert (breakdown["dominant_stage"], breakdown["cause"]) == ("commit", cause)
     assert f"Likely cause: {words}" in text
@@ -84,3 +97,35 @@ def test_load_summary_marks_latency_stages_as_not_reported_if_timing_is_off(chec
     assert stages_ms["commit"] is None
     assert stages_ms["unreported"] > 0
     assert "not reported" in text
+
+
+def find_terminals(command):
+    children = psutil.Process(command.pid).children(recursive=True)
+    return [each.pid for each in children if terminal_process.__name__ in each.cmdline()]
+
+
+@pytest.mark.parametrize(
+    ("starved", "cause", "status"),
+    [("generator", "generator", 2), ("leader", "processing", 1), ("machine", "machine", 2)],
+)
+def test_shortage_of_cpu_is_named_and_fails_the_cluster_only_if_it_is_the_leaders(
+    tmp_path, starved, cause, status
+):
+    target = SimpleNamespace(topology=str(tmp_path / "topology.toml"), home=tmp_path)
+    options = ("--rate=200", "--duration=8", "--max-p50-ms=15", "--json")
+    with started(tmp_path) as cluster, ExitStack() as stack:
+        command = stack.enter_context(running(load_command(target, *options), tmp_path))
+        until(lambda: any("intent" in p.read_text() for p in tmp_path.glob("load/*/history-load*")))
+        if starved == "machine":
+            for _ in range(6 * len(os.sched_getaffinity(0))):
+                busy = subprocess.Popen(BUSY_PROGRAM, start_new_session=True)
+                stack.callback(busy.wait)
+                stack.callback(busy.kill)
+        else:
+            leader = cluster.pid(leader_of(cluster.statuses()).node)
+            pids = [leader] if starved == "leader" else find_terminals(command)
+            stack.enter_context(cpu_limit(pids, 0.08))
+        command.wait(3 * LIMIT_S)
+    result = json.loads((tmp_path / "stdout").read_text())
+    assert (result["latency_breakdown"]["cause"], command.returncode) == (cause, status)
+    assert result["limited_by"] == (None if starved == "leader" else starved)

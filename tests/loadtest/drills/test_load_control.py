@@ -13,10 +13,12 @@ from loadtest.drills.load_control import DEFAULT_MIN_RATE, LoadControl, terminal
 from loadtest.drills.verdict import compute_verdict, summarise_events
 from loadtest.evidence.events import CapacityMeasured, EventLog, sentence
 from loadtest.evidence.ruling import Ruling
+from loadtest.evidence.usage import Limit
 from loadtest.load.plan import Progress
 from loadtest.runs.watch import DrillFailed
 from tests.loadtest.drills.test_verdict import PASSED, figures
 from tests.loadtest.fake_cluster import FakeCluster
+from tests.loadtest.timed_history import FULL_OF_OTHERS, QUIET
 
 TERMINALS = 100
 
@@ -33,6 +35,7 @@ class LimitedCluster(FakeCluster):
         self.control.generator.change_rate = lambda times: self.due.append(rate * times)
         self._most = capacity
         self.refusing = refusing
+        self.generator_share = 0.0
 
     def sleep(self, seconds: float) -> None:
         """Advance the clock, and report one second of load."""
@@ -42,7 +45,9 @@ class LimitedCluster(FakeCluster):
         refused = int(served * self.refusing)
         p99_ms = 2000.0 if late else 40.0
         self.control.record_progress(
-            Progress(0.0, served - refused, 5.0, p99_ms, 0, 0, waiting, refused)
+            Progress(
+                0.0, served - refused, 5.0, p99_ms, 0, 0, waiting, refused, self.generator_share
+            )
         )
 
 
@@ -51,12 +56,8 @@ class LimitedCluster(FakeCluster):
     [
         (2000, 1.0, 300, "300 requests/s"),
         (200, 1.0, 45, "45 requests/s, reduced from 300 (this machine reached 134)"),
-        (
-            1000,
-            4.0,
-            152,
-            "152 requests/s, reduced from 300 (this machine reached 606)",
-        ),  # for its burst
+        # A drill with a burst needs more headroom.
+        (1000, 4.0, 152, "152 requests/s, reduced from 300 (this machine reached 606)"),
     ],
 )
 def test_drill_rate_is_set_below_the_machines_capacity_to_leave_headroom(
@@ -170,3 +171,17 @@ def test_capacity_is_a_lower_bound_if_the_ramp_runs_out_of_terminals(terminals, 
     assert verdict.ruling is ruling
     (row,) = (each for each in verdict.rows if each.label.startswith("capacity"))
     assert row.value.startswith("at least")
+
+
+@pytest.mark.parametrize(
+    ("generator_share", "machine", "limit"),
+    [(0.1, QUIET, None), (0.6, QUIET, Limit.GENERATOR), (0.6, FULL_OF_OTHERS, Limit.MACHINE)],
+)
+def test_capacity_is_the_clusters_only_if_nothing_else_held_the_load_back(
+    generator_share, machine, limit
+):
+    cluster = LimitedCluster(500, fitted=True)
+    cluster.generator_share = generator_share
+    cluster.control.record_machine(machine)
+    assert 450 < cluster.control.measure_capacity() <= 500
+    assert cluster.control.limited_by is limit

@@ -162,7 +162,7 @@ def test_an_edited_verdict_is_detected_even_with_a_new_manifest(run, tmp_path):
     assert not recheck(tmp_path).holds
 
 
-@pytest.mark.parametrize("number", [2, 3])
+@pytest.mark.parametrize("number", [2, 3, 4, 5])
 def test_stored_load_test_evidence_of_each_format_passes_verification(tmp_path, number):
     with tarfile.open(Path(__file__).with_name(f"load-evidence-{number}.tar.xz")) as archive:
         for member in archive:
@@ -183,3 +183,12 @@ def test_load_replay_writes_json_junit_and_verifiable_evidence(cli_harness):
     assert recheck(next(cli_harness.home.glob("load/*"))).holds
     assert cli_harness.run("load", "--rate", "x", "--junit", str(junit)).exit_code == 2
     assert ElementTree.parse(junit).getroot().attrib.items() >= {("tests", "1"), ("errors", "1")}
+
+
+def test_passing_load_test_names_a_cause_only_on_request(cli_harness):
+    options = ("--terminals", "50", "--duration", "1.5")
+    quiet, asked = (cli_harness.run("load", *options, *more) for more in ((), ("--explain",)))
+    assert (quiet.exit_code, asked.exit_code) == (0, 0)
+    assert "cause" not in quiet.output.lower()
+    assert "mean time because of" in asked.output
+    assert "the generator used" in quiet.output

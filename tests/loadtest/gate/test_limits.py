@@ -1,0 +1,137 @@
+"""A load test fails the cluster only for what the generator and other programs cannot explain."""
+
+from dataclasses import replace
+
+import pytest
+from msgspec.structs import replace as changed
+
+from loadtest.client.history import Header, Intent, Mark, Result, ResultRecord, Unsent
+from loadtest.client.history_file import Recorder
+from loadtest.client.request import Request, Type
+from loadtest.evidence.ruling import Ruling
+from loadtest.evidence.usage import Limit
+from loadtest.gate.baseline import Baseline
+from loadtest.gate.result import HISTORY, Criteria, evaluate, recheck, seal
+from loadtest.load.verdict import LoadThresholds
+from tests.loadtest.gate.test_gate import MANIFEST, RAMP, STEADY, WORKLOAD
+from tests.loadtest.timed_history import FULL_OF_OTHERS, HEALTHY, QUIET
+
+SLOW_NODE = {"queue_ms": 900}
+LATE_GENERATOR = {"late_ms": 900}
+
+
+def write_run(folder, profile, trouble, machine, unsent):
+    """Write nine seconds of sales from a new terminal each. `trouble(due_ms)` delays one."""
+    (folder / HISTORY).unlink(missing_ok=True)
+    with Recorder(folder / HISTORY) as history:
+        for line in Header("run", 1, 0), Mark("load began", 0), Mark("arrivals stopped", 9000):
+            history.write(line)
+        for second in range(1, 11):
+            history.write(changed(machine, at_ms=1000 * second))
+        if unsent:
+            history.write(Unsent("T", unsent))
+        for start_s, end_s, share in profile.intervals:
+            rate = round(profile.rate * share)
+            for due in (
+                1000 * (start_s + n / rate) for n in range(round(rate * (end_s - start_s)))
+            ):
+                delays = trouble(due) or {}
+                sale = Request("M", "T", 1, int(due), service=1, type=Type.SALE, amount_minor=100)
+                stages = changed(HEALTHY, queue_ms=delays.get("queue_ms", 1))
+                sent = due + delays.get("late_ms", 0)
+                heard = sent + stages.queue_ms + 4
+                result = delays.get("result", Result.OK)
+                history.write(Intent(sale.key, sale.key, due, sent, sale))
+                history.write(
+                    ResultRecord(sale.key, sale.key, result, due, sent, heard, 1, "", stages=stages)
+                )
+
+
+@pytest.fixture
+def run(tmp_path):
+    def run(trouble, machine=QUIET, profile=STEADY, unsent=0, criteria=None, **limits):
+        write_run(tmp_path, profile, trouble, machine, unsent)
+        wanted = Criteria(WORKLOAD, profile, LoadThresholds(**limits), **criteria or {})
+        result = evaluate(tmp_path, wanted)
+        seal(tmp_path, wanted, result, MANIFEST)
+        assert recheck(tmp_path).holds
+        assert bool(result.reason) == (result.ruling is Ruling.INCONCLUSIVE)
+        return result
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("delay", "machine", "ruling", "limit"),
+    [
+        (SLOW_NODE, QUIET, Ruling.FAIL, None),
+        (LATE_GENERATOR, QUIET, Ruling.INCONCLUSIVE, Limit.GENERATOR),
+        (SLOW_NODE, FULL_OF_OTHERS, Ruling.INCONCLUSIVE, Limit.MACHINE),
+    ],
+)
+class TestOnlyTheClustersOwnDelayFails:
+    def test_latency_threshold(self, run, delay, machine, ruling, limit):
+        result = run(lambda at: delay, machine, max_p99_ms=100)
+        assert (result.ruling, result.limited_by) == (ruling, limit)
+
+    def test_requests_that_were_never_sent(self, run, delay, machine, ruling, limit):
+        result = run(lambda at: delay, machine, unsent=50)
+        assert (result.ruling, result.limited_by) == (ruling, limit)
+
+    def test_replay_that_was_not_finished(self, run, delay, machine, ruling, limit):
+        totals = {"totals": {"CREDIT SALE": (320, 32_000)}}
+        result = run(lambda at: delay, machine, unsent=50, criteria=totals, max_unsent=50)
+        assert (result.ruling, result.limited_by) == (ruling, limit)
+
+    def test_minimum_rate_of_a_ramp(self, run, delay, machine, ruling, limit):
+        result = run(lambda at: at >= 6000 and delay, machine, RAMP, min_rate=25)
+        assert (result.ruling, result.limited_by, result.sustained_rate) == (ruling, limit, 20)
+        assert ("at least 20 requests/s" in result.checks[0].text) is bool(limit)
+
+    def test_ramp_that_sustains_nothing(self, run, delay, machine, ruling, limit):
+        result = run(lambda at: delay, machine, RAMP)
+        assert (result.ruling, result.limited_by) == (ruling, limit)
+
+    def test_baseline_of_a_ramp(self, run, delay, machine, ruling, limit):
+        before = run(lambda at: None, profile=RAMP)
+        baseline = {"baseline": Baseline(WORKLOAD, before.figures, before.sustained_rate)}
+        result = run(lambda at: at >= 3000 and delay, machine, RAMP, criteria=baseline)
+        assert (result.ruling, result.limited_by) == (ruling, limit)
+
+
+def test_one_pause_of_the_generator_does_not_fail_the_maximum_latency(run):
+    result = run(lambda at: at == 4000 and LATE_GENERATOR, max_wait_ms=100)
+    assert (result.ruling, result.limited_by) == (Ruling.INCONCLUSIVE, Limit.GENERATOR)
+    assert "max latency" in result.reason
+
+
+def test_late_generator_does_not_excuse_a_node_that_misses_the_threshold_by_itself(run):
+    assert run(lambda at: SLOW_NODE | LATE_GENERATOR, max_p99_ms=100).ruling is Ruling.FAIL
+
+
+def test_ramp_that_reaches_its_minimum_passes_as_a_lower_bound(run):
+    result = run(lambda at: at >= 6000 and LATE_GENERATOR, profile=RAMP, min_rate=20)
+    assert (result.ruling, result.limited_by) == (Ruling.PASS, Limit.GENERATOR)
+
+
+@pytest.mark.parametrize("profile", [STEADY, RAMP])
+@pytest.mark.parametrize("result", [Result.REFUSED, Result.UNKNOWN])
+def test_crowded_machine_does_not_excuse_a_run_with_only_errors(run, profile, result):
+    failed = run(lambda at: LATE_GENERATOR | {"result": result}, FULL_OF_OTHERS, profile)
+    assert failed.ruling is Ruling.FAIL
+
+
+def test_crowded_machine_does_not_excuse_refusals_or_wrong_totals(run):
+    refusing = run(
+        lambda at: {"result": Result.REFUSED} if at > 8000 else SLOW_NODE, FULL_OF_OTHERS
+    )
+    totals = {"totals": {"CREDIT SALE": (270, 1)}}
+    wrong = run(lambda at: SLOW_NODE, FULL_OF_OTHERS, criteria=totals)
+    assert refusing.ruling is wrong.ruling is Ruling.FAIL
+
+
+def test_earlier_evidence_keeps_the_rules_of_its_format(tmp_path):
+    write_run(tmp_path, STEADY, lambda at: LATE_GENERATOR, QUIET, 0)
+    criteria = Criteria(WORKLOAD, STEADY, LoadThresholds(max_p99_ms=100))
+    assert evaluate(tmp_path, criteria, 4).ruling is Ruling.FAIL
+    assert evaluate(tmp_path, replace(criteria, interrupted=True)).reason
