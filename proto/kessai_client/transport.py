@@ -10,7 +10,7 @@ import math
 import queue
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from functools import lru_cache, partial
 from types import ModuleType
@@ -35,6 +35,7 @@ _DISCARDED: Final = AttemptResult(AttemptFailed(), code="CANCELLED", detail="cha
 # In some older releases, a blocking channel does I/O only while one of its calls is waiting.
 _RECONNECTS_UNAIDED = tuple(map(int, grpc.__version__.split(".")[:2])) >= (1, 85)
 _RECONNECT_WAIT_S: Final = 60.0
+_TIMER_STEP_S: Final = 0.001  # uvloop spins through a shorter wait
 
 
 def monotonic_ms() -> float:
@@ -303,7 +304,6 @@ class AsyncChannelPool(BasePool):
     async def _send(self, call: RecordedCall, send: Send, within_ms: float) -> AttemptResult:
         """Send an attempt and any hedges until one decides the result, then cancel the rest."""
         hedged, until_ms = _begin_attempt(call, send), monotonic_ms() + within_ms
-        finished: asyncio.Queue[Any] = asyncio.Queue()  # RPCs, and None when a hedge is due
         in_flight: dict[Any, Send] = {}
         due: Send | None = send
         try:
@@ -311,13 +311,12 @@ class AsyncChannelPool(BasePool):
                 if due is not None:
                     rpc = self._start(call.request, due, until_ms)
                     in_flight[rpc], due = due, None
-                    rpc.add_done_callback(finished.put_nowait)
-                rpc = await _next_finished(finished, _seconds_until_hedge(call, hedged))
+                rpc = await _next_finished(in_flight, _seconds_until_hedge(call, hedged))
                 if rpc is not None:
                     attempt = await self._receive(rpc)
                     if result := hedged.on_result(in_flight.pop(rpc), attempt, call.now_ms()):
                         return result
-                elif finished.empty() and call.now_ms() >= hedged.due_ms:
+                elif call.now_ms() >= hedged.due_ms:  # a timer may fire slightly early
                     due = hedged.next_hedge(call.now_ms())
         except ValueError:
             if self.closed:
@@ -401,15 +400,28 @@ async def run_call_async(
             on_result(call)
 
 
-async def _next_finished(finished: asyncio.Queue[Any], within_s: float | None) -> Any:
-    """Return the queue's next RPC, or None after `within_s`. This needs no task of its own."""
-    if within_s is None:
-        return await finished.get()
-    timer = asyncio.get_running_loop().call_later(within_s, finished.put_nowait, None)
+async def _next_finished(rpcs: Collection[Any], within_s: float | None) -> Any:
+    """Return an RPC that has ended, or None after `within_s`. `asyncio.wait` would need tasks."""
+    for rpc in rpcs:
+        if rpc.done():
+            return rpc
+    loop = asyncio.get_running_loop()
+    woken = loop.create_future()
+
+    def wake(_: object = None) -> None:
+        """End the wait, unless something else has."""
+        if not woken.done():
+            woken.set_result(None)
+
+    for rpc in rpcs:
+        rpc.add_done_callback(wake)
+    timer = None if within_s is None else loop.call_later(max(within_s, _TIMER_STEP_S), wake)
     try:
-        return await finished.get()
+        await woken
     finally:
-        timer.cancel()
+        if timer is not None:
+            timer.cancel()
+    return next((rpc for rpc in rpcs if rpc.done()), None)
 
 
 def _begin_attempt(call: RecordedCall, send: Send) -> HedgedAttempt:
