@@ -16,8 +16,7 @@ import msgspec
 
 from coordinator.cluster_id import ClusterIdFile
 from coordinator.configuration import Configuration, ConfigurationError, ReplicaId
-from coordinator.etcd import EtcdClient
-from coordinator.installation import doc_path
+from coordinator.etcd.client import EtcdClient
 from coordinator.keyvalue import (
     EtcdRequestError,
     Get,
@@ -27,7 +26,8 @@ from coordinator.keyvalue import (
     Unchanged,
 )
 from coordinator.records import Keys, NodeRecord
-from coordinator.tls import credentials
+from coordinator.runtime.installation import doc_path
+from coordinator.tls.connections import credentials
 
 _POLL_S: Final = 0.2
 

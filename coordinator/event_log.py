@@ -14,7 +14,6 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Final
 
-from coordinator.clocks import wait_for_event
 from coordinator.keyvalue import (
     Delete,
     EtcdRequestError,
@@ -24,6 +23,7 @@ from coordinator.keyvalue import (
     Put,
 )
 from coordinator.records import EventRecord, Keys
+from coordinator.runtime.clocks import wait_for_event
 
 EVENTS_KEPT: Final = 500
 """How many events etcd keeps; a few more for a moment."""

@@ -6,10 +6,10 @@ so none can commit after `pause` has returned.
 
 from __future__ import annotations
 
-from coordinator.clocks import EventStamp
 from coordinator.event_log import WHY_MAX
 from coordinator.keyvalue import Delete, KeyValueStore, Put, Unchanged
 from coordinator.records import EventRecord, Keys, PauseRecord
+from coordinator.runtime.clocks import EventStamp
 
 
 async def pause(etcd: KeyValueStore, cluster: str, by: str, reason: str, stamp: EventStamp) -> bool:

@@ -11,8 +11,8 @@ from typing import Final
 
 import msgspec
 
-from coordinator.clocks import EventStamp
 from coordinator.configuration import Configuration, SwitchRefused, plan_switchover
+from coordinator.election.transactions import EtcdState, state_from_outcome
 from coordinator.keyvalue import (
     Delete,
     EtcdRequestError,
@@ -24,7 +24,7 @@ from coordinator.keyvalue import (
     Unchanged,
 )
 from coordinator.records import EventRecord, Keys, LeaderRecord
-from coordinator.transactions import EtcdState, state_from_outcome
+from coordinator.runtime.clocks import EventStamp
 
 _ATTEMPTS: Final = 5
 """Attempts before the outcome is reported as unknown."""

@@ -21,11 +21,11 @@ from pathlib import Path
 
 import uvloop
 
-from coordinator.etcd_credentials import EtcdCredentials
-from coordinator.installation import install_advice
-from coordinator.settings import SettingsError
-from coordinator.structured_log import print_error
-from coordinator.tls import CertificateError, Credentials, checked_credentials
+from coordinator.etcd.credentials import EtcdCredentials
+from coordinator.runtime.installation import install_advice
+from coordinator.runtime.settings import SettingsError
+from coordinator.runtime.structured_log import print_error
+from coordinator.tls.connections import CertificateError, Credentials, checked_credentials
 from node.acquirers.connection import require_codec
 from node.drill_faults import watch_fault_files
 from node.embedded.damaged_process import DamagedNode

@@ -7,9 +7,9 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Final
 
-from coordinator.identity import EXPIRY_WARNING, Identity, Role
-from coordinator.revocations import is_revoked
-from coordinator.tls import CLUSTER_CA, SHOPS_CA, Credentials
+from coordinator.tls.connections import CLUSTER_CA, SHOPS_CA, Credentials
+from coordinator.tls.identity import EXPIRY_WARNING, Identity, Role
+from coordinator.tls.revocations import is_revoked
 from kessai_wire.control_pb2 import NodeStatus
 
 REFRESH_S: Final = 5.0

@@ -12,7 +12,7 @@ import threading
 import time
 from typing import Final
 
-from coordinator.clocks import set_wall_offset
+from coordinator.runtime.clocks import set_wall_offset
 from node.storage.faults import SYNC_DELAY
 
 PREFIX_VARIABLE: Final = "KESSAI_DRILL_FAULTS"

@@ -12,8 +12,8 @@ from typing import Final
 
 import msgspec
 
-from coordinator.installation import build_version
-from coordinator.settings import SettingsError
+from coordinator.runtime.installation import build_version
+from coordinator.runtime.settings import SettingsError
 from kessai_wire.control_pb2 import Member, NodeStatus
 from node.settings import Peer, Settings, load
 

@@ -24,7 +24,7 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
-from coordinator.installation import build_version
+from coordinator.runtime.installation import build_version
 from kessai_wire.control_pb2 import AcquirerStatus, NodeStatus
 from node.health.detector import CAUSES
 from node.ledger.commands import Outcome, Service

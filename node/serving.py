@@ -12,16 +12,16 @@ from typing import Any, Final, Protocol
 import grpc.aio
 from prometheus_client.registry import Collector
 
-from coordinator.certificate_changes import log_certificate_changes
-from coordinator.clocks import wall_ms
-from coordinator.etcd import EtcdClient
+from coordinator.election.watch import Watcher
+from coordinator.etcd.client import EtcdClient
 from coordinator.event_log import EventRecorder
 from coordinator.keyvalue import Changed, Listing
 from coordinator.records import Keys
-from coordinator.revocations import REVOKED_FILE, Revocations
-from coordinator.structured_log import StructuredLog, print_error
-from coordinator.tls import CertificateError, Credentials
-from coordinator.watch import Watcher
+from coordinator.runtime.clocks import wall_ms
+from coordinator.runtime.structured_log import StructuredLog, print_error
+from coordinator.tls.certificate_changes import log_certificate_changes
+from coordinator.tls.connections import CertificateError, Credentials
+from coordinator.tls.revocations import REVOKED_FILE, Revocations
 from kessai_wire.control_pb2 import NodeStatus
 from node.api import control, http, messages
 from node.api.access import Access

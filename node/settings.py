@@ -8,9 +8,9 @@ from typing import Annotated, ClassVar, Literal
 
 import msgspec
 
-from coordinator.addresses import is_loopback, split_address
-from coordinator.external_etcd import ExternalEtcd
-from coordinator.settings import Positive, SettingsError, bind_addresses, read
+from coordinator.etcd.external import ExternalEtcd
+from coordinator.runtime.addresses import is_loopback, split_address
+from coordinator.runtime.settings import Positive, SettingsError, bind_addresses, read
 
 
 class Peer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -159,7 +159,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     paths: tuple[str, ...] = ()
     services: tuple[str, ...] = ()
     batch_every_ms: int = 0
-    tls: str = ""  # the folder of its certificate (coordinator/tls.py); without one: loopback only
+    tls: str = ""  # the folder of its certificate (coordinator/tls); without one: loopback only
     gateways: tuple[Gateway, ...] = ()
     disk_fault_file: str = ""  # drills: a file that tells the store's VFS how to misbehave
     postgres: Postgres | msgspec.UnsetType = msgspec.UNSET  # unset: the embedded engine

@@ -27,9 +27,9 @@ MAX_FUNCTION_LINES: Final = 70
 # Each library may be imported only by the listed modules and packages.
 IMPORTERS: Final[dict[str, tuple[str, ...]]] = {
     "aetcd": (
-        "coordinator.etcd",
-        "coordinator.etcd_admin",
-        "coordinator.etcd_member",
+        "coordinator.etcd.client",
+        "coordinator.etcd.admin",
+        "coordinator.etcd.member",
         "loadtest.bench.etcd_peer",
     ),
     "apsw": (

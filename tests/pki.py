@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from coordinator.trust import BUNDLES, bundle_for
+from coordinator.tls.trust import BUNDLES, bundle_for
 from deploy.tls.authority import KeyPair
 
 ROOT = Path(__file__).resolve().parents[1]

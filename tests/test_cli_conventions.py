@@ -86,7 +86,10 @@ def test_top_level_cli_help_imports_no_subcommand_module():
     modules = set(output.splitlines()[-1].split())
     assert "click" in modules
     assert not modules & {"grpc", "rich", "msgspec", "node"}
-    assert {name for name in modules if "coordinator." in name} == {"coordinator.installation"}
+    assert {name for name in modules if "coordinator." in name} == {
+        "coordinator.runtime",
+        "coordinator.runtime.installation",
+    }
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.installation import install_advice
+from coordinator.runtime.installation import install_advice
 from deploy.operations.alarm_types import ALARM_TYPES
 from tests.house import ROOT, module, parsed, sources, within
 from tests.test_docs import LINK
@@ -26,7 +26,7 @@ CHECKOUT_ONLY = re.compile(
 )
 # The files that may have such a string, with a pattern that it must match.
 ALLOWED = {
-    "coordinator/installation.py": "docs/",
+    "coordinator/runtime/installation.py": "docs/",
     "deploy/state.py": ".kessai",
     "deploy/operations/alarm_types.py": "docs/operations/",  # a stable JSON value
     "loadtest/reports/page.py": "deploy/web/static",  # not a message
@@ -67,7 +67,7 @@ def checkout_only_strings(tree):
 def test_messages_have_no_checkout_only_path_or_command():
     """User-facing text names no path or command that exists only in a source checkout.
 
-    Use `coordinator.installation` or `deploy.state` instead.
+    Use `coordinator.runtime.installation` or `deploy.state` instead.
     """
     found = [
         (name, text)

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from coordinator.tls import dial
+from coordinator.tls.connections import dial
 from deploy.local.processes import ProcessCluster
 from deploy.tls import certificates
 from kessai_wire import settlement_pb2 as pb

@@ -13,19 +13,19 @@ from pathlib import Path
 
 import uvloop
 
-from coordinator.certificate_changes import log_certificate_changes
-from coordinator.clocks import new_event_stamp, wall_ms
-from coordinator.etcd import EtcdClient
-from coordinator.etcd_credentials import EtcdCredentials
+from coordinator.etcd.client import EtcdClient
+from coordinator.etcd.credentials import EtcdCredentials
 from coordinator.event_log import EventRecorder
 from coordinator.keyvalue import UnsupportedVersion
 from coordinator.monitor.monitor import Monitor
 from coordinator.monitor.probe import GrpcProbeChannel
 from coordinator.monitor.settings import CoordinatorSettings, load
 from coordinator.records import Keys
-from coordinator.settings import SettingsError
-from coordinator.structured_log import StructuredLog, print_error
-from coordinator.tls import CertificateError, Credentials, checked_credentials
+from coordinator.runtime.clocks import new_event_stamp, wall_ms
+from coordinator.runtime.settings import SettingsError
+from coordinator.runtime.structured_log import StructuredLog, print_error
+from coordinator.tls.certificate_changes import log_certificate_changes
+from coordinator.tls.connections import CertificateError, Credentials, checked_credentials
 
 
 def main() -> int:

@@ -16,8 +16,8 @@ from typing import Final
 
 import msgspec
 
-from coordinator.clocks import AwakeClock, EventStamp, wait_for_event
 from coordinator.configuration import Configuration, SwitchRefused
+from coordinator.election.transactions import state_from_outcome
 from coordinator.event_log import EventRecorder
 from coordinator.keyvalue import EtcdRequestError, Get, KeyValueStore, Outcome, OutcomeUnknown, Put
 from coordinator.monitor.failover_policy import (
@@ -31,10 +31,10 @@ from coordinator.monitor.probe import Probe, ProbeChannel
 from coordinator.monitor.settings import CoordinatorSettings, MonitoredNode
 from coordinator.monitor.site_health import ProbeResult, ReportTracker, SiteHealth
 from coordinator.records import Keys, ReportRecord
-from coordinator.settings import path_addresses
+from coordinator.runtime.clocks import AwakeClock, EventStamp, wait_for_event
+from coordinator.runtime.settings import path_addresses
+from coordinator.runtime.structured_log import NO_FACTS
 from coordinator.site_switch import switch_active_site
-from coordinator.structured_log import NO_FACTS
-from coordinator.transactions import state_from_outcome
 
 REPORT_MS: Final = 300
 """Interval between rounds while a fault is suspected, unless etcd takes longer."""

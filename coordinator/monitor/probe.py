@@ -13,10 +13,10 @@ import msgspec
 from google.protobuf.message import DecodeError
 from google.rpc import error_details_pb2, status_pb2
 
-from coordinator.addresses import split_address
 from coordinator.monitor.site_health import ProbeResult
 from coordinator.records import LEADER_SILENT_KEY, NO_RESPONSE, PROBE_HEADER, PROBE_KEY, Reach
-from coordinator.tls import Credentials, dial
+from coordinator.runtime.addresses import split_address
+from coordinator.tls.connections import Credentials, dial
 from kessai_wire import settlement_pb2
 
 _OPTIONS: Final = (("grpc.enable_retries", 0),)

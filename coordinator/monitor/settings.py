@@ -8,9 +8,9 @@ from typing import ClassVar
 
 import msgspec
 
-from coordinator.external_etcd import ExternalEtcd
+from coordinator.etcd.external import ExternalEtcd
 from coordinator.records import Keys, RecordError
-from coordinator.settings import Positive, SettingsError, read
+from coordinator.runtime.settings import Positive, SettingsError, read
 
 
 class Mode(StrEnum):
@@ -59,7 +59,7 @@ class CoordinatorSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=Tru
     nodes: tuple[MonitoredNode, ...]
     switching: Switching = Switching()
     etcd_deadline_ms: int = 800
-    tls: str = ""  # the folder of its certificate (coordinator/tls.py)
+    tls: str = ""  # the folder of its certificate (coordinator/tls)
     external_etcd: ExternalEtcd | None = None
 
 

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import uvloop
 
-from coordinator.settings import SettingsError
-from coordinator.structured_log import StructuredLog, print_error
+from coordinator.runtime.settings import SettingsError
+from coordinator.runtime.structured_log import StructuredLog, print_error
 from deploy.acquirer.settings import Settings, load
 from deploy.acquirer.storage import BooksError
 from node.acquirers.connection import require_codec

@@ -9,9 +9,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, cast
 
-from coordinator.addresses import split_address
-from coordinator.clocks import wall_ms
-from coordinator.settings import SettingsError
+from coordinator.runtime.addresses import split_address
+from coordinator.runtime.clocks import wall_ms
+from coordinator.runtime.settings import SettingsError
 from deploy.acquirer.books import Books
 from deploy.acquirer.settings import Settings, apply_changes, read_changes, reset_behaviour
 from deploy.acquirer.storage import BooksError, BooksFile

@@ -9,11 +9,11 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from coordinator.addresses import is_loopback, split_address
-from coordinator.atomic_files import (
+from coordinator.runtime.addresses import is_loopback, split_address
+from coordinator.runtime.atomic_files import (
     write_atomically,
 )
-from coordinator.settings import SettingsError, read
+from coordinator.runtime.settings import SettingsError, read
 
 CHANGES_FILE: Final = "behaviour.json"
 """In the data folder: the fields of `Behaviour` that were changed since the process started."""

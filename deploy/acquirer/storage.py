@@ -18,7 +18,7 @@ from typing import BinaryIO, Final
 
 import msgspec
 
-from coordinator.atomic_files import (
+from coordinator.runtime.atomic_files import (
     open_atomically,
     sync_folder,
 )

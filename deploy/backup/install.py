@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from coordinator.bootstrap import InitialiseError, read_configuration
-from coordinator.identity import CertificateError
 from coordinator.keyvalue import EtcdRequestError, KeyValueStore, Put
 from coordinator.records import Keys
-from coordinator.revocations import REVOKED_FILE, RevocationList, parse_time, save_revocations
+from coordinator.tls.identity import CertificateError
+from coordinator.tls.revocations import REVOKED_FILE, RevocationList, parse_time, save_revocations
 from deploy.backup import BackupError, ObjectDamaged
 from deploy.backup.retained import (
     RetainedState,

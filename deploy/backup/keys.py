@@ -9,7 +9,7 @@ import zlib
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from coordinator.atomic_files import (
+from coordinator.runtime.atomic_files import (
     PRIVATE,
     sync_folder_if_possible,
 )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, ProcessCollector, start_http_server
 
-from coordinator.addresses import split_address
+from coordinator.runtime.addresses import split_address
 from deploy.backup import BackupError
 
 

@@ -10,8 +10,8 @@ from datetime import datetime
 from itertools import takewhile
 from pathlib import Path
 
-from coordinator.clocks import wall_ms
-from coordinator.revocations import UNREADABLE, RevocationList
+from coordinator.runtime.clocks import wall_ms
+from coordinator.tls.revocations import UNREADABLE, RevocationList
 from deploy.backup import BackupError, ObjectDamaged
 from deploy.backup.keys import Decryptor
 from deploy.backup.layout import Head, Segment, Snapshot, Timeline

@@ -11,10 +11,10 @@ from typing import Final
 import msgspec
 
 from coordinator.configuration import majority
-from coordinator.identity import CertificateError
 from coordinator.keyvalue import EtcdRequestError, KeyValueStore
 from coordinator.records import Keys
-from coordinator.revocations import REVOKED_FILE, RevocationList, parse_time, read_revocations
+from coordinator.tls.identity import CertificateError
+from coordinator.tls.revocations import REVOKED_FILE, RevocationList, parse_time, read_revocations
 from deploy.backup import ObjectDamaged
 from deploy.clusters import ClusterError, etcd_health
 from deploy.clusters.cluster_status import with_etcd

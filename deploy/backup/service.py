@@ -12,7 +12,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from coordinator.clocks import wall_ms
+from coordinator.runtime.clocks import wall_ms
 from deploy.backup import BackupError, retention
 from deploy.backup.keys import Encryptor
 from deploy.backup.layout import Head, Snapshot, Timeline

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 
-from coordinator.clocks import wall_ms
+from coordinator.runtime.clocks import wall_ms
 from deploy.backup import BackupError, ObjectDamaged
 from deploy.backup.keys import Encryptor
 from deploy.backup.layout import Head, Timeline

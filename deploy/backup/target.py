@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, Protocol
 
-from coordinator.atomic_files import (
+from coordinator.runtime.atomic_files import (
     sync_folder_if_possible,
     write_atomically,
 )

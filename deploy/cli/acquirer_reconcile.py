@@ -11,8 +11,8 @@ from typing import IO
 
 import click
 
-from coordinator.installation import docs_epilog
-from coordinator.tls import CertificateError
+from coordinator.runtime.installation import docs_epilog
+from coordinator.tls.connections import CertificateError
 from deploy.acquirer import reconcile_output
 from deploy.acquirer.reconcile import Period, open_reconciliation
 from deploy.acquirer.reconcile_file import parse_business_date

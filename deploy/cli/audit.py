@@ -11,7 +11,7 @@ from typing import Final
 import click
 import msgspec
 
-from coordinator.clocks import wall_ms
+from coordinator.runtime.clocks import wall_ms
 from deploy.cli import params
 from deploy.cli.options import cli_errors, topology_option
 from deploy.operations.audit import ClusterAudit, ShowProgress

@@ -14,9 +14,9 @@ from typing import Final, TypeVar
 import click
 import msgspec
 
-from coordinator.clocks import wall_ms
-from coordinator.structured_log import StructuredLog
-from coordinator.tls import CERTIFICATE, Role
+from coordinator.runtime.clocks import wall_ms
+from coordinator.runtime.structured_log import StructuredLog
+from coordinator.tls.connections import CERTIFICATE, Role
 from deploy.backup import keys
 from deploy.backup.listing import TimelineSummary, summarise
 from deploy.backup.restore import format_time

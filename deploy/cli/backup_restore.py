@@ -13,7 +13,7 @@ from pathlib import Path
 import click
 from click.core import ParameterSource
 
-from coordinator.installation import docs_epilog
+from coordinator.runtime.installation import docs_epilog
 from deploy.backup import BackupError, ObjectDamaged, install
 from deploy.backup.left_out import LeftOut
 from deploy.backup.restore import BackupReader, Restored, format_time, from_snapshot_file

@@ -10,12 +10,12 @@ from pathlib import Path
 import click
 import msgspec
 
-from coordinator.identity import MERCHANT_ROLES, CertificateError, Role, serial_key
-from coordinator.installation import doc_path
 from coordinator.keyvalue import EtcdRequestError, KeyValueStore, Listing, Put
 from coordinator.records import Keys
-from coordinator.revocations import REVOKED_FILE, RevocationList, Revocations, read_revocations
-from coordinator.trust import BUNDLES, read_certificates
+from coordinator.runtime.installation import doc_path
+from coordinator.tls.identity import MERCHANT_ROLES, CertificateError, Role, serial_key
+from coordinator.tls.revocations import REVOKED_FILE, RevocationList, Revocations, read_revocations
+from coordinator.tls.trust import BUNDLES, read_certificates
 from deploy.cli.actions import record_action
 from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import cli_errors, topology_or_default

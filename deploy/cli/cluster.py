@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from coordinator.tls import CertificateError, Role
+from coordinator.tls.connections import CertificateError, Role
 from deploy.cli import extras, options
 from deploy.cli.actions import confirm, is_interactive, record_action, yes_option
 from deploy.cli.identity import cluster_with_record, new_ledger_option, record_observed_id

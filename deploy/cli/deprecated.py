@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 import click
 
-from coordinator.installation import doc_path
+from coordinator.runtime.installation import doc_path
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 

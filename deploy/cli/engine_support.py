@@ -6,7 +6,7 @@ from typing import Final
 
 import click
 
-from coordinator.installation import doc_path
+from coordinator.runtime.installation import doc_path
 from deploy.cli.errors import CannotRunError
 from deploy.topology import Topology
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from importlib.util import find_spec
 from typing import Final
 
-from coordinator.installation import install_advice
+from coordinator.runtime.installation import install_advice
 from deploy.cli.errors import CannotRunError
 
 MODULES: Final = {

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from coordinator import pause as failover
-from coordinator.clocks import new_event_stamp
+from coordinator.runtime.clocks import new_event_stamp
 from deploy.cli import params
 from deploy.cli.actions import operator
 from deploy.cli.json_output import json_option, print_result

@@ -9,7 +9,7 @@ from typing import Final
 
 import click
 
-from coordinator.addresses import split_address
+from coordinator.runtime.addresses import split_address
 from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import cli_errors, topology_or_default
 from deploy.cli.params import Parsed

@@ -13,7 +13,7 @@ from typing import Final
 
 import click
 
-from coordinator.clocks import wall_ms
+from coordinator.runtime.clocks import wall_ms
 from deploy.cli import extras, params
 from deploy.cli.console import current_topology
 from deploy.cli.json_output import json_option, print_result

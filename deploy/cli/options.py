@@ -11,11 +11,11 @@ from typing import Final
 
 import click
 
-from coordinator.addresses import split_address
 from coordinator.bootstrap import InitialiseError
 from coordinator.configuration import SwitchRefused
 from coordinator.keyvalue import EtcdRequestError
-from coordinator.tls import CertificateError
+from coordinator.runtime.addresses import split_address
+from coordinator.tls.connections import CertificateError
 from deploy.cli.engine_support import require_support
 from deploy.cli.errors import CannotRunError
 from deploy.cli.json_output import progress_printer

@@ -6,7 +6,7 @@ import os
 
 import click
 
-from coordinator.installation import doc_path
+from coordinator.runtime.installation import doc_path
 from deploy.cli.errors import CannotRunError
 from deploy.cli.options import cli_errors, cluster_of, topology_option
 from deploy.environment import child_environment

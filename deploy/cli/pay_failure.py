@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from coordinator.tls import CertificateError
+from coordinator.tls.connections import CertificateError
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import poll_nodes
 from deploy.topology import Topology

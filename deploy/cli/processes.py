@@ -7,7 +7,7 @@ from typing import Final
 
 import click
 
-from coordinator.clocks import wall_ms
+from coordinator.runtime.clocks import wall_ms
 from deploy.cli.actions import confirm, dry_run_option, record_action, yes_option
 from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import cli_errors, cluster_of, topology_option

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 from msgspec.structs import replace
 
-from coordinator.installation import docs_epilog
+from coordinator.runtime.installation import docs_epilog
 from deploy.cli import options, params
 from deploy.cli.actions import confirm, dry_run_option, operator, record_action, yes_option
 from deploy.cli.json_output import json_option, print_result, progress_printer

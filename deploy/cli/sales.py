@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 
-from coordinator.atomic_files import (
+from coordinator.runtime.atomic_files import (
     PRIVATE,
     write_atomically,
 )

@@ -14,8 +14,8 @@ from typing import Any, TypeVar
 import msgspec
 
 from coordinator.configuration import Configuration
+from coordinator.election.transactions import state_from_outcome
 from coordinator.event_log import write_event
-from coordinator.identity import Role
 from coordinator.keyvalue import EtcdRequestError, Get, KeyValueStore
 from coordinator.records import (
     EventRecord,
@@ -25,7 +25,7 @@ from coordinator.records import (
     PauseRecord,
     ReportRecord,
 )
-from coordinator.transactions import state_from_outcome
+from coordinator.tls.identity import Role
 from deploy.clusters import etcd_client, etcd_health
 from deploy.clusters.database import DatabaseStatus, Members, poll_members
 from deploy.clusters.node_client import NodeStatus, StatusPoll, leader_of

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from coordinator.settings import path_addresses
-from coordinator.tls import Role
+from coordinator.runtime.settings import path_addresses
+from coordinator.tls.connections import Role
 from deploy.topology import Topology
 from kessai_client.endpoints import Directory
 

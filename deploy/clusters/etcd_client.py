@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from coordinator.etcd import EtcdClient
-from coordinator.etcd_admin import EtcdAdmin
-from coordinator.tls import Role
+from coordinator.etcd.admin import EtcdAdmin
+from coordinator.etcd.client import EtcdClient
+from coordinator.tls.connections import Role
 from deploy.topology import Topology
 
 

@@ -9,10 +9,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
-from coordinator.etcd_admin import EtcdAdmin
-from coordinator.installation import doc_path
+from coordinator.etcd.admin import EtcdAdmin
 from coordinator.keyvalue import EtcdRequestError
-from coordinator.tls import Credentials
+from coordinator.runtime.installation import doc_path
+from coordinator.tls.connections import Credentials
 from deploy.topology import EtcdMember
 
 NOSPACE: Final = "NOSPACE"

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import grpc
 
-from coordinator.clocks import wall_ms
+from coordinator.runtime.clocks import wall_ms
 from deploy.clusters import ClusterError
 from deploy.topology import Endpoint
 from kessai_wire import control_pb2, control_pb2_grpc

@@ -8,8 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from typing import Final
 
-from coordinator.addresses import split_address
-from coordinator.tls import CLUSTER_CA, CertificateError, Credentials
+from coordinator.runtime.addresses import split_address
+from coordinator.tls.connections import CLUSTER_CA, CertificateError, Credentials
 from deploy.topology import Topology
 
 _UNKNOWN_ISSUER: Final = frozenset({2, 7, 18, 19, 20, 21})

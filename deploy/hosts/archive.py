@@ -13,10 +13,10 @@ from pathlib import Path
 import tomlkit
 from msgspec.structs import replace
 
-from coordinator.addresses import split_address
-from coordinator.identity import ALL
-from coordinator.settings import dump
-from coordinator.tls import CERTIFICATE, Role
+from coordinator.runtime.addresses import split_address
+from coordinator.runtime.settings import dump
+from coordinator.tls.connections import CERTIFICATE, Role
+from coordinator.tls.identity import ALL
 from deploy.clusters import ClusterError
 from deploy.hosts.agent.system import BIN, CONFIG, DATA, MANIFEST, Manifest
 from deploy.hosts.database_files import relocate_dsn

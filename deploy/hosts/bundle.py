@@ -20,12 +20,12 @@ from typing import Final, Literal
 
 import msgspec
 
-from coordinator.atomic_files import (
+from coordinator.runtime.atomic_files import (
     PRIVATE,
     write_atomically,
 )
-from coordinator.installation import doc_path
-from coordinator.settings import SettingsError, dump, read
+from coordinator.runtime.installation import doc_path
+from coordinator.runtime.settings import SettingsError, dump, read
 from deploy.clusters import ClusterError
 from deploy.hosts import package
 from deploy.hosts.agent import trust

@@ -16,7 +16,7 @@ import msgspec
 
 from coordinator.bootstrap import InitialiseError
 from coordinator.configuration import majority
-from coordinator.installation import doc_path
+from coordinator.runtime.installation import doc_path
 from deploy.clusters import ClusterError, cluster_status, etcd_health
 from deploy.clusters.interface import Ability, Cut, Delay, Impairment, Loss, NotAble
 from deploy.clusters.live import LiveCluster

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final
 
-from coordinator.addresses import split_address
+from coordinator.runtime.addresses import split_address
 from deploy.clusters.interface import TERMINALS, Cut, Delay, Loss
 from deploy.clusters.live import resolve_names
 from deploy.hosts.agent.delay import DelayRule

@@ -17,7 +17,7 @@ from pathlib import Path
 from py_compile import PycInvalidationMode
 from typing import Final, NamedTuple
 
-from coordinator.installation import BUILD_FILE, DOCS, PACKAGED_DOCS
+from coordinator.runtime.installation import BUILD_FILE, DOCS, PACKAGED_DOCS
 from deploy.clusters import ClusterError
 from deploy.local import etcd
 from deploy.local.tools import wheels

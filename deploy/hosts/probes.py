@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from coordinator.addresses import split_address
+from coordinator.runtime.addresses import split_address
 from deploy.hosts.ssh import Ssh
 from deploy.topology import EtcdMember, Host, Node, Topology
 

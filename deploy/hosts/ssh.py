@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import IO, Final, TypeVar
 
-from coordinator.installation import doc_path
+from coordinator.runtime.installation import doc_path
 from deploy.clusters import ClusterError
 from deploy.topology import Host
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
-from coordinator.atomic_files import (
+from coordinator.runtime.atomic_files import (
     PRIVATE,
     open_atomically,
     write_atomically,

@@ -17,8 +17,8 @@ from urllib.parse import unquote
 
 import msgspec
 
-from coordinator.clocks import wall_ms
-from coordinator.settings import dump
+from coordinator.runtime.clocks import wall_ms
+from coordinator.runtime.settings import dump
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.hosts.ssh import Ssh
 from deploy.incident import live, timeline

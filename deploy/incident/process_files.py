@@ -8,7 +8,7 @@ from pathlib import PurePosixPath
 import msgspec
 from cryptography import x509
 
-from coordinator.certificate_changes import describe_certificate
+from coordinator.tls.certificate_changes import describe_certificate
 from deploy.incident.host_reader import CERTIFICATE_FILES
 from deploy.incident.model import Collected, Entry, Gap, Kind
 

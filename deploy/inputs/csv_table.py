@@ -12,7 +12,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 
-from coordinator.installation import install_advice
+from coordinator.runtime.installation import install_advice
 from deploy.inputs import totals
 from deploy.inputs.files import OLE_SIGNATURE, ZIP_SIGNATURE
 from deploy.inputs.header import Column as Column

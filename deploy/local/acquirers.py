@@ -9,11 +9,11 @@ from typing import Final
 
 import msgspec
 
-from coordinator.atomic_files import (
+from coordinator.runtime.atomic_files import (
     PRIVATE,
     write_atomically,
 )
-from coordinator.tls import Role
+from coordinator.tls.connections import Role
 from deploy.acquirer.settings import Behaviour, Settings
 from deploy.tls.authority import CA_DAYS, generate_ca, sign
 from deploy.topology import Acquirer, Topology

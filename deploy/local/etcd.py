@@ -14,10 +14,10 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from coordinator.etcd_admin import EtcdAdmin
+from coordinator.etcd.admin import EtcdAdmin
 from coordinator.keyvalue import EtcdRequestError
-from coordinator.settings import bind_addresses, path_addresses
-from coordinator.tls import CERTIFICATE, CLUSTER_CA
+from coordinator.runtime.settings import bind_addresses, path_addresses
+from coordinator.tls.connections import CERTIFICATE, CLUSTER_CA
 from deploy.local.tools.tool import Tool, ToolMissing, version_of
 from deploy.topology import EtcdMember, Topology, listen_host
 

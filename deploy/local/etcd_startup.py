@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from coordinator.configuration import majority
-from coordinator.installation import doc_path
+from coordinator.runtime.installation import doc_path
 from deploy.clusters import etcd_health
 from deploy.clusters.cluster_status import read
 from deploy.clusters.waiting import wait_for_process

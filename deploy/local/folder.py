@@ -23,13 +23,13 @@ from typing import IO
 
 import msgspec
 
-from coordinator.atomic_files import (
+from coordinator.cluster_id import ClusterIdFile
+from coordinator.runtime.atomic_files import (
     write_atomically,
 )
-from coordinator.cluster_id import ClusterIdFile
-from coordinator.installation import doc_path
-from coordinator.settings import SettingsError, dump
-from coordinator.tls import CLUSTER_CA
+from coordinator.runtime.installation import doc_path
+from coordinator.runtime.settings import SettingsError, dump
+from coordinator.tls.connections import CLUSTER_CA
 from deploy.clusters import ClusterError
 from deploy.inputs.values import InputError
 from deploy.local.acquirers import LocalAcquirer

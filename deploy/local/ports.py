@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 import msgspec
 import psutil
 
-from coordinator.addresses import split_address
+from coordinator.runtime.addresses import split_address
 from deploy.clusters import ClusterError
 from deploy.topology import EtcdMember, Node, Topology, listen_host
 

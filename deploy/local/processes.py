@@ -17,9 +17,9 @@ from typing import IO, ClassVar, Final
 
 import msgspec
 
-from coordinator import log_rotation
-from coordinator.installation import doc_path
-from coordinator.settings import SettingsError
+from coordinator.runtime import log_rotation
+from coordinator.runtime.installation import doc_path
+from coordinator.runtime.settings import SettingsError
 from deploy.acquirer.settings import change_behaviour, reset_behaviour
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import Ability, Corruption

@@ -23,7 +23,7 @@ from typing import Any, Final
 import msgspec
 import psutil
 
-from coordinator.atomic_files import (
+from coordinator.runtime.atomic_files import (
     write_atomically,
 )
 from deploy.clusters import ClusterError

@@ -10,9 +10,9 @@ from typing import Final
 
 import jinja2
 
-from coordinator.addresses import join_address, split_address
-from coordinator.settings import WILDCARDS
-from coordinator.tls import CERTIFICATE, CLUSTER_CA, Role
+from coordinator.runtime.addresses import join_address, split_address
+from coordinator.runtime.settings import WILDCARDS
+from coordinator.tls.connections import CERTIFICATE, CLUSTER_CA, Role
 from deploy.clusters import ClusterError
 from deploy.monitoring.exporter import DEFAULT_ADDRESS
 from deploy.topology import Host, Topology

@@ -12,8 +12,8 @@ from prometheus_client import CollectorRegistry, start_http_server
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from coordinator.addresses import split_address
-from coordinator.tls import Role
+from coordinator.runtime.addresses import split_address
+from coordinator.tls.connections import Role
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import ClusterStatus, fetch_status
 from deploy.operations.alarms import alarms

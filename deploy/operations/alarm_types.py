@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple
 
-from coordinator.installation import doc_path
+from coordinator.runtime.installation import doc_path
 
 
 class AlarmType(NamedTuple):

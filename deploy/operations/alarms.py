@@ -8,8 +8,8 @@ from itertools import takewhile
 from typing import Final
 
 from coordinator.configuration import majority
-from coordinator.identity import EXPIRY_WARNING
 from coordinator.records import Reach, ReportRecord
+from coordinator.tls.identity import EXPIRY_WARNING
 from deploy.clusters import etcd_health
 from deploy.clusters.cluster_status import ClusterStatus, strip_disk_ids
 from deploy.clusters.database import DatabaseStatus

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from coordinator.installation import doc_path
+from coordinator.runtime.installation import doc_path
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import Cluster
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib.util import find_spec
 
-from coordinator.installation import install_advice
+from coordinator.runtime.installation import install_advice
 from deploy.clusters import ClusterError
 from deploy.topology import Topology
 from node.postgres.errors import DatabaseError

@@ -11,7 +11,7 @@ from contextlib import suppress
 from itertools import pairwise
 from typing import Final
 
-from coordinator.settings import path_addresses
+from coordinator.runtime.settings import path_addresses
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.node_client import NodeStatus
 from deploy.inputs.values import InputError, parse_duration

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from coordinator.installation import doc_path
+from coordinator.runtime.installation import doc_path
 
 _FIRST_FIXED: Final = ((3, 5, 33), (3, 6, 14), (3, 7, 1))
 """In each series, the first release without any of the advisories that the page lists."""

@@ -11,18 +11,18 @@ from typing import Final
 
 from cryptography.x509.oid import NameOID
 
-from coordinator.etcd import HEALTH_KEY
-from coordinator.etcd_admin import ROOT, Grant
-from coordinator.identity import MERCHANT_ROLES, CertificateError, Role, read_identity
+from coordinator.etcd.admin import ROOT, Grant
+from coordinator.etcd.client import HEALTH_KEY
 from coordinator.records import Keys
-from coordinator.revocations import (
+from coordinator.tls.identity import MERCHANT_ROLES, CertificateError, Role, read_identity
+from coordinator.tls.revocations import (
     REVOKED_FILE,
     RevocationList,
     is_revoked,
     parse_time,
     read_revocations,
 )
-from coordinator.trust import read_certificates
+from coordinator.tls.trust import read_certificates
 from deploy.clusters.cluster_status import with_etcd
 from deploy.clusters.etcd_client import admin
 from deploy.tls.certificates import Holder, inventory

@@ -18,12 +18,12 @@ from typing import Any, Final
 import msgspec
 
 from coordinator import site_switch
-from coordinator.atomic_files import (
-    open_atomically,
-)
-from coordinator.clocks import EventStamp, new_event_stamp
 from coordinator.configuration import ReplicaId, SwitchRefused
 from coordinator.keyvalue import EtcdRequestError, KeyValueStore
+from coordinator.runtime.atomic_files import (
+    open_atomically,
+)
+from coordinator.runtime.clocks import EventStamp, new_event_stamp
 from deploy.clusters import ClusterError, cluster_status
 from deploy.clusters.node_client import Control, ControlError
 from deploy.operations.promotion_rules import (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from coordinator.installation import doc_path
+from coordinator.runtime.installation import doc_path
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import ClusterStatus, fetch_status
 from deploy.clusters.interface import Cluster

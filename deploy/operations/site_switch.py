@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from coordinator import site_switch
-from coordinator.clocks import new_event_stamp
 from coordinator.configuration import SwitchRefused, plan_switchover
 from coordinator.keyvalue import EtcdRequestError
+from coordinator.runtime.clocks import new_event_stamp
 from deploy.clusters import cluster_status
 from deploy.clusters.cluster_status import record_event, with_etcd
 from deploy.clusters.node_client import Control, ControlError, NodeStatus, leader_of

@@ -20,9 +20,9 @@ from starlette.responses import Response, StreamingResponse
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
-from coordinator.identity import CertificateError, Role
-from coordinator.revocations import is_revoked
-from coordinator.tls import Credentials
+from coordinator.tls.connections import Credentials
+from coordinator.tls.identity import CertificateError, Role
+from coordinator.tls.revocations import is_revoked
 from deploy.clusters import ClusterError
 from deploy.inputs.values import InputError, clean, parse_date, parse_enum, parse_service
 from deploy.sales import formats

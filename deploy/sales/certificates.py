@@ -14,8 +14,8 @@ from cryptography.hazmat.primitives.serialization import (
     pkcs12,
 )
 
-from coordinator.tls import CERTIFICATE, CertificateError, Credentials, Role
-from coordinator.trust import read_certificates, read_pem
+from coordinator.tls.connections import CERTIFICATE, CertificateError, Credentials, Role
+from coordinator.tls.trust import read_certificates, read_pem
 from deploy.tls import certificates
 from deploy.tls.authority import PrivateKey
 from deploy.topology import Topology

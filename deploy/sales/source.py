@@ -12,7 +12,7 @@ from typing import Final, TypeVar
 import grpc
 import msgspec
 
-from coordinator.tls import Credentials
+from coordinator.tls.connections import Credentials
 from deploy.clusters import ClusterError
 from deploy.clusters.node_client import (
     OPTIONS,

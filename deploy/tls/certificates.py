@@ -2,7 +2,7 @@
 
 cluster-ca.pem, shops-ca.pem    the CA bundles, each with its `.key` if Kessai is the CA
 revoked.json                    a copy of the revocation list
-a1/, e1/, ...                   one directory per server process (see coordinator/tls.py)
+a1/, e1/, ...                   one directory per server process (coordinator/tls/connections.py)
 operator/, watcher/, gateway/   the default client certificates, named `all`
 ROLE/NAME/                      other clients, such as terminal/M42/T7/
 
@@ -16,15 +16,15 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from coordinator.addresses import split_address
-from coordinator.atomic_files import (
+from coordinator.runtime.addresses import split_address
+from coordinator.runtime.atomic_files import (
     PRIVATE,
     open_atomically,
 )
-from coordinator.identity import ALL, CertificateError, Role, read_identity
-from coordinator.revocations import RevocationList, is_revoked
-from coordinator.tls import CERTIFICATE
-from coordinator.trust import (
+from coordinator.tls.connections import CERTIFICATE
+from coordinator.tls.identity import ALL, CertificateError, Role, read_identity
+from coordinator.tls.revocations import RevocationList, is_revoked
+from coordinator.tls.trust import (
     BUNDLES,
     TrustStore,
     bundle_for,

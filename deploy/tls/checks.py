@@ -10,10 +10,10 @@ from typing import NamedTuple
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from coordinator.identity import EXPIRY_WARNING, CertificateError, Role, read_identity
-from coordinator.revocations import REVOKED_FILE, is_revoked, read_revocations
-from coordinator.tls import Credentials
-from coordinator.trust import read_certificates
+from coordinator.tls.connections import Credentials
+from coordinator.tls.identity import EXPIRY_WARNING, CertificateError, Role, read_identity
+from coordinator.tls.revocations import REVOKED_FILE, is_revoked, read_revocations
+from coordinator.tls.trust import read_certificates
 from deploy.tls.authority import host_san
 from deploy.tls.certificates import Holder, duplicate_terminal, holders, inventory, new_servers
 from deploy.topology import Topology

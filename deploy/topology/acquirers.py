@@ -10,8 +10,8 @@ from typing import Annotated, ClassVar, Final, get_args, get_type_hints
 
 import msgspec
 
-from coordinator.addresses import split_address
-from coordinator.settings import WILDCARDS
+from coordinator.runtime.addresses import split_address
+from coordinator.runtime.settings import WILDCARDS
 from deploy.inputs import files
 from deploy.inputs.values import InputError, parse_service, quote
 from deploy.topology.values import Address, Name

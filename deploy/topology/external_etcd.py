@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 
-from coordinator.external_etcd import ExternalEtcd
+from coordinator.etcd.external import ExternalEtcd
 from deploy.inputs import files, schema
 from deploy.inputs.values import InputError, clean, quote
 from deploy.topology.values import Address

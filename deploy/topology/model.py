@@ -11,11 +11,11 @@ from typing import Annotated, ClassVar, Final
 
 import msgspec
 
-from coordinator.addresses import join_address, split_address
-from coordinator.external_etcd import ExternalEtcd
+from coordinator.etcd.external import ExternalEtcd
 from coordinator.monitor.settings import CoordinatorSettings, MonitoredNode, Switching
-from coordinator.settings import WILDCARDS, path_addresses
-from coordinator.tls import CLUSTER_CA, Credentials, Role, credentials
+from coordinator.runtime.addresses import join_address, split_address
+from coordinator.runtime.settings import WILDCARDS, path_addresses
+from coordinator.tls.connections import CLUSTER_CA, Credentials, Role, credentials
 from deploy.inputs import schema
 from deploy.topology.acquirers import Acquirer
 from deploy.topology.hosts import Host

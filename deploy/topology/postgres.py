@@ -10,8 +10,8 @@ from urllib.parse import unquote
 
 import msgspec
 
-from coordinator.addresses import join_address, split_address
-from coordinator.settings import Positive
+from coordinator.runtime.addresses import join_address, split_address
+from coordinator.runtime.settings import Positive
 from deploy.inputs.values import InputError
 
 LOCAL_ROLE: Final = "kessai"

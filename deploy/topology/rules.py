@@ -8,9 +8,9 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
-from coordinator.addresses import is_loopback, split_address
 from coordinator.configuration import majority
-from coordinator.settings import WILDCARDS, bind_addresses, path_addresses
+from coordinator.runtime.addresses import is_loopback, split_address
+from coordinator.runtime.settings import WILDCARDS, bind_addresses, path_addresses
 from deploy.topology import acquirers
 from deploy.topology.model import Coordinator, EtcdMember, Node, Topology, listen_host
 from deploy.topology.values import is_host_name

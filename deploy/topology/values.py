@@ -9,7 +9,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta
 
-from coordinator.addresses import join_address, split_address
+from coordinator.runtime.addresses import join_address, split_address
 from deploy.inputs.values import InputError, clean, quote
 
 TLS_OFF: Final = "off"

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 import uvicorn
 
-from coordinator.addresses import join_address, split_address
+from coordinator.runtime.addresses import join_address, split_address
 from deploy.clusters import ClusterError
 
 

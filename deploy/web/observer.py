@@ -9,11 +9,11 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from typing import Final
 
-from coordinator.etcd import EtcdClient as Etcd
+from coordinator.etcd.client import EtcdClient as Etcd
 from coordinator.event_log import read_events
 from coordinator.keyvalue import EtcdRequestError
 from coordinator.records import EventRecord
-from coordinator.tls import CertificateError
+from coordinator.tls.connections import CertificateError
 from deploy.clusters import etcd_health
 from deploy.clusters.cluster_status import ClusterStatus, read_records
 from deploy.clusters.database import poll_members

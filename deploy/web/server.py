@@ -24,7 +24,7 @@ from starlette.responses import HTMLResponse, Response, StreamingResponse
 from starlette.routing import BaseRoute, Mount, Route
 from starlette.staticfiles import StaticFiles
 
-from coordinator.installation import DOCS
+from coordinator.runtime.installation import DOCS
 
 HERE: Final = Path(__file__).parent
 HOST: Final = "127.0.0.1"

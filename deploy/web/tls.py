@@ -6,7 +6,7 @@ import ssl
 from contextlib import suppress
 from pathlib import Path
 
-from coordinator.tls import VERIFY_FLAGS, CertificateError
+from coordinator.tls.connections import VERIFY_FLAGS, CertificateError
 
 
 def reloading_context(certificate: Path, client_ca: Path | None = None) -> ssl.SSLContext:

@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 import uvloop
 
-from coordinator.clocks import wall_ms
+from coordinator.runtime.clocks import wall_ms
 from deploy.backup import keys
 from deploy.backup.listing import TimelineSummary, summarise
 from deploy.backup.repository import Repository

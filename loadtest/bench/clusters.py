@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from coordinator.tls import Role
+from coordinator.tls.connections import Role
 from deploy.environment import child_environment
 from deploy.local.folder import Folder
 from deploy.local.open import Kind, enter, opened

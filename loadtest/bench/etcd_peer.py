@@ -10,7 +10,7 @@ import grpc.aio
 import uvloop
 from aetcd import rpc
 
-from coordinator.tls import dial
+from coordinator.tls.connections import dial
 from deploy.clusters.interface import SITE, Delay
 from deploy.local.processes import ProcessCluster
 from deploy.topology import Topology

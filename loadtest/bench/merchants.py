@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 import uvloop
 
-from coordinator.tls import dial
+from coordinator.tls.connections import dial
 from deploy.merchants import registry
 from deploy.merchants.leader import LeaderConnection
 from deploy.merchants.registry import Registry

@@ -21,7 +21,7 @@ import grpc.aio
 import psutil
 import uvloop
 
-from coordinator.tls import Credentials, dial
+from coordinator.tls.connections import Credentials, dial
 from deploy.clusters.cluster_status import ignore_late_completion
 from deploy.clusters.interface import Cluster
 from loadtest.bench.usage import Parts, cpu_time

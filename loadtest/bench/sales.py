@@ -15,7 +15,7 @@ from typing import Final
 import httpx
 import uvloop
 
-from coordinator.tls import dial
+from coordinator.tls.connections import dial
 from deploy.environment import child_environment
 from deploy.hosts.archive import topology_toml
 from deploy.local.processes import ProcessCluster

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 import click
 import msgspec
 
-from coordinator.installation import docs_epilog
+from coordinator.runtime.installation import docs_epilog
 from deploy.cli.errors import CannotRunError
 from deploy.cli.extras import require
 from deploy.cli.json_output import json_option, print_result

@@ -9,7 +9,7 @@ from typing import Final
 
 import click
 
-from coordinator.installation import doc_path
+from coordinator.runtime.installation import doc_path
 from deploy.cli.actions import is_interactive, operator, record_action
 from deploy.cli.json_output import json_option, print_json, print_result, progress_printer
 from deploy.cli.options import cli_errors, cluster_of, topology_option

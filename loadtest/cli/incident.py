@@ -15,7 +15,7 @@ from typing import Final
 
 import click
 
-from coordinator.clocks import wall_ms
+from coordinator.runtime.clocks import wall_ms
 from deploy.cli import params, view
 from deploy.cli.errors import CannotRunError
 from deploy.cli.json_output import json_option, print_result

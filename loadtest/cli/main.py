@@ -8,7 +8,7 @@ from typing import Final
 
 import click
 
-from coordinator.installation import build_version, doc_path
+from coordinator.runtime.installation import build_version, doc_path
 from deploy.cli.language import language_option
 from deploy.cli.root_group import Entry, RootGroup
 from deploy.environment import drop_grpc_variables

@@ -8,7 +8,7 @@ from typing import Final
 
 import click
 
-from coordinator.tls import CertificateError
+from coordinator.tls.connections import CertificateError
 from deploy.cli import options
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import poll_nodes

@@ -14,7 +14,7 @@ import click
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from coordinator.installation import docs_epilog
+from coordinator.runtime.installation import docs_epilog
 from deploy.cli import params
 from deploy.cli.errors import Interrupted
 from deploy.cli.extras import require

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-from coordinator.tls import CERTIFICATE, CLUSTER_CA
+from coordinator.tls.connections import CERTIFICATE, CLUSTER_CA
 
 _TIMEOUT_S: Final = 1.0
 _ADVICE: Final = (

@@ -5,19 +5,20 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from coordinator import site_switch, transactions
-from coordinator.clocks import EventStamp
+from coordinator import site_switch
 from coordinator.configuration import Configuration, ReplicaId
-from coordinator.election_messages import (
+from coordinator.election import transactions
+from coordinator.election.messages import (
     ChangeConfiguration,
     ConfigurationSeen,
     GuardUnknown,
     LeaderSeen,
 )
+from coordinator.election.transactions import Request, Transaction
 from coordinator.keyvalue import KeyValueStore, Unchanged
 from coordinator.records import EventRecord, Keys
+from coordinator.runtime.clocks import EventStamp
 from coordinator.site_switch import Switched
-from coordinator.transactions import Request, Transaction
 from loadtest.mutants.mutant import mutant
 from node.replication import membership
 from node.replication.follower import Follower

@@ -13,7 +13,7 @@ from coordinator.configuration import (
     quorum_index,
     takeover_size,
 )
-from coordinator.election_messages import ConfigurationSeen, GuardFailed, LeaderSeen
+from coordinator.election.messages import ConfigurationSeen, GuardFailed, LeaderSeen
 from loadtest.mutants.mutant import mutant
 from node.replication import leader, takeover
 from node.replication.interface import Input

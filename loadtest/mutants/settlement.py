@@ -9,7 +9,7 @@ from typing import Final, cast
 
 import msgspec
 
-from coordinator.clocks import wall_ms
+from coordinator.runtime.clocks import wall_ms
 from loadtest.mutants.mutant import Mutant, Patch, mutant
 from loadtest.simulator.disk import SimDisk
 from loadtest.simulator.store import SimStore

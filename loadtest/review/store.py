@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from coordinator.atomic_files import (
+from coordinator.runtime.atomic_files import (
     write_atomically,
 )
 from loadtest.evidence.usage import Limit

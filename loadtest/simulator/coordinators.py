@@ -6,14 +6,14 @@ import asyncio
 from collections.abc import Mapping
 from functools import partial
 
-from coordinator.clocks import EventStamp
 from coordinator.event_log import EventRecorder
 from coordinator.monitor.monitor import Monitor
 from coordinator.monitor.probe import UNREACHABLE, classify_failure
 from coordinator.monitor.settings import CoordinatorSettings, MonitoredNode
 from coordinator.monitor.site_health import ProbeResult
 from coordinator.records import Keys, Reach
-from coordinator.structured_log import NO_FACTS
+from coordinator.runtime.clocks import EventStamp
+from coordinator.runtime.structured_log import NO_FACTS
 from kessai_client.wire import METHODS
 from kessai_wire import settlement_pb2
 from loadtest.client.request import Call

@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from typing import Final, TypeVar
 
 from coordinator.configuration import Configuration
-from coordinator.election_messages import ConfigurationSeen
+from coordinator.election.messages import ConfigurationSeen
+from coordinator.election.transactions import LeaderChanged, input_from_change
 from coordinator.keyvalue import (
     Changed,
     Delete,
@@ -21,7 +22,6 @@ from coordinator.keyvalue import (
     Unchanged,
 )
 from coordinator.records import Keys, LeaderRecord
-from coordinator.transactions import LeaderChanged, input_from_change
 from loadtest.simulator.etcd_state import Keyspace, Lease, Lessor, Watches
 from loadtest.simulator.events import EventKind, EventSink
 from loadtest.simulator.loop import SeededRandom, Timeline, VirtualLoop

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-from coordinator.election_messages import Campaign, GuardUnknown
+from coordinator.election.messages import Campaign, GuardUnknown
 from node.replication import Replica
 from node.replication.interface import (
     Fenced,

@@ -11,7 +11,7 @@ from coordinator.configuration import (
     is_takeover_quorum,
     is_write_quorum,
 )
-from coordinator.election_messages import ChangeConfiguration
+from coordinator.election.messages import ChangeConfiguration
 from node.replication.interface import Fenced, Output, ReadReady
 from node.replication.leader import Leader
 from node.replication.log import Entry, is_chain

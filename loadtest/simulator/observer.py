@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from coordinator.configuration import ReplicaId
-from coordinator.election_messages import ChangeConfiguration, ConfigurationSeen, GuardPassed
+from coordinator.election.messages import ChangeConfiguration, ConfigurationSeen, GuardPassed
 from loadtest.client.history import ResultRecord
 from loadtest.simulator.context import SimContext
 from loadtest.simulator.disk import SimDisk

@@ -13,9 +13,9 @@ import msgspec
 
 from coordinator import site_switch
 from coordinator.bootstrap import BootstrapPlan, InitialiseError, initialise
-from coordinator.clocks import EventStamp
 from coordinator.configuration import Configuration, ReplicaId, SwitchRefused, majority
 from coordinator.keyvalue import EtcdRequestError
+from coordinator.runtime.clocks import EventStamp
 from deploy.operations.forced_promotion import NotFenced, PromotionResult, promote
 from kessai_wire.control_pb2 import FenceReply, MoveReply, NodeStatus, WindowsReply
 from loadtest.simulator.events import EventKind, Observation, SimEvent

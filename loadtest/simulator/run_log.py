@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
-from coordinator.election_messages import (
+from coordinator.election.messages import (
     CampaignLost,
     ChangeConfiguration,
     GuardFailed,

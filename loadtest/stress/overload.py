@@ -19,7 +19,7 @@ import grpc.aio
 import psutil
 import uvloop
 
-from coordinator.tls import Role, dial
+from coordinator.tls.connections import Role, dial
 from deploy.clusters.interface import Cluster
 from deploy.clusters.node_client import NodeStatus, StatusPoll, leader_of
 from loadtest.evidence.metrics import quantile

@@ -9,7 +9,7 @@ from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
-from coordinator.clocks import wait_for_event
+from coordinator.runtime.clocks import wait_for_event
 from node.acquirers import policy
 from node.acquirers.forwarder import RETRY_S, Forwarder, report_rejection
 from node.acquirers.link import REMEMBERED_REQUESTS, Link

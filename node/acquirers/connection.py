@@ -11,11 +11,11 @@ from importlib import import_module
 from pathlib import Path
 from typing import Final
 
-from coordinator.addresses import split_address
-from coordinator.installation import install_advice
-from coordinator.settings import SettingsError
-from coordinator.tls import VERIFY_FLAGS
-from coordinator.trust import read_certificates
+from coordinator.runtime.addresses import split_address
+from coordinator.runtime.installation import install_advice
+from coordinator.runtime.settings import SettingsError
+from coordinator.tls.connections import VERIFY_FLAGS
+from coordinator.tls.trust import read_certificates
 from node.acquirers.frame_writer import FrameWriter
 from node.acquirers.framing import FrameReader
 from node.acquirers.messages import Connection, Request, Response

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from coordinator.clocks import wait_for_event
+from coordinator.runtime.clocks import wait_for_event
 from node.acquirers import policy
 from node.acquirers.link import Link
 from node.acquirers.messages import Response

@@ -14,9 +14,9 @@ from typing import Any, Final, cast
 import grpc
 import grpc.aio
 
-from coordinator.identity import ALL, MONITORING_ROLES, CertificateError, Identity, Role
 from coordinator.records import PROBE_KEY
-from coordinator.tls import Credentials
+from coordinator.tls.connections import Credentials
+from coordinator.tls.identity import ALL, MONITORING_ROLES, CertificateError, Identity, Role
 from kessai_wire import settlement_pb2 as pb
 from node.api.errors import INOPERATIVE, Rejection, refuse
 from node.api.forwarding import PEER_CERTIFICATE, relayed_certificate

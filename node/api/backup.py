@@ -9,8 +9,8 @@ from typing import Final
 import grpc
 import msgspec
 
-from coordinator.clocks import wall_ms
-from coordinator.tls import Credentials
+from coordinator.runtime.clocks import wall_ms
+from coordinator.tls.connections import Credentials
 from kessai_wire import control_pb2 as pb
 from node.api.control import SERVICE, Context
 from node.api.errors import UNREADABLE, refuse

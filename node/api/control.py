@@ -11,7 +11,7 @@ import grpc.aio
 import msgspec
 from google.protobuf.message import Message
 
-from coordinator.clocks import wall_ms
+from coordinator.runtime.clocks import wall_ms
 from kessai_wire import control_pb2 as pb
 from node.api.errors import UNREADABLE, refuse, rejection_for_engine_error
 from node.api.server import deserializer

@@ -17,7 +17,7 @@ from typing import Any, Final, NoReturn
 import grpc
 import grpc.aio
 
-from coordinator.tls import Credentials, dial
+from coordinator.tls.connections import Credentials, dial
 from node.api import messages
 from node.api.errors import DETAILS_KEY, details_of
 from node.engine import NotLeader, OutcomeUnknown

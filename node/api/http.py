@@ -18,9 +18,9 @@ from prometheus_client import CollectorRegistry, ProcessCollector, make_wsgi_app
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
-from coordinator.addresses import split_address
-from coordinator.identity import MONITORING_ROLES
-from coordinator.tls import CERTIFICATE, CLUSTER_CA, CertificateError, Credentials
+from coordinator.runtime.addresses import split_address
+from coordinator.tls.connections import CERTIFICATE, CLUSTER_CA, CertificateError, Credentials
+from coordinator.tls.identity import MONITORING_ROLES
 from kessai_wire.control_pb2 import NodeStatus
 from node.api.health import is_ready
 

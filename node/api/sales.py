@@ -13,8 +13,8 @@ from typing import Final
 import grpc
 import msgspec
 
-from coordinator.identity import Role
-from coordinator.tls import Credentials
+from coordinator.tls.connections import Credentials
+from coordinator.tls.identity import Role
 from kessai_wire import control_pb2 as pb
 from node.api.control import SERVICE, Context
 from node.api.errors import UNREADABLE, refuse

@@ -14,7 +14,7 @@ import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
-from coordinator.settings import path_addresses
+from coordinator.runtime.settings import path_addresses
 from kessai_wire import settlement_pb2 as pb
 from node.api import messages
 from node.api.errors import (

@@ -12,8 +12,8 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from coordinator.clocks import wall_ms
-from coordinator.tls import Credentials
+from coordinator.runtime.clocks import wall_ms
+from coordinator.tls.connections import Credentials
 from kessai_wire.control_pb2 import NodeStatus, StatusRequest
 from node.api import control
 from node.api.errors import REASONS, refuse, rejection_for_engine_error

@@ -16,9 +16,9 @@ from concurrent.futures import Executor, Future
 from functools import partial
 from pathlib import Path
 
-from coordinator.clocks import AwakeClock
 from coordinator.configuration import ReplicaId
-from coordinator.session import Session
+from coordinator.election.session import Session
+from coordinator.runtime.clocks import AwakeClock
 from node.ledger.commands import Receipt
 from node.replication import Replica
 from node.replication.follower import Follower

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 from typing import Final
 
-from coordinator.settings import SettingsError
+from coordinator.runtime.settings import SettingsError
 from node.settings import Peer, load
 
 RELOAD_INTERVAL_S: Final = 1.0

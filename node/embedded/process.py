@@ -14,12 +14,12 @@ from pathlib import Path
 
 import grpc.aio
 
-from coordinator.clocks import steady_ms, wall_ms
 from coordinator.configuration import ReplicaId
-from coordinator.etcd import EtcdClient
+from coordinator.etcd.client import EtcdClient
 from coordinator.keyvalue import UnsupportedVersion
-from coordinator.settings import path_addresses
-from coordinator.tls import Credentials
+from coordinator.runtime.clocks import steady_ms, wall_ms
+from coordinator.runtime.settings import path_addresses
+from coordinator.tls.connections import Credentials
 from kessai_wire.control_pb2 import NodeStatus, RejectedPeer
 from node.acquirers.connection import connect_to_acquirer
 from node.api import control, sales

@@ -13,7 +13,7 @@ from concurrent.futures import Executor
 from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
-from coordinator.election_messages import ConfigurationSeen, ElectionEvent
+from coordinator.election.messages import ConfigurationSeen, ElectionEvent
 from coordinator.records import PROBE_KEY
 from kessai_wire.control_pb2 import (
     AuditReply,

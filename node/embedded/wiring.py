@@ -15,10 +15,10 @@ from typing import Any, Final
 import msgspec
 
 from coordinator.configuration import ReplicaId
-from coordinator.election_messages import ConfigurationSeen, ElectionEvent
+from coordinator.election.messages import ConfigurationSeen, ElectionEvent
+from coordinator.election.session import Session
 from coordinator.keyvalue import Changed, KeyValueStore, Listing
 from coordinator.records import NodeRecord
-from coordinator.session import Session
 from kessai_wire.control_pb2 import NodeStatus
 from node import settings as node_settings
 from node.acquirers.front import AcquirerFront

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Final
 
-from coordinator.clocks import steady_ms
+from coordinator.runtime.clocks import steady_ms
 
 DAMAGED: Final = "database-damaged"
 ROLLED_BACK: Final = "database-rolled-back"

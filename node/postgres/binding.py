@@ -7,10 +7,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from coordinator.atomic_files import (
+from coordinator.runtime.atomic_files import (
     write_atomically,
 )
-from coordinator.clocks import steady_ms
+from coordinator.runtime.clocks import steady_ms
 from node.postgres.errors import DatabaseError
 from node.postgres.numbering import MAX_INDEX, SKIP_MARGIN
 from node.storage.recovery import DISK

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from coordinator.clocks import steady_ms
+from coordinator.runtime.clocks import steady_ms
 from node.timestamps import TimestampSource
 
 SUSPECT_GAP_MS: Final = 60_000

@@ -10,7 +10,7 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
-from coordinator.clocks import wait_for_event
+from coordinator.runtime.clocks import wait_for_event
 from node.command_queue import Answer, Batch, CommandQueue, OnAnswers, OnBatch, Pending
 from node.engine import CommitUnconfirmed, Overloaded, StorageDown
 from node.group_commit import GroupCommit

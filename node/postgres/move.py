@@ -10,11 +10,11 @@ from pathlib import Path
 
 import msgspec
 
-from coordinator.atomic_files import (
+from coordinator.configuration import Configuration, ReplicaId
+from coordinator.runtime.atomic_files import (
     sync_folder,
 )
-from coordinator.configuration import Configuration, ReplicaId
-from coordinator.installation import doc_path
+from coordinator.runtime.installation import doc_path
 from node.ledger.audit import digest
 from node.ledger.references import failover_offset
 from node.postgres import schema, transfer

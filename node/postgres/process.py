@@ -7,11 +7,11 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from coordinator.clocks import wall_ms
-from coordinator.etcd import EtcdClient
+from coordinator.etcd.client import EtcdClient
 from coordinator.keyvalue import EtcdRequestError, Get
 from coordinator.records import Keys
-from coordinator.tls import Credentials
+from coordinator.runtime.clocks import wall_ms
+from coordinator.tls.connections import Credentials
 from kessai_wire.control_pb2 import NodeStatus
 from node.acquirers.connection import connect_to_acquirer
 from node.acquirers.front import AcquirerFront

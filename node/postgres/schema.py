@@ -10,7 +10,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from coordinator.clocks import wall_ms
+from coordinator.runtime.clocks import wall_ms
 from node.ledger.commands import newest_format
 from node.postgres.connection import Connection, confirmed_commit, connect
 from node.postgres.errors import DatabaseError

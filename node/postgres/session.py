@@ -15,7 +15,7 @@ import psycopg
 from psycopg import pq
 from psycopg.conninfo import conninfo_attempts_async
 
-from coordinator.addresses import join_address
+from coordinator.runtime.addresses import join_address
 from node.postgres.connection import (
     check_encryption,
     database_errors,

@@ -19,7 +19,7 @@ from typing import Final
 import msgspec
 from psycopg.conninfo import make_conninfo
 
-from coordinator.clocks import steady_ms, wall_ms
+from coordinator.runtime.clocks import steady_ms, wall_ms
 from node.ledger.admission import Refusal
 from node.ledger.commands import Receipt, newest_format
 from node.ledger.tables import Table

@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from coordinator.atomic_files import (
+from coordinator.runtime.atomic_files import (
     write_atomically,
 )
 from node.rebuild.policy import DiskIdentity

@@ -19,9 +19,9 @@ from pathlib import Path
 from typing import Final
 
 from coordinator.configuration import ReplicaId
+from coordinator.election.transactions import state_from_outcome
 from coordinator.keyvalue import Delete, EtcdRequestError, Get, KeyValueStore, Put, Unchanged
 from coordinator.records import Keys, NodeRecord, RebuildRecord
-from coordinator.transactions import state_from_outcome
 from node.rebuild import files, policy
 from node.rebuild.policy import ClusterView, DiskIdentity
 from node.settings import Settings

@@ -8,7 +8,7 @@ from __future__ import annotations
 import msgspec
 
 from coordinator.configuration import ReplicaId, is_takeover_quorum, takeover_size
-from coordinator.election_messages import Campaign, CampaignLost, LeaderSeen
+from coordinator.election.messages import Campaign, CampaignLost, LeaderSeen
 from node.replication.interface import SnapshotFetched, SnapshotMissed
 from node.replication.log import is_chain
 from node.replication.messages import Ack, Append, Mismatch, Offer, Suspect, Suspicion

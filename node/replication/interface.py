@@ -11,7 +11,7 @@ from collections.abc import Mapping
 import msgspec
 
 from coordinator.configuration import ReplicaId
-from coordinator.election_messages import ElectionEvent, ElectionRequest
+from coordinator.election.messages import ElectionEvent, ElectionRequest
 from node.replication.log import Entry
 from node.replication.messages import Message, Offer, Promise, Refuse
 

@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable
 import msgspec
 
 from coordinator.configuration import Configuration, ReplicaId, is_write_quorum, quorum_index
-from coordinator.election_messages import ConfigurationSeen, GuardPassed
+from coordinator.election.messages import ConfigurationSeen, GuardPassed
 from node.replication import membership, transfer
 from node.replication.interface import (
     HealthAssessed,

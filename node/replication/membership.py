@@ -13,7 +13,7 @@ from collections.abc import Mapping, Set
 import msgspec
 
 from coordinator.configuration import Configuration, ReplicaId, is_write_quorum, quorum_index
-from coordinator.election_messages import ChangeConfiguration
+from coordinator.election.messages import ChangeConfiguration
 from node.replication.progress import Progress
 from node.replication.state import State
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from coordinator.configuration import ReplicaId, is_takeover_quorum
-from coordinator.election_messages import (
+from coordinator.election.messages import (
     CampaignLost,
     ConfigurationSeen,
     GuardFailed,

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Set
 import msgspec
 
 from coordinator.configuration import Configuration, switch_refusal
-from coordinator.election_messages import ChangeConfiguration
+from coordinator.election.messages import ChangeConfiguration
 from node.replication.messages import Handover
 from node.replication.progress import Progress
 from node.replication.state import State

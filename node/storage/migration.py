@@ -15,7 +15,7 @@ from typing import Final
 
 import apsw
 
-from coordinator.atomic_files import (
+from coordinator.runtime.atomic_files import (
     sync_folder,
 )
 from node.storage import errors, pages, recovery, schema

@@ -13,7 +13,7 @@ from typing import Final
 import apsw
 import msgspec
 
-from coordinator.atomic_files import (
+from coordinator.runtime.atomic_files import (
     sync_folder,
 )
 from node.replication.log import GENESIS_HASH, Entry

@@ -17,7 +17,7 @@ from typing import IO, Final
 import apsw
 import msgspec
 
-from coordinator.atomic_files import (
+from coordinator.runtime.atomic_files import (
     sync_folder,
 )
 from node.ledger.apply import apply_payload

@@ -14,7 +14,7 @@ from typing import Annotated, Final
 import msgspec
 
 from coordinator.configuration import ReplicaId
-from coordinator.tls import CertificateError, Credentials, Role
+from coordinator.tls.connections import CertificateError, Credentials, Role
 from node.replication.log import Count
 from node.transport.frames import WIRE_FORMAT, Codec
 

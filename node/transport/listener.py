@@ -7,9 +7,9 @@ import time
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from typing import Final, cast
 
-from coordinator.addresses import split_address
 from coordinator.configuration import ReplicaId
-from coordinator.tls import Credentials
+from coordinator.runtime.addresses import split_address
+from coordinator.tls.connections import Credentials
 from node.replication.messages import PeerMessage
 from node.transport.frames import (
     FRAME_BYTES,

@@ -15,8 +15,8 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, cast
 
-from coordinator.addresses import split_address
-from coordinator.tls import Credentials
+from coordinator.runtime.addresses import split_address
+from coordinator.tls.connections import Credentials
 from node.replication.messages import HealthReport, PeerMessage
 from node.transport.frames import (
     MESSAGES,

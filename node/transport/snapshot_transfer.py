@@ -15,8 +15,8 @@ from typing import IO, Final
 
 import msgspec
 
-from coordinator.addresses import split_address
-from coordinator.tls import Credentials
+from coordinator.runtime.addresses import split_address
+from coordinator.tls.connections import Credentials
 from node.replication.log import Count
 from node.storage.errors import StoreFailed, check_room
 from node.storage.snapshot import CHUNK_BYTES, SnapshotFile

@@ -16,8 +16,8 @@ import grpc
 import pytest
 
 import kessai
-from coordinator.addresses import split_address
-from coordinator.identity import Role
+from coordinator.runtime.addresses import split_address
+from coordinator.tls.identity import Role
 from deploy.clusters.directory import directory
 from deploy.tls import certificates
 from kessai import Client, RetryPolicy

@@ -10,9 +10,8 @@ from typing import TypeVar
 
 import pytest_asyncio
 
-from coordinator.clocks import wall_ms
 from coordinator.configuration import Configuration, ReplicaId
-from coordinator.election_messages import (
+from coordinator.election.messages import (
     Campaign,
     CampaignLost,
     ChangeConfiguration,
@@ -24,10 +23,11 @@ from coordinator.election_messages import (
     LeaderSeen,
     Won,
 )
-from coordinator.etcd import EtcdClient
+from coordinator.election.session import Session
+from coordinator.etcd.client import EtcdClient
 from coordinator.keyvalue import Put
 from coordinator.records import Keys, NodeRecord
-from coordinator.session import Session
+from coordinator.runtime.clocks import wall_ms
 from tests.etcd_cluster import EtcdCluster
 from tests.waiting import until_async
 

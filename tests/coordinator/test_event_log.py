@@ -9,11 +9,11 @@ from contextlib import asynccontextmanager
 import pytest
 
 from coordinator import event_log
-from coordinator.clocks import wall_ms
-from coordinator.etcd import EtcdClient
+from coordinator.etcd.client import EtcdClient
 from coordinator.event_log import EVENTS_KEPT, WAITING_MAX, EventRecorder, read_events, write_event
 from coordinator.keyvalue import OutcomeUnknown, Put
 from coordinator.records import EventRecord
+from coordinator.runtime.clocks import wall_ms
 from tests.coordinator.conftest import PATIENCE_S, SessionHarness
 from tests.ports import free_addresses
 

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from coordinator.clocks import new_event_stamp
 from coordinator.configuration import (
     Configuration,
     ReplicaId,
@@ -16,10 +15,11 @@ from coordinator.configuration import (
     plan_forced_failover,
     plan_switchover,
 )
-from coordinator.etcd import EtcdClient
+from coordinator.etcd.client import EtcdClient
 from coordinator.event_log import read_events
 from coordinator.keyvalue import Get, OutcomeUnknown, Put
 from coordinator.pause import pause, resume
+from coordinator.runtime.clocks import new_event_stamp
 from coordinator.site_switch import (
     Switched,
     commit_forced_failover,

@@ -60,7 +60,7 @@ def test_cli_ignores_proxy_variables(corporate, etcd):
 import kessai
 kessai.main  # loading the CLI drops the gRPC variables
 import asyncio
-from coordinator.etcd import EtcdClient
+from coordinator.etcd.client import EtcdClient
 async def main():
     client = EtcdClient({etcd.endpoints}, 10_000)
     await client.list("/nothing/")

@@ -9,7 +9,7 @@ from itertools import count
 
 import pytest
 
-from coordinator.clocks import wall_ms
+from coordinator.runtime.clocks import wall_ms
 from deploy.backup.restore import format_time
 from node.ledger.references import RESTORE_GAP, serial_of
 from tests.deploy.backup.test_disasters import terminal

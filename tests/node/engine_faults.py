@@ -9,7 +9,7 @@ from contextlib import closing, contextmanager
 import apsw
 from msgspec.structs import replace
 
-from coordinator.clocks import wall_ms
+from coordinator.runtime.clocks import wall_ms
 from deploy.local.postgres.cluster import PostgresCluster
 from deploy.local.processes import ProcessCluster
 from deploy.topology.postgres import Postgres

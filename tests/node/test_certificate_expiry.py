@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from coordinator.tls import Credentials, Role
+from coordinator.tls.connections import Credentials, Role
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.node_client import node_status
 from deploy.operations.alarms import alarms

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from coordinator.clocks import wall_ms
+from coordinator.runtime.clocks import wall_ms
 from node.drill_faults import apply_fault_files
 from node.storage import faults
 

@@ -8,7 +8,7 @@ import grpc
 import pytest
 from msgspec.structs import replace
 
-from coordinator.clocks import wall_ms
+from coordinator.runtime.clocks import wall_ms
 from kessai_wire.settlement_pb2_grpc import SettlementStub
 from node.engine import Overloaded, StorageDown
 from node.ledger import registry, windows

@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from coordinator import installation
 from coordinator.configuration import ReplicaId
-from coordinator.settings import dump
+from coordinator.runtime import installation
+from coordinator.runtime.settings import dump
 from deploy import topology
 from kessai_wire.control_pb2 import NodeStatus
 from node.host_monitor import HostMonitor, pending_settings

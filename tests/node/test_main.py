@@ -15,8 +15,8 @@ from typing import Any, cast
 import pytest
 from msgspec.structs import replace
 
-from coordinator.settings import dump, path_addresses
-from coordinator.tls import Credentials
+from coordinator.runtime.settings import dump, path_addresses
+from coordinator.tls.connections import Credentials
 from deploy.tls import certificates
 from deploy.topology import find
 from node.__main__ import raise_file_limit

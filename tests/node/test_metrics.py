@@ -11,7 +11,7 @@ from urllib.request import urlopen
 import pytest
 from prometheus_client import CollectorRegistry
 
-from coordinator.tls import Credentials
+from coordinator.tls.connections import Credentials
 from deploy.tls import certificates
 from deploy.topology import find
 from kessai_wire.control_pb2 import NodeStatus, PeerStatus

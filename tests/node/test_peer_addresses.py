@@ -4,7 +4,7 @@ from contextlib import aclosing
 
 from msgspec.structs import replace
 
-from coordinator.settings import SettingsError
+from coordinator.runtime.settings import SettingsError
 from deploy.topology import find
 from node.embedded import peer_addresses
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.configuration import Configuration, ReplicaId
-from coordinator.election_messages import ChangeConfiguration, ElectionRequest, GuardPassed
+from coordinator.election.messages import ChangeConfiguration, ElectionRequest, GuardPassed
 from deploy import topology
 from node.embedded import wiring
 from node.embedded.status import replication_mode

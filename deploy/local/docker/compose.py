@@ -13,7 +13,7 @@ import msgspec
 
 from coordinator.bootstrap import EXIT_LEDGER_LOST, BootstrapRequest, LedgerLost
 from coordinator.configuration import majority
-from coordinator.log_rotation import BACKUPS, MAX_MIB
+from coordinator.runtime.log_rotation import BACKUPS, MAX_MIB
 from deploy.clusters import ClusterError
 from deploy.local import etcd
 from deploy.local.folder import Folder

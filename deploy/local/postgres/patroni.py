@@ -10,7 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-from coordinator.tls import CERTIFICATE, CLUSTER_CA
+from coordinator.tls.connections import CERTIFICATE, CLUSTER_CA
 from deploy.clusters.database import API_USER
 from deploy.local.postgres.programs import LOCAL_PARAMETERS
 from deploy.local.tools.tool import TOOLS, ToolMissing, install_lock

@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from coordinator.clocks import wall_ms
+from coordinator.runtime.clocks import wall_ms
 from deploy.clusters import ClusterError
 from deploy.merchants.leader import LeaderConnection
 from deploy.merchants.notices.channels import Channels, DeliveryError

@@ -9,11 +9,11 @@ from typing import Final, Literal
 
 import msgspec
 
-from coordinator.atomic_files import (
+from coordinator.runtime.atomic_files import (
     write_atomically,
 )
-from coordinator.clocks import wall_ms
-from coordinator.tls import CertificateError, Role
+from coordinator.runtime.clocks import wall_ms
+from coordinator.tls.connections import CertificateError, Role
 from deploy.clusters import ClusterError
 from deploy.clusters.acquirer_status import find_stopped_services
 from deploy.merchants.leader import LeaderConnection, NoLeaderError

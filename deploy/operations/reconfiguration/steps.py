@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from coordinator.etcd_admin import EtcdAdmin
+from coordinator.etcd.admin import EtcdAdmin
 from coordinator.keyvalue import Unavailable
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import Cluster

@@ -9,7 +9,7 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Final
 
-from coordinator.installation import doc_path
+from coordinator.runtime.installation import doc_path
 
 ALIASES: Final = {
     "loadtest.before_after": "loadtest.compare.runner",

@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from coordinator.keyvalue import EtcdRequestError
-from coordinator.tls import CertificateError
+from coordinator.tls.connections import CertificateError
 from deploy.clusters import ClusterError
 from deploy.hosts.cluster import SshCluster
 from loadtest.drills import record

@@ -12,7 +12,7 @@ from typing import Final
 import httpx
 from msgspec.structs import replace
 
-from coordinator.clocks import wall_ms
+from coordinator.runtime.clocks import wall_ms
 from deploy.merchants import registry
 from deploy.merchants.leader import LeaderConnection
 from deploy.merchants.notices import sender

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import msgspec
 
-from coordinator.installation import install_advice
+from coordinator.runtime.installation import install_advice
 from deploy.clusters import ClusterError
 from deploy.inputs.values import InputError
 from deploy.local.processes import ProcessCluster

@@ -12,7 +12,7 @@ import grpc
 import grpc._cython.cygrpc as cygrpc
 import grpc.aio
 
-from coordinator.clocks import wait_for_event
+from coordinator.runtime.clocks import wait_for_event
 from node.api.errors import DETAILS_KEY, rejection_for_engine_error, status_details
 from node.api.rpc import throttle
 from node.api.rpc.calls import BACKLOG_POLL_S, Handler, Status, StreamingCall, UnaryCall, reject

@@ -18,7 +18,7 @@ from coordinator.keyvalue import Delete, Put
 from coordinator.monitor.__main__ import main
 from coordinator.monitor.settings import CoordinatorSettings, Mode, MonitoredNode
 from coordinator.records import EventRecord, Keys, ReportRecord
-from coordinator.settings import dump
+from coordinator.runtime.settings import dump
 from loadtest.simulator.events import EventKind
 from loadtest.simulator.plan import CLUSTER
 from tests.coordinator.conftest import SessionHarness

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 from msgspec.structs import replace
 
-from coordinator.settings import dump
+from coordinator.runtime.settings import dump
 from deploy.acquirer.settings import Settings, change_behaviour
 from deploy.acquirer.storage import BOOKS_FILE, iterate_entries
 from deploy.tls.authority import generate_ca

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import pytest
 from msgspec.structs import replace
 
-from coordinator.settings import SettingsError, dump
+from coordinator.runtime.settings import SettingsError, dump
 from deploy.acquirer.server import AcquirerServer
 from deploy.acquirer.settings import (
     CHANGES_FILE,

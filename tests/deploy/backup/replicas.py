@@ -12,7 +12,7 @@ from types import SimpleNamespace
 
 import grpc.aio
 
-from coordinator.clocks import wall_ms
+from coordinator.runtime.clocks import wall_ms
 from deploy.backup import keys
 from deploy.backup.repository import Repository
 from deploy.backup.service import BackupService, Schedule

@@ -14,7 +14,7 @@ from contextlib import closing, contextmanager, suppress
 
 import pytest
 
-from coordinator.clocks import wall_ms
+from coordinator.runtime.clocks import wall_ms
 from deploy.operations import etcd_auth
 from kessai import Client, KessaiError
 from tests.deploy.runbooks import Checkout, Runbook, command_blocks, prevent_unplanned_failovers

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from coordinator.clocks import wall_ms
+from coordinator.runtime.clocks import wall_ms
 from tests.deploy.hosts.lab import Lab, one_site
 from tests.waiting import until
 

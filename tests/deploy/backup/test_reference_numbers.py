@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from coordinator.clocks import wall_ms
+from coordinator.runtime.clocks import wall_ms
 from deploy.backup.restore import format_time
 from node.ledger.commands import encode_batch
 from node.ledger.references import FAILOVER_GAP, RESTORE_GAP

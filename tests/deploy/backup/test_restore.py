@@ -10,8 +10,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from coordinator.clocks import wall_ms
-from coordinator.revocations import read_revocations, save_revocations
+from coordinator.runtime.clocks import wall_ms
+from coordinator.tls.revocations import read_revocations, save_revocations
 from deploy.backup import install
 from deploy.backup.restore import format_time
 from tests.compatibility.command_line import kessai

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.clocks import wall_ms
+from coordinator.runtime.clocks import wall_ms
 from deploy.backup import BackupError, retention
 from deploy.backup.target import open_target
 from deploy.environment import child_environment

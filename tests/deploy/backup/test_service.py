@@ -12,7 +12,7 @@ from contextlib import closing, contextmanager
 
 import pytest
 
-from coordinator.clocks import wall_ms
+from coordinator.runtime.clocks import wall_ms
 from deploy.backup import BackupError, keys, retention
 from deploy.backup.layout import Snapshot
 from deploy.backup.repository import Repository

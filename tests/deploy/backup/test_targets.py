@@ -174,7 +174,7 @@ def test_unsupported_directory_fsync_is_tolerated_but_a_failed_one_is_an_error(
     def sync_folder(folder):
         raise OSError(code, os.strerror(code))
 
-    monkeypatch.setattr("coordinator.atomic_files.sync_folder", sync_folder)
+    monkeypatch.setattr("coordinator.runtime.atomic_files.sync_folder", sync_folder)
     target = open_target(str(tmp_path))
     if code == errno.EIO:
         with pytest.raises(BackupError, match="Input/output error"):

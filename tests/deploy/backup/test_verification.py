@@ -15,7 +15,7 @@ import apsw
 import msgspec
 import pytest
 
-from coordinator.clocks import wall_ms
+from coordinator.runtime.clocks import wall_ms
 from deploy.backup import BackupError, layout, retention
 from deploy.backup.restore import format_time
 from deploy.backup.snapshot_check import SnapshotCheck

@@ -12,7 +12,7 @@ import deploy.cli.docker
 import deploy.cli.new_disk
 import deploy.cli.options
 from coordinator.bootstrap import EXIT_LEDGER_LOST, BootstrapRequest
-from coordinator.settings import dump
+from coordinator.runtime.settings import dump
 from deploy.clusters import ClusterError
 from deploy.hosts.archive import topology_toml
 from deploy.local import etcd

@@ -10,7 +10,7 @@ import grpc
 import msgspec
 import pytest
 
-from coordinator.tls import CERTIFICATE, CLUSTER_CA, Credentials, Role
+from coordinator.tls.connections import CERTIFICATE, CLUSTER_CA, Credentials, Role
 from deploy import topology
 from deploy.clusters.cluster_status import fetch_status
 from deploy.hosts.archive import topology_toml

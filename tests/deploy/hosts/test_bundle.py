@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coordinator.settings import dump
+from coordinator.runtime.settings import dump
 from deploy import topology
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import ClusterStatus

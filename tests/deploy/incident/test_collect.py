@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import click
 import pytest
 
-from coordinator.settings import dump
+from coordinator.runtime.settings import dump
 from deploy.clusters import ClusterError, etcd_client
 from deploy.incident import archive, collect, host_reader
 from deploy.incident.hosts import read_host

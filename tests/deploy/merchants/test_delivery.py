@@ -19,7 +19,7 @@ import pytest
 from aiosmtpd.smtp import SMTP, AuthResult
 from msgspec.structs import replace
 
-from coordinator.clocks import wall_ms
+from coordinator.runtime.clocks import wall_ms
 from deploy.clusters import ClusterError
 from deploy.merchants.notices.channels import Channels, DeliveryError
 from deploy.merchants.notices.events import Cursor, Event, Kind

@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
-from coordinator.clocks import wall_ms
+from coordinator.runtime.clocks import wall_ms
 from deploy.cli.merchants import merchants
 from deploy.clusters import ClusterError
 from deploy.merchants import EXAMPLE, registry

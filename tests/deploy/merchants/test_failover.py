@@ -11,7 +11,7 @@ import pytest
 import tomlkit
 from msgspec.structs import replace
 
-from coordinator.clocks import wall_ms
+from coordinator.runtime.clocks import wall_ms
 from deploy.clusters.node_client import Control
 from deploy.hosts.archive import topology_toml
 from deploy.local import open as local

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 from starlette.responses import Response
 
-from coordinator.clocks import wall_ms
+from coordinator.runtime.clocks import wall_ms
 from deploy.merchants.notices.channels import DeliveryError
 from deploy.merchants.notices.events import Cursor
 from deploy.merchants.notices.message import Message

@@ -7,7 +7,7 @@ import httpx
 import pytest
 from playwright.sync_api import expect
 
-from coordinator.tls import Role
+from coordinator.tls.connections import Role
 from deploy.clusters.node_client import AcquirerStatus
 from deploy.merchants.status.app import serving
 from deploy.merchants.status.monitor import Monitor, Snapshot

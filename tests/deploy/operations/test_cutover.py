@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from coordinator.external_etcd import ExternalEtcd
+from coordinator.etcd.external import ExternalEtcd
 from deploy.cli.windows import line
 from deploy.clusters import ClusterError
 from deploy.local.folder import Folder

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from coordinator.etcd import EtcdClient
-from coordinator.etcd_admin import Grant
-from coordinator.external_etcd import ExternalEtcd
+from coordinator.etcd.admin import Grant
+from coordinator.etcd.client import EtcdClient
+from coordinator.etcd.external import ExternalEtcd
 from coordinator.keyvalue import Delete, Get, Put, Refused, Unavailable, Unchanged
 from coordinator.records import Keys
-from coordinator.tls import CERTIFICATE, CLUSTER_CA, CertificateError, Role, credentials
+from coordinator.tls.connections import CERTIFICATE, CLUSTER_CA, CertificateError, Role, credentials
 from deploy.backup import BackupError, install
 from deploy.cli import cluster as cluster_commands
 from deploy.clusters import ClusterError, etcd_health

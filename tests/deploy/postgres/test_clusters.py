@@ -10,7 +10,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from coordinator.tls import Role, credentials
+from coordinator.tls.connections import Role, credentials
 from deploy.clusters.node_client import OPTIONS
 from deploy.environment import child_environment
 from deploy.local import postmasters

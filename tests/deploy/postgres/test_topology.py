@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 from psycopg.conninfo import conninfo_to_dict
 
-from coordinator.settings import dump
+from coordinator.runtime.settings import dump
 from deploy.clusters.interface import NotAble
 from deploy.hosts.database_files import relocate_dsn
 from deploy.local.open import Kind, opened

@@ -11,7 +11,7 @@ from itertools import count
 import httpx
 from msgspec.structs import replace
 
-from coordinator.tls import Credentials
+from coordinator.tls.connections import Credentials
 from deploy.sales.certificates import client_context
 from deploy.sales.server import serving
 from deploy.tls import certificates

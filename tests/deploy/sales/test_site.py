@@ -9,9 +9,9 @@ from click.testing import CliRunner
 from cryptography.hazmat.primitives.serialization import pkcs12
 from msgspec.structs import replace
 
-from coordinator.clocks import wall_ms
-from coordinator.identity import Role, read_identity
-from coordinator.tls import CERTIFICATE
+from coordinator.runtime.clocks import wall_ms
+from coordinator.tls.connections import CERTIFICATE
+from coordinator.tls.identity import Role, read_identity
 from deploy.cli.console import current_topology
 from deploy.cli.sales import enrol
 from deploy.inputs.values import parse_datetime

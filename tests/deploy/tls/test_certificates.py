@@ -17,9 +17,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from coordinator.revocations import is_revoked, read_revocations
-from coordinator.tls import Credentials, Role
-from coordinator.trust import read_certificates
+from coordinator.tls.connections import Credentials, Role
+from coordinator.tls.revocations import is_revoked, read_revocations
+from coordinator.tls.trust import read_certificates
 from deploy.cli.certificates import parse_holder, parse_serial
 from deploy.clusters.etcd_health import healthy
 from deploy.inputs.values import InputError

@@ -6,16 +6,16 @@ from contextlib import closing
 import grpc.aio
 import pytest_asyncio
 
-from coordinator import tls
 from coordinator.monitor.probe import GrpcProbeChannel
 from coordinator.records import PROBE_KEY, Reach
+from coordinator.tls import connections as tls
 from deploy.clusters.node_client import StatusPoll
 from deploy.tls import certificates
 from deploy.topology import Endpoint, find
 from node.api import control
 from node.api.access import Access
 from node.api.settlement import SettlementService
-from tests.coordinator.test_tls import replace_authorities
+from tests.coordinator.tls.test_connections import replace_authorities
 from tests.node.api.fake_engine import FakeEngine
 from tests.node.api.fake_server import CountingObserver
 from tests.waiting import LIMIT_S

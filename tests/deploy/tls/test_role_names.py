@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.identity import Role
-from coordinator.tls import Credentials
+from coordinator.tls.connections import Credentials
+from coordinator.tls.identity import Role
 from deploy import topology
 from deploy.hosts.archive import host_archive
 from deploy.tls import certificates

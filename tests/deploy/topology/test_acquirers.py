@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from coordinator.settings import dump
+from coordinator.runtime.settings import dump
 from deploy import topology
 from deploy.acquirer import settings as acquirer_settings
 from deploy.clusters import ClusterError

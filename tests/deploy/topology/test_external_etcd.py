@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coordinator.external_etcd import ExternalEtcd
-from coordinator.settings import dump
+from coordinator.etcd.external import ExternalEtcd
+from coordinator.runtime.settings import dump
 from deploy.inputs.values import InputError
 from deploy.topology import FOLDER, TopologyError, find, load
 from deploy.topology.external_etcd import normalise

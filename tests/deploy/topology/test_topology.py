@@ -10,7 +10,7 @@ import pytest
 
 from coordinator.monitor import settings as monitor_settings
 from coordinator.monitor.settings import Switching
-from coordinator.settings import dump
+from coordinator.runtime.settings import dump
 from deploy import topology
 from deploy.local.folder import Folder
 from deploy.local.processes import ProcessCluster

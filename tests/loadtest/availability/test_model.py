@@ -3,7 +3,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from coordinator.external_etcd import ExternalEtcd
+from coordinator.etcd.external import ExternalEtcd
 from deploy.inputs.values import InputError
 from deploy.topology import find
 from deploy.topology.hosts import Host

@@ -21,7 +21,7 @@ import pytest
 from click.testing import CliRunner
 
 import loadtest.bench.clusters
-from coordinator.tls import dial
+from coordinator.tls.connections import dial
 from deploy.state import PROJECT
 from deploy.topology import FOLDER
 from kessai_wire import settlement_pb2 as pb

@@ -2,7 +2,7 @@
 
 from contextlib import nullcontext
 
-from coordinator.tls import dial
+from coordinator.tls.connections import dial
 from kessai_client.stages import parse_stages
 from kessai_wire.settlement_pb2_grpc import SettlementStub
 from loadtest.bench.rounds import Server, Target

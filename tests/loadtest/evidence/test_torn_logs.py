@@ -2,7 +2,7 @@
 
 import io
 
-from coordinator.structured_log import StructuredLog
+from coordinator.runtime.structured_log import StructuredLog
 from loadtest.evidence import events
 
 

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from coordinator.external_etcd import ExternalEtcd
+from coordinator.etcd.external import ExternalEtcd
 from deploy.local.network.layout import Layout
 from deploy.local.network.network import site_delays, translated
 from deploy.local.open import Kind

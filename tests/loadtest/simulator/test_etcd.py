@@ -13,7 +13,8 @@ from typing import Any, Final, TypeVar
 import msgspec
 import pytest
 
-from coordinator.etcd import EtcdClient as RealEtcdClient
+from coordinator.election.watch import Watcher
+from coordinator.etcd.client import EtcdClient as RealEtcdClient
 from coordinator.keyvalue import (
     Changed,
     Compacted,
@@ -30,7 +31,6 @@ from coordinator.keyvalue import (
     Unavailable,
     Unchanged,
 )
-from coordinator.watch import Watcher
 from loadtest.simulator.etcd_client import SimEtcdClient
 from loadtest.simulator.etcd_server import SimEtcd
 from loadtest.simulator.events import EventKind

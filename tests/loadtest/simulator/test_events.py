@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.election_messages import Campaign, GuardUnknown
+from coordinator.election.messages import Campaign, GuardUnknown
 from loadtest.simulator.events import (
     EventKind,
     ProtocolPoint,

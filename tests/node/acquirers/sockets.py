@@ -6,8 +6,8 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from coordinator.clocks import wall_ms
-from coordinator.tls import Role
+from coordinator.runtime.clocks import wall_ms
+from coordinator.tls.connections import Role
 from deploy.tls.authority import sign
 from kessai_wire.values import Dcc, Service
 from node.acquirers.connection import connect_to_acquirer

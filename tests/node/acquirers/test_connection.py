@@ -11,7 +11,7 @@ import pytest
 import uvloop
 from msgspec.structs import replace
 
-from coordinator.settings import SettingsError, dump
+from coordinator.runtime.settings import SettingsError, dump
 from deploy.tls.authority import generate_ca
 from deploy.topology import find
 from node.acquirers import frame_writer, iso8583

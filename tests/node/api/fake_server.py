@@ -12,7 +12,7 @@ import grpc.aio
 import pytest
 from google.rpc import error_details_pb2, status_pb2
 
-from coordinator.tls import dial
+from coordinator.tls.connections import dial
 from kessai_wire import settlement_pb2 as pb
 from node.api import control, messages, sales
 from node.api.backup import BackupHandler

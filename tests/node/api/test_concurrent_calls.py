@@ -8,7 +8,7 @@ from pathlib import Path
 import grpc.aio
 import pytest
 
-from coordinator.tls import dial
+from coordinator.tls.connections import dial
 from kessai_wire import settlement_pb2 as pb
 from kessai_wire.settlement_pb2_grpc import SettlementStub
 from node.__main__ import raise_file_limit

@@ -11,7 +11,7 @@ import grpc
 import grpc.aio
 import pytest
 
-from coordinator.tls import dial
+from coordinator.tls.connections import dial
 from kessai_wire import settlement_pb2 as pb
 from kessai_wire.settlement_pb2_grpc import SettlementStub
 from node.api import messages

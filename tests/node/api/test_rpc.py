@@ -9,7 +9,7 @@ import grpc
 import pytest
 from grpc import StatusCode
 
-from coordinator.tls import dial
+from coordinator.tls.connections import dial
 from node.api.rpc.calls import STREAM_BUFFER, UnaryCall
 from node.api.server import build_server, listen
 from node.api.shedding import AdmissionQueue

@@ -12,7 +12,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from coordinator.monitor.probe import GrpcProbeChannel
 from coordinator.records import PROBE_HEADER, PROBE_KEY, Reach
-from coordinator.tls import dial
+from coordinator.tls.connections import dial
 from kessai_wire import settlement_pb2 as pb
 from kessai_wire.settlement_pb2_grpc import SettlementStub
 from node.api.rpc import throttle

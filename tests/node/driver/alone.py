@@ -14,9 +14,8 @@ from unittest import mock
 
 import pytest
 
-from coordinator.clocks import wall_ms
 from coordinator.configuration import Configuration, ReplicaId
-from coordinator.election_messages import (
+from coordinator.election.messages import (
     Campaign,
     ChangeConfiguration,
     ConfigurationSeen,
@@ -28,6 +27,7 @@ from coordinator.election_messages import (
     Won,
 )
 from coordinator.records import NodeRecord
+from coordinator.runtime.clocks import wall_ms
 from node.embedded.driver import Progress
 from node.embedded.replicated_ledger import ReplicatedLedger
 from node.embedded.wiring import Environment, Wiring

@@ -12,7 +12,7 @@ from typing import cast
 
 import pytest
 
-from coordinator.election_messages import LeaderSeen
+from coordinator.election.messages import LeaderSeen
 from coordinator.records import NodeRecord
 from kessai_wire.control_pb2 import FinishUpgradeReply
 from node.embedded.batcher import Batcher

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordinator.clocks import wall_ms
 from coordinator.configuration import ReplicaId
+from coordinator.runtime.clocks import wall_ms
 from node.ledger.commands import Receipt, Type
 from node.replication.interface import Event
 from node.replication.messages import Fence, Message, Promise

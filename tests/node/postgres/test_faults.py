@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from coordinator.clocks import wall_ms
+from coordinator.runtime.clocks import wall_ms
 from node.engine import StorageDown
 from node.ledger.commands import Service, Type
 from node.postgres import move

@@ -15,8 +15,8 @@ import grpc
 import pytest
 from msgspec.structs import replace
 
-from coordinator.identity import Role
-from coordinator.settings import dump
+from coordinator.runtime.settings import dump
+from coordinator.tls.identity import Role
 from deploy.cli import options
 from deploy.clusters.node_client import leader_of
 from deploy.local.observe import is_suspended

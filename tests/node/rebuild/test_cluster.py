@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from coordinator.event_log import read_events
-from coordinator.settings import dump
+from coordinator.runtime.settings import dump
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import with_etcd
 from deploy.clusters.node_client import Control, ControlError

@@ -9,10 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from coordinator.etcd import EtcdClient
+from coordinator.etcd.client import EtcdClient
 from coordinator.keyvalue import Delete, Get
 from coordinator.records import Keys, LeaderRecord, RebuildRecord
-from coordinator.settings import dump
+from coordinator.runtime.settings import dump
 from deploy.operations.etcd_auth import _grants
 from deploy.topology import find, rules
 from node.rebuild import files

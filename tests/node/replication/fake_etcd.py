@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from coordinator.configuration import Configuration, ReplicaId, switch_refusal
-from coordinator.election_messages import (
+from coordinator.election.messages import (
     Campaign,
     CampaignLost,
     ChangeConfiguration,
@@ -23,9 +23,9 @@ from coordinator.election_messages import (
     LeaderSeen,
     Won,
 )
+from coordinator.election.transactions import PutLeader, build_transaction, state_from_listing
 from coordinator.keyvalue import Delete, Operation, Put, Unchanged
 from coordinator.records import Keys, LeaderRecord
-from coordinator.transactions import PutLeader, build_transaction, state_from_listing
 from loadtest.simulator.etcd_state import Keyspace
 
 Answer = Won | CampaignLost | GuardPassed | GuardFailed | GuardUnknown

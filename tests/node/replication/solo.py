@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TypeVar, overload
 
 from coordinator.configuration import Configuration, ReplicaId
-from coordinator.election_messages import Campaign, ConfigurationSeen, LeaderSeen, Won
+from coordinator.election.messages import Campaign, ConfigurationSeen, LeaderSeen, Won
 from loadtest.simulator.invariants import check
 from node.replication import Identity, Log, Replica, Timings
 from node.replication.follower import Follower

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from itertools import pairwise
 
 from coordinator.configuration import Configuration
-from coordinator.election_messages import Campaign, ChangeConfiguration
+from coordinator.election.messages import Campaign, ChangeConfiguration
 from node.replication.interface import Applied, Output, Proposed, SwitchRequested
 from node.replication.messages import Ack, Append, Fence, Mismatch, Suspect
 from tests.node.replication.solo import A1, A2, B1, ReplicaHarness, sent, until

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace as with_fields
 
 from coordinator.configuration import Configuration, ReplicaId
-from coordinator.election_messages import Campaign, CampaignLost, ConfigurationSeen, LeaderSeen
+from coordinator.election.messages import Campaign, CampaignLost, ConfigurationSeen, LeaderSeen
 from node.replication.follower import DISTRUST
 from node.replication.interface import (
     Inquired,

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from coordinator.configuration import Configuration
-from coordinator.election_messages import ChangeConfiguration
+from coordinator.election.messages import ChangeConfiguration
 from loadtest.simulator.invariants import InvariantChecker, Violation
 from node.replication.interface import Fenced, Output, Proposed, ReadReady
 from node.replication.leader import Leader

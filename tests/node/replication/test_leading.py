@@ -6,7 +6,7 @@ import copy
 
 import pytest
 
-from coordinator.election_messages import LeaderSeen, Resign
+from coordinator.election.messages import LeaderSeen, Resign
 from node.replication.interface import (
     Applied,
     HandoverRequested,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coordinator.configuration import Configuration
-from coordinator.election_messages import ConfigurationSeen, LeaderSeen, Resign, Won
+from coordinator.election.messages import ConfigurationSeen, LeaderSeen, Resign, Won
 from node.replication.interface import (
     Applied,
     Inquired,

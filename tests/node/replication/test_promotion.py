@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from coordinator.configuration import Configuration, ReplicaId
-from coordinator.election_messages import ConfigurationSeen, LeaderSeen, Resign
+from coordinator.election.messages import ConfigurationSeen, LeaderSeen, Resign
 from loadtest.simulator.invariants import Violation
 from node.replication.interface import Fenced, FenceRequested, NotProposed, Output, Proposed
 from node.replication.membership import with_replica

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace as with_fields
 
 from coordinator.configuration import Configuration, ReplicaId
-from coordinator.election_messages import LeaderSeen, Resign
+from coordinator.election.messages import LeaderSeen, Resign
 from node.replication.interface import (
     Applied,
     Install,

@@ -7,7 +7,7 @@ from itertools import permutations
 import pytest
 from msgspec.structs import replace
 
-from coordinator.election_messages import (
+from coordinator.election.messages import (
     Campaign,
     ChangeConfiguration,
     ConfigurationSeen,

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace as with_fields
 
 from coordinator.configuration import Configuration, ReplicaId
-from coordinator.election_messages import (
+from coordinator.election.messages import (
     Campaign,
     CampaignLost,
     ConfigurationSeen,

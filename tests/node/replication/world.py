@@ -17,7 +17,7 @@ from coordinator.configuration import (
     is_takeover_quorum,
     plan_forced_failover,
 )
-from coordinator.election_messages import ConfigurationSeen
+from coordinator.election.messages import ConfigurationSeen
 from deploy.operations.promotion_rules import choose_survivors
 from kessai_wire.control_pb2 import FenceReply
 from loadtest.simulator.invariants import InvariantChecker, check

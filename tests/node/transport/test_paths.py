@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from coordinator.settings import path_addresses
+from coordinator.runtime.settings import path_addresses
 from node.transport.paths import (
     HALF_LIFE_MS,
     PING_INTERVAL_MS,

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace as with_fields
 
 from coordinator.configuration import ReplicaId
-from coordinator.tls import CLUSTER_CA, SHOPS_CA, Credentials
+from coordinator.tls.connections import CLUSTER_CA, SHOPS_CA, Credentials
 from deploy.tls import certificates
 from deploy.topology import find
 from node.replication.log import Entry

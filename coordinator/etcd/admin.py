@@ -1,0 +1,146 @@
+"""A blocking client for etcd's membership and authentication APIs.
+
+It uses gRPC because etcd's HTTP gateway rejects client certificates once authentication is on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any, Final, NamedTuple
+
+import grpc
+from aetcd import rpc
+
+from coordinator.etcd.client import range_end
+from coordinator.keyvalue import Refused, Unavailable
+from coordinator.tls.connections import Credentials
+
+ROOT: Final = "root"
+"""The name of etcd's administrative user and role."""
+
+_OPTIONS: Final = (("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1))
+_TRANSIENT: Final = (
+    grpc.StatusCode.UNAVAILABLE,
+    grpc.StatusCode.DEADLINE_EXCEEDED,
+    grpc.StatusCode.UNKNOWN,
+)
+
+
+class Grant(NamedTuple):
+    """Access to one key or, if `key` ends with a slash, to all keys under it."""
+
+    key: str
+    write: bool = False
+
+
+class MemberInfo(NamedTuple):
+    """An entry of etcd's member list."""
+
+    id: int
+    started: bool
+
+
+class EtcdAdmin:
+    """Sends each request to the first endpoint that responds.
+
+    Every method is idempotent, and raises `Unavailable` or `Refused`.
+    """
+
+    def __init__(
+        self, endpoints: Sequence[str], tls: Credentials | None, timeout_s: float = 10.0
+    ) -> None:
+        self._endpoints = list(endpoints)
+        self._tls = tls
+        self._timeout_s = timeout_s
+
+    def leader_term(self) -> int:
+        """The Raft term if the responding member is etcd's leader; otherwise 0."""
+        status = self._call(rpc.MaintenanceStub, "Status", rpc.StatusRequest())
+        return int(status.raftTerm) if status.leader == status.header.member_id else 0
+
+    def version(self) -> str:
+        """The version of the responding member, such as "3.5.16"."""
+        return str(self._call(rpc.MaintenanceStub, "Status", rpc.StatusRequest()).version)
+
+    def member(self, peers: str, *, stale: bool = False) -> MemberInfo | None:
+        """Find the etcd member with this peer address, if any. A `stale` read needs no quorum."""
+        request = rpc.MemberListRequest(linearizable=not stale)
+        for each in self._call(rpc.ClusterStub, "MemberList", request).members:
+            if any(url.endswith(f"//{peers}") for url in each.peerURLs):
+                return MemberInfo(each.ID, bool(each.name))
+        return None
+
+    def add_member(self, peers: str) -> None:
+        """Add a voting member. etcd refuses unless all members have been connected for 5 s."""
+        if self.member(peers) is None:
+            url = f"{'https' if self._tls else 'http'}://{peers}"
+            request = rpc.MemberAddRequest(peerURLs=[url])
+            self._call(rpc.ClusterStub, "MemberAdd", request, done="already exist")
+
+    def remove_member(self, peers: str) -> None:
+        """Remove a member. etcd refuses if the others would have no quorum."""
+        if member := self.member(peers):
+            request = rpc.MemberRemoveRequest(ID=member.id)
+            self._call(rpc.ClusterStub, "MemberRemove", request, done="not found")
+
+    def auth_enabled(self) -> bool:
+        """Whether etcd checks permissions."""
+        return bool(self._call_auth("AuthStatus", rpc.AuthStatusRequest()).enabled)
+
+    def enable_auth(self) -> None:
+        """Turn on etcd's permission checks. The user `ROOT` must exist."""
+        self._call_auth("AuthEnable", rpc.AuthEnableRequest())
+
+    def add_role(self, role: str, grants: Iterable[Grant]) -> None:
+        """Create a role if it is missing, and add `grants` to it."""
+        self._call_auth("RoleAdd", rpc.AuthRoleAddRequest(name=role), done="already exists")
+        held = self._call_auth("RoleGet", rpc.AuthRoleGetRequest(role=role)).perm
+        for grant in grants:
+            permission = rpc.Permission(
+                permType=rpc.Permission.READWRITE if grant.write else rpc.Permission.READ,
+                key=grant.key.encode(),
+                range_end=range_end(grant.key) if grant.key.endswith("/") else b"",
+            )
+            if permission not in held:
+                request = rpc.AuthRoleGrantPermissionRequest(name=role, perm=permission)
+                self._call_auth("RoleGrantPermission", request)
+
+    def add_user(self, user: str, role: str) -> None:
+        """Create a passwordless etcd user with `role`, for certificates with that common name."""
+        request = rpc.AuthUserAddRequest(name=user, options=rpc.UserAddOptions(no_password=True))
+        self._call_auth("UserAdd", request, done="already exists")
+        self._call_auth("UserGrantRole", rpc.AuthUserGrantRoleRequest(user=user, role=role))
+
+    def remove_user(self, user: str) -> None:
+        """Delete an etcd user, if it exists."""
+        self._call_auth("UserDelete", rpc.AuthUserDeleteRequest(name=user), done="not found")
+
+    def _call_auth(self, method: str, request: Any, done: str = "") -> Any:
+        """Call a method of etcd's authentication service."""
+        return self._call(rpc.AuthStub, method, request, done)
+
+    def _call(self, stub: Any, method: str, request: Any, done: str = "") -> Any:
+        """Call an etcd method at the first endpoint that responds.
+
+        Return None for an error whose message contains `done`.
+        """
+        problems = []
+        for endpoint in tuple(self._endpoints):
+            try:
+                with self._open_channel(endpoint) as channel:
+                    return getattr(stub(channel), method)(request, timeout=self._timeout_s)
+            except grpc.RpcError as problem:
+                details = problem.details() or problem.code().name
+                problems.append(f"etcd at {endpoint}: {details}")
+                if problem.code() not in _TRANSIENT:
+                    if done and done in details:
+                        return None
+                    raise Refused(problems[-1]) from problem
+                self._endpoints.append(self._endpoints.pop(0))  # try it last from now on
+        raise Unavailable("; ".join(problems) or "no etcd member to ask")
+
+    def _open_channel(self, endpoint: str) -> grpc.Channel:
+        """Open a gRPC channel to an etcd endpoint, with TLS if it is configured."""
+        if self._tls is None:
+            return grpc.insecure_channel(endpoint, _OPTIONS)
+        return grpc.secure_channel(endpoint, self._tls.channel(), _OPTIONS)

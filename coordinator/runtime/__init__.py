@@ -1,0 +1,1 @@
+"""What every process needs: settings, addresses, clocks, logs, files and installed paths."""

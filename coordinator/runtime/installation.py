@@ -1,0 +1,68 @@
+"""Paths and commands for messages, which differ between a checkout and an installed package.
+
+This module is in the lowest layer of the servers, because every layer has such messages.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+_ROOT: Final = Path(__file__).resolve().parents[2]
+
+PACKAGED_DOCS: Final = "kessai-docs"
+"""The name of the docs directory in the wheel and the Debian package."""
+
+DOCS: Final = _ROOT / (PACKAGED_DOCS if (_ROOT / PACKAGED_DOCS).is_dir() else "docs")
+
+BUILD_FILE: Final = "kessai-build"
+"""The file beside the Debian package's code that holds the package's version."""
+
+
+def build_version() -> str:
+    """Return the Debian package's version, which differs for every build, or else the release."""
+    with suppress(OSError):
+        return (_ROOT / BUILD_FILE).read_text().strip()
+    from importlib import metadata  # slow to import
+
+    try:
+        return metadata.version("kessai")
+    except metadata.PackageNotFoundError:  # copied, not installed
+        return "unknown"
+
+
+def doc_path(page: str) -> str:
+    """The path to show for a page of the docs, such as `operations/backup.md`.
+
+    It is absolute in an installed package. In a checkout it is relative to the root, and so it is
+    in a container image, which has no docs.
+    """
+    return str(DOCS / page) if DOCS.name == PACKAGED_DOCS else f"docs/{page}"
+
+
+def docs_epilog(page: str) -> str:
+    """Return a command's help footer that points to a docs page. Click does not wrap it."""
+    return f"\b\nSee {doc_path(page)}"
+
+
+def install_advice(extra: str) -> str:
+    """Return instructions for installing an optional dependency group in this interpreter.
+
+    The command names the libraries. `kessai[extra]` could install an unrelated project of that
+    name from a package index.
+    """
+    from importlib import metadata  # slow to import, and only needed for an error
+
+    try:
+        declared = metadata.requires("kessai") or []
+    except metadata.PackageNotFoundError:
+        declared = []
+    marker = re.compile(rf"extra == ['\"]{extra}['\"]")
+    libraries = [each.partition(";")[0].strip() for each in declared if marker.search(each)]
+    if not libraries:
+        return f"install Kessai with its `{extra}` extra"
+    return f"run {shlex.join([sys.executable, '-m', 'pip', 'install', *libraries])}"
