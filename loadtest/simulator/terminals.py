@@ -1,8 +1,9 @@
 """Simulated payment terminals that use the real client retry logic.
 
-Arrivals are open-loop, as in loadtest/load/terminal_loop.py. A terminal serves one customer at a time,
-until it gets a response or prints a fault slip (outcome unknown). After a slip the customer either
-keeps the card payment, which is retried in the background, or pays another way, which reverses it.
+Arrivals are open-loop, as in loadtest/load/terminal_loop.py. A terminal serves one customer at a
+time, until it gets a response or prints a fault slip (outcome unknown). After a slip the customer
+either keeps the card payment, which is retried in the background, or pays another way, which
+reverses it.
 
 Unlike in a load test, the response may arrive before the customer decides, and the queue is bounded
 so that it drains quickly after an outage.
