@@ -228,18 +228,18 @@ def pay(
     require_reachable(topology)
     policy = RetryPolicy(deadline_ms=deadline * 1000.0).with_hedging(not no_hedge)
     router = TopologyRouter(topology, policy)
-    try:
-        with _open_session(router, terminal) as session:
-            if stan and not date:
-                request = _with_original_date(session, request, day)
+    with _open_session(router, terminal) as session:
+        if stan and not date:
+            request = _with_original_date(session, request, day)
+        try:
             outcome = router.run(session.send(request) if stan else session.submit(request))
-        cause = find_cause(topology, outcome)
-    except KeyboardInterrupt:
-        if (sent := request if stan else router.last_request) is None:
-            raise
-        raise _OutcomeUnknown(
-            f"Interrupted: the outcome is unknown.\n{_retry_advice(sent)}"
-        ) from None
+            cause = find_cause(topology, outcome)
+        except KeyboardInterrupt:
+            if (sent := request if stan else router.last_request) is None:
+                raise
+            raise _OutcomeUnknown(
+                f"Interrupted: the outcome is unknown.\n{_retry_advice(sent)}"
+            ) from None
     if as_json:
         print_json(outcome.record, outcome.response, cause)
     else:

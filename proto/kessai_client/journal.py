@@ -72,6 +72,7 @@ class _KeyHistory(NamedTuple):
     calls: list[tuple[Request, Result]]
     is_reversed: bool
     refusal: ResultRecord | None
+    conflicts: dict[Request, ResultRecord]
 
 
 _Line = Intent | ResultRecord | _Checkpoint
@@ -191,6 +192,11 @@ class TerminalJournal:
         """Return the last refusal for an idempotency key, if every call with it was refused."""
         return self._search(key).refusal
 
+    def find_conflict(self, request: Request) -> ResultRecord | None:
+        """Return the refusal, if any, which showed that another payment has this request's key."""
+        conflicts = self._search(request.key).conflicts
+        return next((conflicts[each] for each in conflicts if each.has_same_content(request)), None)
+
     def may_become_valid(self, intent: Intent) -> bool:
         """Whether a refused request might yet succeed, like a refund whose capture is pending.
 
@@ -222,7 +228,8 @@ class TerminalJournal:
         """Look up an idempotency key's calls, reversal and refusal in the journal and archives."""
         with self._lock_and_catch_up():
             sent, is_reversed = self._calls(self._by_key, key), bool(self._reversal_results(key))
-            refusal, number = self._refusal(key), self._checkpoint.archives
+            refusal, conflicts = self._refusal(key), self._conflicts(key)
+            number = self._checkpoint.archives
         while not sent and number:
             archive = TerminalJournal(self._path_with_suffix(number))
             with (
@@ -233,15 +240,27 @@ class TerminalJournal:
                 if key.encode() in reader.read():
                     archive._catch_up(reader)
             sent, refusal = archive._calls(archive._by_key, key), archive._refusal(key)
+            conflicts = archive._conflicts(key)
             is_reversed |= Result.OK in archive._reversal_results(key)
             number -= 1
-        return _KeyHistory(sent, is_reversed, refusal)
+        return _KeyHistory(sent, is_reversed, refusal, conflicts)
 
     def _refusal(self, key: str) -> ResultRecord | None:
         """Return the last result of `key` if every call under it was refused, otherwise None."""
         intents = self._by_key.get(key, [])
         refused = set(map(self._result, intents)) == {Result.REFUSED}
         return self._results[intents[-1].ask] if refused else None
+
+    def _conflicts(self, key: str) -> dict[Request, ResultRecord]:
+        """Return the requests that were refused as reusing `key`, and have not settled since."""
+        settled = [each for each, result in self._calls(self._by_key, key) if result in SETTLED]
+        return {
+            intent.request: record
+            for intent in self._by_key.get(key, ())
+            if (record := self._results.get(intent.ask))
+            and record.code == "ALREADY_EXISTS"
+            and not any(map(intent.request.has_same_content, settled))
+        }
 
     def _calls(self, index: dict[str, list[Intent]], key: str) -> list[tuple[Request, Result]]:
         """Return the request and result of each call that `index` lists under `key`."""
@@ -262,8 +281,9 @@ class TerminalJournal:
         return self._is_unknown(key) and Result.OK not in self._reversal_results(key)
 
     def _reversal_results(self, key: str) -> set[Result]:
-        """Return the latest outcome of each attempt to reverse payment `key`, omitting failures."""
-        return set(dict(self._calls(self._by_original, key)).values()).difference(_FAILED)
+        """Return each reversal's settled or else latest result for `key`, omitting failures."""
+        calls = sorted(self._calls(self._by_original, key), key=lambda call: call[1] in SETTLED)
+        return set(dict(calls).values()).difference(_FAILED)
 
     def _with_next_stan(self, request: Request) -> Request:
         """Return a copy of the request with its date's next free sequence number (STAN).

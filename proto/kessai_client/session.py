@@ -48,9 +48,9 @@ class Session:
         validate(request)
         if reversal := (yield from self._finish_reversal(request)):
             return reversal
-        conflict, earlier = self._find_conflict(request.key), self.journal.find(request.key)
-        if conflict and earlier and earlier.has_same_content(request):
+        if conflict := self.journal.find_conflict(request):
             return Outcome(request, conflict)
+        earlier = self.journal.find(request.key)
         sent_before = earlier is not None and self.journal.refusal(request.key) is None
         outcome = yield from self._settle(self.journal.begin(request), sent_before=sent_before)
         # The caller's STAN may be older than this journal, which then lacks its reversal.
@@ -70,10 +70,11 @@ class Session:
         """Reverse a journaled payment. The reversal is journaled even if no node is reachable."""
         if (request := self._find(key)).type == Type.REVERSAL:
             key = request.original_key
-        if conflict := self._find_conflict(key):
-            return Outcome(request, conflict)
-        payments = self.reversible(key)
+        # The reversal of a request whose key belongs to another payment could undo that payment.
+        payments = [each for each in self.reversible(key) if not self.journal.find_conflict(each)]
         if not payments:
+            if conflict := self.journal.find_conflict(request):
+                return Outcome(request, conflict)
             raise exceptions.InvalidRequestError(
                 f"{key} is not a reversible payment in {self.journal.path}"
             )
@@ -119,11 +120,6 @@ class Session:
             f"{key} is not in {self.journal.path}; use `inquire` to find its outcome"
         )
 
-    def _find_conflict(self, key: str) -> ResultRecord | None:
-        """Return the refusal, if any, which showed that `key` belongs to another payment."""
-        refusal = self.journal.refusal(key)
-        return refusal if refusal and refusal.code == "ALREADY_EXISTS" else None
-
     def _finish_reversal(self, payment: Request) -> Operation[Outcome | None]:
         """Resend any unfinished reversal of a payment, and return the outcome that it implies.
 
@@ -134,13 +130,17 @@ class Session:
         if not self.journal.is_reversed(key):
             return None
         unsent = Outcome(payment, ResultRecord("", key, Result.UNKNOWN, 0.0, 0.0, 0.0, 0, ""))
+        results = set()
         for request in self.pending():
             if request.type == Type.REVERSAL and request.original_key == key:
                 reversal = yield from self._settle(self.journal.begin(request), sent_before=True)
                 if reversal.result is Result.UNKNOWN:
                     outcome = dataclasses.replace(unsent, call=reversal.call)
                     return outcome.as_unknown(f"reversing {key}: {reversal.doubt}")
-        if not self.journal.is_reversed(key):
+                results.add(reversal.result)
+        # The journal may have failed to record a decline, and would then show it as pending.
+        is_reversed = Result.OK in results if results else self.journal.is_reversed(key)
+        if not is_reversed:
             return None
         return unsent.as_refused("REVERSED", f"{key} has a reversal and cannot be resumed")
 

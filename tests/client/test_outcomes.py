@@ -13,6 +13,7 @@ import pytest
 import kessai
 from kessai import AsyncClient, AsyncGateway, Client, Gateway, RetryPolicy, Type
 from kessai_client.journal import TerminalJournal
+from kessai_client.records import Result, ResultRecord
 from kessai_wire import settlement_pb2 as pb
 from tests.client.test_client import CARD, refusal
 from tests.client.test_gateway import DATE, build
@@ -21,6 +22,7 @@ from tests.loadtest.fake_api import CliHarness, FakeSettlementApi
 PATIENT = RetryPolicy(10_000, 60_000, backoff_cap_ms=1, hedge_after_ms=math.inf)
 SALE = build().key
 MISSING_SALE = build(stan=99).key
+DECLINED = "tok-NOFUNDS51"
 
 
 class Ledger(FakeSettlementApi):
@@ -34,8 +36,8 @@ class Ledger(FakeSettlementApi):
             raise ConnectionResetError
         if step.isupper():
             raise refusal(*step.split())
-        reply = super().settle(node_index, key, content, token)
-        if key.endswith(".0400") and SALE in self.ledger:
+        reply = super().settle(node_index, key, content, DECLINED if step == "decline" else token)
+        if key.endswith(".0400") and SALE in self.ledger and reply.outcome == pb.OUTCOME_APPROVED:
             self.ledger[SALE].state = pb.TRANSACTION_STATE_REVERSED
         if step == "reply-lost":
             raise ConnectionResetError
@@ -161,7 +163,7 @@ DENIED, STOPPED = "PERMISSION_DENIED DENIED", "FAILED_PRECONDITION STOPPED"
 INVALID, REUSED = "INVALID_ARGUMENT BAD_INPUT", "ALREADY_EXISTS KEY_REUSED"
 NO_ORIGINAL = "NOT_FOUND ORIGINAL_NOT_FOUND"
 REQUESTS = {
-    "declined": build(token="tok-NOFUNDS51"),
+    "declined": build(token=DECLINED),
     "refund": build(Type.REFUND, token=CARD, original_key=MISSING_SALE),
 }
 # Each step is an operation, what happens to its attempts, and the outcome.
@@ -208,6 +210,11 @@ TABLE = {
         ("reverse", ["INVALID_ARGUMENT WRONG_STATE"], "refused WRONG_STATE"),
         ("retry", [], "approved"),
     ],
+    "reversal declined": [
+        ("send", [], "approved"),
+        ("reverse", ["decline"], "declined"),
+        ("retry", [], "approved"),
+    ],
 }
 
 
@@ -231,6 +238,74 @@ def test_new_sale_that_repeats_a_key_after_journal_loss_is_refused(terminal, led
     assert list(ledger.ledger) == [SALE]
     assert terminal.send(build()) == "approved"
     assert len(ledger.ledger) == 2
+
+
+@using("pay")
+@pytest.mark.parametrize("script", [[], [DENIED], ["lost", DENIED]])
+def test_key_stays_another_payments_after_an_attempt_with_other_content(terminal, ledger, script):
+    assert terminal.send(build()) == "approved"
+    shutil.rmtree(terminal.journal)
+    assert terminal.send(build()) == "refused KEY_REUSED"
+    ledger.script = script
+    assert terminal.send(build(), "--stan=1", "--amount=600") != "approved"
+    assert terminal.retry(build()) == "refused KEY_REUSED"
+    ledger.script = ["INVALID_ARGUMENT AMOUNT_DIFFERS"]  # only a reversal of 500 could succeed
+    assert terminal.reverse(build()).startswith("refused")
+    assert ledger.ledger[SALE].state == pb.TRANSACTION_STATE_CAPTURED
+
+
+@using("pay")
+def test_mistyped_retry_without_a_journal_does_not_block_the_right_one(terminal):
+    assert terminal.send(build()) == "approved"
+    shutil.rmtree(terminal.journal)
+    assert terminal.send(build(), "--stan=1", "--amount=600") == "refused KEY_REUSED"
+    assert terminal.retry(build()) == "approved"
+    assert terminal.reverse(build()) == "approved"
+
+
+@using(*JOURNALED, "pay")
+def test_sale_stands_if_the_decline_of_its_reversal_cannot_be_journaled(
+    terminal, ledger, monkeypatch
+):
+    def fail(*_):
+        raise kessai.JournalError("no space left on device")
+
+    assert terminal.send(build()) == "approved"
+    ledger.script = [DENIED]
+    assert terminal.reverse(build()) == "unknown"
+    monkeypatch.setattr(TerminalJournal, "record", fail)
+    ledger.script = ["decline"]
+    assert terminal.retry(build()) == "approved"
+
+
+@using(*JOURNALED, "pay")
+@pytest.mark.parametrize(
+    ("script", "later", "expected"),
+    [(["decline"], Result.UNKNOWN, "approved"), ([], Result.REFUSED, "refused REVERSED")],
+)
+def test_settled_reversal_counts_whatever_its_concurrent_call_gets(
+    terminal, ledger, script, later, expected
+):
+    assert terminal.send(build()) == "approved"
+    ledger.script = script
+    terminal.reverse(build())
+    journal = TerminalJournal(terminal.journal / "T1.ndjson")
+    call = journal.begin(journal.requests()[0][0])
+    journal.record(ResultRecord(call.ask, call.key, later, 0.0, 0.0, 0.0, 1, ""))
+    assert terminal.retry(build()) == expected
+
+
+@using("pay")
+def test_interrupt_before_the_date_of_a_retry_is_known_advises_no_date(terminal, monkeypatch):
+    """After midnight, a retry with today's date would be a second charge."""
+
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(TerminalJournal, "find_timed_out", interrupt)
+    done = terminal.cli.run("pay", "--stan=1")
+    assert done.exit_code == 1
+    assert "--date" not in done.output
 
 
 @using(*JOURNALED, "pay")
