@@ -46,7 +46,7 @@ from loadtest.cli.load_options import (
     worker_options,
 )
 from loadtest.cli.machine_check import require_free_machine
-from loadtest.cli.output import explain, explain_option, progress_line
+from loadtest.cli.output import explain, explain_option, load_verdict_lines, progress_line
 from loadtest.cli.params import OutputFile, refuse_options
 from loadtest.cli.real_acquirers import allow_option, refuse_real_acquirers
 from loadtest.cli.verdict_status import EXIT_CODES, junit_option
@@ -74,7 +74,6 @@ from loadtest.runs.acquirer_evidence import save_acquirers
 from loadtest.runs.progress import ProgressReporter
 
 _INTERRUPTED: Final = 130
-_MARKS: Final = {Ruling.PASS: "ok", Ruling.FAIL: "NO", Ruling.INCONCLUSIVE: "??"}
 _WEB_OPTIONS: Final = frozenset(
     {"topology", "rate", "peak", "duration", "terminals", "max_p99_ms", "html", "csv", "web_port"}
     | {"no_hedge", "allow_real_acquirers"}
@@ -272,17 +271,14 @@ def _report(
     if explanation := explain(result):
         summary += f"\n\n{explanation}\n"
     summary += f"\nhistory: {history}\nevidence: {history.parent}"
-    log(f"\n{summary}")
-    for each in result.checks:
-        log(f"{_MARKS[each.ruling]:4}{each.text}")
+    log(f"\n{summary}\n")
+    for line in load_verdict_lines(result):
+        log(line)
     if result.interrupted:
-        log("interrupted: the results cover the run so far")
         _write_not_run(junit, "interrupted")
-    else:
-        log(result.ruling.name + (f": {result.reason}" if result.reason else ""))
-        if junit:
-            elapsed_s = (figures.stopped_ms - figures.began_ms) / 1000
-            junit.write_text(load_junit_xml(result.checks, summary, elapsed_s), encoding="utf-8")
+    elif junit:
+        elapsed_s = (figures.stopped_ms - figures.began_ms) / 1000
+        junit.write_text(load_junit_xml(result.checks, summary, elapsed_s), encoding="utf-8")
     if as_json:
         paths = {"history": str(history), "evidence": str(history.parent)}
         print_json({**asdict(result), **paths, "input": traffic.summary})
@@ -299,7 +295,8 @@ def _summary(figures: Figures) -> str:
         lines.append(f"  {figures.failed:,} timed out at the terminal")
     if figures.payments:
         lines.append(
-            f"{figures.payments:,} of them are completed payments: p50 {figures.p50_ms:,.0f} ms, "
+            f"{figures.payments:,} of them are completed payments "
+            f"({figures.payments_approved:,} approved): p50 {figures.p50_ms:,.0f} ms, "
             f"p95 {figures.p95_ms:,.0f} ms, p99 {figures.p99_ms:,.0f} ms, "
             f"max {figures.longest_wait_ms:,.0f} ms"
         )

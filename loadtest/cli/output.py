@@ -1,4 +1,4 @@
-"""Prints drill results and Markdown tables, and updates tables and screenshots in the docs."""
+"""Prints the results of drills and load tests, and Markdown tables."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from loadtest.drills.verdict import DrillVerdict
 from loadtest.evidence.latency import FaultLatency
 from loadtest.evidence.metrics import Spread
 from loadtest.evidence.ruling import Ruling
+from loadtest.evidence.usage import REMEDIES
 from loadtest.gate.result import LoadResult
 from loadtest.load.plan import Progress
 from loadtest.reports import latency_text
@@ -49,6 +50,7 @@ def show_markdown(lines: Sequence[str]) -> None:
 _SHOWN = 5
 COLOURS = {Ruling.PASS: "green", Ruling.FAIL: "red", Ruling.INCONCLUSIVE: "yellow"}
 _VERDICT_COLOURS = {Verdict.PASS: "green", Verdict.FAIL: "red", Verdict.UNKNOWN: "yellow"}
+_MARKS = {Ruling.PASS: "ok", Ruling.FAIL: "NO", Ruling.INCONCLUSIVE: "??"}
 _RULINGS_JA = {Ruling.PASS: "合格", Ruling.FAIL: "不合格", Ruling.INCONCLUSIVE: "判定不能"}
 
 
@@ -75,6 +77,27 @@ def explain(
         usage = latency_text.describe_usage(result.usage)
         parts.append(translate(usage.en, usage.ja))
     return "\n\n".join(parts)
+
+
+def load_verdict_lines(result: LoadResult) -> list[str]:
+    """Format a load test's checks, and last its verdict.
+
+    The check that explains an inconclusive verdict moves to the last line, so it appears once.
+    """
+    if result.interrupted:
+        return ["interrupted: the results cover the run so far, and no threshold was checked"]
+    checks, verdict = list(result.checks), result.ruling.name
+    if result.ruling is Ruling.INCONCLUSIVE:
+        doubts = [each for each in checks if each.ruling is Ruling.INCONCLUSIVE]
+        remedy = REMEDIES[result.limited_by][0] if result.limited_by else ""
+        # Without a limit, the last doubt explains the others: the rate, or missing evidence.
+        reason = next((each for each in doubts if remedy and remedy in each.text), doubts[-1])
+        checks.remove(reason)
+        if remedy and reason.text.endswith(remedy):
+            verdict += f": the cluster may not be to blame for what was missed, because {remedy}"
+        else:
+            verdict += f": {reason.text}" + ("" if remedy in reason.text else f"; {remedy}")
+    return [*(f"{_MARKS[each.ruling]:4}{each.text}" for each in checks), verdict]
 
 
 def show(console: Console, result: DrillResult) -> None:

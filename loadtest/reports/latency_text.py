@@ -116,6 +116,7 @@ def as_text(
         (
             *((*diagnosis, *aligned(cause_table(breakdown)), "") if causes else ()),
             *aligned(stage_table(breakdown)),
+            "",
             translate(word("slowest").en, word("slowest").ja) + ":",
             *aligned(request_table(breakdown.slowest[:_LISTED_IN_TEXT], causes=causes)),
         )

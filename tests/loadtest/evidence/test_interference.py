@@ -101,7 +101,7 @@ def test_share_in_the_sentence_is_in_the_table_of_causes():
     found = break_down(timed_history(lambda at: SLOW_DISK, terminals=5), 1000.0)
     share = f"{found.cause_share:.0%}"
     lines = [line for line in as_text(found).splitlines() if share in line]
-    assert [line.split()[0] for line in lines] == ["It", "disk"]
+    assert [line.split()[0] for line in lines] == ["This", "disk"]
     assert "disk" not in as_text(found, causes=False)
 
 

@@ -5,11 +5,12 @@ from dataclasses import replace
 import pytest
 from msgspec.structs import replace as changed
 
+from loadtest.cli.output import load_verdict_lines
 from loadtest.client.history import Header, Intent, Mark, Result, ResultRecord, Unsent
 from loadtest.client.history_file import Recorder
 from loadtest.client.request import Request, Type
 from loadtest.evidence.ruling import Ruling
-from loadtest.evidence.usage import Limit
+from loadtest.evidence.usage import REMEDIES, Limit
 from loadtest.gate.baseline import Baseline
 from loadtest.gate.result import HISTORY, Criteria, evaluate, recheck, seal
 from loadtest.load.verdict import LoadThresholds
@@ -47,6 +48,19 @@ def write_run(folder, profile, trouble, machine, unsent):
                 )
 
 
+def assert_printed_once(result):
+    """The output has each check once, and ends with the verdict and an inconclusive one's limit."""
+    *rows, last = load_verdict_lines(result)
+    assert last.partition(":")[0] == result.ruling.name
+    remedy = REMEDIES[result.limited_by][0] if result.limited_by else ""
+    for check in result.checks:
+        text = remedy if check.name == "limit of the run" else check.text
+        assert sum(text in line for line in (*rows, last)) == 1
+    if result.ruling is Ruling.INCONCLUSIVE:
+        assert remedy in last
+        assert len(rows) == len(result.checks) - 1
+
+
 @pytest.fixture
 def run(tmp_path):
     def run(trouble, machine=QUIET, profile=STEADY, unsent=0, criteria=None, **limits):
@@ -56,6 +70,7 @@ def run(tmp_path):
         seal(tmp_path, wanted, result, MANIFEST)
         assert recheck(tmp_path).holds
         assert bool(result.reason) == (result.ruling is Ruling.INCONCLUSIVE)
+        assert_printed_once(result)
         return result
 
     return run
@@ -103,6 +118,14 @@ def test_one_pause_of_the_generator_does_not_fail_the_maximum_latency(run):
     result = run(lambda at: at == 4000 and LATE_GENERATOR, max_wait_ms=100)
     assert (result.ruling, result.limited_by) == (Ruling.INCONCLUSIVE, Limit.GENERATOR)
     assert "max latency" in result.reason
+
+
+def test_last_line_names_the_limit_of_a_ramp_that_reached_its_minimum_rate(run):
+    result = run(lambda at: at >= 6000 and LATE_GENERATOR, profile=RAMP, max_wait_ms=100)
+    *rows, last = load_verdict_lines(result)
+    assert rows[0].startswith("ok  highest sustained rate")
+    assert last.startswith("INCONCLUSIVE: max latency")
+    assert last.endswith(REMEDIES[Limit.GENERATOR][0])
 
 
 def test_late_generator_does_not_excuse_a_node_that_misses_the_threshold_by_itself(run):
