@@ -185,7 +185,8 @@ def _describe_regressions(line: ComparisonRow) -> BilingualText | None:
     found: list[tuple[str, BilingualText, BilingualText]] = []
     if (before.ruling, after.ruling) == (Ruling.PASS, Ruling.FAIL):
         found.append(("verdict", verdict(before), verdict(after)))
-    if before.gap_ms and after.gap_ms:
+    is_judged = after.ruling is not Ruling.INCONCLUSIVE  # otherwise slowness may be the machine's
+    if is_judged and before.gap_ms and after.gap_ms:
         most, least = before.gap_ms.greatest, after.gap_ms.least
         if least > _LONGER * most and least > most + _LONGER_MS:
             gaps = same(seconds(before.gap_ms)), same(seconds(after.gap_ms))
@@ -193,7 +194,7 @@ def _describe_regressions(line: ComparisonRow) -> BilingualText | None:
     for name, old, new, worse in (
         ("settlements_lost", before.lost, after.lost, 1),
         ("doubled_short", before.doubled, after.doubled, 1),
-        ("unknown_at_end", before.unknown, after.unknown, 1),
+        ("unknown_at_end", before.unknown, after.unknown if is_judged else None, 1),
         ("services", before.services, after.services, -1),
         ("operator_steps", before.operator_steps, after.operator_steps, 1),
     ):

@@ -354,7 +354,8 @@ _LATER: Final[tuple[str, BilingualText]] = ("quiet", BilingualText("pending", "ç
 
 def _verdict_cell(row: Row | None) -> tuple[str, BilingualText]:
     """Return the CSS class and text for a threshold's result, or a placeholder."""
-    return ("good" if row.good else "bad", same(row.value)) if row else _LATER
+    tones = {True: "good", False: "bad", None: "quiet"}
+    return (tones[row.good], same(row.value)) if row else _LATER
 
 
 def _ruling_cell(ruling: Ruling | None) -> tuple[str, BilingualText]:

@@ -223,6 +223,15 @@ def test_comparison_lists_regressions(drill_report: DrillReport) -> None:
     assert "判定 合格 → 不合格、" in renewal.worse[0].ja
 
 
+def test_slowness_of_a_drill_without_a_verdict_is_no_regression(drill_report: DrillReport) -> None:
+    found, _ = run_with_fake_drills(
+        drill_report,
+        ComparisonPlan((CRASH,), OLD, NEW),
+        crash_after={"ruling": Ruling.INCONCLUSIVE, "gap_ms": 22_110.0, "unknown": 5},
+    )
+    assert "Regressions" not in as_markdown(found)
+
+
 def test_html_and_json_reports_contain_both_topologies(
     drill_report: DrillReport, tmp_path: Path
 ) -> None:

@@ -14,6 +14,7 @@ from deploy.bilingual import BilingualText
 from loadtest.checkers import checkers
 from loadtest.client.history import History
 from loadtest.drills import record
+from loadtest.drills.drill import Thresholds
 from loadtest.evidence.events import (
     AnyEvent,
     DateEnded,
@@ -23,6 +24,7 @@ from loadtest.evidence.events import (
     OperatorCommand,
     RateChanged,
     Steady,
+    Stopped,
 )
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports import build as builder
@@ -38,6 +40,7 @@ from tests.loadtest.sample_drill import (
     BACK_MS,
     DRILL,
     KILLED_MS,
+    add_events,
     add_timeouts,
     seal,
     write_sample_drill,
@@ -283,6 +286,15 @@ def test_live_page_shows_the_verdict_rows_of_a_finished_drill(tmp_path: Path) ->
     rows = {what.en: (limit, *answers) for what, limit, answers in told["rows"]}
     assert rows["lost payments (RPO)"] == ("0", ("good", BilingualText("0", "0")))
     assert rows["Verdict"] == ("", ("good", BilingualText("Pass", "合格")))
+
+
+def test_live_page_does_not_show_a_threshold_without_a_verdict_as_missed(tmp_path: Path) -> None:
+    folder = write_sample_drill(tmp_path / "20261123-200000-leader-crash")
+    (folder / "history-0.ndjson").rename(folder / "history-load.ndjson")
+    add_events(folder, Stopped("no such node", at_ms=15_000.0))
+    seal(folder, msgspec.structs.replace(DRILL, thresholds=Thresholds(longest_gap_ms=100.0)))
+    told = live.page(live.RecordingFinder(tmp_path).look())["d"]
+    assert {tone for _, limit, ((tone, _),) in told["rows"] if limit} == {"good", "quiet"}
 
 
 # --- beside each other ----------------------------------------------------------------------------
