@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
@@ -9,7 +10,7 @@ from typing import Final
 from loadtest.checkers import Verdict, combine_verdicts
 from loadtest.drills.rows import Row
 from loadtest.drills.verdict import DrillVerdict
-from loadtest.evidence.events import AnyEvent, CheckFailed
+from loadtest.evidence.events import AnyEvent, CheckFailed, Steady
 from loadtest.evidence.interference import Interference
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import REMEDIES
@@ -25,6 +26,20 @@ _TIMED_BY_STEPS: Final = frozenset(
 """The rows about speed that a run's figures do not determine."""
 
 
+def find_decisive_start_ms(events: Sequence[AnyEvent], steady_ms: float | None) -> float:
+    """Return the time from which a drill's requests decide whether it was held back.
+
+    That is its first steady state, because fitting the load overloads the machine on purpose. If a
+    step timed out, it is the last steady state before that.
+    """
+    late_ms = [each.at_ms for each in events if isinstance(each, CheckFailed) and each.timed_out]
+    before_ms = min(late_ms, default=-math.inf)
+    return max(
+        (each.at_ms for each in events if isinstance(each, Steady) and each.at_ms < before_ms),
+        default=-math.inf if steady_ms is None else steady_ms,
+    )
+
+
 def excuse(
     verdict: DrillVerdict,
     best_rows: Sequence[Row],
@@ -37,6 +52,7 @@ def excuse(
     stand. If nothing else remains, the drill is inconclusive.
     """
     met = {row.what for row in best_rows if row.good}
+    met -= {row.what for row in best_rows if row.good is False}  # a repeated step repeats its rows
     met |= _TIMED_BY_STEPS if interference.is_limiting else set()
     excused = [row for row in verdict.rows if row.good is False and row.what in met]
     rows = tuple(replace(row, good=None) if row in excused else row for row in verdict.rows)

@@ -235,7 +235,7 @@ class LoadControl:
             if not bad:  # later seconds show the backlog of the first bad one
                 out_of_terminals = healthy and second.rate >= STEADY_SHARE * rate and not in_time
                 self.limited_by = Limit.TERMINALS if out_of_terminals else None
-            if not in_time:
+            if not in_time and not _is_refusing(second):
                 self.limited_by = self._outside_limit(second) or self.limited_by
             best = max(best, second.rate) if in_time else best
             bad = 0 if in_time else bad + 1

@@ -24,7 +24,7 @@ from loadtest.drills import old_evidence as old_layout
 from loadtest.drills import survey, verdict
 from loadtest.drills.acquirer_metrics import measure_acquirers
 from loadtest.drills.drill import Drill, Thresholds
-from loadtest.drills.excuses import excuse
+from loadtest.drills.excuses import excuse, find_decisive_start_ms
 from loadtest.drills.verdict import DrillVerdict, RunSummary, summarise_events
 from loadtest.evidence import bundle, events, format1, format2, latency, metrics
 from loadtest.evidence.breakdown import break_down
@@ -210,19 +210,20 @@ def evaluate_evidence(
         payments, after_ms = metrics.payments_of(evidence.history), thresholds.p50_after_ms
         summary = verdict.with_fault_medians(summary, payments, after_ms, figures.stopped_ms)
     findings = run_checkers(replace(evidence, before_format_3=evidence_format < 3))
-    acquirers = measure_acquirers(evidence, logged, summary.steady_ms)
 
-    def judge(figures: Figures) -> DrillVerdict:
-        """Compute the verdict that these figures would get."""
+    def judge(figures: Figures, history: History) -> DrillVerdict:
+        """Compute the verdict that these figures and this history's acquirer metrics would get."""
+        acquirers = measure_acquirers(replace(evidence, history=history), logged, summary.steady_ms)
         return verdict.compute_verdict(
             thresholds, figures, summary, findings, evidence_format, acquirers
         )
 
-    judged = judge(figures)
+    judged = judge(figures, evidence.history)
     if judged.ruling is Ruling.FAIL and evidence_format >= FIRST_FORMAT:
-        interference = Interference.find(evidence.history, evidence.acquirers)
-        best = interference.excuse(measure(interference.history, summary.steady_ms, disturbed))
-        judged = excuse(judged, judge(best).rows, interference, logged)
+        decisive_ms = find_decisive_start_ms(logged, summary.steady_ms)
+        interference = Interference.find(evidence.history, evidence.acquirers, decisive_ms)
+        best = interference.measure_best(lambda it: measure(it, summary.steady_ms, disturbed))
+        judged = excuse(judged, judge(best, interference.history).rows, interference, logged)
     from_ms = figures.began_ms if summary.steady_ms is None else summary.steady_ms
     return replace(judged, usage=summarise_usage(evidence.history, from_ms, figures.stopped_ms))
 

@@ -152,13 +152,36 @@ class _Terminal:
 _HEALTHY_SERVICE: Final = {Cause.TERMINALS: 1.0}
 
 
+class _Crowding:
+    """When work outside the cluster took processor time from it, and which work that was."""
+
+    def __init__(self, machine: Sequence[MachineSample]) -> None:
+        ends_ms = [each.at_ms for each in machine]
+        if ends_ms:
+            ends_ms[-1] += _SAMPLE_SPAN_MS
+        self._bounds_ms = [-math.inf, *ends_ms, math.inf]
+        self._causes = [*(Cause(e) if e else None for e in map(crowded_by, machine)), None]
+
+    def during(self, from_ms: float, to_ms: float) -> tuple[Cause | None, float]:
+        """Return what last crowded the machine in an interval, and the interval's crowded share."""
+        bounds_ms = self._bounds_ms
+        first, last = (bisect.bisect_left(bounds_ms, at_ms) - 1 for at_ms in (from_ms, to_ms))
+        if first >= last:
+            return self._causes[last], 1.0
+        cause, crowded_ms = None, 0.0
+        for index in range(first, last + 1):
+            if self._causes[index]:
+                cause = self._causes[index]
+                crowded_ms += min(to_ms, bounds_ms[index + 1]) - max(from_ms, bounds_ms[index])
+        return cause, crowded_ms / (to_ms - from_ms)
+
+
 class _Attributor:
     """Attributes results in the order of their arrival, with constant state per terminal."""
 
     def __init__(self, acquired_calls: Container[str], machine: Sequence[MachineSample]) -> None:
         self._acquired_calls = acquired_calls
-        self._sampled_at_ms = [each.at_ms for each in machine]
-        self._crowding = [Cause(each) if each else None for each in map(crowded_by, machine)]
+        self._crowding = _Crowding(machine)
         self._terminals: dict[str, _Terminal] = {}
         self._last_slow: dict[str, tuple[float, Cause]] = {}  # by node
 
@@ -167,11 +190,12 @@ class _Attributor:
 
         This result frees the terminal. Also returns the causes of the request's late start.
         """
-        terminal, crowding = self._terminal_state(record), self._crowding_at(record.heard_ms)
+        terminal = self._terminal_state(record)
+        crowding, share = self._crowding.during(record.sent_ms, record.heard_ms)
         wait = terminal.attribute_wait(record, crowding or Cause.GENERATOR)
         stages, service, is_slow = self._split_service(record, terminal.node)
         if crowding and _may_be_crowding(record, service):
-            service = _charge_to(crowding, service)
+            service = _charge_to(crowding, share, service)
             is_slow |= service[crowding] >= STARVED_MS
         terminal.free_at_ms, terminal.wait = record.heard_ms, wait
         terminal.service = service if is_slow else _HEALTHY_SERVICE
@@ -188,13 +212,6 @@ class _Attributor:
         """Return the latency bookkeeping for the terminal that sent a request."""
         name = record.ask.partition("/")[0]
         return self._terminals.get(name) or self._terminals.setdefault(name, _Terminal())
-
-    def _crowding_at(self, at_ms: float) -> Cause | None:
-        """Return what was taking processor time from the cluster at a time, if anything was."""
-        index = min(bisect.bisect_left(self._sampled_at_ms, at_ms), len(self._crowding) - 1)
-        if index < 0 or at_ms > self._sampled_at_ms[index] + _SAMPLE_SPAN_MS:
-            return None
-        return self._crowding[index]
 
     def _split_service(
         self, record: ResultRecord, previous_node: str
@@ -300,10 +317,12 @@ def _may_be_crowding(record: ResultRecord, service: Causes) -> bool:
     return max(waits_ms) < SLOW_DESPITE_CROWDING_MS
 
 
-def _charge_to(cause: Cause, service: Causes) -> Causes:
-    """Charge a whole response time to one cause, except for the wait for an acquirer."""
-    acquirer_ms = service.get(Cause.ACQUIRER, 0.0)
-    return {cause: sum(service.values()) - acquirer_ms, Cause.ACQUIRER: acquirer_ms}
+def _charge_to(cause: Cause, share: float, service: Causes) -> Causes:
+    """Charge a share of a response time to one cause, except for the wait for an acquirer."""
+    moved: Causes = {each: share * ms for each, ms in service.items() if each is not Cause.ACQUIRER}
+    charged = {each: ms - moved.get(each, 0.0) for each, ms in service.items()}
+    charged[cause] = charged.get(cause, 0.0) + sum(moved.values())
+    return charged
 
 
 def _batch_causes(node: NodeStages) -> Causes:

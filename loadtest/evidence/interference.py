@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, TypeVar
 
 import msgspec
 
-from loadtest.client.history import History, Intent, ResultRecord
-from loadtest.evidence.attribution import AttributedRequest, Cause, attribute
+from loadtest.client.history import History, Intent, Result, ResultRecord
+from loadtest.evidence.attribution import AttributedRequest, Cause, attribute, split_response_time
 from loadtest.evidence.books import AcquirerBooks
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.usage import Limit
@@ -27,6 +27,9 @@ LIMITING_SHARE: Final = 0.25
 
 BEHIND_MS: Final = 20.0
 """A generator that adds less to the mean request has kept its schedule, whatever the share."""
+
+UNANSWERED_MS: Final = 5_000.0
+"""A request that got no response for this long, beyond the generator's lag, is never excused."""
 
 _LEAST_MS: Final = 0.01  # a latency of 0 would read as "no data"
 _Record = TypeVar("_Record", Intent, ResultRecord)
@@ -55,17 +58,23 @@ def find_limit(requests: Iterable[AttributedRequest], *, terminals: bool = False
 class Interference:
     """What the generator and other programs did to a run.
 
-    `history` is the run's without the delays that they caused. `source` caused the most delay, and
-    `is_limiting` says whether that held the whole run back.
+    `history` is the `recorded` one without the delays that they caused. `source` caused the most
+    delay, and `is_limiting` says whether that held the run back.
     """
 
     history: History
     source: Limit
     is_limiting: bool
+    recorded: History
 
     @classmethod
-    def find(cls, history: History, acquirers: Sequence[AcquirerBooks] = ()) -> Interference:
-        """Attribute a run's latency, and move each scheduled start past the outside delay."""
+    def find(
+        cls, history: History, acquirers: Sequence[AcquirerBooks] = (), from_ms: float = -math.inf
+    ) -> Interference:
+        """Attribute a run's latency, and move each scheduled start past the outside delay.
+
+        The requests that were due from `from_ms` decide whether the run was held back.
+        """
         delays_ms: dict[str, float] = {}
         machine_ms = 0.0
         for request in attribute(history, acquirers):
@@ -77,31 +86,50 @@ class Interference:
         def shift(record: _Record) -> _Record:
             """Return the record as if its request had been due that much later."""
             intended_ms = record.intended_ms + delays_ms.get(record.ask, 0.0)
-            return msgspec.structs.replace(record, intended_ms=intended_ms)
+            times = {"intended_ms": intended_ms}
+            if isinstance(record, ResultRecord):  # an acquirer's latency counts from sending
+                times["sent_ms"] = max(record.sent_ms, intended_ms)
+            return msgspec.structs.replace(record, **times)
 
         shifted = replace(
             history,
             intents=tuple(map(shift, history.intents)),
             heard=tuple(map(shift, history.heard)),
         )
-        limit = find_limit(attribute(history, acquirers))
+        requests = attribute(history, acquirers)
+        limit = find_limit(each for each in requests if each.record.intended_ms >= from_ms)
         larger = Limit.MACHINE if 2 * machine_ms > sum(delays_ms.values()) else Limit.GENERATOR
-        return cls(shifted, limit or larger, limit is not None)
+        return cls(shifted, limit or larger, limit is not None, history)
 
-    def excuse(self, figures: Figures) -> Figures:
-        """Return the best that the cluster may have done, given the figures of `history`.
+    def measure_best(self, measure: Callable[[History], Figures]) -> Figures:
+        """Return the best figures that the cluster may have had without the interference.
 
         A run that was held back says nothing about throughput, or about what it left undone.
         """
-        if not self.is_limiting:
-            return figures
+        best = measure(self._without_undone(self.history))
         return replace(
-            figures,
-            failed=0,
-            unknown_resolved={},
-            unknown_at_end=0,
-            unserved=0,
-            longest_gap_ms=0.0 if figures.downtime_ongoing else figures.longest_gap_ms,
-            downtime_ongoing=False,
-            payments_per_s=math.inf,
+            best,
+            payments_per_s=math.inf if self.is_limiting else best.payments_per_s,
+            # Moved starts would hide that the last payments were the ones that failed.
+            downtime_ongoing=measure(self._without_undone(self.recorded)).downtime_ongoing,
         )
+
+    def _without_undone(self, history: History) -> History:
+        """Leave out what a run that was held back never sent, or had no time to get answered."""
+        if not self.is_limiting:
+            return history
+        undone = {each.ask for each in self.recorded.heard if each.result is Result.UNKNOWN}
+        undone -= {each.ask for each in self.recorded.heard if _is_clusters_error(each)}
+        return replace(
+            history,
+            intents=tuple(each for each in history.intents if each.ask not in undone),
+            heard=tuple(each for each in history.heard if each.ask not in undone),
+            unsent=(),
+        )
+
+
+def _is_clusters_error(record: ResultRecord) -> bool:
+    """Whether the cluster refused a request, or left it unanswered for `UNANSWERED_MS`."""
+    if record.result is Result.UNKNOWN:
+        return split_response_time(record).retry_ms >= UNANSWERED_MS
+    return record.result is Result.REFUSED

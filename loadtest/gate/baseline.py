@@ -14,6 +14,7 @@ from deploy.inputs.values import InputError
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.thresholds import is_at_least
+from loadtest.evidence.usage import REMEDIES, Limit
 from loadtest.load.verdict import Check, at_most, declined_percent, error_percent
 from loadtest.runs.seal import VERDICT
 
@@ -44,6 +45,7 @@ class Baseline:
     sustained_rate: float | None = None
     interrupted: bool = False
     ruling: Ruling = Ruling.PASS
+    limited_by: Limit | None = None
 
 
 def read_baseline(path: Path, workload: Workload) -> Baseline:
@@ -67,6 +69,11 @@ def read_baseline(path: Path, workload: Workload) -> Baseline:
         raise InputError(
             f"{path}: the verdict of this run was {baseline.ruling.upper()}; "
             "only a run that passed can be a baseline"
+        )
+    if baseline.limited_by:
+        raise InputError(
+            f"{path}: the rate of this ramp is only a lower bound, which would hide a regression "
+            f"({REMEDIES[baseline.limited_by][0]}). To require that rate, use --min-rate"
         )
     return baseline
 

@@ -71,7 +71,7 @@ def check_traffic(
     totals = None if criteria.totals is None else _approved_totals(history)
 
     def judge(figures: Figures, totals: Totals | None, sustained: float | None) -> list[Check]:
-        """Return the checks that these measurements would get, always in the same order."""
+        """Return the checks that these measurements would get."""
         if profile.name == ramp.RAMP.name:
             checks = list(ramp.check_ramp(steps, figures, limits, limit))
         else:
@@ -87,14 +87,11 @@ def check_traffic(
         return TrafficChecks(tuple(checks), steps, sustained, totals, limit)
     interference = Interference.find(history, acquirers)
     best_totals = totals
-    if interference.is_limiting and totals is not None and criteria.totals and figures.unserved:
-        best_totals = totals | criteria.totals
-    best = judge(
-        interference.excuse(measure(interference.history)),
-        best_totals,
-        math.inf if limit else sustained,
-    )
-    passing = {each.name for each in best if each.ruling is Ruling.PASS}
+    if interference.is_limiting and totals is not None and criteria.totals:
+        best_totals = _with_unserved(totals, criteria.totals, figures.unserved)
+    best = judge(interference.measure_best(measure), best_totals, math.inf if limit else sustained)
+    passing = {each.name for each in best}  # two checks can have the same name
+    passing -= {each.name for each in best if each.ruling is not Ruling.PASS}
     excused = [each for each in checks if each.ruling is Ruling.FAIL and each.name in passing]
     checks = [replace(e, ruling=Ruling.INCONCLUSIVE) if e in excused else e for e in checks]
     if not limit and (excused or not steps):
@@ -122,6 +119,13 @@ def _approved_totals(history: History) -> Totals:
         if last and last.result is Result.OK and not request.terminal.startswith(SETUP_PREFIX):
             add_to(totals, request.service, request.type, request.amount_minor)
     return dict(sorted(totals.items()))
+
+
+def _with_unserved(approved: Totals, expected: Totals, unserved: int) -> Totals:
+    """Return a replay's totals with what is missing, if that many requests were not served."""
+    missing = {label: each[0] - approved.get(label, (0, 0))[0] for label, each in expected.items()}
+    short = {label: expected[label] for label, count in missing.items() if count > 0}
+    return approved | short if sum(missing[label] for label in short) <= unserved else approved
 
 
 def _check_totals(approved: Totals, expected: Totals) -> Iterator[Check]:

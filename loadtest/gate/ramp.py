@@ -149,8 +149,9 @@ def find_ramp_limit(
 ) -> Limit | None:
     """Return what ended a ramp; None if it was the cluster, or if the ramp reached its peak.
 
-    The step after the highest sustained one decides. The cluster is its limit only if nothing else
-    held it back, and it also fails without the delays that were not the cluster's.
+    The step after the highest sustained one decides. The cluster is its limit if it refused too
+    many requests. Otherwise it is only if nothing else held the step back, and the step also fails
+    without the delays that were not the cluster's.
     """
     steps = list(measure_steps(history, figures, profile, limits))
     rate = sustained_rate(steps)
@@ -158,7 +159,10 @@ def find_ramp_limit(
     if number is None or not figures.payments_approved:
         return None
     start_ms, end_ms = (figures.began_ms + 1000 * at_s for at_s in profile.intervals[number][:2])
-    due = (e for e in attribute(history, acquirers) if start_ms <= e.record.intended_ms < end_ms)
+    due = [e for e in attribute(history, acquirers) if start_ms <= e.record.intended_ms < end_ms]
+    refused = sum(each.record.result is Result.REFUSED for each in due)
+    if not _within_limits(0.0, 100 * refused / max(1, len(due)), limits):
+        return None
     if limit := find_limit(due, terminals=True):
         return limit
     interference = Interference.find(history, acquirers)

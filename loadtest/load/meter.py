@@ -10,6 +10,7 @@ from kessai_client.transport import monotonic_ms
 from loadtest.client.history import GeneratorSample, Line, Result, ResultRecord, Stall
 from loadtest.client.request import Request, Type
 from loadtest.evidence.attribution import split_response_time
+from loadtest.evidence.interference import BEHIND_MS
 from loadtest.evidence.metrics import quantile
 from loadtest.load.plan import Progress
 from node.loop_lag import LoopLag
@@ -72,6 +73,7 @@ class Meter:
         cpu_cores = round((cpu_s - self._cpu_s) / elapsed_s, 3)
         lag_ms = round(self.lag.peak_ms(elapsed_s), 2)
         self._write(GeneratorSample(round(now_ms, 3), self._worker, cpu_cores, lag_ms))
+        is_behind = self._own_ms > BEHIND_MS * len(self._latencies_ms)
         progress = Progress(
             at_s=round((now_ms - self._begin_ms) / 1000.0, 1),
             rate=round(self._served / elapsed_s, 1),
@@ -81,7 +83,7 @@ class Meter:
             unknown=unknown,
             waiting=waiting,
             refused=self._refused,
-            generator_share=round(self._own_ms / self._total_ms, 3) if self._total_ms else 0.0,
+            generator_share=round(self._own_ms / self._total_ms, 3) if is_behind else 0.0,
         )
         self._taken_ms, self._cpu_s = now_ms, cpu_s
         self._reset()

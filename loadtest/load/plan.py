@@ -86,7 +86,7 @@ class Progress(msgspec.Struct, frozen=True):
 
     Latencies run from the scheduled start. `heard` counts all responses so far. `waiting` requests
     are in flight, and `unknown` of those have timed out. `generator_share` is the part of the
-    response times and late starts that was spent in the generator itself.
+    response times and late starts that was spent in the generator itself; 0 if it kept up.
     """
 
     at_s: float

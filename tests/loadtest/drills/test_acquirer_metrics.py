@@ -7,11 +7,13 @@ import pytest
 from msgspec.structs import replace
 
 from kessai_client.records import Reply
-from loadtest.client.history import Header, History, Intent, Result, ResultRecord
+from loadtest.client.history import Header, History, Intent, Mark, Result, ResultRecord
 from loadtest.client.request import Request
 from loadtest.drills.acquirer_metrics import measure_acquirers
 from loadtest.drills.acquirer_rows import acquirer_rows
 from loadtest.drills.drill import Thresholds
+from loadtest.drills.record import evaluate_evidence
+from loadtest.drills.verdict import RunSummary
 from loadtest.evidence.books import AcquirerBooks, BookEntry
 from loadtest.evidence.events import Healed, Injected
 from loadtest.evidence.ledger import Evidence
@@ -97,6 +99,20 @@ def test_healthy_acquirers_p99_is_compared_with_its_value_before_the_fault(durin
     )
     expected = [] if passes else ["acquirer p99 during faults, debit"]
     assert missed(evidence, [CARDS_SILENT], healthy_p99_ratio=1.2) == expected
+
+
+@pytest.mark.parametrize(("lag_ms", "good"), [(1, False), (900, None)])
+def test_acquirers_p99_is_not_missed_for_a_pause_of_the_generator(lag_ms, good):
+    evidence = evidence_of((Service.CREDIT, 1_000, 2_000, "00"), acquirers=(CARDS,))
+    history = dataclasses.replace(
+        evidence.history,
+        heard=tuple(replace(each, lag_ms=lag_ms) for each in evidence.history.heard),
+        marks=(Mark("load began", 0), Mark("arrivals stopped", 3_000)),
+    )
+    evidence = dataclasses.replace(evidence, history=history)
+    summary = RunSummary(broken="another check failed")
+    verdict = evaluate_evidence(Thresholds(acquirer_p99_ms=500), summary, evidence)
+    assert [row.good for row in verdict.rows if row.what == "acquirer p50 / p99, cards"] == [good]
 
 
 def test_healthy_p99_threshold_is_missed_if_every_acquirer_had_a_fault():

@@ -185,3 +185,10 @@ def test_capacity_is_the_clusters_only_if_nothing_else_held_the_load_back(
     cluster.control.record_machine(machine)
     assert 450 < cluster.control.measure_capacity() <= 500
     assert cluster.control.limited_by is limit
+
+
+def test_ramp_that_ends_in_refusals_measures_the_cluster_on_a_crowded_machine_too():
+    cluster = LimitedCluster(500, refusing=0.5, fitted=True)
+    cluster.control.record_machine(FULL_OF_OTHERS)
+    assert cluster.control.measure_capacity() == 0
+    assert cluster.control.limited_by is None

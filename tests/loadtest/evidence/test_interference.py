@@ -69,6 +69,17 @@ def test_very_slow_disk_or_link_is_named_on_a_crowded_machine_too(stages, cause)
     assert cause_of(sampled(timed_history(lambda at: stages), FULL_OF_OTHERS)) is cause
 
 
+def test_crowding_while_the_backlog_drains_does_not_explain_the_outage_before_it():
+    failover = timed_history(seconds=9, change=lambda at: 0 < at <= 500 and {"retry_ms": 7000})
+    samples = (
+        changed(SHARED_WITH_GENERATOR if at_ms > 8000 else QUIET, at_ms=at_ms)
+        for at_ms in range(1000, 12_000, 1000)
+    )
+    history = replace(failover, machine=tuple(samples))
+    assert cause_of(history) is Cause.RETRIES
+    assert find_limit(attribute(history)) is None
+
+
 def test_crowded_machine_does_not_explain_requests_without_a_response():
     unanswered = {"result": Result.UNKNOWN, "stages": None, "retry_ms": 10_000}
     history = sampled(timed_history(change=lambda at: unanswered), FULL_OF_OTHERS)

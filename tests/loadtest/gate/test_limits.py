@@ -5,13 +5,14 @@ from dataclasses import replace
 import pytest
 from msgspec.structs import replace as changed
 
+from deploy.inputs.values import InputError
 from loadtest.cli.output import load_verdict_lines
 from loadtest.client.history import Header, Intent, Mark, Result, ResultRecord, Unsent
 from loadtest.client.history_file import Recorder
 from loadtest.client.request import Request, Type
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import REMEDIES, Limit
-from loadtest.gate.baseline import Baseline
+from loadtest.gate.baseline import Baseline, read_baseline
 from loadtest.gate.result import HISTORY, Criteria, evaluate, recheck, seal
 from loadtest.load.verdict import LoadThresholds
 from tests.loadtest.gate.test_gate import MANIFEST, RAMP, STEADY, WORKLOAD
@@ -19,6 +20,8 @@ from tests.loadtest.timed_history import FULL_OF_OTHERS, HEALTHY, QUIET
 
 SLOW_NODE = {"queue_ms": 900}
 LATE_GENERATOR = {"late_ms": 900}
+UNANSWERED = {"queue_ms": 10_000, "result": Result.UNKNOWN}
+CUT_OFF = {"late_ms": 12_000, "result": Result.UNKNOWN}
 
 
 def write_run(folder, profile, trouble, machine, unsent):
@@ -151,6 +154,60 @@ def test_crowded_machine_does_not_excuse_refusals_or_wrong_totals(run):
     totals = {"totals": {"CREDIT SALE": (270, 1)}}
     wrong = run(lambda at: SLOW_NODE, FULL_OF_OTHERS, criteria=totals)
     assert refusing.ruling is wrong.ruling is Ruling.FAIL
+
+
+@pytest.mark.parametrize("limits", [{}, {"max_unknown": 99, "max_gap_ms": 2000}])
+@pytest.mark.parametrize(
+    ("ending", "ruling"), [(UNANSWERED, Ruling.FAIL), (CUT_OFF, Ruling.INCONCLUSIVE)]
+)
+def test_held_back_run_fails_if_the_cluster_stops_answering(run, limits, ending, ruling):
+    result = run(lambda at: ending if at > 8700 else SLOW_NODE, FULL_OF_OTHERS, **limits)
+    assert result.ruling is ruling
+
+
+def test_held_back_run_fails_for_timeouts_although_they_were_resolved(tmp_path):
+    write_run(tmp_path, STEADY, lambda at: UNANSWERED if at == 0 else SLOW_NODE, FULL_OF_OTHERS, 0)
+    key = Request("M", "T", 1, 0, type=Type.SALE).key
+    with Recorder(tmp_path / HISTORY) as history:
+        history.write(ResultRecord(key, key, Result.OK, 0, 0, 10_500, 9, ""))
+    result = evaluate(tmp_path, Criteria(WORKLOAD, STEADY, LoadThresholds(max_error_percent=0)))
+    assert (result.figures.unknown_at_end, result.ruling) == (0, Ruling.FAIL)
+
+
+def test_downtime_from_refusals_at_the_end_is_not_excused(run):
+    def trouble(at):
+        return {"result": Result.REFUSED} if at > 6000 else SLOW_NODE
+
+    limits = {"max_refused_percent": 100, "max_gap_ms": 2000}
+    assert run(trouble, FULL_OF_OTHERS, **limits).ruling is Ruling.FAIL
+
+
+def test_met_threshold_does_not_excuse_another_of_the_same_name(run):
+    result = run(
+        lambda at: at > 8000 and {"result": Result.REFUSED}, max_refused=99, max_refused_percent=1
+    )
+    assert (result.ruling, result.limited_by) == (Ruling.FAIL, None)
+
+
+@pytest.mark.parametrize("wanted", [(321, 32_100), (269, 26_900), (270, 1)])
+def test_unsent_requests_excuse_only_as_much_of_a_replay_as_they_account_for(run, wanted):
+    totals = {"totals": {"CREDIT SALE": wanted}}
+    result = run(lambda at: LATE_GENERATOR, unsent=50, criteria=totals)
+    assert result.ruling is Ruling.FAIL
+
+
+def test_ramp_that_ends_in_refusals_has_reached_the_clusters_limit_on_any_machine(run):
+    refusing = {"result": Result.REFUSED}
+    result = run(lambda at: at >= 6000 and refusing, FULL_OF_OTHERS, RAMP, min_rate=25)
+    assert (result.ruling, result.limited_by) == (Ruling.FAIL, None)
+
+
+def test_ramp_is_a_baseline_only_if_it_found_the_clusters_limit(run, tmp_path):
+    run(lambda at: at >= 6000 and SLOW_NODE, profile=RAMP)
+    assert read_baseline(tmp_path, WORKLOAD).sustained_rate == 20
+    run(lambda at: at >= 6000 and LATE_GENERATOR, profile=RAMP)
+    with pytest.raises(InputError, match="lower bound"):
+        read_baseline(tmp_path, WORKLOAD)
 
 
 def test_earlier_evidence_keeps_the_rules_of_its_format(tmp_path):
