@@ -255,11 +255,11 @@ def reverse(topology: Topology, key: str, as_json: bool) -> None:
     """Reverse a payment so that the customer is not charged.
 
     Use it when the customer has paid by other means. It works whether KEY was
-    settled, was lost or is still in flight, and retries until it gets a response. It cannot be
-    undone. If it is interrupted, run the same command again.
+    settled, was lost or is still in flight. In an outage it retries silently for up to 24 hours.
+    It cannot be undone. If it is interrupted, run the same command again.
 
-    Exit status 0: nothing is charged, 1: declined or not this terminal's payment, 2: refused or
-    not sent, 3: outcome unknown.
+    Exit status 0: nothing is charged, 1: declined, interrupted or not in the terminal's journal,
+    2: refused or not sent, 3: outcome unknown.
     """
     _exit_if_invalid(check_key(key), as_json)
     router = TopologyRouter(topology, RetryPolicy(deadline_ms=_REVERSAL_DEADLINE_S * 1000.0))
