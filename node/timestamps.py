@@ -36,23 +36,28 @@ class TimestampSource:
 
     def next(self) -> int:
         """Return a new log entry's timestamp, which never decreases and ignores clock jumps."""
-        wall_ms, steady_ms = self._clock_ms(), self._steady_ms()
-        if self._offset_ms == -inf:
-            self._offset_ms = max(
-                self._initial_offset(wall_ms - steady_ms), self.last_ms - steady_ms
+        self._offset_ms, ahead_ms, self.last_ms = self._read_clocks()
+        if ahead_ms > MAX_CLOCK_AHEAD_MS and not self._wall_clock_untrusted:
+            self._alarm(
+                f"the wall clock is {ahead_ms // 1000} s ahead of the log's time: timestamps "
+                "follow the monotonic clock instead"
             )
-        due_ms = int(steady_ms + self._offset_ms)
-        ahead_ms = wall_ms - due_ms
-        if ahead_ms > MAX_CLOCK_AHEAD_MS:
-            if not self._wall_clock_untrusted:
-                self._alarm(
-                    f"the wall clock is {ahead_ms // 1000} s ahead of the log's time: timestamps "
-                    "follow the monotonic clock instead"
-                )
-            wall_ms = due_ms
         self._wall_clock_untrusted = ahead_ms > MAX_CLOCK_AHEAD_MS
-        self.last_ms = max(self.last_ms, wall_ms)
         return self.last_ms
+
+    def peek(self) -> int:
+        """Return what `next` would, without trusting this clock before peers have been heard."""
+        return self._read_clocks()[2]
+
+    def _read_clocks(self) -> tuple[float, int, int]:
+        """Return the offset to the right time, how far the wall clock is ahead, and a timestamp."""
+        wall_ms, steady_ms, offset_ms = self._clock_ms(), self._steady_ms(), self._offset_ms
+        if offset_ms == -inf:
+            offset_ms = max(self._initial_offset(wall_ms - steady_ms), self.last_ms - steady_ms)
+        due_ms = int(steady_ms + offset_ms)
+        ahead_ms = wall_ms - due_ms
+        trusted_ms = due_ms if ahead_ms > MAX_CLOCK_AHEAD_MS else wall_ms
+        return offset_ms, ahead_ms, max(self.last_ms, trusted_ms)
 
     def observe_applied(self, stamp_ms: int) -> None:
         """Ensure that future timestamps are not earlier than that of an applied log entry."""

@@ -298,7 +298,7 @@ class Wiring:
             self._settings.acquirers,
             self._environment.connect_to_acquirer,
             log=self._environment.log_acquirer,
-            clock_ms=self._stamps.next,
+            clock_ms=self._stamps.peek,
             is_serving=self.engine.is_serving,
             on_response_time=self.telemetry.metrics.record_acquirer_response,
             is_shared=False,

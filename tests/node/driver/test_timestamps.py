@@ -161,3 +161,11 @@ async def test_C3_promise_carries_the_peers_wall_clock_to_the_new_leader(
         async with asyncio.timeout(300):
             promise = await promised
     assert promise.wall_ms > wall_ms() + 7 * DAY_MS
+
+
+def test_C3_reading_the_time_before_a_peer_is_heard_does_not_adopt_a_fast_clock():
+    day_ms = 86_400_000
+    stamps = TimestampSource(lambda: 1_000_000 + day_ms, lambda: 0.0, lambda alarm: None)
+    assert stamps.peek() == 1_000_000 + day_ms
+    stamps.observe_leader(1_000_000)
+    assert stamps.peek() == stamps.next() == 1_000_000
