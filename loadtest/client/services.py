@@ -5,9 +5,10 @@ from __future__ import annotations
 import enum
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import cache
 from typing import Any, Final
 
-from loadtest.client.request import Request, Type
+from loadtest.client.request import Call, Request, Type
 
 DECLINE_ENDINGS: Final = ("DECLINE05", "NOFUNDS51", "EXPIRED54", "LIMIT61")
 """Documented endings of card tokens that the centre declines, with the response code at the end."""
@@ -131,8 +132,13 @@ OFFERED: Final = tuple(service for service in Service if service)
 
 def label(request: Request) -> str:
     """Return a request's name in the load statistics, for example "CREDIT SALE"."""
-    kind = Type(request.type).name if request.type else request.call.value.upper()
-    return f"{Service(request.service).name} {kind}"
+    return _label(request.service, request.type, request.call)
+
+
+@cache
+def _label(service: int, type_: int, call: Call) -> str:
+    """Name one kind of request."""
+    return f"{Service(service).name} {Type(type_).name if type_ else call.value.upper()}"
 
 
 def brand(service: Service, token: str) -> str:

@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+import psutil
+
 from deploy.clusters.interface import Cluster
 from loadtest.client.history import MachineSample
 from loadtest.client.history_file import Recorder
@@ -19,6 +21,7 @@ from loadtest.client.history_file import Recorder
 MACHINE_HISTORY: Final = "history-machine.ndjson"
 
 _PROC: Final = Path("/proc")
+_STAT_BYTES: Final = 1024
 _TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
 _GENERATOR: Final = "/generator"  # no process of a cluster has such a name
 _RUNNER: Final = "/runner"
@@ -73,13 +76,15 @@ def _read_pressure_s() -> float | None:
 
 
 def _read_processes() -> Iterator[tuple[int, tuple[int, float]]]:
-    """Yield each process's id with its parent and processor time, more cheaply than psutil."""
-    for folder in _PROC.iterdir():
-        if folder.name.isdigit():
-            with suppress(OSError, IndexError):  # it has exited
-                fields = (folder / "stat").read_bytes().rpartition(b")")[2].split()
-                cpu_s = (int(fields[11]) + int(fields[12])) / _TICKS_PER_S
-                yield int(folder.name), (int(fields[1]), cpu_s)
+    """Yield each process's id with its parent and processor time. `psutil.Process` costs more."""
+    for pid in psutil.pids():
+        with suppress(OSError, IndexError):  # it has exited
+            file = os.open(f"{_PROC}/{pid}/stat", os.O_RDONLY)
+            try:
+                fields = os.read(file, _STAT_BYTES).rpartition(b")")[2].split(maxsplit=13)
+            finally:
+                os.close(file)
+            yield pid, (int(fields[1]), (int(fields[11]) + int(fields[12])) / _TICKS_PER_S)
 
 
 def sample_between(before: Reading, after: Reading, owners: Mapping[int, str]) -> MachineSample:

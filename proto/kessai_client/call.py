@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from typing import Final
 
 from kessai_client.endpoints import EndpointSelector, HedgeBudget
 from kessai_client.hedging import HedgedAttempt
@@ -25,6 +26,8 @@ from kessai_client.retry import (
 )
 from kessai_client.wire import AttemptResult
 from kessai_wire.services import ACQUIRED_SERVICES, ACQUIRED_TYPES
+
+_NOT_BEGUN: Final = AttemptResult(Begin())
 
 
 def describe_resolution(result: Result, reply: Reply | None) -> str:
@@ -87,7 +90,7 @@ class RecordedCall:
         self._send: Send | None = None
         self._hedged: HedgedAttempt | None = None
         self._hedges = 0
-        self.attempt = AttemptResult(Begin())
+        self.attempt = _NOT_BEGUN
 
     def now_ms(self) -> float:
         """Return the time in milliseconds on the clock that schedules this call's retries."""
@@ -111,7 +114,7 @@ class RecordedCall:
     def begin(self) -> Send | WaitUntil | None:
         """Record the request before it is sent, and return the call's first send or wait."""
         self._write_intent()
-        return self._step(Begin())
+        return self._step(_NOT_BEGUN.event)
 
     @property
     def endpoints(self) -> tuple[str, ...]:

@@ -280,7 +280,8 @@ class AsyncChannelPool(BasePool):
 
     async def send(self, call: RecordedCall, send: Send, within_ms: float) -> AttemptResult:
         """Send a request to one node, and to others too if the reply is late; return the result."""
-        await self._close_discarded()
+        if self._discarded:
+            await self._close_discarded()
         used_server_name = send.address in self._by_server_name
         result = await self._send(call, send, within_ms)
         if result.is_name_mismatch:

@@ -60,6 +60,7 @@ DETAILS_KEY: Final = "grpc-status-details-bin"
 RELAY: Final = (("kessai-relay", "1"),)
 """Metadata that asks the called node to pass the request on to the leader, one hop."""
 
+_RESPONDED: Final = Responded()
 _RESULTS: Final = {
     pb.OUTCOME_APPROVED: Result.OK,
     pb.OUTCOME_DECLINED: Result.DECLINED,
@@ -195,17 +196,17 @@ def metadata(send: Send) -> tuple[tuple[str, str], ...]:
 def decode(response: Response, stages: NodeStages | None = None) -> AttemptResult:
     """Convert a protobuf response to an `AttemptResult`; an unknown outcome is retryable."""
     if isinstance(response, pb.InterimReply | pb.ListNodesReply):
-        return AttemptResult(Responded(), Result.READ, response=response)
+        return AttemptResult(_RESPONDED, Result.READ, response=response)
     if isinstance(response, pb.InquireReply):
         found = _to_reply(response.reply) if response.found else None
-        return AttemptResult(Responded(), Result.READ, found, response=response)
+        return AttemptResult(_RESPONDED, Result.READ, found, response=response)
     reply = response.reply if isinstance(response, pb.CloseReply) else response
     result = _RESULTS.get(reply.outcome)
     if result is None:
         return AttemptResult(
             AttemptFailed(), code="OK", detail=f"outcome {reply.outcome}?", response=response
         )
-    return AttemptResult(Responded(), result, _to_reply(reply), response=response, stages=stages)
+    return AttemptResult(_RESPONDED, result, _to_reply(reply), response=response, stages=stages)
 
 
 def _to_service_enum(number: int) -> pb.Service:
