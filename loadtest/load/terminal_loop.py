@@ -111,7 +111,9 @@ class TerminalLoop:
         nodes = self._plan.nodes
         self._channels.connect(nodes.endpoints)
         selector = nodes.selector()
-        inquiry = new_call(self._create_traffic(0).interim(), selector, self._policy)
+        traffic = self._create_traffic(0)
+        # Only the leader answers an inquiry, whether or not it knows the key.
+        inquiry = new_call(traffic.inquiry(traffic.close().key), selector, self._policy)
         await run_call_async(inquiry, self._channels, _FIND_LEADER_MS)
         if inquiry.attempt.result is not None and not nodes.proxied:
             for terminal in self._terminals:

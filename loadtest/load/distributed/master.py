@@ -85,6 +85,7 @@ class Master:
             case messages.READY:
                 self._ready.add(worker)
                 if len(self._ready) == self._expected:
+                    self._environment.stats.clear_all()  # Locust's rates count from now
                     self._runner.send_message(messages.REPLY)
             case messages.HISTORY:
                 with Path(self._plan.history).open("ab") as history:

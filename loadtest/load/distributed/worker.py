@@ -119,6 +119,7 @@ class Worker:
                 plan = replace(plan, script=script.name)
             run = LocustRun(self._environment, plan, history, on_progress)
         self._request(messages.READY)
+        self._environment.stats.clear_all()  # or Locust's rates include the preparation
         run.pool.begin()
         run.finish()
         self._runner.send_message(messages.DONE, history.sent_bytes)

@@ -197,3 +197,14 @@ def test_load_test_gives_a_verdict_at_a_rate_far_above_capacity(cli_harness):
     done = cli_harness.run("load", "--rate=1000000", "--duration=8", "--terminals=2", "--json")
     assert done.exit_code in (1, 2)
     assert json.loads(done.stdout)["outcomes"]["never sent"] > 7_900_000
+
+
+def test_terminals_start_at_the_leader_when_it_is_not_the_first_node(tmp_path):
+    with started(tmp_path) as cluster:
+        if leader_of(cluster.statuses()).node == "a1":
+            cluster.handover("a1")
+            until(lambda: (leader := leader_of(cluster.statuses())) and leader.node != "a1")
+        _, result = verified_load(tmp_path, "--rate=20", "--terminals=40", "--duration=3")
+    heard = bundle.read(Path(result["evidence"])).history.heard
+    retried = [each.attempts > 1 for each in heard if each.ask.endswith("/0")]
+    assert sum(retried) < len(retried) / 2
