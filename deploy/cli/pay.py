@@ -262,20 +262,24 @@ def reverse(topology: Topology, key: str, as_json: bool) -> None:
     2: refused or not sent, 3: outcome unknown.
     """
     _exit_if_invalid(check_key(key), as_json)
+    advice = f"The payment may still be charged. Repeat: kessai reverse {key}"
     router = TopologyRouter(topology, RetryPolicy(deadline_ms=_REVERSAL_DEADLINE_S * 1000.0))
     with _open_session(router, terminal_of(key)) as session:
         path = session.journal.path
         if not (path.exists() and session.reversible(key)):
             raise click.ClickException(f"{key} is not a reversible payment in {path}")
         require_reachable(topology)
-        outcome = router.run(session.reverse(key))
+        try:
+            outcome = router.run(session.reverse(key))
+        except KeyboardInterrupt:
+            raise _OutcomeUnknown(f"Interrupted. {advice}") from None
     cause = find_cause(topology, outcome)
     if as_json:
         print_json(outcome.record, cause=cause)
     else:
         print_slip([*receipt(outcome.request, outcome.record, tr), *format_cause(cause)])
         if outcome.result is Result.UNKNOWN:
-            click.echo(f"The payment may still be charged. Repeat: kessai reverse {key}")
+            click.echo(advice)
     sys.exit(_EXIT[outcome.result])
 
 

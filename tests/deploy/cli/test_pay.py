@@ -247,6 +247,17 @@ def test_an_interrupted_payment_is_unknown_and_says_how_to_retry(cli_harness, cl
     assert "--date 20261123 --stan 1" in done.output
 
 
+def test_an_interrupted_reversal_is_unknown_and_not_declined(cli_harness, clock, monkeypatch):
+    def interrupt(*args, **kwargs):
+        raise KeyboardInterrupt
+
+    assert cli_harness.run("pay").exit_code == 0
+    monkeypatch.setattr(discovery, "run_call", interrupt)
+    done = cli_harness.run("reverse", "T0001.20261123.000001.0200")
+    assert done.exit_code == 3
+    assert "Repeat: kessai reverse" in done.output
+
+
 def test_reverse_command_skips_a_rejected_request_with_the_same_idempotency_key(cli_harness, clock):
     """`kessai reverse` undoes the approved payment, not a rejected one with the same key."""
     rejected = Request(
