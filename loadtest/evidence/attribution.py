@@ -68,7 +68,11 @@ LOOP_TURNS: Final = 6
 """The turns of an event loop that a request needs. Each can delay it by the loop's lag."""
 
 STARVED_MS: Final = 20.0
-"""A node whose event loop lags this much is short of CPU."""
+"""A process whose event loop lags this much is short of CPU."""
+
+STARVATION_MS: Final = 500.0
+"""A leader that stays short of CPU this long explains the retries of the next second too, even if
+they end at its successor."""
 
 SLOW_DESPITE_CROWDING_MS: Final = 80.0
 """On a crowded machine, a disk or a link is named only if a batch waited this long for it."""
@@ -96,8 +100,10 @@ def split_response_time(record: ResultRecord) -> ResponseTime:
     last_ms, node = total_ms - retry_ms, record.stages
     in_node_ms = node.queue_ms + node.commit_ms + node.apply_ms if node else 0.0
     lagged_ms = LOOP_TURNS * record.lag_ms
-    of_last_ms = min(lagged_ms, max(0.0, last_ms - in_node_ms))
-    of_retry_ms = min(lagged_ms - of_last_ms, retry_ms)
+    unreported_ms = max(0.0, last_ms - in_node_ms)
+    is_starved = node is not None and record.lag_ms >= STARVED_MS  # it may have lagged many times
+    of_last_ms = unreported_ms if is_starved else min(lagged_ms, unreported_ms)
+    of_retry_ms = min(max(0.0, lagged_ms - of_last_ms), retry_ms)
     return ResponseTime(of_last_ms + of_retry_ms, retry_ms - of_retry_ms, last_ms - of_last_ms)
 
 
@@ -184,6 +190,8 @@ class _Attributor:
         self._crowding = _Crowding(machine)
         self._terminals: dict[str, _Terminal] = {}
         self._last_slow: dict[str, tuple[float, Cause]] = {}  # by node
+        self._starved_since_ms: dict[str, float] = {}  # by node
+        self._starvation_ends_ms = -math.inf
 
     def first_result(self, record: ResultRecord) -> tuple[AttributedRequest, Causes]:
         """Split the latency of a request's first result by stage and cause.
@@ -213,6 +221,13 @@ class _Attributor:
         name = record.ask.partition("/")[0]
         return self._terminals.get(name) or self._terminals.setdefault(name, _Terminal())
 
+    def _track_starvation(self, node: NodeStages, at_ms: float) -> None:
+        """Note for how long every response of a node has shown it to be short of CPU."""
+        if node.lag_ms < STARVED_MS:
+            self._starved_since_ms.pop(node.node, None)
+        elif at_ms - self._starved_since_ms.setdefault(node.node, at_ms) >= STARVATION_MS:
+            self._starvation_ends_ms = at_ms + 1000.0
+
     def _split_service(
         self, record: ResultRecord, previous_node: str
     ) -> tuple[dict[Stage, float], Causes, bool]:
@@ -238,10 +253,13 @@ class _Attributor:
         causes[Cause.GENERATOR], causes[Cause.NETWORK] = own_ms, stages[Stage.NETWORK]
         if bottleneck:
             self._last_slow[node.node] = record.heard_ms, bottleneck
+        self._track_starvation(node, record.heard_ms)
         if retry_ms:
             # Without a change of leader, attempts time out or are shed because the node is slow.
             slow_at_ms, cause = self._last_slow.get(node.node, (-math.inf, Cause.RETRIES))
-            if node.node != previous_node:
+            if record.sent_ms < self._starvation_ends_ms:
+                cause = Cause.PROCESSING
+            elif node.node != previous_node:
                 cause = Cause.RETRIES
             elif is_acquired and not bottleneck:
                 cause = Cause.ACQUIRER  # a long wait for it overlaps with some slow batch by chance

@@ -104,12 +104,15 @@ class Interference:
     def measure_best(self, measure: Callable[[History], Figures]) -> Figures:
         """Return the best figures that the cluster may have had without the interference.
 
-        A run that was held back says nothing about throughput, or about what it left undone.
+        A run that was held back says nothing about throughput or about what it left undone. Nor
+        does it about latency, because late requests reach the cluster in bursts.
         """
         best = measure(self._without_undone(self.history))
+        if self.is_limiting and best.payments:
+            best = replace(best, p50_ms=0.0, p95_ms=0.0, p99_ms=0.0, longest_wait_ms=_LEAST_MS)
+            best = replace(best, payments_per_s=math.inf)
         return replace(
             best,
-            payments_per_s=math.inf if self.is_limiting else best.payments_per_s,
             # Moved starts would hide that the last payments were the ones that failed.
             downtime_ongoing=measure(self._without_undone(self.recorded)).downtime_ongoing,
         )

@@ -28,8 +28,8 @@ class Limit(enum.StrEnum):
 
 REMEDIES: Final[Mapping[Limit, tuple[str, str]]] = {
     Limit.GENERATOR: (
-        "the load generator was short of CPU; give it more cores, or a machine of its own",
-        "負荷生成側の CPU が不足しました。コアを増やすか、専用のマシンで実行してください",
+        "the load generator delayed the requests; give it more cores, or a machine of its own",
+        "負荷生成側で要求が遅れました。コアを増やすか、専用のマシンで実行してください",
     ),
     Limit.MACHINE: (
         "other programs filled the machine; stop them and run again",

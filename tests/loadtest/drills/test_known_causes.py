@@ -5,7 +5,6 @@ import os
 import subprocess
 import sys
 from contextlib import ExitStack, closing
-from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -14,8 +13,6 @@ from deploy.clusters.node_client import leader_of
 from loadtest.load import terminal_process
 from loadtest.stress.cpu_limit import cpu_limit
 from tests.deploy.runbooks import Checkout
-from tests.loadtest.load.test_load import load_command
-from tests.loadtest.load.test_load_real import started
 from tests.loadtest.load.test_load_results import running
 from tests.waiting import LIMIT_S, until
 
@@ -109,13 +106,15 @@ def find_terminals(command):
     [("generator", "generator", 2), ("leader", "processing", 1), ("machine", "machine", 2)],
 )
 def test_shortage_of_cpu_is_named_and_fails_the_cluster_only_if_it_is_the_leaders(
-    tmp_path, starved, cause, status
+    checkout, starved, cause, status
 ):
-    target = SimpleNamespace(topology=str(tmp_path / "topology.toml"), home=tmp_path)
-    options = ("--rate=200", "--duration=8", "--max-p50-ms=15", "--json")
-    with started(tmp_path) as cluster, ExitStack() as stack:
-        command = stack.enter_context(running(load_command(target, *options), tmp_path))
-        until(lambda: any("intent" in p.read_text() for p in tmp_path.glob("load/*/history-load*")))
+    checkout.shell("./kessai up -t one-site-3node")
+    cluster, root = checkout.cluster("one-site"), checkout.root
+    load = ["./kessai", "load", "--rate=200", "--duration=8", "--max-p99-ms=150", "--json"]
+    with ExitStack() as stack:
+        command = stack.enter_context(running(load, root))
+        histories = ".kessai/load/*/history-load.ndjson"
+        until(lambda: any("intent" in each.read_text() for each in root.glob(histories)))
         if starved == "machine":
             for _ in range(6 * len(os.sched_getaffinity(0))):
                 busy = subprocess.Popen(BUSY_PROGRAM, start_new_session=True)
@@ -126,6 +125,6 @@ def test_shortage_of_cpu_is_named_and_fails_the_cluster_only_if_it_is_the_leader
             pids = [leader] if starved == "leader" else find_terminals(command)
             stack.enter_context(cpu_limit(pids, 0.08))
         command.wait(3 * LIMIT_S)
-    result = json.loads((tmp_path / "stdout").read_text())
+    result = json.loads((root / "stdout").read_text())
     assert (result["latency_breakdown"]["cause"], command.returncode) == (cause, status)
     assert result["limited_by"] == (None if starved == "leader" else starved)

@@ -37,6 +37,22 @@ def test_time_in_a_lagging_generator_is_not_booked_as_network():
     assert find_limit(attribute(history)) is Limit.GENERATOR
 
 
+def test_generator_that_is_paused_many_times_during_a_request_leaves_no_time_to_the_network():
+    history = timed_history(change=lambda at: {"network_ms": 600, "lag_ms": 50})
+    assert break_down(history, 1000.0).overall.stages_ms[Stage.NETWORK] == 0
+
+
+@pytest.mark.parametrize(("from_ms", "cause"), [(3000, Cause.PROCESSING), (3900, Cause.RETRIES)])
+def test_leadership_transfer_is_charged_to_a_leader_only_after_lasting_starvation(from_ms, cause):
+    successor = changed(HEALTHY, node="a2")
+    history = timed_history(
+        lambda at: HEALTHY if at < from_ms else STARVED if at < 4000 else successor,
+        terminals=500,
+        change=lambda at: {"retry_ms": 900, "attempts": 3} if at >= 4000 else None,
+    )
+    assert cause_of(history) is cause
+
+
 def test_slow_network_is_named_despite_the_usual_lag():
     history = timed_history(change=lambda at: {"network_ms": 200, "lag_ms": 3})
     assert cause_of(history) is Cause.NETWORK

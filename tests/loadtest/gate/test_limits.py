@@ -131,8 +131,13 @@ def test_last_line_names_the_limit_of_a_ramp_that_reached_its_minimum_rate(run):
     assert last.endswith(REMEDIES[Limit.GENERATOR][0])
 
 
-def test_late_generator_does_not_excuse_a_node_that_misses_the_threshold_by_itself(run):
-    assert run(lambda at: SLOW_NODE | LATE_GENERATOR, max_p99_ms=100).ruling is Ruling.FAIL
+def test_generator_that_adds_little_does_not_excuse_a_slow_node(run):
+    assert run(lambda at: SLOW_NODE | {"late_ms": 100}, max_p99_ms=100).ruling is Ruling.FAIL
+
+
+def test_run_that_the_generator_held_back_cannot_fail_on_latency(run):
+    result = run(lambda at: LATE_GENERATOR | {"queue_ms": 30}, max_p50_ms=15)
+    assert (result.ruling, result.limited_by) == (Ruling.INCONCLUSIVE, Limit.GENERATOR)
 
 
 def test_ramp_that_reaches_its_minimum_passes_as_a_lower_bound(run):
