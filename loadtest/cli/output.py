@@ -18,7 +18,7 @@ from loadtest.drills.verdict import DrillVerdict
 from loadtest.evidence.latency import FaultLatency
 from loadtest.evidence.metrics import Spread
 from loadtest.evidence.ruling import Ruling
-from loadtest.evidence.usage import REMEDIES
+from loadtest.gate.criteria import LIMIT_CHECK
 from loadtest.gate.result import LoadResult
 from loadtest.load.plan import Progress
 from loadtest.reports import latency_text
@@ -86,17 +86,10 @@ def load_verdict_lines(result: LoadResult) -> list[str]:
     """
     if result.interrupted:
         return ["interrupted: the results cover the run so far, and no threshold was checked"]
-    checks, verdict = list(result.checks), result.ruling.name
-    if result.ruling is Ruling.INCONCLUSIVE:
-        doubts = [each for each in checks if each.ruling is Ruling.INCONCLUSIVE]
-        remedy = REMEDIES[result.limited_by][0] if result.limited_by else ""
-        # Without a limit, the last doubt explains the others: the rate, or missing evidence.
-        reason = next((each for each in doubts if remedy and remedy in each.text), doubts[-1])
-        checks.remove(reason)
-        if remedy and reason.text.endswith(remedy):
-            verdict += f": the cluster may not be to blame for what was missed, because {remedy}"
-        else:
-            verdict += f": {reason.text}" + ("" if remedy in reason.text else f"; {remedy}")
+    checks = list(result.checks)
+    if result.reason:
+        checks = [e for e in checks if e.name != LIMIT_CHECK and e.text not in result.reason]
+    verdict = result.ruling.name + (f": {result.reason}" if result.reason else "")
     return [*(f"{_MARKS[each.ruling]:4}{each.text}" for each in checks), verdict]
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from typing import Final
 
 from loadtest.client.history import History, Result
 from loadtest.evidence.attribution import attribute
@@ -19,6 +20,8 @@ from loadtest.load.replay.compiler import Totals, add_to
 from loadtest.load.replay.script import SETUP_PREFIX
 from loadtest.load.schedule import Profile
 from loadtest.load.verdict import Check, LoadThresholds, check, check_undecided, served_share
+
+LIMIT_CHECK: Final = "limit of the run"
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +68,7 @@ def check_traffic(
         steps = tuple(ramp.measure_steps(history, figures, profile, limits))
         sustained = ramp.sustained_rate(steps)
         if knows_limits:
+            steps = ramp.without_sliver(steps, figures, profile)
             limit = ramp.find_ramp_limit(history, figures, profile, limits, acquirers)
     elif criteria.exact_rate:
         served = served_share(history, figures, profile)
@@ -97,7 +101,7 @@ def check_traffic(
     if not limit and (excused or not steps):
         limit = interference.source if excused else _find_rate_limit(history, checks, acquirers)
         if limit:
-            checks.append(Check(Ruling.INCONCLUSIVE, f"limit of the run: {REMEDIES[limit][0]}"))
+            checks.append(Check(Ruling.INCONCLUSIVE, f"{LIMIT_CHECK}: {REMEDIES[limit][0]}"))
     return TrafficChecks(tuple(checks), steps, sustained, totals, limit)
 
 

@@ -30,6 +30,7 @@ START_RATE: Final = 100.0
 SUSTAINED_RATE: Final = "highest sustained rate"
 _STEP_S: Final = 3
 _MAX_STEPS: Final = 100
+_SLIVER_SHARE: Final = 0.2
 _DEFAULT_P99_MS: Final = 500.0
 _WARM_UP_S: Final = 3.0
 _MAX_LATENCY_GROWTH_MS_PER_S: Final = 30.0  # the rate is then 3% above capacity
@@ -123,6 +124,17 @@ def measure_steps(
             error_percent=percent,
             sustained=kept_up and complete and _within_limits(p99_ms, percent, limits),
         )
+
+
+def without_sliver(
+    steps: tuple[RampStep, ...], figures: Figures, profile: Profile
+) -> tuple[RampStep, ...]:
+    """Leave out a last step that a saturated ramp had hardly begun, whose rate is only chance."""
+    if len(steps) < 2 or steps[-2].sustained:
+        return steps
+    start_s, end_s, _ = profile.intervals[len(steps) - 1]
+    ran_s = (figures.stopped_ms - figures.began_ms) / 1000 - start_s
+    return steps[:-1] if ran_s < _SLIVER_SHARE * (end_s - start_s) else steps
 
 
 def _falls_behind(latencies_ms: list[float], step_s: float) -> bool:

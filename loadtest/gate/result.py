@@ -17,14 +17,15 @@ from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.events import Stopped
 from loadtest.evidence.metrics import Figures, NothingMeasured, measure
 from loadtest.evidence.ruling import Ruling, worst
-from loadtest.evidence.usage import Limit, Usage, summarise_usage
+from loadtest.evidence.usage import REMEDIES, Limit, Usage, summarise_usage
 from loadtest.gate import ramp
 from loadtest.gate.baseline import Workload
+from loadtest.gate.criteria import LIMIT_CHECK, check_traffic
 from loadtest.gate.criteria import Criteria as Criteria
-from loadtest.gate.criteria import check_traffic
 from loadtest.load.replay.compiler import Totals
 from loadtest.load.replay.row_index import name_rows
 from loadtest.load.verdict import (
+    RATE_CHECK,
     Check,
     error_percent,
 )
@@ -93,7 +94,7 @@ def evaluate(folder: Path, criteria: Criteria, evidence_format: int = bundle.FOR
         text = f"ledger check: {figures.unknown_at_end:,} outcomes are still unknown"
         checks.append(Check(Ruling.INCONCLUSIVE, text))
     ruling = Ruling.INCONCLUSIVE if criteria.interrupted else worst(c.ruling for c in checks)
-    reason = "the test was interrupted" if criteria.interrupted else _describe_doubt(checks)
+    is_inconclusive = ruling is Ruling.INCONCLUSIVE
     return LoadResult(
         ruling=ruling,
         checks=() if criteria.interrupted else tuple(checks),
@@ -108,15 +109,25 @@ def evaluate(folder: Path, criteria: Criteria, evidence_format: int = bundle.FOR
         totals=checked.totals,
         interrupted=criteria.interrupted,
         latency_breakdown=name_rows(break_down(history, figures.began_ms, None, acquirers), folder),
-        reason=reason if ruling is Ruling.INCONCLUSIVE else "",
+        reason=_explain(checks, checked.limited_by, criteria) if is_inconclusive else "",
         limited_by=checked.limited_by,
         usage=summarise_usage(history, figures.began_ms, figures.stopped_ms),
     )
 
 
-def _describe_doubt(checks: Sequence[Check]) -> str:
-    """Join the texts of the inconclusive checks."""
-    return "; ".join(each.text for each in checks if each.ruling is Ruling.INCONCLUSIVE)
+def _explain(checks: Sequence[Check], limit: Limit | None, criteria: Criteria) -> str:
+    """Say in one sentence why a load test is inconclusive, with the remedy if there is one."""
+    if criteria.interrupted:
+        return "the test was interrupted"
+    doubts = {each.name: each.text for each in checks if each.ruling is Ruling.INCONCLUSIVE}
+    remedy = REMEDIES[limit][0] if limit else ""
+    if LIMIT_CHECK in doubts:
+        return f"the cluster may not be to blame for what was missed, because {remedy}"
+    if RATE_CHECK in doubts:
+        option = "--speed" if criteria.profile.name in ("replay", "table") else "--rate"
+        return f"{doubts[RATE_CHECK]}; the cluster did not keep up, so lower {option}"
+    text = doubts.get(ramp.SUSTAINED_RATE) or "; ".join(doubts.values())
+    return f"{text}; {remedy}" if remedy not in text else text
 
 
 def _check_ledgers(folder: Path, evidence_format: int) -> tuple[tuple[Finding, ...], list[Check]]:

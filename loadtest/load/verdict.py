@@ -16,6 +16,7 @@ from loadtest.evidence.thresholds import bounded_downtime_ms, is_at_least, is_at
 from loadtest.load.schedule import Profile
 
 MIN_RATE_SHARE: Final = 0.9
+RATE_CHECK: Final = "requested rate"
 _UNDECIDED_CODES: Final = ("68", "91")
 _PEAK_SPANS_MS: Final = (5_000, 60_000, math.inf)
 
@@ -137,7 +138,7 @@ def check(figures: Figures, limits: LoadThresholds, served: float | None = None)
         *check_thresholds(figures, limits, Ruling.INCONCLUSIVE if saturated else Ruling.FAIL),
     ]
     if served is not None:
-        text = f"requested rate: {served:.1%} served, minimum {MIN_RATE_SHARE:.0%}"
+        text = f"{RATE_CHECK}: {served:.1%} served, minimum {MIN_RATE_SHARE:.0%}"
         checks.append(Check(Ruling.INCONCLUSIVE if rate_missed else Ruling.PASS, text))
     return checks
 

@@ -95,6 +95,14 @@ def test_ramp_step_that_builds_a_backlog_is_not_counted_as_sustained():
     assert [round(each.served_per_s) for each in steps] == [10, 18, 18]
 
 
+@pytest.mark.parametrize(("stopped_ms", "count"), [(6010, 2), (7000, 3)])
+def test_ramp_step_that_had_hardly_begun_is_left_out(stopped_ms, count):
+    history = gathered(queued(3 * [10] + 3 * [20] + 3 * [30], capacity=18))
+    figures = replace(measure(history), stopped_ms=measure(history).began_ms + stopped_ms)
+    steps = tuple(ramp.measure_steps(history, figures, RAMP, LoadThresholds()))
+    assert len(ramp.without_sliver(steps, figures, RAMP)) == count
+
+
 def test_load_ramp_stops_on_lasting_saturation_but_not_on_a_spike():
     detector = ramp.SaturationDetector(LoadThresholds())
     seconds = [Progress(n, 9, 1, 1 if n == 6 else 900, 0, 0, 0) for n in range(1, 11)]

@@ -120,7 +120,7 @@ class TestOnlyTheClustersOwnDelayFails:
 def test_one_pause_of_the_generator_does_not_fail_the_maximum_latency(run):
     result = run(lambda at: at == 4000 and LATE_GENERATOR, max_wait_ms=100)
     assert (result.ruling, result.limited_by) == (Ruling.INCONCLUSIVE, Limit.GENERATOR)
-    assert "max latency" in result.reason
+    assert "load generator" in result.reason
 
 
 def test_last_line_names_the_limit_of_a_ramp_that_reached_its_minimum_rate(run):
@@ -220,3 +220,11 @@ def test_earlier_evidence_keeps_the_rules_of_its_format(tmp_path):
     criteria = Criteria(WORKLOAD, STEADY, LoadThresholds(max_p99_ms=100))
     assert evaluate(tmp_path, criteria, 4).ruling is Ruling.FAIL
     assert evaluate(tmp_path, replace(criteria, interrupted=True)).reason
+
+
+@pytest.mark.parametrize(("name", "option"), [("steady", "--rate"), ("replay", "--speed")])
+def test_rate_that_the_cluster_does_not_reach_names_the_option_to_lower(run, name, option):
+    profile, exact = replace(STEADY, name=name), {"exact_rate": True}
+    result = run(lambda at: {"queue_ms": at}, profile=profile, criteria=exact)
+    assert (result.ruling, result.limited_by) == (Ruling.INCONCLUSIVE, None)
+    assert result.reason.endswith(f"lower {option}")
