@@ -36,10 +36,6 @@ from loadtest.load.replay.script import ReplayedTraffic, Script
 from loadtest.load.schedule import ScheduleClock, arrivals
 from loadtest.load.traffic import TrafficGenerator
 
-_STARTS_PER_TURN: Final = 32
-"""Late requests started before responses get a turn. Past the generator's limit, the backlog then
-stays in the schedule, instead of growing into timeouts and retries that add to the work."""
-
 _FIND_LEADER_MS: Final = 2_000.0
 
 Report = Callable[[Request, ResultRecord], None]
@@ -213,24 +209,31 @@ class TerminalLoop:
         """Look for due requests in the loop's next turn."""
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = asyncio.get_running_loop().call_soon(self._start_due_requests)
+        self._timer = asyncio.get_running_loop().call_soon(self._start_due_request)
 
-    def _start_due_requests(self) -> None:
-        """Start the requests that are due, oldest first, and set the timer for the next."""
-        now_ms = monotonic_ms()
-        for _ in range(_STARTS_PER_TURN):
-            due_ms = self._due_ms(self._idle[0][0]) if self._idle else math.inf
-            if due_ms > self._stop_ms or not self._idle:
-                if self._stopping.is_set() and not self._tasks:
-                    self._drained.set()
-                return
-            if due_ms > now_ms:
-                delay_s = math.ceil(due_ms - now_ms) / 1000.0  # uvloop spins through less than 1 ms
-                loop = asyncio.get_running_loop()
-                self._timer = loop.call_later(delay_s, self._start_due_requests)
-                return
+    def _start_due_request(self) -> None:
+        """Start the oldest request that is due, and set the timer for the next.
+
+        Under sustained load, `grpc.aio` takes in one response per turn of the loop. Late requests
+        therefore start in every second turn. Past the generator's limit, the backlog then stays in
+        the schedule, instead of growing into unread responses, timeouts and retries.
+        """
+        loop, now_ms = asyncio.get_running_loop(), monotonic_ms()
+        if (due_ms := self._next_due_ms()) <= now_ms:
             self._spawn(self._serve(heapq.heappop(self._idle)[1], due_ms))
-        self._reschedule()
+            due_ms = self._next_due_ms()
+        if due_ms <= now_ms:
+            self._timer = loop.call_soon(self._reschedule)
+        elif due_ms < math.inf:
+            delay_s = math.ceil(due_ms - now_ms) / 1000.0  # uvloop spins through less than 1 ms
+            self._timer = loop.call_later(delay_s, self._start_due_request)
+        elif self._stopping.is_set() and not self._tasks:
+            self._drained.set()
+
+    def _next_due_ms(self) -> float:
+        """Return when the next request of a free terminal is due; infinite if after the load."""
+        due_ms = self._due_ms(self._idle[0][0]) if self._idle else math.inf
+        return due_ms if due_ms <= self._stop_ms else math.inf
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a call in the background."""

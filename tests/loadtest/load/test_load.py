@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
 import subprocess
 import sys
@@ -272,6 +273,22 @@ def has_exited(process):
         return process.status() == psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:
         return True
+
+
+async def test_late_requests_start_more_slowly_than_grpc_takes_in_responses(plan):
+    """At one response per turn of the loop, faster starts made an overloaded generator collapse."""
+    lines, never = [], asyncio.Event()
+    channels = SimpleNamespace(send=lambda *_: never.wait())
+    backlog = msgspec.structs.replace(plan, rate=1e6, terminals=500, constant=True, duration_s=0.01)
+    terminals = TerminalLoop(backlog, channels, lines.append, lambda *_: None)
+    running = asyncio.create_task(terminals.run())
+    turns = 0
+    while len(gathered(lines).intents) < 100:
+        await asyncio.sleep(0)
+        turns += 1
+    terminals.abandon()
+    await running
+    assert turns >= 200
 
 
 async def test_load_start_time_is_recorded_with_the_same_precision_as_requests(plan, monkeypatch):
