@@ -81,7 +81,6 @@ class _Child:
             reporting.cancel()
         self._batch.unsent = unsent
         self._send_batch()
-        await self._channels.close()
 
     async def _read_commands(self, commands: asyncio.StreamReader) -> None:
         """Apply the parent's commands, and abandon the load when there are no more."""
@@ -127,6 +126,7 @@ async def _run() -> None:
     output.close()
     with suppress(ConnectionError):  # the parent has exited
         await output.wait_closed()
+    os._exit(0)  # everything is written, and gRPC's teardown waits for its threads without a limit
 
 
 if __name__ == "__main__":

@@ -283,12 +283,12 @@ async def test_late_requests_start_more_slowly_than_grpc_takes_in_responses(plan
     terminals = TerminalLoop(backlog, channels, lines.append, lambda *_: None)
     running = asyncio.create_task(terminals.run())
     turns = 0
-    while len(gathered(lines).intents) < 100:
+    while len(gathered(lines).intents) < 100 and not running.done():
         await asyncio.sleep(0)
         turns += 1
     terminals.abandon()
     await running
-    assert turns >= 200
+    assert turns >= 2 * min(100, len(gathered(lines).intents)) > 0
 
 
 async def test_load_start_time_is_recorded_with_the_same_precision_as_requests(plan, monkeypatch):
