@@ -11,6 +11,7 @@ import msgspec
 from coordinator.etcd.external import ExternalEtcd
 from coordinator.runtime.addresses import is_loopback, split_address
 from coordinator.runtime.settings import Positive, SettingsError, bind_addresses, read
+from node.host_profile import HostProfile, profile_errors
 
 
 class Peer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -92,7 +93,7 @@ class Gateway(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     calls_s: Annotated[float, msgspec.Meta(ge=0)] = 0.0
 
 
-class Acquirer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Acquirer(HostProfile, frozen=True, forbid_unknown_fields=True):
     """A card company or bank that decides the payments of `services` (docs/acquirers.md).
 
     Empty `brands` means every brand that no other acquirer names. `repeats` says that it detects
@@ -102,6 +103,8 @@ class Acquirer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `ca`, `certificate` and `key` are PEM files: the CA of its certificate, and this node's client
     certificate. Without `ca`, the link is unencrypted, which is allowed only on loopback.
     """
+
+    OMIT_IF_DEFAULT: ClassVar[tuple[str, ...]] = HostProfile.__struct_fields__
 
     name: str
     address: str
@@ -206,6 +209,8 @@ def check_acquirers(acquirers: Sequence[Acquirer]) -> None:
         except ValueError as problem:
             raise ValueError(f"address of {name}: {problem}") from problem
         if error := next(acquirer_tls_errors(acquirer, host), ""):
+            raise ValueError(error)
+        if error := next(profile_errors(acquirer, name), ""):
             raise ValueError(error)
     if error := next(acquirer_route_conflicts(acquirers), ""):
         raise ValueError(error)

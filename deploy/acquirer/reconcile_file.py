@@ -18,7 +18,7 @@ from deploy.inputs import values
 from deploy.inputs.csv_table import Column, CsvTable, Row
 from deploy.inputs.values import InputError, quote
 from kessai_wire.values import JST
-from node.acquirers.policy import CONDITIONAL_APPROVAL_CODES
+from node.host_profile import DEFAULT_CODES
 
 COLUMNS: Final = (
     Column(
@@ -131,7 +131,7 @@ class DailyFile:
         if processed_ms is None and row["processed_at"]:
             self.table.warn(row.line, "processed_at is not a date and time, and is ignored")
         code = row.parse("response_code", _parse_code) if "response_code" in found else APPROVED
-        if kind in PAYMENT_TYPES and code in CONDITIONAL_APPROVAL_CODES:
+        if kind in PAYMENT_TYPES and code in DEFAULT_CODES.conditional:
             code = APPROVED  # the ledger has declined it, but the acquirer has charged it
         return FileRow(
             row.line,

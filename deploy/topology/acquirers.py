@@ -18,6 +18,7 @@ from deploy.topology.values import Address, Name
 from kessai_client.retry import RetryPolicy
 from node import settings
 from node.acquirers.policy import list_routes
+from node.host_profile import profile_errors
 
 SERVICES: Final[tuple[str, ...]] = get_args(
     get_args(get_type_hints(settings.Acquirer)["services"])[0]
@@ -79,7 +80,12 @@ class Acquirer(settings.Acquirer, frozen=True, forbid_unknown_fields=True):
     It has the keys of a node's settings. Those that are declared again here are parsed as input.
     """
 
-    OMIT_IF_DEFAULT: ClassVar = (*_FILE_KEYS, "server_name", "simulation")
+    OMIT_IF_DEFAULT: ClassVar = (
+        *settings.Acquirer.OMIT_IF_DEFAULT,
+        *_FILE_KEYS,
+        "server_name",
+        "simulation",
+    )
 
     name: Name
     address: Address
@@ -254,11 +260,12 @@ def lost_routes(old: Sequence[Acquirer], new: Sequence[Acquirer]) -> Iterator[st
 
 
 def link_errors(acquirer: Acquirer) -> Iterator[str]:
-    """Yield a message per error in an acquirer's address and TLS keys."""
+    """Yield a message per error in an acquirer's address, host profile and TLS keys."""
     name, address = acquirer.name, acquirer.address
     host, port = split_address(address) if address else ("", 0)
     if not port or host in WILDCARDS:
         yield f"address of {name}: expected the acquirer's host:port, not {address!r}"
+    yield from profile_errors(acquirer, name)
     if acquirer.simulated:
         for key in (*acquirer.files(), *(["server_name"] if acquirer.server_name else [])):
             yield f"{key} of {name}: expected none: a simulated acquirer gets its own certificates"

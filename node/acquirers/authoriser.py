@@ -183,7 +183,7 @@ class Authoriser:
                 self._on_response_time(link.settings.name, self._loop.time() - started)
                 if response.code == APPROVED:  # after any other code, an approval may still follow
                     self._unapproved.pop(item.rrn, None)
-                return policy.result_of_response(item, response)
+                return policy.result_of_response(item, response, link.settings.codes)
             if not repeats or self._loop.time() + POLL_S >= deadline:
                 break
             is_repeat = True
@@ -222,7 +222,7 @@ class Authoriser:
             or response.request_type not in _ONLINE_TYPES
         ):
             return False
-        if response.code == APPROVED or response.code in policy.CONDITIONAL_APPROVAL_CODES:
+        if response.code == APPROVED or response.code in link.settings.codes.conditional:
             del self._unapproved[response.rrn]
             self._tasks.start(self._reverse_unless_sold(item))
         return True

@@ -262,7 +262,7 @@ class Forwarder:
                     break
                 request = policy.request_for(item, is_repeat=attempts > 0)
                 response = await link.exchange(request, link.timeout_s)
-            if response is not None and response.code not in policy.RETRY_CODES:
+            if response is not None and response.code not in link.settings.codes.repeat:
                 return response
             await asyncio.sleep(RETRY_S[min(attempts, len(RETRY_S) - 1)])
             attempts += 1
@@ -286,7 +286,7 @@ class Forwarder:
 
 def report_rejection(link: Link, item: OutboxItem, response: Response) -> None:
     """Count and log the final response to an advice or reversal, if it is a rejection."""
-    if policy.is_rejection(item, response):
+    if policy.is_rejection(item, response, link.settings.codes):
         link.counts["rejected_advices"] += 1
         request = policy.request_for(item, is_repeat=False)
         link.log(f"rejected {request!r} with code {response.code}: reconcile its books")

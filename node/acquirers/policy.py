@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final, Protocol
 
 from node.acquirers.messages import Kind, Request, Response
+from node.host_profile import DEFAULT_CODES, Codes
 from node.ledger.acquired import unavailable_reason
 from node.ledger.commands import AcquirerResult, Command, Outcome, Receipt, Service, Type
 from node.ledger.services import ACQUIRED_TYPES, APPROVED, NO_RESPONSE, NOT_OFFERED, TEST_DECLINES
@@ -13,19 +14,6 @@ from node.ledger.tables import Outbox, OutboxItem
 
 REPEAT_AGE_MAX_MS: Final = 300_000
 """An older pending payment is given up instead of repeated, because its customer has left."""
-
-CONDITIONAL_APPROVAL_CODES: Final = frozenset({"08", "10", "11", "16", "32", "85", "87"})
-"""Approvals that the terminal's API cannot express, such as of a part, or with identification."""
-
-UNCERTAIN_CODES: Final = CONDITIONAL_APPROVAL_CODES | {"09", "68", "91", "94", "96"}
-"""Codes that do not rule out a charge. The others are: in progress, timeout, issuer unavailable,
-duplicate and malfunction. A payment that gets one is declined and reversed."""
-
-NOTHING_TO_REVERSE_CODES: Final = frozenset({"12", "21", "25", "94"})
-"""Codes with which an acquirer says that it never had a payment, or has already undone it."""
-
-RETRY_CODES: Final = frozenset({"09", "19", "68", "91", "96"})
-"""Codes with which an acquirer says that it has not processed an advice or a reversal."""
 
 BREAKER_FAILURES: Final = 5
 """Consecutive unanswered payments that open the circuit breaker."""
@@ -97,14 +85,16 @@ def request_for(item: OutboxItem, *, is_repeat: bool) -> Request:
     )
 
 
-def result_of_response(item: OutboxItem, response: Response) -> AcquirerResult:
+def result_of_response(
+    item: OutboxItem, response: Response, codes: Codes = DEFAULT_CODES
+) -> AcquirerResult:
     """Convert the response to a pending payment into the result that the ledger stores."""
     code = response.code
     if code == APPROVED:
         return AcquirerResult(item.rrn, code, response.approval_code)
-    if code in CONDITIONAL_APPROVAL_CODES:
+    if code in codes.conditional:
         return give_up(item, f"the acquirer's approval has conditions (code {code})", NOT_OFFERED)
-    if code in UNCERTAIN_CODES:
+    if code in codes.uncertain:
         return give_up(item, f"the acquirer could not decide (code {code})", NOT_OFFERED)
     return AcquirerResult(item.rrn, code, reason=_REASONS.get(code, "declined by the acquirer"))
 
@@ -135,10 +125,10 @@ def is_timeout_reversal(item: OutboxItem) -> bool:
     return item.rrn == item.original_rrn
 
 
-def is_rejection(item: OutboxItem, response: Response) -> bool:
+def is_rejection(item: OutboxItem, response: Response, codes: Codes = DEFAULT_CODES) -> bool:
     """Whether the final response to an advice or reversal may leave the books different."""
-    is_harmless = is_timeout_reversal(item) and response.code in NOTHING_TO_REVERSE_CODES
-    return response.code != APPROVED and not is_harmless
+    is_harmless = is_timeout_reversal(item) and response.code in codes.nothing_to_reverse
+    return response.code not in (APPROVED, *codes.duplicate) and not is_harmless
 
 
 def next_items(outbox: Outbox) -> Iterator[OutboxItem]:

@@ -124,7 +124,7 @@ def test_Q5_failover_gives_up_no_payment_if_the_acquirer_detects_duplicates() ->
 
 def test_error_in_an_acquirer_task_fails_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
     """A real node only logs such an error."""
-    monkeypatch.setattr(policy, "result_of_response", lambda item, response: {}["missing"])
+    monkeypatch.setattr(policy, "result_of_response", lambda *_: {}["missing"])
     violation = run_plan(plan_with()).violation
     assert violation is not None
     assert (violation.invariant, "KeyError" in violation.words) == ("defect", True)
