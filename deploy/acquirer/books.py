@@ -20,6 +20,9 @@ APPROVED: Final = "00"
 DO_NOT_HONOUR: Final = "05"
 ALREADY_UNDONE: Final = "12"
 NO_SUCH_PAYMENT: Final = "25"
+NOT_PERMITTED: Final = "57"
+CUTOVER: Final = "90"
+ISSUER_UNAVAILABLE: Final = "91"
 RRN_REUSED: Final = "94"
 
 UNDOING_KINDS: Final = frozenset({Kind.VOID, Kind.REVERSAL})
@@ -50,6 +53,10 @@ class Books:
     Advices and reversals always take effect once. With `detects_duplicates`, so do payments. With
     `remembers_reversals`, a payment that arrives after its reversal is declined. `random` returns
     a number from 0 up to 1, and chooses the share `decline_rate` of payments that are declined.
+
+    While `is_in_cutover`, every request gets code 90. Of the advices and reversals that have not
+    taken effect, the share `defer_rate` gets code 91, and the share `reject_rate` code 57. Only a
+    rejection is entered in the books, and any of these is decided anew if it arrives again.
     """
 
     def __init__(
@@ -62,6 +69,9 @@ class Books:
         self.detects_duplicates = detects_duplicates
         self.remembers_reversals = remembers_reversals
         self.decline_rate = decline_rate
+        self.is_in_cutover = False
+        self.defer_rate = 0.0
+        self.reject_rate = 0.0
         self.entries: list[Entry] = []
         """The decisions in order. An owner that has stored them elsewhere may clear this list."""
         self._random = random
@@ -77,7 +87,13 @@ class Books:
         if kind in NETWORK_KINDS:
             return Response(message_type, rrn, APPROVED)
         first = self._first_entries.get((message_type, rrn))
-        if first is None or (kind in ONLINE_KINDS and not self.detects_duplicates):
+        is_new_advice = first is None and kind not in ONLINE_KINDS
+        if self.is_in_cutover or (is_new_advice and self._draw(self.defer_rate)):
+            code = CUTOVER if self.is_in_cutover else ISSUER_UNAVAILABLE
+            return Response(message_type, rrn, code, request.amount_minor)
+        if is_new_advice and self._draw(self.reject_rate):
+            code = NOT_PERMITTED
+        elif first is None or (kind in ONLINE_KINDS and not self.detects_duplicates):
             code = self._decide(request)
         elif (first.terminal, first.amount) != (request.terminal, request.amount_minor):
             code = RRN_REUSED
@@ -104,6 +120,10 @@ class Books:
         self.apply(entry)
         return _response_for(entry)
 
+    def _draw(self, share: float) -> bool:
+        """Return True with probability `share`."""
+        return share > 0 and self._random() < share
+
     def _was_early(self, reversal: Entry) -> bool:
         """Whether a reversal found nothing to undo, and its payment has been charged since."""
         return reversal.response_code == NO_SUCH_PAYMENT and reversal.original_rrn in self._charged
@@ -113,15 +133,14 @@ class Books:
         if request.kind in ONLINE_KINDS:
             if self.remembers_reversals and request.rrn in self._undone:
                 return ALREADY_UNDONE
-            is_declined = self.decline_rate > 0 and self._random() < self.decline_rate
-            return DO_NOT_HONOUR if is_declined else APPROVED
+            return DO_NOT_HONOUR if self._draw(self.decline_rate) else APPROVED
         if request.original_rrn in self._charged:
             return APPROVED
         return ALREADY_UNDONE if request.original_rrn in self._undone else NO_SUCH_PAYMENT
 
     def apply(self, entry: Entry) -> None:
         """Update the state with a decision: a new one, or a stored one after a restart."""
-        if entry.response_code == RRN_REUSED:
+        if entry.response_code in (RRN_REUSED, NOT_PERMITTED):
             return
         identity = (MESSAGE_TYPE[entry.type], entry.rrn)
         if entry.type in ONLINE_KINDS:

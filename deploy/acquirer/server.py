@@ -96,6 +96,9 @@ class AcquirerServer:
         self._books.detects_duplicates = behaviour.detects_duplicates
         self._books.remembers_reversals = behaviour.remembers_reversals
         self._books.decline_rate = behaviour.decline_rate
+        self._books.is_in_cutover = behaviour.cutover
+        self._books.defer_rate = behaviour.defer_rate
+        self._books.reject_rate = behaviour.reject_rate
         self._log("behaviour", repr(behaviour))
 
     def handle_messages(self, connection: NodeConnection, frames: FrameReader) -> None:

@@ -28,6 +28,9 @@ class Behaviour(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     A request is booked on receipt. Its response follows after `latency_ms`, plus a random time of
     up to `jitter_ms`. A lost request is not booked; one whose response is lost is. While `silence`
     is "payments", every request but sign-on and echo is lost; with "all", those are lost too.
+
+    During `cutover`, those requests get code 90 and are not booked. `defer_rate` and `reject_rate`
+    are the shares of advices and reversals that get code 91 and code 57.
     """
 
     latency_ms: Milliseconds = 0
@@ -38,6 +41,9 @@ class Behaviour(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     lost_requests: Share = 0
     lost_responses: Share = 0
     silence: Literal["none", "payments", "all"] = "none"
+    cutover: bool = False
+    defer_rate: Share = 0
+    reject_rate: Share = 0
 
 
 class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -80,6 +80,15 @@ def daily_file(
 @click.option(
     "--decline-rate", type=_SHARE, help="Share of payments that it declines, such as 0.1."
 )
+@click.option(
+    "--defer-rate", type=_SHARE, help="Share of advices and reversals that it defers with code 91."
+)
+@click.option("--reject-rate", type=_SHARE, help="Share of them that it rejects with code 57.")
+@click.option(
+    "--cutover/--no-cutover",
+    default=None,
+    help="Answer all requests except sign-on and echo with code 90, as in a daily cutover.",
+)
 @click.option("--lost-requests", type=_SHARE, help="Share of requests that it never books.")
 @click.option("--lost-responses", type=_SHARE, help="Share that it books but does not answer.")
 @click.option(

@@ -81,3 +81,24 @@ def test_restored_books_decide_as_the_original_ones(seed: int) -> None:
         restored.apply(entry)
     for request in chance.choices([SALE, REVERSAL, REFUND], k=5):
         assert restored.handle(request, 9) == original.handle(request, 9)
+
+
+@pytest.mark.parametrize(
+    ("setting", "code", "entries"),
+    [("is_in_cutover", "90", []), ("defer_rate", "91", []), ("reject_rate", "57", ["REFUND 57"])],
+)
+def test_refused_advice_takes_effect_once_when_it_is_sent_again(setting, code, entries) -> None:
+    books = Books()
+    book(books, SALE)
+    setattr(books, setting, 1)
+    assert books.handle(REFUND, 2).code == code
+    setattr(books, setting, 0)
+    assert book(books, REFUND, REFUND) == ["SALE 00", *entries, "REFUND 00"]
+    books.reject_rate = books.defer_rate = 1
+    assert books.handle(REFUND, 3).code == "00"
+
+
+def test_payment_is_not_booked_during_the_cutover() -> None:
+    books = Books()
+    books.is_in_cutover = True
+    assert (books.handle(SALE, 1).code, books.entries) == ("90", [])
