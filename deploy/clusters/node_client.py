@@ -156,6 +156,9 @@ class NodeStatus:
     disk_size_bytes: int = 0
     rejected_peers: tuple[RejectedPeer, ...] = ()
     backup_complete_ms: int = 0
+    disk_full: bool = False
+    ballast_bytes: int = 0
+    ballast_missing: bool = False
     acquirers: tuple[AcquirerStatus, ...] = ()
 
     @property
