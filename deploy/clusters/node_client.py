@@ -31,6 +31,9 @@ class PeerStatus:
     silent_ms: int
     site: str = ""
     feed: str = ""
+    late: bool = False
+    evictions: int = 0
+    held_out: bool = False
 
     @property
     def replica(self) -> str:

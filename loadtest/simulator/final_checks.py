@@ -11,7 +11,6 @@ from dataclasses import replace
 from typing import Final
 
 from coordinator.configuration import ReplicaId
-from kessai_wire.control_pb2 import NodeStatus
 from loadtest.client.history import History, ResultRecord
 from loadtest.evidence.bundle import to_ledger
 from loadtest.evidence.ledger import Audit, Evidence
@@ -107,13 +106,15 @@ def why_not_in_sync(world: World) -> str:
 
 
 def reasons_from_probation(world: World) -> Iterator[str]:
-    """Yield what `why_not_in_sync` may report only because a slow node is on probation (S7)."""
+    """Yield what `why_not_in_sync` may report only because an admission is deferred (S7, S8)."""
     for node in world.nodes.values():
         if node.running is not None:
-            status = NodeStatus()
-            node.running.engine.health.add_to(status)
+            status = node.running.engine.status()
             if status.slow_cause:
                 yield _not_in_sync(node.running.me)
+            for peer in status.peers:
+                if peer.held_out:
+                    yield _not_in_sync(ReplicaId(peer.node, peer.disk_id))
 
 
 def _not_in_sync(replica: ReplicaId) -> str:

@@ -80,6 +80,9 @@ def node_status(
                 silent_ms=int(now - peer.last_contact_at),
                 site=state.identity.peers[peer.node],
                 feed=peer.replication_state,
+                late=peer.is_late,
+                evictions=peer.punctuality.count_recent_evictions(now),
+                held_out=role.is_held_out(peer, now),
             )
             for peer in role.peers.values()
         )

@@ -116,7 +116,7 @@ class SlowNodeDetector:
         self._lag = Window(4, 490.0)
         self._cpu_share = Window(4, 490.0)
         self._maintenance_until = -math.inf
-        self._evidence_at = -math.inf
+        self._observed_at = self._evidence_at = -math.inf
         self._probation_ms = PROBATION_MS[0]
         self._bad_link: Evidence | None = None
         self._bad_link_at = -math.inf
@@ -137,6 +137,9 @@ class SlowNodeDetector:
         if now < self._maintenance_until:
             for window in (self._disk, self._lag, *(link.delay for link in self.links.values())):
                 window.clear()
+            if self.diagnosis is not None:  # without samples, the time proves no recovery
+                self._evidence_at += now - self._observed_at
+        self._observed_at = now
         self.probe_peer = ""
         self.evidence = self._find_evidence(now)
         self._update_diagnosis(now)

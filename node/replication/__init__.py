@@ -10,7 +10,7 @@ The entry point is `Replica.step(input, now) -> Output`. Rule numbers refer to d
 - `leader`, `progress`: the leader appends each batch, sends it in parallel with its own fsync, and
   commits what is durable on a write quorum of both sites. It also confirms linearizable reads,
   changes the in-sync sets (`membership`) and hands over leadership (`transfer`). `slow_nodes`
-  decides when a slow node calls for either.
+  decides when a slow node calls for either, and `punctuality` tracks late replicas.
 - `follower`: a follower acknowledges entries that match and are durable, installs a snapshot if it
   needs pruned entries, and polls its peers before replacing an unresponsive leader.
 - `replica` dispatches to these roles. `interface` defines the inputs and outputs, and `messages`

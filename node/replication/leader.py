@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable
 
 import msgspec
 
-from coordinator.configuration import Configuration, ReplicaId, is_write_quorum, quorum_index
+from coordinator.configuration import Configuration, ReplicaId, quorum_index
 from coordinator.election.messages import ConfigurationSeen, GuardPassed
 from node.replication import membership, transfer
 from node.replication.interface import (
@@ -26,6 +26,7 @@ from node.replication.interface import (
 from node.replication.log import EPOCH_START
 from node.replication.messages import Ack, Mismatch, Offer
 from node.replication.progress import Progress
+from node.replication.punctuality import RoundClock
 from node.replication.slow_nodes import SlowNodes
 from node.replication.state import State
 
@@ -81,6 +82,7 @@ class Leader(msgspec.Struct):
     announced_floor: int = 0
     resigning: bool = False
     slow_nodes: SlowNodes = msgspec.field(default_factory=SlowNodes)
+    rounds: RoundClock = msgspec.field(default_factory=RoundClock)
 
     role = "leader"
 
@@ -122,6 +124,7 @@ class Leader(msgspec.Struct):
         if peer is None or ack.epoch != self.epoch:
             return
         peer.on_ack(sender, ack, self.round, now)
+        peer.punctuality.record_ack(now, is_late=ack.round <= self.rounds.overdue)
         if ack.index > self.state.commit or self.change is not None or self.move is not None:
             self.advance_commit(now)  # otherwise the quorum has already committed this index
         self._replicate(now)
@@ -177,6 +180,7 @@ class Leader(msgspec.Struct):
         self._confirm_reads(now)
         self._begin_async_batches(now)
         self._replicate(now)
+        self.rounds.advance(self.round, self.state.timings.eviction_ms, now)
         self._advance_membership(now)
         self._advance_transfer(now)
         floor = self._prune_floor()
@@ -285,13 +289,16 @@ class Leader(msgspec.Struct):
         if self.move is not None and self.move.site:
             return  # both would name the same revision of the configuration
         responsive = self.responsive_replicas(now)
-        cover = max(self.state.commit, self.start_index)
-        covering = self.slow_nodes.replicas_with_entry(self.durable_indexes(), cover)
+        deferred = self.slow_nodes.find_deferred(
+            self.configuration, self.peers.values(), responsive
+        )
+        deferred.update(p.node for p in self.peers.values() if p.punctuality.defers_admission(now))
         seen = membership.MembershipView(
             self.configuration,
-            self.slow_nodes.without_deferred(self.configuration, self.peers, responsive),
+            self.peers,
             responsive,
-            self.responsive_replicas(now, self.state.timings.eviction_ms) | covering,
+            self.responsive_replicas(now, self.state.timings.eviction_ms),
+            deferred,
             max(self.start_index, self.announced_floor),
         )
         due = membership.next_change(self.state, seen, now)
@@ -352,8 +359,7 @@ class Leader(msgspec.Struct):
             return self.state.describe_disk_hang(now)
         live = self.responsive_replicas(now, self.state.timings.eviction_ms)
         for configuration in self._configurations():
-            copies = configuration.copies()
-            if not is_write_quorum(configuration, live) or copies < configuration.copies_min:
+            if not membership.can_commit(configuration, live):
                 sets = ", ".join(
                     f"{site} {{{' '.join(sorted(m.node for m in members))}}}"
                     for site, members in sorted(configuration.in_sync.items())
@@ -368,6 +374,14 @@ class Leader(msgspec.Struct):
     def is_member(self, node: str) -> bool:
         """Whether `node` has a member replica in the current or the pending configuration."""
         return any(m.node == node for c in self._configurations() for m in c.members)
+
+    def is_held_out(self, peer: Progress, now: float) -> bool:
+        """Whether a responsive peer is kept out of its in-sync set for being unpunctual (S8)."""
+        return (
+            now - peer.last_contact_at <= self.state.timings.lasting_ms
+            and not self.is_member(peer.node)
+            and (peer.is_late or now - peer.punctuality.failed_at < peer.punctuality.hold_ms)
+        )
 
     # -- inside ---------------------------------------------------------------------------------
 
@@ -489,9 +503,15 @@ class Leader(msgspec.Struct):
         why = self.change.why if self.change is not None else "another's"
         self.state.last_set_change = f"{why} (configuration {revision})"
         membership.report_standby_mode(self.state, self.configuration, target)
-        evicted = len(self.configuration.members - target.members)
+        evicted = self.configuration.members - target.members
+        admitted = target.members - self.configuration.members
+        for peer in self.peers.values():
+            if peer.replica in evicted:
+                peer.punctuality.record_eviction(now)
+            elif peer.replica in admitted:
+                peer.punctuality.admitted_at = now
         self.configuration, self.revision, self.change = target, revision, None
         self.state.update_configuration(target, revision)
-        self.state.emit_event("set-change", f"completed: {why}", evicted=evicted)
+        self.state.emit_event("set-change", f"completed: {why}", evicted=len(evicted))
         self.advance_commit(now)
         self._release_reads()

@@ -1,4 +1,4 @@
-"""Membership changes: how the leader maintains the in-sync sets (S1 to S6, X2, X6).
+"""Membership changes: how the leader maintains the in-sync sets (S1 to S6, S8, X2, X6).
 
 It evicts unresponsive replicas and admits those that have caught up, one change at a time. During a
 change, commits need both write quorums (S1). The change is *covering* until all committed entries
@@ -8,7 +8,7 @@ asynchronous standby is never admitted (X6).
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Set
+from collections.abc import Iterable, Mapping, Set
 
 import msgspec
 
@@ -94,7 +94,7 @@ class MembershipView(msgspec.Struct, frozen=True):
     """The leader's view of its peers, from which it decides evictions and admissions.
 
     `responsive` replied within the suspicion timeout, and `live` within the eviction timeout.
-    `live` may include others that already satisfy S2 (S7).
+    `deferred` names the nodes that are admitted only if commits need them (S7, S8).
     Admission requires at least index `caught_up_at`.
     """
 
@@ -102,32 +102,96 @@ class MembershipView(msgspec.Struct, frozen=True):
     peers: Mapping[str, Progress]
     responsive: Set[ReplicaId]
     live: Set[ReplicaId]
+    deferred: Set[str]
     caught_up_at: int
 
 
+def can_commit(configuration: Configuration, replicas: Set[ReplicaId]) -> bool:
+    """Whether `replicas` form a write quorum that makes at least `copies_min` copies."""
+    has_copies = configuration.copies() >= configuration.copies_min
+    return has_copies and is_write_quorum(configuration, replicas)
+
+
 def next_change(state: State, seen: MembershipView, now: float) -> tuple[Configuration, str] | None:
-    """The next eviction or admission that is due, with its reason. Evictions come first."""
+    """Return the next change that is due, with its reason.
+
+    An eviction comes first, then an admission, and only then a change that makes both.
+    """
     configuration = seen.configuration
-    others = configuration.members - {state.me}
     silent = {
         member
-        for member in others
+        for member in configuration.members - {state.me}
         if (peer := seen.peers.get(member.node)) is None or peer.is_unresponsive(member, now)
     }
-    # X6: a switch back from a site leaves those in their set that are to be fed in batches.
-    batched = {member for member in others if state.identity.batch_every_ms(member.node)}
-    target = without_replicas(configuration, silent) or without_replicas(configuration, batched)
-    # A partitioned leader sees its peers time out one by one. It must not evict them in turn:
-    # evicted replicas cannot campaign, and the remaining ones are unreachable too.
-    if target is not None and is_write_quorum(target, seen.responsive):
-        gone = configuration.members - target.members
-        return target, "evict " + " ".join(sorted(str(member) for member in gone))
-    for peer in seen.peers.values():
-        target = _plan_admission(state, seen, peer, now)
-        # One whose new quorum does not answer is never covered (S2): perhaps another's is.
-        if target is not None and is_write_quorum(target, seen.live):
-            return target, f"admit {peer.replica}"
+    target = _plan_eviction(state, seen, silent)
+    if target is not None:
+        return target, _describe_change(configuration, target)
+    preferred = [peer for peer in seen.peers.values() if peer.node not in seen.deferred]
+    is_blocked = not can_commit(configuration, seen.live)
+    for peers in (preferred, seen.peers.values()) if is_blocked else (preferred,):
+        for peer in peers:
+            target = _plan_admission(state, seen, peer, now)
+            # One whose new quorum does not answer is never covered (S2): perhaps another's is.
+            if target is not None and is_write_quorum(target, seen.live):
+                return target, f"admit {peer.replica}"
+        if is_blocked and (target := _plan_exchange(state, seen, peers, silent, now)):
+            return target, _describe_change(configuration, target)
     return None
+
+
+def _describe_change(before: Configuration, after: Configuration) -> str:
+    """Name the replicas that a change evicts and admits, for events and the status."""
+    parts = {"evict": before.members - after.members, "admit": after.members - before.members}
+    return ", ".join(
+        " ".join((verb, *sorted(map(str, replicas))))
+        for verb, replicas in parts.items()
+        if replicas
+    )
+
+
+def _plan_eviction(
+    state: State, seen: MembershipView, silent: Set[ReplicaId]
+) -> Configuration | None:
+    """Return the configuration without the members that are due for eviction, or None."""
+    configuration = seen.configuration
+    standby = configuration.members - configuration.active_set
+    late = {peer.replica for peer in seen.peers.values() if peer.replica and peer.is_late}
+    # X6: a switch back from a site leaves those in their set that are to be fed in batches.
+    batched = {member for member in standby if state.identity.batch_every_ms(member.node)}
+    for gone, remaining in (
+        # S8: if the leader's own site is late too, the fault is more likely the leader's.
+        (silent | (late & standby), seen.responsive - late),
+        (silent, seen.responsive),
+        (batched, seen.responsive),
+    ):
+        target = without_replicas(configuration, gone) if gone else None
+        # A partitioned leader sees its peers time out one by one. It must not evict them in turn:
+        # evicted replicas cannot campaign, and the remaining ones are unreachable too.
+        if target is not None and is_write_quorum(target, remaining):
+            return target
+    return None
+
+
+def _plan_exchange(
+    state: State,
+    seen: MembershipView,
+    peers: Iterable[Progress],
+    silent: Set[ReplicaId],
+    now: float,
+) -> Configuration | None:
+    """Return the configuration with the eligible `peers` and without the `silent`, or None (S6).
+
+    This is the way out if an eviction alone would leave too few copies, and an admission alone
+    would wait for the silent members.
+    """
+    admitted = seen.configuration
+    for peer in peers:
+        replica = peer.replica
+        if replica and replica in seen.responsive and _plan_admission(state, seen, peer, now):
+            site = state.identity.peers[peer.node]
+            admitted = with_replica(admitted, site, replica) or admitted
+    target = without_replicas(admitted, silent)
+    return target if target is not None and is_write_quorum(target, seen.responsive) else None
 
 
 def _plan_admission(

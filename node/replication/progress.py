@@ -12,6 +12,7 @@ from coordinator.configuration import ReplicaId
 from node.replication.interface import Load
 from node.replication.log import BEGINNING, Entry
 from node.replication.messages import Ack, Append, Mismatch, Offer
+from node.replication.punctuality import Punctuality
 from node.replication.state import State
 
 
@@ -59,6 +60,7 @@ class Progress(msgspec.Struct):
     until: int | None = None
     batch_at: float = -1e18
     retransmit_timeout_ms: float = 0.0
+    punctuality: Punctuality = msgspec.field(default_factory=Punctuality)
 
     def on_ack(self, sender: ReplicaId, ack: Ack, round_now: int, now: float) -> None:
         """Advance the peer's match index and release acknowledged in-flight Appends (M1)."""
@@ -127,8 +129,15 @@ class Progress(msgspec.Struct):
             return now - self.replica_since > self.state.timings.eviction_ms
         return self.rolled_back or now - self.last_contact_at > self.state.timings.eviction_ms
 
+    @property
+    def is_late(self) -> bool:
+        """Whether the peer's Acks have taken longer than the eviction timeout for a while (S8)."""
+        return self.punctuality.has_been_late(self.state.timings.lasting_ms)
+
     def _record_contact(self, sender: ReplicaId, now: float) -> None:
         """Record when the peer last replied, and reset its progress if its disk has changed."""
+        if now - self.last_contact_at > self.state.timings.eviction_ms:
+            self.punctuality.failed_at = now
         self.last_contact_at = now
         if sender != self.replica:
             # Another disk is another replica: what the former one had counts for nothing.
@@ -140,6 +149,7 @@ class Progress(msgspec.Struct):
             self.rolled_back = False
             self.offer, self.wants_snapshot, self.retain_after = None, False, None
             self.goal_at, self.caught_up = -1e18, False
+            self.punctuality = Punctuality()
 
     @property
     def replication_state(self) -> str:

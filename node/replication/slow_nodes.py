@@ -5,7 +5,7 @@ The diagnoses come from `node.health`. Times are milliseconds.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Set
+from collections.abc import Iterable, Set
 from typing import Final
 
 import msgspec
@@ -61,7 +61,7 @@ class SlowNodes(msgspec.Struct):
         """Return a configuration without the slow members that delay commits, and the reason.
 
         A site that has a majority without its slow members keeps them, and no site is emptied.
-        Neither is a site reduced so far that failover would become impossible.
+        Neither is a site reduced so far that it could no longer replace the leader.
         """
         slow = self.health.slow
         if not slow or me.node in slow:
@@ -81,24 +81,16 @@ class SlowNodes(msgspec.Struct):
                 return target, "evict slow " + " ".join(sorted(map(str, members - kept)))
         return None
 
-    def without_deferred(
-        self,
-        configuration: Configuration,
-        peers: Mapping[str, Progress],
-        responsive: Set[ReplicaId],
-    ) -> Mapping[str, Progress]:
-        """Return `peers` minus the recently slow ones that should not rejoin the in-sync set yet.
+    def find_deferred(
+        self, configuration: Configuration, peers: Iterable[Progress], responsive: Set[ReplicaId]
+    ) -> set[str]:
+        """Name the non-members on probation that every commit would wait for.
 
-        These are the non-members on probation that every commit would wait for.
-        Admission is not deferred if the cluster needs the replica to commit or to fail over.
+        A node is left out if its site needs it to be able to replace the leader.
         """
         on_probation = self.health.on_probation
-        if (
-            not on_probation
-            or configuration.copies() < configuration.copies_min
-            or not is_write_quorum(configuration, responsive)
-        ):
-            return peers
+        if not on_probation:
+            return set()
         fast = {replica for replica in responsive if replica.node not in on_probation}
 
         def is_deferred(peer: Progress) -> bool:
@@ -112,31 +104,17 @@ class SlowNodes(msgspec.Struct):
                 and len(members & fast) < majority(len(members) + 1)
             )
 
-        return {node: peer for node, peer in peers.items() if not is_deferred(peer)}
-
-    def replicas_with_entry(self, durable: Mapping[ReplicaId, int], index: int) -> set[ReplicaId]:
-        """Return the replicas that have stored entry `index`, or none if no node was recently slow.
-
-        Unresponsive replicas are included.
-        They satisfy S2, so an evicted node can be readmitted after the standby site has failed.
-        Without it, `copies_min` may forbid the eviction of that site.
-        """
-        if not self.health.on_probation:
-            return set()
-        return {replica for replica, match in durable.items() if match >= index}
+        return {peer.node for peer in peers if is_deferred(peer)}
 
 
 def _allows_failover(configuration: Configuration, site: str) -> bool:
-    """Whether another replica or site could still take over from the leader in `configuration`.
+    """Whether the members of `site` could take over from the leader in `configuration`.
 
-    `configuration` is the one without the slow nodes of `site`.
-
-    The standby site must be able to take over. The active site needs that or a follower.
+    The standby site is no substitute for a follower: site failover may be manual or paused.
     """
-    if site == configuration.active_site and len(configuration.active_set) > 1:
-        return True
-    standby = configuration.standby_site
-    return standby is not None and not switch_refusal(configuration, standby)
+    if site == configuration.active_site:
+        return len(configuration.active_set) > 1
+    return not switch_refusal(configuration, site)
 
 
 def _has_majority(members: Set[ReplicaId], replicas: Set[ReplicaId]) -> bool:

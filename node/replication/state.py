@@ -29,6 +29,9 @@ BUSY_DISK_MS = 1500.0
 """Minimum hung-disk timeout. One write can take this long on a busy shared disk."""
 
 
+LASTING_MS = 2000.0
+"""Minimum time after which a fault counts as lasting. A busy host can stall for less."""
+
 _STEPS = 8
 """Prune only when it frees at least 1/`_STEPS` of the retained entries."""
 
@@ -57,6 +60,11 @@ class Timings(msgspec.Struct, frozen=True):
         This comes ahead of suspicion.
         """
         return max(2 * self.heartbeat_ms, 0.75 * self.suspicion_ms)
+
+    @property
+    def lasting_ms(self) -> float:
+        """Return the time after which lateness (S8) or a leader's stall (T11) has consequences."""
+        return max(LASTING_MS, 2 * self.eviction_ms)
 
 
 class Identity(msgspec.Struct, frozen=True):

@@ -59,8 +59,8 @@ def test_simulator_exception_is_reported_as_a_violation(monkeypatch: pytest.Monk
 def plan_with_slow_follower() -> Plan:
     """Return a plan that evicts a slow follower, whose probation outlasts the liveness limit."""
     sites = {"a": ("a1", "a2"), "b": ("b1", "b2")}
-    setup = Setup(sites, 2, FAST_TIMINGS, terminals=3, rate=8, safety_ms=5_000, liveness_ms=2_000)
-    slow = Fault(At(1_000), FaultKind.DISK_SLOW, Target.FOLLOWER, magnitude=60.0)
+    setup = Setup(sites, 1, FAST_TIMINGS, terminals=3, rate=8, safety_ms=5_000, liveness_ms=2_000)
+    slow = Fault(At(1_000), FaultKind.DISK_SLOW, Target.STANDBY, magnitude=60.0)
     return Plan(1, "slow follower", setup, (slow,))
 
 

@@ -1,4 +1,4 @@
-"""Slow nodes in a simulated cluster: masking (H3, S7), alarms, and no flapping."""
+"""Slow nodes in a simulated cluster: masking (H3, S7, S8), alarms, and no flapping."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from statistics import median
 import pytest
 from msgspec.structs import replace
 
+from coordinator.monitor.settings import Mode
 from deploy.clusters.interface import SITE, Delay
 from deploy.clusters.node_client import leader_of
 from deploy.operations.alarms import alarms
@@ -60,6 +61,13 @@ class Scenario:
         results = [each for each in self.world.lines[start:] if isinstance(each, ResultRecord)]
         return median(each.heard_ms - each.intended_ms for each in results)
 
+    def delay_link(self, delay_ms: float) -> None:
+        ends = SITE + "a", SITE + "b"
+        self.cluster.set_network([Delay(*ends, delay_ms), Delay(*reversed(ends), delay_ms)])
+
+    def standby_peers(self):
+        return [peer for peer in self.leader.peers if peer.site == "b"]
+
     def slow_disk(self, node: str, delay_ms: int) -> None:
         self.cluster.set_disk(node, DiskFault(slow_sync_ms=delay_ms) if delay_ms else None)
 
@@ -76,14 +84,26 @@ class Scenario:
 
 @contextmanager
 def running(
-    name: str = ONE_SITE, rate: float = 20, *, seed: int = 1, delay_ms: float = 0, **timings: int
+    name: str = ONE_SITE,
+    rate: float = 20,
+    *,
+    seed: int = 1,
+    delay_ms: float = 0,
+    copies_min: int = 2,
+    mode: Mode = Mode.AUTOMATIC,
+    **timings: int,
 ) -> Iterator[Scenario]:
     """Start a simulated cluster under load, and yield a `Scenario` for it."""
     topology = find(TWO_SITES if name == TWO_PER_SITE else name)
     if name == TWO_PER_SITE:
         sites = tuple(replace(site, nodes=site.nodes[:2]) for site in topology.sites)
         topology = replace(topology, sites=sites)
-    topology = replace(topology, timings=replace(topology.timings, **timings))
+    topology = replace(
+        topology,
+        timings=replace(topology.timings, **timings),
+        switching=replace(topology.switching, mode=mode),
+        copies_min=copies_min,
+    )
     with SimulatedCluster(topology, seed, terminals=max(20, int(rate)), rate=rate) as cluster:
         cluster.start()
         if delay_ms:
@@ -237,17 +257,23 @@ def test_S7_slow_follower_stays_in_sync_if_needed_for_the_minimum_copies():
         assert run.leader.in_sync_nodes == {run.first, slow}
 
 
-@pytest.mark.parametrize("fsync_ms", [50, pytest.param(450, marks=soak)])
-def test_S7_evicted_slow_node_is_readmitted_when_the_quorum_needs_it(fsync_ms):
-    """A follower that was evicted as slow is taken back if commits are impossible without it."""
-    with running(TWO_PER_SITE, 10) as run:
-        slow = run.followers[0]
-        run.slow_disk(slow, fsync_ms)
+@pytest.mark.parametrize(
+    ("topology", "mode", "fault"),
+    [
+        (TWO_SITES, Mode.MANUAL, "kill"),
+        pytest.param(TWO_SITES, Mode.AUTOMATIC, "pause", marks=soak),
+        pytest.param(TWO_PER_SITE, Mode.MANUAL, "kill", marks=soak),
+    ],
+)
+def test_S7_slow_followers_stay_members_and_replace_a_failed_leader(topology, mode, fault):
+    with running(topology, 5, mode=mode) as run:
+        for node in run.followers:
+            run.slow_disk(node, 30)
         run.cluster.sleep(4)
-        assert slow not in run.leader.in_sync_nodes
-        run.cluster.kill(["b1", "b2"])
-        run.cluster.sleep(4)
-        assert run.leader.in_sync_nodes == {run.first, slow}
+        assert set(run.slow_causes()) == set(run.followers)
+        getattr(run.cluster, fault)([run.first])
+        run.cluster.sleep(2)
+        assert run.leader.node in run.followers
 
 
 @soak
@@ -290,29 +316,78 @@ def test_S7_slow_standby_node_is_readmitted_at_once_for_site_failover():
         assert "b1" in run.leader.in_sync_nodes
 
 
-def test_S7_slow_sole_follower_is_readmitted_when_the_standby_site_cannot_take_over():
-    """The active site's only follower is taken back, though slow, if the standby site degrades."""
-    with running(TWO_PER_SITE, 5) as run:
-        slow = run.followers[0]
-        run.slow_disk(slow, 50)
+@soak
+def test_S7_slow_follower_in_every_quorum_is_evicted_until_it_recovers():
+    """With `copies_min = 1`, the standby site can take over with one member."""
+    with running(TWO_PER_SITE, 10, copies_min=1) as run:
+        run.slow_disk("b1", 50)
+        run.assert_masked_within(3)
+        run.slow_disk("b1", 0)
+        run.cluster.sleep(5)
+        assert "b1" not in run.leader.in_sync_nodes
+        run.cluster.sleep(8)
+        assert "b1" in run.leader.in_sync_nodes
+        assert (run.leader_changes, run.slow_causes()) == (0, {})
+        assert sum("completed: evict" in each for each in run.events("set-change")) == 1
+
+
+def test_S7_probation_does_not_pass_during_a_backup():
+    with running(TWO_PER_SITE, 5, copies_min=1) as run:
+        run.slow_disk("b1", 100)
         run.cluster.sleep(3)
-        assert slow not in run.leader.in_sync_nodes
-        run.cluster.kill(["b2"])
+        with run.world.nodes["b1"].running.store.bulk_read():
+            run.cluster.sleep(12)
+            assert "b1" not in run.leader.in_sync_nodes
+            assert run.slow_causes() == {"b1": "disk"}
+
+
+@pytest.mark.parametrize("topology", [TWO_PER_SITE, pytest.param(TWO_SITES, marks=soak)])
+def test_S6_active_site_resumes_without_the_standby_once_a_follower_returns(topology):
+    with running(topology, 5) as run:
+        run.cluster.kill(run.followers)
+        run.cluster.sleep(1.5)
+        run.cluster.kill(list(run.world.setup.sites["b"]))
+        run.cluster.sleep(1)
+        run.cluster.start(run.followers)
         run.cluster.sleep(2)
-        assert run.leader.in_sync_nodes == {run.first, slow, "b1"}
+        assert run.leader.in_sync_nodes == {run.first, *run.followers}
+        run.assert_masked_within(2)
+
+
+@pytest.mark.parametrize("topology", [TWO_PER_SITE, pytest.param(TWO_SITES, marks=soak)])
+def test_S8_standby_behind_a_congested_link_is_evicted_until_the_link_recovers(topology):
+    with running(topology, 5) as run:
+        for delay_ms in (200, 400, 600, 800, 1000, 1100):
+            run.delay_link(delay_ms)
+            run.cluster.sleep(1.5)
+        run.assert_masked_within(0)
+        assert (run.leader.node, run.leader.mode) == (run.first, "degraded")
+        assert {(p.late, p.held_out, p.evictions) for p in run.standby_peers()} == {(True, True, 1)}
+        run.delay_link(0)
+        run.cluster.sleep(2)
+        assert len(run.leader.in_sync_nodes) == len(run.world.nodes)
+        assert not any(peer.late or peer.held_out for peer in run.standby_peers())
+
+
+def test_S8_standby_with_slow_disks_is_not_readmitted_in_a_loop():
+    with running(TWO_PER_SITE, 1) as run:
+        for node in ("b1", "b2"):
+            run.slow_disk(node, 300)
+        run.cluster.sleep(20)
+        assert all(2 <= peer.evictions <= 4 and peer.held_out for peer in run.standby_peers())
 
 
 @soak
-def test_S7_slow_follower_in_every_quorum_is_evicted_until_it_recovers():
-    """A slow follower that delays every commit is evicted, and returns after it recovers."""
-    with running(TWO_PER_SITE, 10) as run:
-        slow = run.followers[0]
-        run.slow_disk(slow, 50)
-        run.assert_masked_within(3)
-        run.slow_disk(slow, 0)
-        run.cluster.sleep(5)
-        assert slow not in run.leader.in_sync_nodes
-        run.cluster.sleep(8)
-        assert slow in run.leader.in_sync_nodes
-        assert (run.leader_changes, run.slow_causes()) == (0, {})
-        assert sum("completed: evict" in each for each in run.events("set-change")) == 1
+def test_S8_held_out_replica_is_admitted_at_once_if_commits_need_it():
+    with running(TWO_PER_SITE, 5) as run:
+        for _ in range(4):
+            assert run.cluster.wait(lambda: len(run.leader.in_sync_nodes) == 4, 6, 0.1)
+            run.cluster.pause(["b1", "b2"])
+            run.cluster.sleep(1)
+            run.cluster.resume(["b1", "b2"])
+            run.cluster.sleep(0.5)
+        assert all(peer.held_out for peer in run.standby_peers())
+        run.cluster.kill(run.followers)
+        run.cluster.sleep(1.5)
+        assert run.leader.in_sync_nodes > {run.first}
+        assert run.followers[0] not in run.leader.in_sync_nodes
