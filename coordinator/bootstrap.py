@@ -67,7 +67,7 @@ class BootstrapPlan(msgspec.Struct, frozen=True):
     """The nodes and settings of a new cluster's initial configuration.
 
     `cluster_id` is new and random. `in_batches` lists the asynchronous standby sites, whose in-sync
-    sets start empty (X6).
+    sets start empty (X6). An empty ledger's reference numbers start above `reference_base` (N5).
     """
 
     sites: Mapping[str, Sequence[str]]
@@ -75,6 +75,7 @@ class BootstrapPlan(msgspec.Struct, frozen=True):
     copies_min: int
     cluster_id: str
     in_batches: frozenset[str] = frozenset()
+    reference_base: int = 0
 
 
 async def read_configuration(etcd_client: KeyValueStore, cluster: str) -> Configuration | None:
@@ -145,7 +146,7 @@ def _initial_configuration(plan: BootstrapPlan, nodes: Mapping[str, NodeRecord])
     """Build the first configuration. Raises `InitialiseError` for an unsuitable node."""
     sites = {site: [nodes[name] for name in names] for site, names in plan.sites.items()}
     planned = [node for there in sites.values() for node in there]
-    cluster_id = _restored_cluster_id(planned) or plan.cluster_id
+    restored_id = _restored_cluster_id(planned)
     for site, there in sites.items():
         for node in there:
             if node.site != site:
@@ -159,7 +160,12 @@ def _initial_configuration(plan: BootstrapPlan, nodes: Mapping[str, NodeRecord])
     log_format = min(node.log_format for node in planned)
     try:
         return Configuration(
-            cluster_id, plan.active_site, in_sync, plan.copies_min, log_format=log_format
+            restored_id or plan.cluster_id,
+            plan.active_site,
+            in_sync,
+            plan.copies_min,
+            log_format=log_format,
+            reference_base=0 if restored_id else plan.reference_base,  # a restore has its own (N4)
         )
     except ConfigurationError as problem:
         raise InitialiseError(str(problem)) from problem

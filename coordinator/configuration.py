@@ -39,6 +39,7 @@ class Configuration(msgspec.Struct, frozen=True):
     `in_sync` maps each site to its set; the active site's is never empty. `copies_min` is the
     minimum number of copies per commit. `given_up` lists the replicas that a forced failover has
     permanently discarded (X4). It must never shrink: reference numbers depend on its size (N2).
+    They start above `reference_base`, which never changes (N5).
     """
 
     cluster_id: str
@@ -47,12 +48,15 @@ class Configuration(msgspec.Struct, frozen=True):
     copies_min: int = 2
     given_up: frozenset[ReplicaId] = frozenset()
     log_format: int = 1
+    reference_base: int = 0
 
     def __post_init__(self) -> None:
         if not self.cluster_id:
             raise ConfigurationError("a configuration needs a cluster id")
         if self.copies_min < 1:
             raise ConfigurationError(f"copies_min must be at least 1, not {self.copies_min}")
+        if self.reference_base < 0:
+            raise ConfigurationError(f"reference_base is negative: {self.reference_base}")
         if not self.in_sync.get(self.active_site):
             raise ConfigurationError(
                 f"the in-sync set of the active site {self.active_site!r} is empty"
@@ -94,6 +98,7 @@ class Configuration(msgspec.Struct, frozen=True):
             self.copies_min,
             set(map(str, self.given_up)),
             self.log_format,
+            self.reference_base or msgspec.UNSET,
         )
         return msgspec.json.encode(written, order="sorted")
 
@@ -109,6 +114,7 @@ class Configuration(msgspec.Struct, frozen=True):
                 written.copies_min,
                 _parse_replicas(written.given_up),
                 written.log_format,
+                written.reference_base or 0,
             )
         except ConfigurationError:
             raise
@@ -125,6 +131,7 @@ class _StoredConfiguration(msgspec.Struct, frozen=True):
     copies_min: int
     given_up: set[str] = set()
     log_format: int = 1
+    reference_base: int | msgspec.UnsetType = msgspec.UNSET
 
 
 def _parse_replicas(written: Set[str]) -> frozenset[ReplicaId]:

@@ -53,6 +53,9 @@ class Destination(Protocol):
     def check(self) -> None:
         """Refuses to restore a backup over a cluster or data that is in use."""
 
+    def former_id(self) -> str:
+        """Returns the id of the ledger that this very destination last held; "" if unknown."""
+
     def retained_state(self, on_damage: OnDamage, *, start_etcd: bool) -> RetainedState:
         """Reads the revoked certificates and etcd settings to reapply after the restore.
 
@@ -82,6 +85,10 @@ class Directories:
         """Refuses a node directory that already holds data."""
         for folder in self._folders:
             check_unused(folder)
+
+    def former_id(self) -> str:
+        """Returns "", because nothing says where the directories will be used."""
+        return ""
 
     def retained_state(self, on_damage: OnDamage, *, start_etcd: bool) -> RetainedState:
         """Reads the existing lists of revoked certificates, to keep them across the restore."""
@@ -129,6 +136,10 @@ class LocalNodes:
         for member in topology.etcd:
             if etcd.has_data(self._data / member.name):
                 raise BackupError(f"etcd member {member.name} holds data: {_ADVICE}")
+
+    def former_id(self) -> str:
+        """Returns the id in the cluster's directory."""
+        return self._cluster.recorded_id()
 
     def retained_state(self, on_damage: OnDamage, *, start_etcd: bool) -> RetainedState:
         """Reads the local cluster's revoked certificates and etcd settings, to reapply later."""
@@ -189,6 +200,10 @@ class HostNodes:
         _require_stopped(self._cluster)
         if (used := self._processes_with_data()) and not self._replace:
             raise BackupError(f"there is data on {', '.join(used)}: {_ADVICE}")
+
+    def former_id(self) -> str:
+        """Returns the hosts' record. This machine's may be of another cluster of the same name."""
+        return self._cluster.id_on_hosts()
 
     def retained_state(self, on_damage: OnDamage, *, start_etcd: bool) -> RetainedState:
         """Reads each remote node's list of revoked certificates, to keep it across the restore."""

@@ -28,7 +28,8 @@ class Label(msgspec.Struct, frozen=True):
 class Timeline(NamedTuple):
     """An unbroken history: the log after `start_index`, and snapshots along it.
 
-    `discarded` counts the replicas that forced failovers have given up. While it and `cluster_id`
+    `discarded` counts the ranges of reference numbers that the log skips: one per replica that a
+    forced failover has given up (N2), and those below its start (N5). While it and `cluster_id`
     stay the same, all nodes agree on every committed entry. `keys` identifies the recipients.
     """
 

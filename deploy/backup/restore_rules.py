@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from deploy.backup import BackupError
 from deploy.backup.install import Destination
+from deploy.operations.line_ownership import ALLOW_FLAG, LineRecord
 from deploy.topology import Topology
 
 
@@ -24,18 +25,28 @@ class RestoreRules:
 
     @property
     def may_be_rehearsal(self) -> bool:
-        """Whether the cluster that was backed up may go on serving beside the restored one."""
+        """Whether this looks like a rehearsal on a spare cluster of another name."""
         return self.read_only and self.source_cluster != self.topology.cluster
 
-    def check_acquirers(self) -> None:
-        """Raise `BackupError` if a rehearsal's cluster would act on real customers' payments."""
-        real = [each.name for each in self.topology.acquirers if not each.simulated]
-        if real and self.may_be_rehearsal:
+    def lines_after(self, before: LineRecord, *, is_in_place: bool, is_allowed: bool) -> LineRecord:
+        """Return the restored ledger's record of its lines.
+
+        `before` is the destination's record, and `is_in_place` says that the destination held the
+        very ledger that was backed up. Only then is the original known not to serve elsewhere.
+        Raises `BackupError` or `ClusterError` if the ledger would reach the wrong acquirer.
+        """
+        topology = self.topology
+        is_original = is_in_place and not self.read_only and not before.is_copy
+        if topology.real_acquirers and not (is_original or is_allowed):
             raise BackupError(
-                f"{self.topology.cluster} is linked to the real acquirer {real[0]}, and would "
-                "reverse the payments that were pending in the backup: rehearse on a topology "
-                "without it"
+                f"{topology.cluster} is linked to the real acquirer {topology.real_acquirers[0]}, "
+                "and would reverse the payments that were pending in the backup. Rehearse on a "
+                "topology without it. If the cluster that was backed up is gone for good, "
+                f"pass {ALLOW_FLAG}"
             )
+        record = before if is_in_place else LineRecord(is_copy=not is_allowed)
+        record.check(topology, is_allowed=is_allowed)
+        return record.using(topology)
 
     def used_serial(self, replaced: Destination | None, after_reference: int | None) -> int:
         """Return the highest reference serial that is known to be used, apart from the backup's.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import datetime
@@ -17,6 +18,7 @@ from deploy.clusters.node_client import OPTIONS
 from deploy.topology import Endpoint
 from kessai_wire import control_pb2 as pb
 from kessai_wire.control_pb2_grpc import ControlStub
+from node.ledger.references import FAILOVER_GAP
 from node.replication.log import Entry
 
 PART_BYTES: Final = 16 * 1024 * 1024
@@ -60,12 +62,11 @@ class LogBatch(NamedTuple):
 
 
 def lineage_of(status: pb.NodeStatus) -> tuple[str, int]:
-    """Returns a node's cluster id and how many replicas forced failovers have discarded.
+    """Returns a node's cluster id, and the `Timeline.discarded` of its log.
 
     These change when a restore or forced failover rewrites the log.
-    See `Timeline`.
     """
-    return status.cluster_id, len(status.given_up)
+    return status.cluster_id, len(status.given_up) + math.ceil(status.reference_base / FAILOVER_GAP)
 
 
 class ClusterSource:

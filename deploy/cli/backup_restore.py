@@ -22,16 +22,17 @@ from deploy.backup.retained import RetainedState
 from deploy.cli import backup_options as options
 from deploy.cli import params
 from deploy.cli.actions import dry_run_option, record_action
+from deploy.cli.identity import after_reference_option, allow_real_acquirers_option
 from deploy.cli.json_output import json_option, print_result, progress_printer
 from deploy.cli.options import cli_errors, cluster_of, topology_or_default
 from deploy.clusters import ClusterError
 from deploy.hosts.cluster import SshCluster
-from deploy.inputs import values
 from deploy.local import started
 from deploy.operations.forced_promotion import LossReport
+from deploy.operations.line_ownership import LineRecordFile
 from deploy.topology import Topology
-from node.ledger.references import serial_of
 from node.storage import StoreRefused
+from node.storage.restore import snapshot_cluster_id
 
 
 @click.command(epilog=docs_epilog("operations/backup.md"))
@@ -49,11 +50,8 @@ from node.storage import StoreRefused
 @click.option("--revocations-only", is_flag=True, help="Only copy the revocations to etcd.")
 @click.option("--skip-damaged", is_flag=True, help="Accept the loss of damaged objects.")
 @click.option("--read-only", is_flag=True, help="Do not record the restore in TARGET.")
-@click.option(
-    "--after-reference",
-    type=params.Parsed("rrn", lambda text: serial_of(values.clean(text))),
-    help="Issue only reference numbers above this one, from the newest receipt.",
-)
+@after_reference_option
+@allow_real_acquirers_option
 @dry_run_option
 @options.scratch_option
 @options.credentials_option
@@ -70,6 +68,7 @@ def restore(
     skip_damaged: bool,
     read_only: bool,
     after_reference: int | None,
+    allow_real_acquirers: bool,
     scratch: Path | None,
     instance_credentials: bool,
     as_json: bool,
@@ -108,13 +107,18 @@ def restore(
             until_ms = round(until.timestamp() * 1000) if until else None
             rebuild = partial(reader.restore, timeline, until_ms, record=not (read_only or dry_run))
         rules = RestoreRules(topology, owner, read_only)
-        rules.check_acquirers()
         destination = _destination(topology, out, replace, as_json)
         if revocations_only:
             state = destination.retained_state(_warn_of_damage, start_etcd=False)
             _restore_revocations(reader, state, topology, timeline, dry_run, as_json)
             return
         refusal = _check(destination, dry_run)
+        lines = LineRecordFile(cluster_of(topology).root, topology)
+        record = rules.lines_after(
+            lines.read(),
+            is_in_place=destination.former_id() in _source_ids(reader, Path(target)),
+            is_allowed=allow_real_acquirers,
+        )
         state = destination.retained_state(on_damage, start_etcd=not dry_run)
         replaced = destination if replace and not refusal else None
         restored = rebuild(folder, used_serial=rules.used_serial(replaced, after_reference))
@@ -127,20 +131,37 @@ def restore(
         if dry_run:
             _report_preview(restored, result, refusal, as_json)
             return
-        try:
-            destination.install(restored.image, state)
-        except install.StartFailed as problem:
-            raise BackupError(
-                f"{problem}\n{_format_restore_summary(restored)}\n"
-                f"Do not restore again: {topology.cluster} may "
-                f"have accepted payments since. Fix the error above and {problem.remedy}."
-            ) from problem
+        if out is None:
+            lines.write(record)
+        _install(destination, restored, state, topology)
     if out is None:
         record_action(topology, "restored", f"up to entry {restored.index} of {target}")
         if loss.path:
             record_action(topology, "given-up", f"the restore left out {loss.words()}")
     end = f"The data directories are in {out}." if out else f"{topology.cluster} is serving."
     print_result(as_json, result, _format_restore_summary(restored), end)
+
+
+def _source_ids(reader: BackupReader | None, file: Path) -> set[str]:
+    """Returns the ids of the ledger that was backed up last, and of its recorded restores."""
+    if reader is None:
+        return {snapshot_cluster_id(file)} - {""}
+    newest = reader.repository.timelines()[-1:]
+    return {each.cluster_id for each in newest} | set(reader.repository.restores())
+
+
+def _install(
+    destination: install.Destination, restored: Restored, state: RetainedState, topology: Topology
+) -> None:
+    """Installs the restored ledger. If the cluster then fails to start, says how to go on."""
+    try:
+        destination.install(restored.image, state)
+    except install.StartFailed as problem:
+        raise BackupError(
+            f"{problem}\n{_format_restore_summary(restored)}\n"
+            f"Do not restore again: {topology.cluster} may "
+            f"have accepted payments since. Fix the error above and {problem.remedy}."
+        ) from problem
 
 
 def _check(destination: install.Destination, dry_run: bool) -> str:

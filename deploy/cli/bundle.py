@@ -12,7 +12,13 @@ import click
 from deploy.cli import params
 from deploy.cli.identity import record_observed_id
 from deploy.cli.json_output import json_option, print_result, progress_printer
-from deploy.cli.options import TOPOLOGY_VARIABLE, TopologyFile, cli_errors, topology_option
+from deploy.cli.options import (
+    CLUSTERS,
+    TOPOLOGY_VARIABLE,
+    TopologyFile,
+    cli_errors,
+    topology_option,
+)
 from deploy.cli.service_commands import check_service_commands
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import fetch_status
@@ -22,6 +28,7 @@ from deploy.hosts.upgrade import check_log_format, host_order
 from deploy.local import etcd
 from deploy.local.tools.wheels import PYTHON_VERSIONS
 from deploy.operations.etcd_advisories import access_control_warning
+from deploy.operations.line_ownership import LineRecordFile
 from deploy.topology import Topology
 from deploy.topology.acquirers import likely_mistakes
 
@@ -66,10 +73,12 @@ def bundle(
     """
     with cli_errors():
         check_service_commands(click.get_current_context().find_root().command, topology)
+        lines = LineRecordFile(CLUSTERS / topology.cluster, topology)
+        lines.read().check(topology, is_allowed=False)
         built = write_bundle(topology, out, python, progress_printer(as_json), servers_from)
         if topology.etcd and (warning := access_control_warning(etcd.version(etcd.find()))):
             click.echo(warning, err=True)
-    for mistake in likely_mistakes(topology.acquirers):
+    for mistake in likely_mistakes(topology.acquirers, topology.without_acquirer):
         click.echo(f"Warning: {mistake}", err=True)
     hosts = [host.name for host in topology.hosts]
     ansible = shutil.which("ansible-playbook", path=sysconfig.get_path("scripts"))

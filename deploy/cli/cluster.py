@@ -10,7 +10,15 @@ import click
 from coordinator.tls.connections import CertificateError, Role
 from deploy.cli import extras, options
 from deploy.cli.actions import confirm, is_interactive, record_action, yes_option
-from deploy.cli.identity import cluster_with_record, new_ledger_option, record_observed_id
+from deploy.cli.identity import (
+    Consent,
+    after_reference_option,
+    allow_real_acquirers_option,
+    cluster_with_record,
+    new_ledger_option,
+    record_observed_id,
+    starting_ledger,
+)
 from deploy.cli.json_output import json_option, print_json, print_result, progress_printer
 from deploy.cli.options import (
     cli_errors,
@@ -46,7 +54,14 @@ from deploy.topology.acquirers import likely_mistakes
     help="Enable etcd authentication and create missing users. Default: with [[hosts]].",
 )
 @new_ledger_option
-def init(topology: Topology, auth: bool | None, new_ledger: bool, as_json: bool) -> None:
+@after_reference_option
+def init(
+    topology: Topology,
+    auth: bool | None,
+    new_ledger: bool,
+    after_reference: int | None,
+    as_json: bool,
+) -> None:
     """Write a running cluster's initial configuration to etcd. `kessai up` does this too.
 
     With PostgreSQL, create or migrate the database schema instead. With a `dsn` and without
@@ -64,9 +79,8 @@ def init(topology: Topology, auth: bool | None, new_ledger: bool, as_json: bool)
         options.require_reachable(topology)
     with cli_errors():
         cluster = cluster_with_record(topology, as_json)
-        if new_ledger:
-            cluster.allow_new_ledger()
-        result, text = _init_schema(cluster) if topology.postgres else _init_etcd(cluster)
+        with starting_ledger(cluster, Consent(new_ledger, after_reference, False)):
+            result, text = _init_schema(cluster) if topology.postgres else _init_etcd(cluster)
         if auth and etcd_auth.applies(topology):
             etcd_auth.enable(topology)
             text += "\netcd authentication is enabled, and its users are up to date"
@@ -97,7 +111,15 @@ def _init_etcd(cluster: RecordedCluster) -> tuple[dict[str, object], str]:
 @topology_or_default
 @json_option
 @new_ledger_option
-def up(topology: Topology, new_ledger: bool, as_json: bool) -> None:
+@after_reference_option
+@allow_real_acquirers_option
+def up(
+    topology: Topology,
+    new_ledger: bool,
+    after_reference: int | None,
+    allow_real_acquirers: bool,
+    as_json: bool,
+) -> None:
     """Start etcd, test acquirers, nodes and coordinators in the background.
 
     Starts only the processes that are not running. Other commands then default to this cluster,
@@ -105,10 +127,11 @@ def up(topology: Topology, new_ledger: bool, as_json: bool) -> None:
 
     A cluster that has lost all its data is refused: use `kessai backup restore`.
     """
-    for warning in likely_mistakes(topology.acquirers):
+    consent = Consent(new_ledger, after_reference, allow_real_acquirers)
+    for warning in likely_mistakes(topology.acquirers, topology.without_acquirer):
         click.echo(f"Warning: {warning}", err=True)
     if topology.hosts:
-        _up_on_hosts(topology, new_ledger, as_json)
+        _up_on_hosts(topology, consent, as_json)
         return
     cluster = cluster_of(topology, as_json)
     with cli_errors():
@@ -124,7 +147,7 @@ def up(topology: Topology, new_ledger: bool, as_json: bool) -> None:
     running = cluster.running()
     with cli_errors():
         try:
-            _start_cluster(cluster, new_ledger)
+            _start_cluster(cluster, consent)
         except EtcdDegraded:
             started.mark_up(cluster.root)
             raise
@@ -164,31 +187,22 @@ def up(topology: Topology, new_ledger: bool, as_json: bool) -> None:
     click.echo("Next: kessai status, kessai pay, kessai load. To stop: kessai down")
 
 
-def _start_cluster(cluster: ProcessCluster | SshCluster, new_ledger: bool) -> None:
-    """Start the cluster's stopped processes.
-
-    `new_ledger` allows a new, empty ledger, and records an abandoned one as an event.
-    """
-    if not new_ledger:
+def _start_cluster(cluster: ProcessCluster | SshCluster, consent: Consent) -> None:
+    """Start the cluster's stopped processes, and record an abandoned ledger as an event."""
+    with starting_ledger(cluster, consent) as former_id:
         cluster.start()
-        return
-    former_id = cluster.recorded_id()
-    cluster.allow_new_ledger()
-    cluster.start()
-    if former_id and cluster.recorded_id() == former_id:
-        click.echo("Warning: the ledger still exists, so --new-ledger changed nothing", err=True)
-    elif former_id:
+    if consent.new_ledger and former_id and cluster.recorded_id() != former_id:
         record_action(cluster.topology, "ledger-abandoned", f"cluster id {former_id}")
 
 
-def _up_on_hosts(topology: Topology, new_ledger: bool, as_json: bool) -> None:
+def _up_on_hosts(topology: Topology, consent: Consent, as_json: bool) -> None:
     """Runs `kessai up` for a topology whose processes run on remote hosts."""
     if topology.postgres:
         extras.require("postgres")
     cluster = cluster_of(topology, as_json)
     with cli_errors():
         running = cluster.running()
-        _start_cluster(cluster, new_ledger)
+        _start_cluster(cluster, consent)
         new = [name for name in cluster.running() if name not in running]
     if new:
         record_action(topology, "started", ", ".join(new))

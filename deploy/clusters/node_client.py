@@ -163,6 +163,8 @@ class NodeStatus:
     ballast_bytes: int = 0
     ballast_missing: bool = False
     acquirers: tuple[AcquirerStatus, ...] = ()
+    reference_base: int = 0
+    unrouted_services: tuple[str, ...] = ()
 
     @property
     def replica(self) -> str:

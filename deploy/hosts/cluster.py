@@ -77,6 +77,7 @@ class SshCluster(LiveCluster):
     ) -> None:
         self.topology = topology
         self._ssh = Ssh(topology.ssh_config)
+        self.used_serial: int | None = None
         self._drilling = False
         self._unreachable: dict[str, tuple[float, str]] = {}  # by host: when, and why
         self._unobserved: dict[Host, str] = {}  # why a host did not report its processes
@@ -340,7 +341,11 @@ class SshCluster(LiveCluster):
         This machine's record outlives the hosts, and the hosts' records serve other operators.
         """
         own = Folder(self.root).id_file(self.topology).read()
-        return own or max(self._on_responding_hosts("cluster-id"), default="")
+        return own or self.id_on_hosts()
+
+    def id_on_hosts(self) -> str:
+        """Returns the cluster id saved on the hosts; "" if none of them has one."""
+        return max(self._on_responding_hosts("cluster-id"), default="")
 
     def record_id(self, cluster_id: str) -> None:
         """Save the cluster id in a file on this machine and on every reachable host."""

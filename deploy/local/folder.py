@@ -111,7 +111,7 @@ class Folder:
         """
         written = self.root / "topology.json"
         # An earlier release's file lacks newer keys. It is kept, so that a rollback can read it.
-        stored = self._stored_topology()
+        stored = self.stored_topology()
         if in_use and stored is not None:
             topology = inherit_defaults(topology, stored)
         changed = stored != topology
@@ -206,14 +206,14 @@ class Folder:
         folder = Path(topology.tls).resolve()
         if folder == self.root / "certificates":
             return True
-        if (stored := self._stored_topology()) and stored.tls == topology.tls:
+        if (stored := self.stored_topology()) and stored.tls == topology.tls:
             return False  # if it is empty now, a new CA would lock every terminal out
         try:
             return not any(folder.iterdir())
         except OSError as problem:
             return isinstance(problem, FileNotFoundError)
 
-    def _stored_topology(self) -> Topology | None:
+    def stored_topology(self) -> Topology | None:
         """Reads the topology saved in the cluster's folder; None if it is missing or unreadable."""
         try:
             return self.topology()

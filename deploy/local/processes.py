@@ -101,6 +101,7 @@ class ProcessCluster(LiveCluster):
             raise ClusterError("a cluster supports disk faults or clock faults, but not both")
         self.abilities = self.ABLE - (costly - set(needs))
         self.root = root.resolve()
+        self.used_serial: int | None = None
         self.served_after_s: float | None = None
         """From the last start of all nodes until a leader served."""
         self._folder = Folder(root)

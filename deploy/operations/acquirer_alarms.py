@@ -21,6 +21,7 @@ BACKLOG_ALARM_MS: Final = 300_000
 def urgent_acquirer_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     """Yield alarms for payments that are being declined, or that may bypass their acquirer."""
     yield from _mismatch_alarms(cluster)
+    yield from _unrouted_alarms(cluster)
     for node in cluster.serving[:1]:
         if _describe_settings(node) and 0 < node.log_format < ACQUIRER_FORMAT:
             yield Alarm(
@@ -70,6 +71,18 @@ def acquirer_differences(topology: Topology, node: NodeStatus) -> Iterator[str]:
     ours = sorted(_describe(a.name, list_routes(a), a.repeats) for a in topology.acquirers)
     if _reports_acquirers(node) and (theirs := _describe_settings(node)) != ", ".join(ours):
         yield f"its acquirers are {theirs or 'none'}"
+
+
+def _unrouted_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
+    """Yield an alarm if the ledger has decided card payments beside a real acquirer."""
+    nodes, topology = filter(None, cluster.statuses.values()), cluster.topology
+    services = {each for node in nodes for each in node.unrouted_services}
+    if topology.real_acquirers and (unmeant := sorted(services - set(topology.without_acquirer))):
+        yield Alarm(
+            "acquirer-unrouted",
+            f"{', '.join(unmeant)} payments have had no acquirer: the ledger decided them by "
+            "itself, and nobody charges them",
+        )
 
 
 def _mismatch_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:

@@ -12,7 +12,7 @@ from deploy.topology import Topology
 from node.postgres.errors import DatabaseError
 
 
-def initialise_schema(topology: Topology) -> str:
+def initialise_schema(topology: Topology, reference_base: int = 0) -> str:
     """Creates or migrates the PostgreSQL schema, and returns the cluster id.
 
     Safe to repeat, also under load. Raises `ClusterError`.
@@ -20,7 +20,7 @@ def initialise_schema(topology: Topology) -> str:
     with using_database():
         from node.postgres import schema
 
-        return schema.initialise(topology.database_dsn, topology.cluster)
+        return schema.initialise(topology.database_dsn, topology.cluster, reference_base)
 
 
 def has_schema(topology: Topology) -> bool:

@@ -12,6 +12,7 @@ from coordinator.records import Keys
 from deploy.clusters.cluster_status import with_etcd
 from deploy.clusters.node_client import NodeStatus
 from deploy.operations.database_schema import has_schema, initialise_schema
+from deploy.operations.line_ownership import reference_base
 from deploy.topology import Topology
 
 
@@ -19,6 +20,8 @@ class RecordedCluster(Protocol):
     """A cluster that keeps its id outside its data directories. Methods raise `ClusterError`."""
 
     topology: Topology
+    used_serial: int | None
+    """The highest reference serial that the operator knows an earlier ledger to have used."""
 
     def recorded_id(self) -> str:
         """Return the cluster id saved by an earlier start; "" if there is none."""
@@ -40,7 +43,7 @@ class Initialised(NamedTuple):
     is_new: bool
 
 
-def plan_of(topology: Topology) -> BootstrapPlan:
+def plan_of(topology: Topology, used_serial: int | None = None) -> BootstrapPlan:
     """Return a new cluster's initial configuration: sites, nodes and a random cluster id.
 
     It is written to etcd at the first start (E1).
@@ -51,6 +54,7 @@ def plan_of(topology: Topology) -> BootstrapPlan:
         copies_min=topology.copies_min,
         cluster_id=secrets.token_hex(8),
         in_batches=frozenset(site.name for site in topology.sites if site.batch_every_ms),
+        reference_base=reference_base(topology, used_serial),
     )
 
 
@@ -76,7 +80,7 @@ def initialise_etcd(cluster: RecordedCluster) -> Initialised:
     topology, name = cluster.topology, cluster.topology.cluster
     found = with_etcd(topology, lambda etcd: bootstrap.read_configuration(etcd, name))
     if is_new := found is None:
-        plan, former_id = plan_of(topology), cluster.recorded_id()
+        plan, former_id = plan_of(topology, cluster.used_serial), cluster.recorded_id()
         found = with_etcd(
             topology, lambda etcd: bootstrap.initialise(etcd, name, plan, former_id=former_id)
         )
@@ -98,7 +102,7 @@ def initialise_database(cluster: RecordedCluster) -> str:
         awaits_import = topology.hosts and not all(map(cluster.has_empty_disk, nodes))
         if not awaits_import:
             raise LedgerLost(topology.cluster, former_id, database=True)
-    return initialise_schema(topology)
+    return initialise_schema(topology, reference_base(topology, cluster.used_serial))
 
 
 def _refuse_replaced_disks(cluster: RecordedCluster, configuration: Configuration) -> None:

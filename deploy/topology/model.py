@@ -17,7 +17,7 @@ from coordinator.runtime.addresses import join_address, split_address
 from coordinator.runtime.settings import WILDCARDS, path_addresses
 from coordinator.tls.connections import CLUSTER_CA, Credentials, Role, credentials
 from deploy.inputs import schema
-from deploy.topology.acquirers import Acquirer
+from deploy.topology.acquirers import AcquiredService, Acquirer
 from deploy.topology.hosts import Host
 from deploy.topology.postgres import LOCAL_ROLE, DatabaseServer, Patroni, Postgres, format_dsn
 from deploy.topology.values import TLS_OFF, Address, IpAddress, Name, Tls, is_host_name
@@ -151,6 +151,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         "ssh_config",
         "rebuild",
         "acquirers",
+        "without_acquirer",
     )
 
     cluster: Name
@@ -172,6 +173,12 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     postgres: Postgres | None = None
     rebuild: Rebuild = Rebuild()
     acquirers: tuple[Acquirer, ...] = ()
+    without_acquirer: tuple[AcquiredService, ...] = ()
+
+    @property
+    def real_acquirers(self) -> tuple[str, ...]:
+        """The names of the acquirers that are not simulated."""
+        return tuple(each.name for each in self.acquirers if not each.simulated)
 
     @property
     def simulated_acquirers(self) -> tuple[Acquirer, ...]:

@@ -18,10 +18,11 @@ from deploy.clusters.interface import NotAble
 from deploy.hosts.agent.fault import MAX_FAULT_S
 from deploy.hosts.cluster import SshCluster
 from deploy.local.started import CLUSTERS
+from deploy.operations.line_ownership import ALLOW_FLAG
 from deploy.topology import Topology, with_certificates
 from deploy.topology import find as find_topology
 from loadtest.cli.params import option_group, refuse_options
-from loadtest.cli.real_acquirers import ALLOW_FLAG, allow_option, refuse_real_acquirers
+from loadtest.cli.real_acquirers import allow_option, refuse_real_acquirers
 from loadtest.drills.attached import preflight
 from loadtest.drills.attached.guard import SafetyLimits
 from loadtest.drills.attached.lock import DrillLock

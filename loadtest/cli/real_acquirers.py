@@ -13,11 +13,10 @@ from deploy.cli import options
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import poll_nodes
 from deploy.local.folder import Folder
+from deploy.operations.line_ownership import ALLOW_FLAG
 from deploy.topology import Topology
 from loadtest.client.services import OFFERED, Service
 from node.acquirers.policy import list_routes
-
-ALLOW_FLAG: Final = "--allow-real-acquirers"
 
 allow_option: Final = click.option(
     ALLOW_FLAG, is_flag=True, help="Let test payments reach acquirers that are not simulated."

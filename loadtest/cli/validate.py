@@ -150,7 +150,7 @@ def _read_topology(file: Path, warn: _Warn) -> _Understood:
     loaded = topology.load(file)
     with naming(file):
         check_files(loaded.acquirers)
-    for warning in likely_mistakes(loaded.acquirers):
+    for warning in likely_mistakes(loaded.acquirers, loaded.without_acquirer):
         warn(f"{file}: {warning}")
     counts, lines = _counts(site=len(loaded.sites), node=len(loaded.nodes))
     return counts, [*lines, *(each.describe() for each in loaded.acquirers)]

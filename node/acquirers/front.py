@@ -21,8 +21,8 @@ from node.command_queue import Answer, Pending
 from node.engine import AtAcquirer, Engine, EngineError, InquiryResult, OutcomeUnknown
 from node.ledger.admission import KEY_REUSED_REFUSAL, Refusal
 from node.ledger.apply import Interim
-from node.ledger.commands import Command, Receipt, Type
-from node.ledger.services import ACQUIRED_SERVICES
+from node.ledger.commands import Command, Receipt, Service, Type
+from node.ledger.services import ACQUIRED_SERVICES, ACQUIRED_TYPES
 from node.ledger.tables import OutboxItem
 from node.settings import Acquirer
 
@@ -54,6 +54,7 @@ class AcquirerFront:
         self._engine = engine
         self._clock_ms = clock_ms
         self._router = Router(acquirers)
+        self._unrouted: set[int] = set()  # the card services of which the ledger decided a payment
         self._tasks = Tasks()
         self._payments: dict[str, Pending] = {}
         self._adopted: set[str] = set()  # the keys in `_payments` that the forwarder saw pending
@@ -101,6 +102,8 @@ class AcquirerFront:
         if name := self._router.acquirer_for(command):
             command = replace(command, acquirer=name)
             return self._join(self._start(command, self.authoriser.run(command)), command)
+        if self.links and command.type in ACQUIRED_TYPES and command.service in ACQUIRED_SERVICES:
+            self._unrouted.add(command.service)
         original = self._payments.get(command.original_key)
         if original is not None and command.type != Type.REVERSAL:
             decided = self._join(original, original.command)
@@ -202,6 +205,7 @@ class AcquirerFront:
 
         An acquirer that has a backlog but no settings is listed as "unconfigured".
         """
+        status.unrouted_services.extend(sorted(Service(each).name for each in self._unrouted))
         backlogs, now_ms = self._forwarder.sum_backlogs(), self._clock_ms()
         for name in {**self.links, **backlogs}:
             backlog = backlogs.get(name, Backlog())

@@ -8,7 +8,7 @@ from coordinator.configuration import Configuration
 from kessai_wire.control_pb2 import FenceReply, NodeStatus, PeerStatus
 from node.embedded.driver import Driver
 from node.ledger.commands import newest_format
-from node.ledger.references import SERIAL_LIMIT, failover_offset
+from node.ledger.references import SERIAL_LIMIT, reference_offset
 from node.replication import Replica
 from node.replication.follower import Follower
 from node.replication.leader import Leader
@@ -34,7 +34,7 @@ def node_status(
     """
     replica, state = driver.replica, driver.replica.state
     configuration, role = state.configuration, replica.role
-    serial = state.log.last_index + failover_offset(state.discarded_replicas, state.log_format)
+    serial = state.log.last_index + reference_offset(configuration)
     status = NodeStatus(
         node=state.me.node,
         disk_id=state.me.disk,
@@ -69,6 +69,7 @@ def node_status(
         status.in_sync.extend(sorted(map(str, configuration.active_set)))
         status.standby_in_sync.extend(sorted(map(str, standby)))
         status.given_up.extend(sorted(map(str, configuration.given_up)))
+        status.reference_base = configuration.reference_base
     if isinstance(role, Leader):
         now = driver.now_ms()
         status.peers.extend(

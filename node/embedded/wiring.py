@@ -34,7 +34,7 @@ from node.health.monitor import HealthMonitor
 from node.health.processor import Processor
 from node.ledger.commands import newest_format
 from node.ledger.prechecks import build_admission
-from node.ledger.references import failover_offset
+from node.ledger.references import reference_offset
 from node.rebuild.policy import READY
 from node.replication import Identity, Log, Replica, Timings
 from node.replication.interface import Event, HandoverRequested
@@ -258,9 +258,7 @@ class Wiring:
             stamps=self._stamps,
             limits=settings.limits,
             pacer=self._environment.pacer,
-            reference_offset=lambda: failover_offset(
-                replica.state.discarded_replicas, replica.state.log_format
-            ),
+            reference_offset=lambda: reference_offset(replica.state.configuration),
             on_batch=self.telemetry.metrics.record_batch,
             on_answers=self.telemetry.first_payment.observe_commit,
         )

@@ -53,7 +53,8 @@ def import_ledger(
         newest = max(ends, key=lambda disk: (ends[disk].epoch, ends[disk].index))
         with offline.ledger_at_end_of_log(newest) as source:
             # The database adds no offset to its indexes, so they continue after the last serial.
-            index = source.last.index + failover_offset(len(configuration.given_up))
+            skipped = configuration.reference_base + failover_offset(len(configuration.given_up))
+            index = source.last.index + skipped
             last = msgspec.structs.replace(source.last, index=index)
             ledger = msgspec.structs.replace(source, last=last)
             stamp_ms = ledger.meta.prune_stamp_ms

@@ -133,16 +133,17 @@ def _with_exclusive_lock(connection: Connection, patience_s: int = 0) -> Iterato
         around_commit.enter_context(confirmed_commit(connection, max(WAIT_S, patience_s)))
 
 
-def initialise(dsn: str, cluster: str) -> str:
+def initialise(dsn: str, cluster: str, reference_base: int = 0) -> str:
     """Create or migrate the schema in one transaction, and return the cluster id.
 
+    A new ledger's reference numbers start above `reference_base` (N5).
     Safe to repeat, also while nodes run. Raises `DatabaseError`.
     """
     with exclusive_transaction(dsn) as connection:
-        return migrate(connection, cluster).cluster_id
+        return migrate(connection, cluster, reference_base).cluster_id
 
 
-def migrate(connection: Connection, cluster: str) -> DatabaseMeta:
+def migrate(connection: Connection, cluster: str, reference_base: int = 0) -> DatabaseMeta:
     """Apply the missing migrations. Requires an `exclusive_transaction`."""
     text = _read_meta_json(connection)
     version = 0 if text is None else _supported_schema_version(text)
@@ -157,7 +158,7 @@ def migrate(connection: Connection, cluster: str) -> DatabaseMeta:
             "VALUES (%s, %s, %s, %s, 'ready')",
             (len(MIGRATIONS), cluster, uuid.uuid4().hex, newest_format()),
         )
-        start_numbering(connection, 0)
+        start_numbering(connection, reference_base)
     elif version < len(MIGRATIONS):
         connection.execute("UPDATE meta SET schema_version = %s", (len(MIGRATIONS),))
     meta = read_meta(connection)

@@ -153,14 +153,6 @@ class State(msgspec.Struct):
         """The format in which the cluster writes log entries (E6)."""
         return self.configuration.log_format if self.configuration is not None else 1
 
-    @property
-    def discarded_replicas(self) -> int:
-        """Return how many replicas forced failovers have permanently excluded from the cluster.
-
-        See rule X4 in docs/protocol.md.
-        """
-        return len(self.configuration.given_up) if self.configuration is not None else 0
-
     def is_member(self) -> bool:
         """Whether this replica is in the active site's in-sync set, as far as it knows (T1)."""
         return self.configuration is not None and self.me in self.configuration.active_set

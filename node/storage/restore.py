@@ -135,6 +135,17 @@ class LedgerImage:
         self._connection.execute("COMMIT").fetchall()
 
 
+def snapshot_cluster_id(file: Path) -> str:
+    """Return the id of the ledger in a snapshot file; "" if the file is unreadable."""
+    with (
+        suppress(StoreRefused, OSError),
+        as_store_refused(file, "cannot be read"),
+        closing(schema.connect(file, None, 64, readonly=True)) as connection,
+    ):
+        return schema.read_meta(connection).cluster_id
+    return ""
+
+
 def check_unused(folder: Path) -> None:
     """Raises `StoreRefused` if the data directory has a disk that was ever part of a cluster.
 

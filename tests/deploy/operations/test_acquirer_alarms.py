@@ -91,3 +91,17 @@ def test_metrics_report_each_links_state_counters_and_response_times():
     assert values["payments_total", "cards", "timeout"] == 5
     assert values["oldest_queued_seconds", "cards"] == 1.5
     assert [values["response_seconds_bucket", "cards", le] for le in ("0.3", "0.4")] == [0, 1]
+
+
+@pytest.mark.parametrize(
+    ("simulated", "meant", "expected"),
+    [(False, (), ["acquirer-unrouted"]), (False, ("UNIONPAY",), []), (True, (), [])],
+)
+def test_card_payment_that_the_ledger_decided_is_an_alarm_beside_a_real_acquirer(
+    simulated, meant, expected
+):
+    acquirer = msgspec.structs.replace(TOPOLOGY.acquirers[0], simulated=simulated)
+    topology = msgspec.structs.replace(TOPOLOGY, acquirers=(acquirer,), without_acquirer=meant)
+    statuses = dict(cluster().statuses)
+    statuses["a2"] = replace(statuses["a2"], unrouted_services=("UNIONPAY",))
+    assert [each.kind for each in alarms(ClusterStatus(topology, statuses))] == expected
