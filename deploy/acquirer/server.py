@@ -123,6 +123,8 @@ class AcquirerServer:
         try:
             if (message := frames.read_message()) is None:
                 return False
+            if not message:
+                return True
             fields = iso8583.unpack(message)
             request = iso8583.decode_request(fields)
         except InvalidMessage as problem:

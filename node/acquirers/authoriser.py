@@ -76,6 +76,8 @@ class Authoriser:
     async def run(self, command: Command) -> Answer:
         """Return the final answer to a payment that names its acquirer. Raises `EngineError`."""
         link = self._links[command.acquirer]
+        if link.is_reconnecting:
+            await self._wait_for_reconnection(link, command.key)
         if self._draining is not None and not link.settings.repeats:
             await self._draining.wait()
         if cause := link.reason_to_refuse():
@@ -92,6 +94,14 @@ class Authoriser:
             link.payments_in_flight -= 1
             if self._draining is not None and self._is_drained():
                 self._drained.set()
+
+    async def _wait_for_reconnection(self, link: Link, key: str) -> None:
+        """Hold a new payment while its link reconnects, and list its key as waiting meanwhile."""
+        self.keys_at_acquirers.add(key)
+        try:
+            await link.wait_for_reconnection()
+        finally:
+            self.keys_at_acquirers.discard(key)
 
     async def drain(self) -> None:
         """Let the payments finish that a new leader could not repeat, for at most `DRAIN_S`.
@@ -187,7 +197,7 @@ class Authoriser:
             if not repeats or self._loop.time() + POLL_S >= deadline:
                 break
             is_repeat = True
-        link.record_payment(is_answered=False)
+        link.record_payment(is_answered=False, started_at=started)
         return policy.give_up(item, "the acquirer did not respond")
 
     async def _commit(self, item: OutboxItem, result: AcquirerResult) -> Answer:

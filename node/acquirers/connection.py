@@ -18,11 +18,21 @@ from coordinator.tls.connections import VERIFY_FLAGS
 from coordinator.tls.trust import read_certificates
 from node.acquirers.frame_writer import FrameWriter
 from node.acquirers.framing import FrameReader
-from node.acquirers.messages import Connection, Request, Response
+from node.acquirers.messages import (
+    KEEP_ALIVE,
+    SIGN_OFF,
+    Connection,
+    InvalidMessage,
+    Request,
+    Response,
+)
+from node.acquirers.timers import awake_timeout
 from node.settings import Acquirer, check_acquirers
 
 READ_BYTES: Final = 8192
 """How much is decoded before other tasks get a turn."""
+
+CONNECT_MIN_S: Final = 1.0
 
 _UNKNOWN_ISSUER_CODES: Final = frozenset({2, 7, 18, 19, 20, 21})  # OpenSSL's X509_V_ERR_*
 
@@ -46,14 +56,37 @@ async def connect_to_acquirer(acquirer: Acquirer) -> Connection:
         check_acquirers([acquirer])
         host, port = split_address(acquirer.address)
         context = await asyncio.to_thread(_load_tls_context, acquirer) if acquirer.ca else None
-        name = (acquirer.server_name or host) if context else None
-        reader, writer = await asyncio.open_connection(
-            host, port, ssl=context, server_hostname=name
-        )
+        reader, writer = await _open_stream(host, port, acquirer.timeout_ms / 1000)
+        try:
+            if context:
+                await writer.start_tls(context, server_hostname=acquirer.server_name or host)
+        except BaseException:
+            writer.transport.abort()
+            raise
     except (OSError, ValueError) as problem:
         cause = _describe_failure(problem, acquirer)
         raise ConnectionError(f"cannot connect to {acquirer.address}: {cause}") from problem
     return _StreamConnection(acquirer, reader, writer)
+
+
+async def _open_stream(
+    host: str, port: int, timeout_s: float
+) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    """Connect to the first IP address of `host` that accepts within `timeout_s`. Raises `OSError`.
+
+    Only this step has so short a limit: a new attempt finds a repaired line sooner than TCP's
+    backoff does, while a slow name lookup or TLS handshake needs more time.
+    """
+    failure = OSError("the host name has no address")
+    for *_, address in await asyncio.get_running_loop().getaddrinfo(
+        host, port, type=socket.SOCK_STREAM
+    ):
+        try:
+            async with awake_timeout(max(timeout_s, CONNECT_MIN_S)):
+                return await asyncio.open_connection(str(address[0]), port)
+        except OSError as problem:
+            failure = problem
+    raise failure
 
 
 def _load_tls_context(acquirer: Acquirer) -> ssl.SSLContext:
@@ -111,6 +144,8 @@ def _describe_failure(problem: Exception, acquirer: Acquirer) -> str:
         return f"the host name cannot be resolved ({problem.strerror})"
     if isinstance(problem, OSError) and problem.errno:
         return os.strerror(problem.errno).lower()
+    if isinstance(problem, TimeoutError):
+        return "the connection timed out"
     return str(problem) or "the acquirer closed the connection during the TLS handshake"
 
 
@@ -135,29 +170,28 @@ class _StreamConnection:
             writer.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
     def send(self, request: Request) -> None:
-        """Queue a request without blocking. Raises `OSError` if the connection is unusable."""
-        self._write(self._encode(request))
-
-    def _write(self, frame: bytes) -> None:
-        """Queue a frame, or end the connection if the acquirer has stopped reading."""
-        if not self._problem and not self._outgoing.write(frame):
-            self._abort("the acquirer does not read its messages")
+        """Queue a request without blocking. Raises `InvalidMessage` or `OSError`."""
         if self._problem:
             raise ConnectionError(self._problem)
+        if not self._outgoing.write(self._encode(request)):
+            raise InvalidMessage("the acquirer does not read its messages")
 
     async def receive(self) -> Response:
-        """Return the next response. Raises `InvalidMessage`, or `OSError` at the end."""
+        """Return the next response or notice. Raises `InvalidMessage`, or `OSError` at the end."""
         while not self._problem:
             if (message := self._incoming.read_message()) is None:
                 await self._read_more()
                 continue
+            if not message:
+                return KEEP_ALIVE
             decoded = self._decode(message)
             if isinstance(decoded, Response):
                 return decoded
-            self._write(decoded.response_frame)
-            if decoded.is_sign_off:
-                self._outgoing.flush()
-                self._abort("the acquirer signed off")
+            self._outgoing.write(decoded.response_frame)
+            if not decoded.is_sign_off:
+                return KEEP_ALIVE
+            self._outgoing.flush()  # the caller may close the connection next
+            return SIGN_OFF
         raise ConnectionError(self._problem)
 
     async def _read_more(self) -> None:

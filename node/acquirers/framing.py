@@ -31,17 +31,18 @@ class FrameReader:
     def read_message(self) -> bytes | None:
         """Return the next message, or None until it is complete.
 
-        Raises `InvalidMessage` once for an empty or oversized message, and continues after it.
+        An empty one is a keep-alive. Raises `InvalidMessage` once for an oversized message, and
+        continues after it.
         """
         buffer = self._buffer
         if len(buffer) < PREFIX_BYTES:
             return None
         length = buffer[0] << 8 | buffer[1]
         end = PREFIX_BYTES + length
-        if not 0 < length <= MESSAGE_MAX_BYTES:
+        if length > MESSAGE_MAX_BYTES:
             self._bytes_to_skip = max(0, end - len(buffer))
             del buffer[:end]
-            raise InvalidMessage(f"its length is not from 1 to {MESSAGE_MAX_BYTES} bytes")
+            raise InvalidMessage(f"it is longer than {MESSAGE_MAX_BYTES} bytes")
         if len(buffer) < end:
             return None
         message = bytes(buffer[PREFIX_BYTES:end])

@@ -215,7 +215,7 @@ class AcquirerFront:
             if (link := self.links.get(name)) is None:
                 continue
             connected = "not-responding" if link.breaker.is_open else "up"
-            added.state, added.detail = "down" if link.problem else connected, link.problem
+            added.state, added.detail = "down" if link.problem else connected, link.detail
             added.address, added.in_flight = link.settings.address, link.payments_in_flight
             added.routes.extend(list_routes(link.settings))
             added.may_repeat = link.settings.repeats

@@ -1,41 +1,60 @@
-"""One acquirer's connection: sign-on, echo, reconnection, and matching responses to requests."""
+"""One acquirer's link: reconnection, matching responses to requests, and the breaker (Q7)."""
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import Counter, OrderedDict
 from collections.abc import Callable
 from itertools import count
 from typing import Final
 
+from coordinator.runtime.clocks import wait_for_event
 from node.acquirers.messages import (
     MESSAGE_TYPE,
+    ONLINE_KINDS,
     Connect,
-    Connection,
     InvalidMessage,
     Kind,
     Request,
     Response,
 )
 from node.acquirers.policy import CircuitBreaker
+from node.acquirers.session import Session, Waiter, finish
+from node.acquirers.tasks import Tasks
+from node.acquirers.timers import AwakeTimer, awake_timeout
 from node.ledger.services import APPROVED
 from node.settings import Acquirer
 
 RECONNECT_S: Final = (0.05, 0.1, 0.2, 0.5, 1.0)
 """Delays after consecutive failed or short-lived connections; the last one repeats."""
 
+SETUP_MAX_S: Final = 20.0
+"""The limit for connecting, and that for signing on, doubles up to this after each timeout."""
+
+DRAIN_ALONE_S: Final = 1.0
+"""How long a connection drains after a sign-off before the next one is opened beside it."""
+
+HOLD_S: Final = 2.0
+"""How long a new payment waits for the first reconnection of a link that was working."""
+
 REMEMBERED_REQUESTS: Final = 4096
 """How many finished requests a link remembers, to tell late responses from unsolicited ones."""
 
+IGNORED_REPORT_S: Final = 300.0
+"""How long a link's status says why it last ignored a message."""
+
 LOG_INTERVAL_S: Final = 1.0
-"""At most one invalid message is logged per interval. All are counted."""
+"""At most one invalid and one late message are logged per interval. All are counted."""
 
 CONNECTING: Final = "connecting"
 """A link's problem until its first attempt has ended. Payments wait for that attempt."""
 
+_QUICK_RECONNECTIONS: Final = 2
+"""After more short-lived connections in a row, new payments no longer wait for the next."""
+
 Log = Callable[[str, str], None]
 _RequestId = tuple[str, str]
-_Waiter = asyncio.Future[Response | None]
 
 
 class Link:
@@ -51,7 +70,7 @@ class Link:
         connect: Connect,
         log: Log,
         clock_ms: Callable[[], int],
-        on_late_response: Callable[[Link, Response], bool],
+        on_late_response: Callable[[Link, Response], bool] = lambda link, response: False,
     ) -> None:
         self.settings = settings
         self.timeout_s = settings.timeout_ms / 1000
@@ -66,72 +85,113 @@ class Link:
         self._connect = connect
         self._log = log
         self._clock_ms = clock_ms
-        self._connection: Connection | None = None
+        self._session: Session | None = None  # while it is signed on
+        self._readers = Tasks()  # an ended session may still be reading
         self._signed_on = asyncio.Event()
-        self._waiting: dict[_RequestId, tuple[Request, list[_Waiter]]] = {}
+        self._signed_on_at = 0.0
+        self._reconnected = asyncio.Event()  # clear while new payments wait for a reconnection
+        self._reconnected.set()
+        self._failures = 0
+        self._setup_limit_s = self.timeout_s
+        self._timeouts_count_from = -math.inf
+        self._waiting: dict[_RequestId, tuple[Request, list[Waiter]]] = {}
         self._finished: OrderedDict[_RequestId, None] = OrderedDict()
         self._network_requests = count(1)
-        self._next_log_at = 0.0
+        self._ignored, self._ignored_at = "", -math.inf
+        self._next_log_at: dict[str, float] = {}  # by counter
+
+    # -- connections -------------------------------------------------------------------------------
 
     async def run(self) -> None:
         """Connect, sign on and send echoes, and start again after any failure, until cancelled."""
-        failures = 0
-        while True:
-            started = self._loop.time()
-            try:
-                async with asyncio.timeout(self.timeout_s):
-                    connection = await self._connect()
-                await self._serve(connection)
-            except OSError as problem:  # includes TimeoutError
-                was_stable = not self.problem and self._loop.time() - started >= RECONNECT_S[-1]
-                failures = 0 if was_stable else failures + 1
-                self._mark_down(str(problem) or "the connection timed out")
-            await asyncio.sleep(RECONNECT_S[min(failures, len(RECONNECT_S) - 1)])
-
-    async def _serve(self, connection: Connection) -> None:
-        """Use one connection until it fails, and raise the `OSError` that says why."""
-        self._connection = connection
-        reading = asyncio.create_task(self._read(connection))
-        checking = asyncio.create_task(self._sign_on_and_echo())
         try:
-            await asyncio.wait((reading, checking), return_when=asyncio.FIRST_COMPLETED)
-            raise (reading if reading.done() else checking).result()
+            while True:
+                await self._run_session()
+                await asyncio.sleep(RECONNECT_S[min(self._failures, len(RECONNECT_S) - 1)])
         finally:
-            reading.cancel()
-            checking.cancel()
-            self._connection = None
-            self._signed_on.clear()
-            connection.close()
-            for _, waiters in self._waiting.values():
-                for waiter in waiters:
-                    _finish(waiter, None)
+            self._readers.cancel()
 
-    async def _sign_on_and_echo(self) -> OSError:
-        """Sign on, then send echoes. Return the reason once one of them fails."""
-        kind = Kind.SIGN_ON
-        while True:
-            request = Request(kind, f"{next(self._network_requests):012d}", self._clock_ms())
-            response = await self._send_and_wait(request, self.timeout_s)
-            name = "sign-on" if kind is Kind.SIGN_ON else "echo"
-            if response is None:
-                return ConnectionError(f"no response to the {name}")
-            if response.code != APPROVED:
-                return ConnectionError(f"the {name} was refused with code {response.code}")
-            if kind is Kind.SIGN_ON:
-                self.problem, kind = "", Kind.ECHO
-                self._signed_on.set()
-                self.log("signed on")
-            await asyncio.sleep(self.settings.echo_ms / 1000)
+    async def _run_session(self) -> None:
+        """Open a connection, and use it until its session has ended."""
+        started = self._loop.time()
+        try:
+            async with awake_timeout(self._setup_limit_s):
+                session = Session(await self._connect(), self)
+        except OSError as problem:
+            if isinstance(problem, TimeoutError):
+                self._lengthen_setup_limit()
+            self.on_ended(str(problem) or "the connection timed out")
+            return
+        self._readers.start(session.read()).add_done_callback(lambda _: session.close())
+        if not await session.sign_on(self._setup_limit_s):
+            self._lengthen_setup_limit()
+        elif not session.has_ended:  # the next attempt gets the time that this acquirer needs
+            needed_s = min(2 * (self._loop.time() - started), SETUP_MAX_S)
+            self._setup_limit_s = max(self.timeout_s, needed_s)
+        await session.keep_open()
+        await wait_for_event(session.closed, DRAIN_ALONE_S)
 
-    def _mark_down(self, problem: str) -> None:
-        """Record why the link is down, and log each change of the reason."""
+    def _lengthen_setup_limit(self) -> None:
+        """Give the next attempt more time, since a handshake may be slower than any payment."""
+        self._setup_limit_s = max(self.timeout_s, min(2 * self._setup_limit_s, SETUP_MAX_S))
+
+    def build_network_request(self, kind: Kind) -> Request:
+        """Build a sign-on or an echo with a new number."""
+        return Request(kind, f"{next(self._network_requests):012d}", self._clock_ms())
+
+    def on_signed_on(self, session: Session) -> None:
+        """Start sending requests on `session`. Earlier timeouts say nothing about it."""
+        self._session, self.problem = session, ""
+        self._signed_on_at = self._timeouts_count_from = self._loop.time()
+        self.breaker.record_response()
+        self._signed_on.set()
+        self._reconnected.set()
+        self.log("signed on")
+
+    def on_ended(self, problem: str) -> None:
+        """Record why the current session or connection attempt has ended."""
+        now, was_signed_on = self._loop.time(), self._session is not None
+        was_stable = was_signed_on and now - self._signed_on_at >= RECONNECT_S[-1]
+        self._failures = 0 if was_stable else self._failures + 1
+        self._session, self._timeouts_count_from = None, math.inf
+        self._signed_on.clear()
+        if was_signed_on and self._failures <= _QUICK_RECONNECTIONS:
+            self._reconnected.clear()
+        else:
+            self._reconnected.set()
         if problem != self.problem:
             self.problem = problem
             self.log(f"down: {problem}")
 
+    @property
+    def is_suspect(self) -> bool:
+        """Whether the link is signed on, but has lately answered neither requests nor echoes.
+
+        This is the earliest sign of a silent failure. The link still takes payments, because a
+        stalled acquirer may yet answer them in time.
+        """
+        return self._session is not None and self._session.liveness.is_suspect
+
+    @property
+    def detail(self) -> str:
+        """Why the link is down or, if it is up, why it has recently ignored a message."""
+        is_recent = self._loop.time() - self._ignored_at < IGNORED_REPORT_S
+        return self.problem or (f"ignored a message: {self._ignored}" if is_recent else "")
+
     def log(self, detail: str) -> None:
         """Log an event about this acquirer."""
         self._log("acquirer", f"{self.settings.name}: {detail}")
+
+    # -- requests ----------------------------------------------------------------------------------
+
+    @property
+    def is_reconnecting(self) -> bool:
+        """Whether the link was working until just now, and no attempt to reconnect has failed."""
+        return not self._reconnected.is_set()
+
+    async def wait_for_reconnection(self) -> None:
+        """Wait while `is_reconnecting`, but not for so long that a terminal would give up."""
+        await wait_for_event(self._reconnected, min(HOLD_S, self.timeout_s))
 
     def reason_to_refuse(self) -> str:
         """Return why a new payment cannot be sent now, or else "" (Q7)."""
@@ -143,37 +203,34 @@ class Link:
 
     async def wait_until_up(self, timeout_s: float) -> bool:
         """Wait for the link to be signed on, and return whether it is."""
-        if not self._signed_on.is_set():
-            try:
-                async with asyncio.timeout(timeout_s):
-                    await self._signed_on.wait()
-            except TimeoutError:
-                return False
-        return True
+        return self._signed_on.is_set() or await wait_for_event(self._signed_on, timeout_s)
 
     async def exchange(self, request: Request, timeout_s: float) -> Response | None:
         """Send a request, and return its response, or None after a timeout or a disconnection."""
-        if not self._signed_on.is_set():
-            return None
-        return await self._send_and_wait(request, timeout_s)
-
-    async def _send_and_wait(self, request: Request, timeout_s: float) -> Response | None:
-        """Send a request on the current connection, and wait for the response."""
-        if self._connection is None:
+        if (session := self._session) is None:
             return None
         identity = (MESSAGE_TYPE[request.kind], request.rrn)
-        waiter: _Waiter = self._loop.create_future()
+        waiter: Waiter = self._loop.create_future()
         _, waiters = self._waiting.setdefault(identity, (request, []))
         waiters.append(waiter)
-        timer = self._loop.call_later(timeout_s, _finish, waiter, None)
+        spare_s = 0.0 if request.is_repeat else self.timeout_s - timeout_s
+
+        def expire() -> None:
+            """End the wait, unless it would end early for a repeat that cannot be sent."""
+            nonlocal spare_s
+            if self._session is None and spare_s > 0:
+                timer.restart(spare_s)
+                spare_s = 0.0
+            else:
+                finish(waiter, None)
+
+        timer = AwakeTimer(timeout_s, expire)
         try:
-            try:
-                self._connection.send(request)
-            except OSError:
-                self._connection.close()  # which ends `_read`, and with it this wait
+            session.send(request, waiter)
             return await waiter
         finally:
             timer.cancel()
+            session.release(waiter)
             waiters.remove(waiter)
             if not waiters:
                 del self._waiting[identity]
@@ -181,18 +238,7 @@ class Link:
                 if len(self._finished) > REMEMBERED_REQUESTS:
                     self._finished.popitem(last=False)
 
-    async def _read(self, connection: Connection) -> OSError:
-        """Pass each response to the request that awaits it. Return the error that ends this."""
-        while True:
-            try:
-                self._deliver(await connection.receive())
-            except InvalidMessage as problem:
-                self._report_invalid(str(problem))
-                await asyncio.sleep(0)  # a flood of them must not hold the event loop
-            except OSError as problem:
-                return problem
-
-    def _deliver(self, response: Response) -> None:
+    def deliver(self, response: Response) -> None:
         """Complete the request that a response answers. Raises `InvalidMessage`."""
         identity = (response.request_type, response.rrn)
         request, waiters = self._waiting.get(identity, (None, []))
@@ -200,39 +246,42 @@ class Link:
             is_known = self._on_late_response(self, response)
             if not is_known and request is None and identity not in self._finished:
                 # Its fields are the acquirer's text, so they are not logged.
-                raise InvalidMessage("a response to no request of this node")
-            self.counts["late_responses"] += 1
-            self._log_sparingly(f"a late or duplicate response to {response.rrn}")
-        elif response.code == APPROVED and response.amount_minor != request.amount_minor:
-            raise InvalidMessage(f"the response to {request!r} has another amount")
-        else:
-            for waiter in waiters:
-                _finish(waiter, response)
+                raise InvalidMessage("it answers no request of this node")
+            self._count_and_log("late_responses", f"a late or duplicate response to {response.rrn}")
+            return
+        if response.code == APPROVED and response.amount_minor != request.amount_minor:
+            if response.amount_minor:
+                raise InvalidMessage(f"the response to {request!r} has another amount in field 4")
+            if request.kind in ONLINE_KINDS:
+                raise InvalidMessage(f"field 4 is missing or zero in the approval of {request!r}")
+        for waiter in waiters:
+            finish(waiter, response)
 
-    def _report_invalid(self, problem: str) -> None:
+    def report_invalid(self, problem: str) -> None:
         """Count and log a message that was ignored."""
-        self.counts["invalid_messages"] += 1
-        self._log_sparingly(f"ignored a message: {problem}")
+        self._ignored, self._ignored_at = problem, self._loop.time()
+        self._count_and_log("invalid_messages", f"ignored a message: {problem}")
 
-    def _log_sparingly(self, detail: str) -> None:
-        """Log a line about a received message, unless another was logged just before."""
-        if (now := self._loop.time()) >= self._next_log_at:
-            self._next_log_at = now + LOG_INTERVAL_S
+    def _count_and_log(self, counter: str, detail: str) -> None:
+        """Count a message, and log it unless another of its kind was logged just before."""
+        self.counts[counter] += 1
+        if (now := self._loop.time()) >= self._next_log_at.get(counter, 0.0):
+            self._next_log_at[counter] = now + LOG_INTERVAL_S
             self._log("acquirer-message", f"{self.settings.name}: {detail}")
 
-    def record_payment(self, *, is_answered: bool) -> None:
-        """Update the circuit breaker with a payment's outcome, and log any change of its state."""
-        was_open = self.breaker.is_open
+    def record_payment(self, *, is_answered: bool, started_at: float = math.inf) -> None:
+        """Update the circuit breaker with a payment's outcome, and log any change of its state.
+
+        A timeout does not count if, since `started_at` on the event loop's clock, another payment
+        was answered or the connection was lost.
+        """
+        was_open, now = self.breaker.is_open, self._loop.time()
         if is_answered:
             self.breaker.record_response()
+            self._timeouts_count_from = max(self._timeouts_count_from, now)
         else:
             self.counts["timeouts"] += 1
-            self.breaker.record_timeout(self._loop.time())
+            if started_at >= self._timeouts_count_from:
+                self.breaker.record_timeout(now)
         if self.breaker.is_open != was_open:
             self.log("responding again" if was_open else "not responding: declining its payments")
-
-
-def _finish(waiter: _Waiter, response: Response | None) -> None:
-    """Give a waiter its response, unless it has one or was cancelled."""
-    if not waiter.done():
-        waiter.set_result(response)

@@ -80,7 +80,7 @@ class Request(msgspec.Struct, frozen=True, gc=False):
 class Response(msgspec.Struct, frozen=True, gc=False):
     """An acquirer's response. `request_type` is the `MESSAGE_TYPE` of the request that it answers.
 
-    `code` is ISO 8583 field 39, and `amount_minor` repeats the request's amount.
+    `code` is ISO 8583 field 39, and `amount_minor` repeats the request's amount, or is 0.
     """
 
     request_type: str
@@ -88,6 +88,13 @@ class Response(msgspec.Struct, frozen=True, gc=False):
     code: str
     amount_minor: int = 0
     approval_code: str = ""
+
+
+KEEP_ALIVE: Final = Response("keep-alive", "", "")
+"""Received in place of an empty frame, or of a request that the connection has answered itself."""
+
+SIGN_OFF: Final = Response("sign-off", "", "")
+"""Received in place of the acquirer's sign-off, which the connection has acknowledged."""
 
 
 class InvalidMessage(ValueError):
@@ -98,11 +105,17 @@ class Connection(Protocol):
     """An open connection to an acquirer."""
 
     def send(self, request: Request) -> None:
-        """Queue a request without blocking. Raises `OSError` if the connection is unusable."""
+        """Queue a request without blocking.
+
+        Raises `InvalidMessage` if only this request cannot be sent, and otherwise `OSError`.
+        """
         ...
 
     async def receive(self) -> Response:
-        """Return the next response. Raises `InvalidMessage`, or `OSError` at the end."""
+        """Return the next response, `KEEP_ALIVE` or `SIGN_OFF`.
+
+        Raises `InvalidMessage`, or `OSError` at the end.
+        """
         ...
 
     def close(self) -> None:

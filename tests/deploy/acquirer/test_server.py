@@ -142,7 +142,7 @@ async def test_total_silence_includes_echoes(tmp_path):
     async with connect(tmp_path) as node:
         change_behaviour(tmp_path, silence="all")
         node.send(ECHO, SALE)
-        node.writer.write(b"\0\0")  # logged once the requests before it have been read
+        node.writer.write(b"\0\1x")  # logged once the requests before it have been read
         await until_async(lambda: "invalid-message" in node.events)
         change_behaviour(tmp_path, silence="none")
         node.send(OTHER_SALE)

@@ -19,7 +19,7 @@ from node.acquirers import link as link_module
 from node.acquirers.connection import connect_to_acquirer, create_tls_context
 from node.acquirers.framing import add_length_prefix
 from node.acquirers.link import CONNECTING
-from node.acquirers.messages import Response
+from node.acquirers.messages import InvalidMessage, Response
 from node.settings import Acquirer, load
 from tests.node.acquirers.sockets import (
     LONGEST_SALE,
@@ -96,7 +96,6 @@ async def wait_for_problem(link):
 
 
 BAD_FRAMES = {
-    "empty": b"\0\0",
     "malformed": add_length_prefix(f"0210{TOKEN}{CARD_NUMBER}".encode()),
     "truncated": add_length_prefix(approval_frame({"38": "BAD" * 2})[2:-1]),
     "oversized": add_length_prefix(approval_frame({"38": "BAD" * 2}) * 500),
@@ -201,7 +200,9 @@ async def test_frames_of_one_loop_turn_are_written_together():
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 @pytest.mark.parametrize("uses_tls", [False, True])
-def test_connection_ends_when_the_acquirer_does_not_read(tmp_path, monkeypatch, uses_tls, run):
+def test_full_write_buffer_refuses_requests_but_keeps_the_connection(
+    tmp_path, monkeypatch, uses_tls, run
+):
     frame = iso8583.encode_request(LONGEST_SALE) * 1000
     monkeypatch.setattr(iso8583, "encode_request", lambda request: frame)
     tls = write_certificate(tmp_path / "both", generate_ca("bank")) if uses_tls else {}
@@ -216,10 +217,10 @@ def test_connection_ends_when_the_acquirer_does_not_read(tmp_path, monkeypatch, 
             settings = settings_for(acquirer.address, **tls)
             with closing(await connect_to_acquirer(settings)) as connection:
                 (await until_async(lambda: acquirer.writers))[0].transport.pause_reading()
-                receiving = asyncio.create_task(connection.receive())
-                for work in (send_64_mib(connection), receiving):
-                    with pytest.raises(OSError, match="does not read"):
-                        await work
+                with pytest.raises(InvalidMessage, match="does not read"):
+                    await send_64_mib(connection)
+                acquirer.send(approval_frame())
+                assert await connection.receive() == APPROVAL
 
     run(check())
 

@@ -46,7 +46,7 @@ def test_reader_returns_each_valid_message_and_one_error_per_invalid_one(seed):
     messages = [chance.randbytes(chance.choice(LENGTHS)) for _ in range(30)]
     incomplete = add_length_prefix(b"last")[: chance.randrange(6)]
     stream = b"".join(map(add_length_prefix, messages)) + incomplete
-    expected = [each if 0 < len(each) <= MESSAGE_MAX_BYTES else INVALID for each in messages]
+    expected = [each if len(each) <= MESSAGE_MAX_BYTES else INVALID for each in messages]
     assert read_in_pieces(stream, chance) == expected
 
 
