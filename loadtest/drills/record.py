@@ -5,7 +5,8 @@ from __future__ import annotations
 import fcntl
 import math
 import os
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
@@ -20,8 +21,8 @@ from loadtest.client import history_file
 from loadtest.client.history import History
 from loadtest.client.history_file import HistoryError
 from loadtest.drills import drill as drills
+from loadtest.drills import halts, survey, verdict
 from loadtest.drills import old_evidence as old_layout
-from loadtest.drills import survey, verdict
 from loadtest.drills.acquirer_metrics import measure_acquirers
 from loadtest.drills.drill import Drill, Thresholds
 from loadtest.drills.excuses import excuse, find_decisive_start_ms
@@ -74,11 +75,7 @@ class DrillEvidence:
 
 def read(folder: Path) -> DrillEvidence:
     """Read a drill's evidence except for the ledgers. Raises `EvidenceError` naming the file."""
-    try:
-        history = history_file.read(sorted(folder.glob("history-*.ndjson")))
-    except (OSError, HistoryError) as problem:
-        raise EvidenceError(f"{folder}: {problem}") from problem
-    offset_ms = history.headers[0].unix_at_zero_ms if history.headers else 0.0
+    history = _read_history(folder)
     return DrillEvidence(
         folder=folder,
         manifest=bundle.read_manifest(folder),
@@ -86,10 +83,18 @@ def read(folder: Path) -> DrillEvidence:
         drill=read_drill(folder),
         verdict=read_verdict(folder),
         events=read_events(folder),
-        process_logs=_read_process_logs(folder, offset_ms),
+        process_logs=_read_process_logs(folder, history),
         history=history,
         topology=read_topology(folder),
     )
+
+
+def _read_history(folder: Path) -> History:
+    """Read all histories of an evidence folder. Raises `EvidenceError`."""
+    try:
+        return history_file.read(sorted(folder.glob("history-*.ndjson")))
+    except (OSError, HistoryError) as problem:
+        raise EvidenceError(f"{folder}: {problem}") from problem
 
 
 def read_verdict(folder: Path) -> DrillVerdict:
@@ -127,8 +132,9 @@ def read_events(folder: Path) -> tuple[AnyEvent, ...]:
         raise EvidenceError(f"{path}: {problem}") from problem
 
 
-def _read_process_logs(folder: Path, offset_ms: float) -> tuple[Entry, ...]:
-    """Merge the processes' log entries in time order, corrected for clock offsets."""
+def _read_process_logs(folder: Path, history: History) -> tuple[Entry, ...]:
+    """Merge the processes' log entries in time order, on the clock of `history`."""
+    offset_ms = history.headers[0].unix_at_zero_ms if history.headers else 0.0
     measured = folder / CLOCK_OFFSETS
     skew_ms = bundle.read_json(measured, dict[str, float]) if measured.exists() else {}
     found = [
@@ -152,10 +158,19 @@ def logged_processes(topology: Topology) -> list[str]:
     return [*names, *(each.name for each in topology.coordinators)]
 
 
-def copy_log(folder: Path, cluster: Cluster, name: str, from_byte: int = 0) -> None:
-    """Copy a process's log into the evidence."""
-    if written := cluster.read_log(name, from_byte):
-        (folder / f"log-{name}.txt").write_bytes(written)
+def copy_log(folder: Path, cluster: Cluster, name: str, from_byte: int | None = None) -> None:
+    """Copy a process's log into the evidence, if it has one.
+
+    With `from_byte`, the process was running already. An empty file then shows that it was quiet.
+    """
+    written = cluster.read_log(name, from_byte or 0)
+    if written or from_byte is not None:
+        _log_path(folder, name).write_bytes(written)
+
+
+def _log_path(folder: Path, process: str) -> Path:
+    """Return the path of a process's log in an evidence folder."""
+    return folder / f"log-{process}.txt"
 
 
 def evaluate_folder(
@@ -175,7 +190,15 @@ def evaluate_folder(
         evaluated = evaluate_evidence(thresholds, summary, evidence, evidence_format, logged)
     except (EvidenceError, HistoryError, NothingMeasured) as problem:
         summary = replace(summary, unplayed=summary.unplayed or str(problem))
-        return verdict.compute_verdict(thresholds, None, summary, ())
+        unmeasured = verdict.compute_verdict(thresholds, None, summary, ())
+        with suppress(EvidenceError):  # a halt may be the reason why nothing was measured
+            if evidence_format >= halts.FIRST_FORMAT and (history := _read_history(folder)).headers:
+                judged = _judge_halts(unmeasured, folder, logged, history, ())
+                return judged if judged.ruling is Ruling.FAIL else unmeasured
+        return unmeasured
+    if evidence_format >= halts.FIRST_FORMAT:
+        nodes = bundle.read_json(folder / bundle.REPLICAS, bundle.Replicas).states
+        evaluated = _judge_halts(evaluated, folder, logged, evidence.history, nodes)
     if evidence_format == 1 or evaluated.figures is None:
         return evaluated
     payments, stopped_ms = metrics.payments_of(evidence.history), evaluated.figures.stopped_ms
@@ -186,6 +209,18 @@ def evaluate_folder(
         latencies=tuple(latency.around_faults(payments, logged, stopped_ms)),
         latency_breakdown=name_rows(breakdown, folder),
     )
+
+
+def _judge_halts(
+    evaluated: DrillVerdict,
+    folder: Path,
+    logged: Sequence[AnyEvent],
+    history: History,
+    nodes: Iterable[str],
+) -> DrillVerdict:
+    """Apply `judge_halts` to the logs in `folder`, which should have one for each of `nodes`."""
+    unlogged = [name for name in nodes if not _log_path(folder, name).exists()]
+    return halts.judge_halts(evaluated, logged, _read_process_logs(folder, history), unlogged)
 
 
 def evaluate_evidence(

@@ -6,10 +6,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from deploy.clusters import ClusterError
 from deploy.topology import find
 from loadtest.client.history import Mark, Result, ResultRecord
 from loadtest.drills.drill import Drill
+from loadtest.drills.halts import judge_halts
 from loadtest.drills.load_control import LoadControl
 from loadtest.drills.nemesis import Nemesis
 from loadtest.drills.operators import ScriptedOperator
@@ -18,12 +21,13 @@ from loadtest.drills.runner import run_steps
 from loadtest.drills.steps import StepContext
 from loadtest.drills.survey import service_probes, summarise_probes
 from loadtest.drills.verdict import DrillVerdict, summarise_events
-from loadtest.evidence.events import EventLog, ServicesProbed
+from loadtest.evidence.events import EventLog, ServicesProbed, parse_process_log
 from loadtest.evidence.metrics import quantile
 from loadtest.load.plan import Progress
 from loadtest.runs.watch import ClusterObserver
 from loadtest.simulator import final_checks
 from loadtest.simulator.cluster import SimulatedCluster
+from loadtest.simulator.context import UNIX_AT_ZERO_MS
 from loadtest.simulator.terminals import BUSINESS_DATE
 
 _TERMINALS: Final = 20
@@ -53,9 +57,14 @@ def play_drill(drill: Drill, seed: int, keep: Path) -> tuple[DrillVerdict, Event
         summary = summarise_events(log.events)
         offered = [len(each.offered) for each in log.events if isinstance(each, ServicesProbed)]
         summary = replace(summary, services=min(offered, default=None))
-        return evaluate_evidence(
-            drill.thresholds, summary, final_checks.collect_evidence(cluster.world)
-        ), log
+        evidence = final_checks.collect_evidence(cluster.world)
+        verdict = evaluate_evidence(drill.thresholds, summary, evidence)
+        node_logs = [
+            msgspec.structs.replace(entry, at_ms=entry.at_ms - UNIX_AT_ZERO_MS)
+            for name in cluster.world.nodes
+            for entry in parse_process_log(cluster.read_log(name))
+        ]
+        return judge_halts(verdict, log.events, node_logs), log
 
 
 class SimLoadGenerator:

@@ -12,6 +12,7 @@ import msgspec
 from deploy.clusters.interface import Ability, Cluster, Impairment
 from deploy.topology import Topology
 from loadtest.drills.targets import TargetKind, kind_of
+from node.storage.errors import DAMAGED, FULL
 
 
 class Fault(msgspec.Struct, frozen=True, tag_field="do", forbid_unknown_fields=True):
@@ -65,6 +66,15 @@ class Fault(msgspec.Struct, frozen=True, tag_field="do", forbid_unknown_fields=T
                 return True
             seen.add(hit)
         return False if seen == {False} else None
+
+    @classmethod
+    def explains_halt(cls, reason: str) -> bool:
+        """Whether the fault may make its target halt with `reason`; other halts fail the drill.
+
+        By default, a fault that tampers with the disk explains any failure of the storage.
+        """
+        is_storage = any(each in reason for each in ("storage failed", DAMAGED, FULL))
+        return is_storage and bool(cls.needs & {Ability.DISK_FAULTS, Ability.CORRUPT})
 
     def with_seed(self, seed: int) -> Self:
         """Return the fault to inject in a run with this seed; override for random choices."""

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from deploy.clusters.interface import Ability, Cluster
 from loadtest.drills.faults import Fault
 from loadtest.drills.targets import TargetKind
+from node.storage.errors import FULL
 from node.storage.faults import DiskFault
 
 
@@ -18,6 +19,11 @@ class SlowDisk(Fault, frozen=True, tag="slow-disk"):
     needs = frozenset({Ability.DISK_FAULTS})
     target_kinds = (TargetKind.NODE,)
     words = ("disk of {} slow", "{} ディスク遅延")
+
+    @classmethod
+    def explains_halt(cls, reason: str) -> bool:
+        """Return False: a slow disk loses nothing."""
+        return False
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
         """Delay every disk sync of the target nodes by `delay_ms`."""
@@ -39,6 +45,11 @@ class FullDisk(Fault, frozen=True, tag="full-disk"):
     needs = frozenset({Ability.DISK_FAULTS})
     target_kinds = (TargetKind.NODE,)
     words = ("disk of {} full", "{} ディスク満杯")
+
+    @classmethod
+    def explains_halt(cls, reason: str) -> bool:
+        """Whether the node halted for lack of space. A full disk must not damage its data."""
+        return FULL in reason
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
         """Make the target nodes' disk writes fail for lack of space."""
