@@ -17,14 +17,14 @@ from coordinator.keyvalue import (
     UnsupportedVersion,
 )
 from coordinator.tls.connections import ClientCredentials, dial
+from kessai_wire.keepalive import keepalive_options
 
 _OPTIONS: Final = (
     ("grpc.min_reconnect_backoff_ms", 1000),
     # What was sent and not acknowledged for so long ends the connection (TCP's user timeout): left
     # to itself, TCP tries again only after as long as the network was away. Pings alone would do it
     # more slowly; etcd ends a connection that sends them oftener than every 5 s.
-    ("grpc.keepalive_timeout_ms", 2000),
-    ("grpc.keepalive_time_ms", 10_000),
+    *keepalive_options(interval_ms=10_000, timeout_ms=2_000),
     # A listing is one message, bounded by etcd's quota. gRPC's default limit is 4 MiB.
     ("grpc.max_receive_message_length", -1),
 )

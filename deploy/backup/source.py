@@ -18,6 +18,7 @@ from deploy.clusters.node_client import OPTIONS
 from deploy.topology import Endpoint
 from kessai_wire import control_pb2 as pb
 from kessai_wire.control_pb2_grpc import ControlStub
+from kessai_wire.keepalive import keepalive_options
 from node.ledger.references import FAILOVER_GAP
 from node.replication.log import Entry
 
@@ -29,7 +30,7 @@ _LOG_TIMEOUT_S: Final = 20.0
 _OPTIONS: Final = (
     *OPTIONS,
     # A snapshot has no deadline, so pings have to detect a node that hangs.
-    ("grpc.keepalive_time_ms", 20_000),
+    *keepalive_options(interval_ms=20_000, timeout_ms=20_000),
     ("grpc.http2.max_pings_without_data", 0),
     # A fixed flow control window bounds what is buffered while the target is slow.
     ("grpc.http2.bdp_probe", 0),

@@ -26,6 +26,7 @@ from deploy.clusters.node_client import (
 from deploy.sales.transactions import Transaction, to_transactions
 from deploy.topology import Endpoint, Topology
 from kessai_wire.control_pb2 import SalesChunk
+from kessai_wire.keepalive import keepalive_options
 from node.ledger.tables import Record, TerminalTotals, decode_record, decode_terminal_totals
 from node.ledger.windows import decode_windows
 
@@ -42,9 +43,7 @@ _LEADER_POLL_S: Final = 0.2
 _OPTIONS: Final = (
     *OPTIONS,
     # A read may take a minute, so pings have to detect a node that hangs or is cut off.
-    ("grpc.keepalive_time_ms", 1000),
-    ("grpc.keepalive_timeout_ms", 5000),
-    ("grpc.http2.ping_timeout_ms", 5000),
+    *keepalive_options(interval_ms=1_000, timeout_ms=5_000),
     ("grpc.http2.max_pings_without_data", 0),
 )
 

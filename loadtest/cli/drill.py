@@ -167,7 +167,9 @@ def run(
       130  interrupted; faults are removed and a temporary cluster is stopped
     """
     hosts = HostDrills(topology, on_hosts) if on == Kind.SSH else None
-    if not hosts:
+    if hosts:
+        topology = hosts.source
+    else:
         on_hosts.refuse()
     named = drills
     if run_all and hosts:

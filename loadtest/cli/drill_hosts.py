@@ -12,7 +12,7 @@ import click
 from coordinator.runtime.installation import doc_path
 from deploy.cli.actions import is_interactive, operator, record_action
 from deploy.cli.json_output import json_option, print_json, print_result, progress_printer
-from deploy.cli.options import cli_errors, cluster_of, topology_option
+from deploy.cli.options import TOPOLOGY_VARIABLE, cli_errors, cluster_of, topology_option
 from deploy.cli.params import Duration
 from deploy.clusters.interface import NotAble
 from deploy.hosts.agent.fault import MAX_FAULT_S
@@ -75,13 +75,19 @@ host_options: Final = option_group(
 
 
 class HostDrills:
-    """Runs drills on the installed cluster of the topology file `source`."""
+    """Runs drills on the installed cluster of the topology file `source`.
+
+    Without one, `KESSAI_TOPOLOGY` names it. Local drills start their own cluster, and ignore that.
+    """
 
     def __init__(self, source: str, options: HostOptions) -> None:
+        source = source or os.environ.get(TOPOLOGY_VARIABLE, "")
         if not source:
-            raise click.UsageError("--on ssh needs --topology, a file with [[hosts]]")
+            raise click.UsageError(
+                f"--on ssh needs --topology or {TOPOLOGY_VARIABLE}, a file with [[hosts]]"
+            )
         topology = find_topology(source)
-        self._source = source
+        self.source = source
         self._topology = with_certificates(topology, CLUSTERS / topology.cluster)
         self._options = options
         self._limits = SafetyLimits(options.abort_after, options.repair_after)
@@ -110,7 +116,7 @@ class HostDrills:
                 log(f"left out: {each.name}: {reason}")
                 continue
             try:
-                preflight.require_supported(find(each.name, self._source), self._topology)
+                preflight.require_supported(find(each.name, self.source), self._topology)
                 preflight.require_host_support(each, unsupported)
                 names.append(each.name)
             except (DrillError, NotAble) as problem:

@@ -109,7 +109,7 @@ def random_(
     if out and out.suffix != ".toml":
         raise click.UsageError(f"--out {out}: expected a name that ends in .toml")
     hosts = HostDrills(topology, on_hosts) if on == Kind.SSH else None
-    source = _locate_topology(topology or _DEFAULT_TOPOLOGY)
+    source = _locate_topology(hosts.source if hosts else topology or _DEFAULT_TOPOLOGY)
     cluster = find_topology(source)
     kind = Kind(on) if on else Kind.NETNS if cluster.rtt_ms else Kind.PROCESSES
     console = plain_console(stderr=as_json)

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import base64
 import http.client
 import math
 import os
+import ssl
+from collections.abc import Callable
 from contextlib import closing
+from functools import partial
 from typing import Annotated, Any, Final, TypeVar
 from urllib.parse import urlencode, urlsplit
 
@@ -14,6 +18,12 @@ import msgspec
 from loadtest.runs.watch import DrillFailed
 
 TOKEN_VARIABLE: Final = "KESSAI_PROMETHEUS_TOKEN"
+USER_VARIABLE: Final = "KESSAI_PROMETHEUS_USER"
+PASSWORD_VARIABLE: Final = "KESSAI_PROMETHEUS_PASSWORD"
+CERTIFICATE_VARIABLE: Final = "KESSAI_PROMETHEUS_CERT_FILE"
+KEY_VARIABLE: Final = "KESSAI_PROMETHEUS_KEY_FILE"
+_SET_CREDENTIALS: Final = f"set {USER_VARIABLE} and {PASSWORD_VARIABLE}, or {TOKEN_VARIABLE}"
+_HINT: Final = "PromQL info:"  # Prometheus 2 puts these among the warnings
 _TIMEOUT_S: Final = 5.0
 _MAX_RESPONSE_BYTES: Final = 16 << 20
 
@@ -51,7 +61,7 @@ class PrometheusSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True
         """Raise `ValueError` if the URL or an abort condition is invalid."""
         url = urlsplit(self.url)
         if "@" in url.netloc:  # the evidence keeps the drill file
-            raise ValueError(f"url: must not contain credentials; set {TOKEN_VARIABLE} instead")
+            raise ValueError(f"url: must not contain credentials; {_SET_CREDENTIALS}")
         is_plain = self.url.isascii() and self.url.isprintable() and " " not in self.url
         is_server = url.scheme in ("http", "https") and url.hostname and url.port != 0
         if not is_plain or not is_server or url.query or url.fragment:
@@ -115,7 +125,10 @@ class PrometheusClient:
         self._url = url
 
     def query(self, expression: str) -> list[Sample]:
-        """Evaluate a PromQL expression now. The result has at least one sample, and no NaN."""
+        """Evaluate a PromQL expression now, and return at least one sample.
+
+        Series that are NaN are left out: the quantile of an idle node must not hide the others.
+        """
         found = self._get("query", {"query": expression}, _QueryResult)
         if found.result_type not in ("scalar", "vector"):
             raise NoData(f"{expression} returns a {found.result_type}, not an instant vector")
@@ -123,12 +136,12 @@ class PrometheusClient:
         series = [{"metric": {}, "value": found.result}] if is_scalar else found.result
         try:
             samples = msgspec.convert(series, list[Sample])
-            has_nan = any(math.isnan(float(each.value[1])) for each in samples)
+            numbers = [each for each in samples if not math.isnan(float(each.value[1]))]
         except (msgspec.ValidationError, ValueError) as problem:
             raise NoData(f"{expression} does not return numbers: {problem}") from problem
-        if not samples or has_nan:
-            raise NoData(f"{expression} returns {'NaN' if has_nan else 'no data'}")
-        return samples
+        if not numbers:
+            raise NoData(f"{expression} returns {'NaN' if samples else 'no data'}")
+        return numbers
 
     def fetch_rules(self, name: str) -> list[AlertRule]:
         """Return the alerting rules of this name. There is at least one, and all are healthy."""
@@ -144,11 +157,14 @@ class PrometheusClient:
     def _get(self, endpoint: str, parameters: dict[str, str], kind: type[_T]) -> _T:
         """Call an API endpoint, and decode the `data` of its response as `kind`."""
         status, body = self._send_request(f"/api/v1/{endpoint}?{urlencode(parameters)}")
+        if status == http.HTTPStatus.UNAUTHORIZED:
+            raise NoData(f"{self._url} refused the credentials (HTTP 401): {_SET_CREDENTIALS}")
         try:
             response = msgspec.json.decode(body, type=_Response)
             # A warning means a partial result, such as one without a remote store's series.
-            if response.status != "success" or response.warnings:
-                reason = response.error or "; ".join(response.warnings)
+            warnings = [each for each in response.warnings if not each.startswith(_HINT)]
+            if response.status != "success" or warnings:
+                reason = response.error or "; ".join(warnings)
                 raise NoData(f"Prometheus at {self._url} failed (HTTP {status}): {reason}")
             return msgspec.convert(response.data, kind)
         except (msgspec.MsgspecError, UnicodeError) as problem:
@@ -156,13 +172,10 @@ class PrometheusClient:
 
     def _send_request(self, path: str) -> tuple[int, bytes]:
         """Send a GET request below the server's URL, and return the status and the body."""
-        url, token = urlsplit(self._url), os.environ.get(TOKEN_VARIABLE, "").strip()
-        if not (token.isascii() and token.isprintable()):
-            raise NoData(f"{TOKEN_VARIABLE} has characters that a bearer token cannot have")
-        headers = {"Authorization": f"Bearer {token}"} if token else {}
-        connect = (
-            http.client.HTTPSConnection if url.scheme == "https" else http.client.HTTPConnection
-        )
+        url, headers = urlsplit(self._url), _authorisation_headers()
+        connect: Callable[..., http.client.HTTPConnection] = http.client.HTTPConnection
+        if url.scheme == "https":
+            connect = partial(http.client.HTTPSConnection, context=_tls_context())
         try:
             with closing(connect(url.netloc, timeout=_TIMEOUT_S)) as connection:
                 connection.request("GET", url.path.rstrip("/") + path, headers=headers)
@@ -170,3 +183,34 @@ class PrometheusClient:
                 return response.status, response.read(_MAX_RESPONSE_BYTES)
         except (OSError, UnicodeError, http.client.HTTPException) as problem:
             raise NoData(f"Prometheus at {self._url} is unreachable: {problem}") from problem
+
+
+def _authorisation_headers() -> dict[str, str]:
+    """Build the header for the credentials in the environment, if any. Raises `NoData`."""
+    token = os.environ.get(TOKEN_VARIABLE, "").strip()
+    user, password = os.environ.get(USER_VARIABLE, ""), os.environ.get(PASSWORD_VARIABLE, "")
+    if not user and not password:
+        if not (token.isascii() and token.isprintable()):
+            raise NoData(f"{TOKEN_VARIABLE} has characters that a bearer token cannot have")
+        return {"Authorization": f"Bearer {token}"} if token else {}
+    if token or not user or not password:
+        raise NoData(f"{_SET_CREDENTIALS}, but not both kinds")
+    if ":" in user:
+        raise NoData(f"{USER_VARIABLE} must not contain a colon")
+    encoded = base64.b64encode(os.fsencode(f"{user}:{password}")).decode()
+    return {"Authorization": f"Basic {encoded}"}
+
+
+def _tls_context() -> ssl.SSLContext:
+    """Build a TLS context with the environment's client certificate, if any. Raises `NoData`."""
+    context = ssl.create_default_context()
+    certificate, key = os.environ.get(CERTIFICATE_VARIABLE, ""), os.environ.get(KEY_VARIABLE)
+    if certificate or key:
+        try:  # an empty password, so that an encrypted key fails instead of prompting
+            context.load_cert_chain(certificate, key or None, password="")
+        except OSError as problem:
+            raise NoData(
+                f"{CERTIFICATE_VARIABLE} and {KEY_VARIABLE} must name a certificate and its "
+                f"unencrypted key, in PEM: {problem}"
+            ) from problem
+    return context

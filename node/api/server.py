@@ -14,6 +14,7 @@ from google.protobuf.message import DecodeError, Message
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection
 
+from kessai_wire.keepalive import keepalive_options
 from node.api.access import Access
 from node.api.health import Health
 from node.api.rpc import RpcServer
@@ -54,8 +55,7 @@ _OPTIONS: Final = (
     # By default gRPC hands a connection to another thread after every 32 new calls.
     ("grpc.http2.max_requests_per_read", 1024),
     # Frees the streams of clients whose host has disappeared.
-    ("grpc.keepalive_time_ms", 20_000),
-    ("grpc.keepalive_timeout_ms", 10_000),
+    *keepalive_options(interval_ms=20_000, timeout_ms=10_000),
     # Clients may ping a quiet connection once a second; gRPC's default is once in five minutes.
     ("grpc.http2.min_ping_interval_without_data_ms", 500),
     ("grpc.keepalive_permit_without_calls", 1),

@@ -16,6 +16,7 @@ from kessai_client.request import Call, Request
 from kessai_client.retry import AttemptFailed, Event, Refused, Responded, Send
 from kessai_client.stages import NodeStages
 from kessai_wire import settlement_pb2 as pb
+from kessai_wire.keepalive import keepalive_options
 
 CHANNEL_OPTIONS: Final = (
     # The default waits up to seconds before it tries a restarted node again.
@@ -24,8 +25,7 @@ CHANNEL_OPTIONS: Final = (
     ("grpc.min_reconnect_backoff_ms", 1000),
     ("grpc.max_reconnect_backoff_ms", 200),
     # Drop connections into a partitioned site: TCP's backoff would outlast the partition.
-    ("grpc.keepalive_time_ms", 2_000),
-    ("grpc.keepalive_timeout_ms", 1_500),
+    *keepalive_options(interval_ms=2_000, timeout_ms=1_500),
     ("grpc.enable_retries", 0),  # RetryState must see every attempt
     ("grpc.enable_http_proxy", 0),  # ignore https_proxy
 )

@@ -41,6 +41,12 @@ def test_missing_file_in_the_topology_variable_is_an_error_that_names_both(monke
     assert "missing.toml" in result.output
 
 
+@pytest.mark.parametrize("command", [("random",), ("run", "leader-crash")])
+def test_drill_on_hosts_reads_the_topology_variable(command, monkeypatch):
+    monkeypatch.setenv("KESSAI_TOPOLOGY", "missing.toml")
+    assert "missing.toml" in kessai("drill", *command, "--on", "ssh").output
+
+
 def test_status_without_any_cluster_names_the_topology_variable():
     assert "KESSAI_TOPOLOGY" in kessai("status").output
 

@@ -89,6 +89,13 @@ def test_service_environment_has_the_assignments_of_its_files_without_export(tmp
         "KEY='s3cret'  # old",
         'KEY="s3cret',
         "A=s3cret\\",
+        "export A=s3cret  B=2",
+        "A='s3cret' B='2'",
+        "A= B=s3cret",
+        "A=$(cat s3cret)",
+        'A="x$(cat s3cret)"',
+        "A=`cat s3cret`",
+        "A=x'$(s3cret)'",
     ],
 )
 def test_invalid_environment_line_is_named_but_not_quoted(tmp_path, line):
@@ -96,6 +103,14 @@ def test_invalid_environment_line_is_named_but_not_quoted(tmp_path, line):
     with pytest.raises(ClusterError, match=r"a\.env, line 2") as raised:
         read_environment(file)
     assert "s3cret" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    "line", ["A='$(x) `y` B=2'", 'A="x B=2"', 'A="\\$(x)"', "A=x\\ B=2", "A=a`b$c", "A=YQ=="]
+)
+def test_quoted_or_escaped_shell_syntax_is_kept(tmp_path, line):
+    (file := tmp_path / "a.env").write_text(line)
+    assert read_environment(file) == f"{line}\n".encode()
 
 
 @pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "cp932"])

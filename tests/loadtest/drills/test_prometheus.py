@@ -6,6 +6,7 @@ import subprocess
 import time
 from contextlib import ExitStack, suppress
 from dataclasses import replace
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -86,6 +87,57 @@ def test_fuzzed_query_response_yields_numbers_or_no_data(kind, result, junk):
         client._send_request = lambda path, body=body: (200, body)
         with suppress(NoData):
             assert {float(each.value[1]) for each in client.query("up")} == {1}
+
+
+def respond_with(monkeypatch, values, warnings=()):
+    result = [{"metric": {}, "value": [0, each]} for each in values]
+    data = {"resultType": "vector", "result": result}
+    body = json.dumps({"status": "success", "data": data, "warnings": warnings}).encode()
+    monkeypatch.setattr(PrometheusClient, "_send_request", lambda *_: (200, body))
+    return PrometheusSettings("http://127.0.0.1", (AbortCondition("p99", above=0.5),))
+
+
+def test_breach_is_found_beside_a_nan_and_a_hint(monkeypatch):
+    hint = "PromQL info: metric might not be a counter"
+    assert "4.9" in find_breach(respond_with(monkeypatch, ["NaN", "4.9"], [hint]))
+
+
+@pytest.mark.parametrize(
+    ("values", "warnings"),
+    [(["NaN", "NaN"], []), (["0"], ["PromQL info: x", "remote read failed"])],
+)
+def test_only_nans_or_a_partial_result_are_no_data(monkeypatch, values, warnings):
+    with pytest.raises(NoData):
+        find_breach(respond_with(monkeypatch, values, warnings))
+
+
+@pytest.mark.parametrize(
+    ("variables", "message"),
+    [
+        ({"USER": "me"}, "PASSWORD"),
+        ({"USER": "me", "PASSWORD": "s3cret", "TOKEN": "s3cret"}, "not both"),
+        ({"USER": "m:e", "PASSWORD": "s3cret"}, "colon"),
+        ({"CERT_FILE": "missing.pem"}, "CERT_FILE"),
+    ],
+)
+def test_unusable_credentials_are_named_but_not_shown(monkeypatch, variables, message):
+    for name, value in variables.items():
+        monkeypatch.setenv(f"KESSAI_PROMETHEUS_{name}", value)
+    with pytest.raises(NoData, match=message) as raised:
+        PrometheusClient(f"https://127.0.0.1:{free_port()}").query("up")
+    assert "s3cret" not in str(raised.value)
+
+
+def test_user_and_password_are_sent_as_basic_authentication(monkeypatch):
+    connection = Mock(getresponse=lambda: Mock(status=401))
+    monkeypatch.setattr("http.client.HTTPConnection", lambda *_, timeout: connection)
+    monkeypatch.setenv("KESSAI_PROMETHEUS_USER", "drill")
+    monkeypatch.setenv("KESSAI_PROMETHEUS_PASSWORD", "test")
+    with pytest.raises(NoData, match="refused the credentials"):
+        PrometheusClient("http://127.0.0.1").query("up")
+    assert connection.request.call_args.kwargs["headers"] == {
+        "Authorization": "Basic ZHJpbGw6dGVzdA=="
+    }
 
 
 @pytest.mark.parametrize("step", [AlertFires("Hot", within_s=0), AlertClears("Hot", within_s=0)])
