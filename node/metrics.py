@@ -136,6 +136,10 @@ class Metrics(Collector):
         """Count a rejected request."""
         self._refused[reason] += 1
 
+    def count_rejections(self, reasons: Iterable[str]) -> int:
+        """Return the number of requests that were rejected for any of `reasons`."""
+        return sum(self._refused[each] for each in reasons)
+
     def record_acquirer_response(self, acquirer: str, seconds: float) -> None:
         """Record how long one of `acquirers` took to answer a payment."""
         self._response_times[acquirer].observe(seconds)

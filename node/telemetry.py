@@ -1,17 +1,21 @@
-"""What either engine reports its work to: the metrics, the stage times and the first payment."""
+"""What either engine reports its work to: the metrics, the stage times and the log."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from typing import Final
 
 from prometheus_client.core import Metric
 
 from kessai_wire.control_pb2 import NodeStatus
 from node.api.errors import REASONS
-from node.first_payment import FirstPaymentReporter
-from node.metrics import Metrics
+from node.metrics import LATENCY_S, Metrics
+from node.payment_counts import DELAYED_S, PaymentReporter
 from node.settings import Settings
 from node.stages import StageRecorder
+
+_UNKNOWN: Final = ("OUTCOME_UNKNOWN", "AT_ACQUIRER", "UNFORESEEN")
+_RETRY: Final = ("NOT_LEADER", "NOT_PROPOSED", "NO_QUORUM", "OVERLOADED", "STORAGE_DOWN", "EXPIRED")
 
 
 class Telemetry:
@@ -40,7 +44,13 @@ class Telemetry:
             engine_metrics=engine_metrics,
             acquirers=[each.name for each in settings.acquirers],
         )
-        self.first_payment = FirstPaymentReporter(log)
+        self.payments = PaymentReporter(log, self._count_troubled_calls)
         self.stages: StageRecorder | None = None
         if settings.limits.stage_timing:
             self.stages = StageRecorder(settings.node, self.metrics.stages)
+
+    def _count_troubled_calls(self) -> tuple[int, int, int]:
+        """Return how many calls were delayed, left unknown and told to retry since the start."""
+        metrics = self.metrics
+        delayed = sum(metrics.latency_bucket_counts()[LATENCY_S.index(DELAYED_S) + 1 :])
+        return delayed, metrics.count_rejections(_UNKNOWN), metrics.count_rejections(_RETRY)

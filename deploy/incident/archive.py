@@ -18,6 +18,7 @@ from coordinator.runtime.atomic_files import (
     open_atomically,
     write_atomically,
 )
+from deploy.incident.impact import measure_impact
 from deploy.incident.model import Entry, Gap, Incident
 from deploy.incident.page import format_time
 from deploy.incident.redaction import Redactor
@@ -36,7 +37,8 @@ def page_beside(archive: Path) -> Path:
 
 
 def summarise(incident: Incident) -> dict[str, Any]:
-    """Returns the content of `incident.json`: time range, hosts, missing data and outages."""
+    """Returns the content of `incident.json`: time range, hosts, gaps, outages and impact."""
+    impact = measure_impact(incident)
     return {
         "format": FORMAT,
         "kessai": metadata.version("kessai"),
@@ -48,6 +50,7 @@ def summarise(incident: Incident) -> dict[str, Any]:
         "hosts": incident.hosts,
         "gaps": incident.gaps,
         "recoveries": [each.steps for each in find_recoveries(incident.entries)],
+        "impact": impact and impact.to_document(),
     }
 
 

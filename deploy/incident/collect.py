@@ -149,6 +149,7 @@ def assemble(
             if request.since_ms <= each.at_ms <= request.until_ms:
                 yield msgspec.structs.replace(
                     each,
+                    host=clean(each.host) if each.origin == timeline.INFERRED else each.host,
                     process=clean(each.process),
                     event=clean(each.event),
                     message=clean(each.message),
@@ -158,7 +159,8 @@ def assemble(
     hosts = processes_by_host(topology)
     host_of = {name: host for host, names in hosts.items() for name in names}
     events = live.collected_events(collected)
-    merged = timeline.merge(collected.entries, events, host_of, collected.clocks)
+    sites = {place: tuple(topology.at(place)) for place in topology.places()}
+    merged = timeline.merge(collected.entries, events, host_of, collected.clocks, sites)
     summaries = [
         HostSummary(
             host,
@@ -169,15 +171,21 @@ def assemble(
         )
         for host, names in hosts.items()
     ]
-    gaps = [Gap(gap.source, clean(gap.what), clean(gap.why)) for gap in collected.gaps]
+    entries = list(clean_entries(merged))
+    gaps = {Gap(gap.source, clean(gap.what), clean(gap.why)) for gap in collected.gaps}
+    gaps |= {
+        Gap(each.host, f"some lines of the log of {each.process}", "it could not write them")
+        for each in entries
+        if each.event == "dropped"
+    }
     return Incident(
         topology.cluster,
         request.since_ms,
         request.until_ms,
         wall_ms(),
         summaries,
-        list(clean_entries(merged)),
-        sorted(gaps, key=lambda gap: (gap.source not in hosts, gap.source, gap.what)),
+        entries,
+        sorted(gaps, key=lambda gap: (gap.source not in hosts, gap.source, gap.what, gap.why)),
         {path: _redact_file(content, redactor) for path, content in collected.files.items()},
     )
 

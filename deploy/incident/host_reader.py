@@ -16,12 +16,22 @@ import subprocess
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import closing, suppress
 from pathlib import Path
 from types import FrameType
 from typing import Any, Final
 
+from deploy.incident.host_journal import (
+    JOURNAL_STARTED_ID,
+    SHUTDOWN_ID,
+    SUPPRESSED_ID,
+    describe_boot,
+    parse_package_change,
+    read_first_record,
+    read_records,
+    stamped_ms,
+)
 from deploy.incident.known_secrets import KnownSecrets, secrets_in_file
 from deploy.incident.log_buffer import Line, LogBuffer
 
@@ -38,12 +48,15 @@ _CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERT
 _UNIT: Final = re.compile(r"kessai-[a-z]+@([a-z][a-z0-9-]*)\.service")
 _HOST_MESSAGES: Final = {  # by systemd's MESSAGE_ID
     "b07a249cd024414a82dd00cd181378ff": "boot",
-    "98268866d1d54a499c4e98921d93bc40": "shutdown",
+    SHUTDOWN_ID: "shutdown",
+    JOURNAL_STARTED_ID: "journald",
+    SUPPRESSED_ID: "journald",
 }
-_FIELDS: Final = "MESSAGE,MESSAGE_ID,UNIT,SYSLOG_IDENTIFIER,_SYSTEMD_UNIT,_PID,_TRANSPORT"
+_PACKAGE_LOGS = (Path("/var/log/dpkg.log.1"), Path("/var/log/dpkg.log"))
+_KERNEL_WARNING: Final = 4
+_LINK_CHANGE: Final = re.compile(r"\blink\b.*\b(?:up|down|ready)\b|\bcarrier\b", re.IGNORECASE)
 _CLOCK_STEP_MS: Final = 500
 _STEP_MARGIN_S: Final = 3600  # lines stamped by a clock that was this wrong are still found
-_MAX_RECORD_BYTES: Final = 2**20
 
 
 class _OutOfTime(Exception):
@@ -68,13 +81,16 @@ def main() -> None:
     logs: dict[str, LogBuffer] = defaultdict(
         lambda: LogBuffer(request["bytes_per_log"], request["key_events"])
     )
+    since_ms, until_ms = request["since_ms"], request["until_ms"]
     signal.signal(signal.SIGALRM, _raise_out_of_time)
     try:
         for name in manifest["kinds"]:
             _send_files(name, known)
         units = [f"kessai-{kind}@{name}.service" for name, kind in manifest["kinds"].items()]
         try:
-            _read_system_log(units, request["since_ms"], request["until_ms"], logs)
+            _read_package_log(since_ms, until_ms, logs)
+            boots = _read_system_log(units, since_ms, until_ms, logs)
+            _read_boots(boots, since_ms, until_ms, logs)
         except OSError as problem:
             _send("gap", what="logs", why=str(problem))
         _send("facts", facts=_read_facts(units))
@@ -148,59 +164,107 @@ def _output_of(*command: str) -> str:
         return ""
 
 
+def _read_package_log(since_ms: int, until_ms: int, logs: dict[str, LogBuffer]) -> None:
+    """Adds a line with the versions for each change of Kessai's package in a time range."""
+    for path in _PACKAGE_LOGS:
+        with suppress(OSError), path.open(errors="replace") as file:
+            for at_ms, text in filter(None, map(parse_package_change, file)):
+                if since_ms <= at_ms <= until_ms:
+                    logs[SYSTEM].add(Line(at_ms, at_ms, "package", text))
+
+
 def _read_system_log(
     units: list[str], since_ms: int, until_ms: int, logs: dict[str, LogBuffer]
-) -> None:
+) -> set[str]:
     """Reads the journald messages in a time range into `logs`, one buffer per process.
 
     A line of the current boot is placed by the monotonic clock, so that setting the wall clock
-    since does not move it.
+    since does not move it. Returns the ids of the boots that have a line in the range.
     """
-    boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip().replace("-", "")
-    booted_ms = (time.time() - time.monotonic()) * 1000
-    last_step_ms = 0.0
+    clock, boots, last_step_ms = _BootClock(), set(), 0.0
+    last_line_ms: dict[str, int] = {}
     for record in _run_journalctl(units, since_ms // 1000, until_ms // 1000):
-        at_ms = stamped_ms = int(record["__REALTIME_TIMESTAMP"]) // 1000
-        if record.get("_BOOT_ID") == boot:
-            step_ms = booted_ms + int(record["__MONOTONIC_TIMESTAMP"]) / 1000 - stamped_ms
+        at_ms = logged_ms = stamped_ms(record)
+        if (placed_ms := clock.place_ms(record)) is not None:
+            step_ms = placed_ms - logged_ms
             step_ms = step_ms if abs(step_ms) >= _CLOCK_STEP_MS else 0.0
             at_ms += round(step_ms)
             moved_ms, last_step_ms = last_step_ms - step_ms, step_ms
             # The first line only shows how the clock differed then, not that it was set.
-            if abs(moved_ms) >= _CLOCK_STEP_MS and logs and since_ms <= at_ms <= until_ms:
+            if abs(moved_ms) >= _CLOCK_STEP_MS and boots and since_ms <= at_ms <= until_ms:
                 text = f"the host's clock was set by {moved_ms / 1000:+.1f} s before this time"
-                logs[SYSTEM].add(Line(at_ms, stamped_ms, "clock", text))
+                logs[SYSTEM].add(Line(at_ms, logged_ms, "clock", text))
+        (process, origin), message = _attribute(record), _message_of(record)
+        last_line_ms[process] = at_ms
+        # journald reports dropped lines only when their unit logs again, perhaps after the range.
+        if record.get("MESSAGE_ID") == SUPPRESSED_ID and at_ms >= since_ms:
+            unit = _UNIT.search(message)
+            if unit and last_line_ms.get(unit[1], since_ms) <= until_ms:
+                why = f"journald's rate limit dropped them: {message}"
+                _send("gap", what=f"some lines of the log of {unit[1]}", why=why)
         if since_ms <= at_ms <= until_ms:
-            process, origin = _attribute(record)
-            logs[process].add(Line(at_ms, stamped_ms, origin, _message_of(record)))
+            boots.add(str(record.get("_BOOT_ID")))
+            logs[process].add(Line(at_ms, logged_ms, origin, message))
+    return boots
+
+
+def _read_boots(
+    boots: Iterable[str], since_ms: int, until_ms: int, logs: dict[str, LogBuffer]
+) -> None:
+    """Adds a line for each of `boots` that began in a time range, and says how the last one ended.
+
+    Reports a gap if the journal does not reach back to the start of the range.
+    """
+    oldest, clock = read_first_record(), _BootClock()
+    if oldest is None:
+        _send("gap", what="logs", why="the journal is empty")
+    elif (late_ms := (clock.place_ms(oldest) or stamped_ms(oldest)) - since_ms) > 0:
+        why = "the journal starts later: it was rotated, or lost in a reboot, or the host is new"
+        _send("gap", what=f"the first {math.ceil(late_ms / 1000)} s of the range", why=why)
+    for first in filter(None, (read_first_record(f"_BOOT_ID={each}") for each in boots)):
+        at_ms = round(clock.place_ms(first) or stamped_ms(first))
+        if since_ms <= at_ms <= until_ms and (described := describe_boot(first)):
+            logs[SYSTEM].add(Line(at_ms, stamped_ms(first), *described))
+
+
+class _BootClock:
+    """Places the journal's records of the current boot by their monotonic time."""
+
+    def __init__(self) -> None:
+        self._boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip().replace("-", "")
+        self._booted_ms = (time.time() - time.monotonic()) * 1000
+
+    def place_ms(self, record: dict[str, Any]) -> float | None:
+        """Returns a record's Unix time on today's clock; None if it is from an earlier boot."""
+        if record.get("_BOOT_ID") != self._boot:
+            return None
+        return self._booted_ms + int(record["__MONOTONIC_TIMESTAMP"]) / 1000
 
 
 def _run_journalctl(units: list[str], since_s: int, until_s: int) -> Iterator[dict[str, Any]]:
-    """Runs `journalctl`, and yields its Kessai, boot and kernel messages as dictionaries."""
+    """Runs `journalctl`, and yields its Kessai, boot and kernel messages around a time range."""
     former = _output_of("journalctl", "--quiet", "--field=_SYSTEMD_UNIT").split()
     units = sorted({*units, *filter(_UNIT.fullmatch, former)})
     alternatives = [
         ["SYSLOG_IDENTIFIER=kessai.fault", "_UID=0"],
-        ["_TRANSPORT=kernel", *(f"PRIORITY={level}" for level in range(5))],
+        ["_TRANSPORT=kernel"],
         ["_UID=0", *(f"MESSAGE_ID={each}" for each in _HOST_MESSAGES)],
         *([f"_SYSTEMD_UNIT={unit}"] for unit in units),
         *(["_PID=1", f"UNIT={unit}"] for unit in units),
     ]
-    command = ["journalctl", "--quiet", "--all", "--output=json", f"--output-fields={_FIELDS}"]
-    command += [f"--since=@{max(0, since_s - _STEP_MARGIN_S)}"]
-    command += [f"--until=@{until_s + _STEP_MARGIN_S}"]
-    command += [word for each in alternatives for word in ("+", *each)][1:]
-    process = subprocess.Popen(command, stdout=subprocess.PIPE)
-    assert process.stdout is not None
-    try:
-        while line := process.stdout.readline(_MAX_RECORD_BYTES):
-            with suppress(ValueError):  # a piece of an oversized record
-                if isinstance(record := json.loads(line), dict):
-                    yield record
-        if process.wait():
-            raise OSError(f"journalctl exited with status {process.returncode}")
-    finally:
-        process.kill()
+    matches = [word for each in alternatives for word in ("+", *each)][1:]
+    since, clock = f"--since=@{max(0, since_s - _STEP_MARGIN_S)}", _BootClock()
+    # Not --until, with which one line from a clock that was ahead would end the output.
+    with closing(read_records(since, *matches)) as records:
+        for record in records:
+            if (clock.place_ms(record) or 0) > 1000 * (until_s + _STEP_MARGIN_S):
+                return
+            is_kernel_notice = (
+                record.get("_TRANSPORT") == "kernel"
+                and int(record.get("PRIORITY", 0)) > _KERNEL_WARNING
+            )
+            if not is_kernel_notice or _LINK_CHANGE.search(_message_of(record)):
+                yield record
 
 
 def _attribute(record: dict[str, Any]) -> tuple[str, str]:

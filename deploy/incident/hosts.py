@@ -17,7 +17,7 @@ from deploy.clusters import ClusterError
 from deploy.hosts.agent.system import BIN
 from deploy.hosts.probes import measure_clock
 from deploy.hosts.ssh import Ssh, error_for_failed_command
-from deploy.incident import host_reader, known_secrets, log_buffer
+from deploy.incident import host_journal, host_reader, known_secrets, log_buffer
 from deploy.incident.log_buffer import Line
 from deploy.incident.log_lines import KEY_EVENTS, parse_line
 from deploy.incident.model import Clock, Collected, Gap, Request
@@ -32,7 +32,7 @@ for name, source in json.loads(sys.stdin.readline()):
     exec(source, module.__dict__)
 module.main()
 """
-_MODULES: Final = (known_secrets, log_buffer, host_reader)
+_MODULES: Final = (known_secrets, log_buffer, host_journal, host_reader)
 _CLOCK_SAMPLES: Final = 12
 _READ_SHARE: Final = 0.6  # of the remaining time; the rest is for sending what was read
 _POLL_S: Final = 0.1

@@ -10,8 +10,9 @@ from collections.abc import Iterator
 from contextlib import suppress
 from importlib import metadata
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final
 
+from coordinator.runtime.log_rotation import BACKUPS
 from deploy.clusters import ClusterError
 from deploy.incident.host_reader import CERTIFICATE_FILES, read_public_file
 from deploy.incident.log_buffer import MAX_LINE_CHARACTERS, Line, LogBuffer
@@ -23,6 +24,7 @@ from deploy.local.program import Program
 from deploy.topology import Topology
 
 _MAX_LINE_BYTES: Final = 4 * MAX_LINE_CHARACTERS + 4
+_NULS_BEFORE_LINE: Final = re.compile(rb'(?<!\0)\0++(?=\{"at_ms")')
 
 
 def local_processes(topology: Topology) -> list[str]:
@@ -89,29 +91,60 @@ def _add_log(root: Path, process: str, request: Request, collected: Collected) -
     paths = [path for path in (root / "log").iterdir() if rotated.fullmatch(path.name)]
     if not paths:
         raise FileNotFoundError(f"{root / 'log'} has no log of {process}")
+    if len(paths) > BACKUPS and _find_start_ms(min(paths, key=os.path.getmtime)) > request.since_ms:
+        why = "older files may have been deleted by log rotation"
+        collected.gaps.append(Gap(LOCAL_HOST, f"the start of the log of {process}", why))
     try:
         for changed_s, path in sorted((path.stat().st_mtime, path) for path in paths):
-            for at_ms, text in _read_lines(path) if changed_s * 1000 >= request.since_ms else ():
-                if not request.remaining_s:
-                    raise TimeoutError("not read completely before --timeout")
-                if request.since_ms <= at_ms <= request.until_ms:
-                    log.add(Line(at_ms, at_ms, "process", text))
+            for line in _read_lines(path, request) if changed_s * 1000 >= request.since_ms else ():
+                log.add(line)
     finally:
         collected.entries += [parse_line(line, LOCAL_HOST, process) for line in log.lines()]
         if log.omitted:
             add_omission(collected, LOCAL_HOST, process, log.omitted)
 
 
-def _read_lines(path: Path) -> Iterator[tuple[int, str]]:
-    """Yields each line of a log file with its time. A line without one has the previous line's.
-
-    Lines before the first time get the file's modification time.
-    """
-    at_ms, is_continued = path.stat().st_mtime_ns // 1_000_000, False
+def _find_start_ms(path: Path) -> int:
+    """Returns the time of the first dated line in a log file; 0 if it has none."""
     with path.open("rb") as file:
-        while piece := file.readline(_MAX_LINE_BYTES):
-            text = piece.decode(errors="replace").rstrip("\r\n")
-            if text and not is_continued:
-                at_ms = parse_time_ms(text) or at_ms
-                yield at_ms, text
-            is_continued = not piece.endswith(b"\n")
+        return next(filter(None, map(parse_time_ms, _split_lines(file))), 0)
+
+
+def _read_lines(path: Path, request: Request) -> Iterator[Line]:
+    """Yields each line of a log file that may have been written in a time range.
+
+    A line without a time is from between its dated neighbours, or the file's last change. It gets
+    the latest possible time if it ends the file, or if the previous line is older than the range.
+    Raises `TimeoutError`.
+    """
+    changed_ms = path.stat().st_mtime_ns // 1_000_000
+    since_ms, until_ms, previous_ms = request.since_ms, request.until_ms, 0
+    with path.open("rb") as file, path.open("rb") as ahead:
+        dated_ahead = filter(None, map(parse_time_ms, _split_lines(ahead)))
+        next_ms = next(dated_ahead, None)
+        for text in _split_lines(file):
+            if not request.remaining_s:
+                raise TimeoutError("not read completely before --timeout")
+            if at_ms := parse_time_ms(text):
+                previous_ms, next_ms = at_ms, next(dated_ahead, None)
+                if since_ms <= at_ms <= until_ms:
+                    yield Line(at_ms, at_ms, "process", text)
+                continue
+            latest_ms = max(previous_ms, next_ms or changed_ms)
+            if previous_ms <= until_ms and latest_ms >= since_ms:
+                follows_previous = next_ms is not None and previous_ms >= since_ms
+                at_ms = previous_ms if follows_previous else min(latest_ms, until_ms)
+                yield Line(at_ms, at_ms, "undated", text)
+
+
+def _split_lines(file: BinaryIO) -> Iterator[str]:
+    """Yields the start of each line, without the NUL bytes that a power loss leaves before one."""
+    is_continued = False
+    while piece := file.readline(_MAX_LINE_BYTES):
+        if b"\0" in piece and not piece.endswith((b"\n", b"\0")):
+            piece += file.readline(_MAX_LINE_BYTES)  # the line after the NUL bytes, in full
+        parts = _NULS_BEFORE_LINE.split(piece)
+        for part in parts[1:] if is_continued else parts:
+            if text := part.strip(b"\0").decode(errors="replace").rstrip("\r\n"):
+                yield text
+        is_continued = not piece.endswith(b"\n") and bool(parts[-1].strip(b"\0"))

@@ -12,6 +12,7 @@ from deploy.incident.known_secrets import REDACTED
 MAX_LINE_CHARACTERS: Final = 8000
 
 _OVERHEAD_BYTES: Final = 200  # what an entry costs besides its text
+_KEY_ORIGINS: Final = ("systemd", "boot", "unclean-boot", "shutdown", "package")
 _EVENT: Final = re.compile(r'"event": ?"([\w-]+)"')
 _KEY_BODY: Final = re.compile(r"[A-Za-z0-9+/=]+\s*")
 
@@ -75,7 +76,7 @@ class LogBuffer:
             # At a space, because the first half of a secret would not be recognised.
             text = text[:MAX_LINE_CHARACTERS].rpartition(" ")[0] + " [truncated]"
         event = _EVENT.search(text, 0, 300)
-        is_key = line.origin == "systemd" or (event is not None and event[1] in self._key_events)
+        is_key = line.origin in _KEY_ORIGINS or (event is not None and event[1] in self._key_events)
         (self._key_lines if is_key else self._other_lines).add(line._replace(text=text))
 
     @property

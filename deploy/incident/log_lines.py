@@ -41,7 +41,11 @@ _PLAIN_TEXT: Final = (
     (re.compile(r"LOG: +database system is ready to accept"), Kind.RESTART, "started"),
     (re.compile(r"^refused to start: "), Kind.FAULT, "refused"),
 )
-_HOST_ORIGINS: Final = {"boot": Kind.RESTART, "shutdown": Kind.RESTART, "clock": Kind.CHANGE}
+_HOST_ORIGINS: Final = {
+    **dict.fromkeys(("boot", "unclean-boot", "shutdown"), Kind.RESTART),
+    **dict.fromkeys(("clock", "package"), Kind.CHANGE),
+}
+_DECLINE: Final = re.compile(r"response code (?!00)")
 _TIMESTAMP: Final = re.compile(
     r'(?:\{"level":"\w+","ts":")?(\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(?:[.,]\d+)?)'
     r"(Z|[+-]\d\d:?\d\d| UTC| GMT)?"
@@ -81,13 +85,15 @@ def parse_line(line: Line, host: str, process: str, offset_ms: int = 0) -> Entry
     """
     at_ms, logged_ms = line.at_ms - offset_ms, line.stamped_ms
     kind, event, message = _HOST_ORIGINS.get(line.origin, Kind.LOG), "", line.text
-    if line.origin not in ("process", "drill"):
+    if line.origin not in ("process", "undated", "drill"):
         event = line.origin
         if line.origin == "systemd":
             kind, event = _classify_text(line.text, _SYSTEMD, event)
     elif own := _decode(line.text, _KessaiLine):
         event, message, logged_ms = own.event, own.detail, own.at_ms
         kind = _classify_event(own.event, own.facts)
+        if kind is Kind.PAYMENT and _DECLINE.search(message):  # earlier releases logged these
+            kind = Kind.LOG
         delivery_ms = line.stamped_ms - own.at_ms
         # A longer delay means that the process has another clock than its host, as in a drill.
         # The fault agent never has, and logs the start of an action when it is done.

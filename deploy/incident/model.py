@@ -16,6 +16,9 @@ LOCAL_HOST: Final = "local"
 OPERATOR_HOST: Final = "operator"
 """The host name of operators' commands and of the drill runner."""
 
+ALERTS: Final = "alerts.json"
+"""The file with the labels of the alerts that fired, if Prometheus was read."""
+
 
 class Kind(StrEnum):
     """The category of a timeline entry, by which the page filters."""

@@ -10,8 +10,9 @@ from typing import Final
 
 import jinja2
 
+from deploy.incident.impact import measure_impact
 from deploy.incident.live import STATUS
-from deploy.incident.model import OPERATOR_HOST, Entry, Gap, Incident, Kind
+from deploy.incident.model import ALERTS, OPERATOR_HOST, Entry, Gap, Incident, Kind
 from deploy.incident.timeline import find_recoveries, group_key_moments
 from kessai_wire.values import JST
 
@@ -46,6 +47,8 @@ def render(environment: jinja2.Environment, incident: Incident) -> str:
         incident=incident,
         status=incident.files.get(STATUS),
         recoveries=find_recoveries(incident.entries),
+        impact=measure_impact(incident),
+        has_alerts=ALERTS in incident.files,
         max_recoveries=_MAX_RECOVERIES,
         gaps=group_gaps(incident.gaps),
         moments=moments[:_MAX_MOMENTS],

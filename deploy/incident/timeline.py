@@ -21,6 +21,7 @@ _SAME_MOMENT_MS: Final = 10_000
 _FAULT_BEFORE_DETECTION_MS: Final = 60_000
 _OUTAGE: Final = re.compile(r"(site \S+) is unavailable from this location for (\d{1,9}\.\d) s")
 _SILENCE: Final = re.compile(r"(\S+) to \S+: .*; serving (\d{1,12}) ms after last contact")
+_UNCLEAN_BOOT: Final = re.compile(r"the host restarted without .* ends (\d{1,12}\.\d) s earlier")
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,11 +48,12 @@ def merge(
     events: Iterable[EventRecord],
     hosts: Mapping[str, str],
     clocks: Mapping[str, Clock],
+    sites: Mapping[str, Sequence[str]] | None = None,
 ) -> list[Entry]:
     """Combines log entries and etcd events into one time-ordered list without duplicates.
 
     `hosts` has each process's host, and `clocks` the offset of each host that was reached.
-    Faults that no log has are inferred and added.
+    `sites` has the processes of each site. Faults that no log has are inferred and added.
     """
     logged = defaultdict(list)
     for entry in entries:
@@ -61,7 +63,7 @@ def merge(
         name = event.kind.removeprefix("coordinator-")
         if not any(_is_same_event(each, event) for each in logged[event.source, name]):
             merged.append(_entry_of_event(event, hosts, clocks))
-    merged += _infer_faults(merged)
+    merged += _infer_faults(merged, hosts, sites or {})
     return sorted(merged, key=lambda entry: entry.at_ms)
 
 
@@ -84,7 +86,9 @@ def _entry_of_event(
     return Entry(at_ms, host, event.source, kind, event.kind, event.why, "etcd", event.at_ms)
 
 
-def _infer_faults(entries: Sequence[Entry]) -> list[Entry]:
+def _infer_faults(
+    entries: Sequence[Entry], hosts: Mapping[str, str], sites: Mapping[str, Sequence[str]]
+) -> list[Entry]:
     """Returns estimated fault entries for outages that no log explains, such as power cuts.
 
     A coordinator logs for how long a site has been silent, and a new leader its predecessor.
@@ -93,13 +97,16 @@ def _infer_faults(entries: Sequence[Entry]) -> list[Entry]:
     inferred = []
     for entry in sorted(_find_silences(entries), key=lambda each: each.at_ms):
         if not any(abs(entry.at_ms - each) <= _SAME_MOMENT_MS for each in faults_ms):
-            inferred.append(entry)
+            inferred.append(_explain_silence(entry, entries, hosts, sites))
             faults_ms.append(entry.at_ms)
     return inferred
 
 
 def _find_silences(entries: Iterable[Entry]) -> Iterator[Entry]:
-    """Yields an estimated fault entry for each log message saying a node or site went silent."""
+    """Yields an estimated fault entry for each log message saying a node or site went silent.
+
+    Its `process` is that node or site.
+    """
     for entry in entries:
         pattern, unit_ms = (_OUTAGE, 1000) if entry.event == "unserved" else (_SILENCE, 1)
         if entry.event in ("unserved", "failover") and (found := pattern.match(entry.message)):
@@ -108,9 +115,34 @@ def _find_silences(entries: Iterable[Entry]) -> Iterator[Entry]:
                 at_ms=entry.at_ms - round(float(found[2]) * unit_ms),
                 kind=Kind.FAULT,
                 event="silent",
-                message=f"{found[1]} stopped responding at about this time; no log has the cause",
+                process=found[1],
+                message=f"{found[1]} stopped responding to {entry.process} at about this time",
                 origin=INFERRED,
             )
+
+
+def _explain_silence(
+    silence: Entry,
+    entries: Iterable[Entry],
+    hosts: Mapping[str, str],
+    sites: Mapping[str, Sequence[str]],
+) -> Entry:
+    """Returns an inferred fault with its host, and with the site's hosts that crashed by then."""
+    site = silence.process.removeprefix("site ")
+    is_site = site != silence.process
+    own_site = next((each for each in sites.values() if silence.process in each), [silence.process])
+    candidates = {hosts.get(name) for name in (sites.get(site, ()) if is_site else own_site)}
+    crashed = set()
+    for boot in entries:
+        if boot.host in candidates and (found := _UNCLEAN_BOOT.match(boot.message)):
+            last_line_ms = boot.at_ms - 1000 * float(found[1])
+            if last_line_ms - _SAME_MOMENT_MS <= silence.at_ms <= boot.at_ms:
+                crashed.add(boot.host)
+    host = silence.process if is_site else hosts.get(silence.process, silence.host)
+    cause = "no log has the cause"
+    if crashed and (is_site or host in crashed):
+        cause = f"{', '.join(sorted(crashed))} restarted without shutting down"
+    return replace(silence, host=host, message=f"{silence.message}; {cause}")
 
 
 def find_recoveries(entries: Iterable[Entry]) -> list[Recovery]:

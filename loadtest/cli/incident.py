@@ -28,6 +28,7 @@ from deploy.incident.collect import (
     processes_by_host,
     public_names,
 )
+from deploy.incident.impact import measure_impact
 from deploy.incident.known_secrets import is_distinctive
 from deploy.incident.model import OPERATOR_HOST, Incident, Request
 from deploy.incident.redaction import Redactor
@@ -38,7 +39,9 @@ from deploy.inputs.values import InputError
 from deploy.state import STATE
 from deploy.topology import Topology
 from kessai_wire.values import JST
+from loadtest.drills.incident_alerts import read_alerts
 from loadtest.drills.incident_entries import read_drills
+from loadtest.drills.prometheus import PrometheusSettings
 from loadtest.reports.page import environment
 
 _SHOWN_RECOVERIES: Final = 5
@@ -53,6 +56,15 @@ def _parse_moment_ms(text: str) -> int:
         return round(values.parse_datetime(text).timestamp() * 1000)
     except InputError as problem:
         raise InputError(f"{problem}; or give a time before now, such as 30m") from problem
+
+
+def _parse_prometheus_url(text: str) -> str:
+    """Returns the address of a Prometheus server, if it is valid."""
+    try:
+        PrometheusSettings(text).check()
+    except ValueError as problem:
+        raise InputError(str(problem).removeprefix("url: ")) from problem
+    return text
 
 
 _MOMENT: Final = params.Parsed("time", _parse_moment_ms)
@@ -102,6 +114,11 @@ def incident() -> None:
     show_default=True,
     help="The size limit of all logs together.",
 )
+@click.option(
+    "--prometheus",
+    type=params.Parsed("url", _parse_prometheus_url),
+    help="A Prometheus server, whose alerts are added to the timeline.",
+)
 @click.option("--no-drills", is_flag=True, help="Leave out what drills recorded, for a blind one.")
 @_secrets_option
 @json_option
@@ -112,6 +129,7 @@ def collect_command(
     out: Path,
     timeout_s: float,
     max_log_mib: int,
+    prometheus: str | None,
     no_drills: bool,
     secret_files: Sequence[Path],
     as_json: bool,
@@ -131,13 +149,13 @@ def collect_command(
     hosts = processes_by_host(topology)
     bytes_per_log = max_log_mib * 2**20 // sum(len(names) + 1 for names in hosts.values())
     request = Request(since_ms, until_ms, bytes_per_log, time.monotonic() + timeout_s)
-    drills: dict[tuple[str, str], Source] = {}
+    more: dict[tuple[str, str], Source] = {}
+    if prometheus:
+        more["prometheus", "alerts"] = partial(read_alerts, prometheus, topology.cluster, request)
     if topology.hosts and not no_drills:
-        drills[OPERATOR_HOST, "drills"] = partial(
-            read_drills, STATE / "evidence", topology, request
-        )
+        more[OPERATOR_HOST, "drills"] = partial(read_drills, STATE / "evidence", topology, request)
     click.echo(f"collecting from {', '.join(hosts)}, for at most {timeout_s:g} s", err=True)
-    found = collect(topology, CLUSTERS / topology.cluster, request, redactor, view.document, drills)
+    found = collect(topology, CLUSTERS / topology.cluster, request, redactor, view.document, more)
     if no_drills:
         found = replace(found, entries=[each for each in found.entries if each.origin != "drill"])
     render = partial(page.render, environment(page.TEMPLATES))
@@ -208,7 +226,7 @@ def _build_redactor(topology: Topology | None, secret_files: Sequence[Path]) -> 
 
 
 def _describe(found: Incident) -> Iterator[str]:
-    """Yield text lines on an incident: its latest recoveries, gaps, range and entry count."""
+    """Yield text lines on an incident: its latest recoveries, impact, gaps, range and size."""
     for recovery in find_recoveries(found.entries)[-_SHOWN_RECOVERIES:]:
         for name, entry in recovery.steps.items():
             text = "not in the collected logs"
@@ -217,6 +235,15 @@ def _describe(found: Incident) -> Iterator[str]:
                 text = f"{at}  {entry.host} {entry.process}  {entry.event}: {entry.message}"
             yield f"{name.replace('_', ' '):<14} {text}"
         yield ""
+    if impact := measure_impact(found):
+        total = impact.total
+        yield f"payments: at least {total.approved:,} approved and {total.declined:,} declined"
+        yield (
+            f"calls: at least {total.delayed:,} delayed over 1 s, {total.unknown:,} with an "
+            f"unknown outcome and {total.rejected:,} told to retry"
+        )
+    else:
+        yield "payments: unknown, because the collected logs have no counts"
     for gap in page.group_gaps(found.gaps):
         yield f"not collected: {gap.what} of {gap.source}: {gap.why}"
     reached = sum(host.clock is not None for host in found.hosts)

@@ -81,6 +81,17 @@ class Sample(msgspec.Struct, frozen=True):
     value: tuple[float, str]
 
 
+class Series(msgspec.Struct, frozen=True):
+    """One series of a range query: its labels, and its times and values."""
+
+    metric: dict[str, str]
+    values: list[tuple[float, str]]
+
+
+class _Matrix(msgspec.Struct):
+    result: list[Series]
+
+
 class Alert(msgspec.Struct, frozen=True):
     """An active alert, whose `state` is "pending" or "firing"."""
 
@@ -142,6 +153,11 @@ class PrometheusClient:
         if not numbers:
             raise NoData(f"{expression} returns {'NaN' if samples else 'no data'}")
         return numbers
+
+    def query_range(self, expression: str, since_s: int, until_s: int, step_s: int) -> list[Series]:
+        """Evaluate a PromQL expression at each step between two Unix times."""
+        times = {"start": str(since_s), "end": str(until_s), "step": str(step_s)}
+        return self._get("query_range", {"query": expression, **times}, _Matrix).result
 
     def fetch_rules(self, name: str) -> list[AlertRule]:
         """Return the alerting rules of this name. There is at least one, and all are healthy."""

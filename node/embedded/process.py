@@ -98,6 +98,7 @@ class Node:
             self._log.write("recovered", note)
         runtime.spawn(self._publish_liveness())
         runtime.report_changes(self._engine.admission, self._log_event)
+        runtime.spawn(self._wiring.telemetry.payments.run())
         runtime.spawn(self._follow_moved_peers())
         runtime.spawn(self._rebuild_when_damaged())
         runtime.spawn(self._wiring.acquirers.run())

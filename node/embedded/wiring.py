@@ -260,7 +260,7 @@ class Wiring:
             pacer=self._environment.pacer,
             reference_offset=lambda: reference_offset(replica.state.configuration),
             on_batch=self.telemetry.metrics.record_batch,
-            on_answers=self.telemetry.first_payment.observe_commit,
+            on_answers=self.telemetry.payments.observe_commit,
         )
 
     def _build_engine(self) -> ReplicatedLedger:
@@ -310,7 +310,7 @@ class Wiring:
 
     def _on_event(self, event: Event) -> None:
         """Queue an important event for etcd, and pass every event to the owner."""
-        self.telemetry.first_payment.observe_event(event.kind)
+        self.telemetry.payments.observe_event(event.kind)
         if event.kind in RECORDED:
             state = self.driver.replica.state
             self.session.record(event.kind, event.detail, state.promised, state.commit)

@@ -76,7 +76,7 @@ class PostgresLedger:
             settings,
             self._writer,
             on_batch=telemetry.metrics.record_batch,
-            on_answers=telemetry.first_payment.observe_commit,
+            on_answers=telemetry.payments.observe_commit,
             on_commit=self._on_commit,
             on_failure=self._on_failure,
         )

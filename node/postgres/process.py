@@ -66,6 +66,7 @@ class PostgresNode:
         runtime.spawn(self._acquirers.run())  # without any, it reports what a removed one has left
         await self._start_servers()
         runtime.report_changes(engine.admission, self._log_event)
+        runtime.spawn(self._telemetry.payments.run())
         runtime.spawn(runtime.keep_alive())
         runtime.log.write("started", "PostgreSQL engine")
 
@@ -125,7 +126,7 @@ class PostgresNode:
     def _log_event(self, kind: str, detail: str) -> None:
         """Write an event to the node's log and, once connected, to the event log in etcd."""
         self._runtime.log_event(kind, detail)
-        self._telemetry.first_payment.observe_event(kind)
+        self._telemetry.payments.observe_event(kind)
 
     async def _poll_etcd_reachability(self, etcd: EtcdClient) -> None:
         """Read from etcd periodically, and record whether it responded."""

@@ -18,6 +18,8 @@ from deploy.incident.model import Collected, Incident, Request
 from deploy.incident.redaction import Redactor
 from deploy.topology import Host
 from loadtest.cli import incident as command
+from loadtest.drills.prometheus import PrometheusClient, Series
+from node.payment_counts import PaymentCounts
 from tests.compatibility.command_line import kessai
 from tests.deploy import small
 from tests.deploy.incident.archives import leaked, read_entries, read_files
@@ -129,13 +131,9 @@ def stopped(tmp_path, monkeypatch):
         monkeypatch.setattr(module, "CLUSTERS", root.parent)
     monkeypatch.chdir(tmp_path)
 
-    def line(age_s, event, detail=""):
-        at_ms = int(1000 * (time.time() - age_s))
-        return json.dumps({"at_ms": at_ms, "event": event, "detail": detail}) + "\n"
-
-    (root / "log/a1.log.1").write_text(line(7200, "started", "old") + line(60, "halted", MARKUP))
-    (root / "log/a1.log").write_text(line(50, "stopped") + "Trace\x1b[2J: opaque-4711\n")
-    (root / "log/a2.log").write_text(line(55, "serving") + "x" * 100_000 + "tail\n")
+    (root / "log/a1.log.1").write_text(dated(7200, "started", "old") + dated(60, "halted", MARKUP))
+    (root / "log/a1.log").write_text(dated(50, "stopped") + "Trace\x1b[2J: opaque-4711\n")
+    (root / "log/a2.log").write_text(dated(55, "serving") + "x" * 100_000 + "tail\n")
     return lambda *arguments: kessai("incident", *arguments, "-t", "small")
 
 
@@ -224,3 +222,62 @@ def test_page_filters_entries_and_shows_markup_as_text(stopped, tmp_path):
         page.select_option("[name=host]", "local")
         page.fill("[name=search]", "A1")
         assert rows.count() == 2
+
+
+def dated(age_s, event, detail=""):
+    at_ms = int(1000 * (time.time() - age_s))
+    return json.dumps({"at_ms": at_ms, "event": event, "detail": detail}) + "\n"
+
+
+def collect_a3(stopped, tmp_path, log, *options):
+    (tmp_path / "clusters/small/log/a3.log").write_text(log)
+    result = json.loads(stopped("collect", "--json", *options).stdout)
+    return result, [each for each in read_entries(result["archive"]) if each["process"] == "a3"]
+
+
+def test_undated_lines_are_kept_if_they_may_be_in_the_range(stopped, tmp_path):
+    log = f"{dated(9000, 'x')}old\n{dated(7200, 'x')}maybe\n{dated(60, 'y', 'dated')}"
+    log += "torn" + "\0" * 63_990 + dated(50, "started", "after a power loss") + "MemoryError\n"
+    _, entries = collect_a3(stopped, tmp_path, log)
+    messages = [each["message"] for each in entries]
+    assert messages == ["maybe", "dated", "torn", "after a power loss", "MemoryError"]
+    assert entries[-1]["at_ms"] - entries[-2]["at_ms"] > 40_000
+
+
+def test_dropped_and_rotated_lines_are_gaps(stopped, tmp_path):
+    for number in range(1, 5):
+        (tmp_path / f"clusters/small/log/a3.log.{number}").write_text(dated(60, "x"))
+    result, _ = collect_a3(stopped, tmp_path, dated(9, "dropped", "3 events before this one"))
+    gaps = {gap["what"] for gap in result["gaps"]}
+    assert {"the start of the log of a3", "some lines of the log of a3"} <= gaps
+
+
+def test_impact_sums_the_counts_in_the_range(stopped, tmp_path):
+    counts = PaymentCounts(40, 3, 2, 5, 1, 7)
+    log = "".join(dated(age_s, "payments", counts.describe()) for age_s in (7200, 300, 20))
+    result, _ = collect_a3(stopped, tmp_path, log + dated(9, "payments", "approved=9"))
+    impact = result["impact"]
+    assert [impact[name] for name in counts._fields] == [2 * each for each in counts]
+    assert [each["approved"] for each in impact["intervals"]] == [40, 40]
+    assert Path(result["timeline"]).read_text().count('<rect class="declined"') == 2
+
+
+def test_impact_is_unknown_without_counts(stopped, tmp_path):
+    result, _ = collect_a3(stopped, tmp_path, "")
+    assert result["impact"] is None
+    assert "Unknown: the collected logs have no payment" in Path(result["timeline"]).read_text()
+
+
+@pytest.mark.parametrize("is_scraped", [True, False])
+def test_alerts_are_added_unless_prometheus_lacks_the_cluster(stopped, monkeypatch, is_scraped):
+    def query_range(self, expression, since_s, until_s, step_s):
+        steps = [0, 1, 5, (until_s - since_s) // step_s]
+        values = [(since_s + step_s * each, "1") for each in steps]
+        return [Series({"alertname": "Hot", "node": "a1"}, values)] if is_scraped else []
+
+    monkeypatch.setattr(PrometheusClient, "query_range", query_range)
+    result = json.loads(stopped("collect", "--json", "--prometheus=http://127.0.0.1:1").stdout)
+    alerts = [e["message"] for e in read_entries(result["archive"]) if e["event"] == "alert"]
+    changes = ["was already firing", "stopped firing", "fired", "stopped firing", "fired"]
+    assert alerts == [f"Hot {each}: node=a1" for each in changes if is_scraped]
+    assert ("prometheus" in {gap["source"] for gap in result["gaps"]}) is not is_scraped

@@ -119,3 +119,31 @@ def test_flooded_log_keeps_its_ends_and_key_events_within_the_limit():
 def test_page_keeps_rare_entries_when_it_cannot_show_all():
     entries = [entry(at_ms, "first-payment" if at_ms == 50 else "x") for at_ms in range(100)]
     assert [each.at_ms for each in select_rows(entries, 5)] == [0, 1, 50, 98, 99]
+
+
+def test_decline_that_an_earlier_release_logged_does_not_end_an_outage():
+    decline = entry(400, "first-payment", "committed at index 9, response code 68")
+    assert step_times([*failover(0)[:4], decline]) == [[0, 100, 200, None]]
+
+
+@pytest.mark.parametrize(
+    ("report", "source"),
+    [
+        (entry(100_000, "unserved", OUTAGE), ("site a", "site a")),
+        (
+            entry(100_000, "failover", "a1 to b1: x; serving 900 ms after last contact"),
+            ("h1", "a1"),
+        ),
+    ],
+)
+def test_inferred_fault_names_the_hosts_that_crashed_at_that_time(report, source):
+    def boot(host, at_s, silent_s):
+        text = f"the host restarted without shutting down; its log ends {silent_s:.1f} s earlier"
+        return parse_line(Line(1000 * at_s, 0, "unclean-boot", text), host, "system")
+
+    hosts = {"a1": "h1", "a2": "h2", "a3": "h3", "b2": "h4"}
+    boots = [boot("h1", 150, 55), boot("h2", 150, 90), boot("h3", 900, 50), boot("h4", 150, 55)]
+    for known, cause in ((boots, "; h1, h2 restarted without"), ([], "no log has the cause")):
+        fault = merge([report, *known], [], hosts, {}, {"a": ("a1", "a2", "a3")})[0]
+        assert (fault.host, fault.process) == source
+        assert cause in fault.message
