@@ -102,7 +102,7 @@ def bundle(
 def plan(topology: Topology, folder: Path, force: bool, as_json: bool) -> None:
     """Check a bundle against the cluster, and order its hosts.
 
-    Changes nothing. upgrade.yml runs this first.
+    Changes nothing. upgrade.yml and patch.yml run this first.
     """
     with cli_errors():
         if not topology.hosts:

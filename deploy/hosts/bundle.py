@@ -5,7 +5,7 @@ kessai.deb                  the same for every host; has no secrets
 hosts/NAME.tar              a host's settings and private keys
 inventory.json, *.yml       for Ansible
 trust.py                    the playbooks' check of the installed CAs
-topology.toml               for the health checks of upgrade.yml
+topology.toml               for the health checks of upgrade.yml and patch.yml
 monitoring/                 for Prometheus, Alertmanager and Grafana
 """
 

@@ -10,15 +10,7 @@
 
     - ansible.builtin.import_tasks: version-tasks.yml
 
-    - name: Check the cluster and order its hosts
-      ansible.builtin.command:
-        argv: "{{ kessai_command + ['upgrade', 'plan', '--json', '-t', kessai_topology, '--bundle', inventory_dir]
-          + (['--force'] if force | default(false) | bool else []) }}"
-      delegate_to: localhost
-      run_once: true
-      register: plan
-      changed_when: false
-      check_mode: false
+    - ansible.builtin.import_tasks: plan-tasks.yml
 
     - name: Select the hosts that have another version
       ansible.builtin.set_fact:
@@ -45,15 +37,4 @@
       changed_when: false
       when: hostvars.localhost.cluster_id != ""
 
-    # A coordinator's report counts as current for five seconds after the process has stopped.
-    - name: Let the old processes' reports expire
-      ansible.builtin.wait_for:
-        timeout: 5
-      delegate_to: localhost
-
-    - name: Wait until every process is up and in sync
-      ansible.builtin.command:
-        argv: "{{ kessai_command + ['status', '-t', kessai_topology, '--wait', wait | default('5m') | string] }}"
-      delegate_to: localhost
-      changed_when: false
-      when: not force | default(false) | bool
+    - ansible.builtin.import_tasks: health-tasks.yml
