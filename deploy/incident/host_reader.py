@@ -181,7 +181,8 @@ def _read_system_log(
     A line of the current boot is placed by the monotonic clock, so that setting the wall clock
     since does not move it. Returns the ids of the boots that have a line in the range.
     """
-    clock, boots, last_step_ms = _BootClock(), set(), 0.0
+    clock, last_step_ms = _BootClock(), 0.0
+    boots: set[str] = set()
     last_line_ms: dict[str, int] = {}
     for record in _run_journalctl(units, since_ms // 1000, until_ms // 1000):
         at_ms = logged_ms = stamped_ms(record)

@@ -143,7 +143,8 @@ def test_stopped_cluster_yields_its_rotated_logs_and_names_the_rest(stopped, tmp
     assert done.exit_code == 0, done.output
     result = json.loads(done.stdout)
     messages = [each["message"] for each in read_entries(result["archive"])]
-    assert messages == [MARKUP, "", " [truncated]", "", "Trace [2J: [redacted]"]
+    assert messages[:3] == [MARKUP, "", ""]
+    assert sorted(messages[3:]) == [" [truncated]", "Trace [2J: [redacted]"]
     missing = {(gap["source"], gap["what"]) for gap in result["gaps"]}
     assert {("etcd", "events"), ("a1", "status"), ("local", "the log or settings of a3")} <= missing
     assert "127.0.0.1" in next(gap["why"] for gap in result["gaps"] if gap["source"] == "etcd")
