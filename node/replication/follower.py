@@ -262,10 +262,11 @@ class Follower(msgspec.Struct):
         elif seen.epoch == self.leader_epoch:
             self.leader = seen.node  # a Suspect gave us only the epoch
 
-    def on_peer_refused(self, node: str) -> None:
-        """Suspect the leader immediately if its process refused a connection (T2)."""
+    def on_peer_refused(self, node: str, now: float) -> None:
+        """Suspect the leader, and ask for votes, as soon as it refuses a connection (T2)."""
         if node == self.leader:
             self.refused = True
+            self.on_tick(now)
 
     def on_suspect(self, asker: ReplicaId, epoch: int, now: float) -> None:
         """Reply to a peer's request for a vote on whether the leader of `epoch` has failed (T1).

@@ -248,7 +248,7 @@ class Replica:
                 elif isinstance(role, Leader):
                     role.on_loaded(input, now)
             case PeerRefused(node) if isinstance(role, Follower):
-                role.on_peer_refused(node)
+                role.on_peer_refused(node, now)
             case HandoverRequested(target) if isinstance(role, Leader):
                 role.transfer(now, wanted=target)
             case HealthAssessed() if isinstance(role, Leader):

@@ -50,6 +50,9 @@ RETRY_MAX_S: Final = 0.5
 refuse connections; later ones would only waste CPU.
 """
 
+DOWN_S: Final = 0.1
+"""Minimum backoff once the peer is known to be down. The election needs the CPU then."""
+
 REJECTED_S: Final = 0.25
 CONNECT_S: Final = 2.0  # a busy machine needs some time for a TLS handshake
 WELCOME_S: Final = 2.0
@@ -148,12 +151,16 @@ class PeerLink:
         """Record a ping reply on path `number`."""
         self.paths.record_ping_reply(number, self._now_ms())
 
-    def on_connection_refused(self) -> None:
-        """Report the peer as down after a refused connection, unless another path works."""
-        if self.paths.record_refusal(self._now_ms()):
+    def on_connection_refused(self) -> bool:
+        """Report the peer as down after a refused connection, unless another path works.
+
+        Returns whether it did.
+        """
+        if is_down := self.paths.record_refusal(self._now_ms()):
             self._on_refused(self.node)
         if len(self._connections) > 1:
             self._start_path_checks()
+        return is_down
 
     def on_handshake_failed(self, reason: str) -> None:
         """Report a failed handshake, rate-limited."""
@@ -235,7 +242,8 @@ class Connection(asyncio.Protocol):
                     if loop.time() - began_s > RETRY_MAX_S:  # else it may be ended at once again
                         pause_s = 0.0
             except ConnectionRefusedError:
-                self._link.on_connection_refused()
+                if self._link.on_connection_refused():
+                    pause_s = max(pause_s, DOWN_S)
             except ssl.SSLError as problem:
                 self._problem = f"{self.address} failed the TLS handshake: {problem}"
             except OSError:

@@ -351,8 +351,7 @@ def test_T2_refused_connection_makes_the_leader_suspect_until_its_next_message()
     solo = following()
     solo.feed(PeerRefused("a3"))
     assert not solo.follower.suspects_leader(solo.now)
-    solo.feed(PeerRefused("a2"))
-    assert sent(solo.tick(10), Suspect, "a3") == [Suspect(7)]
+    assert sent(solo.feed(PeerRefused("a2")), Suspect, "a3") == [Suspect(7)]
     solo.receive(A2, append(7))
     assert not solo.follower.suspects_leader(solo.now)
     solo.feed(PeerRefused("a2"))
@@ -372,11 +371,12 @@ def test_T2_sole_follower_waits_out_the_eviction_timeout_before_campaigning(
     """
     solo = following(configuration=PAIR)
     if refused:
-        solo.feed(PeerRefused("a2"))
+        campaigns = solo.feed(PeerRefused("a2")).etcd_requests
     else:
         wait = TIMINGS.eviction_ms + TIMINGS.suspicion_ms * 1.125 + TIMINGS.etcd_deadline_ms
         assert not campaigns_within(solo, wait - 20)
-    assert [campaign.suspected for campaign in campaigns_within(solo, 50)] == [7]
+        campaigns = campaigns_within(solo, 50)
+    assert [campaign.suspected for campaign in campaigns] == [7]
 
 
 def test_T2_backoff_grows_after_each_lost_campaign() -> None:
