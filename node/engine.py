@@ -72,6 +72,10 @@ class AtAcquirer(EngineError):
     """The call's deadline is near, and its payment still awaits the acquirer's response."""
 
 
+class NoAcquirerLink(LeaderElsewhere):
+    """This node cannot reach an acquirer, but another node can; nothing was logged (Q10)."""
+
+
 class Unsupported(EngineError):
     """The operation does not apply to this engine."""
 

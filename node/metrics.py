@@ -314,10 +314,13 @@ def _certificate_metrics(status: NodeStatus) -> Iterable[Metric]:
     """Yield the node and CA certificate expiry times, and the count of expiring clients."""
     family = GaugeMetricFamily(
         "kessai_certificate_expiry_timestamp_seconds",
-        "Expiry of the node's certificate, and the earliest expiry of a trusted CA",
+        "Expiry of the node's certificates, and the earliest expiry of the CAs that it trusts",
         labels=("certificate",),
     )
     expiries = {"node": status.certificate_expires_ms, "ca": status.ca_expires_ms}
+    for link in status.acquirers:
+        expiries[f"acquirer/{link.name}"] = link.certificate_expires_ms
+        expiries[f"acquirer/{link.name}/ca"] = link.ca_expires_ms
     yield _add_labelled_samples(
         family, {name: at_ms / 1000 for name, at_ms in expiries.items() if at_ms}
     )

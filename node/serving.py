@@ -233,7 +233,7 @@ class NodeRuntime:
         server = build_server(
             [service.handler()],
             services=[messages.SERVICE],
-            health=payment_health(engine.status),
+            health=payment_health(engine.status, (each.name for each in settings.acquirers)),
             message_bytes=settings.limits.message_bytes,
             access=Access(tls, settings.gateways) if tls else None,
             admission=engine.admission,

@@ -104,7 +104,11 @@ class Acquirer(HostProfile, frozen=True, forbid_unknown_fields=True):
     certificate. Without `ca`, the link is unencrypted, which is allowed only on loopback.
     """
 
-    OMIT_IF_DEFAULT: ClassVar[tuple[str, ...]] = HostProfile.__struct_fields__
+    OMIT_IF_DEFAULT: ClassVar[tuple[str, ...]] = (
+        *HostProfile.__struct_fields__,
+        "backup_addresses",
+        "sign_on_name",
+    )
 
     name: str
     address: str
@@ -120,6 +124,13 @@ class Acquirer(HostProfile, frozen=True, forbid_unknown_fields=True):
     certificate: str = ""
     key: str = ""
     server_name: str = ""  # the name in its certificate; empty: the host in `address`
+    backup_addresses: tuple[str, ...] = ()  # tried in this order if `address` fails
+    sign_on_name: Annotated[str, msgspec.Meta(pattern="^[0-9A-Za-z-]{0,31}$")] = ""
+
+    @property
+    def all_addresses(self) -> tuple[str, ...]:
+        """The acquirer's addresses, the preferred one first."""
+        return (self.address, *self.backup_addresses)
 
 
 class Postgres(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -204,12 +215,14 @@ def check_acquirers(acquirers: Sequence[Acquirer]) -> None:
         if not name or name in names:
             raise ValueError(f"acquirers: each needs a name of its own, not {name!r}")
         names.add(name)
-        try:
-            host, _ = split_address(acquirer.address)
-        except ValueError as problem:
-            raise ValueError(f"address of {name}: {problem}") from problem
-        if error := next(acquirer_tls_errors(acquirer, host), ""):
-            raise ValueError(error)
+        for address in acquirer.all_addresses:
+            try:
+                host, _ = split_address(address)
+            except ValueError as problem:
+                raise ValueError(f"address of {name}: {problem}") from problem
+            at_address = msgspec.structs.replace(acquirer, address=address)
+            if error := next(acquirer_tls_errors(at_address, host), ""):
+                raise ValueError(error)
         if error := next(profile_errors(acquirer, name), ""):
             raise ValueError(error)
     if error := next(acquirer_route_conflicts(acquirers), ""):

@@ -13,13 +13,19 @@ from coordinator.runtime.addresses import split_address
 from coordinator.runtime.clocks import wall_ms
 from coordinator.runtime.settings import SettingsError
 from deploy.acquirer.books import Books
-from deploy.acquirer.settings import Settings, apply_changes, read_changes, reset_behaviour
+from deploy.acquirer.settings import (
+    Behaviour,
+    Settings,
+    apply_changes,
+    read_changes,
+    reset_behaviour,
+)
 from deploy.acquirer.storage import BooksError, BooksFile
 from node.acquirers import iso8583
 from node.acquirers.connection import create_tls_context
 from node.acquirers.frame_writer import FrameWriter
 from node.acquirers.framing import FrameReader
-from node.acquirers.messages import NETWORK_KINDS, InvalidMessage
+from node.acquirers.messages import NETWORK_KINDS, InvalidMessage, Kind
 
 SYNC_DELAY_SHARE: Final = 0.5
 """The share of the latency for which entries are collected before one fsync covers them all."""
@@ -100,6 +106,8 @@ class AcquirerServer:
         self._books.defer_rate = behaviour.defer_rate
         self._books.reject_rate = behaviour.reject_rate
         self._log("behaviour", repr(behaviour))
+        for connection in tuple(self.connections):
+            connection.apply_cuts(behaviour)
 
     def handle_messages(self, connection: NodeConnection, frames: FrameReader) -> None:
         """Handle every complete message that a connection has received, and write the entries."""
@@ -133,6 +141,11 @@ class AcquirerServer:
                 self._log("invalid-message", str(problem))
             return True
         behaviour = self._behaviour
+        if request.kind is Kind.SIGN_ON:
+            connection.node = request.terminal
+            connection.apply_cuts(behaviour)
+        if connection.is_cut:
+            return True
         if request.kind in NETWORK_KINDS:
             if behaviour.silence != "all":
                 response = self._books.handle(request, wall_ms())
@@ -175,6 +188,9 @@ class NodeConnection(asyncio.Protocol):
     """The test acquirer's end of one node's connection."""
 
     def __init__(self, server: AcquirerServer) -> None:
+        self.node = ""
+        """The name in its sign-on."""
+        self.is_cut = False
         self._server = server
         self._incoming = FrameReader()
 
@@ -195,7 +211,14 @@ class NodeConnection(asyncio.Protocol):
 
     def write(self, frame: bytes) -> None:
         """Send a frame, or end the connection if the node has stopped reading."""
-        if not self._outgoing.write(frame):
+        if not self.is_cut and not self._outgoing.write(frame):
+            self.abort()
+
+    def apply_cuts(self, behaviour: Behaviour) -> None:
+        """Reset or silence the connection if `behaviour` cuts its node's line."""
+        is_refused = self.node in behaviour.refused_nodes.split()
+        self.is_cut = is_refused or self.node in behaviour.silent_nodes.split()
+        if is_refused:
             self.abort()
 
     def abort(self) -> None:

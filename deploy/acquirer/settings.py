@@ -31,6 +31,9 @@ class Behaviour(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     During `cutover`, those requests get code 90 and are not booked. `defer_rate` and `reject_rate`
     are the shares of advices and reversals that get code 91 and code 57.
+
+    `refused_nodes` and `silent_nodes` name the nodes whose lines are cut, separated by spaces. The
+    connections of the former are reset, and those of the latter carry nothing in either direction.
     """
 
     latency_ms: Milliseconds = 0
@@ -44,6 +47,8 @@ class Behaviour(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     cutover: bool = False
     defer_rate: Share = 0
     reject_rate: Share = 0
+    refused_nodes: str = ""
+    silent_nodes: str = ""
 
 
 class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -17,6 +17,7 @@ from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import cli_errors, cluster_of
 from deploy.cli.processes import started_cluster
 from deploy.clusters import ClusterError
+from deploy.clusters.interface import SITE
 from deploy.inputs.summary import count_of
 from deploy.local.folder import Folder
 from deploy.topology import Topology
@@ -97,6 +98,18 @@ def daily_file(
     help="Ignore all requests except sign-on and echo (payments), or those too (all).",
 )
 @click.option(
+    "--refuse-line",
+    "refused_nodes",
+    metavar="NAMES",
+    help='Reset the connections of these nodes or sites, as in a1,site:b. "" ends it.',
+)
+@click.option(
+    "--silence-line",
+    "silent_nodes",
+    metavar="NAMES",
+    help="The same, but their connections stay open and carry nothing.",
+)
+@click.option(
     "--detects-duplicates/--no-detects-duplicates",
     default=None,
     help="Charge a repeated payment only once.",
@@ -120,6 +133,8 @@ def simulate(
     Changes last until --reset or until the test acquirer restarts.
     """
     changes = {key: value for key, value in given.items() if value is not None}
+    for key in changes.keys() & {"refused_nodes", "silent_nodes"}:
+        changes[key] = " ".join(_parse_nodes(str(changes[key]), topology))
     with cli_errors():
         cluster = started_cluster(topology, (), as_json)
         folder = cluster.acquirer_folder(name)
@@ -132,3 +147,13 @@ def simulate(
     now = msgspec.structs.asdict(settings.apply_changes(initial, settings.read_changes(folder)))
     lines = (f"{key} = {msgspec.json.encode(value).decode()}" for key, value in now.items())
     print_result(as_json, {"acquirer": name, "behaviour": now}, *lines)
+
+
+def _parse_nodes(text: str, topology: Topology) -> list[str]:
+    """Return the nodes that a list of nodes and sites names. Raises `click.UsageError`."""
+    known = {node.name: [node.name] for node in topology.nodes}
+    known |= {SITE + site.name: [node.name for node in site.nodes] for site in topology.sites}
+    names = text.replace(",", " ").split()
+    if unknown := [name for name in names if name not in known]:
+        raise click.UsageError(f"no node or site {unknown[0]!r}; expected {', '.join(known)}")
+    return [node for name in names for node in known[name]]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
@@ -25,7 +26,7 @@ from deploy.inputs.values import InputError, clean, did_you_mean, parse_enum, qu
 from deploy.operations import etcd_auth
 from deploy.tls import certificates as directory
 from deploy.tls.certificates import Holder
-from deploy.tls.checks import check_all
+from deploy.tls.checks import check_acquirers, check_all
 from deploy.topology import Topology
 
 
@@ -204,10 +205,15 @@ def revoke(
 @_folder
 @json_option
 def check(topology: Topology, folder: Path | None, as_json: bool) -> None:
-    """Check every certificate. Exit 1 if one is unusable or expires within 14 days."""
+    """Check every certificate. Exit 1 if one is unusable or expires within 14 days.
+
+    Those for the topology's acquirers are included.
+    """
     with cli_errors():
-        findings = check_all(_certificate_folder(topology, folder), topology)
-        _report([(each.holder, each.ok, each.message) for each in findings], as_json)
+        results: list[tuple[Holder | str, bool, str]] = [*check_acquirers(topology)]
+        if topology.secured or folder or not results:
+            results[:0] = check_all(_certificate_folder(topology, folder), topology)
+        _report(results, as_json)
 
 
 def _certificate_folder(topology: Topology, folder: Path | None) -> Path:
@@ -231,12 +237,13 @@ def _writable_folder(topology: Topology, folder: Path | None) -> Path:
     return folder
 
 
-def _report(results: list[tuple[Holder, bool, str]], as_json: bool) -> None:
+def _report(results: Sequence[tuple[Holder | str, bool, str]], as_json: bool) -> None:
     """Prints each certificate's check result, then exits: 0 if all passed, else 1."""
+    labels = (each if isinstance(each, str) else each.file(Path()).parent for each, _, _ in results)
     print_result(
         as_json,
         [{"holder": str(holder), "ok": ok, "message": text} for holder, ok, text in results],
-        *(f"{holder.file(Path()).parent!s:12} {text}" for holder, _, text in results),
+        *(f"{label!s:12} {text}" for label, (_, _, text) in zip(labels, results, strict=True)),
     )
     raise SystemExit(0 if all(ok for _, ok, _ in results) else 1)
 

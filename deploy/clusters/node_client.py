@@ -89,6 +89,9 @@ class AcquirerStatus:
     late_responses: int = 0
     late_approvals: int = 0
     invalid_messages: int = 0
+    is_at_backup: bool = False
+    certificate_expires_ms: int = 0
+    ca_expires_ms: int = 0
 
     @property
     def failed(self) -> bool:

@@ -54,7 +54,8 @@ def public_names(topology: Topology) -> list[str]:
     """
     hosts = [each for host in topology.hosts for each in (host.name, host.ssh, *host.processes)]
     addresses = [*topology.terminal_endpoints.values(), *topology.etcd_endpoints]
-    addresses += [text for each in topology.acquirers for text in (each.name, each.address)]
+    for each in topology.acquirers:
+        addresses += (each.name, *each.addresses_of_all_sites)
     return [topology.cluster, *topology.places(), *topology.programs, *hosts, *addresses]
 
 

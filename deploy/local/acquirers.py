@@ -69,10 +69,11 @@ class LocalAcquirer:
         settings = Settings(own.name, own.address, str(books), behaviour)
         return msgspec.structs.replace(settings, **self._tls_files(_SERVER))
 
-    def build_link(self) -> node_settings.Acquirer:
-        """Build a node's settings for its link to this acquirer."""
+    def build_link(self, node: str = "") -> node_settings.Acquirer:
+        """Build a node's settings for its link. It names itself, so that its line can be cut."""
         link, name = self._acquirer.link_settings(), _SERVER_NAME if self._uses_tls else ""
-        return msgspec.structs.replace(link, server_name=name, **self._tls_files(_CLIENT))
+        files = self._tls_files(_CLIENT)
+        return msgspec.structs.replace(link, server_name=name, sign_on_name=node, **files)
 
     def _tls_files(self, own: str) -> dict[str, str]:
         """Return the `ca` and `certificate` settings of one end; empty without TLS."""

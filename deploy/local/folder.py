@@ -37,7 +37,6 @@ from deploy.tls import certificates
 from deploy.tls.checks import require_usable
 from deploy.topology import Topology, decode, inherit_defaults
 from deploy.topology.acquirers import check_files
-from node import settings as node_settings
 from node.acquirers.connection import require_codec
 
 
@@ -120,7 +119,7 @@ class Folder:
                 f"{self.root} is running with another topology: `kessai down` stops it"
             )
         self.check_certificates(topology)
-        links = tuple(self._prepare_acquirers(topology))
+        simulated = dict(self._prepare_acquirers(topology))
         if self._issues_certificates(topology):
             if in_use and not Path(topology.tls, CLUSTER_CA).exists():
                 raise ClusterError(
@@ -135,6 +134,10 @@ class Folder:
             self.write(written, dump(topology))
         for node in topology.nodes:
             settings = topology.settings(node.name, self.data(node.name))
+            links = tuple(
+                simulated[each.name].build_link(node.name) if each.name in simulated else each
+                for each in settings.acquirers
+            )
             settings = msgspec.structs.replace(settings, acquirers=links)
             if faulty_disks:
                 fault_file = str(self.disk_fault(node.name))
@@ -152,8 +155,8 @@ class Folder:
         for beside in ("harm", "log"):
             (self.root / beside).mkdir(exist_ok=True)
 
-    def _prepare_acquirers(self, topology: Topology) -> Iterator[node_settings.Acquirer]:
-        """Writes the test acquirers' files, and yields the nodes' settings for every link.
+    def _prepare_acquirers(self, topology: Topology) -> Iterator[tuple[str, LocalAcquirer]]:
+        """Writes the test acquirers' files, and yields each of them with its name.
 
         Raises `ClusterError` if a node could not use a link.
         """
@@ -163,15 +166,12 @@ class Folder:
                 require_codec()
         except (InputError, SettingsError) as problem:
             raise ClusterError(str(problem)) from problem
-        for each in topology.acquirers:
-            if not each.simulated:
-                yield each.link_settings()
-                continue
+        for each in topology.simulated_acquirers:
             local, books = LocalAcquirer(each, topology, self.root), self.data(each.name)
             local.create_certificates()
             books.mkdir(mode=0o700, parents=True, exist_ok=True)
             self.write(self.settings(each.name), dump(local.build_settings(books)))
-            yield local.build_link()
+            yield each.name, local
 
     def is_compose_twin(self, topology: Topology) -> bool:
         """Whether `topology` describes the Docker Compose cluster of the same name as this one."""

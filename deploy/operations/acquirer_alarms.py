@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
+from datetime import UTC, datetime
 from typing import Final
 
+from coordinator.tls.identity import EXPIRY_WARNING
 from deploy.clusters.acquirer_status import UNCONFIGURED, links_by_acquirer, summarise_acquirers
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.node_client import AcquirerStatus, NodeStatus
@@ -16,6 +18,9 @@ from node.ledger.commands import ACQUIRER_FORMAT
 
 BACKLOG_ALARM_MS: Final = 300_000
 """How long an advice or reversal may wait, apart from the delay of a second reversal."""
+
+_Links = Mapping[str, AcquirerStatus]
+"""The links to one acquirer, by node."""
 
 
 def urgent_acquirer_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
@@ -33,7 +38,8 @@ def urgent_acquirer_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     for name, links in links_by_acquirer(cluster).items():
         failed = {node: each for node, each in links.items() if node in serving and each.failed}
         if failed:
-            yield Alarm("acquirer-down", f"acquirer {name} {_describe_failure(failed)}", name)
+            text = f"{_describe_failure(failed, links)}; {_advise(cluster, name, failed)}"
+            yield Alarm("acquirer-down", f"acquirer {name} {text}", name)
 
 
 def acquirer_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
@@ -43,10 +49,15 @@ def acquirer_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     for summary in summarise_acquirers(cluster):
         name, links = summary.name, by_acquirer[summary.name]
         # A follower's breaker stays as it was when that node last led, so only "down" counts.
-        down = {node: each for node, each in links.items() if each.failed and each.state == "down"}
+        down = _find_down(links)
         if down and not any(links[node].failed for node in serving & links.keys()):
-            text = f"{_describe_failure(down)}; its payments would be declined after a failover"
+            text = (
+                f"{_describe_failure(down, links)}; payments continue, but could not fail over "
+                f"there: see `kessai logs {next(iter(down))}`, and repair the line"
+            )
             yield Alarm("acquirer-unreachable", f"acquirer {name} {text}", name)
+        yield from _backup_address_alarms(name, links)
+        yield from _expiry_alarms(name, links, cluster.at_ms)
         backlog = f"{summary.queued} queued, the oldest for {summary.oldest_queued_ms // 1000} s"
         own = settings.get(name)
         held_ms = own.reverse_again_ms if own and not own.remembers_reversals else 0
@@ -113,9 +124,70 @@ def _describe(name: str, routes: tuple[str, ...], repeats: bool) -> str:
     return f"{name} for {' '.join(routes)}{' with repeats' * repeats}"
 
 
-def _describe_failure(failed: Mapping[str, AcquirerStatus]) -> str:
-    """Describe failed links, given by node, with the first one's cause."""
-    first, nodes = next(iter(failed.values())), ", ".join(failed)
+def _backup_address_alarms(name: str, links: _Links) -> Iterator[Alarm]:
+    """Yield an alarm if a node has had to use another than its preferred address."""
+    if used := [f"{node} at {each.address}" for node, each in links.items() if each.is_at_backup]:
+        text = f"acquirer {name} is reached only at a backup address: {', '.join(used)}"
+        yield Alarm("acquirer-backup-address", f"{text}; see `kessai events`", name)
+
+
+def _expiry_alarms(name: str, links: _Links, now_ms: float) -> Iterator[Alarm]:
+    """Yield alarms for an acquirer's client certificate and CA if they expire soon."""
+    soon_ms = now_ms + EXPIRY_WARNING.total_seconds() * 1000
+    for what, expiries in (
+        ("the client certificate", {node: a.certificate_expires_ms for node, a in links.items()}),
+        ("a CA certificate", {node: a.ca_expires_ms for node, a in links.items()}),
+    ):
+        if due := {node: at_ms for node, at_ms in expiries.items() if 0 < at_ms < soon_ms}:
+            first = datetime.fromtimestamp(min(due.values()) / 1000, UTC)
+            yield Alarm(
+                "certificate-expiring",
+                f"{what} for acquirer {name} on {', '.join(due)} expires on {first:%Y-%m-%d} (UTC)",
+                name,
+            )
+
+
+def _find_down(links: _Links) -> dict[str, AcquirerStatus]:
+    """Return the links that have failed to connect or sign on."""
+    return {node: each for node, each in links.items() if each.failed and each.state == "down"}
+
+
+def _describe_failure(failed: _Links, links: _Links) -> str:
+    """Describe the first of the `failed` links, and name every node that has none."""
+    first, down = next(iter(failed.values())), _find_down(links)
     if first.state == "down":
-        return f"cannot be reached from {nodes}: {first.detail}"
-    return f"is not responding to the payments of {nodes}"
+        return f"cannot be reached from {', '.join(down)}: {first.detail}"
+    silent = ", ".join(node for node in failed if node not in down)
+    others = f", and cannot be reached from {', '.join(down)}" if down else ""
+    return f"is not responding to the payments of {silent}{others}"
+
+
+def _advise(cluster: ClusterStatus, name: str, failed: _Links) -> str:
+    """Say what restores the payments of an acquirer whose links on these serving nodes fail."""
+    first, leader = next(iter(failed)), cluster.leader
+    linked = [node for node in cluster.statuses if name in _find_working(cluster, node)]
+    if not _find_down(failed):
+        return "call the acquirer"
+    if not linked:
+        return f"no node has a link, so a failover would not help: see `kessai logs {first}`"
+    if cluster.database is not None or leader is None:
+        return f"terminals are sent to {', '.join(linked)}: see `kessai logs {first}`"
+    site_of = {node: each.site for node, each in cluster.statuses.items() if each}
+    in_sync = [node for node in linked if node in leader.in_sync_nodes]
+    if not in_sync:
+        return f"only {', '.join(linked)} can reach it, but no such node is in sync"
+    working = _find_working(cluster, leader.node)
+    lost = {node: sorted(working - _find_working(cluster, node)) for node in in_sync}
+    target = min(in_sync, key=lambda node: (len(lost[node]), site_of[node] != leader.site))
+    is_local = site_of[target] == leader.site
+    command = f"handover {target}" if is_local else f"site switch --to {site_of[target]}"
+    if lost[target]:
+        return f"`kessai {command}` would restore it, but cut off {', '.join(lost[target])}"
+    return f"{target} has a link: unless leadership moves by itself, run `kessai {command}`"
+
+
+def _find_working(cluster: ClusterStatus, node: str) -> set[str]:
+    """Return the acquirers at which a node is signed on."""
+    status = cluster.statuses[node]
+    links = status.acquirers if status else ()
+    return {each.name for each in links if each.state not in ("down", UNCONFIGURED)}

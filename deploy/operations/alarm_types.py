@@ -83,6 +83,9 @@ ALARM_TYPES: Final = {
     "acquirer-unreachable": AlarmType(
         "warning", "acquirer-down", "待機ノードが接続先 {} と不通", advisory=True
     ),
+    "acquirer-backup-address": AlarmType(
+        "warning", "acquirer-down", "接続先 {} は予備アドレスで接続中", advisory=True
+    ),
     "acquirer-backlog": AlarmType(
         "warning", "acquirer-down", "接続先 {} への電文が滞留", advisory=True
     ),

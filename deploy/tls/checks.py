@@ -14,9 +14,12 @@ from coordinator.tls.connections import Credentials
 from coordinator.tls.identity import EXPIRY_WARNING, CertificateError, Role, read_identity
 from coordinator.tls.revocations import REVOKED_FILE, is_revoked, read_revocations
 from coordinator.tls.trust import read_certificates
+from deploy.inputs.values import InputError
 from deploy.tls.authority import host_san
 from deploy.tls.certificates import Holder, duplicate_terminal, holders, inventory, new_servers
 from deploy.topology import Topology
+from deploy.topology.acquirers import check_files
+from node.acquirers.certificates import read_expiry
 
 
 class Finding(NamedTuple):
@@ -49,6 +52,27 @@ def check_all(folder: Path, topology: Topology) -> Iterator[Finding]:
             yield Finding(holder, False, f"trusts a CA that expires on {ca_expires:%Y-%m-%d}")
         else:
             yield Finding(holder, True, "ok")
+
+
+def check_acquirers(topology: Topology) -> Iterator[tuple[str, bool, str]]:
+    """Check each real acquirer's PEM files. Yield a label, whether they are fine, and why."""
+    now = datetime.now(UTC)
+    for each in topology.acquirers:
+        label = f"acquirer/{each.name}"
+        try:
+            check_files([each])
+            expiries = [(read_expiry(path), path) for path in (each.certificate, each.ca) if path]
+        except (CertificateError, InputError) as problem:
+            yield label, False, str(problem)
+            continue
+        if not expiries:
+            continue
+        expiry, path = min(expiries)
+        if expiry < now + EXPIRY_WARNING:
+            verb = "expired" if expiry < now else "expires"
+            yield label, False, f"{path} {verb} on {expiry:%Y-%m-%d}: ask the acquirer to renew it"
+        else:
+            yield label, True, "ok"
 
 
 def require_usable(folder: Path, topology: Topology) -> None:

@@ -74,6 +74,13 @@ class Simulation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     remembers_reversals: bool | None = None
 
 
+class SiteAddresses(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The addresses at which the nodes of one site reach an acquirer, the preferred one first."""
+
+    name: Name
+    addresses: tuple[Address, ...]
+
+
 class Acquirer(settings.Acquirer, frozen=True, forbid_unknown_fields=True):
     """A real acquirer or, if `simulated`, a test acquirer that a local cluster runs itself.
 
@@ -85,6 +92,7 @@ class Acquirer(settings.Acquirer, frozen=True, forbid_unknown_fields=True):
         *_FILE_KEYS,
         "server_name",
         "simulation",
+        "sites",
     )
 
     name: Name
@@ -92,6 +100,8 @@ class Acquirer(settings.Acquirer, frozen=True, forbid_unknown_fields=True):
     services: tuple[AcquiredService, ...]  # type: ignore[assignment]  # parsed to those literals
     brands: tuple[Brand, ...] = ()
     server_name: ServerName = ""
+    backup_addresses: tuple[Address, ...] = ()
+    sites: tuple[SiteAddresses, ...] = ()
     simulated: bool = False
     simulation: Simulation = Simulation()
 
@@ -107,24 +117,34 @@ class Acquirer(settings.Acquirer, frozen=True, forbid_unknown_fields=True):
         given = self.simulation.remembers_reversals
         return self.remembers_reversals if given is None else given
 
+    @property
+    def addresses_of_all_sites(self) -> tuple[str, ...]:
+        """Every address that the table names, each once."""
+        of_sites = (address for site in self.sites for address in site.addresses)
+        return tuple(dict.fromkeys((*self.all_addresses, *of_sites)))
+
     def addresses(self) -> tuple[tuple[str, str], ...]:
         """Return the acquirer's address as a (label, address) pair, for validation messages."""
         return ((f"address of {self.name}", self.address),)
 
     def describe(self) -> str:
-        """Describe the acquirer in one line: its name, its address and the payments it takes."""
+        """Describe the acquirer in one line: its name, its addresses and the payments it takes."""
         kind = "test acquirer" if self.simulated else "acquirer"
         brands = f" ({', '.join(self.brands)} only)" if self.brands else ""
-        return f"{kind} {self.name}  {self.address}  {', '.join(self.services)}{brands}"
+        addresses = ", ".join(self.addresses_of_all_sites)
+        return f"{kind} {self.name}  {addresses}  {', '.join(self.services)}{brands}"
 
     def files(self) -> dict[str, str]:
         """Return the paths of the PEM files that are set, by key."""
         return {key: path for key in _FILE_KEYS if (path := getattr(self, key))}
 
-    def link_settings(self) -> settings.Acquirer:
-        """Build a node's settings for its link to this acquirer."""
-        keys = settings.Acquirer.__struct_fields__
-        return settings.Acquirer(**{key: getattr(self, key) for key in keys})
+    def link_settings(self, site: str = "") -> settings.Acquirer:
+        """Build the settings of a node in `site` for its link to this acquirer."""
+        values = {key: getattr(self, key) for key in settings.Acquirer.__struct_fields__}
+        for own in self.sites:
+            if own.name == site:
+                values |= {"address": own.addresses[0], "backup_addresses": own.addresses[1:]}
+        return settings.Acquirer(**values)
 
 
 def standard_acquirers(
@@ -150,7 +170,8 @@ def standard_acquirers(
 
 def simulate_all(acquirers: Sequence[Acquirer]) -> tuple[Acquirer, ...]:
     """Replace each real acquirer with a test acquirer that has its name, routes and timeouts."""
-    blank = dict.fromkeys((*_FILE_KEYS, "server_name"), "")
+    blank: dict[str, object] = dict.fromkeys((*_FILE_KEYS, "server_name"), "")
+    blank |= {"backup_addresses": (), "sites": ()}
     used = {each.address for each in acquirers if each.simulated}
     free = (f"127.0.0.1:{port}" for port in range(7901, 65536) if f"127.0.0.1:{port}" not in used)
     return tuple(
@@ -274,15 +295,39 @@ def lost_routes(old: Sequence[Acquirer], new: Sequence[Acquirer]) -> Iterator[st
 
 def link_errors(acquirer: Acquirer) -> Iterator[str]:
     """Yield a message per error in an acquirer's address, host profile and TLS keys."""
-    name, address = acquirer.name, acquirer.address
-    host, port = split_address(address) if address else ("", 0)
-    if not port or host in WILDCARDS:
-        yield f"address of {name}: expected the acquirer's host:port, not {address!r}"
+    name, hosts = acquirer.name, {}
+    for address in acquirer.addresses_of_all_sites:
+        hosts[address], port = split_address(address) if address else ("", 0)
+        if not port or hosts[address] in WILDCARDS:
+            yield f"address of {name}: expected the acquirer's host:port, not {address!r}"
     yield from profile_errors(acquirer, name)
     if acquirer.simulated:
         for key in (*acquirer.files(), *(["server_name"] if acquirer.server_name else [])):
             yield f"{key} of {name}: expected none: a simulated acquirer gets its own certificates"
+        for key in ("backup_addresses", "sites"):
+            if getattr(acquirer, key):
+                yield f"{key} of {name}: expected none: a simulated acquirer has one address"
         return
     if acquirer.simulation != Simulation():
         yield f"simulation of {name}: needs simulated = true"
-    yield from settings.acquirer_tls_errors(acquirer, host)
+    yield from dict.fromkeys(
+        error
+        for address, host in hosts.items()
+        for error in settings.acquirer_tls_errors(
+            msgspec.structs.replace(acquirer, address=address), host
+        )
+    )
+
+
+def address_order_errors(acquirer: Acquirer, sites: Sequence[str]) -> Iterator[str]:
+    """Yield a message per list of addresses that is empty, repeats one or has no site."""
+    name, seen = acquirer.name, set()
+    if len(set(acquirer.all_addresses)) < len(acquirer.all_addresses):
+        yield f"backup_addresses of {name}: expected each address once, and not `address`"
+    for each in acquirer.sites:
+        if each.name not in sites or each.name in seen:
+            expected = f"each of {', '.join(sites)} at most once"
+            yield f"sites of {name}: expected {expected}, but found {each.name!r}"
+        seen.add(each.name)
+        if not each.addresses or len(set(each.addresses)) < len(each.addresses):
+            yield f"sites of {name}: expected one or more different addresses for {each.name}"

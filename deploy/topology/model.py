@@ -346,7 +346,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             listen=listen_host(own),
             postgres=self._postgres_settings(),
             rebuild=self.rebuild if self.rebuild.automatic else Rebuild(),
-            acquirers=tuple(each.link_settings() for each in self.acquirers),
+            acquirers=tuple(each.link_settings(site.name) for each in self.acquirers),
         )
 
     def _postgres_settings(self) -> PostgresSettings | msgspec.UnsetType:

@@ -132,6 +132,7 @@ def _acquirer_errors(topology: Topology) -> Iterator[str]:
     yield from acquirers.route_errors(topology.acquirers)
     for each in topology.acquirers:
         yield from acquirers.link_errors(each)
+        yield from acquirers.address_order_errors(each, [site.name for site in topology.sites])
     for each in topology.simulated_acquirers:
         if topology.hosts:
             yield (
@@ -160,8 +161,9 @@ def _acquirer_port_errors(topology: Topology) -> Iterator[str]:
         for label, address in server.addresses():
             taken |= dict.fromkeys(path_addresses(address, server.paths), label)
     for each in sorted(topology.acquirers, key=lambda each: not each.simulated):
-        if user := taken.get(each.address):
-            yield f"address of {each.name}: {each.address} is already used for {user}"
+        for address in each.addresses_of_all_sites:
+            if user := taken.get(address):
+                yield f"address of {each.name}: {address} is already used for {user}"
         if each.simulated:
             taken[each.address] = f"the test acquirer {each.name}"
 

@@ -5,13 +5,14 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Final
 
 import msgspec
 
 from loadtest.checkers import acquirer_books
 from loadtest.checkers.acquirer_books import WITHOUT_SALE, Discrepancy
-from loadtest.client.history import ResultRecord
+from loadtest.client.history import Result, ResultRecord
 from loadtest.evidence.books import responsible_acquirer
 from loadtest.evidence.events import AnyEvent, Healed, Injected
 from loadtest.evidence.latency import Latency, latency_between
@@ -48,6 +49,9 @@ class AcquirerMetrics:
 
     `out_at_fault` is None without a fault. `without_sale` lists the charges without a sale, and is
     None if no books could be compared. `unchecked` names the real acquirers.
+
+    `approval_gap_ms` is any acquirer's longest time without an approval, from the first fault until
+    the last repair. It is None without a fault or a payment, and in earlier evidence.
     """
 
     out_at_fault: int | None
@@ -55,6 +59,7 @@ class AcquirerMetrics:
     failover_declines: int
     latencies: tuple[AcquirerLatency, ...]
     unchecked: tuple[str, ...] = ()
+    approval_gap_ms: float | None = None
 
     @property
     def without_sale_minor(self) -> int:
@@ -98,7 +103,27 @@ def measure_acquirers(
         failover_declines=declines,
         latencies=tuple(latencies),
         unchecked=tuple(each.name for each in evidence.acquirers if not each.is_simulated),
+        approval_gap_ms=_longest_approval_gap(payments, first_ms, repaired_ms),
     )
+
+
+def _longest_approval_gap(
+    payments: dict[str, list[ResultRecord]], from_ms: float, until_ms: float
+) -> float | None:
+    """Return the longest time in a period, while the load ran, in which an acquirer approved none.
+
+    An acquirer to which the load sent nothing is left out.
+    """
+    sent = [each.sent_ms for lines in payments.values() for each in lines]
+    until_ms = min(until_ms, max(sent, default=-math.inf))
+    if until_ms <= from_ms:
+        return None
+    gaps: list[float] = []
+    for lines in filter(None, payments.values()):
+        approved = (each.heard_ms for each in lines if each.result is Result.OK)
+        times = (from_ms, *sorted(at for at in approved if from_ms < at < until_ms), until_ms)
+        gaps += (later - earlier for earlier, later in pairwise(times))
+    return max(gaps)
 
 
 def _payments_by_acquirer(evidence: Evidence) -> dict[str, list[ResultRecord]]:

@@ -32,6 +32,14 @@ def acquirer_rows(thresholds: Thresholds, metrics: AcquirerMetrics | None) -> It
         f"{metrics.failover_declines:,}",
         *check_limit(metrics.failover_declines, thresholds.failover_declines),
     )
+    if thresholds.approval_gap_ms is not None:
+        gap_ms = metrics.approval_gap_ms
+        yield Row(
+            "longest gap between approvals",
+            "カード承認の最長途絶",
+            "no data" if gap_ms is None else f"{gap_ms:,.0f} ms",
+            *check_limit(gap_ms, thresholds.approval_gap_ms, " ms"),
+        )
     for each in metrics.latencies:
         yield from _latency_rows(thresholds, each)
     if thresholds.healthy_p99_ratio and all(each.has_fault for each in metrics.latencies):

@@ -116,6 +116,7 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     With acquirers: `out_at_acquirers` is the minimum of payments in flight at the first fault, and
     `failover_declines` a maximum. `acquirer_p99_ms` limits each acquirer's latency.
     `healthy_p99_ratio`: the p99 of each acquirer without a fault, during faults against before.
+    `approval_gap_ms`: any acquirer's longest time without an approval while the faults last.
     """
 
     longest_gap_ms: float | None = None
@@ -136,12 +137,13 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     failover_declines: int | None = None
     acquirer_p99_ms: float | None = None
     healthy_p99_ratio: Annotated[float, msgspec.Meta(gt=0)] | None = None
+    approval_gap_ms: float | None = None
 
     @property
     def about_acquirers(self) -> tuple[str, ...]:
         """The keys that are set, of those that need a topology with acquirers."""
         keys = ("out_at_acquirers", "failover_declines", "acquirer_p99_ms", "healthy_p99_ratio")
-        return tuple(key for key in keys if getattr(self, key) is not None)
+        return tuple(key for key in (*keys, "approval_gap_ms") if getattr(self, key) is not None)
 
 
 class Overrides(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

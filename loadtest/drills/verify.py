@@ -84,11 +84,14 @@ def _extract_numbers_and_ids(problem: str) -> str:
 
 def _differences(sealed: DrillVerdict, again: DrillVerdict) -> Iterator[Difference]:
     """Yield each value that differs between a drill's stored and recomputed verdicts."""
+    acquirers = again.acquirers
+    if acquirers and sealed.acquirers and sealed.acquirers.approval_gap_ms is None:
+        acquirers = replace(acquirers, approval_gap_ms=None)  # earlier evidence has none
     pairs: tuple[tuple[Mapping[str, object], Mapping[str, object]], ...] = (
         ({"the verdict": sealed.ruling}, {"the verdict": again.ruling}),
         (_by_checker(sealed.findings), _by_checker(again.findings)),
         (_figures(sealed), _figures(again)),
-        ({"acquirers": sealed.acquirers}, {"acquirers": again.acquirers}),
+        ({"acquirers": sealed.acquirers}, {"acquirers": acquirers}),
         ({row.what: row for row in sealed.rows}, {row.what: row for row in again.rows}),
     )
     if sealed.latencies:  # earlier evidence has none

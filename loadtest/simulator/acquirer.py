@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
-from collections.abc import Callable
+from collections import Counter, deque
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final
 
@@ -98,6 +98,8 @@ class SimAcquirer:
         self.observer = observer
         self.loop = VirtualLoop(self.name, sim.timeline, sim.rngs.of(f"loop {self.name}"))
         self.is_down = False
+        self.refused_nodes: Counter[str] = Counter()
+        """How many faults make it refuse each node's connections."""
         self.messages_held = 0
         """The requests and responses that it is processing or delaying."""
         self._sim = sim
@@ -117,9 +119,9 @@ class SimAcquirer:
 
         def accept() -> None:
             """On the acquirer, accept or refuse the connection."""
-            if not self.is_down:
+            if is_accepted := not self.is_down and self.refused_nodes[node] <= 0:
                 self._connections[connection] = None
-            respond = partial(complete, not self.is_down)
+            respond = partial(complete, is_accepted)
             network.send(self.name, node, respond, "accept", stream=True)
 
         def complete(is_accepted: bool) -> None:
@@ -132,11 +134,11 @@ class SimAcquirer:
             raise ConnectionRefusedError("connection refused")
         return connection
 
-    def drop_connections(self) -> None:
-        """Reset every connection. The requests that have arrived are still processed."""
+    def drop_connections(self, nodes: Collection[str] = ()) -> None:
+        """Reset every connection, or those of `nodes`. Arrived requests are still processed."""
         self._sim.emit(EventKind.ACQUIRER_FAULT, self.name, "drops its connections")
-        dropped, self._connections = self._connections, {}
-        for connection in dropped:
+        for connection in [each for each in self._connections if not nodes or each.node in nodes]:
+            del self._connections[connection]
             self._send(connection, ConnectionResetError("connection reset by peer"))
 
     # -- messages ----------------------------------------------------------------------------------

@@ -32,6 +32,8 @@ _SMALLER_SHARE: Final = 0.7
 """Runs with acquirers are shorter, slower and often on fewer nodes than the others, because each
 payment takes several log entries. Many short runs meet more combinations than a few long ones."""
 
+_LINE_SHARE: Final = 0.3
+
 _SILENCE_SHARE: Final = 0.2
 _SILENCE_MS: Final = 3_000.0
 """In this share of runs, an acquirer is silent for the end of the safety phase. That is long enough
@@ -83,6 +85,7 @@ def generate_acquirer_plan(seed: int) -> Plan:
     if rng.random() < _SILENCE_SHARE:
         silent_from = At(max(FIRST_MS, setup.safety_ms - _SILENCE_MS))
         faults.append(Fault(silent_from, FaultKind.ACQUIRER_SILENT, Target.ACQUIRER, magnitude=1.0))
+    faults += _line_faults(random.Random(f"lines/{seed}"), end_ms)
     return replace(plan, setup=setup, faults=tuple(in_order(faults)))
 
 
@@ -126,6 +129,15 @@ def _leader_faults(rng: random.Random, timings: Timings, end_ms: float) -> Itera
         yield random_fault(
             rng, timings, Trigger(rng.choice(ACQUIRER_POINTS), 1, after_ms, since_ms)
         )
+
+
+def _line_faults(rng: random.Random, end_ms: float) -> Iterator[Fault]:
+    """Sometimes yield a cut of the leader's or its site's line, long enough to fail over (Q10)."""
+    if rng.random() < _LINE_SHARE:
+        what = rng.choice((FaultKind.REFUSED_BY_ACQUIRERS, FaultKind.CUT_ACQUIRERS))
+        target = rng.choice((Target.LEADER, Target.ACTIVE_SITE))
+        since = At(round(rng.uniform(FIRST_MS, (FIRST_MS + end_ms) / 2)))
+        yield Fault(since, what, target, round(rng.uniform(1_500, 6_000)))
 
 
 def _acquirer_fault(rng: random.Random, when: When, acquirers: tuple[AcquirerSetup, ...]) -> Fault:

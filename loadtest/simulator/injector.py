@@ -167,6 +167,8 @@ class FaultInjector:
             case FaultKind.CRASH | FaultKind.PAUSE | FaultKind.STOP:
                 for number, name in enumerate(names):
                     yield self._process_fault(fault, name, number)
+            case FaultKind.REFUSED_BY_ACQUIRERS:
+                yield self._refuse_lines(names)
             case _ if fault.target is Target.ACQUIRER:
                 yield self._acquirer_fault(fault, world.acquirers[names[0]])
             case _:
@@ -395,6 +397,15 @@ class FaultInjector:
             acquirer.is_down = True
             yield
             acquirer.is_down = False
+
+    def _refuse_lines(self, names: Sequence[str]) -> Injection:
+        """Make every acquirer reset and refuse the connections of these hosts."""
+        for acquirer in self._world.acquirers.values():
+            acquirer.refused_nodes.update(names)
+            acquirer.drop_connections(names)
+        yield
+        for acquirer in self._world.acquirers.values():
+            acquirer.refused_nodes.subtract(names)
 
     # -- etcd ------------------------------------------------------------------------------------
 

@@ -89,7 +89,8 @@ class Network:
         """
         link = (source, target)
         # Periodic reports draw separately, so that they do not shift the fate of other messages.
-        rng = self.rngs.of(f"{'health' if what == 'HealthReport' else 'link'} {source}>{target}")
+        is_report = what in ("HealthReport", "LinkQuery", "LinkReport")
+        rng = self.rngs.of(f"{'health' if is_report else 'link'} {source}>{target}")
         profile = self.special.get(link, self.profile)
         # Always draw, so that cutting a link does not shift its random sequence.
         lost, late, repeated = rng.random(), rng.random(), rng.random()

@@ -180,6 +180,7 @@ class FaultKind(StrEnum):
     ACQUIRER_ERRORS = "returns error codes"
     ACQUIRER_GARBLES = "sends invalid messages"
     CUT_ACQUIRERS = "is cut off from the acquirers"
+    REFUSED_BY_ACQUIRERS = "has its connections refused by the acquirers"
 
 
 class Target(StrEnum):

@@ -128,6 +128,7 @@ class World(ClusterContext):
         self.etcd.end_outage()
         for acquirer in self.acquirers.values():
             acquirer.is_down, acquirer.profile = False, acquirer.usual_profile.without_faults()
+            acquirer.refused_nodes.clear()
         for node in self.nodes.values():
             node.clock_error_ms, node.clock_rate = 0.0, 1.0
             node.disk.repair()

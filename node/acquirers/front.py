@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -11,14 +11,23 @@ from msgspec.structs import replace
 
 from coordinator.records import PROBE_KEY
 from kessai_wire.control_pb2 import NodeStatus
+from node.acquirers.addresses import AddressChooser
 from node.acquirers.authoriser import Authoriser
+from node.acquirers.certificates import LinkExpiry
 from node.acquirers.forwarder import Backlog, Forwarder
 from node.acquirers.link import Link, Log
 from node.acquirers.messages import Connection, Response
 from node.acquirers.policy import Router, list_routes
 from node.acquirers.tasks import Tasks
 from node.command_queue import Answer, Pending
-from node.engine import AtAcquirer, Engine, EngineError, InquiryResult, OutcomeUnknown
+from node.engine import (
+    AtAcquirer,
+    Engine,
+    EngineError,
+    InquiryResult,
+    NoAcquirerLink,
+    OutcomeUnknown,
+)
 from node.ledger.admission import KEY_REUSED_REFUSAL, Refusal
 from node.ledger.apply import Interim
 from node.ledger.commands import Command, Receipt, Service, Type
@@ -36,6 +45,8 @@ class AcquirerFront:
     `is_shared` is true if other nodes write to the ledger too. Otherwise the owner must call
     `on_serving` whenever this node becomes the leader. `clock_ms` returns Unix time.
     `on_response_time` gets an acquirer's name and the seconds that it took to answer a payment.
+    `find_linked_peer` gets an acquirer's name, and returns the address of another serving node that
+    can reach it, or "". It is None if only one node serves.
     """
 
     def __init__(
@@ -49,8 +60,12 @@ class AcquirerFront:
         is_serving: Callable[[], bool],
         on_response_time: Callable[[str, float], None],
         is_shared: bool,
+        find_linked_peer: Callable[[str], Awaitable[str]] | None,
     ) -> None:
         self._loop = asyncio.get_running_loop()
+        self.is_site_cut_off = False
+        """Set while only the standby site can reach an acquirer. Probes then fail (Q10)."""
+        self._find_linked_peer = find_linked_peer
         self._engine = engine
         self._clock_ms = clock_ms
         self._router = Router(acquirers)
@@ -58,9 +73,13 @@ class AcquirerFront:
         self._tasks = Tasks()
         self._payments: dict[str, Pending] = {}
         self._adopted: set[str] = set()  # the keys in `_payments` that the forwarder saw pending
+        self._expiries = {each.name: LinkExpiry(each) for each in acquirers}
+        self._addresses = {
+            each.name: AddressChooser(each, connect, log, clock_ms) for each in acquirers
+        }
         self.links = {
-            each.name: Link(each, partial(connect, each), log, clock_ms, self._on_late_response)
-            for each in acquirers
+            name: Link(each.settings, each.connect, log, clock_ms, self._on_late_response)
+            for name, each in self._addresses.items()
         }
         self._forwarder = Forwarder(
             engine, self.links, self._adopt, is_serving=is_serving, is_shared=is_shared
@@ -89,7 +108,12 @@ class AcquirerFront:
             self._tasks.cancel()
 
     def on_serving(self) -> None:
-        """Take over the previous leader's pending payments and undelivered messages (Q5)."""
+        """Take over the previous leader's pending payments and undelivered messages (Q5).
+
+        The circuit breakers are closed, because what opened them may be long over.
+        """
+        for link in self.links.values():
+            link.breaker.record_response()
         self._forwarder.sweep_now()
 
     def submit(self, command: Command) -> asyncio.Future[Answer]:
@@ -101,7 +125,7 @@ class AcquirerFront:
             return self._join(payment, command)
         if name := self._router.acquirer_for(command):
             command = replace(command, acquirer=name)
-            return self._join(self._start(command, self.authoriser.run(command)), command)
+            return self._join(self._start(command, self._authorise(command)), command)
         if self.links and command.type in ACQUIRED_TYPES and command.service in ACQUIRED_SERVICES:
             self._unrouted.add(command.service)
         original = self._payments.get(command.original_key)
@@ -109,6 +133,22 @@ class AcquirerFront:
             decided = self._join(original, original.command)
             return self._join(self._start(command, self._submit_after(decided, command)), command)
         return self._submit_to_engine(command)
+
+    async def _authorise(self, command: Command) -> Answer:
+        """Run a payment, unless its link is down and its terminal can go to another node (Q10)."""
+        link = self.links[command.acquirer]
+        if link.problem and self._find_linked_peer is not None:
+            peer = await self._find_linked_peer(command.acquirer)
+            if peer and link.problem:
+                raise NoAcquirerLink(peer)
+        return await self.authoriser.run(command)
+
+    def release_stranded_callers(self, leader_endpoint: str) -> None:
+        """Send to the new leader those callers whose payments wait here for a failed link (Q10)."""
+        for payment in self._payments.values():
+            link = self.links.get(payment.command.acquirer)
+            if link is not None and (link.problem or link.is_suspect):
+                payment.fail(partial(OutcomeUnknown, leader_endpoint))
 
     def limit_wait(self, key: str, answer: asyncio.Future[Answer], remaining_s: float) -> None:
         """Fail `answer` with `AtAcquirer` shortly before its caller's deadline, if that applies."""
@@ -182,6 +222,8 @@ class AcquirerFront:
     async def inquire(self, key: str) -> InquiryResult:
         """Look up a key as `Engine.inquire` does, but wait for a pending payment's result (Q3)."""
         found = await self._engine.inquire(key)
+        if key == PROBE_KEY and self.is_site_cut_off:
+            raise NoAcquirerLink()
         if found.record is not None or key == PROBE_KEY:
             return found
         item = None if key in self._payments else await self.authoriser.find_pending(key)
@@ -216,7 +258,10 @@ class AcquirerFront:
                 continue
             connected = "not-responding" if link.breaker.is_open else "up"
             added.state, added.detail = "down" if link.problem else connected, link.detail
-            added.address, added.in_flight = link.settings.address, link.payments_in_flight
+            added.address = self._addresses[name].in_use or link.settings.address
+            added.is_at_backup = added.address != link.settings.address
+            added.in_flight = link.payments_in_flight
+            self._expiries[name].add_to(added, self._loop.time())
             added.routes.extend(list_routes(link.settings))
             added.may_repeat = link.settings.repeats
             for field, total in link.counts.items():

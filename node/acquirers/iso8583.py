@@ -136,6 +136,8 @@ def encode_request(request: Request) -> bytes:
         "37": request.rrn,
     }
     if kind in NETWORK_KINDS:
+        if request.terminal:  # the setting `sign_on_name`
+            fields["48"] = f"SN{len(request.terminal):02d}{request.terminal}"
         return pack(fields | {"11": request.rrn[-6:], "70": _NETWORK_CODES[kind]})
     fields["3"] = _REFUND if kind is Kind.REFUND else _PURCHASE
     fields["4"] = f"{request.amount_minor:012d}"
@@ -225,7 +227,8 @@ def decode_request(fields: Fields) -> Request:
     """
     kind, rrn, is_repeat = _read_kind(fields), _read(fields, "37"), fields["t"].endswith("1")
     if kind in NETWORK_KINDS:
-        return Request(kind, rrn, 0, is_repeat)
+        name = _decode_items(fields.get("48", "")).get("SN", "")
+        return Request(kind, rrn, 0, is_repeat, terminal=name)
     _read(fields, "49")
     items, dcc = _decode_items(fields.get("48", "")), None
     if "6" in fields:

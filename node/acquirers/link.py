@@ -92,7 +92,9 @@ class Link:
         self._reconnected = asyncio.Event()  # clear while new payments wait for a reconnection
         self._reconnected.set()
         self._failures = 0
-        self._setup_limit_s = self.timeout_s
+        self.setup_limit_s = self.timeout_s
+        """The time that the next attempt gets for connecting, and again for signing on."""
+        self._logged_problems: set[str] = set()  # in this outage; each address may have its own
         self._timeouts_count_from = -math.inf
         self._waiting: dict[_RequestId, tuple[Request, list[Waiter]]] = {}
         self._finished: OrderedDict[_RequestId, None] = OrderedDict()
@@ -115,7 +117,7 @@ class Link:
         """Open a connection, and use it until its session has ended."""
         started = self._loop.time()
         try:
-            async with awake_timeout(self._setup_limit_s):
+            async with awake_timeout(self.setup_limit_s):
                 session = Session(await self._connect(), self)
         except OSError as problem:
             if isinstance(problem, TimeoutError):
@@ -123,17 +125,17 @@ class Link:
             self.on_ended(str(problem) or "the connection timed out")
             return
         self._readers.start(session.read()).add_done_callback(lambda _: session.close())
-        if not await session.sign_on(self._setup_limit_s):
+        if not await session.sign_on(self.setup_limit_s):
             self._lengthen_setup_limit()
         elif not session.has_ended:  # the next attempt gets the time that this acquirer needs
             needed_s = min(2 * (self._loop.time() - started), SETUP_MAX_S)
-            self._setup_limit_s = max(self.timeout_s, needed_s)
+            self.setup_limit_s = max(self.timeout_s, needed_s)
         await session.keep_open()
         await wait_for_event(session.closed, DRAIN_ALONE_S)
 
     def _lengthen_setup_limit(self) -> None:
         """Give the next attempt more time, since a handshake may be slower than any payment."""
-        self._setup_limit_s = max(self.timeout_s, min(2 * self._setup_limit_s, SETUP_MAX_S))
+        self.setup_limit_s = max(self.timeout_s, min(2 * self.setup_limit_s, SETUP_MAX_S))
 
     def build_network_request(self, kind: Kind) -> Request:
         """Build a sign-on or an echo with a new number."""
@@ -146,6 +148,7 @@ class Link:
         self.breaker.record_response()
         self._signed_on.set()
         self._reconnected.set()
+        self._logged_problems.clear()
         self.log("signed on")
 
     def on_ended(self, problem: str) -> None:
@@ -159,8 +162,9 @@ class Link:
             self._reconnected.clear()
         else:
             self._reconnected.set()
-        if problem != self.problem:
-            self.problem = problem
+        self.problem = problem
+        if problem not in self._logged_problems:
+            self._logged_problems.add(problem)
             self.log(f"down: {problem}")
 
     @property

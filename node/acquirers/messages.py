@@ -47,7 +47,8 @@ class Request(msgspec.Struct, frozen=True, gc=False):
 
     An advice or reversal names its payment in `original_rrn`. The centre's own reversal of an
     unanswered payment has that payment's RRN in both fields. `stamp_ms` is the Unix time of the
-    commit that created the message. Sign-on and echo have only the first three fields.
+    commit that created the message. Sign-on and echo have only the first three fields, except
+    that a sign-on may have a name in `terminal`.
     """
 
     kind: Kind

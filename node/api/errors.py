@@ -21,6 +21,7 @@ from node.engine import (
     CommitUnconfirmed,
     EngineError,
     EtcdUnavailable,
+    NoAcquirerLink,
     NoQuorum,
     NotLeader,
     NotProposed,
@@ -171,6 +172,13 @@ _ENGINE_REJECTIONS: Final[dict[type[EngineError], Rejection]] = {
         TOO_LATE,
         retry_same_key=True,
         outcome_unknown=True,
+    ),
+    NoAcquirerLink: Rejection(
+        _UNAVAILABLE,
+        "NO_ACQUIRER_LINK",
+        f"this node has no link to the acquirer, but another node has; {_SAME_KEY}",
+        INOPERATIVE,
+        retry_same_key=True,
     ),
     Unsupported: Rejection(grpc.StatusCode.FAILED_PRECONDITION, "UNSUPPORTED", "{error}"),
     NoQuorum: Rejection(

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Any, Final
 
 import grpc
@@ -112,8 +113,19 @@ class Health:
         )
 
 
-def payment_health(status: Callable[[], NodeStatus]) -> Health:
+def acquirer_service(acquirer: str) -> str:
+    """Return the name that is SERVING while a node accepts payments and has this link up."""
+    return f"acquirer/{acquirer}"
+
+
+def payment_health(status: Callable[[], NodeStatus], acquirers: Iterable[str] = ()) -> Health:
     """The payment port's health service. `leader` is SERVING only while payments are accepted."""
+
+    def has_link(acquirer: str) -> bool:
+        now = status()
+        return now.serving and any(a.name == acquirer and a.state == "up" for a in now.acquirers)
+
+    links = {acquirer_service(name): partial(has_link, name) for name in acquirers}
     return Health(
-        {messages.SERVICE: lambda: is_ready(status()), "leader": lambda: status().serving}
+        {messages.SERVICE: lambda: is_ready(status()), "leader": lambda: status().serving, **links}
     )

@@ -43,7 +43,16 @@ from node.replication.interface import (
 )
 from node.replication.leader import Leader
 from node.replication.log import Entry
-from node.replication.messages import HealthReport, Message, Offer, PeerMessage, Promise
+from node.replication.messages import (
+    HealthReport,
+    LinkMessage,
+    LinkQuery,
+    LinkReport,
+    Message,
+    Offer,
+    PeerMessage,
+    Promise,
+)
 from node.storage import SnapshotFile, Storage, StoreClosed, StoreFailed
 
 URGENT_MS = 20
@@ -60,6 +69,7 @@ then covers an outage of that length, however many small batches the leader star
 APPLY_BYTES = 32_768
 """Committed payload that a follower collects at most, and that a leader applies on the loop."""
 
+_HEALTH_MESSAGES = (HealthReport, LinkQuery, LinkReport)
 
 Progress = Callable[[int, int], None]
 FetchFile = Callable[[str, Offer, Path, Progress], Awaitable[None]]
@@ -95,7 +105,7 @@ class Driver:
         on_step: Callable[[], None],
         before_apply: Callable[[], None],
         on_clock: Callable[[str, int], None],
-        on_health: Callable[[str, HealthReport], None],
+        on_health: Callable[[str, HealthReport | LinkMessage], None],
     ) -> None:
         self.replica = replica
         self.session = session
@@ -160,13 +170,13 @@ class Driver:
         self._tick_sooner_if_urgent()
 
     def receive(self, sender: ReplicaId, messages: Sequence[PeerMessage]) -> None:
-        """Pass a peer's messages to the replication state machine or to the health monitor.
+        """Pass a peer's messages to the replication state machine or to `on_health`.
 
         A non-leader also runs a tick that is nearly due.
         """
         received = []
         for message in messages:
-            if isinstance(message, HealthReport):
+            if isinstance(message, _HEALTH_MESSAGES):
                 self._on_health(sender.node, message)
                 continue
             if isinstance(message, Promise):

@@ -27,6 +27,7 @@ from node.embedded.batcher import Batcher
 from node.embedded.cluster_operations import ClusterOperations
 from node.embedded.driver import Driver, FetchFile
 from node.embedded.failover_events import FailoverReporter
+from node.embedded.link_failover import LinkFailover
 from node.embedded.replicated_ledger import ReplicatedLedger
 from node.engine import Payments
 from node.group_commit import Pacer
@@ -39,7 +40,7 @@ from node.rebuild.policy import READY
 from node.replication import Identity, Log, Replica, Timings
 from node.replication.interface import Event, HandoverRequested
 from node.replication.leader import Leader
-from node.replication.messages import PeerMessage, Promise
+from node.replication.messages import HealthReport, LinkMessage, PeerMessage, Promise
 from node.settings import Acquirer, Limits, Settings
 from node.stages import LogTimer
 from node.storage import Recovered, Storage, StoreRefused
@@ -115,28 +116,32 @@ class Wiring:
         self._health: HealthMonitor = self._build_health_monitor()
         self.engine: ReplicatedLedger = self._build_engine()
         self.acquirers: AcquirerFront = self._build_acquirer_front()
+        self._link_failover: LinkFailover = self._build_link_failover()
         self.payments: Payments = self.acquirers if settings.acquirers else self.engine
         """What the payment API calls."""
 
     # -- starting and stopping ------------------------------------------------------------------
 
     def start(self) -> None:
-        """Start the store, the replica's timer and the health monitor."""
+        """Start the store, the replica's timer, the health monitor and the failover for links."""
         self._environment.store.start(self.driver)
         self.driver.start()
         self._health.start()
+        self._link_failover.start()
 
     async def step_down(self, cancel_tasks: Callable[[], object]) -> None:
         """Finish the payments that a new leader could not repeat, then hand over leadership.
 
         `cancel_tasks` is called in between, and must cancel the task that runs `acquirers`.
         """
+        self._link_failover.stop()
         await self.acquirers.authoriser.drain()
         cancel_tasks()
         await hand_over(self.driver)
 
     def stop(self) -> None:
         """Stop the timers that `start` has set. The owner then stops `session` and the store."""
+        self._link_failover.stop()
         self._health.stop()
         self.driver.stop()
 
@@ -223,7 +228,7 @@ class Wiring:
             # An inline apply must not count as commit time.
             before_apply=lambda: self.engine.advance_stage_timer(),
             on_clock=self._stamps.observe_peer_clock,
-            on_health=lambda peer, report: self._health.receive(peer, report),
+            on_health=self._on_health_message,
         )
 
     def _build_health_monitor(self) -> HealthMonitor:
@@ -236,6 +241,7 @@ class Wiring:
             self._settings.timings.slow_node_ms,
             send=environment.send,
             on_event=self._on_event,
+            on_assessed=lambda health: self._link_failover.on_health(health),
         )
 
     def _build_batcher(self) -> Batcher:
@@ -300,6 +306,18 @@ class Wiring:
             is_serving=self.engine.is_serving,
             on_response_time=self.telemetry.metrics.record_acquirer_response,
             is_shared=False,
+            find_linked_peer=None,
+        )
+
+    def _build_link_failover(self) -> LinkFailover:
+        """Build the part that moves leadership to a node with links to the acquirers."""
+        return LinkFailover(
+            self.driver,
+            self.acquirers,
+            offers_all_services=not self._settings.services,
+            leader_endpoint=self.engine.leader_endpoint,
+            send=self._environment.send,
+            on_event=self._on_event,
         )
 
     # -- callbacks ------------------------------------------------------------------------------
@@ -329,6 +347,13 @@ class Wiring:
             self._environment.on_refused(str(problem))
         if self.engine.cluster_id:
             self.configured.set()
+
+    def _on_health_message(self, peer: str, message: HealthReport | LinkMessage) -> None:
+        """Pass on a peer's message about its delays, or about links to the acquirers."""
+        if isinstance(message, HealthReport):
+            self._health.receive(peer, message)
+        else:
+            self._link_failover.receive(peer, message)
 
     def _on_serving(self) -> None:
         """Count the takeover, and resume the previous leader's exchanges with acquirers."""

@@ -12,7 +12,7 @@ from kessai_wire.control_pb2 import NodeStatus
 from node.health.detector import Sample, SlowNodeDetector
 from node.health.processor import Processor
 from node.replication import Replica
-from node.replication.interface import Event, HealthAssessed, Input
+from node.replication.interface import Event, HealthAssessed
 from node.replication.leader import Leader
 from node.replication.messages import HealthReport, PeerMessage
 from node.storage import Storage
@@ -39,9 +39,6 @@ class ReplicaDriver(Protocol):
     def now_ms(self) -> float:
         """Return the replica's clock in milliseconds."""
 
-    def process(self, *inputs: Input) -> None:
-        """Step the replica with each input."""
-
 
 class HealthMonitor:
     """Runs a `SlowNodeDetector` on a timer, at no cost per request or batch. Event loop only."""
@@ -55,8 +52,10 @@ class HealthMonitor:
         *,
         send: Callable[[str, PeerMessage], None],
         on_event: Callable[[Event], None],
+        on_assessed: Callable[[HealthAssessed], None],
     ) -> None:
-        """With a `threshold_ms` of 0 the monitor does nothing."""
+        """With a `threshold_ms` of 0 it does nothing. `on_assessed` informs the replica."""
+        self._on_assessed = on_assessed
         self._driver = driver
         self._store = store
         self._processor = processor
@@ -132,7 +131,7 @@ class HealthMonitor:
         self._send_reports(now)
         previous, self._assessed = self._assessed, detector.assess(now)
         if not previous == self._assessed == _HEALTHY:
-            self._driver.process(self._assessed)
+            self._on_assessed(self._assessed)
 
     def _take_sample(self, now: float) -> Sample:
         """Measure the event loop lag, CPU share and disk latency since the previous sample."""

@@ -16,6 +16,7 @@ from kessai_wire.control_pb2 import NodeStatus
 from node.acquirers.connection import connect_to_acquirer
 from node.acquirers.front import AcquirerFront
 from node.api import control, sales
+from node.api.linked_peers import LinkedPeers
 from node.postgres.errors import DatabaseError
 from node.postgres.ledger import PostgresLedger
 from node.postgres.sales import open_day
@@ -89,6 +90,8 @@ class PostgresNode:
             telemetry=self._telemetry,
             extend_status=self._extend_status,
         )
+        peers = LinkedPeers([peer.terminals for peer in settings.others], self._tls)
+        self._runtime.cleanup.push_async_callback(peers.close)
         self._acquirers: AcquirerFront = AcquirerFront(
             self._engine,
             settings.acquirers,
@@ -98,6 +101,7 @@ class PostgresNode:
             is_serving=lambda: not self._engine.committer.problem,
             on_response_time=self._telemetry.metrics.record_acquirer_response,
             is_shared=True,
+            find_linked_peer=peers.find,
         )
 
     async def _start_servers(self) -> None:

@@ -156,6 +156,27 @@ class HealthReport(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4
     spare_cpu_percent: Count = 0
 
 
+class LinkQuery(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=41):
+    """A leader's request that a peer test its links to the acquirers, and report them (Q10).
+
+    Like the report, it is sent only to a peer whose Welcome accepts it.
+    """
+
+    sent_ms: Count
+
+
+class LinkReport(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=42):
+    """The reply to the LinkQuery that was sent at `query_ms`.
+
+    `links` has an entry per link that works: the acquirer's name, for how many milliseconds it has
+    worked, and how many have passed since its last answered echo was sent.
+    """
+
+    query_ms: Count
+    links: tuple[tuple[str, Count, Count], ...]
+    is_resting: bool
+
+
 Message = (
     Fence
     | Promise
@@ -172,5 +193,7 @@ Message = (
 )
 """The messages of the replication core."""
 
-PeerMessage = Message | HealthReport
+LinkMessage = LinkQuery | LinkReport
+
+PeerMessage = Message | HealthReport | LinkMessage
 """Everything that a replication connection carries."""

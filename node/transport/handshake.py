@@ -58,11 +58,13 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """The handshake reply that accepts a connection and identifies the receiver.
 
     Earlier releases omit `accepts_health`, and close a connection that carries a `HealthReport`.
+    The same holds for `accepts_links` and a `LinkMessage`.
     """
 
     node: Name
     disk_id: Name
     accepts_health: bool = False
+    accepts_links: bool = False
 
 
 class Refusal(msgspec.Struct, frozen=True, array_like=True, tag=4):

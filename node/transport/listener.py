@@ -176,7 +176,8 @@ class _InboundConnection(asyncio.Protocol):
         self._sender = ReplicaId(opening.node, opening.disk_id)
         listener.validator.record_activity(self._sender)
         self._frames.max_bytes = FRAME_BYTES
-        self._transport.write(ANSWER.encode(Welcome(us.node, us.disk_id, accepts_health=True)))
+        welcome = Welcome(us.node, us.disk_id, accepts_health=True, accepts_links=True)
+        self._transport.write(ANSWER.encode(welcome))
 
     def _receive(self, sender: ReplicaId, bodies: Sequence[Body]) -> None:
         """Decode and deliver a peer's messages, and reply to its pings."""

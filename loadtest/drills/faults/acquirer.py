@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
-from typing import Annotated, Literal
+from collections.abc import Callable, Sequence
+from typing import Annotated, Final, Literal
 
 import msgspec
 
+from deploy.acquirer.settings import Behaviour, apply_changes, read_changes
 from deploy.clusters.interface import Cluster
+from deploy.topology import Topology
 from deploy.topology.acquirers import Simulation
 from loadtest.drills.faults import Fault
-from loadtest.drills.targets import TargetKind
+from loadtest.drills.targets import TargetKind, within
+
+_WAITED_MS: Final = 1_000
+"""A message that is queued for this long, beyond the latency, was not accepted at once."""
 
 
 class SlowAcquirer(Fault, frozen=True, tag="slow-acquirer"):
@@ -93,6 +98,83 @@ class LossyAcquirer(Fault, frozen=True, tag="lossy-acquirer"):
             return False
         links = (link for node in cluster.statuses().values() if node for link in node.acquirers)
         return any(link.repeats or link.timeouts for link in links if link.name == name)
+
+
+class AcquirerCutover(Fault, frozen=True, tag="acquirer-cutover"):
+    """Start a test acquirer's daily cutover: it books nothing, and answers with code 90."""
+
+    target_kinds = (TargetKind.ACQUIRER,)
+    words = ("acquirer {} in its daily cutover", "カード会社 {} 日次締め処理中")
+
+    def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
+        """Start the targets' cutover."""
+        for name in names:
+            cluster.set_acquirer_behaviour(name, cutover=True)
+
+    def heal(self, cluster: Cluster, names: Sequence[str]) -> None:
+        """End the targets' cutover."""
+        for name in names:
+            cluster.set_acquirer_behaviour(name, cutover=False)
+
+    def took_effect(self, cluster: Cluster, name: str) -> bool | None:
+        """Whether the cutover has begun, and an advice or reversal has had to wait for it."""
+        if _logged_behaviour(cluster, name).get("cutover") != "True":
+            return False
+        links = (link for node in cluster.statuses().values() if node for link in node.acquirers)
+        least_ms = 2 * _simulation(cluster, name).latency_ms + _WAITED_MS
+        return any(link.oldest_queued_ms >= least_ms for link in links if link.name == name)
+
+
+class CutAcquirerLine(Fault, frozen=True, tag="cut-acquirer-line"):
+    """Cut the line from a node or a site to every test acquirer, or to the one named `acquirer`.
+
+    Its connections are reset. With `silent`, they stay open and carry nothing.
+    """
+
+    silent: bool = False
+    acquirer: str = ""
+
+    target_kinds = (TargetKind.NODE, TargetKind.SITE)
+    words = ("{} cut off from the acquirers", "{} カード会社回線断")
+
+    def missing(self, topology: Topology) -> str:
+        """Return an error message if the topology has no such test acquirer, or ""."""
+        name = f" {self.acquirer}" if self.acquirer else ""
+        return "" if self._acquirers(topology) else f"the cluster has no simulated acquirer{name}"
+
+    def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
+        """Add the targets' nodes to those whose line is cut."""
+        self._update(cluster, lambda cut: cut | _nodes(cluster.topology, names))
+
+    def heal(self, cluster: Cluster, names: Sequence[str]) -> None:
+        """Restore the lines of the targets' nodes."""
+        self._update(cluster, lambda cut: cut - _nodes(cluster.topology, names))
+
+    def took_effect(self, cluster: Cluster, name: str) -> bool | None:
+        """Whether every node of the target reports these links as down."""
+        statuses, cut = cluster.statuses(), self._acquirers(cluster.topology)
+        nodes = filter(None, (statuses.get(node) for node in _nodes(cluster.topology, [name])))
+        states = {link.state for node in nodes for link in node.acquirers if link.name in cut}
+        return states == {"down"}
+
+    def _acquirers(self, topology: Topology) -> list[str]:
+        """Return the names of the test acquirers whose line is cut."""
+        names = (each.name for each in topology.simulated_acquirers)
+        return [name for name in names if self.acquirer in ("", name)]
+
+    def _update(self, cluster: Cluster, change: Callable[[set[str]], set[str]]) -> None:
+        """Change the set of nodes that each of these acquirers does not serve."""
+        key = "silent_nodes" if self.silent else "refused_nodes"
+        for name in self._acquirers(cluster.topology):
+            now = apply_changes(Behaviour(), read_changes(cluster.acquirer_folder(name)))
+            nodes = change(set(getattr(now, key).split()))
+            cluster.set_acquirer_behaviour(name, **{key: " ".join(sorted(nodes))})
+
+
+def _nodes(topology: Topology, names: Sequence[str]) -> set[str]:
+    """Return the nodes that these names of nodes and sites stand for."""
+    targeted = {each for name in names for each in within(name, topology)}
+    return targeted & {node.name for node in topology.nodes}
 
 
 def _simulation(cluster: Cluster, name: str) -> Simulation:

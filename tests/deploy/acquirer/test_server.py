@@ -185,3 +185,20 @@ def test_settings_are_refused_for_an_unprotected_or_invalid_address(tmp_path, fi
     (tmp_path / "bank.json").write_bytes(dump(settings))
     with pytest.raises(SettingsError, match=cause):
         load(tmp_path / "bank.json")
+
+
+@pytest.mark.parametrize("key", ["refused_nodes", "silent_nodes"])
+async def test_cut_line_affects_only_the_nodes_that_it_names(tmp_path, key):
+    async with connect(tmp_path, **{key: "a11 a2"}) as node:
+        node.send(request_of(Kind.SIGN_ON, terminal="a1"))
+        assert (await node.receive()).code == "00"
+        change_behaviour(tmp_path, **{key: "a1"})
+        node.send(SALE)
+        await until_async(lambda: node.events.count("behaviour") == 2)
+        if key == "refused_nodes":
+            with pytest.raises((asyncio.IncompleteReadError, ConnectionError)):
+                await node.receive()
+        else:
+            change_behaviour(tmp_path, **{key: ""})
+            await node.send_unanswered()
+    assert booked_rrns(tmp_path) == []

@@ -19,6 +19,7 @@ TOPOLOGY = with_test_acquirers(find("one-site-3node"), standard_acquirers()[:1])
 MEMBERS = tuple(Member(*each) for each in TOPOLOGY.terminal_endpoints.items())
 UP = AcquirerStatus("cards", "127.0.0.1:7901", routes=("CREDIT", "DCC"), may_repeat=True)
 DOWN = replace(UP, state="down", detail="connection refused")
+BANK, NO_BANK = replace(UP, name="bank"), replace(DOWN, name="bank")
 RETIRED = AcquirerStatus("old", state="unconfigured", queued=1)
 
 
@@ -45,6 +46,7 @@ def cluster(a1=(UP,), a2=(UP,), a3=(UP,), *, log_format=6, topology=TOPOLOGY):
         ({"a1": [replace(UP, queued=1, oldest_queued_ms=301_000)]}, ["acquirer-backlog"]),
         ({"a3": [replace(UP, rejected_advices=2)]}, ["acquirer-rejected"]),
         ({"a1": [UP, RETIRED]}, ["acquirer-unconfigured"]),
+        ({"a2": [replace(UP, is_at_backup=True)]}, ["acquirer-backup-address"]),
         ({"a2": []}, ["acquirer-mismatch"]),
         ({"a2": [replace(UP, routes=("CREDIT",))]}, ["acquirer-mismatch"]),
         ({"a2": [replace(UP, may_repeat=False)]}, ["acquirer-mismatch"]),
@@ -56,6 +58,37 @@ def cluster(a1=(UP,), a2=(UP,), a3=(UP,), *, log_format=6, topology=TOPOLOGY):
 def test_link_condition_raises_exactly_its_alarm_and_allows_a_rolling_restart(given, expected):
     assert [each.kind for each in alarms(cluster(**given))] == expected
     assert not faults(cluster(**given))
+
+
+@pytest.mark.parametrize(
+    ("given", "named"),
+    [
+        ({"a1": [DOWN], "a2": [DOWN]}, ["from a1, a2:", "`kessai handover a3`"]),
+        ({"a1": [DOWN], "a2": [DOWN], "a3": [DOWN]}, ["from a1, a2, a3:", "would not help"]),
+        ({"a2": [DOWN], "a3": [DOWN]}, ["from a2, a3:", "`kessai logs a2`"]),
+        (
+            {"a1": [DOWN, BANK], "a2": [UP, NO_BANK], "a3": [DOWN, BANK]},
+            ["`kessai handover a2`", "cut off bank"],
+        ),
+    ],
+)
+def test_alarm_names_every_node_without_a_link_and_the_command_to_run(given, named):
+    text = next(each.sentence for each in alarms(cluster(**given)) if each.about == "cards")
+    assert [each for each in named if each not in text] == []
+
+
+def test_alarm_names_the_site_switch_if_only_the_standby_has_a_link():
+    status = cluster([DOWN], [DOWN], [UP])
+    status.statuses["a3"] = replace(status.statuses["a3"], site="b")
+    (text,) = (each.sentence for each in alarms(status) if each.kind == "acquirer-down")
+    assert "`kessai site switch --to b`" in text
+
+
+@pytest.mark.parametrize("field", ["certificate_expires_ms", "ca_expires_ms"])
+@pytest.mark.parametrize(("days", "expected"), [(13, ["certificate-expiring"]), (15, [])])
+def test_acquirer_certificate_raises_the_expiry_alarm_two_weeks_ahead(field, days, expected):
+    status = cluster(a2=[replace(UP, **{field: cluster().at_ms + days * 86_400_000})])
+    assert [each.kind for each in alarms(status)] == expected
 
 
 def test_wait_for_a_second_reversal_does_not_count_as_a_backlog():

@@ -4,6 +4,7 @@ import io
 import json
 import ssl
 import tarfile
+import time
 from pathlib import Path
 
 import pytest
@@ -20,10 +21,14 @@ from deploy.local.folder import Folder
 from deploy.local.open import Kind, opened
 from deploy.state import PROJECT
 from deploy.tls import authority, certificates
+from deploy.tls.checks import check_acquirers
 from deploy.topology import TopologyError, find, with_certificates
-from deploy.topology.acquirers import check_files
+from deploy.topology.acquirers import Acquirer, SiteAddresses, check_files, simulate_all
+from kessai_wire.control_pb2 import AcquirerStatus
 from node import settings
+from node.acquirers.certificates import LinkExpiry
 from tests.compatibility.command_line import kessai
+from tests.node.acquirers.sockets import write_certificate
 
 STAGING = PROJECT / "deploy/hosts/staging.toml"
 CARDS = {"name": "cards", "address": "127.0.0.1:7901", "services": ["credit"]}
@@ -216,3 +221,50 @@ def test_validate_lists_each_route(load, tmp_path):
 def test_daily_file_asks_for_the_topology_if_the_cluster_has_no_acquirers():
     result = kessai("acquirer", "daily-file", "cards", "-t", "renewed-3node")
     assert (result.exit_code, "-t renewed-acquirers" in result.output) == (1, True)
+
+
+def with_addresses(*backups, **sites):
+    """Return the default topology with one real acquirer that has further addresses."""
+    tables = tuple(SiteAddresses(name, addresses) for name, addresses in sites.items())
+    acquirer = Acquirer(
+        "cards", CARDS["address"], ("CREDIT",), backup_addresses=backups, sites=tables
+    )
+    return replace(find("renewed-acquirers"), acquirers=(acquirer,))
+
+
+def test_each_site_gets_its_own_order_of_addresses(tmp_path):
+    first, second = CARDS["address"], OTHER["address"]
+    (tmp_path / "mine.toml").write_bytes(topology_toml(with_addresses(second, b=(second, first))))
+    loaded = topology.load(tmp_path / "mine.toml")
+    links = {node: loaded.settings(node, tmp_path).acquirers[0] for node in ("a1", "b1")}
+    assert links["a1"].all_addresses == (first, second)
+    assert links["b1"].all_addresses == (second, first)
+    assert simulate_all(loaded.acquirers)[0].addresses_of_all_sites == (first,)
+
+
+@pytest.mark.parametrize(
+    ("mistaken", "named"),
+    [
+        (with_addresses("198.18.9.1:8583"), "198.18.9.1:8583 is not on loopback and needs TLS"),
+        (with_addresses(b=("198.18.9.1:8583",)), "is not on loopback and needs TLS"),
+        (with_addresses(CARDS["address"]), "backup_addresses of cards"),
+        (with_addresses(c=(OTHER["address"],)), "found 'c'"),
+        (with_addresses(b=()), "one or more different addresses for b"),
+        (with_addresses("127.0.0.1:7101"), "127.0.0.1:7101 is already used"),
+    ],
+)
+def test_unusable_further_address_is_refused(tmp_path, mistaken, named):
+    (tmp_path / "mine.toml").write_bytes(topology_toml(mistaken))
+    with pytest.raises(TopologyError, match=named):
+        topology.load(tmp_path / "mine.toml")
+
+
+@pytest.mark.parametrize(("days", "is_ok"), [(13, False), (15, True)])
+def test_certificate_check_and_status_cover_the_acquirers_files(tmp_path, days, is_ok):
+    files = write_certificate(tmp_path / "client", authority.generate_ca("acquirer"), days=days)
+    real = replace(with_addresses().acquirers[0], **files)
+    ((label, ok, _),) = check_acquirers(replace(with_addresses(), acquirers=(real,)))
+    assert (label, ok) == ("acquirer/cards", is_ok)
+    LinkExpiry(real).add_to(status := AcquirerStatus(), 0.0)
+    assert round((status.certificate_expires_ms / 1000 - time.time()) / 86_400) == days
+    assert status.ca_expires_ms > status.certificate_expires_ms

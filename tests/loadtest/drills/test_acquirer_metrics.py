@@ -136,3 +136,21 @@ def test_charge_without_a_sale_fails_a_drill_that_has_no_thresholds(tmp_path):
     evidence = dataclasses.replace(evidence, acquirers=(books,))
     assert measure_acquirers(evidence, [], 0.0).without_sale_minor == 4_980
     assert missed(evidence, []) == ["charges without a sale"]
+
+
+@pytest.mark.parametrize(
+    ("codes", "gap_ms"),
+    [("00 00 00 00 00", 1_000), ("91 91 00 00 00", 3_000), ("00 91 91 91 91", 5_000)],
+)
+def test_gap_between_approvals_lasts_until_an_approval_or_the_repair(codes, gap_ms):
+    times = range(11_000, 20_000, 1_000)
+    payments = [(Service.CREDIT, at, at, c) for at, c in zip(times, codes.split(), strict=False)]
+    payments += [(Service.J_DEBIT, at, at, "00") for at in times]
+    events = [LEADER_KILLED, Healed(0, "a1", at_ms=16_000)]
+    assert measure_acquirers(evidence_of(*payments), events, 0.0).approval_gap_ms == gap_ms
+    assert bool(missed(evidence_of(*payments), events, approval_gap_ms=3_000)) == (gap_ms > 3_000)
+
+
+def test_gap_between_approvals_is_missed_without_payments_or_faults():
+    assert missed(evidence_of(), [LEADER_KILLED], approval_gap_ms=3_000)
+    assert missed(evidence_of((Service.CREDIT, 0, 1, "00")), [], approval_gap_ms=3_000)

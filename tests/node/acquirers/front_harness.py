@@ -119,6 +119,7 @@ class Centre:
         self.ledger = LedgerHarness()
         self.cards, self.bank = ScriptedAcquirer(), ScriptedAcquirer()
         self.logged = []
+        self.hosts = {}  # further acquirer hosts, by address
         self._is_shared = is_shared
         settings = {"remembers_reversals": True, "timeout_ms": 2000, **settings}
         self.settings = [
@@ -126,19 +127,20 @@ class Centre:
             Acquirer("bank", "127.0.0.1:1", ("J_DEBIT",), **settings),
         ]
 
-    async def start_node(self, *, is_serving=True):
+    async def start_node(self, *, is_serving=True, find_linked_peer=None):
         """Start a node, and return its front, which also has `engine` and `task`."""
         engine = MemoryEngine(self.ledger)
         engine.is_serving = is_serving
         front = AcquirerFront(
             engine,
             self.settings,
-            lambda acquirer: getattr(self, acquirer.name).connect(),
+            lambda each: self.hosts.get(each.address, getattr(self, each.name)).connect(),
             log=lambda kind, detail: self.logged.append(detail),
             clock_ms=lambda: self.ledger.now_ms,
             is_serving=lambda: engine.is_serving,
             on_response_time=lambda acquirer, seconds: None,
             is_shared=self._is_shared,
+            find_linked_peer=find_linked_peer,
         )
         front.engine, front.task = engine, asyncio.create_task(front.run())
         await asyncio.sleep(0.01)

@@ -13,7 +13,7 @@ from msgspec import Struct
 from msgspec.structs import fields
 
 from node.replication.log import Count, Entry
-from node.replication.messages import HealthReport, PeerMessage
+from node.replication.messages import HealthReport, LinkMessage, PeerMessage
 from node.transport.frames import MESSAGES, PREFACE, WIRE_FORMAT, Codec, FrameError, FrameReader
 from node.transport.handshake import (
     ANSWER,
@@ -48,6 +48,10 @@ BY_TYPE: dict[Any, tuple[st.SearchStrategy[Any], Any]] = {
     bytes: (st.binary(max_size=32), b"\1\2"),
     str: (st.text(max_size=200), "why"),
     Name: (st.text(max_size=100), "a1"),
+    tuple[tuple[str, Count, Count], ...]: (
+        st.lists(st.tuples(st.text(max_size=31), counts, counts), max_size=3).map(tuple),
+        (("cards", 300, 30),),
+    ),
     tuple[Entry, ...]: (
         st.lists(entries, max_size=4).map(tuple),
         (Entry(7, 3, b"payload", b"hash"),),
@@ -81,7 +85,10 @@ class EarlierWelcome(Struct, frozen=True, array_like=True, tag=3):
 
 
 def test_handshake_reply_is_compatible_with_earlier_releases_in_both_directions() -> None:
-    old, new = EarlierWelcome("a1", "d"), Welcome("a1", "d", accepts_health=True)
+    old, new = (
+        EarlierWelcome("a1", "d"),
+        Welcome("a1", "d", accepts_health=True, accepts_links=True),
+    )
     assert Codec(EarlierWelcome).decode(ANSWER.encode(new)[4:]) == old
     assert ANSWER.decode(Codec(EarlierWelcome).encode(old)[4:]) == Welcome("a1", "d", False)
 
@@ -91,7 +98,8 @@ def test_wire_format_2_encoding_is_unchanged() -> None:
 
     A failure means that other releases are incompatible: raise `WIRE_FORMAT`.
     """
-    first = {kind: sample_message(kind) for kind in KINDS if kind is not HealthReport}
+    negotiated = get_args(HealthReport | LinkMessage)
+    first = {kind: sample_message(kind) for kind in KINDS if kind not in negotiated}
     first[Welcome] = EarlierWelcome("a1", "a1")
     sent = b"".join(KINDS[kind].encode(message) for kind, message in first.items())
     assert WIRE_FORMAT == 2

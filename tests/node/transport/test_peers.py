@@ -21,7 +21,7 @@ from coordinator.tls.connections import CLUSTER_CA, SHOPS_CA, Credentials
 from deploy.tls import certificates
 from deploy.topology import find
 from node.replication.log import Entry
-from node.replication.messages import Ack, Append, Handover, HealthReport, Message
+from node.replication.messages import Ack, Append, Handover, HealthReport, LinkQuery, Message
 from node.transport.frames import (
     FRAME_BYTES,
     MAGIC,
@@ -329,7 +329,7 @@ async def test_invalid_frame_closes_only_the_peer_connection_that_sent_it(
         async with raw_connection(address) as (reader, writer):
             writer.write(PREFACE + OPENING.encode(A2))
             assert await reader.read(1000) == PREFACE + ANSWER.encode(
-                Welcome("a1", "disk-a1", True)
+                Welcome("a1", "disk-a1", True, True)
             )
             writer.write(bad)
             assert await read_until_closed(reader) == b""
@@ -341,7 +341,7 @@ async def test_peer_listener_replies_to_pings_without_delivering_them_as_message
     inbox = RecordingListener()
     async with listening(inbox) as address, raw_connection(address) as (reader, writer):
         writer.write(PREFACE + OPENING.encode(A2) + PING)
-        welcome = PREFACE + ANSWER.encode(Welcome("a1", "disk-a1", True))
+        welcome = PREFACE + ANSWER.encode(Welcome("a1", "disk-a1", True, True))
         assert await reader.readexactly(len(welcome) + 4) == welcome + PING
         writer.write(MESSAGES.encode(Ack(1, 1, 7)) + PING)
         assert await reader.readexactly(4) == PING
@@ -484,6 +484,7 @@ async def test_health_reports_are_not_sent_to_an_earlier_release() -> None:
     async with server, linked(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", A2) as a2:
         await a2.wait_until_connected()
         a2.link.send(HealthReport(1, 1, 0, 0))
+        a2.link.send(LinkQuery(1))
         a2.link.send(Handover(7))
         await until_async(lambda: len(bodies) >= 2)
     assert MESSAGES.decode(bodies[1]) == Handover(7)
