@@ -218,6 +218,10 @@ class Engine(Payments, Protocol):
         """List the terminals with unanswered acquirer messages. Raises `StorageDown`."""
         ...
 
+    async def list_decisions(self) -> list[str]:
+        """List the keys of the operators' decisions on held messages. Raises `StorageDown`."""
+        ...
+
     async def replace_windows(self, text: bytes) -> WindowsReply:
         """Replace the service windows, or reply with the reason for rejecting them."""
         ...

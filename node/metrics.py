@@ -49,6 +49,8 @@ _ACQUIRER_COUNTERS: Final = {
     "repeats": "Payments sent again",
     "delivered": "Advices and reversals answered",
     "rejected_advices": "Advices and reversals answered with an error",
+    "matched_reversals": "Reversals and voids that the acquirer accepted",
+    "unmatched_reversals": "Reversals of unanswered payments that found nothing to undo",
     "late_responses": "Responses to requests that were already over",
     "late_approvals": "Approvals of declined payments, which were reversed again",
     "invalid_messages": "Malformed, oversized or unsolicited messages",
@@ -340,6 +342,7 @@ def _acquirer_metrics(
         ("up", "1 while the link is signed on and responding", [a.state == "up" for a in links]),
         ("in_flight", "Payments in progress on this node", [a.in_flight for a in links]),
         ("queued", "Advices and reversals awaiting a response", [a.queued for a in links]),
+        ("held", "Rejected messages awaiting an operator", [a.held for a in links]),
         (
             "oldest_queued_seconds",
             "Age of the oldest queued advice or reversal",

@@ -29,7 +29,7 @@ from deploy.acquirer.reconcile_rules import (
 from deploy.inputs.summary import TableSummary
 from deploy.inputs.values import INT64_MAX, InputError, parse_choice
 from kessai_wire.keys import business_date_of
-from kessai_wire.values import Type
+from kessai_wire.values import State, Type
 
 # `payment` is the RRN of the authorisation or sale. `number` is what a spreadsheet makes of `rrn`.
 # A file row's `low` and `high` are set while its RRN is such a number (reconcile_file.Reference).
@@ -40,7 +40,7 @@ PRAGMA cache_size = -16000;
 CREATE TABLE file (line INTEGER PRIMARY KEY, rrn, type, amount, code, merchant, terminal, day,
     at_ms, payment, low, high, payment_low, payment_high, is_unclear DEFAULT 0);
 CREATE TABLE ledger (rrn, type, amount, code, merchant, terminal, day, key, at_ms, acquirer,
-    payment, original_key, number);
+    payment, original_key, number, held_code, is_expired);
 CREATE TABLE finding (category, document);
 """
 _INDEX_LEDGER: Final = """
@@ -55,13 +55,15 @@ _IS_COVERED: Final = """(at_ms >= :since AND at_ms < :until
     AND (:days = '[]' OR day IN (SELECT value FROM json_each(:days))))"""
 _ROWS_BY_PAYMENT: Final = f"""
 SELECT payment, 0 AS side, line AS position, payment_low IS NULL AS is_exact,
-    line, rrn, type, amount, code, merchant, terminal, day, at_ms FROM file WHERE NOT is_unclear
+    line, rrn, type, amount, code, merchant, terminal, day, at_ms, '', 0
+FROM file WHERE NOT is_unclear
 UNION ALL
 SELECT payment, 1, at_ms, 1,
-    rrn, type, amount, code, merchant, terminal, day, key, {_IS_COVERED} FROM ledger
-WHERE acquirer = :acquirer AND payment IN (
+    rrn, type, amount, code, merchant, terminal, day, key, {_IS_COVERED}, held_code, is_expired
+FROM ledger WHERE acquirer = :acquirer AND payment IN (
     SELECT payment FROM file
-    UNION ALL SELECT payment FROM ledger WHERE acquirer = :acquirer AND {_IS_COVERED})
+    UNION ALL SELECT payment FROM ledger
+    WHERE acquirer = :acquirer AND ({_IS_COVERED} OR held_code != ''))
 ORDER BY payment, side, position
 """
 # A declined record does not keep its amount, so its terminal must match instead.
@@ -123,6 +125,8 @@ class _ExportLine(msgspec.Struct, gc=False):
     original_rrn: str = ""
     settled_at_ms: int = 0
     stamp_ms: int | None = None
+    state: int = 0
+    held_code: str = ""
 
 
 @contextmanager
@@ -172,7 +176,7 @@ class Reconciliation:
         """
         period = self._complete_period(period)
         with self._database:
-            insert = f"INSERT INTO ledger VALUES ({'?, ' * 12}?)"
+            insert = f"INSERT INTO ledger VALUES ({'?, ' * 14}?)"
             self._database.executemany(insert, self._convert_export(export))
             self._database.execute(_INDEX_LEDGER)
             self._restore_references()
@@ -242,6 +246,7 @@ class Reconciliation:
                 *(line.rrn, kind, line.amount_minor, code, line.merchant, line.terminal),
                 *(business_date_of(line.key), line.key, line.stamp_ms or line.settled_at_ms),
                 *(line.acquirer, payment, line.original_key, read_as_number(line.rrn)),
+                *(line.held_code, line.state == State.EXPIRED),
             )
 
     def _restore_references(self) -> None:
@@ -356,7 +361,7 @@ class Reconciliation:
         rows: Iterator[Any] = self._database.execute(_ROWS_BY_PAYMENT, _bind(acquirer, period))
         for payment, group in itertools.groupby(rows, itemgetter(0)):
             both = list(group)
-            file = [FileRow(*row[4:]) for row in both if not row[1]]
+            file = [FileRow(*row[4:-2]) for row in both if not row[1]]
             ledger = [LedgerRow(*row[4:]) for row in both if row[1]]
             if any(row[3] for row in both):
                 yield compare_payment(payment, file, ledger)

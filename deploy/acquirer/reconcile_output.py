@@ -26,6 +26,7 @@ _TITLES: Final = {
     Category.AMOUNT_DIFFERS: "Amounts differ",
     Category.DUPLICATE: "Duplicates",
     Category.UNCLEAR_RRN: "RRNs that a spreadsheet made ambiguous (use the original file)",
+    Category.HELD: "Rejected by the acquirer (see `kessai acquirer held`)",
     Category.NOT_DELIVERED: "Not yet delivered or decided (not differences)",
 }
 

@@ -24,6 +24,7 @@ class Category(enum.StrEnum):
     AMOUNT_DIFFERS = "amount_differs"
     DUPLICATE = "duplicate"
     UNCLEAR_RRN = "unclear_rrn"
+    HELD = "held"
     NOT_DELIVERED = "not_delivered"
 
 
@@ -42,9 +43,10 @@ class FileRow(NamedTuple):
 
 
 class LedgerRow(NamedTuple):
-    """A ledger record, or with an empty `code` a message that the acquirer has not answered.
+    """A ledger record, or with an empty `code` a message that the acquirer has not accepted.
 
-    `is_covered` says that it belongs to the period of the file.
+    `is_covered` says that it belongs to the period of the file. `held_code` is the code of a
+    message's rejection. `is_expired` marks an authorisation whose hold Kessai may have released.
     """
 
     rrn: str
@@ -56,6 +58,8 @@ class LedgerRow(NamedTuple):
     business_date: int
     key: str
     is_covered: bool
+    held_code: str = ""
+    is_expired: bool = False
 
 
 class Finding(msgspec.Struct, frozen=True, gc=False):
@@ -101,7 +105,8 @@ def compare_payment(
     ]
     category = _classify(booked, standing, ledger, expected)
     if category is None and any(not row.code for row in ledger):
-        category = Category.NOT_DELIVERED
+        is_held = any(row.held_code for row in ledger)
+        category = Category.HELD if is_held else Category.NOT_DELIVERED
     if category is None:
         return None
     charged = sum_charges(standing or booked)
@@ -160,7 +165,7 @@ def _classify(
 ) -> Category | None:
     """Return the difference between the two sides of a payment, or None."""
     approved = {row.type for row in ledger if row.code == APPROVED}
-    is_undone = not approved.isdisjoint(UNDOING_TYPES)
+    is_undone = not approved.isdisjoint(UNDOING_TYPES) or any(row.is_expired for row in ledger)
     amounts = {(row.rrn, row.type): row.amount for row in ledger if row.code in ("", APPROVED)}
     if any(amounts.get((row.rrn, row.type), row.amount) != row.amount for row in booked):
         return Category.AMOUNT_DIFFERS
@@ -250,6 +255,8 @@ def _describe_row(row: FileRow | LedgerRow) -> str:
     """Describe a row by its type and amount, and its result unless that is an approval."""
     if row.code:
         result = "" if row.code == APPROVED else f" declined with {row.code}"
+    elif isinstance(row, LedgerRow) and row.held_code:
+        result = f" held after code {row.held_code}"
     else:
         result = " pending" if row.type in PAYMENT_TYPES else " queued"
     amount = f" {row.amount:,}" if row.amount or not result else ""  # the ledger's declines have 0

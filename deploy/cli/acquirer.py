@@ -12,6 +12,7 @@ import msgspec
 from deploy.acquirer import settings
 from deploy.acquirer.storage import BooksError, write_daily_file
 from deploy.cli import options, params
+from deploy.cli.acquirer_held import dismiss, held, resend
 from deploy.cli.acquirer_reconcile import reconcile
 from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import cli_errors, cluster_of
@@ -27,10 +28,13 @@ _SHARE: Final = params.Number(0, 1)
 
 @click.group()
 def acquirer() -> None:
-    """Reconcile an acquirer's books with the ledger, and control test acquirers."""
+    """Reconcile acquirers' books, resolve rejected messages, and control test acquirers."""
 
 
 acquirer.add_command(reconcile)
+acquirer.add_command(held)
+acquirer.add_command(resend)
+acquirer.add_command(dismiss)
 
 
 @acquirer.command("daily-file")

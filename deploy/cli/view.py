@@ -66,6 +66,7 @@ _JAPANESE: Final = {
     "in flight": "応答待ち",
     "queued": "送信待ち",
     "oldest": "最長待ち",
+    "held": "保留",
     "up": "正常",
     "down": "不通",
     "not-responding": "無応答",
@@ -145,7 +146,7 @@ def tables(cluster: ClusterStatus) -> Iterator[Table]:
 def _acquirer_table(summaries: Sequence[AcquirerSummary]) -> Table:
     """Builds the `kessai status` table of acquirer links."""
     result = _empty_table("acquirer", "address", "state", "links up")
-    for name in ("in flight", "queued", "oldest"):
+    for name in ("in flight", "queued", "oldest", "held"):
         result.add_column(_translate_term(name), no_wrap=True, justify="right")
     for each in summaries:
         up, total = len(each.nodes_up), len(each.nodes_up) + len(each.nodes_down)
@@ -157,6 +158,7 @@ def _acquirer_table(summaries: Sequence[AcquirerSummary]) -> Table:
             str(each.in_flight),
             str(each.queued),
             f"{each.oldest_queued_ms / 1000:.1f} s" if each.queued else "-",
+            Text(str(each.held), "red" if each.held else ""),
         )
     return result
 

@@ -31,6 +31,7 @@ class AcquirerSummary:
     in_flight: int
     queued: int
     oldest_queued_ms: int
+    held: int = 0
 
 
 def links_by_acquirer(cluster: ClusterStatus) -> dict[str, dict[str, AcquirerStatus]]:
@@ -60,6 +61,7 @@ def summarise_acquirers(cluster: ClusterStatus) -> list[AcquirerSummary]:
                 # With PostgreSQL, every node reports the whole backlog.
                 queued=max(link.queued for link in in_use),
                 oldest_queued_ms=max(link.oldest_queued_ms for link in in_use),
+                held=max(link.held for link in in_use),
             )
         )
     return summaries

@@ -11,6 +11,7 @@ import grpc
 
 from coordinator.runtime.clocks import wall_ms
 from deploy.clusters import ClusterError
+from deploy.clusters.link_status import AcquirerStatus as AcquirerStatus
 from deploy.topology import Endpoint
 from kessai_wire import control_pb2, control_pb2_grpc
 from kessai_wire.control_pb2 import FenceReply, MoveReply
@@ -63,40 +64,6 @@ class RejectedPeer:
 
     node: str
     reason: str
-
-
-@dataclass(frozen=True, slots=True)
-class AcquirerStatus:
-    """One node's link to an acquirer; the fields of control.proto's AcquirerStatus."""
-
-    name: str
-    address: str = ""
-    state: str = "up"
-    detail: str = ""
-    routes: tuple[str, ...] = ()
-    may_repeat: bool = False
-    in_flight: int = 0
-    queued: int = 0
-    oldest_queued_ms: int = 0
-    approved: int = 0
-    declined: int = 0
-    timeouts: int = 0
-    refused: int = 0
-    repeats: int = 0
-    orphans_given_up: int = 0
-    delivered: int = 0
-    rejected_advices: int = 0
-    late_responses: int = 0
-    late_approvals: int = 0
-    invalid_messages: int = 0
-    is_at_backup: bool = False
-    certificate_expires_ms: int = 0
-    ca_expires_ms: int = 0
-
-    @property
-    def failed(self) -> bool:
-        """Whether the node declines this acquirer's payments. At first, they wait for it."""
-        return self.state in ("down", "not-responding") and self.detail != "connecting"
 
 
 @dataclass(frozen=True, slots=True)
@@ -367,6 +334,27 @@ class Control:
         request = control_pb2.UpdateRegistryRequest(part=part)
         with _rpc_errors(self.endpoint):
             return str(self._stub.UpdateRegistry(request, timeout=10.0).refused)
+
+    def read_held(self, *, decisions: bool = False) -> Iterator[str]:
+        """Stream the held messages, or the operators' `decisions` on them, as JSON lines."""
+        with _rpc_errors(self.endpoint):
+            for chunk in self._stub.Held(
+                control_pb2.HeldRequest(decisions=decisions), timeout=60.0
+            ):
+                yield from chunk.lines
+
+    def decide_held(
+        self, action: str, messages: Sequence[tuple[str, str, int]], user: str, reason: str
+    ) -> list[bool]:
+        """Resend or dismiss messages, and return for each whether it was still held.
+
+        A message is given by its payment's key, its RRN and its version.
+        """
+        request = control_pb2.DecideHeldRequest(action=action, user=user, reason=reason)
+        for payment_key, rrn, version in messages:
+            request.messages.add(payment_key=payment_key, rrn=rrn, version=version)
+        with _rpc_errors(self.endpoint):
+            return list(self._stub.DecideHeld(request, timeout=30.0).applied)
 
     def sales(self, merchant: str, business_date: int) -> Generator[control_pb2.SalesChunk]:
         """Streams a merchant's sales for a business day. Closing the generator cancels the call."""

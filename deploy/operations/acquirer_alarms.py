@@ -8,7 +8,12 @@ from datetime import UTC, datetime
 from typing import Final
 
 from coordinator.tls.identity import EXPIRY_WARNING
-from deploy.clusters.acquirer_status import UNCONFIGURED, links_by_acquirer, summarise_acquirers
+from deploy.clusters.acquirer_status import (
+    UNCONFIGURED,
+    AcquirerSummary,
+    links_by_acquirer,
+    summarise_acquirers,
+)
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.node_client import AcquirerStatus, NodeStatus
 from deploy.operations.alarm_types import Alarm
@@ -68,13 +73,33 @@ def acquirer_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
             yield Alarm(
                 "acquirer-backlog", f"acquirer {name} has undelivered messages: {backlog}", name
             )
-        if rejected := {node: count for node in links if (count := links[node].rejected_advices)}:
-            yield Alarm(
-                "acquirer-rejected",
-                f"acquirer {name} has rejected advices or reversals, so its books may differ: "
-                f"{sum(rejected.values())} since the start of {', '.join(rejected)}",
-                name,
-            )
+        yield from _rejection_alarms(summary, links)
+
+
+def _rejection_alarms(
+    summary: AcquirerSummary, links: Mapping[str, AcquirerStatus]
+) -> Iterator[Alarm]:
+    """Yield alarms for messages that an acquirer has rejected, or for which it finds nothing."""
+    name, states = summary.name, []
+    if summary.held:
+        states.append(f"{summary.held} held until you act, see `kessai acquirer held`")
+    for node, link in links.items():
+        if link.unrecorded_rejections:
+            states.append(f"{link.unrecorded_rejections} that {node} repeats, but cannot hold")
+        # A node of an earlier release drops what is rejected, and only counts it.
+        if link.rejected_advices and not link.holds_rejections:
+            states.append(f"{link.rejected_advices} dropped by {node}, of an earlier release")
+    if states:
+        text = f"acquirer {name} has rejected advices or reversals, so its books may differ"
+        yield Alarm("acquirer-rejected", f"{text}: {'; '.join(states)}", name)
+    unmatched = sum(link.unmatched_reversals for link in links.values())
+    if unmatched and not any(link.matched_reversals for link in links.values()):
+        yield Alarm(
+            "acquirer-reversals-unmatched",
+            f"acquirer {name} has found no payment for any reversal ({unmatched} so far); if it "
+            "cannot match them, declined customers stay charged",
+            name,
+        )
 
 
 def acquirer_differences(topology: Topology, node: NodeStatus) -> Iterator[str]:

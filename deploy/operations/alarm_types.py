@@ -98,6 +98,9 @@ ALARM_TYPES: Final = {
     "acquirer-rejected": AlarmType(
         "warning", "acquirer-down", "接続先 {} が電文を拒否、要照合", advisory=True
     ),
+    "acquirer-reversals-unmatched": AlarmType(
+        "warning", "acquirer-down", "接続先 {} が取消の元取引を特定できず", advisory=True
+    ),
     "database-unavailable": AlarmType("critical", "database", "DB を利用できず決済停止"),
     "database-unreachable": AlarmType("warning", "database", "{} が DB を利用できません"),
     "database-degraded": AlarmType("warning", "database", "縮退運転：保存先はサイト {} のみ"),

@@ -191,12 +191,14 @@ def compare_books(
     keys |= {each.rrn: each.key for each in ledger.outbox if not each.original_rrn}
     keys |= {each.rrn: each.key for each in ledger.records if each.type in _PAYMENTS}
     accounts = {each.name: _post_entries(each) for each in acquirers if each.entries is not None}
+    expired = {each.key for each in ledger.records if each.state == EXPIRED}
     problems = [
         *_compare_with_ledger(acquirers, accounts, ledger),
-        *_compare_with_responses(acquirers, accounts, responses, _keys_to_undo(history)),
+        *_compare_with_responses(acquirers, accounts, responses, _keys_to_undo(history) | expired),
     ]
     for each in ledger.outbox:
-        problem = Kind.UNDELIVERED, each.amount_minor, f"{Type(each.type).name} {each.rrn}"
+        held = f", held with code {each.held_code}" if each.held_code else ""
+        problem = Kind.UNDELIVERED, each.amount_minor, f"{Type(each.type).name} {each.rrn}{held}"
         problems.append((each.acquirer, each.original_rrn or each.rrn, problem))
     return list(
         dict.fromkeys(
@@ -236,9 +238,11 @@ def _compare_with_ledger(
                 yield name, rrn, problem
 
 
-def _ledger_position(sale: Record | None) -> _Position:
-    """Return what the ledger charges for a payment. Nobody tells the acquirer of an expiry."""
+def _ledger_position(sale: Record | None, account: _Account) -> _Position:
+    """Return what the ledger charges for a payment. Before log format 7, an expired hold stays."""
     if sale is None or sale.state not in CHARGES | {EXPIRED}:
+        return _Position()
+    if sale.state == EXPIRED and account.was_told_to_undo:
         return _Position()
     if sale.state in (_AUTHORISED, EXPIRED):
         return _Position(held=sale.amount_minor)
@@ -249,7 +253,7 @@ def _compare_payment(
     account: _Account, sale: Record | None, advices: Counter[tuple[str, str, int]]
 ) -> _Problem | None:
     """Return the most serious difference between a payment's account and its approved record."""
-    theirs, ours = account.position, _ledger_position(sale)
+    theirs, ours = account.position, _ledger_position(sale, account)
     sides = f"the acquirer has {theirs}, the ledger {ours}"
     if theirs.owed > 0 and not any(ours):
         is_late = account.was_told_to_undo and account.charges

@@ -126,6 +126,7 @@ def _compare_ledgers(one: Ledger, other: Ledger) -> list[str]:
         ("totals", one.totals, other.totals),
         ("closings", one.closings, other.closings),
         ("outboxes", one.outbox, other.outbox),
+        ("decisions", one.decisions, other.decisions),
     )
     problems = []
     for name, here, there in pairs:

@@ -20,9 +20,9 @@ from loadtest.checkers import CheckResult
 from loadtest.client.history import History, Result
 from loadtest.client.request import Type
 from loadtest.evidence.ledger import (
-    ACKNOWLEDGE_TYPE,
     APPROVED,
     CHARGES,
+    OUTBOX_TYPES,
     RESOLVE_TYPE,
     Command,
     Evidence,
@@ -159,7 +159,7 @@ def _compare_with_log(ledger: Ledger) -> Iterator[str]:
     is_pruned = ledger.meta.prune_index > 0
     for key, (index, command) in first.items():
         record = by_key.get(key)
-        if command.type in (RESOLVE_TYPE, ACKNOWLEDGE_TYPE):
+        if command.type in OUTBOX_TYPES:
             if record is not None:
                 yield f"{key} is an acquirer's result, but has a record of its own"
         elif record is None:

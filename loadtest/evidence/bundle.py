@@ -30,6 +30,7 @@ from loadtest.evidence.ledger import (
     Audit,
     Balance,
     Closing,
+    Decision,
     End,
     Entry,
     Evidence,
@@ -173,6 +174,7 @@ def to_ledger(lines: Iterable[bytes | str], in_sync: Iterable[str], where: str) 
         closings=tuple(row for row in rows if isinstance(row, Closing)),
         in_sync=not {meta.node, f"{meta.node}/{meta.disk_id}"}.isdisjoint(in_sync),
         outbox=tuple(row for row in rows if isinstance(row, OutboxMessage)),
+        decisions=tuple(row for row in rows if isinstance(row, Decision)),
     )
 
 

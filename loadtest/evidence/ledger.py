@@ -26,7 +26,9 @@ CLOSE_TYPE: Final = 20
 RESOLVE_TYPE: Final = 31
 """The command that stores the result of a pending payment. Its key is `PAYMENT_KEY/31/RRN`."""
 ACKNOWLEDGE_TYPE: Final = 32
-"""The command that removes a message which an acquirer has answered from its outbox."""
+"""The command that removes a message which an acquirer has accepted from its outbox."""
+OUTBOX_TYPES: Final = range(RESOLVE_TYPE, 37)
+"""These two, and the commands that hold, resend, dismiss or queue a message. None has a record."""
 
 
 class Command(msgspec.Struct, frozen=True):
@@ -92,7 +94,7 @@ class Record(msgspec.Struct, frozen=True, tag="record", tag_field="kind"):
 
 
 class OutboxMessage(msgspec.Struct, frozen=True, tag="outbox", tag_field="kind"):
-    """A message that an acquirer has not answered. A pending payment has no `original_rrn`."""
+    """A message that an acquirer has not accepted. A pending payment has no `original_rrn`."""
 
     key: str
     fingerprint: str
@@ -102,6 +104,18 @@ class OutboxMessage(msgspec.Struct, frozen=True, tag="outbox", tag_field="kind")
     acquirer: str
     rrn: str
     original_rrn: str
+    held_code: str = ""
+
+
+class Decision(msgspec.Struct, frozen=True, tag="decision", tag_field="kind"):
+    """An operator's decision to "resend" or "dismiss" the held message `rrn`."""
+
+    action: str
+    terminal: str
+    rrn: str
+    decided_at_ms: int
+    operator: str
+    reason: str
 
 
 class Balance(msgspec.Struct, frozen=True, tag="balance", tag_field="kind"):
@@ -168,7 +182,7 @@ class End(msgspec.Struct, frozen=True, tag="end", tag_field="kind"):
     lines: int
 
 
-LedgerLine = Meta | Entry | Record | Balance | Total | Closing | OutboxMessage | End
+LedgerLine = Meta | Entry | Record | Balance | Total | Closing | OutboxMessage | Decision | End
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,6 +197,7 @@ class Ledger:
     closings: tuple[Closing, ...]
     in_sync: bool = True
     outbox: tuple[OutboxMessage, ...] = ()
+    decisions: tuple[Decision, ...] = ()
 
     @property
     def name(self) -> str:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from loadtest.mutants.mutant import Mutant, Patch, mutant
-from node.acquirers import forwarder, policy
+from node.acquirers import policy, sender
 from node.acquirers.authoriser import Authoriser
 from node.acquirers.front import AcquirerFront
 from node.acquirers.link import Link
@@ -49,7 +49,7 @@ async def void_overtakes_pending(
 
 
 @mutant("Q4", "_queue_reversal", acquired, acquirers=True)
-def given_up_without_reversal(ledger: WorkingSet, item: OutboxItem) -> None:
+def given_up_without_reversal(ledger: WorkingSet, item: OutboxItem, *, was_approved: bool) -> None:
     """Mutant: giving up a payment stores its decline, but queues no reversal."""
 
 
@@ -75,7 +75,7 @@ async def late_approval_ignored(authoriser: Authoriser, item: OutboxItem) -> Non
     """Mutant: an approval that arrives after its payment was given up is not reversed again."""
 
 
-@mutant("Q6", "_needs_second_reversal", forwarder, acquirers=True)
+@mutant("Q6", "_needs_second_reversal", sender, acquirers=True)
 def no_second_reversal(link: Link, item: OutboxItem) -> bool:
     """Mutant: an acquirer that forgets early reversals gets no second one after the delay."""
     return False
@@ -96,3 +96,9 @@ breaker_stays_open: Final = Mutant(
     [Patch(policy, "BREAKER_COOLDOWN_S", float("inf"))],
     acquirers=True,
 )
+
+
+@mutant("Q8", "_hold", acquired, acquirers=True)
+def rejected_message_dropped(ledger: WorkingSet, item: OutboxItem, code: str) -> None:
+    """Mutant: a message that the acquirer rejects leaves the ledger instead of being held."""
+    acquired._remove(ledger, item)

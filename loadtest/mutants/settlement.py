@@ -28,7 +28,6 @@ from node.ledger.tables import (
     Record,
     Table,
     WorkingSet,
-    replay_receipt,
 )
 from node.replication.interface import Install
 from node.replication.leader import Leader, Read
@@ -42,7 +41,7 @@ _install: Final = SimDisk.install
 _submit: Final = ReplicatedLedger.submit
 _write: Final = WorkingSet.write
 _keep_line: Final = WorkingSet.put_open_total
-_answer_again: Final = replay_receipt
+_answer_again: Final = admission.replay_receipt
 
 
 @mutant("D1", "write", WorkingSet)

@@ -13,13 +13,13 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final
 
-from deploy.acquirer.books import APPROVED, Books
+from deploy.acquirer.books import APPROVED, CUTOVER, ISSUER_UNAVAILABLE, NOT_PERMITTED, Books
 from loadtest.simulator.acquirer_observer import AcquirerObserver
 from loadtest.simulator.context import SimContext
 from loadtest.simulator.events import EventKind
 from loadtest.simulator.grpc import raise_if_failed
 from loadtest.simulator.loop import VirtualLoop
-from loadtest.simulator.plan import AcquirerSetup
+from loadtest.simulator.plan import AcquirerProfile, AcquirerSetup
 from node.acquirers import forwarder, tasks
 from node.acquirers.messages import (
     MESSAGE_TYPE,
@@ -177,13 +177,28 @@ class SimAcquirer:
 
     def _process(self, connection: SimConnection, request: Request) -> None:
         """Enter a request in the books, and queue its response with its faults."""
-        response = self.books.handle(request, self._sim.wall_ms())
-        self.observer.on_processed(self.name, request, response)
-        profile, respond = self.profile, partial(self._send, connection, response)
+        profile = self.profile
+        respond = partial(self._send, connection, self._book(request, profile))
         if not self._has_fault(profile.response_loss, "loses the response to", request):
             is_duplicated = self._has_fault(profile.repeat, "responds twice to", request)
             for _ in range(1 + is_duplicated):
                 self._hold(respond, profile.late, "delays the response to", request)
+
+    def _book(self, request: Request, profile: AcquirerProfile) -> Response:
+        """Decide a request, or refuse it as `profile` says, and tell the observer."""
+        books = self.books
+        books.is_in_cutover = profile.cutover > 0
+        books.defer_rate, books.reject_rate = profile.defers, profile.rejects
+        response = books.handle(request, self._sim.wall_ms())
+        if response.code in (CUTOVER, ISSUER_UNAVAILABLE, NOT_PERMITTED):
+            self.observer.on_refused(self.name, request, response)
+        else:
+            self.observer.on_processed(self.name, request, response)
+        return response
+
+    def settle_by_hand(self, rrn: str) -> None:
+        """Book a message that was sent before, as its staff would if an operator called."""
+        self._book(self.observer.messages[rrn], AcquirerProfile())
 
     def _hold(self, then: Callable[[], None], late: float, fault: str, request: Request) -> None:
         """Call `then` after half of the latency, or with probability `late` much later."""

@@ -69,8 +69,19 @@ def why_reversal_is_due(world: World) -> str:
     return ""
 
 
+def _check_obligations(world: World) -> None:
+    """Raise `Violation` if a refused message has left the drained outboxes without effect (Q8)."""
+    observer = world.acquirer_observer
+    for rrn, code in observer.rejected.items():
+        request = observer.messages[rrn]
+        trace = observer.payments[request.original_rrn]
+        if not any(map(observer.is_discarded, trace.causes)):
+            raise Violation("Q8", f"{request!r} got code {code}, and has vanished from the ledger")
+
+
 def check_books(world: World, evidence: Evidence) -> None:
     """Raise `Violation` if the acquirers' books differ from a ledger or the terminals' history."""
+    _check_obligations(world)
     books = tuple(
         AcquirerBooks(
             name, each.settings.services, each.settings.brands, to_entries(each.books.entries)
@@ -99,6 +110,8 @@ def find_excuse(world: World, found: Discrepancy) -> EventKind | None:
     if observer.is_discarded(trace.pending.entry.hash):
         return EventKind.EXCUSED_DISCARDED if found.kind in _AFTER_DISCARDED_PAYMENT else None
     if found.kind in _AFTER_DISCARDED_FOLLOW_UP and any(map(observer.is_discarded, trace.causes)):
+        return EventKind.EXCUSED_FOLLOW_UP
+    if found.kind in _CHARGED_LATE and any(map(observer.is_discarded, trace.queued_again)):
         return EventKind.EXCUSED_FOLLOW_UP
     if found.kind not in _CHARGED_LATE or _is_approval_known(trace):
         return None

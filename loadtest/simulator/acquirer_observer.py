@@ -20,6 +20,13 @@ from node.replication.log import Entry
 
 _ONLINE_TYPES: Final = frozenset(MESSAGE_TYPE[kind] for kind in ONLINE_KINDS)
 
+_HELD_EVENTS: Final[dict[int, EventKind]] = {
+    Type.HOLD: EventKind.HELD,
+    Type.RESEND: EventKind.RESENT,
+    Type.DISMISS: EventKind.DISMISSED,
+    Type.REVERSE_AGAIN: EventKind.REVERSAL_QUEUED_AGAIN,
+}
+
 
 @dataclass(frozen=True, slots=True)
 class Committed:
@@ -36,7 +43,8 @@ class PaymentTrace:
 
     `causes` are the hashes of the entries that its messages were sent for. `reversed_ms` lists when
     the acquirer processed the cluster's own reversal, and `charged_ms` is when it first approved
-    the payment. `approval_receivers` are the processes that read that approval.
+    the payment. `approval_receivers` are the processes that read that approval, and
+    `queued_again` the hashes of the entries in which they queued its reversal.
     """
 
     pending: Committed
@@ -44,6 +52,7 @@ class PaymentTrace:
     reversed_ms: list[float] = field(default_factory=list)
     charged_ms: float | None = None
     approval_receivers: list[VirtualLoop] = field(default_factory=list)
+    queued_again: set[bytes] = field(default_factory=set)
     processed_follow_ups: set[str] = field(default_factory=set)  # RRNs
 
     @property
@@ -58,14 +67,18 @@ class AcquirerObserver:
     """Listens to replica steps and to the simulated acquirers.
 
     `committed` has every committed command by RRN, `payments` every payment that was sent, and
-    `routed` every committed command that names an acquirer, in order.
+    `routed` every committed command that names an acquirer, in order. `messages` has every advice
+    and reversal that was sent, and `rejected` the code of each that was only ever refused, by RRN.
     """
 
     def __init__(self, sim: SimContext) -> None:
         self.committed: dict[str, Committed] = {}
         self.payments: dict[str, PaymentTrace] = {}
         self.routed: list[Committed] = []
+        self.messages: dict[str, Request] = {}
+        self.rejected: dict[str, str] = {}
         self._sim = sim
+        self._processed: set[str] = set()  # the RRNs of advices and reversals
         self._seen: set[bytes] = set()
         self._endings: dict[str, list[Committed]] = {}  # results and reversals, by payment key
         self._sent_keys: set[str] = set()
@@ -93,6 +106,12 @@ class AcquirerObserver:
         self.committed[rrn] = committed
         if command.acquirer:
             self.routed.append(committed)
+        if command.result is not None and command.type in _HELD_EVENTS:
+            emit(_HELD_EVENTS[command.type], node, command.result.rrn)
+        if command.result is not None and command.type in (Type.ACKNOWLEDGE, Type.DISMISS):
+            self._check_removal(node, command.result.rrn)
+        if command.result is not None and command.type == Type.REVERSE_AGAIN:
+            self.payments[command.result.rrn].queued_again.add(committed.entry.hash)
         if command.type not in (Type.RESOLVE, Type.REVERSAL):
             return
         key = command.original_key
@@ -105,6 +124,11 @@ class AcquirerObserver:
                 kind = EventKind.ORPHAN_GIVEN_UP if is_orphan else EventKind.GIVEN_UP
                 emit(kind, node, command.result.rrn)
         self._endings.setdefault(key, []).append(committed)
+
+    def _check_removal(self, node: str, rrn: str) -> None:
+        """Check that a message leaves the ledger only once its acquirer has processed it (Q8)."""
+        if rrn not in self._processed:
+            self._sim.report_violation("Q8", f"{node} removes {rrn}, which was never processed")
 
     def _first_ending(self, key: str) -> Command | None:
         """Return a payment's first result or terminal's reversal that was not discarded."""
@@ -124,6 +148,7 @@ class AcquirerObserver:
         trace = self.payments.setdefault(request.original_rrn or request.rrn, PaymentTrace(pending))
         trace.causes.update(each.entry.hash for each in causes)
         if request.original_rrn:
+            self.messages[request.rrn] = request
             sim.emit(EventKind.FOLLOW_UP_SENT, node, f"{what}, for {request.original_rrn}")
             return
         self._sent_keys.add(pending.command.key)
@@ -148,11 +173,21 @@ class AcquirerObserver:
         matches = (command.original_key or command.key, Type(command.type).name, command.terminal)
         return [cause] if matches == (key, request.kind, request.terminal) else []
 
+    def on_refused(self, acquirer: str, request: Request, response: Response) -> None:
+        """Record a request that an acquirer has deferred or rejected without deciding it."""
+        what = f"refuses {request!r} with code {response.code}"
+        self._sim.emit(EventKind.ACQUIRER_FAULT, acquirer, what)
+        if request.original_rrn and request.rrn not in self._processed:
+            self.rejected[request.rrn] = response.code
+
     def on_processed(self, acquirer: str, request: Request, response: Response) -> None:
         """Record a request that an acquirer has decided, and check the order of advices (Q4)."""
         sim, payment_rrn = self._sim, request.original_rrn or request.rrn
         trace, what = self.payments.get(payment_rrn), f"{request!r} with code {response.code}"
         sim.emit(EventKind.PROCESSED, acquirer, what)
+        if request.original_rrn:
+            self._processed.add(request.rrn)
+            self.rejected.pop(request.rrn, None)
         if trace is None:  # it was sent without a commit, which `on_sent` has reported
             return
         if request.kind in ONLINE_KINDS:

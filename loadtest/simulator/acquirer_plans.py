@@ -61,6 +61,9 @@ _MAGNITUDES: Final[Mapping[FaultKind, tuple[float, ...]]] = {
     FaultKind.ACQUIRER_DELAYS: (0.5, 1.0),
     FaultKind.ACQUIRER_ERRORS: (0.5, 1.0),
     FaultKind.ACQUIRER_GARBLES: (0.5, 1.0),
+    FaultKind.ACQUIRER_CUTOVER: (1.0,),
+    FaultKind.ACQUIRER_DEFERS: (0.5, 1.0),
+    FaultKind.ACQUIRER_REJECTS: (0.5, 1.0),
     FaultKind.CUT_ACQUIRERS: (0.0,),
 }
 """The faults of acquirers and their links, with the magnitudes to choose from."""
@@ -111,6 +114,8 @@ def _random_acquirer(rng: random.Random, route: Acquirer) -> AcquirerSetup:
         repeat=share,
         errors=share / 2,
         invalid=share / 2,
+        defers=share,
+        rejects=2 * share,
     )
     return AcquirerSetup(settings, profile, decline_rate=rng.choice((0.0, 0.1)))
 

@@ -1,20 +1,23 @@
-"""Clients that act on payments while they are pending at an acquirer (Q3)."""
+"""Clients that act on payments while they are pending at an acquirer (Q3), or held (Q8)."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Mapping
 from contextlib import suppress
 from typing import Final
 
 from loadtest.client.request import Request, Type
 from loadtest.client.services import Service
 from loadtest.load.traffic import RequestBuilder, dcc_offer
+from loadtest.simulator.acquirer import SimAcquirer
 from loadtest.simulator.acquirer_observer import AcquirerObserver, Committed
 from loadtest.simulator.grpc import CallFailed
-from loadtest.simulator.node import ClusterContext, call
+from loadtest.simulator.node import ClusterContext, NodeIncarnation, call
 from loadtest.simulator.probes import Probe, to_ledger_command
 from loadtest.simulator.terminals import BUSINESS_DATE
+from node.acquirers.held import HeldMessage
+from node.ledger import commands
 from node.ledger.commands import Outcome, Receipt
 from node.ledger.services import PAIRS
 
@@ -122,3 +125,40 @@ class ImpatientMerchant(Probe):
             )
             return isinstance(answer, Receipt) and answer.outcome == Outcome.APPROVED
         return False
+
+
+class HeldMessageOperator(Probe):
+    """Resends held messages, or settles them with the acquirer by hand and dismisses them.
+
+    Its calls may overlap or be repeated, as those of several operators would.
+    """
+
+    def __init__(self, sim: ClusterContext, acquirers: Mapping[str, SimAcquirer]) -> None:
+        super().__init__("back-office", "back-office", (0.3, 1.0), sim, ())
+        self._acquirers = acquirers
+
+    async def _next_request(self) -> None:
+        """Decide on every message that the leader lists."""
+        sim, node = self._sim, _leader_or(self._sim, self._random_node())
+        held = await call(sim, self.name, node, "held", _list_held, _TIMEOUT_S)
+        await asyncio.gather(*(self._decide(node, each) for each in held))
+
+    async def _decide(self, node: str, message: HeldMessage) -> None:
+        """Resend a message, or dismiss it. One that was rejected again and again is dismissed."""
+        kind = commands.Type.RESEND
+        if message.version > 1 or self._rng.random() < 0.3:
+            kind = commands.Type.DISMISS
+            self._acquirers[message.acquirer].settle_by_hand(message.rrn)
+
+        def decide(process: NodeIncarnation) -> Awaitable[bool]:
+            """On the node, commit the decision."""
+            named = message.payment_key, message.rrn, message.version
+            return process.held.decide(kind, *named, operator=self.name, reason="simulated")
+
+        with suppress(CallFailed):
+            await call(self._sim, self.name, node, "decide", decide, _TIMEOUT_S)
+
+
+async def _list_held(process: NodeIncarnation) -> list[HeldMessage]:
+    """On a node, list the held messages."""
+    return [each async for batch in process.held.read() for each in batch]

@@ -269,7 +269,8 @@ class SimDisk:
 
     def corrupt_ledger(self, rng: random.Random, *, has_outboxes: bool = False) -> None:
         """Damage one page of a ledger table. Table OUTBOX has pages only with acquirers."""
-        tables = [table for table in Table if has_outboxes or table is not Table.OUTBOX]
+        empty = {Table.DECISION} if has_outboxes else {Table.DECISION, Table.OUTBOX}
+        tables = [table for table in Table if table not in empty]
         table, page = rng.choice(tables), rng.randrange(_PAGES_PER_TABLE)
         self.rows.damaged_page = (table, page)
         self._record_corruption(f"page {page} of table {table}")

@@ -87,6 +87,10 @@ class EventKind(StrEnum):
     REVERSAL_OVERTOOK = "reversal before its original"
     PENDING_REVERSED = "reversal of a pending payment"
     SENT_WHEN_DEPOSED = "payment sent by a deposed leader"
+    HELD = "rejected message held"
+    RESENT = "held message resent"
+    DISMISSED = "held message dismissed"
+    REVERSAL_QUEUED_AGAIN = "reversal of a late approval queued"
     # admitted differences between an acquirer's books and the ledger
     EXCUSED_DISCARDED = "excused: payment discarded by a forced failover"
     EXCUSED_FOLLOW_UP = "excused: advice or reversal discarded by a forced failover"

@@ -104,6 +104,9 @@ _ACQUIRER_FIELDS: Final = {
     FaultKind.ACQUIRER_DELAYS: "late_payments",
     FaultKind.ACQUIRER_ERRORS: "errors",
     FaultKind.ACQUIRER_GARBLES: "invalid",
+    FaultKind.ACQUIRER_CUTOVER: "cutover",
+    FaultKind.ACQUIRER_DEFERS: "defers",
+    FaultKind.ACQUIRER_REJECTS: "rejects",
 }
 """The field of `AcquirerProfile` that each fault sets to its magnitude."""
 

@@ -73,6 +73,7 @@ class NodeIncarnation:
         self.driver: Driver = self._wiring.driver
         self.replica = self.driver.replica
         self.payments = self._wiring.payments
+        self.held = self._wiring.acquirers.held
         self.service = service(self.payments)
         self._tasks: list[asyncio.Task[None]] = []
         if settings.acquirers:  # without any, a real node's front only reads empty outboxes

@@ -59,7 +59,8 @@ class AcquirerProfile:
     """A simulated acquirer's latency, and the probability of each fault per message.
 
     A late message is held for up to `late_ms` more. `late_payments` applies to authorisations and
-    sales only, so that their reversals overtake them. Sign-ons and echoes are not affected.
+    sales only, so that their reversals overtake them. `defers` and `rejects` apply to the other
+    messages, and a `cutover` above 0 to all. Sign-ons and echoes are not affected.
     """
 
     min_ms: float = 5.0
@@ -72,6 +73,9 @@ class AcquirerProfile:
     repeat: float = 0.0
     errors: float = 0.0
     invalid: float = 0.0
+    cutover: float = 0.0
+    defers: float = 0.0
+    rejects: float = 0.0
 
     def without_faults(self) -> AcquirerProfile:
         """Return a profile with the same latency and no faults."""
@@ -179,6 +183,9 @@ class FaultKind(StrEnum):
     ACQUIRER_DELAYS = "holds payments back"
     ACQUIRER_ERRORS = "returns error codes"
     ACQUIRER_GARBLES = "sends invalid messages"
+    ACQUIRER_CUTOVER = "has its daily cutover"
+    ACQUIRER_DEFERS = "defers advices and reversals"
+    ACQUIRER_REJECTS = "rejects advices and reversals"
     CUT_ACQUIRERS = "is cut off from the acquirers"
     REFUSED_BY_ACQUIRERS = "has its connections refused by the acquirers"
 

@@ -26,6 +26,7 @@ from loadtest.checkers.double_effect import reissued_references
 from loadtest.client.history import SETTLED, ResultRecord
 from loadtest.simulator import acquirer_checks, final_checks
 from loadtest.simulator.acquirer_plans import generate_acquirer_plan
+from loadtest.simulator.acquirer_probes import HeldMessageOperator
 from loadtest.simulator.events import EventKind, Listener, Observation, Step
 from loadtest.simulator.generator import generate_plan
 from loadtest.simulator.injector import FaultInjector
@@ -163,7 +164,8 @@ def _check_liveness(world: World, excused: str) -> bool:
         for terminal in world.terminals:
             terminal.stop()
         for probe in world.probes if world.acquirers else ():
-            probe.is_stopped = True  # or the outboxes would never be empty
+            # The outboxes become empty only without new payments, and with their operator.
+            probe.is_stopped = not isinstance(probe, HeldMessageOperator)
         _wait_for_recovery(world, lambda since: _why_not_at_rest(world, since))
     except Violation as violation:
         if not excused or violation.invariant != LIVENESS:

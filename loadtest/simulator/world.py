@@ -15,7 +15,11 @@ from coordinator.configuration import (
 from loadtest.client.history import History, Line, gathered
 from loadtest.simulator.acquirer import SimAcquirer
 from loadtest.simulator.acquirer_observer import AcquirerObserver
-from loadtest.simulator.acquirer_probes import ImpatientMerchant, PendingInquiryProbe
+from loadtest.simulator.acquirer_probes import (
+    HeldMessageOperator,
+    ImpatientMerchant,
+    PendingInquiryProbe,
+)
 from loadtest.simulator.coordinators import SimCoordinator
 from loadtest.simulator.events import EventKind, Listener, Observation, SimEvent
 from loadtest.simulator.loop import SeededRandom
@@ -98,6 +102,7 @@ class World(ClusterContext):
         if setup.acquirers:
             self.listeners = (*self.listeners, observer.on_observation)
             self.probes += [PendingInquiryProbe(self, observer), ImpatientMerchant(self)]
+            self.probes.append(HeldMessageOperator(self, self.acquirers))
 
     # -- lifecycle ---------------------------------------------------------------------------------
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from coordinator.runtime.clocks import wait_for_event
 from node.acquirers import policy
-from node.acquirers.forwarder import RETRY_S, Forwarder, report_rejection
+from node.acquirers.forwarder import Forwarder
 from node.acquirers.link import REMEMBERED_REQUESTS, Link
 from node.acquirers.messages import MESSAGE_TYPE, ONLINE_KINDS, Response
 from node.acquirers.tasks import Tasks
@@ -38,6 +38,9 @@ DRAIN_S: Final = 1.0
 
 WATCH_S: Final = 120.0
 """How long a node tries to learn the fate of an approval that it could not commit."""
+
+LEDGER_POLL_S: Final = 1.0
+"""How often it reads the ledger meanwhile."""
 
 _ONLINE_TYPES: Final = frozenset(MESSAGE_TYPE[kind] for kind in ONLINE_KINDS)
 
@@ -193,7 +196,9 @@ class Authoriser:
                 self._on_response_time(link.settings.name, self._loop.time() - started)
                 if response.code == APPROVED:  # after any other code, an approval may still follow
                     self._unapproved.pop(item.rrn, None)
-                return policy.result_of_response(item, response, link.settings.codes)
+                return policy.result_of_response(
+                    item, response, link.settings.codes, is_repeat=is_repeat
+                )
             if not repeats or self._loop.time() + POLL_S >= deadline:
                 break
             is_repeat = True
@@ -240,29 +245,24 @@ class Authoriser:
     async def _reverse_unless_sold(self, item: OutboxItem) -> None:
         """Wait for the ledger's decision on an approved payment, and reverse it if it is no sale.
 
-        The queued reversal may have reached the acquirer before the payment did. This one is sent
-        from memory, so that a deposed leader can send it too (Q6).
+        The queued reversal may have reached the acquirer before the payment did (Q6).
         """
         if item.rrn in self._watched:  # every failed commit of the approval starts this again
             return
         link, deadline = self._links[item.command.acquirer], self._loop.time() + WATCH_S
-
-        def has_time() -> bool:
-            return self._loop.time() < deadline
-
         self._watched.add(item.rrn)
         try:
             while True:
-                if (is_sold := await self._read_is_sold(item)) is not None or not has_time():
+                is_sold = await self._read_is_sold(item)
+                if is_sold is not None or self._loop.time() >= deadline:
                     break
-                await asyncio.sleep(RETRY_S[3])
+                await asyncio.sleep(LEDGER_POLL_S)
         finally:
             self._watched.discard(item.rrn)
         if is_sold is False:
             link.counts["late_approvals"] += 1
-            reversal = reversal_of(item, self._clock_ms())
-            if response := await self._forwarder.send_until_answered(link, reversal, has_time):
-                report_rejection(link, reversal, response)
+            reversal = reversal_of(item, self._clock_ms(), was_approved=True)
+            await self._forwarder.senders[link.settings.name].reverse_late_approval(reversal)
 
     async def _read_is_sold(self, item: OutboxItem) -> bool | None:
         """Read whether a payment has become a sale; None if that is undecided or unreadable."""

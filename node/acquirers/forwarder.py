@@ -1,12 +1,11 @@
-"""Store-and-forward: reads the ledger's outboxes and delivers what they hold (Q4, Q5)."""
+"""Store-and-forward: reads the ledger's outboxes and starts the work that they hold (Q4, Q5)."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Mapping
-from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -15,10 +14,9 @@ import msgspec
 from coordinator.runtime.clocks import wait_for_event
 from node.acquirers import policy
 from node.acquirers.link import Link
-from node.acquirers.messages import Response
+from node.acquirers.sender import Delivery, Sender
 from node.acquirers.tasks import Tasks
 from node.engine import Engine, EngineError
-from node.ledger.commands import AcquirerResult, Type, result_command
 from node.ledger.tables import Outbox, OutboxItem, Table, decode_outbox, terminal_of
 
 SWEEP_S: Final = 60.0
@@ -27,15 +25,12 @@ SWEEP_S: Final = 60.0
 SHARED_SWEEP_S: Final = 1.0
 """The same where all nodes write, and none learns of another's failure."""
 
-RETRY_S: Final = (0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
-"""Delays between the attempts to deliver a message; the last one repeats."""
+READ_RETRY_S: Final = 0.1
+ADOPTION_DELAY_S: Final = 0.2
 
 READ_TERMINALS: Final = 256
 DELIVERIES_MAX: Final = 1000
-"""The messages per link that are held in memory. The others wait in the ledger."""
-
-SENDS_MAX: Final = 64
-"""The advices and reversals per link that await a response at one time."""
+"""The messages per link whose content is kept in memory. The others are read at their turn."""
 
 _log = logging.getLogger(__name__)
 
@@ -44,19 +39,23 @@ _Work = tuple[str, bool]
 
 
 class Backlog(NamedTuple):
-    """The advices and reversals that await one acquirer, and the Unix time of the oldest."""
+    """The advices and reversals that await one acquirer, and the Unix time of the oldest.
+
+    `held` counts those that await an operator instead. The messages behind them are in neither.
+    """
 
     messages: int = 0
     oldest_ms: int = 0
+    held: int = 0
 
     def add(self, other: Backlog) -> Backlog:
         """Return the sum of two backlogs."""
         oldest_ms = min(self.oldest_ms or other.oldest_ms, other.oldest_ms or self.oldest_ms)
-        return Backlog(self.messages + other.messages, oldest_ms)
+        return Backlog(self.messages + other.messages, oldest_ms, self.held + other.held)
 
 
 class Forwarder:
-    """Delivers advices and reversals, and hands orphaned pending payments to `adopt`.
+    """Hands advices and reversals to `senders`, and orphaned pending payments to `adopt`.
 
     With `is_shared`, other nodes write too. This node then takes over another's item only once it
     has seen it unanswered for the acquirer's timeout.
@@ -82,15 +81,22 @@ class Forwarder:
         self._retries: set[str] = set()  # the keys for which `retry_payment` has set a timer
         self._has_reads = asyncio.Event()
         self._sweep_due = asyncio.Event()
-        self._deliveries: defaultdict[str, set[str]] = defaultdict(set)  # RRNs, by acquirer
-        self._postponed: defaultdict[str, dict[str, None]] = defaultdict(dict)  # terminals
-        self._send_slots = {name: asyncio.Semaphore(SENDS_MAX) for name in links}
+        self.senders = {
+            name: Sender(
+                engine, link, is_serving=is_serving, read_item=self._read_item, on_change=self.mark
+            )
+            for name, link in links.items()
+        }
+        # By terminal, then by RRN and version.
+        self._deliveries: dict[str, dict[tuple[str, int], tuple[Sender, Delivery]]] = {}
         self._first_seen: dict[str, dict[tuple[str, str], float]] = {}
         self._backlogs: dict[str, dict[str, Backlog]] = {}  # by terminal, then acquirer
 
     async def run(self) -> None:
         """Sweep and read the outboxes until cancelled."""
         self._tasks.start(self._sweep_periodically())
+        for sender in self.senders.values():
+            self._tasks.start(sender.run())
         try:
             while True:
                 await self._has_reads.wait()
@@ -110,7 +116,7 @@ class Forwarder:
         """
         if payment_key not in self._retries:
             self._retries.add(payment_key)
-            self._loop.call_later(RETRY_S[1], self._mark_for_adoption, payment_key)
+            self._loop.call_later(ADOPTION_DELAY_S, self._mark_for_adoption, payment_key)
 
     def _mark_for_adoption(self, payment_key: str) -> None:
         """Schedule work on a payment, whether it is still pending or has queued a reversal."""
@@ -120,6 +126,10 @@ class Forwarder:
 
     def sweep_now(self) -> None:
         """Look through all outboxes, because this node has started serving."""
+        # An operator may have dismissed any message that this node remembers.
+        while self._deliveries:
+            for sender, delivery in self._deliveries.popitem()[1].values():
+                sender.stop(delivery)
         self._sweep_due.set()
 
     def sum_backlogs(self) -> dict[str, Backlog]:
@@ -162,12 +172,16 @@ class Forwarder:
             return
         for terminal in marked:
             del self._to_read[terminal]
+            # Only here, because a read that began before a delivery's commit would start it again.
+            deliveries = self._deliveries.get(terminal, {})
+            for identity in [key for key, (_, each) in deliveries.items() if each.is_over]:
+                del deliveries[identity]
         try:
             rows = await self._engine.read_rows(Table.OUTBOX, list(marked))
         except EngineError:
             for terminal, own in marked.items():
                 self._to_read.setdefault(terminal, set()).update(own)
-            await asyncio.sleep(RETRY_S[0])
+            await asyncio.sleep(READ_RETRY_S)
             return
         for terminal, own in marked.items():
             try:
@@ -176,6 +190,7 @@ class Forwarder:
                 _log.error("the outbox of terminal %s cannot be read", terminal)
                 continue
             self._record_backlog(terminal, outbox)
+            self._stop_obsolete_deliveries(terminal, outbox)
             for item in self._items_due(terminal, outbox, own):
                 self._start(terminal, item)
 
@@ -184,19 +199,31 @@ class Forwarder:
 
         A pending payment counts too if this node has no link for it, so that it raises an alarm.
         """
-        links = self._links
-        queued = [
-            item for item in outbox if item.original_rrn or item.command.acquirer not in links
-        ]
-        counts = Counter(item.command.acquirer for item in queued)
-        oldest = {item.command.acquirer: item.stamp_ms for item in reversed(queued)}
-        self._backlogs[terminal] = {name: Backlog(counts[name], oldest[name]) for name in counts}
-        if not queued:
+        held = {item.payment_rrn for item in outbox if item.held_code}
+        backlogs: defaultdict[str, Backlog] = defaultdict(Backlog)
+        for item in outbox:
+            name = item.command.acquirer
+            if item.held_code:
+                backlogs[name] = backlogs[name].add(Backlog(held=1))
+            elif item.payment_rrn not in held and (item.original_rrn or name not in self._links):
+                backlogs[name] = backlogs[name].add(Backlog(1, item.stamp_ms))
+        self._backlogs[terminal] = backlogs
+        if not backlogs:
             del self._backlogs[terminal]
+
+    def _stop_obsolete_deliveries(self, terminal: str, outbox: Outbox) -> None:
+        """Stop repeating the messages that have left an outbox, or that are held or changed."""
+        deliveries = self._deliveries.get(terminal, {})
+        queued = {(item.rrn, item.version) for item in outbox if not item.held_code}
+        for identity in [each for each in deliveries if each not in queued]:
+            sender, delivery = deliveries.pop(identity)
+            sender.stop(delivery)
+        if not deliveries:
+            self._deliveries.pop(terminal, None)
 
     def _items_due(self, terminal: str, outbox: Outbox, own: set[_Work]) -> list[OutboxItem]:
         """Return the items of an outbox that this node should work on now."""
-        items = list(policy.next_items(outbox))
+        items = [item for item in policy.next_items(outbox) if not item.held_code]
         if not self._is_shared:
             return items
         now, before = self._loop.time(), self._first_seen.pop(terminal, {})
@@ -213,85 +240,18 @@ class Forwarder:
 
     def _start(self, terminal: str, item: OutboxItem) -> None:
         """Start resolving a pending payment or delivering a message, unless it is in progress."""
-        name = item.command.acquirer
-        deliveries = self._deliveries[name]
+        sender, identity = self.senders.get(item.command.acquirer), (item.rrn, item.version)
         if not item.original_rrn:
             self._adopt(item)
-        elif name not in self._links or item.rrn in deliveries:
-            return
-        elif len(deliveries) >= DELIVERIES_MAX:
-            self._postponed[name][terminal] = None
-        else:
-            deliveries.add(item.rrn)
-            self._tasks.start(self._deliver(self._links[name], item))
+        elif sender is not None and identity not in self._deliveries.get(terminal, ()):
+            delivery = Delivery.of(terminal, item, keeps_item=sender.deliveries < DELIVERIES_MAX)
+            self._deliveries.setdefault(terminal, {})[identity] = sender, delivery
+            sender.start(delivery)
 
-    async def _deliver(self, link: Link, item: OutboxItem) -> None:
-        """Send an advice or reversal until it is acknowledged, then remove it from its outbox."""
-        name, is_due = link.settings.name, partial(self._is_still_due, item)
-        try:
-            response = await self.send_until_answered(link, item, is_due)
-            if response is not None and _needs_second_reversal(link, item):
-                # It stays in the outbox meanwhile, so a failover cannot lose the second one (Q6).
-                await asyncio.sleep(link.settings.reverse_again_ms / 1000)
-                response = await self.send_until_answered(link, item, is_due)
-            if response is not None:
-                await self._acknowledge(link, item, response)
-        finally:
-            self._deliveries[name].discard(item.rrn)
-        self.mark(item.payment_key)
-        if postponed := self._postponed[name]:
-            terminal = next(iter(postponed))
-            del postponed[terminal]
-            self._mark_terminal(terminal)
-
-    def _is_still_due(self, item: OutboxItem) -> bool:
-        """Whether this node serves, and has not seen that another one has delivered the item."""
-        seen = self._first_seen.get(terminal_of(item.payment_key), ())
-        return self._is_serving() and (not self._is_shared or (item.rrn, item.original_rrn) in seen)
-
-    async def send_until_answered(
-        self, link: Link, item: OutboxItem, should_continue: Callable[[], bool]
-    ) -> Response | None:
-        """Repeat an advice or reversal until the acquirer has processed it; None if stopped."""
-        attempts = 0
-        while should_continue():
-            if not await link.wait_until_up(RETRY_S[-1]):
-                continue
-            async with self._send_slots[link.settings.name]:
-                if not should_continue():  # both waits can be long
-                    break
-                request = policy.request_for(item, is_repeat=attempts > 0)
-                response = await link.exchange(request, link.timeout_s)
-            if response is not None and response.code not in link.settings.codes.repeat:
-                return response
-            await asyncio.sleep(RETRY_S[min(attempts, len(RETRY_S) - 1)])
-            attempts += 1
+    async def _read_item(self, delivery: Delivery) -> OutboxItem | None:
+        """Read a delivery's message, or return None if it is not queued. Raises `EngineError`."""
+        rows = await self._engine.read_rows(Table.OUTBOX, (delivery.terminal,))
+        for item in decode_outbox(rows[delivery.terminal]) if rows else ():
+            if (item.rrn, item.version, item.held_code) == (delivery.rrn, delivery.version, ""):
+                return item
         return None
-
-    async def _acknowledge(self, link: Link, item: OutboxItem, response: Response) -> None:
-        """Commit that the acquirer has answered an advice or reversal, and report a rejection."""
-        link.counts["delivered"] += 1
-        report_rejection(link, item, response)
-        result = AcquirerResult(item.rrn, response.code)
-        while self._is_serving():
-            try:
-                await self._engine.submit(
-                    result_command(Type.ACKNOWLEDGE, item.payment_key, result)
-                )
-            except EngineError:
-                await asyncio.sleep(RETRY_S[1])
-            else:
-                return
-
-
-def report_rejection(link: Link, item: OutboxItem, response: Response) -> None:
-    """Count and log the final response to an advice or reversal, if it is a rejection."""
-    if policy.is_rejection(item, response, link.settings.codes):
-        link.counts["rejected_advices"] += 1
-        request = policy.request_for(item, is_repeat=False)
-        link.log(f"rejected {request!r} with code {response.code}: reconcile its books")
-
-
-def _needs_second_reversal(link: Link, item: OutboxItem) -> bool:
-    """Whether the acquirer may forget this reversal, and then receive and approve its payment."""
-    return policy.is_timeout_reversal(item) and not link.settings.remembers_reversals

@@ -15,6 +15,7 @@ from node.acquirers.addresses import AddressChooser
 from node.acquirers.authoriser import Authoriser
 from node.acquirers.certificates import LinkExpiry
 from node.acquirers.forwarder import Backlog, Forwarder
+from node.acquirers.held import HeldMessages
 from node.acquirers.link import Link, Log
 from node.acquirers.messages import Connection, Response
 from node.acquirers.policy import Router, list_routes
@@ -84,6 +85,7 @@ class AcquirerFront:
         self._forwarder = Forwarder(
             engine, self.links, self._adopt, is_serving=is_serving, is_shared=is_shared
         )
+        self.held = HeldMessages(engine, self._forwarder.mark)
         self.authoriser = Authoriser(
             engine,
             self.links,
@@ -252,6 +254,7 @@ class AcquirerFront:
         for name in {**self.links, **backlogs}:
             backlog = backlogs.get(name, Backlog())
             added = status.acquirers.add(name=name, state="unconfigured", queued=backlog.messages)
+            added.held, added.holds_rejections = backlog.held, True
             if backlog.messages:
                 added.oldest_queued_ms = max(0, now_ms - backlog.oldest_ms)
             if (link := self.links.get(name)) is None:
@@ -263,6 +266,7 @@ class AcquirerFront:
             added.in_flight = link.payments_in_flight
             self._expiries[name].add_to(added, self._loop.time())
             added.routes.extend(list_routes(link.settings))
+            added.unrecorded_rejections = len(self._forwarder.senders[name].unrecorded)
             added.may_repeat = link.settings.repeats
             for field, total in link.counts.items():
                 setattr(added, field, total)

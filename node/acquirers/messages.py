@@ -68,10 +68,6 @@ class Request(msgspec.Struct, frozen=True, gc=False):
     original_key: str = ""
     original_stamp_ms: int = 0
     """Field 7 of the payment that an advice or reversal names, as Unix time; 0 if unknown."""
-    original_stan: int = 0
-    """The terminal's STAN of that payment; 0 if unknown."""
-    original_kind: Kind | None = None
-    """Whether that payment was an `AUTHORISE` or a `SALE`; None if unknown."""
 
     def __repr__(self) -> str:
         """Describe the request without its card data."""

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Iterator, Sequence
 from typing import Final, Protocol
+
+from msgspec.structs import replace
 
 from node.acquirers.messages import Kind, Request, Response
 from node.host_profile import DEFAULT_CODES, Codes
@@ -82,19 +85,22 @@ def request_for(item: OutboxItem, *, is_repeat: bool) -> Request:
         command.stan,
         command.dcc,
         command.original_key,
+        item.original_stamp_ms,
     )
 
 
 def result_of_response(
-    item: OutboxItem, response: Response, codes: Codes = DEFAULT_CODES
+    item: OutboxItem, response: Response, codes: Codes = DEFAULT_CODES, *, is_repeat: bool = False
 ) -> AcquirerResult:
     """Convert the response to a pending payment into the result that the ledger stores."""
     code = response.code
     if code == APPROVED:
         return AcquirerResult(item.rrn, code, response.approval_code)
     if code in codes.conditional:
-        return give_up(item, f"the acquirer's approval has conditions (code {code})", NOT_OFFERED)
-    if code in codes.uncertain:
+        result = give_up(item, f"the acquirer's approval has conditions (code {code})", NOT_OFFERED)
+        return replace(result, approval_code=response.approval_code or code)
+    # A repeat that was not processed says nothing about the request before it.
+    if code in codes.uncertain or (is_repeat and code in codes.repeat):
         return give_up(item, f"the acquirer could not decide (code {code})", NOT_OFFERED)
     return AcquirerResult(item.rrn, code, reason=_REASONS.get(code, "declined by the acquirer"))
 
@@ -120,23 +126,43 @@ def is_sale_of(receipt: Receipt, item: OutboxItem) -> bool:
     return receipt.outcome == Outcome.APPROVED and receipt.rrn == item.rrn
 
 
-def is_timeout_reversal(item: OutboxItem) -> bool:
-    """Whether an item reverses a payment that may not have reached the acquirer yet."""
+def is_own_reversal(item: OutboxItem) -> bool:
+    """Whether an item is the centre's reversal of a payment that the acquirer may not have."""
     return item.rrn == item.original_rrn
 
 
-def is_rejection(item: OutboxItem, response: Response, codes: Codes = DEFAULT_CODES) -> bool:
-    """Whether the final response to an advice or reversal may leave the books different."""
-    is_harmless = is_timeout_reversal(item) and response.code in codes.nothing_to_reverse
-    return response.code not in (APPROVED, *codes.duplicate) and not is_harmless
+class Reply(enum.Enum):
+    """What the response to an advice or reversal means for it."""
+
+    ACCEPTED = enum.auto()
+    NOTHING_TO_REVERSE = enum.auto()
+    REPEAT = enum.auto()
+    REJECTED = enum.auto()
+
+
+def judge_reply(item: OutboxItem, code: str, codes: Codes, *, is_reversed: bool) -> Reply:
+    """Interpret the response to an advice or reversal. An unknown code is a rejection (Q8).
+
+    `is_reversed` says that the acquirer has accepted an earlier reversal of the same payment.
+    """
+    if code == APPROVED or code in codes.duplicate:
+        return Reply.ACCEPTED
+    if code in codes.repeat:
+        return Reply.REPEAT
+    if is_own_reversal(item) and code in codes.nothing_to_reverse:
+        if is_reversed:
+            return Reply.ACCEPTED
+        if not item.was_approved:
+            return Reply.NOTHING_TO_REVERSE
+    return Reply.REJECTED
 
 
 def next_items(outbox: Outbox) -> Iterator[OutboxItem]:
-    """Yield the oldest item of each payment. The others wait for its response (Q4)."""
+    """Yield the oldest item of each payment. The others wait until it has left the outbox (Q4)."""
     seen: set[str] = set()
     for item in outbox:
-        if (key := item.payment_key) not in seen:
-            seen.add(key)
+        if (rrn := item.payment_rrn) not in seen:
+            seen.add(rrn)
             yield item
 
 

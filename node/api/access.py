@@ -48,6 +48,8 @@ MAY_CALL: Final[Mapping[str, frozenset[Role]]] = {
     CONTROL + "Audit": OPERATOR,
     CONTROL + "Export": OPERATOR,
     CONTROL + "Since": OPERATOR,
+    CONTROL + "Held": OPERATOR,
+    CONTROL + "DecideHeld": OPERATOR,
     CONTROL + "Backup": OPERATOR | {Role.BACKUP},
     "/grpc.health.v1.Health/Check": frozenset(Role),
     "/grpc.health.v1.Health/Watch": frozenset(Role),

@@ -88,10 +88,10 @@ def build_handler(engine: Engine) -> grpc.GenericRpcHandler:
                 pb.RowsRequest, partial(_read_rows, engine, Table.HISTORY)
             ),
             "Audit": _unary_handler(pb.AuditRequest, audit),
-            "Export": _json_lines_handler(
+            "Export": json_lines_handler(
                 pb.ExportRequest, lambda request: engine.export(request.at_index)
             ),
-            "Since": _json_lines_handler(
+            "Since": json_lines_handler(
                 pb.SinceRequest,
                 lambda request: require_embedded_engine().export_since(request.after_index),
             ),
@@ -136,7 +136,7 @@ def _unary_handler(
     )
 
 
-def _json_lines_handler(
+def json_lines_handler(
     message: type[Request], serve: Callable[[Request], AsyncIterator[list[str]]]
 ) -> grpc.RpcMethodHandler[Any, Any]:
     """Wrap a generator of JSON lines as a gRPC handler that streams them in chunks."""

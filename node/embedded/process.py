@@ -22,7 +22,7 @@ from coordinator.runtime.settings import path_addresses
 from coordinator.tls.connections import Credentials
 from kessai_wire.control_pb2 import NodeStatus, RejectedPeer
 from node.acquirers.connection import connect_to_acquirer
-from node.api import control, sales
+from node.api import control, held, sales
 from node.api.backup import BackupHandler
 from node.api.forwarding import Relay
 from node.embedded.cpu_pressure import CpuPacer
@@ -156,6 +156,7 @@ class Node:
         runtime, wiring, engine = self._runtime, self._wiring, self._engine
         handlers = [
             control.build_handler(engine),
+            held.build_handler(wiring.acquirers.held, self._tls),
             sales.build_handler(SalesReader(self._store).open_day, READ_ERRORS, self._tls),
             self._backup.handler(),
         ]

@@ -239,6 +239,10 @@ class ReplicatedLedger:
         """List the terminals with unanswered acquirer messages."""
         return await self._read(self._store.find_open_outboxes)
 
+    async def list_decisions(self) -> list[str]:
+        """List the keys of table DECISION."""
+        return await self._read(self._store.list_decisions)
+
     async def replace_windows(self, text: bytes) -> WindowsReply:
         """Replace the service windows, or reply with the reason for rejecting them."""
         now_ms = self.batcher.stamps.next()

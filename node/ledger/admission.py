@@ -41,7 +41,6 @@ from node.ledger.tables import (
     decode_record,
     find_pending,
     read_outboxes,
-    replay_receipt,
     terminal_of,
 )
 
@@ -344,6 +343,19 @@ def admit(storage: LedgerStorage, commands: Sequence[Command]) -> list[Receipt |
             if command.key not in records and (outbox := outboxes.get(command.terminal)):
                 answers[position] = _replay_if_pending(command, outbox) or answers[position]
     return answers
+
+
+def replay_receipt(record: Record, fingerprint: bytes) -> Receipt | None:
+    """Return the stored receipt for a retried request, or None if the request's content differs.
+
+    The receipt is marked as replayed (C1).
+
+    A tombstone is replayed for any fingerprint.
+    """
+    first = record.receipt
+    if first.fingerprint == fingerprint or not record.type:
+        return msgspec.structs.replace(first, replayed=True)
+    return None
 
 
 def _replay_if_pending(command: Command, outbox: Outbox) -> Receipt | Refusal | None:

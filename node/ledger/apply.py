@@ -7,6 +7,7 @@ from typing import Final
 import msgspec
 
 from node.ledger import acquired, registry, windows
+from node.ledger.admission import replay_receipt
 from node.ledger.commands import (
     RESULT_TYPES,
     Command,
@@ -36,7 +37,6 @@ from node.ledger.tables import (
     decode_record,
     decode_terminal_totals,
     read_texts,
-    replay_receipt,
 )
 
 

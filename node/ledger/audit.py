@@ -33,6 +33,7 @@ from node.ledger.tables import (
     closing_key,
     decode_account,
     decode_closing,
+    decode_decision,
     decode_outbox,
     decode_record,
     decode_terminal_totals,
@@ -58,6 +59,7 @@ UNSUMMED: Final[dict[Table, Callable[[bytes], object]]] = {
     # Totals opened before log format 4 may hold several merchants' records.
     Table.OWNER: decode_text,
     Table.OUTBOX: decode_outbox,
+    Table.DECISION: decode_decision,
 }
 """Decoders of the tables that cannot be recomputed from the records."""
 

@@ -5,7 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from node.ledger.admission import ALWAYS, Admit, Answer, Refusal, RefusalKind
-from node.ledger.commands import ACQUIRER_FORMAT, Command, Receipt, Service, Type
+from node.ledger.commands import (
+    ACQUIRER_FORMAT,
+    HELD_FORMAT,
+    HELD_TYPES,
+    Command,
+    Receipt,
+    Service,
+    Type,
+)
 from node.ledger.registry import is_update
 from node.ledger.services import WORDINGS
 
@@ -16,7 +24,7 @@ def with_log_format_check(log_format: Callable[[], int], admit: Admit) -> Admit:
     def admit_supported(commands: Sequence[Command]) -> list[Answer]:
         """Admit the commands, and refuse those that need a newer log format."""
         answers = admit(commands)
-        if (current := log_format()) >= ACQUIRER_FORMAT:
+        if (current := log_format()) >= HELD_FORMAT:
             return answers
         return [
             answer or _refuse_if_needs_newer_format(command, current)
@@ -32,6 +40,8 @@ def _refuse_if_needs_newer_format(command: Command, log_format: int) -> Refusal 
     if command.acquirer:
         kind, field, what = RefusalKind.SERVICE_NOT_OFFERED, "", "acquirers need"
         needed = ACQUIRER_FORMAT
+    elif command.type in HELD_TYPES:
+        field, what, needed = "", "held messages need", HELD_FORMAT
     elif command.type == Type.EARN and command.original_key:
         field, what, needed = "original_key", "points against a receipt need", 4
     elif is_update(command):

@@ -35,6 +35,7 @@ LOG_FORMATS: Final[dict[int, str]] = {
     4: "points against a receipt; totals belong to one merchant; the registry; window history",
     5: "an offset for reference numbers, which a forced failover raises",
     6: "acquirers: pending payments, and the advices and reversals that await delivery",
+    7: "rejected messages are held for an operator; a payment's time; expired holds are released",
 }
 """The formats of log entries, and what each one brought.
 
@@ -47,6 +48,9 @@ wording of a stored decline, needs a new format (tests/node/ledger/test_log_form
 
 ACQUIRER_FORMAT: Final = 6
 """The first log format in which a command may name an acquirer."""
+
+HELD_FORMAT: Final = 7
+"""The first log format that can hold a message which an acquirer has rejected."""
 
 
 def newest_format() -> int:
@@ -71,7 +75,8 @@ class Outcome(enum.IntEnum):
 class AcquirerResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """How the message with reference number `rrn` ended: with a response, or by giving up.
 
-    `needs_reversal` is set if the acquirer may have charged a payment that `code` declines.
+    `needs_reversal` is set if the acquirer may have charged a payment that `code` declines. If it
+    is known to have done so, `approval_code` is set too.
     """
 
     rrn: str
@@ -85,8 +90,8 @@ class Command(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A validated request as stored in the log. For CLOSE, `service` 0 means all services.
 
     `expected` is a CLOSE's own totals; None when the terminal sent none. `acquirer` decides a SALE
-    or AUTHORISE, unless `result` already declines it. RESOLVE and ACKNOWLEDGE apply their `result`
-    to the payment `original_key`.
+    or AUTHORISE, unless `result` already declines it. The `RESULT_TYPES` apply their `result` to a
+    message of the payment `original_key`, if `stan` is that message's version.
     """
 
     key: str
@@ -146,8 +151,11 @@ class PayloadError(ValueError):
     """A log payload this version cannot read; applying stops rather than guesses."""
 
 
-RESULT_TYPES: Final = frozenset({int(Type.RESOLVE), int(Type.ACKNOWLEDGE)})
-"""The commands that record an acquirer's response. They have no record of their own."""
+HELD_TYPES: Final = frozenset(map(int, (Type.HOLD, Type.RESEND, Type.DISMISS, Type.REVERSE_AGAIN)))
+"""The commands that need `HELD_FORMAT`."""
+
+RESULT_TYPES: Final = HELD_TYPES | {int(Type.RESOLVE), int(Type.ACKNOWLEDGE)}
+"""The commands that change an outbox. They have no record of their own."""
 
 _PENDING: Final = int(Outcome.PENDING)
 _encoder = msgspec.msgpack.Encoder()
@@ -169,11 +177,13 @@ def control_command(key: str, text: str) -> Command:
     return Command(key, fingerprint(text), "", "", 0, "", int(Type.ORDER), 0, "", 0, 0, memo=text)
 
 
-def result_command(kind: Type, payment_key: str, result: AcquirerResult) -> Command:
-    """Build the RESOLVE or ACKNOWLEDGE command that records `result` for a payment's message."""
-    key, terminal = f"{payment_key}/{int(kind)}/{result.rrn}", terminal_of(payment_key)
-    command = Command(key, b"", "", terminal, 0, "", int(kind), 0, "", 0, 0)
-    return msgspec.structs.replace(command, original_key=payment_key, result=result)
+def result_command(
+    kind: Type, payment_key: str, result: AcquirerResult, version: int = 0, memo: str = ""
+) -> Command:
+    """Build a command of the `RESULT_TYPES` for one version of a payment's message."""
+    key = f"{payment_key}/{int(kind)}/{result.rrn}" + (f"/{version}" if version else "")
+    command = Command(key, b"", "", terminal_of(payment_key), 0, "", int(kind), 0, "", 0, version)
+    return msgspec.structs.replace(command, original_key=payment_key, result=result, memo=memo)
 
 
 def count_settled(receipts: Iterable[Receipt]) -> int:

@@ -35,7 +35,8 @@ class Table(enum.StrEnum):
     EARN that awarded each receipt's points, or "" after it was undone. REGISTRY: the merchant
     registry. HISTORY: every revision of the service windows.
 
-    Since log format 6, OUTBOX: for each terminal, the messages that an acquirer has yet to answer.
+    Since log format 6, OUTBOX: for each terminal, the messages that an acquirer has yet to accept.
+    Since log format 7, DECISION: one row for each time that an operator resent or dismissed one.
 
     Storage numbers the tables by position, so add new ones at the end.
     """
@@ -50,6 +51,7 @@ class Table(enum.StrEnum):
     REGISTRY = "registry"
     HISTORY = "history"
     OUTBOX = "outbox"
+    DECISION = "decision"
 
 
 class LedgerStorage(Protocol):
@@ -78,6 +80,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     identifies the one close that includes it, or is 0 if no value moved. For a follow-up, `dcc` is
     computed from the original. A record with `type` 0 and an empty fingerprint is a tombstone, left
     by a reversal that arrived before its original. `acquirer` is empty if the ledger alone decided.
+    `sent_at_ms` is the `stamp_ms` of the request that it approved, or 0 before log format 7.
     """
 
     receipt: Receipt
@@ -95,19 +98,35 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     dcc: Dcc | None = None
     brand: str = ""
     acquirer: str = ""
+    sent_at_ms: int = 0
 
 
 class OutboxItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A message for `command.acquirer`, committed at `stamp_ms` and not yet answered.
+    """A message for `command.acquirer`, committed at `stamp_ms` and not yet accepted.
 
     Without `original_rrn`, it is a pending payment, which has no record until it is resolved. With
     it, it is a capture, refund, void or reversal that the ledger has already applied.
+
+    The other fields exist since log format 7. `original_stamp_ms` is the payment's `stamp_ms`, or 0
+    if that is unknown. `was_approved` marks the centre's own reversal of a payment that is known to
+    be charged. `held_code` is the code with which the acquirer rejected the message at
+    `held_at_ms`. `version` rises whenever earlier responses no longer count.
     """
 
     rrn: str
     stamp_ms: int
     command: Command
     original_rrn: str = ""
+    original_stamp_ms: int = 0
+    was_approved: bool = False
+    held_code: str = ""
+    held_at_ms: int = 0
+    version: int = 0
+
+    @property
+    def payment_rrn(self) -> str:
+        """The reference number of the payment that this message starts or changes."""
+        return self.original_rrn or self.rrn
 
     @property
     def payment_key(self) -> str:
@@ -134,7 +153,17 @@ class OutboxItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 Outbox = list[OutboxItem]
-"""Table OUTBOX: the unanswered messages about one terminal's payments, oldest first."""
+"""Table OUTBOX: the open messages about one terminal's payments, oldest first."""
+
+
+class Decision(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Table DECISION: who resent or dismissed a held message, and why. `type` says which."""
+
+    type: int
+    decided_at_ms: int
+    operator: str
+    reason: str
+    item: OutboxItem
 
 
 def find_pending(outbox: Outbox, key: str) -> OutboxItem | None:
@@ -188,13 +217,14 @@ WINDOWS_KEY: Final = "now"
 
 _encoder: Final = msgspec.msgpack.Encoder()
 encode = _encoder.encode
-"""The bytes of any row above, except a record."""
+"""The bytes of any row above, except a record or an outbox."""
 
 decode_record = msgspec.msgpack.Decoder(Record).decode
 decode_account = msgspec.msgpack.Decoder(Account).decode
 decode_terminal_totals = msgspec.msgpack.Decoder(TerminalTotals).decode
 decode_closing = msgspec.msgpack.Decoder(Closing).decode
 decode_outbox = msgspec.msgpack.Decoder(Outbox).decode
+decode_decision = msgspec.msgpack.Decoder(Decision).decode
 decode_text = msgspec.msgpack.Decoder(str).decode
 
 EMPTY_OUTBOX: Final = encode([])
@@ -202,8 +232,16 @@ EMPTY_OUTBOX: Final = encode([])
 
 
 def encode_record(record: Record) -> bytes:
-    """Encode a record. An empty `acquirer` is left out, as in the formats before it existed."""
-    return encode(record if record.acquirer else msgspec.structs.astuple(record)[:-1])
+    """Encode a record. Empty last fields are left out, as in the formats before they existed."""
+    if record.sent_at_ms:
+        return encode(record)
+    return encode(msgspec.structs.astuple(record)[: -1 if record.acquirer else -2])
+
+
+def encode_outbox(outbox: Outbox) -> bytes:
+    """Encode an outbox. The fields of log format 7 are left out of an item that uses none."""
+    items = map(msgspec.structs.astuple, outbox)
+    return encode([fields if any(fields[4:]) else fields[:4] for fields in items])
 
 
 def account_key(service: int, card_token: str) -> str:
@@ -224,19 +262,6 @@ def closing_key(terminal: str, service: int, close_number: int) -> str:
 def claim_key(merchant: str, receipt_key: str) -> str:
     """Build the CLAIM table key of a merchant's receipt."""
     return f"{merchant}/{receipt_key}"
-
-
-def replay_receipt(record: Record, fingerprint: bytes) -> Receipt | None:
-    """Return the stored receipt for a retried request, or None if the request's content differs.
-
-    The receipt is marked as replayed (C1).
-
-    A tombstone is replayed for any fingerprint.
-    """
-    first = record.receipt
-    if first.fingerprint == fingerprint or not record.type:
-        return msgspec.structs.replace(first, replayed=True)
-    return None
 
 
 class MemoryStorage:
@@ -283,6 +308,11 @@ def read_outboxes(storage: LedgerStorage, terminals: Collection[str]) -> dict[st
 def find_open_outboxes(storage: LedgerStorage) -> list[str]:
     """List the terminals that have a pending payment or an undelivered message."""
     return [terminal for terminal, row in storage.scan(Table.OUTBOX) if row != EMPTY_OUTBOX]
+
+
+def list_decisions(storage: LedgerStorage) -> list[str]:
+    """List the keys of table DECISION."""
+    return [key for key, _ in storage.scan(Table.DECISION)]
 
 
 class WorkingSet:
@@ -338,6 +368,7 @@ class WorkingSet:
         self._changed_accounts: set[str] = set()
         self._changed_totals: set[str] = set()
         self._closings: list[tuple[str, bytes]] = []
+        self._decisions: list[tuple[str, bytes]] = []
         self.index = index
         self.serial = index + batch.reference_offset
         self.stamp_ms = batch.stamp_ms
@@ -371,6 +402,11 @@ class WorkingSet:
         terminal = terminal_of(payment_key)
         self._outboxes[terminal] = items
         self._changed_outboxes.add(terminal)
+
+    def put_decision(self, decision: Decision) -> None:
+        """Store an operator's decision under the terminal and the current reference number."""
+        key = f"{terminal_of(decision.item.payment_key)}.{self.rrn}"
+        self._decisions.append((key, encode(decision)))
 
     def put_record(self, record: Record) -> None:
         """Write a record under its receipt's key."""
@@ -443,11 +479,14 @@ class WorkingSet:
             (Table.BALANCE, self._accounts, self._changed_accounts),
             (Table.OWNER, self._owners, self._changed_owners),
             (Table.CLAIM, self._claims, self._changed_claims),
-            (Table.OUTBOX, self._outboxes, self._changed_outboxes),
         )
         for table, rows, changed in changes:
             if changed:
                 storage.put(table, [(key, encode(rows[key])) for key in sorted(changed)])
+        if keys := sorted(self._changed_outboxes):
+            storage.put(Table.OUTBOX, [(key, encode_outbox(self._outboxes[key])) for key in keys])
+        if self._decisions:
+            storage.put(Table.DECISION, sorted(self._decisions))
         if self._closings:
             storage.put(Table.CLOSING, sorted(self._closings))
 

@@ -113,13 +113,20 @@ class PostgresLedger:
 
     async def find_open_outboxes(self) -> list[str]:
         """List the terminals with unanswered acquirer messages."""
+        return await self._find_keys(Table.OUTBOX)
+
+    async def list_decisions(self) -> list[str]:
+        """List the keys of table DECISION."""
+        return await self._find_keys(Table.DECISION)
+
+    async def _find_keys(self, table: Table) -> list[str]:
+        """Scan a table outside the payment transactions. Raises `StorageDown`."""
+        # Without acquirers, the next sweep is a minute away.
+        dsn, sweeps_often = self._writer.primary_dsn, bool(self._settings.acquirers)
         try:
-            found = await self.outbox_finder.find(self._writer.primary_dsn)
+            return await self.outbox_finder.find(dsn, table, stays_connected=sweeps_often)
         except DatabaseError as problem:
             raise StorageDown(str(problem)) from problem
-        if not found and not self._settings.acquirers:  # the next call is a minute away
-            self.outbox_finder.close()
-        return found
 
     async def inquire(self, key: str) -> InquiryResult:
         """Look up an idempotency key in a committed transaction."""

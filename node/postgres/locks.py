@@ -24,6 +24,7 @@ GUARDS: Final[dict[Table, Callable[[str], str]]] = {
     Table.OWNER: str,
     Table.OUTBOX: str,
     Table.CLOSING: terminal_of,
+    Table.DECISION: terminal_of,
     Table.BALANCE: str,
     Table.CLAIM: lambda key: terminal_of(key.partition("/")[2]),
 }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Final
 
 import msgspec
@@ -14,7 +15,7 @@ from node.postgres.session import Session, ignore_warning
 _FIND: Final = (
     b"SELECT coalesce(json_agg(key), '[]') FROM kessai.ledger "
     b"WHERE tab = '%b' AND value <> decode('%b', 'hex')"
-) % (Table.OUTBOX.encode(), EMPTY_OUTBOX.hex().encode())
+)
 
 _decode: Final = msgspec.json.Decoder(list[str]).decode
 
@@ -26,16 +27,28 @@ class OutboxFinder:
         self._timeout_ms = timeout_ms
         self._session: Session | None = None
         self._dsn = ""
+        self._lock = asyncio.Lock()  # an operator's listing may coincide with a sweep
 
-    async def find(self, dsn: str) -> list[str]:
-        """List the terminals whose outbox is not empty. Raises `DatabaseError`."""
+    async def find(self, dsn: str, table: Table, *, stays_connected: bool) -> list[str]:
+        """List a table's keys, except those of empty outboxes. Raises `DatabaseError`.
+
+        It disconnects if it finds none, unless it `stays_connected`.
+        """
+        async with self._lock:
+            keys = await self._query(dsn, _FIND % (table.encode(), EMPTY_OUTBOX.hex().encode()))
+            if not keys and not stays_connected:
+                self.close()
+            return keys
+
+    async def _query(self, dsn: str, query: bytes) -> list[str]:
+        """Run a query for keys, and disconnect after any failure."""
         if dsn != self._dsn:
             self.close()
         try:
             if self._session is None:
                 self._session = await Session.open(dsn, self._timeout_ms, ignore_warning)
                 self._dsn = dsn
-            return _decode(*await self._session.execute(_FIND))
+            return _decode(*await self._session.execute(query))
         except BaseException:
             self.close()
             raise

@@ -45,7 +45,7 @@ class TransactionRows:
         """Buffer changed ledger rows, and note the locks that the transaction needs for them."""
         if table not in GUARDS:
             self._require_exclusive()
-        elif table is Table.CLOSING:  # always a new row, whose key is not known in advance
+        elif table in (Table.CLOSING, Table.DECISION):  # new rows, with keys unknown in advance
             self._extend_footprint(Table.TOTAL, [terminal_of(key) for key, _ in rows])
         else:
             self._extend_footprint(table, [key for key, _ in rows])

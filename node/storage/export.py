@@ -21,8 +21,11 @@ One object a line; its `kind` says what it is. In this order:
   `count`, `captured_minor`, `voided_minor`, `refunded_minor`: open since the last close.
 - `closing`, by key: `key`, `terminal`, `service`, `close_number`, `count`, `captured_minor`,
   `voided_minor`, `refunded_minor`, `close_key` (the CLOSE command's), `settled_at_ms`.
-- `outbox`, by terminal, oldest first: a message that an acquirer has not answered. The fields of a
-  command, and `rrn`, `stamp_ms` and `original_rrn` ("": a pending payment, which has no record).
+- `outbox`, by terminal, oldest first: a message that an acquirer has not accepted. The fields of a
+  command, and `rrn`, `stamp_ms`, `original_rrn` ("": a pending payment, which has no record),
+  `held_code` (the code of its rejection; "": it is not held) and `held_at_ms`.
+- `decision`, by terminal, oldest first: an operator has resent or dismissed a held message. The
+  fields of `outbox`, and `action` ("resend" or "dismiss"), `decided_at_ms`, `operator`, `reason`.
 - `end`: `lines`, how many came before. Without it the export was cut short.
 
 Amounts are integers of minor units; hashes and fingerprints are hexadecimal; enumerations are the
@@ -40,11 +43,13 @@ import msgspec
 from node.ledger.commands import Type, decode_batch
 from node.ledger.tables import (
     LedgerStorage,
+    OutboxItem,
     Record,
     Table,
     closing_key,
     decode_account,
     decode_closing,
+    decode_decision,
     decode_outbox,
     decode_record,
     decode_terminal_totals,
@@ -104,7 +109,7 @@ def _export_objects(frozen: FrozenLedger, node: str) -> Iterator[dict[str, objec
 
 
 def _ledger_objects(rows: LedgerStorage) -> Iterator[dict[str, object]]:
-    """Yield an export object for each record, balance, open total, closing and outbox item."""
+    """Yield an export object for each record, balance, total, closing, message and decision."""
     for _, value in rows.scan(Table.RECORD):
         yield record_fields(decode_record(value))
     for key, value in rows.scan(Table.BALANCE):
@@ -139,11 +144,21 @@ def _ledger_objects(rows: LedgerStorage) -> Iterator[dict[str, object]]:
         }
     for _, value in rows.scan(Table.OUTBOX):
         for item in decode_outbox(value):
-            yield {
-                "kind": "outbox",
-                **_pick_fields(item.command, _COMMAND),
-                **_pick_fields(item, "rrn stamp_ms original_rrn"),
-            }
+            yield {"kind": "outbox", **_message_fields(item)}
+    for _, value in rows.scan(Table.DECISION):
+        decision = decode_decision(value)
+        yield {
+            "kind": "decision",
+            **_message_fields(decision.item),
+            "action": Type(decision.type).name.lower(),
+            **_pick_fields(decision, "decided_at_ms operator reason"),
+        }
+
+
+def _message_fields(item: OutboxItem) -> dict[str, object]:
+    """Return the export fields of a message to an acquirer."""
+    fields = _pick_fields(item, "rrn stamp_ms original_rrn held_code held_at_ms")
+    return _pick_fields(item.command, _COMMAND) | fields
 
 
 def _entry_object(entry: Entry) -> dict[str, object]:

@@ -18,7 +18,7 @@ from node.ledger.admission import Refusal
 from node.ledger.apply import Interim, inquire, read_interim_totals, read_terminal_owner
 from node.ledger.commands import Command, Receipt
 from node.ledger.contracts import interim_refusal
-from node.ledger.tables import LedgerStorage, Record, Table, find_open_outboxes
+from node.ledger.tables import LedgerStorage, Record, Table, find_open_outboxes, list_decisions
 from node.ledger.windows import Windows, read_schedule
 from node.replication.interface import Install, Write
 from node.replication.log import Entry
@@ -196,6 +196,11 @@ class Storage(ABC):
         """List the terminals that have a pending payment or an undelivered message."""
         with self._open_rows() as rows:
             return find_open_outboxes(rows)
+
+    def list_decisions(self) -> list[str]:
+        """List the keys of table DECISION."""
+        with self._open_rows() as rows:
+            return list_decisions(rows)
 
     def windows(self) -> Windows:
         """Read the schedule of service windows, during which operations are blocked."""

@@ -31,7 +31,7 @@ class Type(enum.IntEnum):
     """Transaction types; 1 to 12 as in proto/settlement.proto.
 
     CLOSE has its own RPC. The rest are internal commands of the server: ORDER is a control command,
-    and RESOLVE and ACKNOWLEDGE record an acquirer's response.
+    and those after it record what has become of a message to an acquirer.
     """
 
     AUTHORISE = 1
@@ -50,6 +50,10 @@ class Type(enum.IntEnum):
     ORDER = 30
     RESOLVE = 31
     ACKNOWLEDGE = 32
+    HOLD = 33
+    RESEND = 34
+    DISMISS = 35
+    REVERSE_AGAIN = 36
 
 
 class CardWrite(enum.IntEnum):

@@ -16,8 +16,10 @@ from deploy.cli import acquirer_reconcile
 from deploy.inputs.values import InputError
 from deploy.operations.ledger_export import verify_export
 from deploy.topology import find
-from node.ledger.commands import Type
+from node.ledger.commands import Service, Type
+from node.ledger.services import AUTHORISATION_LIFE_MS
 from tests.deploy.acquirer.trading_day import HEADER, TradingDay, format_csv
+from tests.node.ledger.acquired_days import change, outbox_items
 
 TOPOLOGY = find("renewed-acquirers")
 
@@ -420,3 +422,31 @@ def test_declined_ledger_record_is_described_without_an_amount(day, run):
     day.give_up(item)
     (finding,) = json.loads(run(day, "--json").stdout)["findings"]
     assert "ledger: SALE declined with 68" in finding["detail"]
+
+
+@pytest.mark.parametrize("kind", [Type.REFUND, Type.VOID, Type.REVERSAL])
+def test_held_message_is_a_difference_in_every_file_until_it_is_accepted(day, listed, kind):
+    sale = day.pay()
+    message = day.queue(kind, of=sale)
+    day.ledger.apply(change(Type.HOLD, message))
+    assert [each[:2] for each in listed(day)] == [("held", sale.rrn)]
+    day.start_next_day()
+    day.pay()
+    assert [each[:2] for each in listed(day)] == [("held", sale.rrn)]
+    day.deliver(message)
+    assert listed(day, "--date", str(day.date)) == []
+
+
+def test_dismissed_refund_is_only_in_the_ledger(day, listed):
+    sale = day.pay()
+    refund = day.queue(Type.REFUND, of=sale)
+    day.ledger.apply(change(Type.HOLD, refund), change(Type.DISMISS, refund))
+    assert listed(day) == [("only_ledger", sale.rrn, 1000, 0)]
+
+
+def test_release_of_an_expired_authorisation_is_no_difference(day, listed):
+    hold = day.pay(Type.AUTHORISE)
+    day.ledger.now_ms += AUTHORISATION_LIFE_MS
+    day.ledger.do(Service.CREDIT, Type.CAPTURE, of=hold.command.key)
+    day.deliver(*outbox_items(day.ledger.storage))
+    assert (day.rows()[-1][2], listed(day)) == ("REVERSAL", [])

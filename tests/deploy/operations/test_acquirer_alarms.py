@@ -44,7 +44,15 @@ def cluster(a1=(UP,), a2=(UP,), a3=(UP,), *, log_format=6, topology=TOPOLOGY):
         ({"a2": [replace(UP, state="not-responding")]}, []),
         ({"a1": [replace(UP, queued=1, oldest_queued_ms=299_000)]}, []),
         ({"a1": [replace(UP, queued=1, oldest_queued_ms=301_000)]}, ["acquirer-backlog"]),
-        ({"a3": [replace(UP, rejected_advices=2)]}, ["acquirer-rejected"]),
+        ({"a3": [replace(UP, rejected_advices=2)]}, ["acquirer-rejected"]),  # an earlier release
+        ({"a1": [replace(UP, rejected_advices=2, holds_rejections=True)]}, []),
+        ({"a1": [replace(UP, held=1)]}, ["acquirer-rejected"]),
+        ({"a3": [replace(UP, unrecorded_rejections=1)]}, ["acquirer-rejected"]),
+        ({"a1": [replace(UP, unmatched_reversals=1)]}, ["acquirer-reversals-unmatched"]),
+        (
+            {"a1": [replace(UP, unmatched_reversals=9)], "a2": [replace(UP, matched_reversals=1)]},
+            [],
+        ),
         ({"a1": [UP, RETIRED]}, ["acquirer-unconfigured"]),
         ({"a2": [replace(UP, is_at_backup=True)]}, ["acquirer-backup-address"]),
         ({"a2": []}, ["acquirer-mismatch"]),
@@ -102,7 +110,7 @@ def test_status_has_the_serving_nodes_state_and_every_nodes_link():
     (row,) = json.loads(view.document(status))["acquirers"]
     assert (row["state"], row["nodes_up"], row["nodes_down"]) == ("up", ["a1", "a3"], ["a2"])
     cells = [str(next(iter(each.cells))) for each in list(view.tables(status))[-1].columns]
-    assert cells == ["cards", UP.address, "up", "2 of 3", "4", "2", "1.5 s"]
+    assert cells == ["cards", UP.address, "up", "2 of 3", "4", "2", "1.5 s", "0"]
 
 
 def test_status_class_has_every_field_of_the_message():

@@ -18,6 +18,9 @@ RARE_CASES = (
     EventKind.REVERSAL_OVERTOOK,
     EventKind.PENDING_REVERSED,
     EventKind.SENT_WHEN_DEPOSED,
+    EventKind.HELD,
+    EventKind.RESENT,
+    EventKind.DISMISSED,
     EventKind.EXCUSED_DISCARDED,
 )
 

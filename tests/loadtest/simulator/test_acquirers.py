@@ -122,9 +122,20 @@ def test_Q5_failover_gives_up_no_payment_if_the_acquirer_detects_duplicates() ->
     assert not counts[EventKind.ORPHAN_GIVEN_UP] + counts[EventKind.GIVEN_UP]
 
 
+def test_Q8_rejected_messages_reach_the_books_unless_a_mutant_drops_them() -> None:
+    plan = plan_with(
+        Fault(At(600), FaultKind.ACQUIRER_REJECTS, Target.ACQUIRER, 1_400, magnitude=1.0),
+        Fault(At(2_100), FaultKind.ACQUIRER_CUTOVER, Target.ACQUIRER, 400, magnitude=1.0),
+    )
+    counts = run_healthy(plan)
+    assert counts[EventKind.HELD]
+    assert counts[EventKind.RESENT] + counts[EventKind.DISMISSED]
+    assert run_mutant(acquirers.rejected_message_dropped, plan).invariant == "Q8"
+
+
 def test_error_in_an_acquirer_task_fails_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
     """A real node only logs such an error."""
-    monkeypatch.setattr(policy, "result_of_response", lambda *_: {}["missing"])
+    monkeypatch.setattr(policy, "result_of_response", lambda *_, **__: {}["missing"])
     violation = run_plan(plan_with()).violation
     assert violation is not None
     assert (violation.invariant, "KeyError" in violation.words) == ("defect", True)

@@ -9,9 +9,11 @@ from loadtest.simulator.loop import Timeline, VirtualLoop
 from node.acquirers.front import AcquirerFront
 from node.acquirers.messages import MESSAGE_TYPE, Kind, Response
 from node.engine import InquiryResult, NotLeader
+from node.ledger.admission import admit
 from node.ledger.apply import inquire
+from node.ledger.availability import with_log_format_check
 from node.ledger.commands import Service, Type
-from node.ledger.tables import find_open_outboxes
+from node.ledger.tables import find_open_outboxes, list_decisions
 from node.settings import Acquirer
 from tests.node.ledger.harness import LedgerHarness
 
@@ -50,7 +52,11 @@ class MemoryEngine:
 
     async def _commit(self, command):
         await asyncio.sleep(COMMIT_S)
-        return self.ledger.admit(command) or self.ledger.apply(command)[0]
+        ledger = self.ledger
+        check = with_log_format_check(
+            lambda: ledger.log_format, functools.partial(admit, ledger.storage)
+        )
+        return check([command])[0] or ledger.apply(command)[0]
 
     async def inquire(self, key):
         await asyncio.sleep(COMMIT_S)
@@ -62,6 +68,9 @@ class MemoryEngine:
 
     async def find_open_outboxes(self):
         return find_open_outboxes(self.ledger.storage)
+
+    async def list_decisions(self):
+        return list_decisions(self.ledger.storage)
 
 
 class ScriptedAcquirer:

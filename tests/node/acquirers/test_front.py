@@ -142,7 +142,7 @@ async def test_Q4_refund_is_sent_only_after_its_capture_is_acknowledged():
     node.submit(command(Service.CREDIT, Type.REFUND, of=key)).cancel()
     await sleep(10)
     assert centre.cards.summary() == ["AUTHORISE", "CAPTURE", "CAPTURE again", "REFUND"]
-    assert (link_status(node).rejected_advices, centre.is_drained()) == (1, True)
+    assert (link_status(node).rejected_advices, link_status(node).held) == (1, 1)
 
 
 @in_virtual_time

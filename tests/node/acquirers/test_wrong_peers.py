@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from node.acquirers import link
-from node.acquirers.forwarder import RETRY_S
+from node.acquirers.forwarder import ADOPTION_DELAY_S
 from node.acquirers.messages import Kind, Response
 from node.engine import NoQuorum, OutcomeUnknown, Overloaded
 from node.ledger.commands import Service, Type
@@ -68,16 +68,15 @@ async def test_second_response_that_approves_is_reversed_unless_sold(code, rever
     assert centre.cards.summary().count("REVERSAL") == reversals
 
 
-@pytest.mark.parametrize(("code", "rejected"), [("25", 0), ("12", 0), ("30", 2), ("05", 2)])
+@pytest.mark.parametrize("code", ["25", "12", "30", "05"])
 @in_virtual_time
-async def test_rejection_of_own_reversal_is_reported_unless_nothing_was_charged(code, rejected):
+async def test_reversal_of_a_late_approval_is_held_unless_it_is_accepted(code):
     centre = Centre()
     node = await centre.start_node()
     centre.cards.script = lambda request: ("00", 5) if request.kind is Kind.SALE else (code, 0.1)
     declined(await node.submit(centre.sale()), "68")
     await sleep(10)
-    assert centre.cards.summary() == ["SALE", "REVERSAL", "REVERSAL"]
-    assert (link_status(node).rejected_advices, centre.is_drained()) == (rejected, True)
+    assert (link_status(node).held, link_status(node).queued) == (1, 0)
 
 
 @pytest.mark.parametrize("has_outage", [False, True])
@@ -188,7 +187,7 @@ async def test_result_that_cannot_be_committed_is_retried_without_accumulating_w
     tasks = len(node._tasks._running)
     await sleep(59)
     assert len(node._tasks._running) <= tasks + 1
-    assert len(attempts) <= 60 / RETRY_S[1]
+    assert len(attempts) <= 60 / ADOPTION_DELAY_S
     node.engine.submit = submit
     await sleep(2)
     approved(centre.ledger.inquire(sale.key).receipt)

@@ -14,7 +14,7 @@ from google.rpc import error_details_pb2, status_pb2
 
 from coordinator.tls.connections import dial
 from kessai_wire import settlement_pb2 as pb
-from node.api import control, messages, sales
+from node.api import control, held, messages, sales
 from node.api.backup import BackupHandler
 from node.api.health import payment_health
 from node.api.server import build_server, listen
@@ -64,9 +64,10 @@ async def served(
     settlement = SettlementService(
         engine, tally or CountingObserver(), stream_requests=stream_requests
     )
-    # These two have no store here, so they can only reject malformed requests.
+    # These have no store here, so they can only reject malformed requests.
     readers = (
         sales.build_handler(None, (), None),
+        held.build_handler(None, None),
         BackupHandler(None, engine.status, None, 1).handler(),
     )
     server = build_server(

@@ -4,6 +4,7 @@ import random
 
 from msgspec.structs import replace
 
+from node.ledger.acquired import reversal_of, reverse_again_command
 from node.ledger.apply import apply_payload
 from node.ledger.commands import AcquirerResult, Service, Type, encode_batch, result_command
 from node.ledger.services import ACQUIRED_SERVICES, ACQUIRED_TYPES
@@ -20,11 +21,17 @@ def answer(item, code="00", *, needs_reversal=False):
     """Build the command that records the acquirer's response to an outbox item."""
     kind = Type.ACKNOWLEDGE if item.original_rrn else Type.RESOLVE
     result = AcquirerResult(item.rrn, code, "A12345", needs_reversal=needs_reversal)
-    return result_command(kind, item.payment_key, result)
+    return result_command(kind, item.payment_key, result, item.version)
+
+
+def change(kind, item, code="05"):
+    """Build the command that holds, resends or dismisses a message."""
+    result = AcquirerResult(item.rrn, code, reason="a reason")
+    return result_command(kind, item.payment_key, result, item.version, "an operator")
 
 
 def acquired_day(seed, length):
-    """Generate a day in which most card payments have an acquirer, which answers at random."""
+    """Generate a day in which most card payments have an acquirer, which responds at random."""
     rng, storage, batches, answers = random.Random(seed), MemoryStorage(), [], []
 
     def route(command):
@@ -37,10 +44,16 @@ def acquired_day(seed, length):
     for stamp_ms, commands in day(seed, length):
         batch = list(map(route, commands))
         for item in outbox_items(storage):
-            if rng.random() < 0.7:
+            if item.original_rrn and (item.held_code or rng.random() < 0.4):
+                kinds = (Type.RESEND, Type.DISMISS, Type.HOLD) if item.held_code else (Type.HOLD,)
+                answers.append(change(rng.choice(kinds), item))
+                batch.append(answers[-1])
+            elif rng.random() < 0.7:
                 code = rng.choice(("00", "00", "00", "00", "05", "68"))
                 answers.append(answer(item, code, needs_reversal=code == "68"))
                 batch.insert(rng.choice((0, 0, rng.randint(0, len(batch)))), answers[-1])
+                if not item.original_rrn and rng.random() < 0.3:  # repeated at a random time
+                    answers.append(reverse_again_command(reversal_of(item, stamp_ms)))
         if answers and rng.random() < 0.3:
             batch.append(rng.choice(answers))
         batches.append((stamp_ms, batch))

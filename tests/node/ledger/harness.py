@@ -38,6 +38,7 @@ class LedgerHarness:
         self.index = 0
         self.now_ms = START_MS
         self.stan = 0
+        self.log_format = newest_format()
         self.log: list[tuple[int, bytes]] = []
 
     def command(
@@ -84,11 +85,11 @@ class LedgerHarness:
             expected=expected,
         )
 
-    def apply(self, *commands: Command, log_format: int = newest_format()) -> tuple[Receipt, ...]:
+    def apply(self, *commands: Command, log_format: int = 0) -> tuple[Receipt, ...]:
         """Put the commands in one entry of the log and apply it."""
         self.index += 1
         self.now_ms += 1
-        payload = encode_batch(self.now_ms, commands, log_format)
+        payload = encode_batch(self.now_ms, commands, log_format or self.log_format)
         self.log.append((self.index, payload))
         return apply_payload(self.storage, self.index, payload)
 

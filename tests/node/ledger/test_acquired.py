@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from node.ledger import acquired
 from node.ledger.admission import RefusalKind, admit
 from node.ledger.apply import apply_payload, inquire
-from node.ledger.audit import compare_with_entries, verify
+from node.ledger.audit import compare_with_entries, replay_and_compare, verify
 from node.ledger.availability import with_log_format_check, with_offered_check
 from node.ledger.commands import (
     AcquirerResult,
@@ -17,8 +17,8 @@ from node.ledger.commands import (
     count_settled,
     encode_batch,
 )
-from node.ledger.tables import MemoryStorage, Table, decode_record, find_open_outboxes
-from tests.node.ledger.acquired_days import acquired_day, answer, outbox_items
+from node.ledger.tables import EMPTY_OUTBOX, MemoryStorage, Table, decode_record, find_open_outboxes
+from tests.node.ledger.acquired_days import acquired_day, answer, change, outbox_items
 from tests.node.ledger.harness import LedgerHarness, approved, declined
 
 
@@ -178,6 +178,51 @@ def test_Q7_full_outbox_accepts_only_reversals_and_other_acquirers(ledger, monke
     approved(ledger.do(Service.CREDIT, Type.REVERSAL, of=sale.key))
     (other,) = ledger.apply(replace(payment(ledger), acquirer="bank"))
     assert other.outcome == Outcome.PENDING
+
+
+def test_Q8_decline_of_a_full_outbox_says_that_an_operator_must_act(ledger, monkeypatch):
+    monkeypatch.setattr(acquired, "OUTBOX_MAX", 1)
+    approved(ledger.do(Service.CREDIT, Type.REFUND, of=sell(ledger).key))
+    (refund,) = outbox_items(ledger.storage)
+    ledger.apply(change(Type.HOLD, refund))
+    assert "resend or dismiss" in declined(*ledger.apply(payment(ledger)), "91").reason
+    ledger.apply(change(Type.DISMISS, refund))
+    hold(ledger)
+
+
+def test_Q8_only_a_held_message_can_be_dismissed(ledger):
+    approved(ledger.do(Service.CREDIT, Type.REFUND, of=sell(ledger).key))
+    hold(ledger)
+    before = outbox_items(ledger.storage)
+    ledger.apply(*(change(Type.DISMISS, item) for item in before))
+    assert (outbox_items(ledger.storage), list(ledger.storage.scan(Table.DECISION))) == (before, [])
+
+
+def test_Q6_response_from_before_a_late_approval_does_not_remove_its_reversal(ledger):
+    item = hold(ledger)
+    ledger.apply(answer(item, "68", needs_reversal=True))
+    (first,) = outbox_items(ledger.storage)
+    ledger.apply(acquired.reverse_again_command(first), answer(first, "25"))
+    assert [each.was_approved for each in outbox_items(ledger.storage)] == [True]
+
+
+def test_Q6_late_approval_never_reverses_a_sale_or_a_pending_payment(ledger):
+    item = hold(ledger)
+    again = acquired.reverse_again_command(acquired.reversal_of(item, 0))
+    approved(ledger.apply(again, answer(item), again)[1])
+    assert queued(ledger) == []
+
+
+def test_audit_reports_a_held_message_or_a_decision_that_differs_from_the_log(ledger):
+    approved(ledger.do(Service.CREDIT, Type.REFUND, of=sell(ledger).key))
+    (refund,) = outbox_items(ledger.storage)
+    ledger.apply(change(Type.HOLD, refund), change(Type.RESEND, refund))
+    ledger.apply(change(Type.HOLD, *outbox_items(ledger.storage)))
+    damaged = MemoryStorage(ledger.storage)
+    for table in (Table.OUTBOX, Table.DECISION):
+        damaged.put(table, [(key, EMPTY_OUTBOX) for key, _ in damaged.scan(table)])
+    problems = replay_and_compare(damaged, ledger.log)
+    assert [each.split()[0] for each in problems] == ["outbox", "decision"]
 
 
 def test_acquirer_needs_log_format_6(ledger):

@@ -1,8 +1,8 @@
 """Entries of each log format produce exactly the rows that the format's release produced.
 
 A fixture holds logs and the resulting rows. Release 2f9998f applied format 1, a6be0eb formats 2
-and 3, and 9fc186a format 4. Never regenerate one. After adding a format, record its fixture with
-`python -m tests.node.ledger.test_log_formats`.
+and 3, 9fc186a format 4, and e60fadf formats 5 and 6. Never regenerate one. After adding a format,
+record its fixture with `python -m tests.node.ledger.test_log_formats`.
 """
 
 import lzma

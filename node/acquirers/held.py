@@ -1,0 +1,142 @@
+"""An operator's calls on the messages that acquirers have rejected (Q8)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Sequence
+from typing import Final
+
+import msgspec
+
+from coordinator.records import PROBE_KEY
+from node.engine import Engine, StorageDown, Unsupported
+from node.ledger.commands import AcquirerResult, Receipt, Type, result_command
+from node.ledger.services import APPROVED
+from node.ledger.tables import Outbox, OutboxItem, Table, decode_decision, decode_outbox
+
+DECISIONS_PER_CALL: Final = 200
+REASON_LENGTH_MAX: Final = 200
+
+_ROWS_PER_READ: Final = 64
+
+
+class HeldMessage(msgspec.Struct, frozen=True):
+    """A message that its acquirer rejected with `code`. It has no card data.
+
+    `version` tells it from the same message after a resend. `waiting` counts the later messages of
+    its payment, which are not sent before it.
+    """
+
+    acquirer: str
+    rrn: str
+    type: str
+    amount_minor: int
+    code: str
+    merchant: str
+    terminal: str
+    payment_key: str
+    payment_rrn: str
+    queued_at_ms: int
+    held_at_ms: int
+    version: int
+    waiting: int = 0
+
+
+class PastDecision(msgspec.Struct, frozen=True):
+    """The record that an operator has chosen `action`, "resend" or "dismiss", for a message."""
+
+    action: str
+    decided_at_ms: int
+    operator: str
+    reason: str
+    message: HeldMessage
+
+
+def reason_error(reason: str) -> str:
+    """Return why a text cannot be recorded as the reason for a decision, or else ""."""
+    # Japanese text may have the ideographic space, which does not count as printable.
+    is_one_line = reason.replace("\u3000", " ").isprintable()
+    if reason.strip() and len(reason) <= REASON_LENGTH_MAX and is_one_line:
+        return ""
+    return f"the reason must be one line of 1 to {REASON_LENGTH_MAX} characters"
+
+
+class HeldMessages:
+    """Lists, resends and dismisses held messages. Every call raises `EngineError`.
+
+    `on_change` gets the key of a payment whose outbox may have changed.
+    """
+
+    def __init__(self, engine: Engine, on_change: Callable[[str], None]) -> None:
+        self._engine = engine
+        self._on_change = on_change
+
+    async def read(self) -> AsyncIterator[list[HeldMessage]]:
+        """Yield all held messages, in batches."""
+        await self._engine.inquire(PROBE_KEY)  # a stale replica must not report that none is held
+        terminals = await self._engine.find_open_outboxes()
+        async for rows in self._read_rows(Table.OUTBOX, terminals):
+            try:
+                yield [each for row in rows for each in _list_held(decode_outbox(row))]
+            except msgspec.MsgspecError as problem:
+                raise StorageDown("an outbox cannot be read: run `kessai audit`") from problem
+
+    async def read_decisions(self) -> AsyncIterator[list[PastDecision]]:
+        """Yield all decisions of operators, in batches."""
+        await self._engine.inquire(PROBE_KEY)
+        async for rows in self._read_rows(Table.DECISION, await self._engine.list_decisions()):
+            yield [
+                PastDecision(
+                    Type(each.type).name.lower(),
+                    each.decided_at_ms,
+                    each.operator,
+                    each.reason,
+                    _describe(each.item),
+                )
+                for each in map(decode_decision, rows)
+            ]
+
+    async def _read_rows(self, table: Table, keys: Sequence[str]) -> AsyncIterator[list[bytes]]:
+        """Yield a table's rows a few at a time, because the node also serves payments."""
+        for start in range(0, len(keys), _ROWS_PER_READ):
+            rows = await self._engine.read_rows(table, keys[start : start + _ROWS_PER_READ])
+            yield [rows[key] for key in sorted(rows)]
+
+    async def decide(
+        self, kind: Type, payment_key: str, rrn: str, version: int, *, operator: str, reason: str
+    ) -> bool:
+        """RESEND or DISMISS a message, and return whether that version of it was still held."""
+        result = AcquirerResult(rrn, "", reason=reason)
+        answer = self._engine.submit(result_command(kind, payment_key, result, version, operator))
+        answer.add_done_callback(lambda _: self._on_change(payment_key))
+        receipt = await asyncio.shield(answer)  # the sender must learn of it without its caller too
+        if not isinstance(receipt, Receipt):
+            raise Unsupported(receipt.message)
+        return receipt.response_code == APPROVED
+
+
+def _list_held(outbox: Outbox) -> list[HeldMessage]:
+    """Describe the held messages of an outbox."""
+    messages = Counter(item.payment_rrn for item in outbox)
+    return [_describe(item, messages[item.payment_rrn] - 1) for item in outbox if item.held_code]
+
+
+def _describe(item: OutboxItem, waiting: int = 0) -> HeldMessage:
+    """Describe a held item."""
+    command = item.command
+    return HeldMessage(
+        command.acquirer,
+        item.rrn,
+        Type(command.type).name,
+        command.amount_minor,
+        item.held_code,
+        command.merchant,
+        command.terminal,
+        item.payment_key,
+        item.payment_rrn,
+        item.stamp_ms,
+        item.held_at_ms,
+        item.version,
+        waiting,
+    )
