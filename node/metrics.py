@@ -146,6 +146,11 @@ class Metrics(Collector):
         """Record how long one of `acquirers` took to answer a payment."""
         self._response_times[acquirer].observe(seconds)
 
+    def count_acquirer_responses_over(self, acquirer: str, seconds: float) -> int:
+        """Return how many of an acquirer's responses took over `seconds`, a bound of a bucket."""
+        times = self._response_times.get(acquirer)
+        return sum(times.counts[ACQUIRER_S.index(seconds) + 1 :]) if times else 0
+
     def record_batch(self, commands: int) -> None:
         """Record the size of a proposed batch."""
         self._batches.observe(commands)

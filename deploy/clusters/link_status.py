@@ -29,6 +29,8 @@ class AcquirerStatus:
     late_responses: int = 0
     late_approvals: int = 0
     invalid_messages: int = 0
+    recent_payments: int = 0
+    recent_late: int = 0
     is_at_backup: bool = False
     certificate_expires_ms: int = 0
     ca_expires_ms: int = 0

@@ -43,6 +43,18 @@ class PeerStatus:
 
 
 @dataclass(frozen=True, slots=True)
+class LinkStatus:
+    """One node's connection to a peer over one path; the fields of control.proto's LinkStatus."""
+
+    peer: str
+    path: int = 0
+    state: str = "up"
+    round_trip_ms: int = 0
+    sent_segments: int = 0
+    lost_segments: int = 0
+
+
+@dataclass(frozen=True, slots=True)
 class DatabaseAlarm:
     """A condition that a node of the PostgreSQL engine has found in its database."""
 
@@ -135,6 +147,9 @@ class NodeStatus:
     acquirers: tuple[AcquirerStatus, ...] = ()
     reference_base: int = 0
     unrouted_services: tuple[str, ...] = ()
+    links: tuple[LinkStatus, ...] = ()
+    recent_replies: int = 0
+    recent_relayed: int = 0
 
     @property
     def replica(self) -> str:
@@ -203,6 +218,8 @@ def _from_protobuf_value(value: Any) -> Any:
             return value.hex()
         case control_pb2.PeerStatus():
             return PeerStatus(**_field_values(PeerStatus, value))
+        case control_pb2.LinkStatus():
+            return LinkStatus(**_field_values(LinkStatus, value))
         case control_pb2.AcquirerStatus():
             return AcquirerStatus(**_field_values(AcquirerStatus, value))
         case control_pb2.DatabaseAlarm():

@@ -73,6 +73,8 @@ class Relay:
     def __init__(
         self, calls: int, leader_endpoint: Callable[[], str], tls: Credentials | None = None
     ) -> None:
+        self.payments = 0
+        """How many forwarded payments the leader has answered."""
         self._max_in_flight = calls
         self._leader_endpoint = leader_endpoint
         self._tls = tls
@@ -111,6 +113,8 @@ class Relay:
         self._ensure_leader_watch()
         try:
             reply = await call
+            if method == "Settle":
+                self.payments += 1
             if timing and (stages := (await call.trailing_metadata()).get(TIMING_KEY)):
                 context.set_trailing_metadata(((TIMING_KEY, stages),))
             return reply

@@ -36,6 +36,7 @@ from node.metrics import DiskMetrics
 from node.rebuild.files import save_identity
 from node.rebuild.policy import READY, DiskIdentity
 from node.rebuild.rebuilder import Rebuilder
+from node.recent_traffic import RecentTraffic
 from node.replication.interface import Event, PeerRefused
 from node.replication.messages import Offer
 from node.replication.replica import Halted, Replica
@@ -100,6 +101,8 @@ class Node:
         runtime.report_changes(self._engine.admission, self._log_event)
         runtime.spawn(self._wiring.telemetry.payments.run())
         runtime.spawn(self._follow_moved_peers())
+        runtime.spawn(self._peers.measure())
+        runtime.spawn(self._traffic.run())
         runtime.spawn(self._rebuild_when_damaged())
         runtime.spawn(self._wiring.acquirers.run())
 
@@ -118,6 +121,12 @@ class Node:
         self._driver = self._wiring.driver
         self._metrics = self._wiring.telemetry.metrics
         self._relay = Relay(settings.limits.waiting_commands, engine.leader_endpoint, self._tls)
+        self._traffic = RecentTraffic(
+            self._metrics,
+            leader=lambda: self._driver.replica.leader,
+            relayed=lambda: self._relay.payments,
+            add_acquirers=self._wiring.acquirers.add_to,
+        )
         self._rebuilder = Rebuilder(settings, etcd, self._log_event)
         self._listener = self._make_listener()
         bytes_s = settings.limits.snapshot_bytes_s
@@ -271,9 +280,11 @@ class Node:
         self._runtime.request_stop(1)
 
     def _extend_status(self, status: NodeStatus) -> None:
-        """Add the host, certificates, acquirers, rejected peers, backup and damage to a status."""
+        """Add the host, certificates, acquirers, traffic, peers, backup and damage to a status."""
         self._runtime.add_to(status)
         self._wiring.acquirers.add_to(status)
+        self._traffic.add_to(status)
+        status.links.extend(self._peers.statuses())
         status.backup_complete_ms = self._backup.complete_ms
         status.rejected_peers.extend(
             RejectedPeer(node=peer.node, reason=reason)

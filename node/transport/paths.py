@@ -1,8 +1,10 @@
 """Selects the best of several network paths to a peer. No I/O; times are milliseconds.
 
 The active path is pinged periodically, and the others when its reply is late or a connection is
-refused. A path's cost is its slowest recent round trip, or the age of its outstanding ping. Packet
-loss shows as TCP retransmission delays of 200 ms or more.
+refused. Idle paths are pinged rarely, to show their state to operators.
+
+A path's cost is its slowest recent round trip, or the age of its outstanding ping. Packet loss
+shows as TCP retransmission delays of 200 ms or more.
 """
 
 from __future__ import annotations
@@ -79,6 +81,10 @@ class PathSelector:
         """Whether any path is connected."""
         return any(path.connected for path in self._paths)
 
+    def ping_age_ms(self, number: int, now: float) -> float:
+        """Return how long path `number` has awaited a ping reply, or 0 if it awaits none."""
+        return self._paths[number].ping_age_ms(now)
+
     def needs_polling(self, now: float) -> bool:
         """Whether any network path needs a ping or awaits a ping reply."""
         return now - self._refused_at < REFUSED_MS or any(
@@ -97,12 +103,14 @@ class PathSelector:
         path = self._paths[number]
         path.connected, path.ping_sent_at = False, None
 
-    def record_ping_reply(self, number: int, now: float) -> None:
-        """Record the round-trip time of the ping that was answered on network path `number`."""
+    def record_ping_reply(self, number: int, now: float) -> float | None:
+        """Record and return the round-trip time of the ping on path `number`; None without one."""
         path = self._paths[number]
-        if path.ping_sent_at is not None:
-            path.record_round_trip(path.ping_age_ms(now), now)
-            path.ping_sent_at = None
+        if path.ping_sent_at is None:
+            return None
+        took_ms, path.ping_sent_at = path.ping_age_ms(now), None
+        path.record_round_trip(took_ms, now)
+        return took_ms
 
     def record_refusal(self, now: float) -> bool:
         """Record a refused connection; return True if no other route to the peer is responding.
@@ -135,6 +143,16 @@ class PathSelector:
             path = self._paths[number]
             path.ping_sent_at = path.last_ping_at = now
             path.has_traffic = False
+        return tuple(due)
+
+    def take_idle_pings(self, now: float) -> tuple[int, ...]:
+        """Return the connected paths without a recent or outstanding ping, and mark them pinged."""
+        due = []
+        for number, path in enumerate(self._paths):
+            is_idle = path.ping_sent_at is None and now - path.last_ping_at >= PING_INTERVAL_MS
+            if path.connected and is_idle:
+                path.ping_sent_at = path.last_ping_at = now
+                due.append(number)
         return tuple(due)
 
     def stuck_paths(self, now: float) -> tuple[int, ...]:

@@ -12,11 +12,12 @@ import contextlib
 import socket
 import ssl
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, cast
 
 from coordinator.runtime.addresses import split_address
 from coordinator.tls.connections import Credentials
+from kessai_wire.control_pb2 import LinkStatus
 from node.replication.messages import HealthReport, LinkMessage, PeerMessage
 from node.transport.frames import (
     MESSAGES,
@@ -37,6 +38,7 @@ from node.transport.handshake import (
     check_peer_certificate,
     wire_format_error,
 )
+from node.transport.link_meter import PROBE_INTERVAL_MS, LinkMeter, Segments, read_segments
 from node.transport.paths import PathSelector
 
 PATH_CHECK_S: Final = 0.05
@@ -90,6 +92,7 @@ class PeerLink:
         self._now_s = now_s
         self._log_limiter = LogRateLimiter(now_s)
         self.paths = PathSelector(len(addresses))
+        self.meters = tuple(LinkMeter(self._now_ms()) for _ in addresses)
         self._connections = tuple(
             Connection(node, address, hello, self, number, tls)
             for number, address in enumerate(addresses)
@@ -128,6 +131,23 @@ class PeerLink:
             self._check_timer.cancel()
         await asyncio.gather(*(connection.stop() for connection in self._connections))
 
+    def probe(self) -> None:
+        """Sample each connection's packet loss, and ping the idle ones."""
+        now = self._now_ms()
+        for connection, meter in zip(self._connections, self.meters, strict=True):
+            if (totals := connection.segments()) is not None:
+                meter.record_segments(totals, now)
+        for number in self.paths.take_idle_pings(now):
+            self._connections[number].ping()
+
+    def statuses(self) -> Iterator[LinkStatus]:
+        """Yield the state of each path, once it is known."""
+        now = self._now_ms()
+        for number, meter in enumerate(self.meters):
+            status = meter.status(self.node, number, self.paths.ping_age_ms(number, now), now)
+            if status is not None:
+                yield status
+
     def _start_path_checks(self) -> None:
         """Start the path health checks unless they are running."""
         if self._check_timer is None:
@@ -149,7 +169,19 @@ class PeerLink:
 
     def on_ping_reply(self, number: int) -> None:
         """Record a ping reply on path `number`."""
-        self.paths.record_ping_reply(number, self._now_ms())
+        now = self._now_ms()
+        if (took_ms := self.paths.record_ping_reply(number, now)) is not None:
+            self.meters[number].record_round_trip(took_ms, now)
+
+    def on_connected(self, number: int) -> None:
+        """Record that the peer has accepted the connection over path `number`."""
+        self.paths.mark_connected(number)
+        self.meters[number].mark_connected(self._now_ms())
+
+    def on_disconnected(self, number: int) -> None:
+        """Record the end of the connection over path `number`."""
+        self.paths.mark_disconnected(number)
+        self.meters[number].mark_disconnected()
 
     def on_connection_refused(self) -> bool:
         """Report the peer as down after a refused connection, unless another path works.
@@ -215,6 +247,10 @@ class Connection(asyncio.Protocol):
         if self._transport is not None:
             self._transport.write(PING)
 
+    def segments(self) -> Segments | None:
+        """Return the kernel's counters for this connection; None if it is closed."""
+        return read_segments(self._transport.get_extra_info("socket")) if self._transport else None
+
     def reconnect(self) -> None:
         """Abort the connection so that it is reopened."""
         if self._opened is not None:
@@ -234,8 +270,9 @@ class Connection(asyncio.Protocol):
     async def _run(self) -> None:
         """Keep the connection open, reconnecting with exponential backoff."""
         loop, pause_s = asyncio.get_running_loop(), RETRY_S
+        meter = self._link.meters[self._number]
         while True:
-            self._problem = ""
+            self._problem, failure = "", "unreachable"
             try:
                 await self._open()
                 if self._transport is not None:
@@ -244,6 +281,7 @@ class Connection(asyncio.Protocol):
                     if loop.time() - began_s > RETRY_MAX_S:  # else it may be ended at once again
                         pause_s = 0.0
             except ConnectionRefusedError:
+                failure = "refused"
                 if self._link.on_connection_refused():
                     pause_s = max(pause_s, DOWN_S)
             except ssl.SSLError as problem:
@@ -252,6 +290,7 @@ class Connection(asyncio.Protocol):
                 pass  # a time-out is one, too
             finally:
                 self.reconnect()
+            meter.failure = "rejected" if self._problem else failure
             if self._problem:
                 # A person must put it right: tell one, and do not knock as fast as one could.
                 self._link.on_handshake_failed(self._problem)
@@ -296,13 +335,13 @@ class Connection(asyncio.Protocol):
             self._problem = self._wrong_address_error("is not a replication port")
         if not self._problem:
             self._transport = self._opened
-            self._link.paths.mark_connected(self._number)
+            self._link.on_connected(self._number)
         self._handshake_done.set()
 
     def connection_lost(self, problem: Exception | None) -> None:
         """Wake the reconnect loop."""
         if self._transport is not None:
-            self._link.paths.mark_disconnected(self._number)
+            self._link.on_disconnected(self._number)
         if self._tls is not None and self._opened is not None:
             self._tls.unregister_stream(self._opened.abort)
         self._opened = self._transport = None
@@ -343,6 +382,17 @@ class Peers:
     def address(self, node: str) -> str:
         """The `host:port` over which `node` is reached best now. Raises `KeyError`."""
         return self._links[node].address
+
+    def statuses(self) -> list[LinkStatus]:
+        """Return the state of every path to every peer."""
+        return [status for link in self._links.values() for status in link.statuses()]
+
+    async def measure(self) -> None:
+        """Probe every path periodically, until cancelled."""
+        while True:
+            await asyncio.sleep(PROBE_INTERVAL_MS / 1000)
+            for link in self._links.values():
+                link.probe()
 
     def start(self) -> None:
         """Begin to connect to every peer."""
