@@ -81,7 +81,7 @@ def decide(
         and (description := describe_outage(report, configuration, switching))
     ]
     if not outages:
-        return Decision(f"site {active} needs no failover")
+        return Decision(_explain_no_vote(mine, active, standby))
     locations = " and ".join(outages)
     needed = majority(len(configuration.in_sync) + 1)  # of the sites and the witness (X5)
     if len(outages) < needed:
@@ -98,6 +98,15 @@ def decide(
         why = f"would have failed over to site {standby}: {evidence}"
         return Decision(why, event="would-have-switched")
     return Decision(f"{evidence}: kessai site switch --to {standby}", event="switch-proposed")
+
+
+def _explain_no_vote(mine: View, active: str, standby: str) -> str:
+    """Say why no coordinator votes for a failover, which does not always mean that all is well."""
+    if any(node.reach is Reach.SERVES and node.site == active for node in mine.nodes):
+        return f"site {active} needs no failover"
+    if not any(_is_reachable(node) and node.site == standby for node in mine.nodes):
+        return f"no site can serve: site {active} does not, and site {standby} is unreachable"
+    return f"site {active} does not serve, and is given time to recover before a failover"
 
 
 def describe_outage(report: View, configuration: Configuration, switching: Switching) -> str:

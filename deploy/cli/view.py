@@ -48,6 +48,7 @@ _JAPANESE: Final = {
     "leader": "リーダー",
     "follower": "フォロワー",
     "no leader": "リーダー不在",
+    "no node responds": "全ノード応答なし",
     "state": "状態",
     "database": "DB",
     "build": "ビルド",
@@ -99,7 +100,10 @@ def headline(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> str
             f"{leader.node} leads epoch {leader.epoch}{where}",
             f"リーダー {leader.node}（サイト {leader.site}、エポック {leader.epoch}）",
         )
-    if cluster.mode:
+    elif not any(cluster.statuses.values()):
+        parts.append(_translate_term("no node responds"))
+    # Without a leader, "in sync" is only what etcd last recorded, and would read as health.
+    if cluster.mode and (cluster.leader or cluster.mode != "in sync"):
         parts.append(
             _translate_term("asynchronous standby" if cluster.mode == "batches" else cluster.mode)
         )

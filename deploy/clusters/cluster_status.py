@@ -162,6 +162,7 @@ class ClusterStatus:
     etcd_alarms: Mapping[str, str] = field(default_factory=dict)
     patroni: Members = field(default_factory=dict)
     refusals: Mapping[str, str] = field(default_factory=dict)
+    etcd_checks: Mapping[str, etcd_health.Health] = field(default_factory=dict)
 
     def with_etcd_health(self, checks: Mapping[str, etcd_health.Health]) -> ClusterStatus:
         """Returns a copy of the status with the health check result of each etcd member."""
@@ -169,6 +170,7 @@ class ClusterStatus:
             self,
             etcd={name: check.ok for name, check in checks.items()},
             etcd_alarms={name: check.alarm for name, check in checks.items() if check.alarm},
+            etcd_checks=checks,
         )
 
     @property
@@ -288,7 +290,7 @@ def fetch_status(
     with ThreadPoolExecutor(2 + len(topology.etcd)) as pool:
         records_future = pool.submit(read, topology, role)
         healthy = {
-            member.name: pool.submit(etcd_health.health, member.client, tls, timeout_s)
+            member.name: pool.submit(etcd_health.diagnose, member.client, tls, timeout_s)
             for member in topology.etcd
         }
         members = pool.submit(poll_members, topology.database_servers, timeout_s)

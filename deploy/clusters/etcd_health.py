@@ -20,14 +20,23 @@ NOSPACE: Final = "NOSPACE"
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """The result of a health check. `problem` is etcd's reason, or the connection error."""
+    """The result of a health check. `problem` is etcd's reason, or the connection error.
+
+    `responds` means that the member's process is running, even if it has lost the other members.
+    """
 
     problem: str = ""
+    responds: bool = False
 
     @property
     def ok(self) -> bool:
         """Whether the etcd member has a leader and no alarm, and answers a linearizable read."""
         return not self.problem
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether the member's host answered that nothing listens on its port."""
+        return "refused" in self.problem
 
     @property
     def alarm(self) -> str:
@@ -39,6 +48,14 @@ def health(client: str, tls: Credentials | None = None, timeout_s: float = 1.0) 
     """Run the health check of the etcd member at the address `client` (`host:port`)."""
     reply = request(client, tls, timeout_s, "GET", "/health")
     return Health("" if reply.get("health") == "true" else reply.get("reason") or "unhealthy")
+
+
+def diagnose(client: str, tls: Credentials | None = None, timeout_s: float = 1.0) -> Health:
+    """Run a member's health check, after asking for its version, which needs no other member."""
+    reply = request(client, tls, timeout_s, "GET", "/version")
+    if "etcdserver" not in reply:
+        return Health(reply.get("reason") or "unhealthy")
+    return Health(health(client, tls, timeout_s).problem, responds=True)
 
 
 def healthy(client: str, tls: Credentials | None = None, timeout_s: float = 1.0) -> bool:

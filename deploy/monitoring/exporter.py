@@ -17,6 +17,7 @@ from coordinator.tls.connections import Role
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import ClusterStatus, fetch_status
 from deploy.operations.alarms import alarms
+from deploy.operations.redundancy import lost_redundancy
 from deploy.topology import Topology
 
 DEFAULT_ADDRESS: Final = "127.0.0.1:7300"
@@ -59,6 +60,14 @@ def _metrics(status: ClusterStatus) -> Iterator[Metric]:
         each.add_metric(labels, 1)
     yield each
     yield GaugeMetricFamily("kessai_alarms", "The number of active alarms", len(raised))
+    lost = GaugeMetricFamily(
+        "kessai_redundancy_lost",
+        "1 if this site or process is missing, and one more failure could stop payments",
+        labels=("about",),
+    )
+    for name, is_missing in lost_redundancy(status).items():
+        lost.add_metric((name,), is_missing)
+    yield lost
 
 
 @contextmanager

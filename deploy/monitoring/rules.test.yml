@@ -72,6 +72,30 @@ tests:
               summary: "firing: etcd-full "
               runbook_url: https://docs.example/operations/etcd-full.md
 
+  - name: KessaiRedundancyLost
+    interval: 1m
+    input_series:
+      - {series: 'kessai_redundancy_lost{cluster="firing", about="b"}', values: 0x5 1x5}
+      - {series: 'kessai_redundancy_lost{cluster="quiet", about="b"}', values: 0x11}
+      - {series: 'kessai_redundancy_lost{cluster="quiet-recovered", about="b"}', values: 1x10 0}
+      - {series: 'kessai_redundancy_lost{cluster="quiet-rolling", about="a1"}', values: 1x3 0x7}
+      - {series: 'kessai_redundancy_lost{cluster="quiet-rolling", about="a2"}', values: 0x3 1x3 0x3}
+      - {series: 'kessai_redundancy_lost{cluster="quiet-rolling", about="a3"}', values: 0x7 1x3}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiRedundancyLost", alertstate="firing"})
+        eval_time: 11m
+        exp_samples: *firing
+
+  - name: KessaiRedundancyLost
+    interval: 1m
+    input_series:
+      - {series: 'kessai_redundancy_lost{cluster="firing", about="b"}', values: 1 1 0 1 1 0 1 1 0 1 1 0 1}
+      - {series: 'kessai_redundancy_lost{cluster="quiet", about="b"}', values: 0 0 1 0 0 0 0 1 0 0 0 0 1}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiRedundancyLost", alertstate="firing"})
+        eval_time: 12m
+        exp_samples: *firing
+
   - name: KessaiErrorRateHigh
     interval: 1m
     input_series:

@@ -56,6 +56,18 @@ groups:
         annotations:
           summary: '{{ $labels.cluster }}: {{ $labels.kind }} {{ $labels.about }}'
           runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/{{ $labels.runbook }}.md'
+      # One series per missing site or process, so a rolling restart starts the timer again for each.
+      # The second clause catches one that keeps coming back for a moment.
+      - alert: KessaiRedundancyLost
+        expr: >-
+          max by (cluster, about) (kessai_redundancy_lost == 1
+          or avg_over_time(kessai_redundancy_lost[20m]) > 0.5 and max_over_time(kessai_redundancy_lost[2m]) == 1
+          and changes(kessai_redundancy_lost[20m]) > 2)
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: '{{ $labels.cluster }} has had no redundancy for 5 minutes: {{ $labels.about }} is missing'
+          runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/monitoring.md#redundancy-is-lost'
       # Without redirects and the clients' own mistakes.
       - record: cluster:kessai_errors:rate5m
         expr: >-

@@ -23,6 +23,10 @@ class AlarmType(NamedTuple):
 
 ALARM_TYPES: Final = {
     "unavailable": AlarmType("critical", "two-nodes-lost", "決済停止"),
+    "ledger-missing": AlarmType("critical", "backup", "台帳がありません、復元が必要"),
+    "configuration-missing": AlarmType(
+        "critical", "etcd-restored", "etcd にクラスタの構成がありません"
+    ),
     "cluster-mismatch": AlarmType("critical", "wrong-place", "別クラスタのノードが混在"),
     "failover-proposed": AlarmType("critical", "active-site-lost", "サイト切替の提案"),
     "etcd-unavailable": AlarmType("critical", "etcd-away", "etcd が応答せず、リーダー交代不可"),
@@ -36,6 +40,19 @@ ALARM_TYPES: Final = {
     "standby-down": AlarmType("warning", "standby-site-lost", "待機系サイト {} が停止または孤立"),
     "standby-stalled": AlarmType("warning", "link-lost", "待機系サイト {} への一括送信が停止"),
     "standby-out-of-sync": AlarmType("warning", "link-lost", "縮退運転：サイト {} は同期外"),
+    "link-down": AlarmType("warning", "network-fault", "通信経路 {} が不通", advisory=True),
+    "link-one-way": AlarmType("warning", "network-fault", "通信経路 {} が片方向", advisory=True),
+    "link-lossy": AlarmType(
+        "warning", "network-fault", "通信経路 {} でパケット損失", advisory=True
+    ),
+    "link-slow": AlarmType("warning", "network-fault", "通信経路 {} が遅延", advisory=True),
+    "leader-relayed": AlarmType(
+        "warning", "network-fault", "端末がリーダー {} に直接届きません", advisory=True
+    ),
+    "cut-off-from-etcd": AlarmType(
+        "warning", "network-fault", "{} は稼働中ですが etcd と不通", advisory=True
+    ),
+    "etcd-member-cut-off": AlarmType("warning", "network-fault", "etcd {} が他のメンバーと不通"),
     "node-unreachable": AlarmType("warning", "node-lost", "{} が応答しません"),
     "replica-discarded": AlarmType("warning", "promotion-with-loss", "{} のディスクは放棄済み"),
     "node-halted": AlarmType("warning", "disk-lost", "{} が自ら停止"),
@@ -85,6 +102,9 @@ ALARM_TYPES: Final = {
     ),
     "acquirer-backup-address": AlarmType(
         "warning", "acquirer-down", "接続先 {} は予備アドレスで接続中", advisory=True
+    ),
+    "acquirer-late": AlarmType(
+        "warning", "acquirer-down", "接続先 {} の応答が遅延または欠落", advisory=True
     ),
     "acquirer-backlog": AlarmType(
         "warning", "acquirer-down", "接続先 {} への電文が滞留", advisory=True

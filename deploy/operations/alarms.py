@@ -8,7 +8,7 @@ from itertools import takewhile
 from typing import Final
 
 from coordinator.configuration import majority
-from coordinator.records import Reach, ReportRecord
+from coordinator.records import NO_RESPONSE, Reach, ReportRecord
 from coordinator.tls.identity import EXPIRY_WARNING
 from deploy.clusters import etcd_health
 from deploy.clusters.cluster_status import ClusterStatus, strip_disk_ids
@@ -27,6 +27,7 @@ from deploy.operations.deployment_alarms import (
     refusal_alarms,
     topology_alarms,
 )
+from deploy.operations.network_alarms import explain_silence, late_acquirer_alarms, network_alarms
 from deploy.operations.service_windows import local
 from node.ledger.commands import Service
 
@@ -66,6 +67,7 @@ def alarms(cluster: ClusterStatus) -> list[Alarm]:
         *ledger[:critical],
         *urgent_acquirer_alarms(cluster),
         *ledger[critical:],
+        *late_acquirer_alarms(cluster),
         *acquirer_alarms(cluster),
         *host_alarms(cluster),
     ]
@@ -73,13 +75,17 @@ def alarms(cluster: ClusterStatus) -> list[Alarm]:
 
 def _embedded_alarms(cluster: ClusterStatus) -> list[Alarm]:
     """Return the alarms of a cluster with the embedded engine."""
+    network = list(network_alarms(cluster))
+    has_link_fault = any(alarm.kind.startswith("link-") for alarm in network)
     return [
+        *_lost_data_alarms(cluster),
         *_availability_alarms(cluster),
         *_cluster_id_mismatch_alarms(cluster),
         *_etcd_alarms(cluster),
         *_overload_alarms(cluster),
         *_limited_services_alarms(cluster),
         *_standby_down(cluster),
+        *network,  # before the alarms that it causes on healthy processes
         *_standby_out_of_sync_alarms(cluster),
         *_asynchronous_standby(cluster),
         *_failover_proposal_alarms(cluster),
@@ -87,7 +93,7 @@ def _embedded_alarms(cluster: ClusterStatus) -> list[Alarm]:
         *_slow_node_alarms(cluster),
         *_page_checksum_alarms(cluster),
         *_redundancy(cluster),
-        *_etcd_member_alarms(cluster),
+        *_etcd_member_alarms(cluster, has_link_fault=has_link_fault),
         *_coordinator_alarms(cluster),
         *_clock_skew_alarms(cluster),
         *_certificate_expiry_alarms(cluster),
@@ -116,6 +122,33 @@ def fresh(cluster: ClusterStatus) -> list[ReportRecord]:
     return [report for report in reports if cluster.at_ms - report.at_ms <= QUIET_ALARM_MS]
 
 
+def _lost_data_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
+    """Yield an alarm if no leader can be elected because etcd or all the nodes have no data."""
+    nodes = [each for each in cluster.statuses.values() if each]
+    if cluster.leader is not None or cluster.records is None or not nodes:
+        return
+    configuration, has_all = cluster.records.configuration, len(nodes) == len(cluster.statuses)
+    restore = "after a loss of all data, `kessai backup restore` recovers the ledger"
+    if configuration is not None:
+        members = set(map(str, configuration.members))
+        if has_all and all(each.disk_id and each.replica not in members for each in nodes):
+            yield Alarm("ledger-missing", f"no node has one of the in-sync disks: {restore}")
+    elif cluster.records.revision:
+        return  # the configuration exists, but this release cannot read it
+    elif holders := ", ".join(each.node for each in nodes if each.cluster_id):
+        yield Alarm(
+            "configuration-missing",
+            f"etcd has no configuration, but the ledger is still on {holders}: restore etcd, and "
+            "keep those disks",
+        )
+    elif has_all and all(each.role == "unconfigured" for each in nodes):
+        yield Alarm(
+            "ledger-missing",
+            f"neither the nodes nor etcd hold a ledger: {restore}; Kessai cannot tell that from a "
+            "new cluster, which needs `kessai init`",
+        )
+
+
 def _availability_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     """Yield an alarm if the cluster cannot accept payments."""
     statuses = cluster.statuses
@@ -127,6 +160,13 @@ def _availability_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
                 "data, and after a loss of all data, `kessai backup restore` recovers the ledger"
             ]
         text = "; ".join(reasons) or "no leader is serving"
+        seen = (node for report in fresh(cluster) for node in report.nodes)
+        serving = {node.node for node in seen if node.reach is Reach.SERVES}
+        if hidden := ", ".join(sorted(name for name in serving if not statuses.get(name))):
+            text = (
+                f"this host cannot reach {hidden}, which a coordinator saw serving within 5 s; if "
+                "this lasts, payments continue, and the fault is in this host's network"
+            )
         yield Alarm("unavailable", f"payments unavailable: {text}")
 
 
@@ -190,11 +230,12 @@ def _standby_down(cluster: ClusterStatus) -> Iterator[Alarm]:
         node.node
         for each in fresh(cluster)
         for node in each.nodes
-        if node.reach is not Reach.SILENT
+        if node.reach is not Reach.SILENT and node.reason != NO_RESPONSE
     }
     for site in cluster.sites():
         if site.role == "standby" and reachable.isdisjoint(site.nodes):
             text = "neither this host nor any coordinator reaches its nodes"
+            text += explain_silence(cluster, site.nodes)
             yield Alarm("standby-down", f"standby site {site.name} is down: {text}", site.name)
 
 
@@ -253,7 +294,8 @@ def _nodes(cluster: ClusterStatus) -> Iterator[Alarm]:
                 f" (no heartbeat for {silent_s[name]:.0f} s)" if silent_s.get(name, 0) >= 1 else ""
             )
             also = ", and is not in sync" if out else ""
-            yield Alarm("node-unreachable", f"{name} is unreachable{since}{also}", name)
+            why = explain_silence(cluster, [name])
+            yield Alarm("node-unreachable", f"{name} is unreachable{since}{also}{why}", name)
         elif each.replica in given_up:
             yield Alarm(
                 "replica-discarded",
@@ -325,22 +367,39 @@ def _etcd_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
         yield Alarm(kind, etcd_health.describe_alarm(alarm))
 
 
-def _etcd_member_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Yield an alarm if etcd is unreachable or some of its members are down."""
+def _etcd_member_alarms(cluster: ClusterStatus, *, has_link_fault: bool = False) -> Iterator[Alarm]:
+    """Yield an alarm if etcd is unreachable, or some of its members are down or cut off.
+
+    While a link is faulty, only a refused connection shows that a member is down.
+    """
     if cluster.records is None and not cluster.etcd_alarms:
         if cluster.etcd_problem:
             text = "etcd is unreachable, so failover is impossible now"
             yield Alarm("etcd-unavailable", f"{text}: {cluster.etcd_problem}")
         return
-    down = [name for name, ok in cluster.etcd.items() if not ok and name not in cluster.etcd_alarms]
-    if down:
+    failed = [n for n, ok in cluster.etcd.items() if not ok and n not in cluster.etcd_alarms]
+    spare, risk = len(cluster.etcd) - len(failed) - majority(len(cluster.etcd)), ""
+    if spare < 0:
+        risk = "; without a quorum, failover is impossible now"
+    elif spare == 0 and not cluster.etcd_alarms:
+        risk = "; another failure loses quorum and disables failover"
+    checks = {name: check for name, check in cluster.etcd_checks.items() if name in failed}
+    running = [name for name, check in checks.items() if check.responds]
+    silent = [name for name, check in checks.items() if not (check.responds or check.is_refused)]
+    cut_off = running + silent if has_link_fault else running
+    for name in cut_off:
+        text = (
+            "is running, but gets no answer from a quorum in time: Kessai cannot tell "
+            "whether the network or its disk is the cause"
+            if name in running
+            else "does not respond while a link is faulty: Kessai cannot tell whether it is running"
+        )
+        yield Alarm("etcd-member-cut-off", f"etcd member {name} {text}{risk}", name)
+    if down := [name for name in failed if name not in cut_off]:
         names = ", ".join(down)
-        text = f"etcd member{'s' * (len(down) > 1)} down: {names}"
-        spare = len(cluster.etcd) - len(down) - majority(len(cluster.etcd))
-        if spare < 0:
-            text += "; without a quorum, failover is impossible now"
-        elif spare == 0 and not cluster.etcd_alarms:
-            text += "; another failure loses quorum and disables failover"
+        text = f"etcd member{'s' * (len(down) > 1)} down: {names}{risk}"
+        if set(down) & set(silent):
+            text += "; Kessai cannot tell a hung member from one that this host cannot reach"
         yield Alarm("etcd-member-down", text, names)
 
 
@@ -358,6 +417,7 @@ def _coordinator_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
         elif cluster.at_ms - report.at_ms > QUIET_ALARM_MS:
             silent_s = (cluster.at_ms - report.at_ms) / 1000
             text = f"{where} has not reported for {silent_s:.0f} s"
+            text += "; Kessai cannot tell whether it has stopped or is cut off from etcd"
             yield Alarm("coordinator-down", text, coordinator.name)
 
 

@@ -11,7 +11,7 @@ from deploy.bilingual import BilingualText, same
 from deploy.clusters.cluster_status import ClusterStatus, strip_disk_ids
 from deploy.clusters.node_client import NodeStatus
 from deploy.downtime import OUTAGE_MS
-from deploy.operations.alarm_types import Alarm
+from deploy.operations.alarm_types import ALARM_TYPES, Alarm
 from deploy.operations.alarms import alarms, fresh
 from deploy.operations.service_windows import local
 from deploy.web import database as database_view
@@ -342,6 +342,13 @@ _NEXT_STEPS: Final[dict[str, BilingualText]] = {
     "standby-out-of-sync": BilingualText(
         "Next: if the standby's nodes are running, check the link. Do not switch over.",
         "待機系が稼働中なら回線を確認します。サイトを切り替えないでください。",
+    ),
+    **dict.fromkeys(
+        (kind for kind, each in ALARM_TYPES.items() if each.runbook == "network-fault"),
+        BilingualText(
+            "Next: check the network. Do not restart a process that is running.",
+            "次にネットワークを確認します。稼働中のプロセスは再起動しないでください。",
+        ),
     ),
     "failover-proposed": BilingualText(
         "Next: decide whether to fail over.", "判断して実行します。"

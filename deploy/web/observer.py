@@ -141,7 +141,7 @@ class ClusterPoller:
     async def _check_etcd_health(self) -> dict[str, etcd_health.Health]:
         """Runs the health check of every etcd member concurrently; returns the results by name."""
         members, tls = self._topology.etcd, self._topology.credentials()
-        checks = (asyncio.to_thread(etcd_health.health, each.client, tls) for each in members)
+        checks = (asyncio.to_thread(etcd_health.diagnose, each.client, tls) for each in members)
         return dict(
             zip((each.name for each in members), await asyncio.gather(*checks), strict=True)
         )

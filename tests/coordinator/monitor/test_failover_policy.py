@@ -248,3 +248,15 @@ def test_failover_to_an_out_of_sync_standby_is_blocked_in_every_mode(mode: Mode)
     assert (decision.to, decision.event) == ("", "switch-blocked")
     assert "site a is unavailable from b (" in decision.why
     assert "failover blocked: site b is not in sync" in decision.why
+
+
+@pytest.mark.parametrize(
+    ("reaches", "says"),
+    [
+        (B_SILENT, "site a needs no failover"),
+        (LEADER_SILENT, "site a does not serve"),
+        (A_SILENT | B_SILENT, "no site can serve"),
+    ],
+)
+def test_coordinator_without_a_vote_reports_health_only_while_the_site_serves(reaches, says):
+    assert decision_for(report("witness", reaches)).why.startswith(says)

@@ -193,6 +193,12 @@ def test_slow_node_runbook_reads_the_status_and_events(book):
     assert "serving" in book.inline("kessai events")
 
 
+@covers("network-fault")
+def test_network_runbook_reads_the_status_and_events(book):
+    assert "leads epoch" in book.inline("kessai status")
+    assert "serving" in book.inline("kessai events")
+
+
 @covers("acquirer-down")
 def test_acquirer_runbook_reads_the_status_and_events(book):
     assert "leads epoch" in book.inline("kessai status")

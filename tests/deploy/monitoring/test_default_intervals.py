@@ -19,6 +19,8 @@ HEALTHY = {
     "kessai_serving{}": lambda s: 1,
     "kessai_alarms{}": lambda s: 0,
     'kessai_alarm{kind="etcd-full"}': lambda s: 1 if s // 60 == 3 else "stale",
+    'kessai_redundancy_lost{about="a1"}': lambda s: int(s // 240 == 1),  # a rolling restart
+    'kessai_redundancy_lost{about="a2"}': lambda s: int(s // 240 == 2),
     "kessai_settlements_total{}": lambda s: s,
     'kessai_refused_total{reason="no_quorum"}': lambda s: 9000 * (s > 300),  # one failover
     'kessai_settlement_seconds_bucket{le="0.5"}': lambda s: s,
@@ -52,6 +54,7 @@ BROKEN = HEALTHY | {
     "kessai_serving{}": lambda s: 0,
     "kessai_alarms{}": lambda s: "stale",
     'kessai_alarm{kind="etcd-full"}': lambda s: 1,
+    'kessai_redundancy_lost{about="a1"}': lambda s: 1,
     'kessai_refused_total{reason="no_quorum"}': lambda s: s,
     'kessai_settlement_seconds_bucket{le="0.5"}': lambda s: 0,
     "kessai_disk_free_bytes{}": lambda s: 4,

@@ -95,7 +95,8 @@ def test_alarms_are_exported_and_a_failed_query_is_not_reported_as_healthy():
     collector = exporter.AlarmCollector(Mock(side_effect=states), clock)
 
     def scrape():
-        return [(*s.labels.values(), s.value) for each in collector.collect() for s in each.samples]
+        samples = (sample for each in collector.collect() for sample in each.samples)
+        return [(*s.labels.values(), s.value) for s in samples if s.name.startswith("kessai_alarm")]
 
     assert scrape() == scrape() == [("node-unreachable", "a3", "warning", "node-lost", 1), (1,)]
     clock.return_value += exporter.CACHE_S

@@ -235,7 +235,8 @@ def test_silent_coordinators_and_failover_proposals_raise_alarms() -> None:
     sight = seen(both(), reports=reports)
     assert alarms(sight) == [
         "proposed: switch to b: site a has served nobody for 1300 ms",
-        "coordinator ca at a has not reported for 12 s",
+        "coordinator ca at a has not reported for 12 s; Kessai cannot tell whether it has stopped "
+        "or is cut off from etcd",
         "coordinator cw at witness has not reported: is it running?",
     ]
     assert text(view.coordinators(sight))[2] == ["cw", "witness", "never"]
@@ -287,7 +288,7 @@ def test_status_reads_membership_from_etcd_without_a_leader() -> None:
     )
     statuses: dict[str, NodeStatus | None] = dict.fromkeys(("a1", "a2", "a3", "b1", "b2", "b3"))
     sight = seen(statuses, configuration=configuration)
-    assert view.headline(sight) == "renewed: no leader, degraded"
+    assert view.headline(sight) == "renewed: no leader, no node responds, degraded"
     assert [(site.role, site.in_sync) for site in sight.sites()] == [
         ("standby", ()),
         ("active", ("b1/db1",)),

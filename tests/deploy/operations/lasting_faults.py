@@ -1,0 +1,172 @@
+"""Leaves one fault in a cluster under light load for a minute, and records the alarms.
+
+`python -m tests.deploy.operations.lasting_faults FOLDER TOPOLOGY FAULT` does that on real
+processes, where FAULT is a drill's step in JSON, and writes FOLDER/alarms.json.
+"""
+
+import datetime
+import sys
+from dataclasses import replace
+from functools import partial
+from itertools import permutations
+from pathlib import Path
+
+import msgspec
+
+from deploy.clusters.directory import directory
+from deploy.clusters.etcd_health import Health
+from deploy.clusters.interface import TERMINALS
+from deploy.clusters.node_client import node_status
+from deploy.local.open import choose, enter, opened
+from deploy.operations.alarms import alarms
+from deploy.operations.redundancy import lost_redundancy
+from deploy.topology import find
+from kessai_wire import control_pb2
+from loadtest.client.request import JST, date_of
+from loadtest.drills.faults import FAULTS
+from loadtest.drills.nemesis import Nemesis
+from loadtest.drills.targets import within
+from loadtest.drills.terminal_ids import DRILL_TAG
+from loadtest.evidence.events import EventLog
+from loadtest.load.generator import Generator
+from loadtest.load.plan import LoadPlan
+from loadtest.runs.watch import ClusterObserver
+from loadtest.simulator.cluster import SimulatedCluster
+from node.transport.link_meter import PROBE_INTERVAL_MS, SETTLE_MS, LinkMeter
+
+FAULT_S = 60
+POLL_S = 5
+
+
+class Poll(msgspec.Struct):
+    """The alarms, as (kind, subject, message), and the subjects of lost redundancy at one time."""
+
+    at_s: float
+    leader: str
+    alarms: list[tuple[str, str, str]]
+    lost: list[str]
+
+
+class Record(msgspec.Struct):
+    """What a fault was aimed at, the processes within that, and what each poll found."""
+
+    target: str
+    processes: list[str]
+    polls: list[Poll]
+
+
+def parse_fault(step):
+    return msgspec.convert(step, FAULTS[step["do"]])
+
+
+def observe(cluster, fault):
+    """Wait for a cluster without alarms, then inject `fault` and poll for `FAULT_S`."""
+    cluster.sleep(SETTLE_MS / 1000 + 1)
+    assert cluster.wait(lambda: not alarms(cluster.view()), 60, 1), alarms(cluster.view())
+    log = EventLog(clock=cluster.now_ms)
+    nemesis = Nemesis(cluster, ClusterObserver(cluster, log), log)
+    names = nemesis.find(fault.targets)
+    nemesis.inject(fault)
+    began_ms, polls = cluster.now_ms(), []
+    while not polls or polls[-1].at_s < FAULT_S:
+        cluster.sleep(POLL_S)
+        status = cluster.view()
+        raised = [(each.kind, each.about, each.sentence) for each in alarms(status)]
+        lost = [name for name, is_missing in lost_redundancy(status).items() if is_missing]
+        leader = status.leader.node if status.leader else ""
+        polls.append(Poll((cluster.now_ms() - began_ms) / 1000, leader, raised, lost))
+    processes = frozenset().union(*(within(name, cluster.topology) for name in names))
+    return Record(names[0], sorted(processes), polls), nemesis
+
+
+class MeteredCluster(SimulatedCluster):
+    """A simulated cluster whose status has the links and etcd checks of a real one.
+
+    The simulator has no TCP. Here the real `LinkMeter` gets what TCP would tell it: a connection
+    needs both directions, is refused by a host without the process, and outlasts a pause.
+    """
+
+    def start(self, *names, **options):
+        super().start(*names, **options)
+        if not names:
+            pairs = permutations(self.world.nodes, 2)
+            self._meters = {pair: LinkMeter(self.now_ms()) for pair in pairs}
+            self._ping_ages_ms = dict.fromkeys(self._meters, 0.0)
+            self._ping()
+
+    def _ping(self):
+        network, now = self.world.network, self.now_ms()
+        self.world.timeline.after(PROBE_INTERVAL_MS, self._ping)
+        for (source, peer), meter in self._meters.items():
+            ways = ((source, peer), (peer, source))
+            if not network.cut.isdisjoint(ways):
+                meter.mark_disconnected()
+            elif not self.world.nodes[peer].up:
+                meter.mark_disconnected()
+                meter.failure = "refused"
+            elif self.is_paused(peer):
+                self._ping_ages_ms[source, peer] += PROBE_INTERVAL_MS
+            else:
+                took_ms = sum(network.special.get(way, network.profile).min_ms for way in ways)
+                meter.mark_connected(now)
+                meter.record_round_trip(took_ms, now)
+
+    def view(self):
+        status = super().view()
+        statuses = {
+            name: node and replace(node, links=self._links_of(name), clock_skew_ms=self._skew(name))
+            for name, node in status.statuses.items()
+        }
+        checks = {name: self._check_etcd(name, ok) for name, ok in status.etcd.items()}
+        return replace(status, statuses=statuses).with_etcd_health(checks)
+
+    def _links_of(self, name):
+        found = (
+            meter.status(peer, 0, self._ping_ages_ms[source, peer], self.now_ms())
+            for (source, peer), meter in self._meters.items()
+            if source == name
+        )
+        return node_status(control_pb2.NodeStatus(links=filter(None, found))).links
+
+    def _skew(self, name):
+        return self.world.nodes[name].wall_ms() - self.world.wall_ms()
+
+    def _check_etcd(self, name, is_healthy):
+        if name not in self.running():
+            return Health("Connection refused")
+        if self.is_paused(name):
+            return Health("timed out")
+        return Health("" if is_healthy else "RAFT NO LEADER", responds=True)
+
+
+def observe_simulated(topology, fault):
+    with MeteredCluster(find(topology), 1, terminals=2, rate=4.0) as cluster:
+        cluster.start()
+        return observe(cluster, fault)[0]
+
+
+def observe_real(folder, name, fault):
+    topology, kind = find(name), choose("the fault", fault.needs)
+    enter(kind, fault.needs, print, [topology])
+    with opened(kind, topology, folder / "cluster", needs=fault.needs) as cluster:
+        cluster.start()
+        plan = LoadPlan(
+            run="alarms",
+            nodes=directory(cluster.topology),
+            history=str(folder / "history.ndjson"),
+            rate=20,
+            terminals=60 if topology.acquirers else 10,
+            seed=1,
+            tag=DRILL_TAG,
+            business_date=date_of(datetime.datetime.now(JST)),
+            duration_s=600,
+            drain_s=1,
+        )
+        with Generator(plan, folder, lambda _: None, partial(cluster.command_on, TERMINALS)):
+            record, nemesis = observe(cluster, fault)
+            (folder / "alarms.json").write_bytes(msgspec.json.encode(record))
+            nemesis.heal_all_ignoring_errors()
+
+
+if __name__ == "__main__":
+    observe_real(Path(sys.argv[1]), sys.argv[2], parse_fault(msgspec.json.decode(sys.argv[3])))

@@ -1,0 +1,185 @@
+"""Each kind of fault in the drill catalogue, left for a minute, raises an alarm that names it."""
+
+import re
+import subprocess
+import sys
+import tomllib
+from typing import NamedTuple
+
+import msgspec
+import pytest
+
+from deploy.operations.alarm_types import ALARM_TYPES
+from deploy.state import PROJECT
+from deploy.topology import find
+from loadtest.drills.drill import catalogue
+from loadtest.drills.faults import FAULTS, Fault
+from tests.deploy.operations.lasting_faults import Record, observe_simulated, parse_fault
+from tests.deploy.runbooks import PAGES, command_blocks
+
+SIM, REAL, BOTH = ("simulated",), ("real",), ("simulated", "real")
+ACQUIRERS, POSTGRES = "renewed-acquirers", "postgres-two-sites"
+
+RAISED_BY_S = 35
+"""From then on, every poll must have the alarm: Prometheus fires only for an unbroken series."""
+
+
+class Row(NamedTuple):
+    """A fault as in a drill file, its alarm, and the subjects for which lost redundancy pages.
+
+    `{}` is the fault's target, `{all}` every process that it hits, and `{leader}` the leader.
+    `pages` is None where it depends on chance.
+    """
+
+    fault: str
+    kind: str
+    about: str
+    runbook: str
+    pages: str | None
+    on: tuple[str, ...]
+    topology: str = "renewed-3node"
+
+    @property
+    def step(self):
+        do, target, *options = self.fault.split(" ", 2)
+        return {"do": do, "target": target, **tomllib.loads(f"o = {{{''.join(options)}}}")["o"]}
+
+
+NETWORK, NODE, STANDBY = "network-fault", "node-lost", "standby-site-lost"
+# fmt: off
+TABLE = [
+    Row("kill leader", "node-unreachable", "{}", NODE, "", SIM),
+    Row("kill follower", "node-unreachable", "{}", NODE, "", SIM),
+    Row("kill standby-node", "node-unreachable", "{}", NODE, "", SIM),
+    Row("kill leader also=['follower']", "node-unreachable", "{}", NODE, "{all}", SIM),
+    Row("kill leader also=['etcd-leader']", "etcd-member-down", "e1", "etcd-member-lost", "", SIM),
+    Row("kill follower also=['standby-node']", "node-unreachable", "{}", NODE, "", SIM),
+    Row("kill active-site", "standby-down", "a", STANDBY, "a", SIM),
+    Row("kill standby-site", "standby-down", "b", STANDBY, "b", SIM),
+    Row("kill site:witness", "etcd-member-down", "e3", "etcd-member-lost", "e3 cw", SIM),
+    Row("kill active-site also=['standby-site','site:witness']",
+        "unavailable", "", "two-nodes-lost", "", SIM),
+    Row("kill etcd-member", "etcd-member-down", "{}", "etcd-member-lost", "{}", SIM),
+    Row("kill coordinator", "coordinator-down", "{}", "coordinator-lost", "", SIM),
+    Row("stop leader", "node-unreachable", "{}", NODE, "", SIM),
+    Row("stop follower", "node-unreachable", "{}", NODE, "", SIM),
+    Row("pause leader", "node-unreachable", "{}", NODE, "", SIM),
+    Row("pause active-site", "standby-down", "a", STANDBY, "a", BOTH),
+    Row("pause all-etcd", "etcd-unavailable", "", "etcd-away", "e2 e3", SIM),
+    Row("lose-disk leader", "node-unreachable", "{}", NODE, "", SIM),
+    Row("lose-disk follower", "node-unreachable", "{}", NODE, "", SIM),
+    Row("lose-disk standby-node", "node-unreachable", "{}", NODE, "", SIM),
+    Row("slow-disk leader delay_ms=300", "slow-node", "{}", "slow-node", "", SIM),
+    Row("slow-disk follower delay_ms=100", "slow-node", "{}", "slow-node", "", SIM),
+    Row("full-disk leader", "node-halted", "{}", "disk-lost", "", REAL),
+    Row("failing-disk leader", "node-halted", "{}", "disk-lost", "", REAL),
+    Row("corrupt-disk leader", "node-halted", "{}", "disk-lost", "", REAL),
+    Row("corrupt-disk follower", "node-halted", "{}", "disk-lost", "", REAL),
+    Row("limit-cpu leader cores=0.05", "slow-node", "{}", "slow-node", "", REAL),
+    Row("wrong-clock leader offset_s=3600", "clock-skew", "{}", "clock-wrong", "", SIM),
+    Row("wrong-clock follower offset_s=-240", "clock-skew", "{}", "clock-wrong", "", SIM),
+    Row("cut between-sites", "link-down", "a-b", NETWORK, "b", SIM),
+    Row("cut between-sites way='to'", "link-down", "a-b", NETWORK, "b", BOTH),
+    Row("slow between-sites delay_ms=100", "link-slow", "a-b", NETWORK, "", BOTH),
+    Row("lossy between-sites share=0.2", "link-lossy", "a-b", NETWORK, None, REAL),
+    Row("lossy-node leader share=0.15", "link-lossy", "{}", NETWORK, None, REAL),
+    Row("isolate active-site", "cut-off-from-etcd", "a", NETWORK, "a", SIM),
+    Row("isolate leader", "link-down", "{}", NETWORK, "", SIM),
+    Row("cut-off leader others='peers'", "link-down", "{}", NETWORK, "", SIM),
+    Row("cut-off leader others='peers', way='to'", "link-down", "{}", NETWORK, "", SIM),
+    Row("cut-off leader others='peers', way='from'", "link-down", "{}", NETWORK, "", BOTH),
+    Row("cut-off leader others='etcd'", "cut-off-from-etcd", "{}", NETWORK, "", BOTH),
+    Row("cut-off leader others='terminals'", "leader-relayed", "{}", NETWORK, "", REAL),
+    Row("cut terminals-link", "leader-relayed", "{leader}", NETWORK, "", REAL),
+    Row("switch-down switch-1", "link-down", "a/switch-1", NETWORK, "", REAL),
+    Row("switch-down switch-2", "link-down", "a/switch-2", NETWORK, "", REAL),
+    Row("switch-down all-switches", "link-down", "a", NETWORK, "a", SIM),
+    Row("port-down leader", "link-down", "{}/switch-1", NETWORK, "", REAL),
+    Row("lossy-switch switch-1 share=0.3", "link-lossy", "a/switch-1", NETWORK, None, REAL),
+    Row("kill acquirer", "acquirer-down", "{}", "acquirer-down", "", REAL, ACQUIRERS),
+    Row("silent-acquirer acquirer", "acquirer-down", "{}", "acquirer-down", "", REAL, ACQUIRERS),
+    Row("slow-acquirer acquirer delay_ms=3000",
+        "acquirer-late", "{}", "acquirer-down", "", REAL, ACQUIRERS),
+    Row("lossy-acquirer acquirer share=0.25",
+        "acquirer-late", "{}", "acquirer-down", "", REAL, ACQUIRERS),
+    Row("kill leader", "database-server-down", "{}", "database", None, REAL, POSTGRES),
+    Row("kill follower", "database-server-down", "{}", "database", None, REAL, POSTGRES),
+    Row("kill active-site", "database-degraded", "b", "database", None, REAL, POSTGRES),
+    Row("kill-patroni leader", "database-server-down", "{}", "database", None, REAL, POSTGRES),
+]
+# fmt: on
+
+QUICK = {"cut between-sites way='to'"}
+"""The simulated rows that are not soak tests."""
+
+BLAMING = {"node-unreachable", "node-halted", "slow-node", "replica-discarded"}
+BLAMING |= {"etcd-member-down", "coordinator-down", "database-server-down"}
+"""The alarms whose runbooks restart, repair or replace their subject."""
+
+
+def kind_of(fault, topology):
+    """What distinguishes two faults, apart from their strength."""
+    options = [getattr(fault, name, None) for name in ("also", "others", "way", "echoes", "loses")]
+    target = fault.target.replace("all-acquirers", "acquirer")
+    return fault.__struct_config__.tag, target, *options, bool(find(topology).postgres)
+
+
+def test_every_lasting_fault_of_the_catalogue_and_every_type_of_fault_has_a_row():
+    rows = {kind_of(parse_fault(row.step), row.topology) for row in TABLE}
+    used = {
+        kind_of(step, drill.topology)
+        for drill in catalogue()
+        for step in drill.steps
+        if isinstance(step, Fault) and step.lasts
+    }
+    assert len(used) > len(FAULTS)
+    assert not used - rows
+    assert {row.step["do"] for row in TABLE} == {name for name in FAULTS if FAULTS[name].lasts}
+
+
+def test_each_row_names_the_runbook_of_its_alarm():
+    assert [row.runbook for row in TABLE] == [ALARM_TYPES[row.kind].runbook for row in TABLE]
+
+
+def test_network_runbook_restarts_and_replaces_nothing():
+    page = (PAGES / f"{NETWORK}.md").read_text()
+    assert not command_blocks(page)
+    assert set(re.findall(r"`kessai (\w+)", page)) == {"status", "logs", "events", "handover"}
+
+
+def cases():
+    for row in TABLE:
+        for on in row.on:
+            marks = () if on == "simulated" and row.fault in QUICK else pytest.mark.soak
+            name = re.sub(r"\W+", "-", f"{on} {row.fault} {row.topology}")
+            yield pytest.param(row, on, marks=marks, id=name)
+
+
+@pytest.mark.parametrize(("row", "on"), list(cases()))
+def test_lasting_fault_raises_its_alarm_and_blames_no_healthy_part(row, on, tmp_path):
+    if on == "simulated":
+        record = observe_simulated(row.topology, parse_fault(row.step))
+    else:
+        arguments = [tmp_path, row.topology, msgspec.json.encode(row.step)]
+        module = "tests.deploy.operations.lasting_faults"
+        subprocess.run([sys.executable, "-m", module, *arguments], cwd=PROJECT, check=True)
+        record = msgspec.json.decode((tmp_path / "alarms.json").read_bytes(), type=Record)
+    check(row, record)
+
+
+def check(row, record):
+    settled = [poll for poll in record.polls if poll.at_s >= RAISED_BY_S]
+    assert settled
+    for poll in settled:
+        expected = (row.kind, row.about.format(record.target, leader=poll.leader))
+        assert expected in [alarm[:2] for alarm in poll.alarms], poll
+        for kind, about, message in poll.alarms:
+            if kind in BLAMING and not set(about.split(", ")) <= set(record.processes):
+                assert "cannot tell" in message, message
+            if kind.startswith("link-"):
+                assert row.runbook == NETWORK, message
+                assert (kind, about) == expected or row.kind == "cut-off-from-etcd", message
+        if row.pages is not None:
+            assert (
+                poll.lost == row.pages.format(record.target, all=" ".join(record.processes)).split()
+            )

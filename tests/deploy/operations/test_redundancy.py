@@ -1,0 +1,99 @@
+"""What pages as lost redundancy, and what `status` says when nothing is left."""
+
+from dataclasses import replace
+
+import pytest
+
+from coordinator.configuration import Configuration, ReplicaId
+from deploy.cli import view
+from deploy.monitoring.exporter import AlarmCollector
+from deploy.operations.alarms import alarms
+from deploy.operations.redundancy import lost_redundancy
+from tests.deploy.operations.test_status import LEGACY, ONE, both, cluster, legacy, report, seen
+from tests.deploy.small import status
+
+SETS = {site: frozenset(ReplicaId(f"{site}{n}", f"d{site}{n}") for n in "123") for site in "ab"}
+CONFIGURATION = Configuration("c1", "a", SETS, 2)
+
+
+def missing(state):
+    return " ".join(name for name, is_missing in lost_redundancy(state).items() if is_missing)
+
+
+def without(statuses, names):
+    leader = statuses["a1"]
+    active, standby = (
+        tuple(each for each in members if each[:2] not in names)
+        for members in (leader.in_sync, leader.standby_in_sync)
+    )
+    mode = "degraded" if leader.standby_in_sync and not standby else leader.mode
+    leader = replace(leader, in_sync=active, standby_in_sync=standby, mode=mode)
+    return statuses | dict.fromkeys(names.split()) | {"a1": leader}
+
+
+@pytest.mark.parametrize(
+    ("away", "named"),
+    [
+        ("", ""),
+        ("a2", ""),
+        ("b1", ""),
+        ("a2 b1", ""),
+        ("a2 a3", "a2 a3"),
+        ("b1 b2", "b1 b2"),
+        ("b1 b2 b3", "b"),
+        ("a3 b1 b2 b3", "b a3"),
+    ],
+)
+def test_two_sites_lose_redundancy_only_with_a_site_or_two_of_its_nodes(away, named):
+    assert missing(seen(without(both(), away))) == named
+
+
+def test_rolling_restart_of_one_site_names_a_different_node_at_each_step():
+    steps = [missing(seen(without(cluster(), name), topology=ONE)) for name in ("", "a2", "a3")]
+    assert steps == ["", "a2", "a3"]
+
+
+def test_topology_that_never_had_redundancy_does_not_page():
+    assert missing(seen(legacy(copies_min=2), topology=LEGACY)) == ""
+
+
+def test_only_voters_outside_the_active_site_are_needed_for_a_site_failover():
+    assert (
+        missing(seen(both(), etcd=(False, True, True), reports=(report("b"), report("witness"))))
+        == ""
+    )
+    assert (
+        missing(seen(both(), etcd=(True, True, False), reports=(report("a"), report("b"))))
+        == "e3 cw"
+    )
+
+
+def test_exporter_has_a_series_for_every_site_and_process():
+    *_, family = AlarmCollector(lambda: seen(without(both(), "b1 b2 b3"))).collect()
+    values = {sample.labels["about"]: sample.value for sample in family.samples}
+    assert (len(values), sum(values.values()), values["b"]) == (14, 1, 1)
+
+
+def test_headline_does_not_say_in_sync_while_every_node_is_down():
+    state = seen(dict.fromkeys(both()), configuration=CONFIGURATION)
+    assert view.headline(state) == "renewed: no leader, no node responds"
+
+
+@pytest.mark.parametrize(
+    ("configuration", "changed", "kind"),
+    [
+        (None, {"role": "unconfigured", "cluster_id": ""}, "ledger-missing"),
+        (None, {"role": "unconfigured"}, "configuration-missing"),
+        (CONFIGURATION, {"disk_id": "new"}, "ledger-missing"),
+        (CONFIGURATION, {}, "unavailable"),
+    ],
+)
+def test_first_alarm_without_a_leader_says_whose_data_is_lost(configuration, changed, kind):
+    statuses = {name: replace(status(name), **changed) for name in both()}
+    state = seen(statuses, configuration=configuration)
+    state = replace(state, records=replace(state.records, revision=3 if configuration else 0))
+    first = alarms(state)[0]
+    assert (first.kind, "backup restore" in first.sentence) == (kind, kind == "ledger-missing")
+    assert alarms(replace(state, records=None))[0].kind == "unavailable"  # etcd may know better
+    unseen = replace(state, statuses=statuses | {"b3": None})  # b3 may have the ledger
+    assert alarms(unseen)[0].kind != "ledger-missing"
