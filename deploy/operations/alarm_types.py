@@ -59,6 +59,9 @@ ALARM_TYPES: Final = {
     "page-checksums-off": AlarmType(
         "warning", "disk-sizing", "{} がページ破損を検出できません", advisory=True
     ),
+    "replica-unstable": AlarmType(
+        "warning", "slow-node", "{} の応答が遅く、同期対象から除外", advisory=True
+    ),
     "not-in-sync": AlarmType("warning", "node-lost", "{} は同期外"),
     "no-redundancy": AlarmType(
         "warning", "two-nodes-lost", "次の故障で決済停止のおそれ", advisory=True

@@ -34,6 +34,9 @@ from node.ledger.commands import Service
 LAG_ALARM: Final = 1000
 """Entries behind the leader."""
 
+EVICTIONS_ALARM: Final = 3
+"""Evictions of one replica within five minutes. A restart causes one."""
+
 _MISSED_BATCHES: Final = 3
 _MIN_STANDBY_SILENCE_MS: Final = 5_000
 
@@ -89,6 +92,7 @@ def _embedded_alarms(cluster: ClusterStatus) -> list[Alarm]:
         *_standby_out_of_sync_alarms(cluster),
         *_asynchronous_standby(cluster),
         *_failover_proposal_alarms(cluster),
+        *_repeated_eviction_alarms(cluster),
         *_nodes(cluster),
         *_slow_node_alarms(cluster),
         *_page_checksum_alarms(cluster),
@@ -165,7 +169,7 @@ def _availability_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
         if hidden := ", ".join(sorted(name for name in serving if not statuses.get(name))):
             text = (
                 f"this host cannot reach {hidden}, which a coordinator saw serving within 5 s; if "
-                "this lasts, payments continue, and the fault is in this host's network"
+                "this lasts, payments continue, and either it or this host's network is slow"
             )
         yield Alarm("unavailable", f"payments unavailable: {text}")
 
@@ -319,6 +323,22 @@ def _slow_node_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     for name, status in cluster.statuses.items():
         if status is not None and status.slow_cause:
             yield Alarm("slow-node", f"{name} is slow: {status.slow_detail}", name)
+
+
+def _repeated_eviction_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
+    """Yield an alarm for each running replica that the leader keeps evicting, or keeps out."""
+    for peer in cluster.leader.peers if cluster.leader else ():
+        is_repeated = peer.evictions >= EVICTIONS_ALARM
+        if cluster.statuses.get(peer.node) and (is_repeated or peer.held_out):
+            facts = [f"evictions in five minutes: {peer.evictions}"]
+            if peer.held_out:
+                facts.append("it is kept out of sync until it replies in time")
+            yield Alarm(
+                "replica-unstable",
+                f"{peer.node} is running, but often replies late ({'; '.join(facts)}); Kessai "
+                "cannot tell whether its link, disk or CPU is the cause, unless another alarm does",
+                peer.node,
+            )
 
 
 def _catch_up(status: NodeStatus, leader: NodeStatus) -> str:

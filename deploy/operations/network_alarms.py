@@ -60,7 +60,7 @@ def explain_silence(cluster: ClusterStatus, names: Collection[str]) -> str:
         if link.peer in names
     }
     if "up" in states:
-        return "; other nodes reached it within 5 s, so if this lasts, check this host's network"
+        return "; other nodes reached it within 5 s: it may only be busy, or cut off from this host"
     if "silent" in states:
         return "; it is hung: its connections are open, but it does not reply"
     if states & {"refused", "rejected"} == {"refused"}:

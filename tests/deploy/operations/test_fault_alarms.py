@@ -10,11 +10,17 @@ import msgspec
 import pytest
 
 from deploy.operations.alarm_types import ALARM_TYPES
+from deploy.operations.alarms import alarms
 from deploy.state import PROJECT
 from deploy.topology import find
 from loadtest.drills.drill import catalogue
 from loadtest.drills.faults import FAULTS, Fault
-from tests.deploy.operations.lasting_faults import Record, observe_simulated, parse_fault
+from tests.deploy.operations.lasting_faults import (
+    MeteredCluster,
+    Record,
+    observe_simulated,
+    parse_fault,
+)
 from tests.deploy.runbooks import PAGES, command_blocks
 
 SIM, REAL, BOTH = ("simulated",), ("real",), ("simulated", "real")
@@ -183,3 +189,21 @@ def check(row, record):
             assert (
                 poll.lost == row.pages.format(record.target, all=" ".join(record.processes)).split()
             )
+
+
+@pytest.mark.soak
+def test_replica_that_keeps_stalling_is_named_and_one_restart_is_not():
+    with MeteredCluster(find("renewed-3node"), 1, terminals=2, rate=4.0) as cluster:
+        cluster.start()
+        cluster.sleep(6)
+        cluster.stop(["b1"])
+        cluster.sleep(2)
+        cluster.start(["b1"])
+        cluster.sleep(6)
+        assert not alarms(cluster.view())
+        for _ in range(4):
+            cluster.pause(["b2"])
+            cluster.sleep(2)
+            cluster.resume(["b2"])
+            cluster.sleep(4)
+        assert ("replica-unstable", "b2") in [(a.kind, a.about) for a in alarms(cluster.view())]

@@ -129,7 +129,7 @@ def test_link_is_slow_only_if_every_round_trip_far_exceeds_the_expected_one():
 @pytest.mark.parametrize(
     ("state", "says"),
     [
-        ("up", "this host's network"),
+        ("up", "cut off from this host"),
         ("silent", "hung"),
         ("refused", "not running"),
         ("unreachable", "cannot tell"),
@@ -195,3 +195,15 @@ def test_outage_alarm_doubts_itself_if_a_coordinator_sees_the_leader_serve():
     assert first.kind == "unavailable"
     assert "this host cannot reach a1" in first.sentence
     assert "restore" not in first.sentence
+
+
+@pytest.mark.parametrize(
+    ("changed", "is_raised"),
+    [({"evictions": 2}, False), ({"evictions": 3}, True), ({"held_out": True}, True)],
+)
+def test_running_replica_is_unstable_after_three_evictions_or_while_held_out(changed, is_raised):
+    statuses = both()
+    *others, last = statuses["a1"].peers
+    statuses["a1"] = replace(statuses["a1"], peers=(*others, replace(last, **changed)))
+    assert raised(seen(statuses)) == [("replica-unstable", "b3")] * is_raised
+    assert raised(seen(statuses | {"b3": None})) == [("node-unreachable", "b3")]
