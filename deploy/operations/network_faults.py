@@ -67,8 +67,9 @@ def has_failed(link: LinkStatus) -> bool:
 
 
 def is_lossy(link: LinkStatus) -> bool:
-    """Whether a connection keeps losing packets."""
-    return link.lost_segments >= max(_MIN_LOST_SEGMENTS, LOSS_ALARM * link.sent_segments)
+    """Whether a connection keeps losing packets, but has not failed altogether."""
+    limit = max(_MIN_LOST_SEGMENTS, LOSS_ALARM * link.sent_segments)
+    return link.lost_segments >= limit and not has_failed(link)
 
 
 def measure_pairs(cluster: ClusterStatus) -> Measurements:

@@ -71,6 +71,10 @@ def test_alarm_names_the_part_that_all_faulty_connections_cross(part, fault, kin
     assert not faults(status)  # `status --wait` and a rolling restart go on
 
 
+def test_link_that_lost_packets_before_it_failed_is_down():
+    assert raised(linked(DOWN | LOSSY, crosses)) == [("link-down", "a-b")]
+
+
 def test_two_faults_at_once_are_both_named():
     status = linked(DOWN, lambda *link: PARTS["b2"](*link) or PARTS["a3/switch-1"](*link))
     assert raised(status) == [("link-down", "b2"), ("link-down", "a3/switch-1")]
