@@ -61,7 +61,7 @@ class RecentTraffic:
         for each in status.acquirers:
             slow = self._metrics.count_acquirer_responses_over(each.name, LATE_RESPONSE_S)
             totals[each.name, "payments"] = each.approved + each.declined + each.timeouts
-            totals[each.name, "late"] = slow + each.timeouts
+            totals[each.name, "late"] = slow + each.timeouts + each.undecided
             totals[each.name, "repeats"] = each.repeats
         self._samples.append(totals)
 

@@ -31,6 +31,7 @@ class AcquirerStatus:
     invalid_messages: int = 0
     recent_payments: int = 0
     recent_late: int = 0
+    undecided: int = 0
     is_at_backup: bool = False
     certificate_expires_ms: int = 0
     ca_expires_ms: int = 0

@@ -23,7 +23,7 @@ RELAYED_ALARM: Final = 0.9
 """The fraction of the leader's payments that other nodes relay."""
 
 LATE_ALARM: Final = 0.1
-"""The fraction of an acquirer's payments whose responses are late or lost."""
+"""The fraction of an acquirer's payments whose responses are late, lost or undecided."""
 
 _MIN_PAYMENTS: Final = 5
 """Fewer payments are no evidence."""
@@ -45,8 +45,8 @@ def late_acquirer_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
             yield Alarm(
                 "acquirer-late",
                 f"acquirer {link.name} has answered {link.recent_late} of the last "
-                f"{link.recent_payments} payments late or not at all; Kessai cannot tell a slow "
-                "acquirer from a line that loses messages",
+                f"{link.recent_payments} payments late, with a code for 'try later', or not at "
+                "all; Kessai cannot tell a slow acquirer from a line that loses messages",
                 link.name,
             )
 

@@ -193,6 +193,8 @@ class Authoriser:
             if response is not None:
                 link.record_payment(is_answered=True)
                 link.counts["approved" if response.code == APPROVED else "declined"] += 1
+                if response.code in link.settings.codes.repeat:
+                    link.counts["undecided"] += 1
                 self._on_response_time(link.settings.name, self._loop.time() - started)
                 if response.code == APPROVED:  # after any other code, an approval may still follow
                     self._unapproved.pop(item.rrn, None)
