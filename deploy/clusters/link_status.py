@@ -1,4 +1,4 @@
-"""The status that a node reports for each of its acquirer links."""
+"""The status that a node reports for each of its links to acquirers and to peers."""
 
 from __future__ import annotations
 
@@ -45,3 +45,15 @@ class AcquirerStatus:
     def failed(self) -> bool:
         """Whether the node declines this acquirer's payments. At first, they wait for it."""
         return self.state in ("down", "not-responding") and self.detail != "connecting"
+
+
+@dataclass(frozen=True, slots=True)
+class LinkStatus:
+    """One node's connection to a peer over one path; the fields of control.proto's LinkStatus."""
+
+    peer: str
+    path: int = 0
+    state: str = "up"
+    round_trip_ms: int = 0
+    sent_segments: int = 0
+    lost_segments: int = 0

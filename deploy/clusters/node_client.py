@@ -12,6 +12,7 @@ import grpc
 from coordinator.runtime.clocks import wall_ms
 from deploy.clusters import ClusterError
 from deploy.clusters.link_status import AcquirerStatus as AcquirerStatus
+from deploy.clusters.link_status import LinkStatus
 from deploy.topology import Endpoint
 from kessai_wire import control_pb2, control_pb2_grpc
 from kessai_wire.control_pb2 import FenceReply, MoveReply
@@ -40,18 +41,6 @@ class PeerStatus:
     def replica(self) -> str:
         """The peer's replica id, in the form `node/disk` that the in-sync set uses."""
         return f"{self.node}/{self.disk_id}"
-
-
-@dataclass(frozen=True, slots=True)
-class LinkStatus:
-    """One node's connection to a peer over one path; the fields of control.proto's LinkStatus."""
-
-    peer: str
-    path: int = 0
-    state: str = "up"
-    round_trip_ms: int = 0
-    sent_segments: int = 0
-    lost_segments: int = 0
 
 
 @dataclass(frozen=True, slots=True)

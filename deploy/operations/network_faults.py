@@ -12,7 +12,7 @@ from itertools import combinations
 from typing import Final, NamedTuple
 
 from deploy.clusters.cluster_status import ClusterStatus
-from deploy.clusters.node_client import LinkStatus
+from deploy.clusters.link_status import LinkStatus
 
 LOSS_ALARM: Final = 0.01
 """The fraction of a connection's segments that must be lost."""

@@ -8,7 +8,7 @@ import pytest
 
 from coordinator.records import NodeObservation, NodeRecord, Reach
 from deploy.clusters.etcd_health import Health
-from deploy.clusters.node_client import AcquirerStatus, LinkStatus
+from deploy.clusters.link_status import AcquirerStatus, LinkStatus
 from deploy.operations.alarms import alarms, faults
 from deploy.operations.network_faults import locate_faults
 from tests.deploy.operations.test_status import (
