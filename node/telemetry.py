@@ -14,8 +14,9 @@ from node.payment_counts import DELAYED_S, PaymentReporter
 from node.settings import Settings
 from node.stages import StageRecorder
 
-_UNKNOWN: Final = ("OUTCOME_UNKNOWN", "AT_ACQUIRER", "UNFORESEEN")
-_RETRY: Final = ("NOT_LEADER", "NOT_PROPOSED", "NO_QUORUM", "OVERLOADED", "STORAGE_DOWN", "EXPIRED")
+# Without NOT_LEADER and AT_ACQUIRER, which probes and hedged requests get from a healthy cluster.
+_UNKNOWN: Final = ("OUTCOME_UNKNOWN", "UNFORESEEN")
+_RETRY: Final = ("NOT_PROPOSED", "NO_QUORUM", "OVERLOADED", "STORAGE_DOWN", "EXPIRED")
 
 
 class Telemetry:

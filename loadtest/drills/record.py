@@ -161,7 +161,7 @@ def logged_processes(topology: Topology) -> list[str]:
 def copy_log(folder: Path, cluster: Cluster, name: str, from_byte: int | None = None) -> None:
     """Copy a process's log into the evidence, if it has one.
 
-    With `from_byte`, the process was running already. An empty file then shows that it was quiet.
+    With `from_byte`, the process may have logged nothing, and an empty file then shows that.
     """
     written = cluster.read_log(name, from_byte or 0)
     if written or from_byte is not None:

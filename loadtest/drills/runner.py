@@ -272,8 +272,11 @@ class DrillRunner:
     def _tear_down(self) -> None:
         """Stop the cluster, and copy its logs into the evidence."""
         self._cluster.stop(grace_s=3.0)
-        for name in record.logged_processes(self._cluster.topology):
-            record.copy_log(self.folder, self._cluster, name)
+        names = record.logged_processes(self._cluster.topology)
+        old = record.logged_processes(find(self._drill.begins_as)) if self._rehearsal else names
+        for name in names:
+            # A cutover may end before it has started every new node. Such a log is empty, not lost.
+            record.copy_log(self.folder, self._cluster, name, None if name in old else 0)
 
     # --- under load ------------------------------------------------------------------------------
 

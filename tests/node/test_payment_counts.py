@@ -56,14 +56,14 @@ def test_each_payment_and_call_is_reported_once():
     node.commit(kind=Type.RESOLVE, code="91")
     for seconds in (0.9, 1.0, 1.1, 30):
         node.metrics.record_reply(1, Outcome.APPROVED, seconds)
-    for reason in ("OUTCOME_UNKNOWN", "NO_QUORUM", "OVERLOADED", "NOT_LEADER", "BAD_INPUT"):
+    for reason in ("OUTCOME_UNKNOWN", "NO_QUORUM", "OVERLOADED", "NOT_LEADER", "AT_ACQUIRER"):
         node.metrics.record_rejection(reason)
     node.reporter.report()
     node.reporter.report()
     node.commit()
     node.reporter.report()
     counts = [PaymentCounts.parse(message) for _, message in node.logged]
-    assert counts == [PaymentCounts(1, 2, 1, 2, 1, 3), PaymentCounts(approved=1)]
+    assert counts == [PaymentCounts(1, 2, 1, 2, 1, 2), PaymentCounts(approved=1)]
 
 
 def test_counted_rejections_are_reasons_that_the_api_has():
