@@ -93,6 +93,9 @@ class Gateway(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     calls_s: Annotated[float, msgspec.Meta(ge=0)] = 0.0
 
 
+SignOnName = Annotated[str, msgspec.Meta(pattern="^[0-9A-Za-z-]{0,31}$")]
+
+
 class Acquirer(HostProfile, frozen=True, forbid_unknown_fields=True):
     """A card company or bank that decides the payments of `services` (docs/acquirers.md).
 
@@ -125,7 +128,7 @@ class Acquirer(HostProfile, frozen=True, forbid_unknown_fields=True):
     key: str = ""
     server_name: str = ""  # the name in its certificate; empty: the host in `address`
     backup_addresses: tuple[str, ...] = ()  # tried in this order if `address` fails
-    sign_on_name: Annotated[str, msgspec.Meta(pattern="^[0-9A-Za-z-]{0,31}$")] = ""
+    sign_on_name: SignOnName = ""
 
     @property
     def all_addresses(self) -> tuple[str, ...]:

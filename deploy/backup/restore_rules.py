@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from deploy.backup import BackupError
 from deploy.backup.install import Destination
-from deploy.operations.line_ownership import ALLOW_FLAG, LineRecord
+from deploy.local.line_record import ALLOW_FLAG, LineRecord
 from deploy.topology import Topology
 
 

@@ -28,8 +28,8 @@ from deploy.cli.options import cli_errors, cluster_of, topology_or_default
 from deploy.clusters import ClusterError
 from deploy.hosts.cluster import SshCluster
 from deploy.local import started
+from deploy.local.line_record import LineRecordFile
 from deploy.operations.forced_promotion import LossReport
-from deploy.operations.line_ownership import LineRecordFile
 from deploy.topology import Topology
 from node.storage import StoreRefused
 from node.storage.restore import snapshot_cluster_id

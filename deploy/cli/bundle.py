@@ -26,9 +26,9 @@ from deploy.hosts.bundle import read_bundle, write_bundle
 from deploy.hosts.package import OWN_PYTHON
 from deploy.hosts.upgrade import check_log_format, host_order
 from deploy.local import etcd
+from deploy.local.line_record import LineRecordFile
 from deploy.local.tools.wheels import PYTHON_VERSIONS
 from deploy.operations.etcd_advisories import access_control_warning
-from deploy.operations.line_ownership import LineRecordFile
 from deploy.topology import Topology
 from deploy.topology.acquirers import likely_mistakes
 

@@ -16,8 +16,9 @@ from deploy.clusters.node_client import NodeStatus
 from deploy.hosts.cluster import SshCluster
 from deploy.inputs import values
 from deploy.local.folder import Folder
+from deploy.local.line_record import ALLOW_FLAG, LineRecord, LineRecordFile
 from deploy.local.processes import ProcessCluster
-from deploy.operations.line_ownership import ALLOW_FLAG, LineRecord, LineRecordFile, reference_base
+from deploy.operations.initialisation import reference_base
 from deploy.topology import Topology
 from node.ledger.references import serial_of
 

@@ -9,11 +9,13 @@ from coordinator import bootstrap
 from coordinator.bootstrap import BootstrapPlan, InitialiseError, LedgerLost
 from coordinator.configuration import Configuration
 from coordinator.records import Keys
+from coordinator.runtime.clocks import wall_ms
+from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import with_etcd
 from deploy.clusters.node_client import NodeStatus
 from deploy.operations.database_schema import has_schema, initialise_schema
-from deploy.operations.line_ownership import reference_base
 from deploy.topology import Topology
+from node.ledger.references import new_ledger_base
 
 
 class RecordedCluster(Protocol):
@@ -41,6 +43,19 @@ class Initialised(NamedTuple):
 
     configuration: Configuration
     is_new: bool
+
+
+def reference_base(topology: Topology, used_serial: int | None) -> int:
+    """Return the serial above which a new ledger numbers its receipts (N5).
+
+    `used_serial` is the highest that the operator knows to be used. Raises `ClusterError`.
+    """
+    if used_serial is None and not topology.real_acquirers:
+        return 0
+    try:
+        return new_ledger_base(used_serial or 0, wall_ms())
+    except ValueError as problem:
+        raise ClusterError(str(problem)) from problem
 
 
 def plan_of(topology: Topology, used_serial: int | None = None) -> BootstrapPlan:

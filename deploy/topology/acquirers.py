@@ -81,7 +81,15 @@ class SiteAddresses(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     addresses: tuple[Address, ...]
 
 
-class Acquirer(settings.Acquirer, frozen=True, forbid_unknown_fields=True):
+class _LineKeys(settings.Acquirer, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The keyword-only arguments of `Acquirer`, whose positional ones are a public interface."""
+
+    backup_addresses: tuple[Address, ...] = ()
+    sign_on_name: settings.SignOnName = ""
+    sites: tuple[SiteAddresses, ...] = ()
+
+
+class Acquirer(_LineKeys, frozen=True, forbid_unknown_fields=True):
     """A real acquirer or, if `simulated`, a test acquirer that a local cluster runs itself.
 
     It has the keys of a node's settings. Those that are declared again here are parsed as input.
@@ -100,8 +108,6 @@ class Acquirer(settings.Acquirer, frozen=True, forbid_unknown_fields=True):
     services: tuple[AcquiredService, ...]  # type: ignore[assignment]  # parsed to those literals
     brands: tuple[Brand, ...] = ()
     server_name: ServerName = ""
-    backup_addresses: tuple[Address, ...] = ()
-    sites: tuple[SiteAddresses, ...] = ()
     simulated: bool = False
     simulation: Simulation = Simulation()
 

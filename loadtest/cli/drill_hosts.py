@@ -17,8 +17,8 @@ from deploy.cli.params import Duration
 from deploy.clusters.interface import NotAble
 from deploy.hosts.agent.fault import MAX_FAULT_S
 from deploy.hosts.cluster import SshCluster
+from deploy.local.line_record import ALLOW_FLAG
 from deploy.local.started import CLUSTERS
-from deploy.operations.line_ownership import ALLOW_FLAG
 from deploy.topology import Topology, with_certificates
 from deploy.topology import find as find_topology
 from loadtest.cli.params import option_group, refuse_options

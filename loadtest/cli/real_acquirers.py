@@ -13,7 +13,7 @@ from deploy.cli import options
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import poll_nodes
 from deploy.local.folder import Folder
-from deploy.operations.line_ownership import ALLOW_FLAG
+from deploy.local.line_record import ALLOW_FLAG
 from deploy.topology import Topology
 from loadtest.client.services import OFFERED, Service
 from node.acquirers.policy import list_routes

@@ -8,8 +8,8 @@ import pytest
 from deploy.backup import BackupError
 from deploy.backup.restore_rules import RestoreRules
 from deploy.clusters import ClusterError
-from deploy.operations.line_ownership import LineRecord
-from tests.deploy.operations.test_line_ownership import CARDS, NONE, REAL, TEST
+from deploy.local.line_record import LineRecord
+from tests.deploy.local.test_line_record import CARDS, NONE, REAL, TEST
 
 SNAPSHOT_FILE = None
 DISKS = SimpleNamespace(highest_serial=lambda: 70)

@@ -12,8 +12,8 @@ from deploy.backup.source import lineage_of
 from deploy.cli.identity import Consent, starting_ledger
 from deploy.clusters import ClusterError
 from deploy.local.folder import Folder
-from deploy.operations.initialisation import plan_of
-from deploy.operations.line_ownership import LineRecord, LineRecordFile, reference_base
+from deploy.local.line_record import LineRecord, LineRecordFile
+from deploy.operations.initialisation import plan_of, reference_base
 from deploy.topology import find
 from deploy.topology.acquirers import Acquirer, likely_mistakes
 from kessai_wire.control_pb2 import NodeStatus

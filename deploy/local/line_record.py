@@ -1,4 +1,4 @@
-"""Which cluster may use the line to a real acquirer, and with which reference numbers.
+"""Which cluster may use the line to a real acquirer.
 
 A ledger's queue holds reversals and refunds that move real money, so two kinds of ledger need the
 operator's consent to reach a real acquirer: a restored copy, whose original may still serve, and
@@ -12,11 +12,9 @@ from typing import Final
 
 import msgspec
 
-from coordinator.runtime.clocks import wall_ms
 from deploy.clusters import ClusterError
 from deploy.local.folder import Folder
 from deploy.topology import Topology
-from node.ledger.references import new_ledger_base
 
 ALLOW_FLAG: Final = "--allow-real-acquirers"
 
@@ -102,16 +100,3 @@ class LineRecordFile:
             self._folder.write(self.path, msgspec.json.encode(record, order="sorted"))
         except OSError as problem:
             raise ClusterError(f"cannot write {self.path}: {problem.strerror}") from problem
-
-
-def reference_base(topology: Topology, used_serial: int | None) -> int:
-    """Return the serial above which a new ledger numbers its receipts (N5).
-
-    `used_serial` is the highest that the operator knows to be used. Raises `ClusterError`.
-    """
-    if used_serial is None and not topology.real_acquirers:
-        return 0
-    try:
-        return new_ledger_base(used_serial or 0, wall_ms())
-    except ValueError as problem:
-        raise ClusterError(str(problem)) from problem
