@@ -33,6 +33,7 @@ from tests.node.acquirers.sockets import write_certificate
 STAGING = PROJECT / "deploy/hosts/staging.toml"
 CARDS = {"name": "cards", "address": "127.0.0.1:7901", "services": ["credit"]}
 OTHER = CARDS | {"name": "other", "address": "127.0.0.1:7902"}
+BOTH = {"services": ["credit", "dcc"]}
 REAL = CARDS | {
     "address": "198.18.9.1:8583",
     "ca": "ca.pem",
@@ -195,15 +196,18 @@ def test_key_of_another_certificate_is_named_as_such(load, tmp_path):
 @pytest.mark.parametrize(
     ("tables", "named"),
     [
-        ([CARDS], []),
-        ([CARDS | {"brands": ["JCB"]}, OTHER], []),
+        ([CARDS], ["DCC payments have no acquirer"]),
+        ([CARDS | BOTH], []),
+        ([CARDS | {"brands": ["JCB"]}, OTHER | BOTH], []),
         ([CARDS | {"brands": ["JCB"]}, OTHER | {"services": ["dcc"]}], ["CREDIT payments of JCB"]),
-        ([CARDS | {"timeout_ms": 5}], ["5000"]),
-        ([CARDS | {"timeout_ms": 10_000}], ["deadline"]),
+        ([CARDS | BOTH | {"timeout_ms": 5}], ["5000"]),
+        ([CARDS | BOTH | {"timeout_ms": 10_000}], ["deadline"]),
     ],
 )
 def test_validate_warns_of_likely_mistakes(load, tmp_path, tables, named):
-    load(*tables)
+    base, text = tmp_path / "base.toml", (topology.FOLDER / "postgres-3node.toml").read_text()
+    base.write_text(f'without_acquirer = ["unionpay", "j-debit"]\n{text}')
+    load(*tables, base=base)
     (result,) = json.loads(kessai("validate", "--json", tmp_path / "mine.toml").stdout)
     assert result["valid"]
     assert len(result["warnings"]) == len(named)
