@@ -4,9 +4,26 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 import msgspec
+
+NUMERIC_FIELDS: Final = frozenset({*range(2, 28), 32, 33, 49, 50, 51, 53, *range(66, 91), 99, 100})
+"""The fields that hold only digits, and that are packed if a profile's numbers are BCD."""
+
+_OWN_FIXED_FIELDS: Final = {
+    3: 6, 4: 12, 6: 12, 7: 10, 10: 8, 11: 6, 37: 12, 38: 6, 39: 2, 41: 8, 42: 15, 49: 3, 51: 3,
+    70: 3, 90: 42,
+}  # fmt: skip
+"""The lengths of the fixed fields that Kessai fills or reads."""
+
+_OWN_VARIABLE_FIELDS: Final = {48: 3, 63: 2}
+"""The shortest length prefixes that suit the others."""
+
+_LOCAL_TIME_FIELDS: Final = {12: 6, 13: 4}
+_CARD_DATA_FIELDS: Final = frozenset({2, 14, 34, 35, 36, 45, 52, 55, 64, 96, 128})
+_TERTIARY_BITMAP_FIELD: Final = 65
+_ASCII_LENGTH_MIN_BYTES: Final = 4
 
 _CODE_PATTERN: Final = "^[0-9A-Z]{2}$"
 _NOT_FOUND_CODES: Final = ("12", "21", "25", "56", "76", "79", "94")
@@ -19,6 +36,68 @@ Code = Annotated[
         description='a response code of two digits or capital letters in quotes, such as "09"',
     ),
 ]
+NetworkCode = Annotated[
+    str,
+    msgspec.Meta(pattern="^[0-9]{3}$", description='three digits in quotes, such as "301"'),
+]
+OptionalNetworkCode = Annotated[
+    str,
+    msgspec.Meta(pattern="^([0-9]{3})?$", description='three digits, such as "001", or ""'),
+]
+HexBytes = Annotated[
+    str,
+    msgspec.Meta(
+        pattern="^([0-9A-Fa-f]{2}){0,64}$",
+        description='up to 64 bytes as pairs of hexadecimal digits, such as "6000010000"',
+    ),
+]
+FieldValue = Annotated[
+    str,
+    msgspec.Meta(pattern="^[ -~]{0,200}$", description="up to 200 ASCII characters in quotes"),
+]
+
+
+class Framing(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """What surrounds each message. The length counts the `header` and the `trailer`."""
+
+    length_bytes: Annotated[int, msgspec.Meta(ge=2, le=8)] = 2
+    length_encoding: Literal["binary", "little-endian", "ascii", "bcd"] = "binary"
+    length_includes_itself: bool = False
+    header: HexBytes = ""
+    trailer: HexBytes = ""
+
+
+class Encoding(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """How all fields are written. `numbers` covers the message type and fields' lengths too."""
+
+    bitmap: Literal["binary", "hex"] = "binary"
+    text: Literal["ascii", "ebcdic"] = "ascii"
+    numbers: Literal["text", "bcd"] = "text"
+
+
+class FieldFormat(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """One field's format: a fixed `length`, or a length `prefix` of that many digits.
+
+    A field with a `value` is sent in every payment, advice and reversal.
+    """
+
+    number: Annotated[int, msgspec.Meta(ge=2, le=128)]
+    length: Annotated[int, msgspec.Meta(ge=0, le=999)] = 0
+    prefix: Annotated[int, msgspec.Meta(ge=0, le=6)] = 0
+    encoding: Literal["standard", "text", "bcd", "binary"] = "standard"
+    value: FieldValue = ""
+
+
+class Network(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The values of field 70. Without `sign_on`, a connection starts with an echo.
+
+    A request from the host is accepted if it has one of these codes, or one in `acknowledged`.
+    """
+
+    sign_on: OptionalNetworkCode = "001"
+    sign_off: NetworkCode = "002"
+    echo: NetworkCode = "301"
+    acknowledged: tuple[NetworkCode, ...] = ()
 
 
 class Codes(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -42,15 +121,73 @@ DEFAULT_CODES: Final = Codes()
 
 
 class HostProfile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """How an acquirer's host speaks ISO 8583."""
+    """How an acquirer's host speaks ISO 8583.
+
+    `unique_trace` derives field 11 from the RRN, and gives every terminal a field 41.
+    `original_time` puts the payment's field 7 into field 90. `local_time` adds fields 12 and 13.
+    """
 
     codes: Codes = DEFAULT_CODES
+    framing: Framing = Framing()
+    encoding: Encoding = Encoding()
+    fields: tuple[FieldFormat, ...] = ()
+    network: Network = Network()
+    unique_trace: bool = False
+    original_time: bool = True
+    local_time: bool = False
+
+
+DEFAULT_PROFILE: Final = HostProfile()
+
+
+def extract_profile(settings: HostProfile) -> HostProfile:
+    """Return the profile alone, from settings that include one."""
+    return HostProfile(**{key: getattr(settings, key) for key in HostProfile.__struct_fields__})
 
 
 def profile_errors(profile: HostProfile, name: str) -> Iterator[str]:
     """Yield a message per setting of acquirer `name` that is unusable or could lose money."""
     for key, problem in _code_errors(profile.codes):
         yield f"{key} of {name}: {problem}"
+    framing, network = profile.framing, profile.network
+    if framing.length_encoding == "ascii" and framing.length_bytes < _ASCII_LENGTH_MIN_BYTES:
+        yield f"framing.length_bytes of {name}: an ASCII length needs at least 4"
+    functions = (network.sign_on, network.sign_off, network.echo, *network.acknowledged)
+    if len(set(functions)) < len(functions):
+        yield f"network of {name}: expected a different code for each function"
+    numbers = [field.number for field in profile.fields]
+    for field in profile.fields:
+        is_repeated = numbers.count(field.number) > 1
+        if problem := "is listed twice" if is_repeated else _find_field_error(field, profile):
+            yield f"fields of {name}: field {field.number} {problem}"
+
+
+def _find_field_error(field: FieldFormat, profile: HostProfile) -> str:
+    """Return why messages could not be encoded with a field's format and value, or else ""."""
+    number, value = field.number, field.value
+    fixed = _OWN_FIXED_FIELDS | (_LOCAL_TIME_FIELDS if profile.local_time else {})
+    is_own = number in fixed or number in _OWN_VARIABLE_FIELDS
+    if number == _TERTIARY_BITMAP_FIELD:
+        return "announces a third bitmap, which is not supported"
+    if bool(field.length) == bool(field.prefix):
+        return "needs either `length`, or `prefix` for a variable length"
+    if field.length != fixed.get(number, field.length):
+        return f"is used by Kessai, and needs length = {fixed[number]}"
+    if field.prefix < _OWN_VARIABLE_FIELDS.get(number, 0):
+        return f"is used by Kessai, and needs a prefix of at least {_OWN_VARIABLE_FIELDS[number]}"
+    if field.encoding == "binary" and (is_own or value):
+        return "is sent or read as text or digits, and cannot be binary"
+    if field.encoding == "bcd" and is_own and number not in NUMERIC_FIELDS:
+        return "can hold letters, and cannot be BCD"
+    if not value:
+        return ""
+    if is_own or number in _CARD_DATA_FIELDS:
+        return "cannot have a value: Kessai fills it, or it is for card data or keys"
+    if (number in NUMERIC_FIELDS or field.encoding == "bcd") and not value.isdigit():
+        return f"needs a value of digits, not {value!r}"
+    if len(value) != field.length if field.length else len(value) >= 10**field.prefix:
+        return f"has a value of {len(value)} characters, which does not fit its length"
+    return ""
 
 
 def _code_errors(codes: Codes) -> Iterator[tuple[str, str]]:

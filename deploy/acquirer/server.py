@@ -23,14 +23,18 @@ from deploy.acquirer.settings import (
 from deploy.acquirer.storage import BooksError, BooksFile
 from node.acquirers import iso8583
 from node.acquirers.connection import create_tls_context
+from node.acquirers.field_table import FieldTable
 from node.acquirers.frame_writer import FrameWriter
-from node.acquirers.framing import FrameReader
+from node.acquirers.framing import FrameReader, FramingLost, add_length_prefix
 from node.acquirers.messages import NETWORK_KINDS, InvalidMessage, Kind
 
 SYNC_DELAY_SHARE: Final = 0.5
 """The share of the latency for which entries are collected before one fsync covers them all."""
 
 SYNC_DELAY_MAX_S: Final = 0.05
+
+TICK_S: Final = 0.1
+"""How often connections are checked for a keep-alive or a sign-off that is due."""
 
 LOG_INTERVAL_S: Final = 1.0
 """At most one invalid message is logged per interval."""
@@ -41,6 +45,7 @@ class AcquirerServer:
 
     def __init__(self, settings: Settings, log: Callable[[str, str], None]) -> None:
         self.connections: set[NodeConnection] = set()
+        self.table = FieldTable(settings.profile)
         self._loop = asyncio.get_running_loop()
         self._settings = settings
         self._folder = Path(settings.folder)
@@ -63,9 +68,11 @@ class AcquirerServer:
             self._update_behaviour()
             server = await self._listen()
             self._log("listening", self._settings.address)
+            ticking = asyncio.create_task(self._send_own_messages())
             try:
                 await self._sync_continuously()
             finally:
+                ticking.cancel()
                 server.close()
                 for connection in tuple(self.connections):
                     connection.abort()
@@ -88,6 +95,19 @@ class AcquirerServer:
             )
         except (OSError, ValueError) as problem:
             raise SettingsError(f"cannot listen on {settings.address}: {problem}") from problem
+
+    async def _send_own_messages(self) -> None:
+        """Send the keep-alives and sign-offs that the behaviour asks for, until cancelled."""
+        while True:
+            await asyncio.sleep(TICK_S)
+            behaviour, now_ms = self._behaviour, 1000 * self._loop.time()
+            for each in tuple(self.connections) if behaviour.silence != "all" else ():
+                if 0 < behaviour.keep_alive_ms <= now_ms - each.kept_alive_ms:
+                    each.kept_alive_ms = now_ms
+                    each.write(add_length_prefix(b"", self._settings.profile.framing))
+                if 0 < behaviour.sign_off_ms <= now_ms - each.opened_ms and not each.is_signed_off:
+                    each.is_signed_off = True
+                    each.write(iso8583.encode_sign_off(wall_ms(), self.table))
 
     def _update_behaviour(self) -> None:
         """Apply the changes in the data folder, if they are new. Invalid ones are only logged."""
@@ -131,10 +151,13 @@ class AcquirerServer:
         try:
             if (message := frames.read_message()) is None:
                 return False
-            if not message:
-                return True
-            fields = iso8583.unpack(message)
-            request = iso8583.decode_request(fields)
+            if not message or (fields := self.table.unpack(message))["t"] == "0810":
+                return True  # a keep-alive, or the response to a sign-off
+            request = iso8583.decode_request(fields, self._settings.profile)
+        except FramingLost as problem:
+            self._log("invalid-message", str(problem))
+            connection.abort()
+            return False
         except InvalidMessage as problem:
             if (now := self._loop.time()) >= self._next_log_at:
                 self._next_log_at = now + LOG_INTERVAL_S
@@ -147,14 +170,15 @@ class AcquirerServer:
         if connection.is_cut:
             return True
         if request.kind in NETWORK_KINDS:
-            if behaviour.silence != "all":
+            share = behaviour.skipped_echoes if request.kind is Kind.ECHO else 0
+            if behaviour.silence != "all" and not (share and self._random() < share):
                 response = self._books.handle(request, wall_ms())
-                connection.write(iso8583.encode_response(response, fields))
+                connection.write(iso8583.encode_response(response, fields, self.table))
         elif behaviour.silence == "none" and self._random() >= behaviour.lost_requests:
             response = self._books.handle(request, wall_ms())
             if self._random() >= behaviour.lost_responses:
                 delay_s = (behaviour.latency_ms + behaviour.jitter_ms * self._random()) / 1000
-                frame = iso8583.encode_response(response, fields)
+                frame = iso8583.encode_response(response, fields, self.table)
                 # A duplicate has no entry of its own, but its first one may not be durable yet.
                 position = self._booked + len(self._books.entries)
                 self._loop.call_later(delay_s, self._respond, connection, frame, position)
@@ -192,7 +216,9 @@ class NodeConnection(asyncio.Protocol):
         """The name in its sign-on."""
         self.is_cut = False
         self._server = server
-        self._incoming = FrameReader()
+        self._incoming = FrameReader(server.table.profile.framing)
+        self.opened_ms = self.kept_alive_ms = 1000 * asyncio.get_running_loop().time()
+        self.is_signed_off = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Register the connection."""

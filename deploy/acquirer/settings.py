@@ -5,7 +5,7 @@ from __future__ import annotations
 import fcntl
 import os
 from pathlib import Path
-from typing import Annotated, Final, Literal
+from typing import Annotated, ClassVar, Final, Literal
 
 import msgspec
 
@@ -14,6 +14,7 @@ from coordinator.runtime.atomic_files import (
     write_atomically,
 )
 from coordinator.runtime.settings import SettingsError, read
+from node.host_profile import DEFAULT_PROFILE, HostProfile, profile_errors
 
 CHANGES_FILE: Final = "behaviour.json"
 """In the data folder: the fields of `Behaviour` that were changed since the process started."""
@@ -28,6 +29,9 @@ class Behaviour(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     A request is booked on receipt. Its response follows after `latency_ms`, plus a random time of
     up to `jitter_ms`. A lost request is not booked; one whose response is lost is. While `silence`
     is "payments", every request but sign-on and echo is lost; with "all", those are lost too.
+
+    `skipped_echoes` is the share of echoes that get no response. Unless they are 0, it sends an
+    empty frame every `keep_alive_ms`, and signs off each connection that is `sign_off_ms` old.
 
     During `cutover`, those requests get code 90 and are not booked. `defer_rate` and `reject_rate`
     are the shares of advices and reversals that get code 91 and code 57.
@@ -44,6 +48,9 @@ class Behaviour(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     lost_requests: Share = 0
     lost_responses: Share = 0
     silence: Literal["none", "payments", "all"] = "none"
+    skipped_echoes: Share = 0
+    keep_alive_ms: Milliseconds = 0
+    sign_off_ms: Milliseconds = 0
     cutover: bool = False
     defer_rate: Share = 0
     reject_rate: Share = 0
@@ -59,6 +66,8 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     certificate, which may contain the key. Without them, it listens only on loopback.
     """
 
+    OMIT_IF_DEFAULT: ClassVar = ("profile",)
+
     name: str
     address: str
     folder: str
@@ -67,6 +76,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     certificate: str = ""
     key: str = ""
     seed: int | None = None  # for declines, jitter and losses
+    profile: HostProfile = DEFAULT_PROFILE
 
 
 def load(path: Path) -> Settings:
@@ -76,6 +86,8 @@ def load(path: Path) -> Settings:
         host, _ = split_address(settings.address)
     except ValueError as problem:
         raise SettingsError(f"{path}: address: {problem}") from problem
+    if error := next(profile_errors(settings.profile, settings.name), ""):
+        raise SettingsError(f"{path}: {error}")
     uses_tls = settings.ca or settings.certificate or settings.key
     if uses_tls and not (settings.ca and settings.certificate):
         raise SettingsError(f"{path}: TLS needs both `ca` and `certificate`")

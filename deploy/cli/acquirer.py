@@ -101,6 +101,19 @@ def daily_file(
     type=params.Choice(["none", "payments", "all"]),
     help="Ignore all requests except sign-on and echo (payments), or those too (all).",
 )
+@click.option("--skipped-echoes", type=_SHARE, help="Share of echoes that it does not answer.")
+@click.option(
+    "--keep-alive",
+    "keep_alive_ms",
+    type=params.Duration("ms", max=3_600_000),
+    help="Send an empty frame at this interval, such as 1s. 0 sends none.",
+)
+@click.option(
+    "--sign-off",
+    "sign_off_ms",
+    type=params.Duration("ms", max=3_600_000),
+    help="Sign off each connection once it is this old, such as 10s. 0 never does.",
+)
 @click.option(
     "--refuse-line",
     "refused_nodes",

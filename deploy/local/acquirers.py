@@ -18,6 +18,7 @@ from deploy.acquirer.settings import Behaviour, Settings
 from deploy.tls.authority import CA_DAYS, generate_ca, sign
 from deploy.topology import Acquirer, Topology
 from node import settings as node_settings
+from node.host_profile import extract_profile
 
 _CA: Final = "ca.pem"
 _SERVER: Final = "server.pem"
@@ -66,7 +67,9 @@ class LocalAcquirer:
             detects_duplicates=own.books_detect_duplicates,
             remembers_reversals=own.books_remember_reversals,
         )
-        settings = Settings(own.name, own.address, str(books), behaviour)
+        settings = Settings(
+            own.name, own.address, str(books), behaviour, profile=extract_profile(own)
+        )
         return msgspec.structs.replace(settings, **self._tls_files(_SERVER))
 
     def build_link(self, node: str = "") -> node_settings.Acquirer:

@@ -18,6 +18,7 @@ from coordinator.tls.connections import VERIFY_FLAGS
 from coordinator.tls.trust import read_certificates
 from node.acquirers.frame_writer import FrameWriter
 from node.acquirers.framing import FrameReader
+from node.acquirers.matching import SentRequests
 from node.acquirers.messages import (
     KEEP_ALIVE,
     SIGN_OFF,
@@ -33,6 +34,9 @@ READ_BYTES: Final = 8192
 """How much is decoded before other tasks get a turn."""
 
 CONNECT_MIN_S: Final = 1.0
+
+REMEMBERED_TRACES: Final = 4096
+"""How many requests beyond those in flight can be matched with a response that lacks their RRN."""
 
 _UNKNOWN_ISSUER_CODES: Final = frozenset({2, 7, 18, 19, 20, 21})  # OpenSSL's X509_V_ERR_*
 
@@ -155,13 +159,17 @@ class _StreamConnection:
     def __init__(
         self, acquirer: Acquirer, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        from node.acquirers import iso8583  # needs the extra, which other nodes may lack
+        from node.acquirers import field_table, iso8583  # need the extra, which nodes may lack
 
         self._encode, self._decode = iso8583.encode_request, iso8583.decode_from_acquirer
+        self._table = field_table.FieldTable(acquirer)
+        self._sent = SentRequests(
+            acquirer.max_in_flight + REMEMBERED_TRACES, has_unique_stans=acquirer.unique_trace
+        )
         self._acquirer = acquirer
         self._reader = reader
         self._writer = writer  # asyncio closes the socket when this is collected
-        self._incoming = FrameReader()
+        self._incoming = FrameReader(acquirer.framing)
         self._outgoing = FrameWriter(writer.transport)
         self._has_received = False
         self._has_more = False
@@ -173,7 +181,7 @@ class _StreamConnection:
         """Queue a request without blocking. Raises `InvalidMessage` or `OSError`."""
         if self._problem:
             raise ConnectionError(self._problem)
-        if not self._outgoing.write(self._encode(request)):
+        if not self._outgoing.write(self._encode(request, self._table, self._sent)):
             raise InvalidMessage("the acquirer does not read its messages")
 
     async def receive(self) -> Response:
@@ -184,7 +192,7 @@ class _StreamConnection:
                 continue
             if not message:
                 return KEEP_ALIVE
-            decoded = self._decode(message)
+            decoded = self._decode(message, self._table, self._sent)
             if isinstance(decoded, Response):
                 return decoded
             self._outgoing.write(decoded.response_frame)

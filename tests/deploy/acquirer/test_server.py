@@ -3,11 +3,12 @@
 import asyncio
 import errno
 import os
+import random
 import threading
 from contextlib import asynccontextmanager
 
 import pytest
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from coordinator.runtime.settings import SettingsError, dump
 from deploy.acquirer.server import AcquirerServer
@@ -23,7 +24,8 @@ from deploy.acquirer.settings import (
 from deploy.acquirer.storage import BooksError, BooksFile, iterate_entries
 from node.acquirers import iso8583
 from node.acquirers.messages import Kind
-from tests.node.acquirers.sockets import SALE, request_of, run_in_background
+from tests.node.acquirers.sockets import SALE, request_of, run_in_background, run_link
+from tests.node.acquirers.test_host_profiles import random_profile
 from tests.ports import free_addresses
 from tests.waiting import LIMIT_S, until_async
 
@@ -136,6 +138,37 @@ async def test_payment_gets_no_response_during_a_fault(tmp_path, change, is_book
         node.send(OTHER_SALE)
         assert (await node.receive()).rrn == OTHER_SALE.rrn
     assert booked_rrns(tmp_path) == [SALE.rrn] * is_booked + [OTHER_SALE.rrn]
+
+
+async def test_skipped_echo_does_not_affect_a_sign_on(tmp_path):
+    sign_on = replace(request_of(Kind.SIGN_ON), rrn="000000000009")
+    async with connect(tmp_path, skipped_echoes=1) as node:
+        node.send(ECHO, sign_on)
+        assert (await node.receive()).rrn == sign_on.rrn
+
+
+async def test_server_sends_keep_alives_and_signs_off(tmp_path):
+    async with connect(tmp_path, keep_alive_ms=1) as node:
+        assert await node.reader.readexactly(4) == bytes(4)
+    async with connect(tmp_path, sign_off_ms=1) as node:
+        sign_off = await node.receive()
+        assert sign_off.is_sign_off
+        node.writer.write(sign_off.response_frame)
+        await node.send_unanswered()
+        assert "invalid-message" not in node.events
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_server_speaks_the_profile_of_its_link(tmp_path, seed):
+    (address,), events, profile = free_addresses(1), [], random_profile(random.Random(seed))
+    settings = Settings("bank", address, str(tmp_path), profile=profile)
+    server = AcquirerServer(settings, lambda kind, detail: events.append(kind))
+    async with run_in_background(server.run()):
+        await until_async(lambda: "listening" in events)
+        async with run_link(address, **asdict(profile)) as link:
+            assert await link.wait_until_up(LIMIT_S)
+            for request in (SALE, request_of(Kind.REFUND)):
+                assert (await link.exchange(request, LIMIT_S)).code == "00"
 
 
 async def test_total_silence_includes_echoes(tmp_path):

@@ -97,10 +97,11 @@ async def wait_for_problem(link):
 
 BAD_FRAMES = {
     "malformed": add_length_prefix(f"0210{TOKEN}{CARD_NUMBER}".encode()),
-    "truncated": add_length_prefix(approval_frame({"38": "BAD" * 2})[2:-1]),
+    "truncated": add_length_prefix(approval_frame({"38": "BAD" * 2})[2:60]),
     "oversized": add_length_prefix(approval_frame({"38": "BAD" * 2}) * 500),
     "unsolicited": approval_frame({"37": CARD_NUMBER[:12]}),
     "other type": approval_frame({"t": "0110", "38": "BADBAD"}),
+    "no amount": approval_frame({"4": "0" * 12}),
     "other amount": approval_frame({"4": CARD_NUMBER[:12]}),
     "other currency": approval_frame({"49": "840", "38": "BADBAD"}),
     "bad approval code": approval_frame({"38": "\n=CMD("}),
@@ -204,7 +205,7 @@ def test_full_write_buffer_refuses_requests_but_keeps_the_connection(
     tmp_path, monkeypatch, uses_tls, run
 ):
     frame = iso8583.encode_request(LONGEST_SALE) * 1000
-    monkeypatch.setattr(iso8583, "encode_request", lambda request: frame)
+    monkeypatch.setattr(iso8583, "encode_request", lambda *_: frame)
     tls = write_certificate(tmp_path / "both", generate_ca("bank")) if uses_tls else {}
 
     async def send_64_mib(connection):
