@@ -184,7 +184,8 @@ def _describe_failure(failed: _Links, links: _Links) -> str:
         return f"cannot be reached from {', '.join(down)}: {first.detail}"
     silent = ", ".join(node for node in failed if node not in down)
     others = f", and cannot be reached from {', '.join(down)}" if down else ""
-    return f"is not responding to the payments of {silent}{others}"
+    cause = f" ({first.detail})" if first.detail else ""
+    return f"is not responding to the payments of {silent}{cause}{others}"
 
 
 def _advise(cluster: ClusterStatus, name: str, failed: _Links) -> str:

@@ -3,12 +3,14 @@
 import asyncio
 import random
 import re
+import tomllib
 from contextlib import suppress
 from itertools import pairwise
 
 import pytest
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
+from deploy.inputs import schema
 from deploy.state import PROJECT
 from node.acquirers import iso8583
 from node.acquirers.field_table import FieldTable
@@ -23,6 +25,7 @@ from node.host_profile import (
     Network,
     profile_errors,
 )
+from tests.node.acquirers.other_host import TOPOLOGY_KEYS, OtherHost
 from tests.node.acquirers.sockets import LONGEST_SALE, SALE, request_of, run_link
 from tests.node.acquirers.test_connection import APPROVAL, approval_frame, run_acquirer, start_sale
 from tests.node.acquirers.test_iso8583 import damage, fields_of
@@ -285,6 +288,24 @@ async def test_link_with_the_wrong_framing_names_the_setting():
         address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
         async with run_link(address, framing=Framing(4, "ascii")) as link:
             await until_async(lambda: "check `framing`" in link.problem)
+
+
+async def test_independent_host_with_another_profile_works_by_settings_alone():
+    profile = schema.convert(tomllib.loads(TOPOLOGY_KEYS), HostProfile)
+    host = OtherHost()
+    sales = [replace(LONGEST_SALE, rrn=f"00000001A00{n}", dcc=None, amount_minor=900) for n in "12"]
+    follow_ups = [
+        request_of(kind, sale, amount_minor=amount, original_stamp_ms=sale.stamp_ms)
+        for kind, sale, amount in zip((Kind.REFUND, Kind.VOID), sales, (200, 900), strict=True)
+    ]
+    async with await asyncio.start_server(host.serve, "127.0.0.1") as server:
+        address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        async with run_link(address, **asdict(profile)) as link:
+            assert await link.wait_until_up(LIMIT_S)
+            for requests in (sales, follow_ups):
+                responses = await asyncio.gather(*(link.exchange(r, LIMIT_S) for r in requests))
+                assert [(r.rrn, r.code) for r in responses] == [(r.rrn, "00") for r in requests]
+            assert (list(host.charges.values()), link.counts) == ([700, 0], {})
 
 
 def build_sample_frames():
