@@ -290,11 +290,12 @@ class EtcdClient:
 
 
 async def _unless_denied(call: Awaitable[Any]) -> Any:
-    """Await a gRPC call; return None if permission is denied."""
+    """Await a gRPC call; return None if permission is denied, as it is to an unknown user."""
     try:
         return await call
     except grpc.aio.AioRpcError as problem:
-        if problem.code() is not grpc.StatusCode.PERMISSION_DENIED:
+        is_unknown_user = "user name not found" in (problem.details() or "")
+        if problem.code() is not grpc.StatusCode.PERMISSION_DENIED and not is_unknown_user:
             raise
         return None
 

@@ -5,11 +5,12 @@ from __future__ import annotations
 import shlex
 import shutil
 import sysconfig
+from functools import partial
 from pathlib import Path
 
 import click
 
-from deploy.cli import params
+from deploy.cli import options, params
 from deploy.cli.identity import record_observed_id
 from deploy.cli.json_output import json_option, print_result, progress_printer
 from deploy.cli.options import (
@@ -24,8 +25,10 @@ from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import fetch_status
 from deploy.hosts.bundle import read_bundle, write_bundle
 from deploy.hosts.package import OWN_PYTHON
-from deploy.hosts.upgrade import check_log_format, host_order
+from deploy.hosts.upgrade import check_etcd_step, check_log_format, host_order
 from deploy.local import etcd
+from deploy.local.etcd_record import EtcdRecord
+from deploy.local.folder import Folder
 from deploy.local.line_record import LineRecordFile
 from deploy.local.tools.wheels import PYTHON_VERSIONS
 from deploy.operations.etcd_advisories import access_control_warning
@@ -75,8 +78,12 @@ def bundle(
         check_service_commands(click.get_current_context().find_root().command, topology)
         lines = LineRecordFile(CLUSTERS / topology.cluster, topology)
         lines.read().check(topology, is_allowed=False)
-        built = write_bundle(topology, out, python, progress_printer(as_json), servers_from)
-        if topology.etcd and (warning := access_control_warning(etcd.version(etcd.find()))):
+        file = Folder(options.CLUSTERS / topology.cluster).etcd_record(topology)
+        record = EtcdRecord(file, partial(click.echo, err=True))
+        binary = record.choose(must_fit=False)  # `upgrade plan` knows what the hosts run
+        built = write_bundle(topology, out, python, progress_printer(as_json), servers_from, binary)
+        record.save()
+        if topology.etcd and (warning := access_control_warning(etcd.version(binary))):
             click.echo(warning, err=True)
     for mistake in likely_mistakes(topology.acquirers, topology.without_acquirer):
         click.echo(f"Warning: {mistake}", err=True)
@@ -97,7 +104,11 @@ def bundle(
 @click.command()
 @topology_option
 @click.option("--bundle", "folder", type=_EXISTING_FOLDER, required=True, help="The new bundle.")
-@click.option("--force", is_flag=True, help="Accept an unhealthy cluster, and possible downtime.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Accept an unhealthy cluster, any etcd, and possible downtime.",
+)
 @json_option
 def plan(topology: Topology, folder: Path, force: bool, as_json: bool) -> None:
     """Check a bundle against the cluster, and order its hosts.
@@ -109,7 +120,10 @@ def plan(topology: Topology, folder: Path, force: bool, as_json: bool) -> None:
             raise ClusterError(f"{topology.cluster} has no hosts: use `kessai restart --rolling`")
         new, status = read_bundle(folder, topology.cluster), fetch_status(topology, timeout_s=5.0)
         check_log_format(status, new)
+        warnings = check_etcd_step(status, new, force=force)
         hosts = [host.name for host in topology.hosts] if force else host_order(status)
     text = f"upgrade order for {new.version}: {', '.join(hosts)}"
     cluster_id = record_observed_id(topology, status.leader)
+    for warning in warnings:
+        click.echo(warning, err=True)
     print_result(as_json, {"version": new.version, "hosts": hosts, "cluster_id": cluster_id}, text)

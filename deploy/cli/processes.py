@@ -18,6 +18,7 @@ from deploy.clusters.live import process_names
 from deploy.clusters.node_client import WRITER, leader_of
 from deploy.clusters.waiting import wait_for_process
 from deploy.local.folder import Folder
+from deploy.local.processes import ProcessCluster
 from deploy.operations.alarms import fresh
 from deploy.operations.damage import require_undamaged
 from deploy.operations.rolling_restart import restart_order
@@ -80,6 +81,8 @@ def restart(
             print_result(as_json, {"dry_run": True, "processes": names}, preview)
             return
         confirm([preview], skip=yes or as_json or not rolling)
+        if isinstance(cluster, ProcessCluster):
+            cluster.choose_etcd(names)
         record_action(topology, "restart-requested", ", ".join(names))
         members = [name for name in names if _is_member(cluster, name)]
         for name in _when_safe(topology, names) if rolling else names:

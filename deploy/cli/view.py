@@ -16,6 +16,7 @@ from deploy.clusters.database import DatabaseStatus
 from deploy.clusters.node_client import NodeStatus
 from deploy.operations.alarms import alarms
 from deploy.operations.deployment_alarms import describe_free, is_disk_low
+from deploy.operations.etcd_advisories import open_advisories
 from deploy.operations.service_windows import local
 from node.ledger.windows import Window
 
@@ -352,6 +353,15 @@ def reasons(cluster: ClusterStatus) -> Iterator[str]:
             yield f"{name}  {strip_disk_ids(each.reason)}"
 
 
+def etcd_versions(cluster: ClusterStatus) -> Iterator[str]:
+    """Yields a line for each version that etcd members run, with its open security advisories."""
+    for version in sorted(set(cluster.etcd_versions.values())):
+        members = " ".join(name for name, each in cluster.etcd_versions.items() if each == version)
+        names = ", ".join(each.name for each in open_advisories(version))
+        advisories = f"; {tr('open advisories', '未修正の脆弱性')}: {names}" if names else ""
+        yield f"etcd {version}  {members}{advisories}"
+
+
 def document(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> bytes:
     """Builds the JSON document that `kessai status --json` prints."""
     leader = cluster.leader
@@ -370,6 +380,10 @@ def document(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> byt
         "nodes": cluster.statuses,
         "etcd": cluster.etcd,
         "etcd_alarms": cluster.etcd_alarms,
+        "etcd_versions": {
+            name: {"version": each, "advisories": [one.name for one in open_advisories(each)]}
+            for name, each in cluster.etcd_versions.items()
+        },
         "coordinators": [
             {"name": each.name, "place": each.place, "report": cluster.report_of(each.place)}
             for each in cluster.topology.coordinators

@@ -151,7 +151,8 @@ class ClusterStatus:
     `statuses` and `etcd` (healthy or not) by name. `records` is None where etcd did not answer,
     and `etcd_problem` says why; `at_ms` is the wall clock. `etcd_alarms` has the alarm
     (such as NOSPACE) of each member that is running but rejects writes. `refusals` has the reason
-    of each node that is running but does not accept the caller's certificates."""
+    of each node that is running but does not accept the caller's certificates. `etcd_versions` has
+    the version of each member that reported it."""
 
     topology: Topology
     statuses: Statuses
@@ -163,6 +164,7 @@ class ClusterStatus:
     patroni: Members = field(default_factory=dict)
     refusals: Mapping[str, str] = field(default_factory=dict)
     etcd_checks: Mapping[str, etcd_health.Health] = field(default_factory=dict)
+    etcd_versions: Mapping[str, str] = field(default_factory=dict)
 
     def with_etcd_health(self, checks: Mapping[str, etcd_health.Health]) -> ClusterStatus:
         """Returns a copy of the status with the health check result of each etcd member."""
@@ -287,10 +289,14 @@ def fetch_status(
     found: EtcdRecords | None = None
     tls = topology.credentials(role)
     endpoints = {node.name: Endpoint(node.peers, tls) for node in topology.nodes}
-    with ThreadPoolExecutor(2 + len(topology.etcd)) as pool:
+    with ThreadPoolExecutor(2 + 2 * len(topology.etcd)) as pool:
         records_future = pool.submit(read, topology, role)
         healthy = {
             member.name: pool.submit(etcd_health.diagnose, member.client, tls, timeout_s)
+            for member in topology.etcd
+        }
+        versions = {
+            member.name: pool.submit(etcd_health.version, member.client, tls, timeout_s)
             for member in topology.etcd
         }
         members = pool.submit(poll_members, topology.database_servers, timeout_s)
@@ -304,7 +310,9 @@ def fetch_status(
             problem = str(caught)
         etcd = {name: answer.result() for name, answer in healthy.items()}
     status = ClusterStatus(topology, statuses, found, {}, problem, time.time_ns() // 1_000_000)
-    return replace(status, patroni=members.result(), refusals=refusals).with_etcd_health(etcd)
+    known = {name: version for name, answer in versions.items() if (version := answer.result())}
+    status = replace(status, patroni=members.result(), refusals=refusals, etcd_versions=known)
+    return status.with_etcd_health(etcd)
 
 
 def poll_nodes(endpoints: Mapping[str, Endpoint], timeout_s: float) -> dict[str, NodeStatus | None]:

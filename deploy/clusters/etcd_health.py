@@ -63,6 +63,11 @@ def healthy(client: str, tls: Credentials | None = None, timeout_s: float = 1.0)
     return health(client, tls, timeout_s).ok
 
 
+def version(client: str, tls: Credentials | None = None, timeout_s: float = 1.0) -> str:
+    """Return the version of the etcd member at the address `client`; empty if it does not say."""
+    return str(request(client, tls, timeout_s, "GET", "/version").get("etcdserver", ""))
+
+
 def describe_alarm(alarm: str) -> str:
     """What an etcd alarm means for the cluster, and which runbook applies."""
     state, runbook = (

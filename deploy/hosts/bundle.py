@@ -1,6 +1,6 @@
 """Writes a bundle: everything needed to install a cluster on hosts without internet access.
 
-bundle.json                 format number, cluster and package version
+bundle.json                 format number, cluster, package version and etcd
 kessai.deb                  the same for every host; has no secrets
 hosts/NAME.tar              a host's settings and private keys
 inventory.json, *.yml       for Ansible
@@ -32,6 +32,8 @@ from deploy.hosts.agent import trust
 from deploy.hosts.agent.configure import read_archive
 from deploy.hosts.agent.system import CONFIG
 from deploy.hosts.archive import host_archive, topology_toml
+from deploy.local import etcd
+from deploy.local.etcd_record import EtcdBinary
 from deploy.monitoring import config as monitoring
 from deploy.state import PROJECT
 from deploy.tls.certificates import add_new_servers
@@ -43,12 +45,16 @@ _PACKAGE: Final = "kessai.deb"
 
 
 class Bundle(msgspec.Struct, frozen=True):
-    """The contents of bundle.json. `log_format` is the newest that the packaged nodes read."""
+    """The contents of bundle.json. `log_format` is the newest that the packaged nodes read.
+
+    `etcd` is the packaged binary. Bundles of earlier releases do not name it.
+    """
 
     cluster: str
     version: str
     log_format: int
     format: Literal[1] = 1
+    etcd: EtcdBinary | None = None
 
 
 def read_bundle(folder: Path, cluster: str) -> Bundle:
@@ -90,6 +96,7 @@ def write_bundle(
     python: str,
     report: Callable[[str], None],
     servers_from: Path | None = None,
+    etcd_binary: Path | None = None,
 ) -> Bundle:
     """Writes a host installation bundle to `folder`. Raises `ClusterError`, `CertificateError`."""
     archives = host_archives(topology)
@@ -101,8 +108,10 @@ def write_bundle(
         if any(each.name not in (_PACKAGE, package.PARTIAL) for each in folder.glob("*")):
             read_bundle(folder, topology.cluster)  # never overwrite other files
         folder.mkdir(parents=True, exist_ok=True)
-        built = package.build(folder / _PACKAGE, python, report, servers_from)
-        bundle = Bundle(topology.cluster, built.version, built.log_format)
+        binary = etcd_binary or etcd.find(report=report)
+        built = package.build(folder / _PACKAGE, python, report, servers_from, binary)
+        packaged = EtcdBinary.at(binary)
+        bundle = Bundle(topology.cluster, built.version, built.log_format, etcd=packaged)
         (folder / _INDEX).write_bytes(dump(bundle))
         files["inventory.json"] = json.dumps(
             _ansible_inventory(topology, bundle, archives), indent=2

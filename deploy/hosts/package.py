@@ -77,7 +77,11 @@ class Package(NamedTuple):
 
 
 def build(
-    target: Path, python: str, report: Callable[[str], None], servers_from: Path | None = None
+    target: Path,
+    python: str,
+    report: Callable[[str], None],
+    servers_from: Path | None = None,
+    etcd_binary: Path | None = None,
 ) -> Package:
     """Builds the Debian package at `target`, unless it is up to date. Raises `ClusterError`.
 
@@ -91,7 +95,7 @@ def build(
             files.update(
                 _source_files_below(servers_from / name, _HOME / "servers" / Path(name).name)
             )
-    files[_HOME / "bin/etcd"] = etcd.find(report=report)
+    files[_HOME / "bin/etcd"] = etcd_binary or etcd.find(report=report)
     version = f"{metadata.version('kessai')}+py{python}.{_content_digest(files)}"
     if _version_of(target) != version:
         cached = libraries(python, report)

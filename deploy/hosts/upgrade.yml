@@ -12,6 +12,12 @@
 
     - ansible.builtin.import_tasks: plan-tasks.yml
 
+    - name: Show the plan's warnings
+      ansible.builtin.debug:
+        var: plan.stderr_lines
+      run_once: true
+      when: plan.stderr_lines | length > 0
+
     - name: Select the hosts that have another version
       ansible.builtin.set_fact:
         outdated: "{{ (plan.stdout | from_json).hosts | select('in', ansible_play_hosts) | map('extract', hostvars)

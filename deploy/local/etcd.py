@@ -9,7 +9,10 @@ from __future__ import annotations
 
 import re
 import sys
+import tempfile
 import time
+from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -18,10 +21,20 @@ from coordinator.etcd.admin import EtcdAdmin
 from coordinator.keyvalue import EtcdRequestError
 from coordinator.runtime.settings import bind_addresses, path_addresses
 from coordinator.tls.connections import CERTIFICATE, CLUSTER_CA
-from deploy.local.tools.tool import Tool, ToolMissing, version_of
+from deploy.local.tools import apt
+from deploy.local.tools.tool import TOOLS, Tool, ToolMissing, install_lock, version_of
+from deploy.operations.etcd_advisories import Version, open_advisories, parse_version
 from deploy.topology import EtcdMember, Topology, listen_host
 
 LEAST: Final = (3, 5, 16)
+
+SERIES: Final = (3, 5)
+"""The series that is downloaded: a cluster can move between its releases in place, and back."""
+
+LOOKUP_INTERVAL_S: Final = 7 * 86_400
+"""The least time between two searches of apt for a release with more security fixes."""
+
+_LOOKUP_MARK: Final = ".etcd-lookup"
 
 
 def check(etcd: Path) -> None:
@@ -30,7 +43,7 @@ def check(etcd: Path) -> None:
     found = version(etcd)
     if not found:
         raise ToolMissing(f"{etcd} does not report an etcd version. {need}")
-    if tuple(map(int, found.split("."))) < LEAST:
+    if parse_version(found) < LEAST:
         raise ToolMissing(f"{etcd} is etcd {found}, which is too old. {need}")
 
 
@@ -43,14 +56,114 @@ def version(etcd: Path) -> str:
 _OLD_SUITES: Final = frozenset({"bullseye", "bookworm", "focal", "jammy", "noble"})
 _REQUIRED: Final = f"{'.'.join(map(str, LEAST))} or later"
 
-find: Final = Tool(
+_SERVER: Final = Tool(
     packages=("etcd-server",),
     inside="usr/bin/etcd",
     check=check,
     too_old=_OLD_SUITES,
     variable="KESSAI_ETCD",
     requirement=f"etcd {_REQUIRED}",
-).find
+)
+
+
+def find(
+    tools: Path = TOOLS,
+    report: Callable[[str], None] = lambda line: None,
+    system: Path = Path("/"),
+    former: Path | None = None,
+) -> Path:
+    """Return `KESSAI_ETCD`, or else the newest etcd on this machine or, at times, in apt.
+
+    The first usable copy, starting with `former`, decides the series, because existing data may
+    depend on it. Raises `ToolMissing` only if there is no copy at all.
+    """
+    if chosen := _SERVER.override():
+        return chosen
+    best = _newest_copy(tools, report, system, former)
+    if best and not _is_lookup_due(best, tools):
+        return best
+    try:
+        with install_lock(tools):
+            # Another process may have looked meanwhile.
+            best = _newest_copy(tools, lambda line: None, system, former)
+            if best and not _is_lookup_due(best, tools):
+                return best
+            if best:
+                (tools / _LOOKUP_MARK).touch()  # first, so that a failure is not repeated
+            return _fetch_newest(tools, report, best)
+    except (apt.AptFailed, OSError) as problem:
+        if best is None:
+            raise _SERVER.fetch_error(problem) from problem
+        report(f"keeping etcd {version(best)}: no newer one could be fetched ({problem})")
+        return best
+
+
+def _newest_copy(
+    tools: Path, report: Callable[[str], None], system: Path, former: Path | None
+) -> Path | None:
+    """Return the newest usable copy in the series of the first one; None if there is none."""
+    copies = list(_SERVER.usable_copies(tools, report, system))
+    if former is not None:
+        with suppress(ToolMissing):
+            check(former)
+            copies.insert(0, former)
+    versions = {each: parse_version(version(each)) for each in dict.fromkeys(copies)}
+    same_series = [each for each in versions if versions[each][:2] == versions[copies[0]][:2]]
+    return max(same_series, key=versions.__getitem__, default=None)
+
+
+def _is_lookup_due(best: Path, tools: Path) -> bool:
+    """Whether to search apt for a release with more security fixes than `best` has.
+
+    A machine that has never used apt for etcd starts to only if `best` allows forbidden writes.
+    """
+    found = version(best)
+    advisories = open_advisories(found)
+    if not advisories or parse_version(found)[:2] != SERIES:
+        return False
+    try:
+        return abs(time.time() - (tools / _LOOKUP_MARK).stat().st_mtime) > LOOKUP_INTERVAL_S
+    except OSError:
+        return any(each.allows_writes for each in advisories)
+
+
+def _fetch_newest(tools: Path, report: Callable[[str], None], best: Path | None) -> Path:
+    """Download the newest release of `SERIES` that runs here, or return `best` if none is newer.
+
+    Without `best`, a later series is the last resort. Raises `AptFailed` or `OSError`.
+    """
+    (package,) = _SERVER.packages
+    have = parse_version(version(best)) if best else ()
+    why = f"etcd {version(best)} lacks security fixes" if best else f"no usable {package} found"
+    report(f"{why}; looking for the newest one with apt")
+
+    def rank(offer: apt.Offer) -> tuple[bool, Version]:
+        """Order offers by version, with those of `SERIES` on top."""
+        number = parse_version(offer.version)
+        return number[:2] == SERIES, number
+
+    problems = []
+    with tempfile.TemporaryDirectory() as work:
+        offers = apt.offers(package, Path(work), report, _OLD_SUITES)
+        for offer in sorted(offers, key=rank, reverse=True):
+            in_series, number = rank(offer)
+            if best and not (in_series and number > have):
+                break
+            # Beside an earlier download, which a cluster may be running.
+            folder = tools / package
+            if folder.exists():
+                folder = tools / f"{package}-{offer.version.rpartition(':')[2]}"
+            report(f"downloading {package} {offer.version} from {offer.suite}")
+            try:
+                found = _SERVER.install(folder, partial(offer.source.unpack, [package]), report)
+            except (apt.AptFailed, ToolMissing) as problem:
+                problems.append(f"{offer.suite}: {problem}")
+            else:
+                (tools / _LOOKUP_MARK).touch()
+                return found
+    if best is None or problems:
+        raise apt.AptFailed("; ".join(problems))
+    return best
 
 
 def admin_tool(name: str) -> Tool:

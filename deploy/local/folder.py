@@ -1,6 +1,7 @@
 """The layout of a local cluster's state directory.
 
 topology.json   what was started, for commands that attach later
+etcd.json       the etcd binary that the members last started with (deploy/local/etcd_record.py)
 identity/       the cluster id, which outlives a loss of the data (coordinator/cluster_id.py)
 settings/       one file per node, coordinator or test acquirer
 acquirers/      each test acquirer's certificates (deploy/local/acquirers.py)
@@ -62,6 +63,10 @@ class Folder:
         """
         name = "hosts-cluster-id" if topology.hosts else "cluster-id"
         return ClusterIdFile(self.identity / name)
+
+    def etcd_record(self, topology: Topology) -> Path:
+        """The file that names the cluster's etcd binary: on hosts, the one last bundled."""
+        return self.root / ("hosts-etcd.json" if topology.hosts else "etcd.json")
 
     def record_id(self, topology: Topology, cluster_id: str) -> None:
         """Save the cluster id to its file; an empty id deletes the file.
@@ -229,7 +234,8 @@ class Folder:
         """Deletes the cluster's files, except its certificates. Stop all processes first."""
         for name in ("data", "identity", "log", "settings", "run", "harm"):
             shutil.rmtree(self.root / name, ignore_errors=True)
-        (self.root / "topology.json").unlink(missing_ok=True)
+        for name in ("topology.json", "etcd.json"):
+            (self.root / name).unlink(missing_ok=True)
 
     def lock(self, why: str) -> IO[str]:
         """Takes the cluster's lock, which is held until the returned file or the process closes.

@@ -30,6 +30,7 @@ from deploy.environment import child_environment
 from deploy.local import etcd, observe
 from deploy.local.acquirers import acquirer_command
 from deploy.local.bit_flip import BitFlip, flip_random_bit
+from deploy.local.etcd_record import EtcdRecord
 from deploy.local.etcd_startup import EtcdStartup
 from deploy.local.folder import Folder
 from deploy.local.migrations import EtcdPeerMigration
@@ -61,6 +62,11 @@ def node_command(settings: Path, python: str = sys.executable) -> list[str]:
 def coordinator_command(settings: Path, python: str = sys.executable) -> list[str]:
     """A coordinator's command line."""
     return [python, "-m", "coordinator.monitor", str(settings)]
+
+
+def _is_etcd(command: Sequence[str]) -> bool:
+    """Whether a command line starts with etcd itself, and not with a program that wraps it."""
+    return len(command) > 1 and command[1].startswith("--name=")
 
 
 class ProcessCluster(LiveCluster):
@@ -112,6 +118,7 @@ class ProcessCluster(LiveCluster):
         self._programs: dict[str, Program] = {}
         self._flips: dict[str, BitFlip] = {}
         self._set_topology(with_certificates(topology, root))
+        self._etcd_record = EtcdRecord(self._folder.etcd_record(topology), report)
         self._watchdog: ClusterWatchdog | None = None
         self._lock: IO[str] | None = None
 
@@ -145,8 +152,7 @@ class ProcessCluster(LiveCluster):
             before = self.running()
             self._check_ledger()
             self._prepare(in_use=bool(before))
-            if self._etcd:
-                _ = self._etcd_binary  # download tools before starting any process
+            self.choose_etcd(self._etcd)  # download tools before starting any process
             if Ability.CLOCK in self.abilities:
                 _ = self._faketime_library
             check_free(self._addresses(before))
@@ -181,6 +187,14 @@ class ProcessCluster(LiveCluster):
         if self._lock is not None:
             self._lock.close()
             self._lock = None
+
+    def choose_etcd(self, names: Collection[str]) -> None:
+        """Settles the binary for any etcd members among `names`, before they are stopped.
+
+        Raises `ClusterError` if they could not be started again.
+        """
+        if any(name in self._etcd for name in names):
+            _ = self._etcd_binary
 
     def clear(self) -> None:
         """Kills processes left by a crashed run, and deletes their data and logs."""
@@ -378,8 +392,12 @@ class ProcessCluster(LiveCluster):
 
     @cached_property
     def _etcd_binary(self) -> Path:
-        """Returns the path of the etcd binary, which is downloaded if necessary."""
-        return etcd.find(report=self._report)
+        """Returns the path of the cluster's etcd binary, which is downloaded if necessary."""
+        commands = (self._programs[name].command() for name in self._etcd)
+        return self._etcd_record.choose(
+            must_fit=any(etcd.has_data(self._folder.data(name)) for name in self._etcd),
+            running=next((Path(each[0]) for each in commands if _is_etcd(each)), None),
+        )
 
     @cached_property
     def _faketime_library(self) -> Path:
@@ -419,6 +437,8 @@ class ProcessCluster(LiveCluster):
             command: Sequence[str] = etcd.command(
                 self._etcd_binary, self.topology, member, data, join=join
             )
+            if not self._programs[name].running():
+                self._etcd_record.save()
         elif name in self._acquirers:
             command = acquirer_command(settings)
         elif name in self._coordinators:

@@ -109,6 +109,11 @@ class Program:
         record = self._read_pid_file()
         return record.pid if record is not None and _is_alive(record) else None
 
+    def command(self) -> tuple[str, ...]:
+        """The command line that the process was last started with; empty once it was stopped."""
+        record = self._read_pid_file()
+        return record.command if record else ()
+
     def signal(self, number: signal.Signals) -> bool:
         """Sends a signal. Returns False if the process was not running."""
         record = self._read_pid_file()

@@ -13,9 +13,9 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 # Newer suites to fall back to, oldest first.
 NEWER: Final[Mapping[str, tuple[str, ...]]] = {
@@ -68,6 +68,29 @@ def fetch(
     the first package. Dependencies whose names match the regular expression `dependencies` are
     unpacked too, except libraries that are installed. Raises `AptFailed`.
     """
+    package, *_ = packages
+    with tempfile.TemporaryDirectory() as work:
+        offer = next(offers(package, Path(work), report, too_old))
+        report(f"downloading {package} {offer.version} from {offer.suite}")
+        needed = offer.source.dependencies(package, dependencies) if dependencies else ()
+        offer.source.unpack([*packages, *needed], root)
+
+
+class Offer(NamedTuple):
+    """The version of a package in one suite, and the apt instance that downloads it."""
+
+    suite: str
+    version: str
+    source: IsolatedApt
+
+
+def offers(
+    package: str, work: Path, report: Callable[[str], None], too_old: Collection[str] = ()
+) -> Iterator[Offer]:
+    """Yield what the machine's own suite, unless it is `too_old`, and each newer one offers.
+
+    The package indexes are kept in the folder `work`. Raises `AptFailed` if there is no offer.
+    """
     if not (shutil.which("apt-get") and shutil.which("dpkg-deb")):
         raise AptFailed("apt-get and dpkg-deb are required but not installed")
     distribution, own = release()
@@ -78,27 +101,24 @@ def fetch(
     signed = f"[signed-by={keyring}] " if keyring.exists() else ""
     newer = NEWER[distribution]
     later = newer[newer.index(own) + 1 :] if own in newer else newer
-    package, *_ = packages
     tried: list[str] = []
+    is_offered = False
     for suite in (*(() if own in too_old else (own,)), *later):
-        for mirror in sources:
+        for number, mirror in enumerate(sources):
             line = f"deb {signed}{mirror} {suite} {_COMPONENTS[distribution]}"
-            with tempfile.TemporaryDirectory() as work:
-                private = _IsolatedApt(Path(work), line)
-                report(f"looking for {package} in {suite} at {mirror}")
-                error = private.update()
-                version = private.candidate(package)
-                if version is None:
-                    tried.append(f"{suite}: {error or 'not found'}")
-                else:
-                    report(f"downloading {package} {version} from {suite}")
-                    needed = private.dependencies(package, dependencies) if dependencies else ()
-                    private.unpack([*packages, *needed], root)
-                    return
-    raise AptFailed("; ".join(tried))
+            private = IsolatedApt(work / f"{suite}-{number}", line)
+            report(f"looking for {package} in {suite} at {mirror}")
+            error = private.update()
+            if version := private.candidate(package):
+                is_offered = True
+                yield Offer(suite, version, private)
+                break
+            tried.append(f"{suite}: {error or 'not found'}")
+    if not is_offered:
+        raise AptFailed("; ".join(tried))
 
 
-class _IsolatedApt:
+class IsolatedApt:
     """An apt instance with a single source and its own state and cache directories."""
 
     def __init__(self, folder: Path, source: str) -> None:

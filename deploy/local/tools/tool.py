@@ -69,13 +69,27 @@ class Tool:
 
         `report` receives progress messages. Raises `ToolMissing`.
         """
-        if override := os.environ.get(self.variable):
-            path = Path(shutil.which(override) or override).absolute()
-            try:
-                self.check(path)
-            except ToolMissing as problem:
-                raise ToolMissing(f"{self.variable}: {problem}") from problem
-            return path
+        found = self.override() or next(self.usable_copies(tools, report, system), None)
+        if found is None:
+            with install_lock(tools):
+                found = next(self._downloaded_copies(tools), None) or self._fetch(tools, report)
+        return found
+
+    def override(self) -> Path | None:
+        """Return the copy that `variable` names, if it is set. Raises `ToolMissing`."""
+        if not (value := os.environ.get(self.variable)):
+            return None
+        path = Path(shutil.which(value) or value).absolute()
+        try:
+            self.check(path)
+        except ToolMissing as problem:
+            raise ToolMissing(f"{self.variable}: {problem}") from problem
+        return path
+
+    def usable_copies(
+        self, tools: Path, report: Callable[[str], None], system: Path
+    ) -> Iterator[Path]:
+        """Yield the usable copies on `PATH`, in the system directories and in `tools`, in turn."""
         on_path = shutil.which(Path(self.inside).name)
         for found in (*([Path(on_path)] if on_path else []), *system.glob(self.inside)):
             try:
@@ -83,45 +97,60 @@ class Tool:
             except ToolMissing as problem:
                 report(f"{problem}; using another one")
             else:
-                return found
-        fetched = self._find_downloaded_copy(tools)
-        if fetched is None:
-            with install_lock(tools):
-                fetched = self._find_downloaded_copy(tools) or self._fetch(tools, report)
-        return fetched
+                yield found
+        yield from self._downloaded_copies(tools)
 
-    def _find_downloaded_copy(self, tools: Path) -> Path | None:
-        """Returns a usable copy of the program from an earlier download, or None."""
+    def install(
+        self, folder: Path, unpack: Callable[[Path], None], report: Callable[[str], None]
+    ) -> Path:
+        """Let `unpack` fill a directory, check the tool in it, and make it `folder` atomically.
+
+        Raises `ToolMissing`, or what `unpack` raises.
+        """
+        name = self.packages[0]
+        with tempfile.TemporaryDirectory(prefix=".", dir=folder.parent) as work:
+            root = Path(work) / "root"
+            unpack(root)
+            if not (copies := sorted(root.glob(self.inside))):
+                raise ToolMissing(f"the package {name} has no {self.inside}")
+            for found in copies:
+                self.check(found)
+            shutil.rmtree(folder, ignore_errors=True)
+            root.rename(folder)
+        report(f"{name} is in {folder}")
+        return folder / copies[-1].relative_to(root)
+
+    def fetch_error(self, problem: object) -> ToolMissing:
+        """Build the error for a failed download, with what the user can do instead."""
+        name = self.packages[0]
+        advice = f"install {self.requirement or name}"
+        if self.variable:
+            advice += f", or set {self.variable} to its path"
+        return ToolMissing(f"{name} could not be fetched: {problem}; {advice}")
+
+    def _downloaded_copies(self, tools: Path) -> Iterator[Path]:
+        """Yield the usable copies from earlier downloads."""
         for found in sorted(tools.glob(f"[!.]*/{self.inside}"), reverse=True):
             try:
                 self.check(found)
             except ToolMissing:
                 continue
-            return found
-        return None
+            yield found
 
     def _fetch(self, tools: Path, report: Callable[[str], None]) -> Path:
-        """Downloads the tool and moves it into place atomically."""
+        """Download the tool from the first suite that has it."""
         name = self.packages[0]
         report(f"no usable {name} found; fetching it with apt")
-        with tempfile.TemporaryDirectory(prefix=".", dir=tools) as work:
-            root = Path(work) / "root"
-            try:
-                apt.fetch(self.packages, root, report, self.too_old, self.dependencies)
-            except apt.AptFailed as problem:
-                advice = f"install {self.requirement or name}"
-                if self.variable:
-                    advice += f", or set {self.variable} to its path"
-                raise ToolMissing(f"{name} could not be fetched: {problem}; {advice}") from problem
-            for found in root.glob(self.inside):
-                self.check(found)
-            shutil.rmtree(tools / name, ignore_errors=True)
-            root.rename(tools / name)
-        found_now = self._find_downloaded_copy(tools)
-        if found_now is None:
-            raise ToolMissing(f"the package {name} has no {self.inside}")
-        report(f"{name} is in {tools / name}")
-        return found_now
+        try:
+            return self.install(
+                tools / name,
+                lambda root: apt.fetch(
+                    self.packages, root, report, self.too_old, self.dependencies
+                ),
+                report,
+            )
+        except apt.AptFailed as problem:
+            raise self.fetch_error(problem) from problem
 
 
 @contextmanager

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable, Collection, Sequence
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from deploy.local.etcd import check, find
+from deploy.local.etcd import check, find, version
 from deploy.local.tools import apt, faketime
 from deploy.local.tools.tool import ToolMissing
 from loadtest.model import spin
@@ -33,31 +34,43 @@ def no_installed_etcd(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.delenv("KESSAI_ETCD", raising=False)
 
 
+class FakeApt:
+    """An apt whose `suites` offer these versions of etcd. It records lookups and downloads."""
+
+    def __init__(self) -> None:
+        self.suites = {"trixie": "3.5.16-4", "forky": "3.5.30-2", "sid": "3.6.14-1"}
+        self.unrunnable: set[str] = set()
+        self.lookups = 0
+        self.fetched: list[str] = []
+
+    def offers(self, package, work, report, too_old):
+        assert (package, "bookworm" in too_old) == ("etcd-server", True)
+        self.lookups += 1
+        if not self.suites:
+            raise apt.AptFailed("trixie: no route to the mirror")
+        for suite, each in self.suites.items():
+            yield apt.Offer(suite, each, SimpleNamespace(unpack=partial(self.unpack, each)))
+
+    def unpack(self, version, packages, root):
+        self.fetched.append(version)
+        number = version.rpartition(":")[2]
+        words = "no such libc" if version in self.unrunnable else f"etcd Version: {number}"
+        fake_etcd(root / "usr" / "bin", words)
+
+
 @pytest.fixture
-def fetched(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Fake the apt download of etcd 3.5.16, and record each requested package."""
-    asked: list[str] = []
-
-    def fetch(
-        packages: Sequence[str],
-        root: Path,
-        report: Callable[[str], None],
-        too_old: Collection[str],
-        dependencies: str,
-    ) -> None:
-        assert "bookworm" in too_old
-        asked.extend(packages)
-        fake_etcd(root / "usr" / "bin", "etcd Version: 3.5.16")
-
-    monkeypatch.setattr(apt, "fetch", fetch)
-    return asked
+def mirror(monkeypatch: pytest.MonkeyPatch) -> FakeApt:
+    """Replace apt's offers of etcd."""
+    fake = FakeApt()
+    monkeypatch.setattr(apt, "offers", fake.offers)
+    return fake
 
 
 def test_outdated_or_invalid_etcd_binary_is_refused(tmp_path: Path) -> None:
     check(fake_etcd(tmp_path, "etcd Version: 3.5.16"))
-    for version in ("3.4.23", "3.5.15", "2.3.8"):
-        path = fake_etcd(tmp_path, f"etcd Version: {version}")
-        words = f"{path} is etcd {version}, .* needs 3.5.16 or later"
+    for old in ("3.4.23", "3.5.15", "2.3.8"):
+        path = fake_etcd(tmp_path, f"etcd Version: {old}")
+        words = f"{path} is etcd {old}, .* needs 3.5.16 or later"
         with pytest.raises(ToolMissing, match=words):
             check(path)
     with pytest.raises(ToolMissing, match="does not report an etcd version"):
@@ -66,19 +79,61 @@ def test_outdated_or_invalid_etcd_binary_is_refused(tmp_path: Path) -> None:
         check(tmp_path / "nothing")
 
 
-def test_installed_etcd_is_used_unless_it_is_too_old(tmp_path: Path, fetched: list[str]) -> None:
+def test_installed_etcd_is_used_unless_it_is_too_old(tmp_path: Path, mirror: FakeApt) -> None:
     tools, system = tmp_path / "tools", tmp_path / "system"
-    good = fake_etcd(system / "usr" / "bin", "etcd Version: 3.5.16")
+    good = fake_etcd(system / "usr" / "bin", "etcd Version: 3.5.30")
     fake_etcd(tmp_path / "bin", "etcd Version: 3.4.23")
     said: list[str] = []
     assert find(tools, said.append, system) == good
     assert "is etcd 3.4.23, which is too old" in said[0]
-    fake_etcd(tmp_path / "bin", "etcd Version: 3.5.17")
+    fake_etcd(tmp_path / "bin", "etcd Version: 3.5.30")
     assert find(tools, system=system) == tmp_path / "bin" / "etcd"
-    assert fetched == []
+    assert mirror.lookups == 0
 
 
-def test_etcd_is_downloaded_once_by_concurrent_callers(tmp_path: Path, fetched: list[str]) -> None:
+@pytest.mark.parametrize("older", ["bin", "tools/etcd-server/usr/bin"])
+def test_newest_3_5_of_any_suite_is_preferred_to_an_older_copy(tmp_path, mirror, older):
+    old = fake_etcd(tmp_path / older, "etcd Version: 3.5.16")
+    for _ in range(2):
+        assert version(find(tmp_path / "tools", system=tmp_path)) == "3.5.30"
+    assert (mirror.lookups, mirror.fetched) == (1, ["3.5.30-2"])
+    assert version(old) == "3.5.16"  # a cluster may be running it
+
+
+def test_offline_machine_keeps_its_etcd_and_asks_apt_once_a_week(tmp_path, mirror):
+    old, tools = fake_etcd(tmp_path / "bin", "etcd Version: 3.5.16"), tmp_path / "tools"
+    mirror.suites = {}
+    said: list[str] = []
+    assert [find(tools, said.append, tmp_path) for _ in range(3)] == [old] * 3
+    assert mirror.lookups == 1
+    assert "no route to the mirror" in said[-1]
+    os.utime(tools / ".etcd-lookup", (0, 0))
+    mirror.suites = {"sid": "1:3.5.33-1"}
+    assert version(find(tools, system=tmp_path)) == "3.5.33"
+
+
+def test_installed_etcd_is_used_if_the_tools_directory_cannot_be_written(tmp_path, mirror):
+    old = fake_etcd(tmp_path / "bin", "etcd Version: 3.5.16")
+    assert find(old / "tools", system=tmp_path) == old
+    assert mirror.lookups == 0
+
+
+def test_download_that_cannot_run_gives_way_to_the_next_newest(tmp_path, mirror):
+    mirror.unrunnable = {"3.5.30-2"}
+    assert version(find(tmp_path / "tools", system=tmp_path)) == "3.5.16"
+
+
+def test_search_never_leaves_the_series_of_the_first_copy(tmp_path, mirror):
+    tools = tmp_path / "tools"
+    downloaded = fake_etcd(tools / "etcd-server/usr/bin", "etcd Version: 3.5.33")
+    on_path = fake_etcd(tmp_path / "bin", "etcd Version: 3.6.5")
+    assert find(tools, system=tmp_path) == on_path
+    former = fake_etcd(tmp_path / "former", "etcd Version: 3.5.17")
+    assert find(tools, system=tmp_path, former=former) == downloaded
+    assert mirror.lookups == 0
+
+
+def test_etcd_is_downloaded_once_by_concurrent_callers(tmp_path: Path, mirror: FakeApt) -> None:
     tools, found = tmp_path / "tools", list[Path]()
     # What an interrupted installation left is not used.
     fake_etcd(tools / ".x" / "root" / "usr" / "bin", "etcd Version: 3.5.99")
@@ -92,7 +147,7 @@ def test_etcd_is_downloaded_once_by_concurrent_callers(tmp_path: Path, fetched: 
     for thread in threads:
         thread.join()
     assert set(found) == {tools / "etcd-server" / "usr" / "bin" / "etcd"}
-    assert fetched == ["etcd-server"]
+    assert mirror.fetched == ["3.5.30-2"]
 
 
 def test_failed_etcd_download_reports_the_cause_and_the_remedy(
@@ -101,7 +156,7 @@ def test_failed_etcd_download_reports_the_cause_and_the_remedy(
     def fetch(*_: object, **__: object) -> None:
         raise apt.AptFailed("bookworm: only 3.4.23-4")
 
-    monkeypatch.setattr(apt, "fetch", fetch)
+    monkeypatch.setattr(apt, "offers", fetch)
     with pytest.raises(
         ToolMissing, match=r"bookworm: only 3\.4\.23-4.*3.5.16 or later.*KESSAI_ETCD"
     ):

@@ -3,10 +3,13 @@
 import json
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
+from deploy.cli import options
 from deploy.hosts import package
 from deploy.local import etcd
-from deploy.operations.etcd_advisories import access_control_warning
+from deploy.operations.etcd_advisories import access_control_warning, open_advisories, parse_version
 from tests.compatibility.command_line import kessai
 from tests.deploy.hosts.test_trust import one_site
 
@@ -34,12 +37,30 @@ def test_patched_etcd_version_gets_no_security_warning(version):
     assert access_control_warning(version) is None
 
 
+@pytest.mark.parametrize(
+    ("version", "count", "allows_writes"),
+    [("3.5.16", 5, True), ("3.5.28", 3, True), ("3.5.30", 2, False), ("3.7.0", 2, False)],
+)
+def test_warning_speaks_of_a_bypassed_role_only_if_a_client_can_write(
+    version, count, allows_writes
+):
+    assert len(open_advisories(version)) == count
+    assert ("bypass its etcd role" in access_control_warning(version)) is allows_writes
+
+
+@given(st.text("0123456789.:-+~a\n٣"), st.tuples(*[st.integers(0, 999)] * 3), st.sampled_from(["", "2:"]))
+def test_version_parser_reads_three_numbers_or_none(text, numbers, epoch):
+    assert len(parse_version(text)) in (0, 3)
+    assert parse_version("{}{}.{}.{}-{}".format(epoch, *numbers, text)) == numbers
+
+
 @pytest.mark.parametrize(("version", "warns"), [("3.5.28", True), ("3.5.33", False)])
 def test_bundle_warns_on_stderr_if_it_packages_a_vulnerable_etcd(
     version, warns, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(package, "build", lambda *_: package.Package("1", 4))
     monkeypatch.setattr(etcd, "version_of", lambda binary: f"etcd Version: {version}")
+    monkeypatch.setattr(options, "CLUSTERS", tmp_path / "clusters")
     file = tmp_path / "t.toml"
     file.write_text(one_site())
     assert kessai("certificates", "create", "-t", file).exit_code == 0

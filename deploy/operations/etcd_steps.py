@@ -1,0 +1,40 @@
+"""Judges the replacement of one etcd version by another, on the same data (docs/etcd.md)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from coordinator.runtime.installation import doc_path
+from deploy.operations.etcd_advisories import format_version, open_advisories, parse_version
+
+_LEAST_BEFORE_3_6: Final = (3, 5, 26)
+
+
+def step_error(old: str, new: str) -> str:
+    """Explain why etcd `new` cannot take over the data of etcd `old`, or return ""."""
+    before, after = parse_version(old)[:2], parse_version(new)[:2]
+    if not before or not after or after in (before, (before[0], before[1] + 1)):
+        return ""
+    why = (
+        f"going back to {format_version(after)} needs etcd's downgrade procedure"
+        if after < before
+        else "etcd is upgraded one minor version at a time"
+    )
+    return f"etcd {new} cannot replace {old}: {why} (see {doc_path('etcd.md')})"
+
+
+def step_warning(old: str, new: str) -> str:
+    """Warn if etcd `new` is older than `old`, or etcd advises against the step; else return ""."""
+    before, after = parse_version(old), parse_version(new)
+    if not before or not after:
+        return ""
+    if error := step_error(old, new):
+        return f"Warning: {error}"
+    if after < before:
+        names = [each.name for each in open_advisories(new) if each not in open_advisories(old)]
+        reopened = f", which reopens {', '.join(names)}" if names else ""
+        return f"Warning: etcd goes back from {old} to {new}{reopened}"
+    if before < _LEAST_BEFORE_3_6 and after >= (3, 6):
+        least = format_version(_LEAST_BEFORE_3_6)
+        return f"Warning: etcd supports an upgrade to {new} only from {least} or later, not {old}"
+    return ""

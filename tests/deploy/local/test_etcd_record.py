@@ -1,0 +1,174 @@
+"""A cluster keeps its etcd binary, and never changes to an unsuitable one silently."""
+
+import json
+from dataclasses import replace
+
+import pytest
+
+from deploy.cli import options, view
+from deploy.clusters import ClusterError
+from deploy.clusters.cluster_status import ClusterStatus, fetch_status
+from deploy.hosts import package
+from deploy.hosts.bundle import Bundle, read_bundle
+from deploy.hosts.upgrade import check_etcd_step
+from deploy.local import etcd
+from deploy.local.etcd_record import EtcdBinary, EtcdRecord
+from deploy.local.processes import ProcessCluster
+from deploy.operations.etcd_steps import step_error, step_warning
+from deploy.topology import load
+from tests.compatibility.command_line import kessai
+from tests.deploy import small
+from tests.deploy.hosts.test_trust import one_site
+from tests.deploy.local.test_tools import fake_etcd
+from tests.waiting import until
+
+
+@pytest.fixture
+def binary(tmp_path):
+    """Make a program that reports an etcd version."""
+    return lambda version: fake_etcd(tmp_path / version, f"etcd Version: {version}")
+
+
+@pytest.fixture
+def start(tmp_path, monkeypatch):
+    """Choose and record a binary as a member's start does; return it with the messages."""
+
+    def start(variable="", running=None):
+        monkeypatch.setenv("KESSAI_ETCD", str(variable))
+        said = []
+        record = EtcdRecord(tmp_path / "etcd.json", said.append)
+        chosen = record.choose(must_fit=True, running=running)
+        record.save()
+        return chosen, "\n".join(said)
+
+    return start
+
+
+@pytest.mark.parametrize("version", ["3.5.99", "3.6.14"])
+def test_cluster_keeps_its_binary_without_the_variable(start, binary, version):
+    own = binary(version)
+    assert start(own) == (own, "")
+    assert start() == (own, "")
+
+
+def test_running_member_stands_in_for_the_record_of_an_earlier_release(start, binary):
+    own = binary("3.6.14")
+    assert start(running=own) == (own, "")
+
+
+def test_older_patch_release_is_used_with_a_warning_that_names_what_it_reopens(start, binary):
+    start(binary("3.5.30"))
+    _, said = start(binary("3.5.28"))
+    assert "Warning: etcd goes back from 3.5.30 to 3.5.28, which reopens CVE-2026-44283:" in said
+
+
+def test_deleted_or_replaced_binary_is_not_succeeded_silently(start, binary):
+    own, _ = start(binary("3.5.99"))
+    fake_etcd(own.parent, "etcd Version: 3.5.98")
+    assert "goes back from 3.5.99 to 3.5.98" in start()[1]
+    own.unlink()
+    assert "goes back from 3.5.98" in start()[1]
+
+
+def test_binary_that_cannot_read_the_data_is_refused_until_the_record_is_deleted(
+    start, binary, tmp_path
+):
+    start(binary("3.6.14"))
+    with pytest.raises(ClusterError, match=r"3.5.33 cannot replace 3.6.14.*delete .*etcd.json"):
+        start(binary("3.5.33"))
+    assert start()[0] == binary("3.6.14")
+    (tmp_path / "etcd.json").unlink()
+    assert start(binary("3.5.33"))[1] == ""
+
+
+def test_unreadable_record_is_an_error_that_names_it(start, tmp_path):
+    (tmp_path / "etcd.json").write_text("{")
+    with pytest.raises(ClusterError, match=r"etcd\.json"):
+        start()
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "verdict"),
+    [
+        ("3.5.16", "3.5.16", "fine"),
+        ("3.5.16", "3.5.33", "fine"),
+        ("3.5.26", "3.6.0", "fine"),
+        ("3.6.14", "3.7.1", "fine"),
+        ("3.5.33", "3.5.16", "warning"),
+        ("3.5.25", "3.6.14", "warning"),
+        ("3.5.33", "3.7.1", "error"),
+        ("3.6.0", "3.5.33", "error"),
+        ("3.7.1", "4.0.0", "error"),
+    ],
+)
+def test_step_between_etcd_versions_is_judged_by_the_rules_of_etcd(old, new, verdict):
+    assert bool(step_error(old, new)) is (verdict == "error")
+    assert bool(step_warning(old, new)) is (verdict != "fine")
+
+
+@pytest.fixture
+def hosts_file(tmp_path):
+    file = tmp_path / "t.toml"
+    file.write_text(one_site())
+    return file
+
+
+def test_bundle_names_its_etcd_and_the_next_bundle_keeps_it(
+    hosts_file, binary, tmp_path, monkeypatch
+):
+    packaged = []
+    monkeypatch.setattr(
+        package, "build", lambda *given: packaged.append(given[-1]) or package.Package("1", 4)
+    )
+    monkeypatch.setattr(options, "CLUSTERS", tmp_path / "clusters")
+    kessai("certificates", "create", "-t", hosts_file)
+    own = binary("3.5.99")
+    for out, variable in (("first", str(own)), ("second", "")):
+        monkeypatch.setenv("KESSAI_ETCD", variable)
+        assert kessai("bundle", "-t", hosts_file, "--out", tmp_path / out).exit_code == 0
+        written = read_bundle(tmp_path / out, load(hosts_file).cluster)
+        assert written.etcd == EtcdBinary(str(own), "3.5.99")
+    assert packaged == [own, own]
+
+
+def test_upgrade_plan_compares_the_bundle_with_the_running_members(hosts_file):
+    def check(new, *running, force=False):
+        versions = {f"e{number}": each for number, each in enumerate(running)}
+        status = ClusterStatus(load(hosts_file), {}, etcd_versions=versions)
+        bundle = Bundle("lab", "1", 1, etcd=EtcdBinary("etcd", new) if new else None)
+        return "".join(check_etcd_step(status, bundle, force=force))
+
+    assert check("3.5.33", "3.5.16", "3.5.33") == ""
+    assert "goes back from 3.5.33" in check("3.5.16", "3.5.16", "3.5.33")
+    assert "does not name its etcd" in check("", "3.5.33")
+    assert "not checked" in check("3.5.33")
+    assert "Warning" in check("3.5.33", "3.5.33", "3.6.14")  # undoes half an upgrade
+    with pytest.raises(ClusterError, match="one minor version at a time"):
+        check("3.7.1", "3.5.16")
+    assert "downgrade procedure" in check("3.5.33", "3.6.14", force=True)
+
+
+@pytest.mark.soak
+def test_member_is_recorded_and_status_shows_its_version(tmp_path, binary, monkeypatch):
+    topology = small.topology()
+    cluster, version = ProcessCluster(topology, tmp_path / "c"), etcd.version(etcd.find())
+    cluster.become(cluster.topology)
+    try:
+        cluster.start(["e1", "e2"])
+        status = until(lambda: (now := fetch_status(cluster.topology)).etcd["e2"] and now)
+        monkeypatch.setenv("KESSAI_ETCD", str(binary("3.9.0")))
+        with pytest.raises(ClusterError, match=f"3.9.0 cannot replace {version}"):
+            ProcessCluster(topology, cluster.root).choose_etcd(["e1"])
+    finally:
+        cluster.stop(grace_s=0)
+    assert json.loads((cluster.root / "etcd.json").read_text())["version"] == version
+    assert status.etcd_versions["e2"] == version
+    assert "e3" not in status.etcd_versions
+    mixed = replace(status, etcd_versions={"e1": "3.5.33", "e2": "3.5.30", "e3": "3.5.33"})
+    remaining = ["GHSA-xg4h-6gfc-h4m8", "GHSA-6vch-q96h-7gc3"]
+    assert list(view.etcd_versions(mixed)) == [
+        f"etcd 3.5.30  e2; open advisories: {', '.join(remaining)}",
+        "etcd 3.5.33  e1 e3",
+    ]
+    shown = json.loads(view.document(mixed))["etcd_versions"]["e2"]
+    assert shown == {"version": "3.5.30", "advisories": remaining}
