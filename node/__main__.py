@@ -1,6 +1,6 @@
 """Runs a settlement node: `python -m node SETTINGS.json [--new-disk]`.
 
-If the disk fills up, the node waits for space and restarts itself. No acknowledged data is lost.
+If its disk is full, it stays up as a halted node, and restarts itself once there is space.
 If its data is damaged, it stays up as a halted node until it is stopped or rebuilds itself.
 """
 
@@ -16,7 +16,7 @@ import gc
 import resource
 import signal
 import sys
-import time
+from functools import partial
 from pathlib import Path
 
 import uvloop
@@ -29,15 +29,13 @@ from coordinator.tls.connections import CertificateError, Credentials, checked_c
 from node.acquirers.connection import require_codec
 from node.drill_faults import watch_fault_files
 from node.embedded.damaged_process import DamagedNode
+from node.embedded.full_disk_process import FullDiskNode
 from node.embedded.process import Node
 from node.serving import REBUILD, RESTART_CODES
 from node.settings import Postgres, Settings, load
 from node.storage import Recovered, Store, StoreCorrupt, StoreFull, StoreRefused, set_aside
 from node.storage.errors import as_store_refused
 from node.storage.recovery import Lock
-
-DISK_FULL_RETRY_S = 1.0
-"""Interval between attempts to open a full disk."""
 
 SWITCH_INTERVAL_S = 0.0005
 """How long a thread may hold the interpreter: the store must not wait 5 ms for the event loop."""
@@ -88,6 +86,9 @@ def _run_embedded(settings: Settings, tls: Credentials | None, settings_file: Pa
     """Run the node and return its exit code. Raises `StoreRefused`."""
     try:
         store, recovered = _open_store(settings)
+    except StoreFull as problem:
+        retry = partial(_open_store, settings)
+        return uvloop.run(FullDiskNode(settings, problem, retry, tls, settings_file).run())
     except StoreCorrupt as problem:
         # Locked, as by a store, so that no other process archives or replaces the files.
         lock = Lock(Path(settings.folder))
@@ -139,22 +140,14 @@ def raise_file_limit() -> None:
 
 
 def _open_store(settings: Settings) -> tuple[Store, Recovered]:
-    """Open the store, waiting for disk space if necessary. Raises `StoreRefused`."""
-    reported = False
-    while True:
-        try:
-            return Store.open(
-                Path(settings.folder),
-                node=settings.node,
-                entries_in_memory=settings.limits.entries_in_memory,
-                scrub_bytes_s=settings.limits.scrub_bytes_s,
-                fault_file=Path(settings.disk_fault_file) if settings.disk_fault_file else None,
-            )
-        except StoreFull as problem:
-            if not reported:
-                print_error(f"waiting for disk space: {problem}")
-            reported = True
-            time.sleep(DISK_FULL_RETRY_S)
+    """Open the node's store. Raises `StoreRefused`."""
+    return Store.open(
+        Path(settings.folder),
+        node=settings.node,
+        entries_in_memory=settings.limits.entries_in_memory,
+        scrub_bytes_s=settings.limits.scrub_bytes_s,
+        fault_file=Path(settings.disk_fault_file) if settings.disk_fault_file else None,
+    )
 
 
 if __name__ == "__main__":

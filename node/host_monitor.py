@@ -1,4 +1,4 @@
-"""Reports what is installed around a node: its build, its settings file and its free disk space."""
+"""Watches what is installed around a node: its build, settings file, disk space and ballast."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ import msgspec
 from coordinator.runtime.installation import build_version
 from coordinator.runtime.settings import SettingsError
 from kessai_wire.control_pb2 import Member, NodeStatus
+from node import ballast
 from node.settings import Peer, Settings, load
 
 REFRESH_S: Final = 2.0
@@ -27,6 +28,7 @@ class HostMonitor:
         self._settings = settings
         self._settings_file = settings_file
         self._build = build_version()  # now: an upgrade may replace the package under this process
+        self._ballast_limit = ballast.read_limit_bytes()
         self._started_s = time.monotonic()
         self._report = NodeStatus()
 
@@ -43,7 +45,7 @@ class HostMonitor:
             await asyncio.sleep(REFRESH_S)
 
     def refresh(self) -> None:
-        """Read the settings file and the free disk space. It may block."""
+        """Read the settings file and the free disk space, and maintain the ballast. May block."""
         report, installed = NodeStatus(), self._settings
         try:
             if self._settings_file is not None:
@@ -56,9 +58,18 @@ class HostMonitor:
         report.etcd_endpoints.extend(installed.etcd)
         if not self._settings.postgres:  # whose ledger is on another disk
             with suppress(OSError):
-                usage = shutil.disk_usage(self._settings.folder)
-                report.disk_free_bytes, report.disk_size_bytes = usage.free, usage.total
+                self._add_disk_space(report)
         self._report = report
+
+    def _add_disk_space(self, report: NodeStatus) -> None:
+        """Maintain the ballast file, and report it with the free space. Raises `OSError`."""
+        folder = Path(self._settings.folder)
+        wanted = ballast.wanted_bytes(shutil.disk_usage(folder).total, self._ballast_limit)
+        with suppress(OSError):
+            report.ballast_bytes = ballast.maintain(folder, wanted)
+        report.ballast_missing = report.ballast_bytes < wanted // 2
+        usage = shutil.disk_usage(folder)
+        report.disk_free_bytes, report.disk_size_bytes = usage.free, usage.total
 
 
 def pending_settings(running: Settings, installed: Settings) -> list[str]:

@@ -264,6 +264,8 @@ class Metrics(Collector):
             ("kessai_last_index", "Last index in the log", now.last_index),
             ("kessai_serving", "1 while this node accepts payments", now.serving),
             ("kessai_data_damaged", "1 while this node is halted by damaged data", now.damaged),
+            ("kessai_disk_full", "1 while this node is halted by a full disk", now.disk_full),
+            ("kessai_ballast_bytes", "Disk space held in reserve", now.ballast_bytes),
             ("kessai_prune_index", "Last log index removed by compaction", now.prune_index),
             (
                 "kessai_manoeuvre",

@@ -21,6 +21,7 @@ from tests.postgres_server import PostgresServer
 os.environ.pop("KESSAI_TOPOLOGY", None)  # it may name the developer's real cluster
 os.environ["KESSAI_LANG"] = "en"  # whatever the developer's locale
 os.environ["KESSAI_ALLOW_BUSY"] = "1"  # the other tests fill the machine
+os.environ.setdefault("KESSAI_BALLAST_MIB", "0")  # thousands of data directories are made
 # The test workers already fill the cores, and OpenBLAS threads spin while they wait for each other.
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 
-from deploy.cli import options, params
+from deploy.cli import params
 from deploy.cli.identity import record_observed_id
 from deploy.cli.json_output import json_option, print_result, progress_printer
 from deploy.cli.options import (
@@ -78,7 +78,7 @@ def bundle(
         check_service_commands(click.get_current_context().find_root().command, topology)
         lines = LineRecordFile(CLUSTERS / topology.cluster, topology)
         lines.read().check(topology, is_allowed=False)
-        file = Folder(options.CLUSTERS / topology.cluster).etcd_record(topology)
+        file = Folder(CLUSTERS / topology.cluster).etcd_record(topology)
         record = EtcdRecord(file, partial(click.echo, err=True))
         binary = record.choose(must_fit=False)  # `upgrade plan` knows what the hosts run
         built = write_bundle(topology, out, python, progress_printer(as_json), servers_from, binary)

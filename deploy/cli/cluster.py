@@ -37,7 +37,12 @@ from deploy.local.migrations import move_legacy_folder
 from deploy.local.ports import PortBusy
 from deploy.local.processes import ProcessCluster
 from deploy.operations import etcd_auth
-from deploy.operations.damage import require_undamaged
+from deploy.operations.damage import (
+    DiskFull,
+    full_disks_first,
+    require_disk_space,
+    require_undamaged,
+)
 from deploy.operations.etcd_advisories import access_control_warning
 from deploy.operations.initialisation import RecordedCluster, initialise_database, initialise_etcd
 from deploy.topology import Topology
@@ -148,8 +153,9 @@ def up(
     with cli_errors():
         try:
             _start_cluster(cluster, consent)
-        except EtcdDegraded:
-            started.mark_up(cluster.root)
+        except (EtcdDegraded, DiskFull):
+            if cluster.running():
+                started.mark_up(cluster.root)
             raise
         except PortBusy as problem:
             if not others:
@@ -162,6 +168,7 @@ def up(
     if running and new:
         record_action(topology, "started", ", ".join(new))
     with cli_errors():
+        require_disk_space(cluster, topology.terminal_endpoints)
         require_undamaged(cluster, new)
     if as_json:
         print_json(_up_result_json(topology, cluster.root, new))
@@ -202,11 +209,13 @@ def _up_on_hosts(topology: Topology, consent: Consent, as_json: bool) -> None:
     cluster = cluster_of(topology, as_json)
     with cli_errors():
         running = cluster.running()
-        _start_cluster(cluster, consent)
+        with full_disks_first(cluster):
+            _start_cluster(cluster, consent)
         new = [name for name in cluster.running() if name not in running]
     if new:
         record_action(topology, "started", ", ".join(new))
     with cli_errors():
+        require_disk_space(cluster, topology.terminal_endpoints)
         require_undamaged(cluster, new)
     gateway = topology.certificate(Role.GATEWAY)
     print_result(

@@ -20,7 +20,7 @@ from deploy.clusters.waiting import wait_for_process
 from deploy.local.folder import Folder
 from deploy.local.processes import ProcessCluster
 from deploy.operations.alarms import fresh
-from deploy.operations.damage import require_undamaged
+from deploy.operations.damage import require_disk_space, require_undamaged
 from deploy.operations.rolling_restart import restart_order
 from deploy.topology import Topology
 
@@ -89,6 +89,7 @@ def restart(
             was_running = name in cluster.running()
             cluster.stop([name])
             cluster.start([name])
+            require_disk_space(cluster, [name])
             require_undamaged(cluster, [name])
             if name in members:
                 _await_rejoin(cluster, name)

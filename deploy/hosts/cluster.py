@@ -37,6 +37,7 @@ from deploy.local.folder import Folder
 from deploy.local.program import ProgramFailed
 from deploy.operations import etcd_auth
 from deploy.operations.alarms import fresh
+from deploy.operations.damage import DiskFull, require_possible_quorum
 from deploy.operations.initialisation import (
     initialise_database,
     initialise_etcd,
@@ -138,6 +139,7 @@ class SshCluster(LiveCluster):
                 raise
             if alarm:
                 raise ClusterError(etcd_health.describe_alarm(alarm))
+            self._require_possible_quorum(clients)
             self._initialise()
             self._await("a leader", of_kind("node"), wait_s, lambda: leader_of(self.statuses()))
             # Last, or the coordinators would see a failed site.
@@ -216,6 +218,14 @@ class SshCluster(LiveCluster):
         crashed = partial(self._describe_crash, services)
         if services and (crash := self.wait(crashed, _SERVICE_WATCH_S, 0.5)):
             raise ClusterError(crash)
+
+    def _require_possible_quorum(self, clients: Sequence[str]) -> None:
+        """Raises `DiskFull` if no leader can serve, after starting the processes that need one."""
+        try:
+            require_possible_quorum(self)
+        except DiskFull:
+            self._start(clients, 0)  # the nodes will resume, and then need failover and backups
+            raise
 
     def _initialise(self) -> None:
         """Turns on etcd authentication for a new cluster, then writes its initial configuration.

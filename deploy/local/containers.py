@@ -29,6 +29,7 @@ from deploy.local.processes import ProcessCluster, coordinator_command, node_com
 from deploy.local.program import Program, ProgramFailed
 from deploy.local.tools import nft
 from deploy.topology import Topology, readdressed
+from node.ballast import LIMIT_VARIABLE
 
 IMAGE: Final = "KESSAI_IMAGE"
 """The environment variable that names the cluster's image."""
@@ -67,6 +68,7 @@ class Container(Program):
                 written,
                 name=f"{name}-{self.name}-{next(cluster.serial)}",
                 hostname=self.name,
+                environment={LIMIT_VARIABLE: environment.get(LIMIT_VARIABLE, "0")},
                 user=f"{os.getuid()}:{os.getgid()}",
                 labels={OWNER: str(self._root)},
                 network=name,

@@ -20,7 +20,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import IO
+from typing import IO, Final
 
 import msgspec
 
@@ -34,11 +34,14 @@ from coordinator.tls.connections import CLUSTER_CA
 from deploy.clusters import ClusterError
 from deploy.inputs.values import InputError
 from deploy.local.acquirers import LocalAcquirer
+from deploy.operations.damage import DiskFull
 from deploy.tls import certificates
 from deploy.tls.checks import require_usable
 from deploy.topology import Topology, decode, inherit_defaults
 from deploy.topology.acquirers import check_files
 from node.acquirers.connection import require_codec
+
+_LEAST_FREE_BYTES: Final = 1 << 20
 
 
 class Folder:
@@ -192,6 +195,15 @@ class Folder:
                 f"`kessai docker compose` ({doc_path('containers.md')})"
             )
 
+    def require_space(self, topology: Topology) -> None:
+        """Raise `DiskFull` if there is no space for pid files and settings, or for etcd."""
+        for folder in (self.root, *(self.data(member.name) for member in topology.etcd)):
+            if folder.exists() and shutil.disk_usage(folder).free < _LEAST_FREE_BYTES:
+                raise DiskFull(
+                    f"the disk is full: {folder} has no space left, so nothing was started; "
+                    "the data is intact"
+                )
+
     def check_certificates(self, topology: Topology) -> None:
         """Raise `CertificateError` if a user-supplied certificate directory is unusable.
 
@@ -252,7 +264,7 @@ class Folder:
             lock.close()
             raise ClusterError(f"{self.root.name} is locked by {holder}") from problem
         lock.truncate(0)
-        with suppress(OSError):
-            lock.write(f"process {os.getpid()} ({Path(sys.argv[0]).name} {why})\n")
-            lock.flush()
+        with suppress(OSError):  # unbuffered, or a full disk would fail the close as well
+            holder = f"process {os.getpid()} ({Path(sys.argv[0]).name} {why})\n"
+            os.write(lock.fileno(), os.fsencode(holder))
         return lock

@@ -10,7 +10,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
 from typing import IO, ClassVar, Final
@@ -43,10 +43,16 @@ from deploy.local.program import (
     end_all,
 )
 from deploy.local.tools import faketime
-from deploy.operations.damage import require_undamaged
+from deploy.operations.damage import (
+    DiskFull,
+    full_disks_first,
+    require_possible_quorum,
+    require_undamaged,
+)
 from deploy.operations.initialisation import initialise_etcd, refuse_lost_ledger
 from deploy.state import PROJECT
 from deploy.topology import Topology, with_certificates
+from node import ballast
 from node.storage import StoreRefused, set_aside
 from node.storage.faults import DiskFault
 from node.storage.recovery import DISK, IMPORTED
@@ -129,11 +135,13 @@ class ProcessCluster(LiveCluster):
 
         Coordinators start after a leader is elected, or they would see a failed site. If a full
         start fails or is interrupted, the processes it launched are stopped. An etcd alarm or a
-        failed etcd minority stops nothing: `EtcdDegraded` is raised at the end.
+        failed etcd minority stops nothing: `EtcdDegraded` is raised at the end. Nor do full disks,
+        which raise `DiskFull`.
 
         `wait_s` is the timeout of each step. With names, 0 means do not wait.
         """
         self._folder.check_owner(self.topology)
+        self._folder.require_space(self.topology)
         if names:
             chosen = self._resolve(names)
             nodes = [name for name in self._nodes if name in chosen]
@@ -160,7 +168,12 @@ class ProcessCluster(LiveCluster):
                 self._watchdog = ClusterWatchdog(self.root)
             startup = EtcdStartup(self.topology, self._folder, self._programs, wait_s)
             try:
-                self._start_all(startup, wait_s)
+                with full_disks_first(self):
+                    self._start_all(startup, wait_s)
+            except DiskFull:
+                with suppress(ClusterError):  # the nodes will resume, and then need failover
+                    self._launch_all("the coordinators", self._coordinators)
+                raise
             except BaseException:
                 self._stop([name for name in self._programs if name not in before], 2.0)
                 raise
@@ -451,6 +464,8 @@ class ProcessCluster(LiveCluster):
                     self.set_clock(name, 0)
                 command = [*faketime.under(self._faketime_library, clock), *command]
         program, environment = self._programs[name], self._environment()
+        # These nodes share a disk, and a temporary cluster has no operator to release a reserve.
+        environment.setdefault(ballast.LIMIT_VARIABLE, str(0 if self._owned else ballast.SMALL_MIB))
         if not self._owned:  # an owned cluster is short-lived, and its logs may become evidence
             environment[log_rotation.LOG_FILE] = str(program.log)
             if name in self._etcd:
@@ -477,6 +492,7 @@ class ProcessCluster(LiveCluster):
         begun = time.monotonic()
         self._launch_all("the nodes", self._nodes)
         self._await_nodes(self._nodes, wait_s)
+        require_possible_quorum(self)
         if not startup.alarm:  # an election needs a write to etcd
             self._await_serving(wait_s)
             self.served_after_s = time.monotonic() - begun

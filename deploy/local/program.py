@@ -70,7 +70,15 @@ class Program:
             path.parent.mkdir(parents=True, exist_ok=True)
         # An interrupt before the pid file is written would leak the process.
         with _interrupts_held():
-            self._write_pid_file(self._run(command, folder, environment), command)
+            pid = self._run(command, folder, environment)
+            try:
+                self._write_pid_file(pid, command)
+            except OSError as problem:
+                with suppress(OSError):  # no later command could find it
+                    os.kill(pid, signal.SIGKILL)
+                raise ProgramFailed(
+                    f"{self.name} cannot be started: {self._record}: {problem.strerror}"
+                ) from problem
 
     def _run(self, command: Sequence[str], folder: Path, environment: Mapping[str, str]) -> int:
         """Starts `command` detached, with its output appended to the log; returns its pid."""

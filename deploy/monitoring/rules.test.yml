@@ -147,6 +147,20 @@ tests:
         eval_time: 1m
         exp_samples: *firing
 
+  - name: KessaiDiskFull
+    interval: 1m
+    input_series:
+      - {series: 'kessai_disk_full{cluster="firing"}', values: 1x1}
+      - {series: 'kessai_disk_full{cluster="quiet-serving"}', values: 1x1}
+      - {series: 'kessai_disk_full{cluster="quiet-other-cause"}', values: 0x1}
+      - {series: 'kessai_serving{cluster="firing"}', values: 0x1}
+      - {series: 'kessai_serving{cluster="quiet-serving"}', values: 1x1}
+      - {series: 'kessai_serving{cluster="quiet-other-cause"}', values: 0x1}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiDiskFull", alertstate="firing"})
+        eval_time: 1m
+        exp_samples: *firing
+
   - name: KessaiDataDamaged
     interval: 1m
     input_series:

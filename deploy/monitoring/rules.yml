@@ -106,6 +106,14 @@ groups:
         annotations:
           summary: '{{ $labels.node }} has under 5% free disk space'
           runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/disk-full.md'
+      # Beside KessaiDown, so that the page names the cause.
+      - alert: KessaiDiskFull
+        expr: kessai_disk_full == 1 and on (cluster) cluster:kessai_down:bool == 1
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: 'Payments have stopped, and the disk of {{ $labels.node }} is full'
+          runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/disk-full.md'
       - alert: KessaiDataDamaged
         expr: kessai_data_damaged == 1
         labels: {severity: critical}

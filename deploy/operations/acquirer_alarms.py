@@ -134,8 +134,8 @@ def _mismatch_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _reports_acquirers(node: NodeStatus) -> bool:
-    """Whether a node's status lists its acquirers. One that started on damaged data does not."""
-    return not node.damaged
+    """Whether a node's status lists its acquirers. One that could not open its store does not."""
+    return not (node.damaged or node.disk_full)
 
 
 def _describe_settings(node: NodeStatus) -> str:

@@ -27,6 +27,7 @@ ALARM_TYPES: Final = {
     "configuration-missing": AlarmType(
         "critical", "etcd-restored", "etcd にクラスタの構成がありません"
     ),
+    "disk-full-outage": AlarmType("critical", "disk-full", "{} のディスクが満杯で決済停止"),
     "cluster-mismatch": AlarmType("critical", "wrong-place", "別クラスタのノードが混在"),
     "failover-proposed": AlarmType("critical", "active-site-lost", "サイト切替の提案"),
     "etcd-unavailable": AlarmType("critical", "etcd-away", "etcd が応答せず、リーダー交代不可"),
@@ -85,6 +86,8 @@ ALARM_TYPES: Final = {
     "reconfiguration-unfinished": AlarmType(
         "warning", "reconfigure", "構成変更が未完了", advisory=True
     ),
+    "disk-full": AlarmType("warning", "disk-full", "{} のディスクが満杯"),
+    "ballast-missing": AlarmType("warning", "disk-full", "{} の予備領域なし", advisory=True),
     "disk-low": AlarmType("warning", "disk-full", "{} のディスクの空きが僅少", advisory=True),
     "node-rejected": AlarmType(
         "warning", "wrong-place", "{} を名乗るプロセスを拒否中", advisory=True

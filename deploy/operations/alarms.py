@@ -27,9 +27,11 @@ from deploy.operations.deployment_alarms import (
     refusal_alarms,
     topology_alarms,
 )
+from deploy.operations.disk_alarms import ballast_alarms, full_disk_alarms
 from deploy.operations.network_alarms import explain_silence, late_acquirer_alarms, network_alarms
 from deploy.operations.service_windows import local
 from node.ledger.commands import Service
+from node.storage.errors import FULL
 
 LAG_ALARM: Final = 1000
 """Entries behind the leader."""
@@ -66,13 +68,15 @@ def alarms(cluster: ClusterStatus) -> list[Alarm]:
     ledger = list(_postgres_alarms(cluster, database) if database else _embedded_alarms(cluster))
     critical = len(list(takewhile(lambda alarm: alarm.type.severity == "critical", ledger)))
     return [
-        *topology_alarms(cluster),  # first: they may explain the others
+        *full_disk_alarms(cluster),  # these two first: they may explain the others
+        *topology_alarms(cluster),
         *ledger[:critical],
         *urgent_acquirer_alarms(cluster),
         *ledger[critical:],
         *late_acquirer_alarms(cluster),
         *acquirer_alarms(cluster),
         *host_alarms(cluster),
+        *ballast_alarms(cluster),
     ]
 
 
@@ -157,12 +161,11 @@ def _availability_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     """Yield an alarm if the cluster cannot accept payments."""
     statuses = cluster.statuses
     if cluster.leader is None:
-        reasons = sorted({each.reason for each in statuses.values() if each and each.reason})
+        nodes = [each for each in statuses.values() if each and each.reason]
+        reasons = sorted({FULL if each.disk_full else each.reason for each in nodes})
         if not any(statuses.values()):
-            reasons = [
-                "no node is reachable; `kessai up` starts stopped nodes that still have their "
-                "data, and after a loss of all data, `kessai backup restore` recovers the ledger"
-            ]
+            # No word of a restore: nodes also restart when their disks fill. `up` can tell.
+            reasons = ["no node is reachable; `kessai up` starts them, or says why it cannot"]
         text = "; ".join(reasons) or "no leader is serving"
         seen = (node for report in fresh(cluster) for node in report.nodes)
         serving = {node.node for node in seen if node.reach is Reach.SERVES}
@@ -307,6 +310,8 @@ def _nodes(cluster: ClusterStatus) -> Iterator[Alarm]:
                 f"`kessai new-disk {name}` archives it and rejoins the node",
                 name,
             )
+        elif each.disk_full:
+            continue  # see `full_disk_alarms`: the runbook of a halt would replace the data
         elif each.role == "halted":
             why = each.reason or "no reason given"
             yield Alarm("node-halted", f"{name} has halted: {why}", name)

@@ -87,7 +87,7 @@ def host_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     """Yield alarms for low disk space, rejected peers, bad config files and overdue backups."""
     nodes = {name: each for name, each in cluster.statuses.items() if each}
     for name, node in nodes.items():
-        if is_disk_low(cluster.topology, node):
+        if is_disk_low(cluster.topology, node) and not node.disk_full:
             yield Alarm(
                 "disk-low", f"the disk of {name} is almost full: {describe_free(node)} free", name
             )

@@ -9,6 +9,8 @@ from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import ClusterStatus, fetch_status
 from deploy.clusters.interface import Cluster
 from deploy.clusters.node_client import NodeStatus, leader_of
+from deploy.operations.damage import DiskFull
+from deploy.operations.disk_alarms import describe_full_disks
 
 _OUTAGE_RUNBOOK: Final = doc_path("operations/two-nodes-lost.md")
 _POLL_S: Final = 0.2
@@ -24,6 +26,8 @@ def check_discardable(cluster: Cluster, node: str, *, force: bool, election_wait
         raise ClusterError(f"{node} is not a settlement node")
     current = fetch_status(cluster.topology)
     status = current.statuses.get(node)
+    if status is not None and status.disk_full and not current.leader and not force:
+        raise DiskFull(describe_full_disks(current.statuses), f"{node} may have the only copy")
     in_sync = {replica for site in current.sites() for replica in site.in_sync}
     if status is not None and status.replica in in_sync:
         raise ClusterError(
@@ -57,6 +61,6 @@ def _may_hold_only_copy(cluster: Cluster, current: ClusterStatus, node: str) -> 
     configuration = current.records.configuration if current.records else None
     if configuration and node not in {each.node for each in configuration.members}:
         return False
-    if current.statuses.get(node) and configuration:
+    if (status := current.statuses.get(node)) and status.disk_id and configuration:
         return False  # it reports a disk that is not the member
     return not cluster.has_empty_disk(node)

@@ -291,6 +291,7 @@ class Node:
             for peer, reason in self._listener.rejected.current().items()
         )
         status.page_checksums_off = not self._store.has_checksums
+        status.disk_full = self._store.is_full
         if self._damage:
             add_damage(status, self._damage, self._rebuilder.state)
 

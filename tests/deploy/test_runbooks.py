@@ -211,7 +211,7 @@ def test_runbook_replaces_a_damaged_disk(book, cluster):
     assert (data / "aside-1" / "settlement.db").exists()
 
 
-@covers("disk-full", 1)
+@covers("disk-full", 1, 2, 3)
 def test_a_node_resumes_when_its_disk_has_space(book, cluster, checkout):
     folder = Folder(cluster.root)
     settings, fault = folder.settings("b3"), folder.disk_fault("b3")
@@ -224,8 +224,11 @@ def test_a_node_resumes_when_its_disk_has_space(book, cluster, checkout):
     checkout.shell(PAY)
     until(lambda: b"waiting for disk space" in cluster.read_log("b3"))
     assert "the disk is full" in book.inline("kessai logs b3")
+    book.await_alarm(cluster, "the disk of b3 is full")
+    book.run(1)  # test_full_disks.py runs these steps on file systems that are really full
     fault.unlink()
-    book.run(1)
+    book.run(2)
+    book.run(3)
     assert await_healthy(cluster).statuses["b3"].replica == disk
 
 

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from coordinator.runtime.settings import dump, path_addresses
 from coordinator.tls.connections import Credentials
+from deploy.clusters.cluster_status import poll_nodes
 from deploy.tls import certificates
 from deploy.topology import find
 from node.__main__ import raise_file_limit
@@ -27,8 +28,10 @@ from node.serving import NodeRuntime
 from node.storage import Recovered, Store
 from node.storage.faults import DiskFault
 from node.storage.schema import Meta
+from tests.deploy import small
 from tests.node.api.fake_engine import FakeEngine
 from tests.ports import free_addresses
+from tests.waiting import until
 
 
 def test_node_raises_its_open_file_limit_to_the_hard_limit() -> None:
@@ -62,24 +65,23 @@ def test_node_refuses_to_start_with_a_missing_certificate_or_a_public_plaintext_
     assert said in done.stderr
 
 
-def test_node_exits_on_sigterm_while_waiting_for_disk_space(tmp_path: Path) -> None:
-    """A node that is waiting at startup for free disk space exits with status 0 on SIGTERM.
-
-    This needs a handler, because PID 1 of a container ignores signals that have none.
-    """
-    faults = tmp_path / "faults"
-    settings = find("one-site-3node").settings("a1", tmp_path)
-    settings = replace(settings, tls="", disk_fault_file=str(faults))
+def test_node_on_a_full_disk_reports_the_cause_until_sigterm(tmp_path: Path) -> None:
+    faults, topology = tmp_path / "faults", small.topology()
+    settings = replace(topology.settings("a1", tmp_path), disk_fault_file=str(faults))
     store, _ = Store.open(Path(settings.folder), node="a1")
     store.close()
     faults.write_bytes(dump(DiskFault(full=True)))
     (tmp_path / "a1.json").write_bytes(dump(settings))
     command = [sys.executable, "-m", "node", str(tmp_path / "a1.json")]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
-        assert process.stderr is not None
-        assert any("waiting for disk space" in line for line in process.stderr)
-        process.terminate()
+        try:
+            assert process.stderr is not None
+            assert any("waiting for disk space" in line for line in process.stderr)
+            status = until(lambda: poll_nodes(topology.control_endpoints, 5.0)["a1"])
+        finally:
+            process.terminate()
         assert process.wait(60) == 0
+    assert (status.role, status.disk_full, status.damaged) == ("halted", True, False)
 
 
 async def test_with_certificates_a_node_listens_at_each_of_its_addresses(tmp_path: Path) -> None:

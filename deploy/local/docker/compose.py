@@ -20,6 +20,7 @@ from deploy.local.folder import Folder
 from deploy.local.processes import coordinator_command, node_command
 from deploy.operations.initialisation import plan_of
 from deploy.topology import Topology, readdressed
+from node.ballast import LIMIT_VARIABLE, SMALL_MIB
 from node.storage.recovery import DISK
 
 ETCD: Final = Path("/usr/bin/etcd")
@@ -170,7 +171,7 @@ def _service_definition(
         "image": image,
         "command": [_escape(each) for each in command],
         # Compose injects the proxies of ~/.docker/config.json, and etcd's peers would use them.
-        "environment": {"NO_PROXY": "*", "no_proxy": "*"},
+        "environment": {"NO_PROXY": "*", "no_proxy": "*", LIMIT_VARIABLE: str(SMALL_MIB)},
         "hostname": name,
         "user": "{}:{}".format(*USER),
         "volumes": [_bind_mount_definition(path, mode) for path, mode in seen.items()],

@@ -124,9 +124,12 @@ def test_disk_runbook_clears_the_alarm_of_an_almost_full_disk(book, lab):
         "fallocate -l $(($(df --output=avail -B1 . | tail -1) - 12000000)) aside-1/settlement.db",
     )
     assert "the disk of b3 is almost full" in "".join(lab.await_alarm("disk-low")["alarms"])
-    assert "/var/lib/kessai/b3/aside-1" in book.run(1)
+    book.run(1)
+    lab.await_alarm("ballast-missing")
     book.run(2)
-    book.run(3)
+    assert "/var/lib/kessai/b3/aside-1" in book.run(3)
+    book.run(4)
+    lab.await_alarm("ballast-missing", active=False)
     lab.await_alarm("disk-low", active=False)
     assert "aside-1/settlement.db" in lab.shell("tar -tf b3-aside-1.tar.gz")
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from deploy.cli import options, view
+from deploy.cli import view
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import ClusterStatus, fetch_status
 from deploy.hosts import package
@@ -120,7 +120,7 @@ def test_bundle_names_its_etcd_and_the_next_bundle_keeps_it(
     monkeypatch.setattr(
         package, "build", lambda *given: packaged.append(given[-1]) or package.Package("1", 4)
     )
-    monkeypatch.setattr(options, "CLUSTERS", tmp_path / "clusters")
+    monkeypatch.setattr("deploy.cli.bundle.CLUSTERS", tmp_path / "clusters")
     kessai("certificates", "create", "-t", hosts_file)
     own = binary("3.5.99")
     for out, variable in (("first", str(own)), ("second", "")):

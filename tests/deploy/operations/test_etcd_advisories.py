@@ -6,7 +6,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from deploy.cli import options
 from deploy.hosts import package
 from deploy.local import etcd
 from deploy.operations.etcd_advisories import access_control_warning, open_advisories, parse_version
@@ -48,7 +47,11 @@ def test_warning_speaks_of_a_bypassed_role_only_if_a_client_can_write(
     assert ("bypass its etcd role" in access_control_warning(version)) is allows_writes
 
 
-@given(st.text("0123456789.:-+~a\n٣"), st.tuples(*[st.integers(0, 999)] * 3), st.sampled_from(["", "2:"]))
+@given(
+    st.text("0123456789.:-+~a\n٣"),
+    st.tuples(*[st.integers(0, 999)] * 3),
+    st.sampled_from(["", "2:"]),
+)
 def test_version_parser_reads_three_numbers_or_none(text, numbers, epoch):
     assert len(parse_version(text)) in (0, 3)
     assert parse_version("{}{}.{}.{}-{}".format(epoch, *numbers, text)) == numbers
@@ -60,7 +63,7 @@ def test_bundle_warns_on_stderr_if_it_packages_a_vulnerable_etcd(
 ):
     monkeypatch.setattr(package, "build", lambda *_: package.Package("1", 4))
     monkeypatch.setattr(etcd, "version_of", lambda binary: f"etcd Version: {version}")
-    monkeypatch.setattr(options, "CLUSTERS", tmp_path / "clusters")
+    monkeypatch.setattr("deploy.cli.bundle.CLUSTERS", tmp_path / "clusters")
     file = tmp_path / "t.toml"
     file.write_text(one_site())
     assert kessai("certificates", "create", "-t", file).exit_code == 0

@@ -2,6 +2,7 @@
 
 import asyncio
 import subprocess
+from contextlib import nullcontext
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -100,7 +101,10 @@ def test_each_etcd_role_can_read_the_configuration_and_write_only_its_own_keys(
 def test_init_warns_if_the_running_etcd_has_a_known_vulnerability(topology, monkeypatch, capsys):
     monkeypatch.setattr(cluster_commands, "cluster_with_record", lambda *_: None)
     monkeypatch.setattr(cluster_commands, "_init_etcd", lambda _: ({}, ""))
-    cluster_commands.init.callback(topology, auth=True, new_ledger=False, as_json=False)
+    monkeypatch.setattr(cluster_commands, "starting_ledger", lambda *_: nullcontext())
+    cluster_commands.init.callback(
+        topology, auth=True, new_ledger=False, after_reference=None, as_json=False
+    )
     expected = access_control_warning(etcd.version(etcd.find()))
     assert capsys.readouterr().err.strip() == (expected or "")
 

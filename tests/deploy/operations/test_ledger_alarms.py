@@ -31,8 +31,7 @@ def test_low_reference_numbers_alarm_is_not_counted_as_a_cluster_fault():
     assert faults(cluster_with(0.9)) == faults(cluster_with(0.0))
 
 
-def test_outage_alarm_names_backup_restore_when_no_node_is_reachable():
-    """With every node unreachable, the outage alarm suggests `kessai backup restore`."""
+def test_outage_alarm_names_up_when_no_node_is_reachable():
     first = alarms(ClusterStatus(topology.load(topology.DEFAULT), {"a1": None}))[0]
     assert first.kind == "unavailable"
-    assert "kessai backup restore" in first.sentence
+    assert "`kessai up`" in first.sentence
