@@ -18,7 +18,13 @@ from typing import Final
 
 import msgspec
 
-from coordinator.configuration import Configuration, majority, switch_refusal, takeover_size
+from coordinator.configuration import (
+    Configuration,
+    is_takeover_quorum,
+    majority,
+    switch_refusal,
+    takeover_size,
+)
 from coordinator.monitor.settings import Mode, Switching
 from coordinator.monitor.site_health import AgedReport
 from coordinator.records import NO_RESPONSE, NodeObservation, Reach, ReportRecord, View
@@ -117,7 +123,7 @@ def describe_outage(report: View, configuration: Configuration, switching: Switc
         return ""
     if 0 <= report.failover_ms < FAILOVER_COOLDOWN_MS:
         return ""
-    if not any(_is_reachable(node) and node.site != active for node in report.nodes):
+    if not _reaches_standby(report, configuration):
         return ""
     there = ", ".join(
         f"{node.node} {node.reach}{f' ({node.reason})' if node.reason else ''}"
@@ -167,6 +173,20 @@ def failover_delay_ms(report: View, configuration: Configuration, switching: Swi
     if takeover is not None and len(members & reachable) >= takeover:
         return ELECTION_MS + switching.agree_ms
     return switching.agree_ms
+
+
+def _reaches_standby(report: View, configuration: Configuration) -> bool:
+    """Whether the probes reach the standby site, and enough of its members to elect a leader.
+
+    A failover to fewer would stop the active site from recovering, and gain nothing. A standby
+    that may not take over (E5) needs only one node, so that the outage is still reported.
+    """
+    active, standby = configuration.active_site, configuration.standby_site
+    reachable = {node.node for node in report.nodes if _is_reachable(node) and node.site != active}
+    if standby is None or switch_refusal(configuration, standby):
+        return bool(reachable)
+    members = [member for member in configuration.in_sync[standby] if member.node in reachable]
+    return is_takeover_quorum(configuration, standby, members)
 
 
 def _is_reachable(node: NodeObservation) -> bool:

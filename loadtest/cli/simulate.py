@@ -88,6 +88,8 @@ def _run_many(
     """Collect the outcomes as the simulations run, print a summary, and return the exit status."""
     counts: Counter[str] = Counter()
     injected: Counter[CoveragePair] = Counter()
+    exempt: Counter[str] = Counter()
+    rounds: Counter[str] = Counter()
     virtual_ms = 0.0
     runs = excused = events = 0
     bad: list[RunResult] = []
@@ -99,6 +101,9 @@ def _run_many(
         virtual_ms += outcome.virtual_ms
         counts.update(outcome.counts)
         injected.update(outcome.met)
+        rounds.update(outcome.rounds)
+        if outcome.exemption:
+            exempt[outcome.exemption] += 1
         if outcome.violation is not None:
             bad.append(outcome)
             click.echo(_describe_outcome(outcome), err=True)
@@ -114,6 +119,7 @@ def _run_many(
             {
                 "days": runs,
                 "excused": excused,
+                "lasting_faults": {"rounds": rounds, "exempt": exempt},
                 "events": events,
                 "virtual_ms": virtual_ms,
                 "elapsed_s": time.monotonic() - began_s,
@@ -129,6 +135,10 @@ def _run_many(
     for outcome in bad:
         click.echo(f"{_describe_outcome(outcome)}\n    reproduce: {_replay_command(outcome)}")
     click.echo(_format_counts(counts))
+    click.echo(f"{rounds.total():,} rounds served with lasting faults:\n{_format_counts(rounds)}")
+    click.echo(f"{exempt.total():,} runs were exempt from serving with lasting faults")
+    for reason, count in exempt.most_common():
+        click.echo(f"    {count:,}: {reason}")
     click.echo(f"{excused:,} runs lost too many disks to recover")
     if bad:
         click.echo(f"{len(bad)} of {runs:,} runs violated an invariant")
@@ -178,6 +188,7 @@ def _run_one(plan: Plan, *, shrink: bool, as_json: bool) -> int:
                 "trace": outcome.trace,
                 "violation": outcome.violation,
                 "excused": outcome.excused,
+                "exemption": outcome.exemption,
                 "events": outcome.events,
                 "virtual_ms": outcome.virtual_ms,
                 "story": log,
@@ -201,6 +212,8 @@ def _describe_outcome(outcome: RunResult) -> str:
         return f"VIOLATION of {bad.invariant}, {where}: {bad.words}"
     if outcome.excused:
         return f"nothing was violated; recovery was not required: {outcome.excused}"
+    if outcome.exemption:
+        return f"nothing was violated; exempt from serving with lasting faults: {outcome.exemption}"
     return "nothing was violated"
 
 

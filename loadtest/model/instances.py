@@ -18,7 +18,8 @@ class Instance:
     AFTER (symmetric to the previous replica) and TOGGLED (may be evicted and admitted).
 
     `flags` enable optional actions: REPLACES (disk replacement), DROPS (eviction of the whole
-    standby), SWITCH (site switchover) and PROMOTION (promotion with loss).
+    standby), EXCHANGES (any change of the sets of four replicas), SWITCH (site switchover) and
+    PROMOTION (promotion with loss).
     """
 
     name: str
@@ -139,6 +140,13 @@ STANDBY: Final = Instance(
     flags=("DROPS",),
     witnesses=(*_SETS, _EVICTED, _ADMITTED),
 )
+EXCHANGE: Final = Instance(
+    "exchange",
+    "2+2 without the follower; one change evicts and admits any replicas, or the site is switched",
+    {**_TWO_SITES, "START": 0b1101, "AFTER": 0b1000, "E": 3, "CHANGES": 1},
+    flags=("EXCHANGES", "SWITCH"),
+    witnesses=(*_SETS, _SWITCHED, "a leader without a write quorum evicts and admits at once"),
+)
 SWITCH: Final = Instance(
     "switch",
     "2+2; the other site becomes active, and may drop the old one or be dropped before",
@@ -202,6 +210,7 @@ INSTANCES: Final = (
     ADMISSION,
     NEW_DISK,
     STANDBY,
+    EXCHANGE,
     SWITCH,
     SWITCH_CRASH,
     READS,

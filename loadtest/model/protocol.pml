@@ -575,6 +575,12 @@ inline change_arrives()
     :: posted & ~conf[rev - 1] & SITES -> c_code { milestone(10, "a replica is admitted"); }
     :: else -> c_code { milestone(11, "a replica is evicted"); }
     fi;
+    if
+    :: ((posted & ~conf[rev - 1] & SITES) && (conf[rev - 1] & SITE_B) && !(posted & SITE_B)
+        && !WRITE_QUORUM(conf[rev - 1], ACKED(posted_epoch, 1)) && HAS(leads, posted_epoch)) ->
+        c_code { milestone(18, "a leader without a write quorum evicts and admits at once"); }
+    :: else
+    fi;
 #ifdef BUG_E4_REVISION
     if
     :: stray == 0 -> stray = posted; stray_epoch = posted_epoch
@@ -820,6 +826,11 @@ inline answer_read(r)
     :: d_step { HAS(ACTIVE(conf[based[me]]), me) && (conf[based[me]] & (site)) != 0 \
         && MAY_CHANGE(me, (conf[based[me]] & ~(site))) -> \
         begin_change(me, (conf[based[me]] & ~(site))) }
+/* S6: one change to any other sets, so it may evict some replicas and admit others. */
+#define EXCHANGE(members) \
+    :: d_step { (conf[based[me]] & SITES) != (members) \
+        && MAY_CHANGE(me, ((conf[based[me]] & B_ACTIVE) | (members))) -> \
+        begin_change(me, ((conf[based[me]] & B_ACTIVE) | (members))) }
 #define WIN(c) \
     :: d_step { last < E && IN_TURN(me) && MAY_WIN(me, c) -> \
         win(me, c) }
@@ -911,6 +922,11 @@ proctype replica(byte me)
 #endif
 #ifdef REPLACES
     REPLACE(0, 3) REPLACE(1, 3) REPLACE(2, 3)   /* S6: another disk takes the place of one */
+#endif
+#ifdef EXCHANGES
+    EXCHANGE(1) EXCHANGE(2) EXCHANGE(3) EXCHANGE(4) EXCHANGE(5) EXCHANGE(6) EXCHANGE(7)
+    EXCHANGE(8) EXCHANGE(9) EXCHANGE(10) EXCHANGE(11) EXCHANGE(12) EXCHANGE(13) EXCHANGE(14)
+    EXCHANGE(15)
 #endif
 #ifdef DROPS
     DROP(SITE_A) DROP(SITE_B)

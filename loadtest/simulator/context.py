@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
@@ -33,6 +34,7 @@ class SimContext:
     timeline: Timeline = field(default_factory=Timeline)
     invariants: InvariantChecker = field(default_factory=InvariantChecker)
     disks: dict[str, list[SimDisk]] = field(default_factory=dict)  # by node, the current one last
+    starved: Counter[str] = field(default_factory=Counter)  # CPU faults in progress, by host
     violation: Violation | None = None
     promoted_ms: float = -1.0  # when a site was last promoted with loss
     network: Network = field(init=False)

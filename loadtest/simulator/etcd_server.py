@@ -88,6 +88,7 @@ class SimEtcd:
         self.configuration: Configuration | None = None
         self.leader: LeaderRecord | None = None
         self.revision = self.epoch = 0
+        self.configured_by = ""
         self._schedule_compaction()
 
     # -- faults ------------------------------------------------------------------------------------
@@ -214,7 +215,7 @@ class SimEtcd:
     def _on_configuration(self, who: str, now: Configuration, revision: int) -> None:
         """Record a new configuration, and emit an event if the active site changed."""
         former = self.configuration
-        self.configuration, self.revision = now, revision
+        self.configuration, self.revision, self.configured_by = now, revision, who
         if former is not None and former.active_site != now.active_site:
             lossy = bool(now.given_up - former.given_up)
             what = f"site {now.active_site} instead of {former.active_site}, revision {revision}"

@@ -39,6 +39,7 @@ FIRST_MS: Final = 1_600.0
 """By then the cluster is initialised, and has a leader that serves."""
 LAST_MS: Final = 1_400.0
 _SCENARIOS: Final = 3
+_LASTING_ROUNDS: Final = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -216,6 +217,8 @@ def generate_plan(seed: int, scenario_count: int = _SCENARIOS) -> Plan:
         faults += _service_window_faults(rng, end)
     sites = _random_sites(rng, points)
     setup = _random_setup(rng, sites, timings, stressed, round(end + LAST_MS))
+    if setup.switching.mode is Mode.MANUAL and seed % 2:
+        setup = replace(setup, switching=Switching(Mode.OBSERVE_ONLY))
     # Corruption is drawn last, so that the rest of a plan does not depend on it.
     if seed % 7 == 0:
         target = rng.choice((Target.LEADER, Target.FOLLOWER, Target.STANDBY))
@@ -379,4 +382,5 @@ def _random_setup(
         terminals=rng.randint(2, 8),
         rate=rng.choice((20.0, 40.0) if "load" in stressed else (8.0, 15.0, 25.0)),
         safety_ms=safety_ms,
+        lasting_rounds=_LASTING_ROUNDS,
     )

@@ -118,8 +118,6 @@ class FaultInjector:
     """
 
     def __init__(self, world: World) -> None:
-        self.over = False
-        """Set when the liveness phase starts, to stop recurring faults."""
         self._world = world
         self._cuts: Counter[tuple[str, str]] = Counter()
         self._outages = 0
@@ -217,11 +215,13 @@ class FaultInjector:
         """Simulate CPU starvation by pausing the hosts together for half of the time."""
         hosts = [self._find_host(name) for name in names]
         rng, timeline = self._world.rngs.of("processor"), self._world.timeline
-        over = False
+        starved, over = self._world.starved, False
+        starved.update(host.name for host in hosts)
 
         def pause_hosts() -> None:
             """Pause the hosts for a random time, and schedule their resumption and next pause."""
-            if over or self.over:
+            hosts[:] = [host for host in hosts if starved[host.name] > 0]  # not healed since
+            if over or not hosts:
                 return
             for host in hosts:
                 host.pause()
@@ -238,6 +238,7 @@ class FaultInjector:
         pause_hosts()
         yield
         over = True
+        starved.subtract(host.name for host in hosts)
         resume_hosts()
 
     def _find_host(self, name: str) -> SimNode | SimCoordinator:

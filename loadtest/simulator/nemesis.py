@@ -1,7 +1,7 @@
 """Schedules a plan's faults by time or protocol point, and reverts them afterwards.
 
-Faults are injected only between steps. Injection stops at the liveness phase, when `World.heal`
-clears any fault that is still active.
+Faults are injected only between steps. When the safety phase ends, injection stops, and the faults
+that are still active stay until a later phase heals them.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ class FaultScheduler:
     def on_observation(self, observed: Observation) -> None:
         """Schedule the faults that this simulation event triggers, until the fault phase ends."""
         if isinstance(observed, SimEvent) and observed.kind is EventKind.PHASE:
-            self._over = self._injector.over = True
+            self._over = True
             self._waiting.clear()
         passing, now = points_reached(observed) if self._waiting else (), self._world.timeline.now
         for each in [each for each in self._waiting if each.trigger.point in passing]:

@@ -96,8 +96,9 @@ class Setup:
     """A simulation run's cluster layout, load and phase durations.
 
     `sites` maps sites to node names; the first site starts active. `witness` is the third failure
-    domain (X5), with a coordinator but no node. Faults are injected for `safety_ms`; each recovery
-    step must then finish within `liveness_ms`.
+    domain (X5), with a coordinator but no node. Faults are injected for `safety_ms`. Then
+    `lasting_rounds` times only a sufficient set of processes is healed (L1), and finally all.
+    Each recovery step must finish within `liveness_ms`.
     """
 
     sites: Mapping[str, tuple[str, ...]]
@@ -115,6 +116,7 @@ class Setup:
     safety_ms: float = 20_000.0
     liveness_ms: float = 15_000.0
     acquirers: tuple[AcquirerSetup, ...] = ()
+    lasting_rounds: int = 0
 
     @property
     def nodes(self) -> dict[str, str]:

@@ -1,8 +1,9 @@
 """Runs simulations, singly or in parallel.
 
-The safety phase injects faults and checks invariants after every step. The liveness phase clears
-the faults and requires, within a time limit, a successful payment, every node in sync and identical
-logs. Finally the drills' checkers compare the terminals' history with the ledgers.
+The safety phase injects faults and checks invariants after every step. Payments must then resume
+with only a sufficient set of processes healed. The liveness phase clears all faults and requires,
+within a time limit, a successful payment, every node in sync and identical logs. Finally the
+drills' checkers compare the terminals' history with the ledgers.
 
 A run depends only on its seed, not on the number of worker processes.
 """
@@ -29,12 +30,12 @@ from loadtest.simulator.acquirer_plans import generate_acquirer_plan
 from loadtest.simulator.acquirer_probes import HeldMessageOperator
 from loadtest.simulator.events import EventKind, Listener, Observation, Step
 from loadtest.simulator.generator import generate_plan
-from loadtest.simulator.injector import FaultInjector
 from loadtest.simulator.invariants import Violation
+from loadtest.simulator.lasting_faults import LastingFaults
 from loadtest.simulator.loop import UnhandledError
 from loadtest.simulator.nemesis import CoveragePair, FaultScheduler
-from loadtest.simulator.plan import At, Fault, FaultKind, Plan, Target
-from loadtest.simulator.world import World, disks, why_unavailable, why_unrecoverable
+from loadtest.simulator.plan import Plan
+from loadtest.simulator.world import World, why_unrecoverable
 
 _POLL_MS: Final = 250.0
 
@@ -43,9 +44,6 @@ SIMULATOR_ERROR: Final = "fault in the simulator"
 
 _RUNS_PER_WORKER: Final = 8
 """Seeds submitted to the pool at a time, per worker."""
-
-_PARTIAL_OUTAGE_SHARE: Final = 0.3
-"""The fraction of runs whose liveness phase includes a partial outage."""
 
 _PROBATION_ALLOWANCE_MS: Final = 50_000.0
 """The extra time for a slow node to be readmitted. Its probation is 40 s after two relapses."""
@@ -71,7 +69,8 @@ class RunResult:
     """The result and statistics of one simulation run.
 
     `excused` says why recovery was not required, if so. `trace` is a hash of all events. `counts`
-    tallies events by kind, and `met` injected faults by protocol point.
+    tallies events by kind, and `met` injected faults by protocol point. `exemption` says why the
+    cluster did not have to serve while faults lasted, and `rounds` counts the times that it did.
     """
 
     plan: Plan
@@ -83,6 +82,8 @@ class RunResult:
     virtual_ms: float = 0.0
     counts: Counter[str] = field(default_factory=Counter)
     met: Counter[CoveragePair] = field(default_factory=Counter)
+    exemption: str = ""
+    rounds: Counter[str] = field(default_factory=Counter)
 
 
 def run_plan(plan: Plan, listeners: Sequence[Listener] = ()) -> RunResult:
@@ -91,10 +92,12 @@ def run_plan(plan: Plan, listeners: Sequence[Listener] = ()) -> RunResult:
     world = World(plan.seed, plan.setup, (*listeners, lambda observed: _count(observed, counts)))
     scheduler = FaultScheduler(world, plan.faults)
     findings: tuple[Finding, ...] = ()
-    violated, excused = None, ""
+    lasting = LastingFaults(world)
+    violated, excused, exemption = None, "", ""
     try:
         world.begin()
         world.run(plan.setup.safety_ms)
+        exemption = lasting.check() or ""
         excused = why_unrecoverable(world)
         has_recovered = _check_liveness(world, excused)
         if words := final_checks.window_violation(world):
@@ -126,6 +129,8 @@ def run_plan(plan: Plan, listeners: Sequence[Listener] = ()) -> RunResult:
         timeline.now,
         counts,
         scheduler.met,
+        exemption,
+        +lasting.rounds,
     )
 
 
@@ -144,8 +149,7 @@ def _count(observed: Observation, counts: Counter[str]) -> None:
 def _check_liveness(world: World, excused: str) -> bool:
     """Heal all faults, and return whether the cluster recovers in time.
 
-    Raises `Violation` if it does not, unless that is `excused`. Some runs also require progress
-    with only a quorum available.
+    Raises `Violation` if it does not, unless that is `excused`.
     """
     world.heal()
     try:
@@ -157,10 +161,6 @@ def _check_liveness(world: World, excused: str) -> bool:
                 or final_checks.why_not_in_sync(world)
             ),
         )
-        if _inject_partial_outage(world):
-            _wait_for_recovery(world, lambda since: _why_not_serving(world, since))
-            world.heal()
-            _wait_for_recovery(world, lambda since: final_checks.why_not_in_sync(world))
         for terminal in world.terminals:
             terminal.stop()
         for probe in world.probes if world.acquirers else ():
@@ -188,44 +188,10 @@ def _why_not_at_rest(world: World, since: float) -> str:
     )
 
 
-def _inject_partial_outage(world: World) -> bool:
-    """Sometimes disable a node or site that the cluster can spare; return whether it did.
-
-    The remaining nodes form a quorum, so they must keep serving payments (invariant 6).
-    """
-    rng = world.rngs.of("absence")
-    if rng.random() >= _PARTIAL_OUTAGE_SHARE:
-        return False
-    spared = list(_expendable_groups(world))
-    if not spared:
-        return False
-    what = rng.choice((FaultKind.CRASH, FaultKind.PAUSE, FaultKind.ISOLATE, FaultKind.DISK_HANGS))
-    group, leader = rng.choice(spared), (world.leader(),)
-    if what is FaultKind.DISK_HANGS and leader in spared:
-        group = leader  # the hard case: it keeps sending heartbeats
-    FaultInjector(world).inject(Fault(At(world.timeline.now), what, Target.CUED), group)
-    return True
-
-
-def _expendable_groups(world: World) -> Iterator[tuple[str, ...]]:
-    """Yield the node names of each single node or standby site that the cluster can spare."""
-    configuration = world.etcd.configuration
-    if configuration is None:
-        return
-    groups: list[tuple[str, ...]] = [(name,) for name in world.nodes]
-    standby = configuration.standby_site
-    if standby is not None:
-        groups.append(tuple(world.setup.sites[standby]))
-    for group in groups:
-        left = {replica for replica in disks(world) if replica.node not in group}
-        if not why_unavailable(configuration, left):
-            yield group
-
-
 def _wait_for_recovery(world: World, missing: Callable[[float], str]) -> None:
     """Run the simulation until a recovery condition holds. Raises `Violation` on timeout.
 
-    The limit is extended once if it finds a node out of sync that has been on probation (S7).
+    The limit is extended once for a node whose admission was deferred (S7, S8).
     """
     began = world.timeline.now
     limit = end = began + world.setup.liveness_ms

@@ -129,21 +129,26 @@ class World(ClusterContext):
         self.network.restore_links()
         self.network.recover()
         self.network.profile = replace(self.network.profile, loss=0.0, repeat=0.0)
+        self.heal_processes([host.name for host in self.processes])
+        self.emit(EventKind.PHASE, "simulator", "liveness")
+
+    def heal_processes(self, names: Collection[str]) -> None:
+        """Heal etcd, the acquirers and the named nodes and coordinators, but not their links."""
         self.etcd.profile = replace(self.etcd.profile, answer_lost=0.0, late=0.0)
         self.etcd.end_outage()
         for acquirer in self.acquirers.values():
             acquirer.is_down, acquirer.profile = False, acquirer.usual_profile.without_faults()
             acquirer.refused_nodes.clear()
-        for node in self.nodes.values():
-            node.clock_error_ms, node.clock_rate = 0.0, 1.0
-            node.disk.repair()
-            node.restart_after_stop = True
-            node.wake()
-            node.start()
-        for coordinator in self.coordinators.values():
-            coordinator.wake()
-            coordinator.start()
-        self.emit(EventKind.PHASE, "simulator", "liveness")
+        for host in self.processes:
+            if host.name not in names:
+                continue
+            if isinstance(host, SimNode):
+                host.clock_error_ms, host.clock_rate = 0.0, 1.0
+                host.disk.repair()
+                host.restart_after_stop = True
+            del self.starved[host.name]
+            host.wake()
+            host.start()
 
     def close(self) -> None:
         """Kill all remaining processes."""
@@ -152,6 +157,11 @@ class World(ClusterContext):
                 host.loop.kill()
 
     # -- inspection --------------------------------------------------------------------------------
+
+    @property
+    def processes(self) -> list[SimNode | SimCoordinator]:
+        """The nodes and the coordinators."""
+        return [*self.nodes.values(), *self.coordinators.values()]
 
     @property
     def history(self) -> History:

@@ -11,7 +11,13 @@ from collections.abc import Collection, Iterable
 
 import msgspec
 
-from coordinator.configuration import Configuration, ReplicaId, quorum_index
+from coordinator.configuration import (
+    Configuration,
+    ReplicaId,
+    is_write_quorum,
+    majority,
+    quorum_index,
+)
 from coordinator.election.messages import ConfigurationSeen, GuardPassed
 from node.replication import membership, transfer
 from node.replication.interface import (
@@ -81,6 +87,7 @@ class Leader(msgspec.Struct):
     heartbeat_at: float = -1e18
     announced_floor: int = 0
     resigning: bool = False
+    blocked_since: float | None = None
     slow_nodes: SlowNodes = msgspec.field(default_factory=SlowNodes)
     rounds: RoundClock = msgspec.field(default_factory=RoundClock)
 
@@ -167,7 +174,13 @@ class Leader(msgspec.Struct):
 
     def on_tick(self, now: float) -> None:
         """Run heartbeats, retransmission, membership changes, transfer timeouts and pruning."""
+        if not self._is_blocked(now):
+            self.blocked_since = None
+        elif self.blocked_since is None:
+            self.blocked_since = now
+        since, lasting_ms = self.blocked_since, self.state.timings.lasting_ms
         for peer in self.peers.values():
+            peer.is_leader_stalled = since is not None and now - since >= lasting_ms
             peer.check_stall(now)
             peer.request_snapshot_if_due(now)
             peer.update_catch_up(self.state.commit, now)
@@ -185,6 +198,18 @@ class Leader(msgspec.Struct):
         self._advance_transfer(now)
         floor = self._prune_floor()
         self.state.prune(min([floor, *self._snapshot_prune_floors(floor, now)]))
+
+    def _is_blocked(self, now: float) -> bool:
+        """Whether this leader cannot commit, for a reason that a successor may not share (T11)."""
+        own_site = self.configuration.active_set
+        if any(peer.rolled_back and peer.replica in own_site for peer in self.peers.values()):
+            return False  # D5: a successor that counts on that disk could lose committed entries
+        if self.state.is_disk_hung(now):
+            return True
+        live = self.responsive_replicas(now, self.state.timings.eviction_ms)
+        if self.change is not None and self.change.sent_at is not None:
+            return not all(is_write_quorum(each, live) for each in self._configurations())
+        return len(own_site & live) < majority(len(own_site))
 
     def is_urgent(self, now: float) -> bool:
         """Whether a read is waiting for the next heartbeat, so that ticks should come sooner."""

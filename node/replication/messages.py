@@ -14,11 +14,13 @@ from node.replication.log import Count, Entry
 class Fence(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=16):
     """An election winner's request that replicas reject all lower epochs (T4).
 
-    `configuration_revision` is the revision that the winner read (W2).
+    `configuration_revision` is the revision that the winner read (W2). `is_stalled` invites the
+    receiver to replace the winner (T11).
     """
 
     epoch: Count
     configuration_revision: Count
+    is_stalled: bool = False
 
 
 class Promise(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=17):
@@ -52,6 +54,7 @@ class Append(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=19):
     """The leader's replication message: entries after `prev_index`, or a heartbeat (M3).
 
     Replies echo `round` (R1). `floor` is durable on all members of both sites, and permits pruning.
+    `is_stalled` invites the receiver to replace the leader (T11).
     """
 
     epoch: Count
@@ -62,6 +65,7 @@ class Append(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=19):
     entries: tuple[Entry, ...]
     commit_index: Count
     floor: Count = 0
+    is_stalled: bool = False
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=20):

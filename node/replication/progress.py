@@ -60,6 +60,7 @@ class Progress(msgspec.Struct):
     until: int | None = None
     batch_at: float = -1e18
     retransmit_timeout_ms: float = 0.0
+    is_leader_stalled: bool = False
     punctuality: Punctuality = msgspec.field(default_factory=Punctuality)
 
     def on_ack(self, sender: ReplicaId, ack: Ack, round_now: int, now: float) -> None:
@@ -299,5 +300,6 @@ class Progress(msgspec.Struct):
                 entries,
                 self.state.commit,
                 floor,
+                self.is_leader_stalled,
             ),
         )

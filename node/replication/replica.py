@@ -289,7 +289,7 @@ class Replica:
                     return
                 if isinstance(role, Follower) and role.distrusts(message.epoch, now):
                     return
-                followed = self.follow_leader(sender, message.epoch, now)
+                followed = self.follow_leader(sender, message.epoch, now, message.is_stalled)
                 if followed is not None:
                     try:
                         follower.handle_append(state, sender.node, message)
@@ -325,7 +325,7 @@ class Replica:
         """Accept or refuse a new leader's request to stop following older leaders (T4)."""
         if not takeover.may_promise(self.state, fence):
             takeover.send_refusal(self.state, sender, fence.epoch)
-        elif self.follow_leader(sender, fence.epoch, now) is not None:
+        elif self.follow_leader(sender, fence.epoch, now, fence.is_stalled) is not None:
             takeover.send_promise(self.state, sender.node)
 
     def _on_etcd(self, input: Input, now: float) -> None:
@@ -370,7 +370,9 @@ class Replica:
 
     # -- transitions ----------------------------------------------------------------------------
 
-    def follow_leader(self, sender: ReplicaId, epoch: int, now: float) -> Follower | None:
+    def follow_leader(
+        self, sender: ReplicaId, epoch: int, now: float, is_stalled: bool = False
+    ) -> Follower | None:
         """Accept `sender` as the leader of `epoch`, stepping down if needed; return our new role.
 
         Return None if `epoch` is this replica's own.
@@ -383,7 +385,10 @@ class Replica:
             self.become_follower(now, f"{sender.node} leads epoch {epoch}")
         state.promise(epoch)
         assert isinstance(self.role, Follower)
-        self.role.on_leader_contact(sender.node, epoch, now)
+        # T11. The leader may only be waiting for this replica's disk.
+        is_writing = state.writes_persisted < state.writes_issued
+        if not is_stalled or is_writing or epoch != self.role.leader_epoch:
+            self.role.on_leader_contact(sender.node, epoch, now)
         return self.role
 
     def on_won(self, won: Won, now: float) -> None:

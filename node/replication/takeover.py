@@ -123,6 +123,7 @@ class Takeover(msgspec.Struct):
     fetched: list[Entry] = msgspec.field(default_factory=list)
     fetch_tries: int = 0
     fetch_at: float = 0.0
+    progress_at: float | None = None  # when a new promise or fetched entries last arrived
     ready: bool = False
     abort_reason: str = ""
     resigning: bool = False
@@ -186,6 +187,7 @@ class Takeover(msgspec.Struct):
         if self.state.me in self.promises or self.state.writes_persisted < self.own_write:
             return
         self.promises[self.state.me] = make_promise(self.state)
+        self.progress_at = now
         self._choose_log(now)
 
     def on_promise(self, sender: ReplicaId, promise: Promise, now: float) -> None:
@@ -205,6 +207,8 @@ class Takeover(msgspec.Struct):
                 f"had {promise.floor}"
             )
         if promise.last_index >= self.state.floor.index:
+            if self.state.me in self.promises and sender not in self.promises:
+                self.progress_at = now
             self.promises[sender] = promise
             self._choose_log(now)
         elif sender not in self.rolled_back:
@@ -232,6 +236,8 @@ class Takeover(msgspec.Struct):
             self._reject_donor("sent entries that do not form a chain", now)
             return
         self.fetched.extend(reply.entries)
+        if reply.entries:
+            self.progress_at = now
         promised = self.promises[sender]
         reached = self.fetched[-1].index if self.fetched else expected
         if reached >= promised.last_index:
@@ -243,9 +249,13 @@ class Takeover(msgspec.Struct):
     def _send_fences(self, now: float) -> None:
         """Ask every peer to accept the new epoch and to reject older leaders."""
         self.fenced_at = now
+        is_stalled = self.state.is_disk_hung(now) or (
+            self.progress_at is not None and now - self.progress_at >= self.state.timings.lasting_ms
+        )
+        is_stalled = is_stalled and not self.rolled_back  # D5: a successor may not know of them
         for node in self.state.identity.peers:
             # Those who have promised hear it too: it keeps them from suspecting us.
-            self.state.send(node, Fence(self.epoch, self.state.revision))
+            self.state.send(node, Fence(self.epoch, self.state.revision, is_stalled))
 
     def _choose_log(self, now: float) -> None:
         """Select the most up-to-date promised log once a takeover quorum has promised (T5)."""

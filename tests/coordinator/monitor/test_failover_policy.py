@@ -93,6 +93,13 @@ def decision_for(
 # --- Two of three places ----------------------------------------------------------------------
 
 
+@pytest.mark.parametrize(("silent", "to"), [(["b3"], "b"), (["b2", "b3"], "")])
+def test_L1_no_failover_to_a_standby_site_that_cannot_elect_a_leader(silent, to) -> None:
+    reaches = A_SILENT | dict.fromkeys(silent, Reach.SILENT)
+    reports = [report(place, reaches, unserved_ms=AGREE_MS) for place in ("b", "witness")]
+    assert decision_for(*reports).to == to
+
+
 def test_failover_is_decided_when_two_coordinators_agree() -> None:
     """If two coordinators report the active site as down, they decide to fail over to the other."""
     decision = decision_for(lost("b", 1400), lost("witness", 1300))

@@ -66,7 +66,9 @@ def test_cluster_that_never_recovers_violates_liveness(
 
     monkeypatch.setattr(World, "heal", cut_all_links_instead_of_healing)
     plan = generate_plan(0)
-    outcome = run_plan(replace(plan, setup=replace(plan.setup, liveness_ms=3_000.0)))
+    outcome = run_plan(
+        replace(plan, setup=replace(plan.setup, liveness_ms=3_000.0, lasting_rounds=0))
+    )
     assert outcome.violation is not None
     assert outcome.violation.invariant == "6 liveness"
     assert "no payment was settled" in outcome.violation.words

@@ -9,11 +9,11 @@ from typing import Any, get_args
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from msgspec import Struct
-from msgspec.structs import fields
+from msgspec import Struct, defstruct
+from msgspec.structs import fields, replace
 
 from node.replication.log import Count, Entry
-from node.replication.messages import HealthReport, LinkMessage, PeerMessage
+from node.replication.messages import Append, Fence, HealthReport, LinkMessage, PeerMessage
 from node.transport.frames import MESSAGES, PREFACE, WIRE_FORMAT, Codec, FrameError, FrameReader
 from node.transport.handshake import (
     ANSWER,
@@ -93,6 +93,20 @@ def test_handshake_reply_is_compatible_with_earlier_releases_in_both_directions(
     assert ANSWER.decode(Codec(EarlierWelcome).encode(old)[4:]) == Welcome("a1", "d", False)
 
 
+def sample_without_stall_mark(kind: type) -> Any:
+    """Return a sample Fence or Append of the releases whose messages end before `is_stalled`."""
+    known = [(each.name, each.type) for each in fields(kind) if each.name != "is_stalled"]
+    tag = kind.__struct_config__.tag
+    return sample_message(defstruct(kind.__name__, known, array_like=True, tag=tag))
+
+
+@pytest.mark.parametrize("kind", [Fence, Append])
+def test_stall_mark_is_compatible_with_earlier_releases_in_both_directions(kind: type) -> None:
+    old, new = sample_without_stall_mark(kind), sample_message(kind)
+    assert Codec(type(old)).decode(MESSAGES.encode(new)[4:]) == old
+    assert MESSAGES.decode(MESSAGES.encode(old)[4:]) == replace(new, is_stalled=False)
+
+
 def test_wire_format_2_encoding_is_unchanged() -> None:
     """Replication messages still encode to the exact bytes pinned for wire format 2.
 
@@ -101,6 +115,7 @@ def test_wire_format_2_encoding_is_unchanged() -> None:
     negotiated = get_args(HealthReport | LinkMessage)
     first = {kind: sample_message(kind) for kind in KINDS if kind not in negotiated}
     first[Welcome] = EarlierWelcome("a1", "a1")
+    first.update({kind: sample_without_stall_mark(kind) for kind in (Fence, Append)})
     sent = b"".join(KINDS[kind].encode(message) for kind, message in first.items())
     assert WIRE_FORMAT == 2
     assert hashlib.sha256(PREFACE + sent).hexdigest() == WIRE_FORMAT_2

@@ -1,0 +1,35 @@
+"""Mutants that stop a sufficient set of processes from serving (L1, L2).
+
+They are not in the catalogue, so `kessai mutants` does not search seeds for them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Set
+
+from coordinator.configuration import Configuration, ReplicaId, switch_refusal
+from loadtest.mutants.mutant import mutant
+from node.replication import membership, slow_nodes
+from node.replication.progress import Progress
+from node.replication.state import State
+
+
+@mutant("S6", "_plan_exchange", membership)
+def evicts_or_admits(
+    state: State,
+    seen: membership.MembershipView,
+    peers: Iterable[Progress],
+    silent: Set[ReplicaId],
+    now: float,
+) -> Configuration | None:
+    """Mutant: a change evicts or admits, never both, even if neither is possible alone."""
+    return None
+
+
+@mutant("S7", "_allows_failover", slow_nodes)
+def last_follower_evicted(configuration: Configuration, site: str) -> bool:
+    """Mutant: the last follower is evicted as slow whenever the standby site is in sync."""
+    if site == configuration.active_site and len(configuration.active_set) > 1:
+        return True
+    standby = configuration.standby_site
+    return standby is not None and not switch_refusal(configuration, standby)
