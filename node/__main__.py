@@ -146,6 +146,7 @@ def _open_store(settings: Settings) -> tuple[Store, Recovered]:
         node=settings.node,
         entries_in_memory=settings.limits.entries_in_memory,
         scrub_bytes_s=settings.limits.scrub_bytes_s,
+        held_rows=settings.limits.held_rows,
         fault_file=Path(settings.disk_fault_file) if settings.disk_fault_file else None,
     )
 

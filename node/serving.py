@@ -47,7 +47,10 @@ DISK_FULL: Final = 75
 REBUILD: Final = 65
 """Exit code for damaged data that must be archived now (EX_DATAERR in sysexits.h)."""
 
-RESTART_CODES: Final = (DISK_FULL, REBUILD)
+RESTART: Final = 74
+"""Exit code for a downloaded snapshot that failed during its installation (EX_IOERR)."""
+
+RESTART_CODES: Final = (DISK_FULL, REBUILD, RESTART)
 """The exit codes after which the node starts itself again."""
 
 

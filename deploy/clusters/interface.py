@@ -242,6 +242,10 @@ class Cluster(ABC):
         """Archives a stopped node's data, so that it restarts empty."""
         self._lacks(Ability.NEW_DISK)
 
+    def repair_checksums(self, node: str) -> str:
+        """Verifies a stopped node's data, rewrites its page checksums, and returns the archive."""
+        raise ClusterError("this kind of cluster cannot repair a node's page checksums")
+
     def become(self, topology: Topology) -> None:
         """Applies a new cluster layout, and stops the processes that are no longer in it.
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 import tarfile
 import tempfile
 import time
@@ -390,6 +391,11 @@ class SshCluster(LiveCluster):
     def replace_disk(self, node: str) -> None:
         """Archives the data of a node or etcd member, in /var/lib/kessai/NAME."""
         self._call(self._host(node), "admin", "new-disk", node)
+
+    def repair_checksums(self, node: str) -> str:
+        """Verifies a stopped node's data, rewrites its page checksums, and returns the archive."""
+        with Path(os.devnull).open("rb") as empty:  # a call that sends a file has no time limit
+            return str(self._call(self._host(node), "admin", "repair-checksums", node, stdin=empty))
 
     def read_json(self, node: str, name: str) -> bytes:
         """A JSON file in a node's data directory, as one line; empty if it does not exist."""

@@ -56,6 +56,7 @@ from node import ballast
 from node.storage import StoreRefused, set_aside
 from node.storage.faults import DiskFault
 from node.storage.recovery import DISK, IMPORTED
+from node.storage.repair import repair_page_checksums
 
 _POLL_INTERVAL_S: Final = 0.05
 
@@ -320,6 +321,13 @@ class ProcessCluster(LiveCluster):
             return
         try:
             set_aside(self._folder.data(node))
+        except StoreRefused as problem:
+            raise ClusterError(str(problem)) from problem
+
+    def repair_checksums(self, node: str) -> str:
+        """Verifies a stopped node's data, rewrites its page checksums, and returns the archive."""
+        try:
+            return str(repair_page_checksums(self._folder.data(node)))
         except StoreRefused as problem:
             raise ClusterError(str(problem)) from problem
 

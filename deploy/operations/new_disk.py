@@ -1,4 +1,4 @@
-"""Decides whether a node's disk may be discarded, and restarts the node with an empty one."""
+"""Decides whether a node's disk may be discarded, and restarts it empty or repaired."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from deploy.operations.damage import DiskFull
 from deploy.operations.disk_alarms import describe_full_disks
 
 _OUTAGE_RUNBOOK: Final = doc_path("operations/two-nodes-lost.md")
+_DISK_RUNBOOK: Final = doc_path("operations/disk-lost.md")
 _POLL_S: Final = 0.2
 
 
@@ -52,6 +53,32 @@ def reinitialise(cluster: Cluster, node: str) -> NodeStatus | None:
     cluster.replace_disk(node)
     cluster.start([node])
     return cluster.statuses()[node]
+
+
+def check_repairable(cluster: Cluster, node: str) -> None:
+    """Raise `ClusterError` unless `node` is a settlement node that is halted or down."""
+    if node not in cluster.topology.terminal_endpoints:
+        raise ClusterError(f"{node} is not a settlement node")
+    status = cluster.statuses().get(node)
+    if status is not None and status.role != "halted":
+        raise ClusterError(
+            f"{node} is running and has not halted. To repair it anyway, first run "
+            f"`kessai stop {node}`"
+        )
+
+
+def repair_checksums(cluster: Cluster, node: str) -> tuple[NodeStatus | None, str]:
+    """Repair a node's page checksums and restart it. Returns its status and the archive's path.
+
+    Raises `ClusterError`, and leaves the node stopped, if its data has any other damage.
+    """
+    cluster.stop([node])
+    try:
+        archive = cluster.repair_checksums(node)
+    except ClusterError as problem:
+        raise ClusterError(f"{problem}. {node} stays stopped: see {_DISK_RUNBOOK}") from problem
+    cluster.start([node])
+    return cluster.statuses()[node], archive
 
 
 def _may_hold_only_copy(cluster: Cluster, current: ClusterStatus, node: str) -> bool:

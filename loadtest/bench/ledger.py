@@ -19,8 +19,8 @@ from node.ledger.tables import MemoryStorage, Table
 from node.replication.log import GENESIS_HASH, Entry, chain_hash
 from node.storage import schema
 from node.storage.database import DATABASE, Database
-from node.storage.rounds import TransactionPlan
 from node.storage.schema import LEDGER_INDEX, TABLE_NUMBER, Tally, row_crc
+from node.storage.transaction_plan import TransactionPlan
 
 _BATCH: Final = 250
 _EPOCH: Final = 1  # no cluster's leader has a lower one

@@ -23,9 +23,9 @@ from node.storage.errors import StoreDamaged
 from node.storage.hard_state import Mark
 from node.storage.ledger_tables import Changes
 from node.storage.log_table import newest_stamp
-from node.storage.rounds import TransactionPlan
 from node.storage.schema import Meta
 from node.storage.snapshot import meta_after_install
+from node.storage.transaction_plan import TransactionPlan
 
 _PAGES_PER_TABLE: Final = 8
 

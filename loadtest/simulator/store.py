@@ -37,7 +37,8 @@ from node.storage import (
     snapshot,
 )
 from node.storage.errors import StoreDamaged
-from node.storage.rounds import InstallFile, Request, Stop, WriteScheduler, fail_pending_reads
+from node.storage.requests import InstallFile, Request, Stop, fail_pending_reads
+from node.storage.rounds import WriteScheduler
 from node.storage.snapshot import FrozenLedger
 
 _WAKE_S: Final = 0.0001

@@ -40,7 +40,7 @@ from node.recent_traffic import RecentTraffic
 from node.replication.interface import Event, PeerRefused
 from node.replication.messages import Offer
 from node.replication.replica import Halted, Replica
-from node.serving import DISK_FULL, REBUILD, NodeRuntime
+from node.serving import DISK_FULL, REBUILD, RESTART, NodeRuntime
 from node.settings import Peer, Settings
 from node.storage import DAMAGED, Recovered, Store
 from node.storage.sales import READ_ERRORS, SalesReader
@@ -211,7 +211,11 @@ class Node:
             self._store.snapshot_file,
             self._settings.limits.snapshot_bytes_s,
             self._metrics.record_snapshot_sent,
-            guard=self._store.halt_on_read_error,
+            guard=self._store.discard_unreadable_snapshot,
+        )
+        loop = asyncio.get_running_loop()
+        self._store.on_snapshot_damaged = lambda description: loop.call_soon_threadsafe(
+            self._log_event, "snapshot-damaged", description
         )
         return Listener(
             self._build_handshake,
@@ -270,6 +274,8 @@ class Node:
         self._publish(f"halted: {reason}")
         if self._store.is_full:
             self._runtime.request_stop(DISK_FULL)
+        elif self._store.is_download_damaged:
+            self._runtime.request_stop(RESTART)
         elif DAMAGED in reason:
             self._damage = reason
             self._damage_found.set()

@@ -15,6 +15,7 @@ from node.replication.leader import Leader
 from node.replication.replica import Halted
 from node.replication.takeover import Takeover
 from node.storage import Storage
+from node.storage.errors import names_page_checksum
 
 
 def node_status(
@@ -93,6 +94,11 @@ def node_status(
 def add_damage(status: NodeStatus, damage: str, next_step: str) -> None:
     """Mark a halted node's status as damaged, and say what happens next."""
     status.damaged = True
+    if names_page_checksum(damage):
+        damage += (
+            "; if another program has opened the database, "
+            f"`kessai new-disk {status.node} --repair-checksums` verifies and keeps its data"
+        )
     status.reason = f"{damage}; {next_step}"
 
 

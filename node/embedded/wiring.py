@@ -52,7 +52,7 @@ from node.transport.handshake import log_format_error
 RECORDED: Final = frozenset(
     {"alarm", "breach", "fenced", "follower", "handover", "in-sync", "rolled-back", "serving"}
     | {"failover", "halted", "overload", "set-change", "snapshot", "switch", "window", "windows"}
-    | {"healthy", "peer-rejected", "rebuild", "acquirer"}
+    | {"healthy", "peer-rejected", "rebuild", "snapshot-damaged", "acquirer"}
 )
 """Event kinds that are written to etcd as well as to the node's log."""
 

@@ -3,10 +3,11 @@
 No other package uses SQLite. `store` is the entry point and runs the writer thread. `rounds` orders
 its writes to `database`, whose tables are in `schema`, `log_table` and `ledger_tables`;
 `hard_state` is the high-water record (D5). `pages` and `wal` verify checksums, and `migration` adds
-them to an older disk. `recovery` verifies the files at startup and `scrub` reads them in full.
-`snapshot` copies the ledger for another replica (M4), `faults` injects disk faults, and `audit_job`
-runs the full `audit` or the `routine_audit`. `restore` creates a new cluster's disks from a
-snapshot.
+them to an older disk, and `repair` recomputes them. `recovery` verifies the files at startup and
+`scrub` reads them in full. While `views` are open, `unflushed_rows` keeps the ledger's changes, and
+`wal_drain` checkpoints afterwards. `snapshot_copy` copies the ledger for another replica (M4),
+`snapshot` installs the copy, `faults` injects disk faults, and `audit_job` runs the full `audit` or
+the `routine_audit`. `restore` creates a new cluster's disks from a snapshot.
 """
 
 from __future__ import annotations

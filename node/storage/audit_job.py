@@ -1,8 +1,8 @@
 """Runs one audit for the store, in a worker process unless the ledger is tiny.
 
 A thread would compete with payments and heartbeats for the GIL. The worker (`audit_worker`) opens
-its own read transaction. The store postpones ledger flushes until it has done so, which makes it
-see the requested index; log writes and payments continue meanwhile.
+its own read transaction. It sees the requested index because the store flushes no ledger rows while
+the job's view is open; log writes and payments continue meanwhile.
 """
 
 from __future__ import annotations
@@ -10,10 +10,9 @@ from __future__ import annotations
 import select
 import subprocess
 import threading
-from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
-from typing import Final
+from typing import IO, Final
 
 import apsw
 import msgspec
@@ -61,7 +60,7 @@ class AuditJob:
         """Cancel the audit, so that `run` stops its worker process and raises `AuditFailed`."""
         self._cancelled = True
 
-    def run(self, view: ReadView, release_flushes: Callable[[], None]) -> AuditReport:
+    def run(self, view: ReadView) -> AuditReport:
         """Audit a point-in-time view of the ledger, close the view, and return the report.
 
         Raises `AuditFailed` or `IndexPassed`; for a damaged ledger `StoreDamaged` or `apsw.Error`.
@@ -71,44 +70,39 @@ class AuditJob:
             with suppress(apsw.BusyError, apsw.CantOpenError, OSError):
                 _check_wal(view)
             if last_rowid(view.connection) > INLINE_ROWS:
-                return self._run_worker(view, release_flushes)
-            release_flushes()
+                return self._run_worker(view)
             return AUDITS[self.kind](
                 view, Progress(lambda percent: self._abort_if_cancelled_or_full(view))
             )
+        except OSError as problem:  # SQLite reports the ledger's own errors as `apsw.Error`
+            raise AuditFailed(f"the audit could not continue: {problem}") from problem
         finally:
-            release_flushes()
-            try:
-                _drain_wal(view)
-            finally:
-                view.close()
-                self.finished.set()
+            view.close()
+            self.finished.set()
 
-    def _run_worker(self, view: ReadView, release_flushes: Callable[[], None]) -> AuditReport:
+    def _run_worker(self, view: ReadView) -> AuditReport:
         """Run the audit in a child process, and return its report."""
         arguments = (self.kind, view.connection.filename, str(view.last.index))
         with ExitStack() as started:
             try:
-                worker = started.enter_context(
+                worker, answers = started.enter_context(
                     workers.run_child_process("node.storage.audit_worker", *arguments)
                 )
             except OSError as problem:
                 raise AuditFailed(f"cannot start the audit process: {problem}") from problem
-            return self._read_worker_output(worker, view, release_flushes)
+            return self._read_worker_output(worker, answers, view)
 
     def _read_worker_output(
-        self, worker: subprocess.Popen[bytes], view: ReadView, release_flushes: Callable[[], None]
+        self, worker: subprocess.Popen[bytes], answers: IO[bytes], view: ReadView
     ) -> AuditReport:
         """Track the worker's progress messages, and return its report or raise its error."""
-        assert worker.stdout is not None, "it is a pipe"
         output, partial_line = select.poll(), b""
-        output.register(worker.stdout, select.POLLIN)
+        output.register(answers, select.POLLIN)
         while True:
             self._abort_if_cancelled_or_full(view)
             if not output.poll(_POLL_S * 1000):
                 continue
-            release_flushes()
-            if not (received := worker.stdout.read(65536)):
+            if not (received := answers.read(65536)):
                 raise AuditFailed(f"the audit process exited with status {worker.wait()}")
             *lines, partial_line = (partial_line + received).split(b"\n")
             for line in lines:
@@ -127,6 +121,8 @@ class AuditJob:
         """Raise `AuditFailed` if cancelled, or if the write-ahead log is filling the disk."""
         if self._cancelled:
             raise AuditFailed("the audit was cancelled")
+        if view.hold.cancellation:
+            raise AuditFailed(f"the audit stopped: {view.hold.cancellation}")
         folder = Path(view.connection.filename).parent
         if _wal_has_grown(view) and errors.free_bytes(folder) < MIN_FREE_BYTES:
             raise AuditFailed(
@@ -138,19 +134,6 @@ class AuditJob:
 def _wal_has_grown(view: ReadView) -> bool:
     """Whether SQLite's write-ahead log file is larger than `WAL_BYTES_KEPT`."""
     return Path(view.connection.filename_wal).stat().st_size > WAL_BYTES_KEPT
-
-
-def _drain_wal(view: ReadView) -> None:
-    """Copy SQLite's write-ahead log into the database if it grew large during an audit.
-
-    The writer would otherwise stall on that checkpoint.
-    """
-    if _wal_has_grown(view) and view.connection.in_transaction:
-        with suppress(
-            apsw.BusyError, apsw.LockedError, apsw.FullError, apsw.CantOpenError, OSError
-        ):
-            _check_wal(view)  # while the view still keeps the writer from copying the frames
-            view.connection.execute("COMMIT; PRAGMA wal_checkpoint(PASSIVE)").fetchall()
 
 
 def _check_wal(view: ReadView) -> None:

@@ -1,6 +1,6 @@
 """The audit process: `python -m node.storage.audit_worker KIND DATABASE INDEX`.
 
-Started by `audit_job`. It prints `WorkerMessage` lines, and exits when its input is closed.
+Started by `audit_job`. It sends `WorkerMessage` lines, and exits when its input is closed.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ from node.storage.snapshot import freeze
 
 
 def main(kind: str, database: str, index: str) -> None:
-    """Audit the ledger in the worker process, and print the report or error as JSON."""
+    """Audit the ledger in the worker process, and send the report or error as JSON."""
     workers.exit_with_parent()
     gc.set_threshold(200_000)  # batches are large and have no cycles
     try:
-        _print_message(WorkerMessage(report=_audit(kind, Path(database), int(index))))
+        _send_message(WorkerMessage(report=_audit(kind, Path(database), int(index))))
     except IndexPassed as problem:
-        _print_message(WorkerMessage(passed_index=problem.current))
+        _send_message(WorkerMessage(passed_index=problem.current))
     except (AuditFailed, SnapshotFailed, StoreDamaged, apsw.Error) as problem:
         if errors.is_damage(problem):
-            _print_message(WorkerMessage(damage=errors.describe(problem)))
+            _send_message(WorkerMessage(damage=errors.describe(problem)))
         else:
-            _print_message(WorkerMessage(failure=str(problem)))
+            _send_message(WorkerMessage(failure=str(problem)))
 
 
 def _audit(kind: str, database: Path, index: int) -> AuditReport:
@@ -54,13 +54,12 @@ def _audit(kind: str, database: Path, index: int) -> AuditReport:
 @lru_cache(maxsize=1)  # only when it changes
 def _send_progress(percent: int) -> None:
     """Report the audit's percentage done to the parent process."""
-    _print_message(WorkerMessage(percent))
+    _send_message(WorkerMessage(percent))
 
 
-def _print_message(message: WorkerMessage) -> None:
-    """Send a message to the parent process as one JSON line on standard output."""
-    sys.stdout.buffer.write(msgspec.json.encode(message) + b"\n")
-    sys.stdout.buffer.flush()
+def _send_message(message: WorkerMessage) -> None:
+    """Send a message to the parent process as one JSON line."""
+    workers.send_to_parent(msgspec.json.encode(message) + b"\n")
 
 
 if __name__ == "__main__":

@@ -6,6 +6,7 @@ import contextlib
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Final
@@ -19,10 +20,13 @@ from node.storage import log_table, pages, snapshot
 from node.storage.errors import StoreDamaged, as_store_refused
 from node.storage.faults import SYNC_DELAY, DiskFaults, FaultyVfs
 from node.storage.hard_state import CLOSED, DOUBTED, HighWater, Mark
-from node.storage.ledger_tables import Changes, WriteRows
-from node.storage.rounds import MAX_DEFERRAL_FACTOR, TransactionPlan
+from node.storage.ledger_tables import ChangedKeys, Changes, WriteRows
+from node.storage.rounds import MAX_DEFERRAL_FACTOR
 from node.storage.schema import APPLICATION_ID, check_header, connect, read_meta
+from node.storage.transaction_plan import TransactionPlan
+from node.storage.views import OpenViews
 from node.storage.wal import WriteAheadLog, frame_counts
+from node.storage.wal_drain import WalDrain
 
 DATABASE: Final = "settlement.db"
 HIGH_WATER: Final = "high-water"
@@ -56,7 +60,15 @@ class Database:
         self._pages = 0  # about as many as the write-ahead log holds
         self.has_unprotected_rows = False
         """Whether ledger pages are in the write-ahead log, where reads do not verify them."""
+        self._last_ledger_frame = 0
         self._retry_at = 0.0
+        self.views = OpenViews()
+        self._drain: WalDrain | None = None
+        self._drained_views = 0  # `views.opened` when the last drain began
+        self.flushed_keys: dict[object, ChangedKeys] = {}
+        """For each snapshot that is being made, the keys flushed since its last view."""
+        self.download_crcs: dict[Path, int] = {}
+        """The CRC that the downloaded snapshot had when it was verified."""
         with as_store_refused(self.file, "cannot be read"):
             if not self.file.exists():
                 raise StoreDamaged(
@@ -144,7 +156,10 @@ class Database:
             )
             self.connection.execute(*meta.update()).fetchall()
         self.meta = meta
-        self.has_unprotected_rows = True
+        self._note_ledger_frames()
+        for keys in self.flushed_keys.copy().values():
+            for table, rows in changes.items():
+                keys.setdefault(table, set()).update(rows)
 
     def prune(self, to: int) -> None:
         """Delete the log up to and including entry `to`."""
@@ -154,14 +169,19 @@ class Database:
         self.meta = meta
 
     def install(self, install: Install, file: Path) -> None:
-        """Replace the ledger and the log with a snapshot, and delete its file."""
+        """Replace the ledger and the log with a snapshot, and delete its file.
+
+        Raises `SnapshotDamaged`, and changes nothing, if the file is no longer as it was verified.
+        """
+        crc = self.download_crcs.pop(file, None)
+        check_file = (lambda: None) if crc is None else partial(snapshot.check_unchanged, file, crc)
         self.before_install()
         started = time.perf_counter()
         self.connection.pragma("temp_store", "file")  # all keys are sorted, and need not fit
-        self.meta = snapshot.replace(self.connection, install, file, self.meta)
+        self.meta = snapshot.replace(self.connection, install, file, self.meta, check_file)
         self.connection.pragma("temp_store", "memory")
         self.rows.forget(self.meta.tallies)
-        self.has_unprotected_rows = True
+        self._note_ledger_frames()
         self._record_commit(started, file.stat().st_size // 4096)
         with contextlib.suppress(OSError):
             file.unlink()
@@ -169,19 +189,55 @@ class Database:
     def checkpoint(self, *, is_idle: bool) -> None:
         """Run a SQLite checkpoint if the write-ahead log is long or contains ledger changes.
 
+        The backlog that a view leaves is copied by another thread.
         Raises `StoreDamaged` if a frame that was copied is damaged.
         """
+        if self._drain is not None and self._drain.is_finished:
+            self._finish_drain()
+        if self.views.is_wal_pinned and not self.views and self._drain is None:
+            self._unpin_wal()
         is_long = self._pages >= _CHECKPOINT_PAGES * (1 if is_idle else MAX_DEFERRAL_FACTOR)
-        if not is_long and not (self.has_unprotected_rows and time.monotonic() >= self._retry_at):
+        is_urgent = self.has_unprotected_rows and time.monotonic() >= self._retry_at
+        if is_urgent or (is_long and not self.views.is_wal_pinned):
+            self._copy_frames()
+
+    def protect_rows(self) -> None:
+        """Checkpoint any ledger pages at once, so that a new view reads them with checksums."""
+        if self.has_unprotected_rows:
+            self._copy_frames()
+
+    def _note_ledger_frames(self) -> None:
+        """Record that the write-ahead log has ledger pages up to its present end."""
+        self.has_unprotected_rows = True
+        self._last_ledger_frame, _ = frame_counts(self.connection)
+
+    def _copy_frames(self) -> None:
+        """Checkpoint on this thread, unless another one does. Raises `StoreDamaged`."""
+        if self._drain is not None:
             return
         self._pages = 0
-        with contextlib.suppress(apsw.BusyError):  # an audit is checkpointing its backlog
+        with contextlib.suppress(apsw.BusyError):  # another process is checkpointing
             _, before = frame_counts(self.connection)
             frames, copied = self.connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
             # Afterwards, because only now is it known how far the readers let the checkpoint go.
             self.wal.check_frames(self.connection, before, copied)
-            self.has_unprotected_rows &= copied < frames
+            self.has_unprotected_rows &= copied < min(frames, self._last_ledger_frame)
         self._retry_at = time.monotonic() + CHECKPOINT_RETRY_S * self.has_unprotected_rows
+
+    def _unpin_wal(self) -> None:
+        """After the last view has closed, allow flushes again once its backlog is checkpointed."""
+        frames, copied = frame_counts(self.connection)
+        if frames - copied > _CHECKPOINT_PAGES and self._drained_views != self.views.opened:
+            self._drained_views = self.views.opened
+            self._drain = WalDrain(self.file, self.vfs, self.wal, self.views.on_release)
+        else:
+            self.views.is_wal_pinned = False
+
+    def _finish_drain(self) -> None:
+        """Wait for any background checkpoint, and raise its error."""
+        drain, self._drain = self._drain, None
+        if drain is not None:
+            drain.wait()
 
     def roll_back_after_error(self, *, doubted: bool) -> None:
         """Roll back the open transaction, and optionally force a full check at the next start.
@@ -200,6 +256,11 @@ class Database:
 
         Without `tidy`, the write-ahead log is kept for diagnosis.
         """
+        try:
+            self._finish_drain()
+        except (StoreDamaged, apsw.Error, OSError):
+            self.roll_back_after_error(doubted=True)
+            tidy = False
         if tidy and self._is_wal_intact():
             self.connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 0)
             self.connection.close()

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -57,7 +58,15 @@ class AuditFailed(Exception):
 
 
 class SnapshotDamaged(Exception):
-    """A downloaded snapshot is corrupt or does not match its offer (M4)."""
+    """A snapshot file is corrupt or does not match its offer (M4). The ledger is unaffected."""
+
+
+class SnapshotUnreadable(SnapshotFailed, OSError):
+    """The finished snapshot at `path` has changed or cannot be read any more."""
+
+    def __init__(self, path: Path, problem: str) -> None:
+        super().__init__(f"{path}: {problem}")
+        self.path = path
 
 
 class InvalidWrite(Exception):
@@ -120,6 +129,18 @@ def is_full(problem: BaseException, folder: Path) -> bool:
     return False
 
 
+def is_shortage(problem: BaseException) -> bool:
+    """Whether a read failed for lack of memory, descriptors, space or a lock.
+
+    That says nothing about the stored data or its device.
+    """
+    if isinstance(problem, OSError):
+        return problem.errno in {*_NO_ROOM, errno.EMFILE, errno.ENFILE, errno.ENOMEM}
+    waits = apsw.BusyError | apsw.LockedError
+    lacks = apsw.CantOpenError | apsw.FullError | apsw.NoMemError | MemoryError
+    return isinstance(problem, waits | lacks)
+
+
 def is_damage(problem: BaseException) -> bool:
     """Whether `problem` shows that stored bytes are wrong, as opposed to an I/O error."""
     if isinstance(problem, apsw.IOError):
@@ -136,6 +157,11 @@ def describe(problem: BaseException) -> str:
     if isinstance(problem, apsw.IOError) and is_damage(problem):
         return "the checksum of a page does not match"
     return str(problem)
+
+
+def names_page_checksum(description: str) -> bool:
+    """Whether a description of damage is that of a wrong page checksum."""
+    return re.search(r"the checksum of (a page|page \d+) does not match", description) is not None
 
 
 def describe_read_failure(problem: BaseException, file: Path) -> str:
@@ -175,6 +201,12 @@ def as_store_refused(file: Path, what: str) -> Iterator[None]:
         if not message.startswith(FULL):
             message = f"{FULL}: free disk space; the data is intact ({message})"
         raise StoreFull(file, f"{what}: {message}") from problem
+
+
+def delete_quietly(file: Path) -> None:
+    """Delete a temporary file if possible. One that remains only wastes space."""
+    with suppress(OSError):
+        file.unlink()
 
 
 def free_bytes(folder: Path) -> int:

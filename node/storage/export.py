@@ -78,10 +78,14 @@ _encode = msgspec.json.Encoder().encode
 
 
 def export_lines(frozen: FrozenLedger, node: str) -> Generator[str]:
-    """Yield the log and the ledger as JSON lines, and close `frozen` afterwards."""
+    """Yield the log and the ledger as JSON lines, and close `frozen` afterwards.
+
+    Raises `SnapshotFailed` if the view is cancelled.
+    """
     try:
         count = 0
         for fields in _export_objects(frozen, node):
+            frozen.check_cancelled()
             yield _encode(fields).decode()
             count += 1
         yield _encode({"kind": "end", "lines": count}).decode()

@@ -26,25 +26,21 @@ from node.replication.messages import Offer
 from node.storage.audit import AuditReport, audit_ledger
 from node.storage.audit_job import AuditJob
 from node.storage.errors import (
+    SnapshotFailed,
+    SnapshotUnreadable,
     StoreClosed,
     StoreDamaged,
     StoreFailed,
     StoreRefused,
+    delete_quietly,
     describe_read_failure,
+    is_shortage,
 )
 from node.storage.export import export_lines
-from node.storage.rounds import (
-    Apply,
-    Bind,
-    Fail,
-    InstallFile,
-    Listener,
-    Prune,
-    ReadAt,
-    Request,
-    WriteScheduler,
-)
+from node.storage.requests import Apply, Bind, Fail, InstallFile, Prune, ReadAt, Request
+from node.storage.rounds import Listener, WriteScheduler
 from node.storage.snapshot import FrozenLedger, SnapshotFile
+from node.storage.views import ViewKind
 
 T = TypeVar("T")
 F = TypeVar("F")
@@ -61,6 +57,8 @@ class Storage(ABC):
     def __init__(self, node: str, file: Path, rounds: WriteScheduler) -> None:
         """Set up the store of `node`; `file` is the path that error messages name."""
         self.node = node
+        self.on_snapshot_damaged: Callable[[str], object] = lambda description: None
+        """Called on any thread when a damaged snapshot file was deleted."""
         self._file = file
         self._rounds = rounds
         self._bound = rounds.disk.meta.cluster_id
@@ -230,9 +228,9 @@ class Storage(ABC):
 
     @property
     def is_in_maintenance(self) -> bool:
-        """Whether an audit, snapshot, backup or export is running on this node."""
+        """Whether an audit, snapshot, backup or export is running, or has left a backlog."""
         is_copying = self._snapshot is not None and not self._snapshot.done()
-        return is_copying or bool(self._audits or self._bulk_reads)
+        return is_copying or self._rounds.is_catching_up or bool(self._audits or self._bulk_reads)
 
     @contextmanager
     def bulk_read(self) -> Iterator[None]:
@@ -251,13 +249,13 @@ class Storage(ABC):
 
         `node.storage.export` defines the format.
         A later index is waited for; the future fails, and is cancelled, as that of `audit`. Close
-        the lines when they are not read to the end: as long as they are open, the write-ahead log
-        grows with all that is settled.
+        the lines when they are not read to the end: as long as they are open, changed rows stay in
+        memory and other views wait. They raise `SnapshotFailed` if too many rows change.
         """
 
         def guarded_export_lines(frozen: FrozenLedger) -> Generator[str]:
             """Yield the export's JSON lines, and halt the store if reading finds damage."""
-            with self.halt_on_read_error():
+            with self.guard_view():
                 yield from export_lines(frozen, self.node)
 
         return self._read_at(at_index, self._freeze, guarded_export_lines)
@@ -280,18 +278,35 @@ class Storage(ABC):
 
     def snapshot_file(self, index: int, chain: bytes) -> SnapshotFile | None:
         """Return the latest local snapshot if it has this index and chain hash, or else None."""
-        if self._snapshot is None or self._snapshot_index != index:
+        made = self._finished_snapshot
+        return made if made and (made.index, made.hash) == (index, chain) else None
+
+    @contextmanager
+    def discard_unreadable_snapshot(self) -> Iterator[None]:
+        """Delete and report a snapshot that the block cannot read, so that another one is made."""
+        try:
+            yield
+        except SnapshotUnreadable as problem:
+            made = self._finished_snapshot
+            if made and made.path == problem.path:
+                delete_quietly(made.path)
+                self._snapshot = None
+                self.on_snapshot_damaged(f"a snapshot was deleted, and is made again: {problem}")
+            raise
+
+    @property
+    def _finished_snapshot(self) -> SnapshotFile | None:
+        """Return the latest snapshot, if it was made successfully."""
+        made = self._snapshot
+        if made is None or not made.done() or made.cancelled() or made.exception() is not None:
             return None
-        made = self._snapshot.result()
-        return made if made.hash == chain else None
+        return made.result()
 
     @property
     def _snapshot_index(self) -> float:
         """Return the log index that the latest finished snapshot covers, or -inf without one."""
-        made = self._snapshot
-        if made is None or not made.done() or made.cancelled() or made.exception() is not None:
-            return -math.inf
-        return made.result().index
+        made = self._finished_snapshot
+        return made.index if made else -math.inf
 
     @abstractmethod
     def snapshot_part(self, index: int, chain: bytes) -> Path:
@@ -335,12 +350,31 @@ class Storage(ABC):
         """Halt the store, and raise `StoreFailed`, on corruption or an I/O error in the block."""
         try:
             yield
+        except SnapshotFailed:
+            raise  # about a copy of the ledger
         except (apsw.Error, StoreDamaged, OSError) as problem:
             reason = describe_read_failure(problem, self._file)
             self._enqueue(Fail(reason))
             raise StoreFailed(reason) from problem
 
-    def _read_at(self, index: int, freeze: Callable[[], F], read: Callable[[F], T]) -> Future[T]:
+    @contextmanager
+    def guard_view(self) -> Iterator[None]:
+        """Like `halt_on_read_error`, but a lack of memory or space only raises `SnapshotFailed`."""
+        with self.halt_on_read_error():
+            try:
+                yield
+            except (apsw.Error, OSError, MemoryError) as problem:
+                if is_shortage(problem):
+                    raise SnapshotFailed(f"the ledger cannot be read now: {problem}") from problem
+                raise
+
+    def _read_at(
+        self,
+        index: int,
+        freeze: Callable[[], F],
+        read: Callable[[F], T],
+        kind: ViewKind = ViewKind.LONG,
+    ) -> Future[T]:
         """Open a ledger view once `index` is applied, and read it in the background.
 
         `freeze` opens the view on the writer thread, and `read` produces the future's result.
@@ -351,7 +385,7 @@ class Storage(ABC):
         def read_and_resolve(frozen: F) -> None:
             """Read the ledger view, and complete the future with the result or the error."""
             try:
-                with self.halt_on_read_error():
+                with self.guard_view():
                     found = read(frozen)
             except Exception as problem:
                 done.set_exception(problem)
@@ -361,13 +395,13 @@ class Storage(ABC):
         def freeze_and_start_read() -> None:
             """Open a point-in-time view of the ledger, and read it on a background thread."""
             try:
-                with self.halt_on_read_error():
+                with self.guard_view():
                     frozen = freeze()
                 self._run_in_background(partial(read_and_resolve, frozen))
             except Exception as problem:
                 done.set_exception(problem)
 
-        self._enqueue(ReadAt(index, freeze_and_start_read, done))
+        self._enqueue(ReadAt(index, freeze_and_start_read, done, kind))
         return done
 
     def _check_open(self) -> None:

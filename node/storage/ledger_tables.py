@@ -19,6 +19,8 @@ from node.storage.schema import TABLE_NUMBER, Tally, row_crc
 Changes = dict[Table, dict[str, bytes]]
 """Rows that are changed but not on disk yet, and that readers must see already."""
 
+ChangedKeys = dict[Table, set[str]]
+
 _SELECT: Final = (
     "SELECT json_group_array(json_array(key, hex(value), crc)) FROM ledger "
     "WHERE tab = ? AND key IN (SELECT CAST(value AS TEXT) FROM carray(?))"
@@ -82,7 +84,7 @@ def _verify_row(table: Table, key: object, value: object, crc: object) -> tuple[
 
 def last_rowid(connection: apsw.Connection) -> int:
     """The newest row's id. Rows are never deleted, so it is also the number of rows."""
-    ((last,),) = connection.execute("SELECT max(rowid) FROM ledger")
+    ((last,),) = connection.execute("SELECT max(rowid) FROM main.ledger")
     return last if isinstance(last, int) else 0
 
 
@@ -165,7 +167,8 @@ class ReadRows:
 class PendingRows:
     """An in-memory overlay of unflushed ledger changes on the rows on disk.
 
-    Other threads may read `changes` during updates, because rows are never removed from it.
+    Other threads may call `get` during updates, because a row leaves `changes` only once it is on
+    disk.
     """
 
     def __init__(self, below: LedgerStorage, changes: Changes | None = None) -> None:
@@ -180,8 +183,9 @@ class PendingRows:
     def get(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
         """Return the rows among `keys`, preferring unflushed changes to the rows on disk."""
         changed = self.changes[table]
-        found = self._below.get(table, [key for key in keys if key not in changed])
-        found.update((key, changed[key]) for key in keys if key in changed)
+        newer = {key: value for key in keys if (value := changed.get(key)) is not None}
+        found = self._below.get(table, [key for key in keys if key not in newer])
+        found.update(newer)
         return found
 
     def put(self, table: Table, rows: Sequence[tuple[str, bytes]]) -> None:
@@ -190,7 +194,7 @@ class PendingRows:
 
     def scan(self, table: Table) -> Iterator[tuple[str, bytes]]:
         """Yield a table's rows in key order, merging unflushed changes with the rows on disk."""
-        changed = self.changes[table]
+        changed = self.changes[table].copy()
         added = sorted(changed.items(), reverse=True)
         for key, value in self._below.scan(table):
             while added and added[-1][0] < key:

@@ -20,7 +20,7 @@ from coordinator.runtime.atomic_files import (
 )
 from node.storage import errors, pages, recovery, schema
 from node.storage.database import DATABASE, HIGH_WATER, Database
-from node.storage.errors import StoreFull, as_store_refused
+from node.storage.errors import StoreDamaged, StoreFull, as_store_refused
 from node.storage.faults import DiskFaults
 from node.storage.hard_state import CLOSED, HighWater
 from node.storage.scrub import verify_database
@@ -45,7 +45,7 @@ def add_page_checksums(disk: Path) -> str:
     try:
         recovery.verify(database, 1)
         try:
-            _write_verified_copy(database, copy)
+            _copy_if_room(database, copy)
         except StoreFull as problem:
             if database.connection.reserve_bytes("main"):
                 raise  # its outdated checksums would be taken for damage
@@ -65,19 +65,33 @@ def add_page_checksums(disk: Path) -> str:
     return f"added page checksums to {database.file} in {time.monotonic() - started:.1f} s"
 
 
-def _write_verified_copy(database: Database, copy: Path) -> None:
-    """Copy the database to a new file with page checksums, then verify and sync the copy."""
+def _copy_if_room(database: Database, copy: Path) -> None:
+    """Run `write_verified_copy` for the database. Raises `StoreRefused`, `StoreFull`."""
     with as_store_refused(database.file, "cannot be given page checksums"):
         _remove_unfinished_copy(copy)
         size = database.connection.pragma("page_count") * pages.PAGE_BYTES
         errors.check_room(copy.parent, size, "a copy of the database")
-        copy_with_checksums(database.file, copy)
-        with closing(schema.connect(copy, None, _CACHE_KIB)) as connection:
-            connection.pragma("journal_mode", "wal")
+        write_verified_copy(database.file, copy)
+
+
+def write_verified_copy(source: Path, copy: Path) -> None:
+    """Copy a database to a new file with page checksums, then verify and sync the copy.
+
+    Raises `StoreDamaged`, `apsw.Error`, `OSError`.
+    """
+    try:
+        copy_with_checksums(source, copy)
+    except (apsw.ConstraintError, apsw.SQLError, apsw.MismatchError, UnicodeError) as problem:
+        raise StoreDamaged(f"its tables cannot be copied: {problem}") from problem
+    with closing(schema.connect(copy, None, _CACHE_KIB)) as connection:
+        connection.pragma("journal_mode", "wal")
+        try:
             verify_database(connection)
-            connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 0)
-        with copy.open("rb") as written:
-            os.fsync(written)
+        except UnicodeError as problem:
+            raise StoreDamaged("a row has text that is not UTF-8") from problem
+        connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 0)
+    with copy.open("rb") as written:
+        os.fsync(written)
 
 
 def copy_with_checksums(source: Path, target: Path) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import mmap
 import os
+import struct
 from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
@@ -23,6 +24,12 @@ FORMAT_VERSION: Final = 1
 PAGE_BYTES: Final = 4096
 CHECKSUM_BYTES: Final = 8
 CHUNK_PAGES: Final = 256
+
+ZERO_PAGE: Final = bytes(PAGE_BYTES)
+"""Its checksum is valid. SQLite leaves such pages where it has never written."""
+
+_LOCK_PAGE: Final = 2**30 // PAGE_BYTES + 1
+"""SQLite reserves this page for file locks."""
 
 PLAIN_VFS: Final = "unix"
 """For a database whose checksums may be outdated, because an earlier release wrote to it."""
@@ -81,9 +88,10 @@ class PageReader:
             self._descriptor = os.open(file, flags)
         self._buffer = mmap.mmap(-1, CHUNK_PAGES * PAGE_BYTES)  # aligned, as direct I/O requires
 
-    def read(self, first: int) -> list[bytes]:
-        """Read up to `CHUNK_PAGES` database pages from 0-based page `first`. Raises `OSError`."""
-        size = os.preadv(self._descriptor, [self._buffer], first * PAGE_BYTES)
+    def read(self, first: int, count: int = CHUNK_PAGES) -> list[bytes]:
+        """Read up to `count` database pages from 0-based page `first`. Raises `OSError`."""
+        with memoryview(self._buffer)[: count * PAGE_BYTES] as buffer:
+            size = os.preadv(self._descriptor, [buffer], first * PAGE_BYTES)
         ends = range(PAGE_BYTES, size + 1, PAGE_BYTES)
         return [self._buffer[end - PAGE_BYTES : end] for end in ends]
 
@@ -91,3 +99,19 @@ class PageReader:
         """Close the file."""
         self._buffer.close()
         os.close(self._descriptor)
+
+
+def select_used_pages(reader: PageReader, numbers: set[int]) -> set[int]:
+    """Return the page `numbers` that are in use according to the file's header and freelist.
+
+    The answer can be wrong during a checkpoint. Raises `OSError`.
+    """
+    (header,) = reader.read(0, 1)
+    page_count, trunk = struct.unpack_from(">II", header, 28)
+    used = {number for number in numbers if number <= page_count and number != _LOCK_PAGE}
+    visited = set()
+    while used and trunk and trunk not in visited and (found := reader.read(trunk - 1, 1)):
+        visited.add(trunk)
+        trunk, count, *leaves = struct.unpack(f">{PAGE_BYTES // 4}I", found[0])
+        used.difference_update(leaves[:count])
+    return used

@@ -7,6 +7,7 @@ import os
 import re
 import secrets
 import shutil
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -29,6 +30,16 @@ DISK: Final = "disk"
 IMPORTED: Final = "imported-"
 """The prefix of a disk whose ledger was moved to PostgreSQL."""
 _ASIDE: Final = re.compile(r"aside-(\d+)")
+WARNING_FILE: Final = "README.txt"
+_WARNING: Final = """\
+Never open settlement.db with another program, except read-only: sqlite3 -readonly settlement.db
+
+Even a SELECT makes SQLite copy settlement.db-wal into the database without Kessai's page
+checksums, and the node then halts. If that has happened, `kessai new-disk NODE --repair-checksums`
+verifies the data and repairs the checksums.
+
+Do not delete or replace any file in this directory.
+"""
 _LOST: Final = "recent writes were lost, or an older copy was restored"
 
 
@@ -98,14 +109,26 @@ def set_aside(folder: Path) -> Path:
         disk = folder / DISK
         if not disk.exists():
             raise StoreRefused(disk, "there is no data to move aside")
-        # People may have added to a name, or packed the files.
-        taken = [int(found[1]) for p in folder.iterdir() if (found := _ASIDE.match(p.name))]
-        kept = folder / f"aside-{1 + max(taken, default=0)}"
+        kept = next_archive(folder)
         disk.rename(kept)
         sync_folder(folder)
         return kept
     finally:
         lock.release()
+
+
+def next_archive(folder: Path) -> Path:
+    """Return the path `aside-N` under which a data directory's disk is archived next."""
+    # People may have added to a name, or packed the files.
+    taken = [int(found[1]) for p in folder.iterdir() if (found := _ASIDE.match(p.name))]
+    return folder / f"aside-{1 + max(taken, default=0)}"
+
+
+def leave_warning(disk: Path) -> None:
+    """Put a note for people beside the database, if it is missing and can be written."""
+    with suppress(OSError):
+        if not (note := disk / WARNING_FILE).exists() or not note.stat().st_size:
+            note.write_text(_WARNING)
 
 
 READ_AT_ONCE_BYTES: Final = 16 * 1024 * 1024

@@ -9,11 +9,10 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
-from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 import msgspec
 
@@ -22,10 +21,25 @@ from node.ledger.commands import Receipt
 from node.ledger.tables import LedgerStorage
 from node.replication.interface import Install, Write
 from node.replication.log import Entry
-from node.storage.errors import IndexPassed, InvalidWrite, StoreClosed, StoreFailed
+from node.storage.errors import IndexPassed, InvalidWrite, SnapshotFailed, StoreFailed
 from node.storage.hard_state import Mark
-from node.storage.ledger_tables import Changes, PendingRows
+from node.storage.ledger_tables import Changes
+from node.storage.requests import (
+    Apply,
+    Bind,
+    Fail,
+    InstallFile,
+    Prune,
+    ReadAt,
+    Request,
+    Stop,
+    refuse_read,
+    start_read,
+)
 from node.storage.schema import Meta
+from node.storage.transaction_plan import TransactionPlan
+from node.storage.unflushed_rows import UnflushedRows
+from node.storage.views import OpenViews, ViewKind
 
 BYTES_MAX: Final = 4 * 1024 * 1024
 """A transaction takes no more work once its entries hold this many bytes."""
@@ -39,8 +53,8 @@ PRUNE_ENTRIES: Final = 128
 MAX_DEFERRAL_FACTOR: Final = 4
 """Flushing and pruning wait for idle time until their backlog reaches this multiple."""
 
-HELD_ROWS_MAX: Final = 16 * FLUSH_ROWS
-"""With this many changed rows in memory, a flush no longer waits for `flush_holds`."""
+HELD_ROWS_MAX: Final = 1_000_000
+"""By default, the open views are cancelled when they keep this many changed rows in memory."""
 
 Step = partial[None]
 
@@ -137,130 +151,6 @@ class Disk(Protocol):
         ...
 
 
-class Apply(msgspec.Struct, frozen=True):
-    """Store request: apply the next committed entries to the ledger."""
-
-    entries: tuple[Entry, ...]
-
-
-class Bind(msgspec.Struct, frozen=True):
-    """Store request: persist the id of the cluster that this disk belongs to."""
-
-    cluster_id: str
-
-
-class Prune(msgspec.Struct, frozen=True):
-    """Store request: delete the log up to `index` when idle."""
-
-    index: int
-
-
-class InstallFile(msgspec.Struct, frozen=True):
-    """Store request: install the snapshot in `file`."""
-
-    install: Install
-    file: Path
-
-
-class ReadAt(msgspec.Struct, frozen=True):
-    """Store request: call `read` while the ledger on disk is at exactly `index` (0 for now).
-
-    `read` must eventually resolve `done`, and must not raise.
-    """
-
-    index: int
-    read: Callable[[], None]
-    done: Future[Any]
-
-
-class Fail(msgspec.Struct, frozen=True):
-    """Store request: stop with an error because a reader found corruption."""
-
-    reason: str
-
-
-class Stop(msgspec.Struct, frozen=True):
-    """Store request: finish the earlier requests, then shut down."""
-
-
-Request = Write | Apply | Bind | Prune | InstallFile | ReadAt | Fail | Stop
-
-
-def fail_pending_reads(requests: Iterable[Request], problem: StoreFailed | StoreClosed) -> None:
-    """Fails the futures of the reads among `requests`."""
-    for request in requests:
-        if isinstance(request, ReadAt) and request.done.set_running_or_notify_cancel():
-            request.done.set_exception(problem)
-
-
-class TransactionPlan(msgspec.Struct):
-    """Queued writes merged into one storage transaction.
-
-    It truncates the log after `cut`, appends `rows` and replaces `meta`. `end` is the resulting
-    last entry, and `number` the last write included. `entries` are applied first, up to `applied`.
-    """
-
-    meta: Meta
-    end: Entry
-    applied: int
-    cut: Entry | None = None
-    rows: list[Entry] = msgspec.field(default_factory=list)
-    entries: list[Entry] = msgspec.field(default_factory=list)
-    number: int | None = None
-    size: int = 0
-
-    def add_write(self, write: Write, entry_at: Callable[[int], Entry]) -> None:
-        """Merge a log write into this transaction.
-
-        Raises `InvalidWrite` if it lowers the promise, drops applied entries or leaves a gap.
-        """
-        if write.promised < self.meta.promised:
-            raise InvalidWrite(
-                f"promise {write.promised} is below {self.meta.promised}, the one on disk"
-            )
-        if write.truncate_after is not None and write.truncate_after < self.end.index:
-            self._truncate_after(write.truncate_after, entry_at)
-        for entry in write.entries:
-            if entry.index != self.end.index + 1:
-                raise InvalidWrite(
-                    f"entry {entry.index} does not follow {self.end.index}, the last one"
-                )
-            self.rows.append(entry)
-            self.size += len(entry.payload)
-            self.end = entry
-        revision = max(self.meta.configuration_revision, write.configuration_revision)
-        if (write.promised, revision) != (self.meta.promised, self.meta.configuration_revision):
-            self.meta = msgspec.structs.replace(
-                self.meta, promised=write.promised, configuration_revision=revision
-            )
-        self.number = write.number
-
-    def add_entry(self, entry: Entry) -> None:
-        """Add the next entry to apply. Raises `InvalidWrite` if it is out of order or unlogged."""
-        if entry.index != self.applied + 1:
-            raise InvalidWrite(
-                f"entry {entry.index} does not follow {self.applied}, the applied one"
-            )
-        if entry.index > self.end.index:
-            raise InvalidWrite(
-                f"entry {entry.index} is beyond {self.end.index}, the end of the log"
-            )
-        self.entries.append(entry)
-        self.applied = entry.index
-        self.size += len(entry.payload)
-
-    def _truncate_after(self, after: int, entry_at: Callable[[int], Entry]) -> None:
-        """Plan to drop the log entries after `after`. Raises `InvalidWrite` if one is applied."""
-        if after < self.applied:
-            raise InvalidWrite(f"dropping what follows {after}, but {self.applied} is applied")
-        while self.rows and self.rows[-1].index > after:
-            self.rows.pop()
-        if self.rows:
-            self.end = self.rows[-1]
-        else:
-            self.end = self.cut = entry_at(after)
-
-
 class WriteScheduler:
     """Groups the store's requests into transactions and orders their fsyncs.
 
@@ -280,6 +170,7 @@ class WriteScheduler:
         *,
         flush_rows: int = FLUSH_ROWS,
         prune_entries: int = PRUNE_ENTRIES,
+        held_rows_max: int = HELD_ROWS_MAX,
     ) -> None:
         """Set up the scheduler for a disk whose log ends with the entry `end`.
 
@@ -287,7 +178,7 @@ class WriteScheduler:
         `listener` must be set before the first write.
         """
         self.disk = disk
-        self.rows = PendingRows(disk.rows)
+        self.rows = UnflushedRows(disk.rows)
         self.applied = disk.meta.applied_index
         self.applied_in_log = self.applied
         """Up to here the log on disk is committed. Entries are applied before they are written,
@@ -296,13 +187,17 @@ class WriteScheduler:
         self.changing: AbstractContextManager[object] = threading.Lock()
         self.plan = TransactionPlan(disk.meta, end, self.applied)
         self.stopped = False
-        self.flush_holds: set[object] = set()
-        """Readers that are about to open the ledger on disk, and need it to stay at its index."""
+        self.views = OpenViews()
+        self.before_view: Callable[[], None] = lambda: None
+        """Called between a flush and the view that waited for it."""
+        self._held_rows_max = held_rows_max
         self._is_idle = is_idle
         self._flush_rows = flush_rows
         self._prune_entries = prune_entries
         self._backlog: deque[Request] = deque()
         self._reads: list[ReadAt] = []
+        self._sealed_reads: deque[tuple[int, ReadAt]] = deque()  # each awaits the flush of an index
+        self._brief_reads: deque[ReadAt] = deque()
         self._unneeded = 0
 
     def work(self, requests: Iterable[Request]) -> Generator[Step]:
@@ -340,9 +235,26 @@ class WriteScheduler:
         meta = self.disk.meta
         return max(0, min(self._unneeded, meta.applied_index) - meta.prune_index)
 
+    @property
+    def has_background_work(self) -> bool:
+        """Whether `work` would prune, or flush a generation, even without a request."""
+        return bool(self.prunable or (self.rows.sealed and not self.views.is_wal_pinned))
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether the views have closed, and many of the rows that they held are unflushed."""
+        return not self.views and self.rows.sealed_rows >= self._flush_rows * MAX_DEFERRAL_FACTOR
+
+    def held_changes(self) -> list[Changes]:
+        """Return the unflushed changes, oldest first, in a form that later entries do not alter."""
+        return [*(each.changes for each in self.rows.sealed), self.rows.copy_open()]
+
     def abandon(self) -> list[Request]:
         """Remove and return all unfinished storage requests, including waiting reads."""
-        left = [*self._reads, *self._backlog]
+        left: list[Request] = [*(read for _, read in self._sealed_reads), *self._brief_reads]
+        left += [*self._reads, *self._backlog]
+        self._sealed_reads.clear()
+        self._brief_reads.clear()
         self._reads.clear()
         self._backlog.clear()
         return left
@@ -436,7 +348,10 @@ class WriteScheduler:
         if offer.index <= self.applied:
             raise InvalidWrite(f"a snapshot at {offer.index}, but {self.applied} is applied")
         # Nothing of the old ledger may lie over the new one.
+        self.views.cancel("the ledger was replaced by a snapshot")
         yield from self._flush()
+        self._reads[:0] = [read for _, read in self._sealed_reads]
+        self._sealed_reads.clear()
         if disk.mark.index >= offer.index:
             # Down to what holds before and after.
             applied = disk.entry_at(self.applied)
@@ -445,37 +360,101 @@ class WriteScheduler:
             yield partial(disk.install, install, file)
             # The newest entry's time is not in a snapshot: that of before stays true, if early.
             self.applied = offer.index
-            self.rows = PendingRows(disk.rows)
+            self.rows = UnflushedRows(disk.rows)
         self.plan.end = disk.meta.base
         yield partial(disk.set_high_water, install.promised, offer.index, offer.hash)
         self.listener.persisted(install.number)
 
     def _serve_due_reads(self) -> Generator[Step]:
-        """Start each waiting read whose log index has been applied, after flushing the ledger."""
+        """Start each waiting read whose log index has been applied, after flushing the ledger.
+
+        While rows are held for a view, the read waits for the flush of its generation instead.
+        """
         due = [read for read in self._reads if read.index <= self.applied]
-        if due:
+        if due and not self._is_holding_rows:
             yield from self._flush()
+            self.before_view()
         for read in due:
             self._reads.remove(read)
-            if not read.done.set_running_or_notify_cancel():
-                continue
             if 0 < read.index < self.applied:
-                read.done.set_exception(IndexPassed(read.index, self.applied))
+                refuse_read(read, IndexPassed(read.index, self.applied))
+            elif self.applied == self.disk.meta.applied_index:
+                start_read(read)
+            elif read.kind is not ViewKind.BRIEF:
+                self._seal()
+                self._sealed_reads.append((self.applied, read))
+                self.views.cancel("another view is waiting", ViewKind.BACKGROUND)
             else:
-                read.read()
+                self._brief_reads.append(read)
+        self._serve_brief_reads()
+
+    def _serve_brief_reads(self) -> None:
+        """Open the brief views, unless a series of them would delay the flush forever."""
+        if not (self.views.are_all_brief and self._is_flush_overdue):
+            while self._brief_reads:
+                start_read(self._brief_reads.popleft())
+        elif self.views:  # waiting could block the thread that must close them
+            while self._brief_reads:
+                busy = SnapshotFailed("the node is busy writing its ledger: try again")
+                refuse_read(self._brief_reads.popleft(), busy)
+
+    @property
+    def _is_holding_rows(self) -> bool:
+        """Whether changed rows must stay in memory, or be flushed one generation at a time."""
+        return self.views.is_wal_pinned or bool(self.rows.sealed)
+
+    @property
+    def _is_flush_overdue(self) -> bool:
+        """Whether another view waits for a flush, or more rows are held than a flush may defer."""
+        limit = self._flush_rows * MAX_DEFERRAL_FACTOR
+        return bool(self._sealed_reads) or self.rows.sealed_rows >= limit
+
+    @property
+    def _sealed_index(self) -> int:
+        """The log index at which the open generation begins."""
+        return self.rows.sealed[-1].applied if self.rows.sealed else self.disk.meta.applied_index
+
+    def _seal(self) -> None:
+        """End the open generation at the applied index, unless it has no entries."""
+        if self.applied != self._sealed_index:
+            self.rows.seal(self.applied)
 
     def _flush(self) -> Generator[Step]:
-        """Write the unflushed ledger rows to disk, if there are any."""
+        """Write all unflushed ledger rows to disk, if there are any."""
         if self.applied != self.disk.meta.applied_index:
             yield partial(self.disk.flush, self.applied, self.rows.changes)
-            self.rows = PendingRows(self.disk.rows)
+            self.rows = UnflushedRows(self.disk.rows)
+
+    def _flush_oldest_generation(self) -> Generator[Step]:
+        """Write the oldest sealed generation to disk, and start the reads that waited for it."""
+        applied, changes = self.rows.sealed[0]
+        yield partial(self.disk.flush, applied, changes)
+        self.rows.drop_oldest()
+        if not self.rows.sealed:
+            self.rows = self.rows.compacted()
+        while self._sealed_reads and self._sealed_reads[0][0] == applied:
+            self.before_view()
+            start_read(self._sealed_reads.popleft()[1])
+        if self._sealed_reads:
+            self.views.cancel("another view is waiting", ViewKind.BACKGROUND)
+        self._serve_brief_reads()
 
     def _flush_and_prune(self) -> Generator[Step]:
         """Flush ledger rows and prune the log when the writer is idle or too far behind."""
-        behind = max(self.rows.pending, self.applied - self.disk.meta.applied_index)
-        is_due = behind >= self._flush_rows * (1 if self._is_idle() else MAX_DEFERRAL_FACTOR)
-        if is_due and (not self.flush_holds or behind >= HELD_ROWS_MAX):
-            yield from self._flush()
+        behind = max(self.rows.open_rows, self.applied - self._sealed_index)
+        if not self._is_holding_rows:
+            if behind >= self._flush_rows * (1 if self._is_idle() else MAX_DEFERRAL_FACTOR):
+                yield from self._flush()
+        else:
+            if behind >= self._flush_rows:
+                self._seal()
+            if self.rows.sealed and not self.views.is_wal_pinned:
+                yield from self._flush_oldest_generation()
+            elif self.rows.sealed_rows >= self._held_rows_max:
+                self.views.cancel(
+                    f"cancelled, because {self._held_rows_max} ledger rows changed meanwhile: "
+                    "try again when there is less traffic, or raise limits.held_rows"
+                )
         count = self.prunable
         if count and (self._is_idle() or count >= self._prune_entries * MAX_DEFERRAL_FACTOR):
             to = self.disk.meta.prune_index + min(count, self._prune_entries)

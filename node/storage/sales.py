@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
@@ -22,6 +22,7 @@ from node.ledger.tables import LedgerStorage, Table, terminal_of
 from node.storage.errors import SnapshotFailed, StoreClosed, StoreFailed
 from node.storage.ledger_tables import last_rowid, read_prefix
 from node.storage.schema import TABLE_NUMBER
+from node.storage.snapshot import ReadView
 from node.storage.store import Store
 
 READ_ERRORS: Final = (SnapshotFailed, StoreClosed, StoreFailed)
@@ -70,6 +71,7 @@ class _RecordStart(msgspec.Struct, array_like=True, gc=False):
     merchant: str
 
 
+_decode_record = msgspec.msgpack.Decoder(_RecordStart).decode
 _decode_records = msgspec.msgpack.Decoder(list[_RecordStart]).decode
 
 
@@ -118,17 +120,31 @@ class SalesReader:
         Raises `ScanUnfinished` or one of `READ_ERRORS`.
         """
         view, as_of_ms = self._store.open_view().result()
-        with closing(view), self._store.halt_on_read_error():
+        with closing(view), self._store.guard_view():
             deadline = time.monotonic() + _SLICE_S
             self._index_new_rows(view.connection, deadline)
             self._discover_terminals(view.connection, day, deadline)
-            records = (
-                row
-                for terminal in sorted(self._terminals.get(merchant, ()))
-                for row in read_prefix(view.connection, Table.RECORD, f"{terminal}.{day}.")
-            )
+            records = self._read_records(view, merchant, day)
             # Installing a snapshot advances only the second of these times.
             yield MerchantDay(view.rows, max(as_of_ms, view.meta.prune_stamp_ms), records)
+
+    def _read_records(self, view: ReadView, merchant: str, day: int) -> Iterator[tuple[str, bytes]]:
+        """Yield the day's records at the merchant's terminals, including those not yet flushed."""
+        terminals, date = set(self._terminals.get(merchant, ())), f".{day}."
+        held: dict[str, dict[str, bytes]] = defaultdict(dict)
+        for key, value in view.held.get(Table.RECORD, {}).items():
+            if date in key and key.startswith((terminal := terminal_of(key)) + date):
+                held[terminal][key] = value
+                if _decode_record(value).merchant == merchant:
+                    terminals.add(terminal)
+        for terminal in sorted(terminals):
+            rows: Iterable[tuple[str, bytes]]
+            rows = read_prefix(view.connection, Table.RECORD, terminal + date)
+            if terminal in held:
+                rows = sorted((dict(rows) | held[terminal]).items())
+            for row in rows:
+                view.check_cancelled()
+                yield row
 
     def _index_new_rows(self, connection: apsw.Connection, deadline: float) -> None:
         """Update the cache of each merchant's terminals from the rows added since the last call.

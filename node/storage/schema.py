@@ -226,11 +226,12 @@ def _was_written_in_this_format(first_page: bytes) -> bool:
         )
 
 
-def check_pages(connection: apsw.Connection) -> None:
+def check_pages(connection: apsw.Connection, *, with_index: bool = False) -> None:
     """Run SQLite's `quick_check`. Raises `StoreDamaged` if it finds a problem.
 
-    It does not see that a row stands under another key in the index: `scrub` does.
+    Only the slower check `with_index` sees that a row stands under another key in the index.
     """
-    problems = [str(row[0]) for row in connection.execute("PRAGMA quick_check(3)")]
+    check = "integrity_check" if with_index else "quick_check"
+    problems = [str(row[0]) for row in connection.execute(f"PRAGMA {check}(3)")]
     if problems != ["ok"]:
         raise StoreDamaged("SQLite's integrity check: " + "; ".join(problems))

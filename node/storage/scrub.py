@@ -6,7 +6,8 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Container, Iterator
-from contextlib import closing, suppress
+from concurrent.futures import Future, wait
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from functools import partial
 from itertools import chain, repeat
 from pathlib import Path
@@ -16,10 +17,17 @@ import apsw
 
 from node.storage import ledger_tables
 from node.storage.database import Database
-from node.storage.errors import StoreClosed, StoreDamaged, describe_read_failure
+from node.storage.errors import (
+    StoreClosed,
+    StoreDamaged,
+    StoreFailed,
+    describe_read_failure,
+    is_shortage,
+)
 from node.storage.log_table import entry_at, log_after, verify_chain
-from node.storage.pages import PAGE_BYTES, PageReader, find_mismatches
+from node.storage.pages import PAGE_BYTES, ZERO_PAGE, PageReader, find_mismatches, select_used_pages
 from node.storage.schema import WAL_BYTES_KEPT, check_pages, connect, read_meta, read_transaction
+from node.storage.views import FlushHold
 from node.storage.wal import frame_counts
 
 SCAN_BYTES_S: Final = 8 * 1024 * 1024
@@ -42,6 +50,7 @@ _ROWS: Final = 250
 _ENTRIES: Final = 25
 _POLL_STEPS: Final = 100_000
 """SQLite VM steps between checks of the write-ahead log's size."""
+_HOLD_POLL_S: Final = 0.1
 _PUT_OFF_S: Final = 60.0
 _LONG_CHECK_ATTEMPTS: Final = 3
 _CACHE_KIB: Final = 65_536
@@ -50,6 +59,9 @@ _REREAD_PAUSE_S: Final = 0.02
 
 Throttle = Callable[[float, float], None]
 """Called after each chunk with the minimum pause in seconds and the allowed CPU share."""
+
+HoldFlushes = Callable[[], AbstractContextManager[FlushHold | None]]
+"""Keeps a running store from flushing its ledger during a long read transaction."""
 
 
 class Scanner(threading.Thread, ABC):
@@ -72,12 +84,14 @@ class Scanner(threading.Thread, ABC):
         try:
             for pause_s in self._pauses_s:
                 self._sleep(pause_s)
-                # Without a free file descriptor, or during a long lock, try again after the pause.
-                with suppress(apsw.CantOpenError, apsw.BusyError):
+                try:
                     with closing(connect(self._file, None, _CACHE_KIB, readonly=True)) as reader:
                         self._scan(reader)
                     self.passes += 1
-        except StoreClosed:
+                except Exception as problem:
+                    if not is_shortage(problem):  # otherwise try again after the pause
+                        raise
+        except (StoreClosed, StoreFailed):
             pass
         except Exception as problem:  # a scan that ended unnoticed would hide all later damage
             self._on_failure(describe_read_failure(problem, self._file))
@@ -145,14 +159,34 @@ class PageScanner(Scanner):
 class Scrubber(Scanner):
     """Runs `verify_database` within a CPU budget. It finds stale pages with valid checksums."""
 
-    def __init__(self, file: Path, on_failure: Callable[[str], None], *, starts_now: bool) -> None:
+    def __init__(
+        self,
+        file: Path,
+        on_failure: Callable[[str], None],
+        request_hold: Callable[[], Future[FlushHold]],
+        *,
+        starts_now: bool,
+    ) -> None:
         pauses_s = chain([0.0 if starts_now else SCRUB_PAUSE_S], repeat(SCRUB_PAUSE_S))
         super().__init__("store-scrubber", file, on_failure, pauses_s)
+        self._request_hold = request_hold
         self._used_s = 0.0
 
     def _scan(self, connection: apsw.Connection) -> None:
         """Verify the log and the ledger's rows, row counts and checksums, within the CPU budget."""
-        verify_database(connection, self._sleep_for_cpu_budget)
+        verify_database(connection, self._sleep_for_cpu_budget, self._hold_flushes)
+
+    @contextmanager
+    def _hold_flushes(self) -> Iterator[FlushHold]:
+        """Wait for the store's permission to keep a read transaction open."""
+        granted = self._request_hold()
+        try:
+            while not wait([granted], _HOLD_POLL_S).done:
+                self._sleep(0)
+            yield granted.result()
+        finally:
+            if not granted.cancel() and granted.exception() is None:
+                granted.result().release()
 
     def _sleep_for_cpu_budget(self, seconds: float, share: float) -> None:
         """Sleep long enough to keep this thread's CPU use within the fraction `share`.
@@ -174,9 +208,10 @@ def scan_pages(
     """Verify every page of the file, in use or free. Raises `StoreDamaged`, `OSError`.
 
     `pace` is called with the number of pages after each read. The pages whose numbers are in
-    `superseded` are skipped.
+    `superseded` are skipped. A page of zeros is damaged only if the database uses it.
     """
     first = 0
+    zeroed: set[int] = set()
     while chunk := reader.read(first):
         mismatches = find_mismatches(connection, chunk)
         suspects = {at for at in mismatches if first + at + 1 not in superseded}
@@ -187,12 +222,33 @@ def scan_pages(
                 suspects &= set(find_mismatches(connection, reader.read(first)))
         if suspects:
             raise StoreDamaged(f"the checksum of page {first + min(suspects) + 1} does not match")
+        zeroed.update(number for number, page in enumerate(chunk, first + 1) if page == ZERO_PAGE)
         first += len(chunk)
         pace(len(chunk))
+    if zeroed := {number for number in zeroed if number not in superseded}:
+        _check_zeroed_pages(connection, reader, zeroed, pace)
+
+
+def _check_zeroed_pages(
+    connection: apsw.Connection, reader: PageReader, numbers: set[int], pace: Callable[[int], None]
+) -> None:
+    """Raise `StoreDamaged` if the database uses one of these pages, and it still has only zeros."""
+    for _ in range(_REREADS):
+        used = select_used_pages(reader, numbers)
+        if not (numbers := {each for each in used if reader.read(each - 1, 1) == [ZERO_PAGE]}):
+            return
+        time.sleep(_REREAD_PAUSE_S)
+    # The file is inconsistent during a checkpoint, so only a read through SQLite is proof.
+    try:
+        verify_database(connection, lambda seconds, share: pace(0))
+    except (StoreDamaged, apsw.CorruptError) as problem:
+        raise StoreDamaged(f"page {min(numbers)} contains only zeros: {problem}") from problem
 
 
 def verify_database(
-    connection: apsw.Connection, throttle: Throttle = lambda seconds, share: None
+    connection: apsw.Connection,
+    throttle: Throttle = lambda seconds, share: None,
+    hold_flushes: HoldFlushes = nullcontext,
 ) -> None:
     """Verify the whole database: log, rows, index, pages and tallies.
 
@@ -200,8 +256,8 @@ def verify_database(
     """
     _verify_log(connection, throttle)
     _verify_ledger_rows(connection, throttle)
-    _run_long_check(connection, throttle, lambda: check_pages(connection))
-    _run_long_check(connection, throttle, lambda: _check_tallies(connection))
+    _run_long_check(connection, throttle, hold_flushes, lambda: check_pages(connection))
+    _run_long_check(connection, throttle, hold_flushes, lambda: _check_tallies(connection))
 
 
 def _verify_log(connection: apsw.Connection, throttle: Throttle) -> None:
@@ -240,25 +296,29 @@ def _check_tallies(connection: apsw.Connection) -> None:
 
 
 def _run_long_check(
-    connection: apsw.Connection, throttle: Throttle, check: Callable[[], None]
+    connection: apsw.Connection,
+    throttle: Throttle,
+    hold_flushes: HoldFlushes,
+    check: Callable[[], None],
 ) -> None:
-    """Run a slow database check, aborting and retrying it if the write-ahead log gets too big.
+    """Run a slow database check, aborting and retrying it if it is in the way.
 
+    That is when the write-ahead log gets too big, or the store cancels its hold.
     After a few attempts it is left to the next scan, so that it cannot hold up the other checks.
     """
     log = Path(connection.filename_wal)
 
-    def has_grown() -> bool:
-        """Throttle the check, and return whether the write-ahead log has grown too large."""
+    def must_abort(hold: FlushHold | None) -> bool:
+        """Throttle the check, and return whether it must give way."""
         throttle(0, WHOLE_SHARE)
-        return log.stat().st_size > 2 * WAL_BYTES_KEPT
+        return bool(hold and hold.cancellation) or log.stat().st_size > 2 * WAL_BYTES_KEPT
 
     for _ in range(_LONG_CHECK_ATTEMPTS):
-        connection.set_progress_handler(has_grown, _POLL_STEPS)
-        try:
-            check()
-            return
-        except apsw.InterruptError:
-            throttle(_PUT_OFF_S, SHARE)
-        finally:
-            connection.set_progress_handler(None)
+        with hold_flushes() as hold, suppress(apsw.InterruptError):
+            connection.set_progress_handler(partial(must_abort, hold), _POLL_STEPS)
+            try:
+                check()
+                return
+            finally:
+                connection.set_progress_handler(None)
+        throttle(_PUT_OFF_S, SHARE)

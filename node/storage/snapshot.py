@@ -1,10 +1,11 @@
-"""Snapshots (M4): the ledger at one index is copied to a file, fetched, checked and installed."""
+"""Snapshots (M4): views of the ledger, and files that are sent, checked and installed."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import re
+import weakref
 import zlib
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -19,7 +20,7 @@ from node.replication.interface import Install
 from node.replication.log import Entry
 from node.replication.messages import Offer
 from node.storage import errors, ledger_tables, log_table, snapshot_check
-from node.storage.errors import SnapshotDamaged, SnapshotFailed, StoreDamaged
+from node.storage.errors import SnapshotDamaged, SnapshotFailed, SnapshotUnreadable, StoreDamaged
 from node.storage.schema import (
     LEDGER_INDEX,
     SNAPSHOT_APPLICATION_ID,
@@ -27,24 +28,18 @@ from node.storage.schema import (
     check_header,
     check_pages,
     connect,
-    pack_meta,
     read_meta,
-    snapshot_tables,
 )
+from node.storage.views import FlushHold, ViewKind
 
 FOLDER: Final = "snapshots"
 CHUNK_BYTES: Final = 262_144
 """The unit in which a snapshot is verified and sent."""
 
 _PART: Final = re.compile(r"(\d+)-[0-9a-f]{64}\.part")
-_ROWS: Final = 20_000
 _FREE_BYTES: Final = 8 * 1024 * 1024
 _LOOK_STEPS: Final = 100_000
 """SQLite VM steps between checks for shutdown."""
-_COPY: Final = (
-    "INSERT INTO copy.ledger SELECT tab, key, value, crc FROM main.ledger "
-    "WHERE rowid > ? AND rowid <= ?"
-)
 
 
 class SnapshotFile(msgspec.Struct, frozen=True):
@@ -60,19 +55,35 @@ class SnapshotFile(msgspec.Struct, frozen=True):
     size: int
     checksums: tuple[int, ...] = ()
 
+    def open(self) -> IO[bytes]:
+        """Open the file for `read`. Raises `SnapshotUnreadable`, or another `OSError`."""
+        with self._as_unreadable():
+            return self.path.open("rb")
+
     def read(self, file: IO[bytes], offset: int) -> bytes:
         """Read the snapshot file from an offset to the end of that chunk, verifying its checksum.
 
-        Raises `StoreDamaged`, `OSError`.
+        Raises `SnapshotUnreadable`, or another `OSError`.
         """
         if offset >= self.size:
             return b""
         number, skipped = divmod(offset, CHUNK_BYTES)
-        file.seek(offset - skipped)
-        chunk = file.read(CHUNK_BYTES)
+        with self._as_unreadable():
+            file.seek(offset - skipped)
+            chunk = file.read(CHUNK_BYTES)
         if self.checksums and zlib.crc32(chunk) != self.checksums[number]:
-            raise StoreDamaged(f"snapshot {self.index} has changed since it was verified")
+            raise SnapshotUnreadable(self.path, "the snapshot has changed since it was verified")
         return chunk[skipped:]
+
+    @contextlib.contextmanager
+    def _as_unreadable(self) -> Iterator[None]:
+        """Convert an error that another attempt would repeat to `SnapshotUnreadable`."""
+        try:
+            yield
+        except OSError as problem:
+            if errors.is_shortage(problem):
+                raise
+            raise SnapshotUnreadable(self.path, problem.strerror or str(problem)) from problem
 
 
 class FrozenLedger(msgspec.Struct, frozen=True):
@@ -86,6 +97,9 @@ class FrozenLedger(msgspec.Struct, frozen=True):
     rows: LedgerStorage
     entries: Callable[[], Iterator[Entry]]
     close: Callable[[], None]
+
+    def check_cancelled(self) -> None:
+        """Raise `SnapshotFailed` if the store needs the reader to close this view."""
 
     def snapshot_meta(self, stamp_ms: int) -> Meta:
         """Return the metadata to store in a snapshot file made from this view of the ledger.
@@ -102,18 +116,37 @@ class FrozenLedger(msgspec.Struct, frozen=True):
 
 
 class ReadView(FrozenLedger, frozen=True):
-    """A point-in-time view held by a SQLite read transaction, which pins the write-ahead log."""
+    """A point-in-time view held by a SQLite read transaction, which pins the write-ahead log.
+
+    `held` has the changes after entry `last` that `rows` includes, but `connection` does not.
+    """
 
     connection: apsw.Connection
+    hold: FlushHold
+    held: ledger_tables.Changes = {}
+
+    def check_cancelled(self) -> None:
+        """Raise `SnapshotFailed` if the store needs the reader to close this view."""
+        self.hold.check()
+
+    def with_changes(self, held: ledger_tables.Changes) -> ReadView:
+        """Return this view with unflushed changes laid over its rows."""
+        rows = ledger_tables.PendingRows(self.rows, held)
+        return msgspec.structs.replace(self, rows=rows, held=held)
 
 
-def freeze(file: Path, vfs: str | None, *, readonly: bool = True) -> ReadView:
+def freeze(
+    file: Path, vfs: str | None, *, readonly: bool = True, hold: FlushHold | None = None
+) -> ReadView:
     """Open a point-in-time view of the committed log and ledger.
 
-    Its connection can write to an attached file only if `readonly` is false.
+    Its connection can write to an attached file only if `readonly` is false. `hold` is released
+    when the view is closed or dropped, or cannot be opened.
     Raises `apsw.Error`, `StoreDamaged`, `SnapshotFailed`.
     """
+    hold = hold or FlushHold(ViewKind.LONG, lambda released: None)
     with contextlib.ExitStack() as opened:
+        opened.callback(hold.release)
         try:
             connection = connect(file, vfs, cache_kib=8192, readonly=readonly)
             opened.callback(connection.close)
@@ -123,65 +156,12 @@ def freeze(file: Path, vfs: str | None, *, readonly: bool = True) -> ReadView:
             # No file descriptor left, say. The disk is as good as it was: ask again.
             raise SnapshotFailed(f"the ledger cannot be opened: {problem}") from problem
         last = log_table.entry_at(connection, meta, meta.applied_index)
-        opened.pop_all()
+        close = opened.pop_all().close
+    weakref.finalize(connection, hold.release)  # a generator that never started closes nothing
     count = last.index - meta.prune_index
     entries = partial(log_table.log_after, connection, meta.prune_index, count)
     rows = ledger_tables.ReadRows(connection)
-    return ReadView(meta, last, rows, entries, connection.close, connection)
-
-
-def copy(view: ReadView, check_open: Callable[[], None], suffix: str = "snapshot") -> SnapshotFile:
-    """Copy the ledger to a new, verified snapshot file, and delete older ones with this suffix.
-
-    `check_open` raises when the store is being closed. Raises `SnapshotFailed` where a file cannot
-    be written, for example on a full disk; the store is unaffected. Raises `StoreDamaged` or
-    `apsw.Error` if the ledger is damaged.
-    """
-    database = Path(view.connection.filename)
-    folder = database.parent / FOLDER
-    file = folder / f"{view.last.index}-{view.last.hash.hex()}.{suffix}"
-    try:
-        # Payments have priority: the last free space is reserved for the log.
-        errors.check_room(database.parent, database.stat().st_size, "a copy of the ledger")
-        folder.mkdir(exist_ok=True)
-        try:
-            file.write_bytes(b"")  # only what is there can be attached
-            _copy_rows_and_meta(view, file, check_open)
-            with file.open("rb") as written:
-                checksums = tuple(map(zlib.crc32, iter(partial(written.read, CHUNK_BYTES), b"")))
-            snapshot_check.verify(file, check_open)
-            for older in folder.glob(f"*.{suffix}"):
-                if older != file:
-                    older.unlink()
-        except BaseException:
-            file.unlink(missing_ok=True)
-            raise
-    except Exception as problem:
-        if isinstance(problem, OSError | apsw.CantOpenError) or errors.is_full(problem, folder):
-            raise SnapshotFailed(
-                "cannot create a snapshot: "
-                + errors.describe_for_operator(problem, database.parent)
-            ) from problem
-        raise
-    last = view.last
-    return SnapshotFile(last.index, last.epoch, last.hash, file, file.stat().st_size, checksums)
-
-
-def _copy_rows_and_meta(view: ReadView, file: Path, check_open: Callable[[], None]) -> None:
-    """Copy a view's ledger rows to a snapshot file in synced chunks, then write its meta row."""
-    connection = view.connection
-    connection.execute("ATTACH ? AS copy", (str(file),)).fetchall()
-    connection.execute(snapshot_tables("copy")).fetchall()
-    ((last,),) = connection.execute("SELECT max(rowid) FROM main.ledger").fetchall()
-    with file.open("rb") as written:
-        for start in range(0, last if isinstance(last, int) else 0, _ROWS):
-            check_open()
-            connection.execute(_COPY, (start, start + _ROWS)).fetchall()
-            os.fdatasync(written)  # one large sync at the end would stall the log's syncs
-    meta = view.snapshot_meta(log_table.stamp_at(connection, view.meta, view.last.index))
-    connection.execute("INSERT INTO copy.meta VALUES (1, ?, ?)", pack_meta(meta)).fetchall()
-    connection.execute("COMMIT").fetchall()
-    connection.execute("DETACH copy").fetchall()
+    return ReadView(meta, last, rows, entries, close, connection, hold)
 
 
 def release(file: IO[bytes]) -> None:
@@ -219,17 +199,15 @@ def delete_leftovers(disk: Path, applied: int | None = None) -> None:
     for file in disk.glob(f"{FOLDER}/*"):
         found = _PART.fullmatch(file.name)
         if applied is None or found is None or int(found[1]) <= applied:
-            # A leftover file only wastes space.
-            with contextlib.suppress(OSError):
-                file.unlink()
+            errors.delete_quietly(file)
 
 
-def check(file: Path, offer: Offer, cluster_id: str, check_open: Callable[[], None]) -> None:
-    """Verify a downloaded snapshot. Deletes it and raises `SnapshotDamaged` if it is corrupt.
+def check(file: Path, offer: Offer, cluster_id: str, check_open: Callable[[], None]) -> int:
+    """Verify a downloaded snapshot and return its CRC, or delete it and raise `SnapshotDamaged`.
 
     Checks its size, pages, cluster id, index, epoch, chain hash, row checksums and tallies. Raises
     `OSError` (ENOSPC), and keeps the file, if it is intact but there is no space to install it.
-    `check_open` is as in `copy`.
+    `check_open` raises when the store is being closed.
     """
 
     def abort_if_closed() -> bool:
@@ -238,6 +216,7 @@ def check(file: Path, offer: Offer, cluster_id: str, check_open: Callable[[], No
         return False
 
     try:
+        crc = _file_crc(file)
         check_header(file, SNAPSHOT_APPLICATION_ID)
         check_size(file)
         connection = apsw.Connection(str(file), flags=apsw.SQLITE_OPEN_READONLY)
@@ -248,13 +227,35 @@ def check(file: Path, offer: Offer, cluster_id: str, check_open: Callable[[], No
             snapshot_check.check_contents(connection)
         finally:
             connection.close()
-    except (apsw.Error, StoreDamaged) as problem:
+    except (apsw.Error, StoreDamaged, ValueError) as problem:
         file.unlink(missing_ok=True)
         raise SnapshotDamaged(f"{file}: {problem}") from problem
     except OSError as problem:
         raise SnapshotDamaged(f"{file}: cannot be read: {problem.strerror}") from problem
     # Its rows and their index, in the write-ahead log and then in the database.
     errors.check_room(file.parent, 3 * file.stat().st_size, "installing a snapshot")
+    return crc
+
+
+def check_unchanged(file: Path, crc: int) -> None:
+    """Delete a downloaded snapshot and raise `SnapshotDamaged`, unless it still has this CRC."""
+    try:
+        if _file_crc(file) == crc:
+            return
+        problem = "has changed since it was verified"
+    except OSError as error:
+        problem = f"cannot be read: {error.strerror}"
+    errors.delete_quietly(file)
+    raise SnapshotDamaged(f"the downloaded snapshot {file} {problem}")
+
+
+def _file_crc(file: Path) -> int:
+    """Return the CRC-32 of a whole file. Raises `OSError`."""
+    crc = 0
+    with file.open("rb") as stream:
+        while chunk := stream.read(_FREE_BYTES):
+            crc = zlib.crc32(chunk, crc)
+    return crc
 
 
 def check_size(file: Path) -> None:
@@ -286,14 +287,21 @@ def check_offer(meta: Meta, offer: Offer, cluster_id: str) -> None:
         )
 
 
-def replace(connection: apsw.Connection, install: Install, file: Path, meta: Meta) -> Meta:
+def replace(
+    connection: apsw.Connection,
+    install: Install,
+    file: Path,
+    meta: Meta,
+    check_file: Callable[[], None],
+) -> Meta:
     """Atomically replaces the ledger and log with a snapshot, and returns the new meta row.
 
     Checked once more inside the transaction: the file is the one offered, and each of its rows
-    arrived. Raises `StoreDamaged`, `apsw.Error`; nothing is changed then.
+    arrived. Raises `StoreDamaged`, `apsw.Error`; nothing is changed then. `check_file` is called
+    before the commit and after an error, so that a fault of the file is not blamed on the ledger.
     """
-    connection.execute("ATTACH ? AS fetched", (str(file),)).fetchall()
     try:
+        connection.execute("ATTACH ? AS fetched", (str(file),)).fetchall()
         connection.execute("BEGIN").fetchall()
         becomes = meta_after_install(install, read_meta(connection, "fetched"), meta)
         # Rebuilding the index at the end is faster than inserting keys in random order.
@@ -307,11 +315,14 @@ def replace(connection: apsw.Connection, install: Install, file: Path, meta: Met
             connection.execute(statement).fetchall()
         ledger_tables.check_tallies(connection, becomes.tallies)
         connection.execute(*becomes.update()).fetchall()
+        check_file()
         connection.execute("COMMIT").fetchall()
-    except BaseException:
+    except BaseException as problem:
         # Where this fails, too, SQLite rolls back when the file is opened next.
         with contextlib.suppress(apsw.Error):
             connection.execute("ROLLBACK").fetchall()
+        if not isinstance(problem, SnapshotDamaged):
+            check_file()
         raise
     finally:
         with contextlib.suppress(apsw.Error):

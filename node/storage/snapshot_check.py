@@ -39,13 +39,12 @@ def verify(file: Path, check_open: Callable[[], None]) -> None:
     if file.stat().st_size <= INLINE_BYTES:
         check_file(file)
         return
-    with workers.run_child_process("node.storage.snapshot_worker", str(file)) as worker:
+    with workers.run_child_process("node.storage.snapshot_worker", str(file)) as (worker, answers):
         while worker.returncode is None:
             check_open()
             with suppress(subprocess.TimeoutExpired):
                 worker.wait(_POLL_S)
-        assert worker.stdout is not None, "it is a pipe"
-        if damage := worker.stdout.read():
+        if damage := answers.read():
             raise StoreDamaged(damage.decode())
         if worker.returncode:
             raise SnapshotFailed(f"the snapshot check exited with status {worker.returncode}")

@@ -1,6 +1,6 @@
 """The process that verifies a large snapshot: `python -m node.storage.snapshot_worker FILE`.
 
-It prints any damage, and exits when its input is closed.
+It sends its parent any damage, and exits when its input is closed.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from node.storage.snapshot_check import check_file
 
 
 def main(file: str) -> None:
-    """Verify a snapshot file in the worker process, and print any corruption found."""
+    """Verify a snapshot file in the worker process, and report any corruption found."""
     workers.exit_with_parent()
     os.nice(workers.NICENESS)
     try:
         check_file(Path(file))
-    except (StoreDamaged, apsw.Error) as problem:
-        if not errors.is_damage(problem):
+    except (StoreDamaged, apsw.Error, ValueError) as problem:
+        if errors.is_shortage(problem):
             raise
-        sys.stdout.buffer.write(errors.describe(problem)[:1000].encode(errors="replace"))
+        workers.send_to_parent(errors.describe(problem)[:1000].encode(errors="replace"))
 
 
 if __name__ == "__main__":

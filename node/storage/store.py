@@ -10,7 +10,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import IO
+from typing import IO, Any, TypeVar
 
 from node.replication.log import Entry
 from node.replication.messages import Offer
@@ -20,18 +20,11 @@ from node.storage.audit_job import AuditJob
 from node.storage.database import CHECKPOINT_RETRY_S, Database, Readers
 from node.storage.errors import StoreFull
 from node.storage.interface import Storage
-from node.storage.ledger_tables import PendingRows, ReadRows
+from node.storage.ledger_tables import ChangedKeys, Changes, PendingRows, ReadRows
 from node.storage.log_table import entry_at, last_index, read_verified
 from node.storage.recovery import Lock, Recovered
-from node.storage.rounds import (
-    FLUSH_ROWS,
-    Fail,
-    Listener,
-    Request,
-    Stop,
-    WriteScheduler,
-    fail_pending_reads,
-)
+from node.storage.requests import Fail, ReadAt, Request, Stop, fail_pending_reads
+from node.storage.rounds import FLUSH_ROWS, HELD_ROWS_MAX, Listener, WriteScheduler
 from node.storage.schema import read_meta, read_transaction
 from node.storage.scrub import (
     SCAN_BYTES_S,
@@ -41,9 +34,13 @@ from node.storage.scrub import (
     scan_pages,
     verify_database,
 )
-from node.storage.snapshot import FrozenLedger, SnapshotFile
+from node.storage.snapshot import ReadView, SnapshotFile
+from node.storage.snapshot_copy import SnapshotCopier
+from node.storage.unflushed_rows import merge
+from node.storage.views import FlushHold, ViewKind
 
 Queue = SimpleQueue[Request]
+T = TypeVar("T")
 
 
 class Store(Storage):
@@ -56,6 +53,8 @@ class Store(Storage):
         super().__init__(node, database.file, rounds)
         self.is_full = False
         """Whether it stopped only because the disk is full, and can be reopened later."""
+        self.is_download_damaged = False
+        """Whether it stopped only because of a snapshot that it was installing, and can reopen."""
         self._lock = lock
         self._database = database
         self._requests = requests
@@ -67,7 +66,11 @@ class Store(Storage):
         self._thread = threading.Thread(target=self._run_writer, name="store-writer", daemon=True)
         self._readers = Readers(database.file, database.vfs, self.halt_on_read_error)
         database.before_install = self._readers.drain
+        database.views = rounds.views
+        rounds.views.on_release = partial(self._wake_ups.put, None)
+        rounds.before_view = database.protect_rows
         self._scanners: list[Scanner] = []
+        self._copies: set[Future[Any]] = set()
 
     @staticmethod
     def open(
@@ -78,6 +81,7 @@ class Store(Storage):
         fault_file: Path | None = None,
         flush_rows: int = FLUSH_ROWS,
         scrub_bytes_s: int = SCAN_BYTES_S,
+        held_rows: int = HELD_ROWS_MAX,
     ) -> tuple[Store, Recovered]:
         """Open and verify the store in a data directory, creating a new disk if it has none.
 
@@ -87,7 +91,7 @@ class Store(Storage):
         `entries_in_memory`: how many entries at the end of the log to hand over (more if more are
         not applied). `fault_file`: see `node.storage.faults`; only for drills. `flush_rows`: how
         many changed ledger rows to gather in memory before they are written. `scrub_bytes_s`: the
-        I/O budget of the page scan.
+        I/O budget of the page scan. `held_rows`: how many changed rows views may keep in memory.
         Raises `StoreRefused` naming the file and what is wrong; nothing is changed then. Where only
         room on the disk is missing that is `StoreFull`: try again when there is some.
         """
@@ -112,6 +116,7 @@ class Store(Storage):
                     recovery.check_recent_rows(database)
                 snapshot.delete_leftovers(disk, recovered.meta.applied_index)
                 recovery.make_durable(database, recovered)
+                recovery.leave_warning(disk)
                 requests: Queue = SimpleQueue()
                 rounds = WriteScheduler(
                     database,
@@ -119,13 +124,18 @@ class Store(Storage):
                     recovered.stamp_ms,
                     requests.empty,
                     flush_rows=flush_rows,
+                    held_rows_max=held_rows,
                 )
                 store = Store(node, lock, database, rounds, requests)
                 opened.pop_all()
         except StoreFull:
             snapshot.delete_leftovers(disk)  # so that the next try may do
             raise
-        store._scanners.append(Scrubber(database.file, store._request_halt, starts_now=not at_once))
+        store._scanners.append(
+            Scrubber(
+                database.file, store._request_halt, store._hold_for_scan, starts_now=not at_once
+            )
+        )
         store._scanners.append(
             PageScanner(database, store._request_halt, scrub_bytes_s, starts_now=not at_once)
         )
@@ -157,8 +167,7 @@ class Store(Storage):
             self._thread.join()
         self._ended = True
         self._fail_queued_reads(self._rounds.abandon())
-        if self._snapshot is not None:
-            wait([self._snapshot])  # a moment: it sees that the store is closed
+        wait([each for each in self._copies.copy() if each.running()])  # they see that it is closed
         for job in self._audits.copy():
             job.cancel()
             job.finished.wait()
@@ -197,31 +206,33 @@ class Store(Storage):
     def open_snapshot(self) -> Future[tuple[SnapshotFile, IO[bytes]]]:
         """Create an unlinked snapshot for a backup. Free it with `snapshot.release`."""
 
-        def copy_and_open(view: snapshot.ReadView) -> tuple[SnapshotFile, IO[bytes]]:
-            """Copy a ledger view to a backup snapshot file, then open and unlink that file."""
-            with closing(view):
-                made = snapshot.copy(view, self._check_open, f"backup-{secrets.token_hex(4)}")
+        def open_and_unlink(made: SnapshotFile) -> tuple[SnapshotFile, IO[bytes]]:
+            """Open a snapshot file, and remove its name."""
             try:
                 return made, made.path.open("r+b")
             except OSError as problem:
                 raise errors.SnapshotFailed(f"cannot open a snapshot: {problem}") from problem
             finally:
-                made.path.unlink(missing_ok=True)
+                errors.delete_quietly(made.path)
 
-        freeze = partial(snapshot.freeze, self._file, self._database.vfs, readonly=False)
-        return self._read_at(0, freeze, copy_and_open)
+        return self._copy_ledger(f"backup-{secrets.token_hex(4)}", open_and_unlink)
 
-    def open_view(self) -> Future[tuple[snapshot.ReadView, int]]:
-        """Open a view of the current ledger, and return it with its newest timestamp.
+    def open_view(self) -> Future[tuple[ReadView, int]]:
+        """Open a brief view of the current ledger, and return it with its newest timestamp.
 
-        The caller closes the view.
+        It does not wait for other views, but may fail with `SnapshotFailed`. The caller closes it.
         """
 
-        def open_view_with_timestamp() -> tuple[snapshot.ReadView, int]:
-            """Return a point-in-time view of the ledger, and the time of its last change."""
-            return snapshot.freeze(self._file, self._database.vfs), self._rounds.stamp_ms
+        def open_with_changes() -> tuple[ReadView, list[Changes], int]:
+            """Return a view of the disk, the unflushed changes, and the time of the last one."""
+            return self._freeze(ViewKind.BRIEF), self._rounds.held_changes(), self._rounds.stamp_ms
 
-        return self._read_at(0, open_view_with_timestamp, lambda frozen: frozen)
+        def combine(opened: tuple[ReadView, list[Changes], int]) -> tuple[ReadView, int]:
+            """Lay the changes over the view."""
+            view, generations, stamp_ms = opened
+            return view.with_changes(merge(generations)), stamp_ms
+
+        return self._read_at(0, open_with_changes, combine, ViewKind.BRIEF)
 
     def snapshot_part(self, index: int, chain: bytes) -> Path:
         """Return the download path for a snapshot, and delete other partial downloads."""
@@ -229,32 +240,24 @@ class Store(Storage):
 
     def check_snapshot(self, path: Path, offer: Offer) -> None:
         """Verify a downloaded snapshot against its offer. Raises `SnapshotDamaged`."""
-        snapshot.check(path, offer, self._bound, self._check_open)
+        crc = snapshot.check(path, offer, self._bound, self._check_open)
+        self._database.download_crcs = {path: crc}
 
     def audit(self, at_index: int, job: AuditJob | None = None) -> Future[AuditReport]:
         """Start a full or routine audit at exactly `at_index` (0: now)."""
-        running, holds = job or AuditJob(), self._rounds.flush_holds
+        running = job or AuditJob()
 
-        def open_view_and_hold_flushes() -> snapshot.ReadView:
-            """Return a point-in-time view of the ledger, and pause ledger flushes for the audit.
-
-            They resume once the audit has the view.
-            """
-            view = snapshot.freeze(self._file, self._database.vfs, readonly=False)
-            holds.add(running)
-            return view
-
-        def run_audit_job(view: snapshot.ReadView) -> AuditReport:
+        def run_audit_job(view: ReadView) -> AuditReport:
             """Audit a ledger view, tracking the job so that closing the store cancels it."""
             self._audits.append(running)
             if self._closed:
                 running.cancel()
             try:
-                return running.run(view, partial(holds.discard, running))
+                return running.run(view)
             finally:
                 self._audits.remove(running)
 
-        return self._read_at(at_index, open_view_and_hold_flushes, run_audit_job)
+        return self._read_at(at_index, self._freeze, run_audit_job)
 
     # -- the writer thread -----------------------------------------------------------------------
 
@@ -272,13 +275,17 @@ class Store(Storage):
                 while not requests.empty():
                     taken.append(requests.get_nowait())
                 self._process_requests(taken)
+                taken.clear()  # a finished read must not keep its view open
                 self._database.checkpoint(is_idle=requests.empty())
         except Exception as problem:
             folder = self._file.parent
             self.is_full = errors.is_full(problem, folder)
+            self.is_download_damaged = isinstance(problem, errors.SnapshotDamaged)
             self._failure = errors.describe_for_operator(problem, folder)
             self._ended = True
-            self._database.roll_back_after_error(doubted=not self.is_full)
+            self._database.roll_back_after_error(
+                doubted=not (self.is_full or self.is_download_damaged)
+            )
             self._fail_queued_reads(rounds.abandon())
             with suppress(Exception):
                 rounds.listener.failed(self._failure)
@@ -287,7 +294,7 @@ class Store(Storage):
         """Block the writer thread until a request arrives or background disk work is due."""
         retry_s = CHECKPOINT_RETRY_S if self._database.has_unprotected_rows else None
         with suppress(Empty):
-            self._wake_ups.get(not self._rounds.prunable, retry_s)
+            self._wake_ups.get(not self._rounds.has_background_work, retry_s)
         while not self._wake_ups.empty():
             self._wake_ups.get_nowait()
 
@@ -341,20 +348,49 @@ class Store(Storage):
             # missed. Not before it is borrowed: an installation waits for who holds changes.
             yield PendingRows(ReadRows(connection), self._rounds.rows.changes)
 
-    def _freeze(self) -> FrozenLedger:
-        """Open a point-in-time view of the log and the ledger on disk."""
-        return snapshot.freeze(self._file, self._database.vfs)
+    def _freeze(self, kind: ViewKind = ViewKind.LONG, *, readonly: bool = True) -> ReadView:
+        """Open a view of the log and the ledger on disk, and hold flushes until it is closed."""
+        hold = self._rounds.views.hold(kind)
+        return snapshot.freeze(self._file, self._database.vfs, readonly=readonly, hold=hold)
+
+    def _hold_for_scan(self) -> Future[FlushHold]:
+        """Hold flushes for a long check of the row scan, once the other views allow that."""
+        kind, granted = ViewKind.BACKGROUND, Future[FlushHold]()
+        hold = self._rounds.views.hold
+        self._enqueue(ReadAt(0, lambda: granted.set_result(hold(kind)), granted, kind))
+        return granted
 
     def _start_snapshot(self) -> Future[SnapshotFile]:
         """Start copying the current ledger to a snapshot file in the background."""
+        return self._copy_ledger("snapshot", lambda made: made)
 
-        def copy_and_close(view: snapshot.ReadView) -> SnapshotFile:
-            """Copy a ledger view to a snapshot file, and close the view."""
-            with closing(view):
-                return snapshot.copy(view, self._check_open)
+    def _copy_ledger(self, suffix: str, finish: Callable[[SnapshotFile], T]) -> Future[T]:
+        """Make a snapshot file in the background, and return a future of `finish` for it."""
+        flushed, token = self._database.flushed_keys, object()
 
-        freeze = partial(snapshot.freeze, self._file, self._database.vfs, readonly=False)
-        return self._read_at(0, freeze, copy_and_close)
+        def open_view() -> tuple[ReadView, ChangedKeys]:
+            """Open a view, and return it with the keys that were flushed since the last one."""
+            view, changed = self._freeze(readonly=False), flushed.get(token, {})
+            flushed[token] = {}
+            return view, changed
+
+        def next_view() -> tuple[ReadView, ChangedKeys]:
+            """Wait until the writer has opened another view."""
+            return self._read_at(0, open_view, lambda opened: opened).result()
+
+        def copy(opened: tuple[ReadView, ChangedKeys]) -> T:
+            """Make the file, beginning with the first view."""
+            report = self.on_snapshot_damaged
+            copier = SnapshotCopier(self._file, next_view, self._check_open, report)
+            try:
+                return finish(copier.make(opened[0], suffix))
+            finally:
+                del flushed[token]
+
+        done = self._read_at(0, open_view, copy)
+        self._copies.add(done)
+        done.add_done_callback(self._copies.discard)
+        return done
 
     def _run_in_background(self, work: Callable[[], None]) -> None:
         """Run `work` on a new daemon thread."""

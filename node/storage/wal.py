@@ -55,7 +55,7 @@ class WriteAheadLog:
     def check_frames(self, connection: apsw.Connection, after: int, last: int) -> None:
         """Verify the frames after number `after`, up to `last`. Raises `StoreDamaged`.
 
-        No other thread may write to the database meanwhile.
+        No other thread may restart the write-ahead log meanwhile.
         """
         if after < last and not self._frames_are_valid(
             connection, self._read_header(), after, last

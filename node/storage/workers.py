@@ -1,4 +1,7 @@
-"""Runs a module in a child process that cannot outlive its node."""
+"""Runs a module in a child process that cannot outlive its node.
+
+The child answers on a pipe of its own, because anything in its interpreter may print.
+"""
 
 from __future__ import annotations
 
@@ -9,26 +12,46 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
+from typing import IO, Final
 
 NICENESS: Final = 10
 """About a tenth of a core that the node also wants, and all of an idle one."""
 
+_PIPE_VARIABLE: Final = "KESSAI_WORKER_PIPE"
+
 
 @contextmanager
-def run_child_process(module: str, *arguments: str) -> Iterator[subprocess.Popen[bytes]]:
-    """Run a Python module as a child process, and kill it after the block. Raises `OSError`."""
-    with subprocess.Popen(
-        [sys.executable, "-m", module, *arguments],
-        cwd=Path(__file__).parents[2],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        bufsize=0,
-    ) as worker:
+def run_child_process(
+    module: str, *arguments: str
+) -> Iterator[tuple[subprocess.Popen[bytes], IO[bytes]]]:
+    """Run a Python module as a child process, and kill it after the block. Raises `OSError`.
+
+    Yields the process, and the pipe with what it passes to `send_to_parent`.
+    """
+    reading, writing = os.pipe()
+    with open(reading, "rb", buffering=0) as answers:
         try:
-            yield worker
+            worker = subprocess.Popen(
+                [sys.executable, "-m", module, *arguments],
+                cwd=Path(__file__).parents[2],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.DEVNULL,
+                pass_fds=[writing],
+                env={**os.environ, _PIPE_VARIABLE: str(writing)},
+            )
         finally:
-            worker.kill()
+            os.close(writing)
+        with worker:
+            try:
+                yield worker, answers
+            finally:
+                worker.kill()
+
+
+def send_to_parent(data: bytes) -> None:
+    """In the child: write to the parent's pipe, or to standard output if started by hand."""
+    with open(int(os.environ.get(_PIPE_VARIABLE, 1)), "wb", closefd=False) as pipe:
+        pipe.write(data)
 
 
 def exit_with_parent() -> None:

@@ -18,7 +18,7 @@ import msgspec
 from coordinator.runtime.addresses import split_address
 from coordinator.tls.connections import Credentials
 from node.replication.log import Count
-from node.storage.errors import StoreFailed, check_room
+from node.storage.errors import check_room
 from node.storage.snapshot import CHUNK_BYTES, SnapshotFile
 from node.transport.frames import FRAME_BYTES, PREFACE, Codec, FrameReader
 from node.transport.handshake import OPENING, Refusal, SnapshotRequest
@@ -59,7 +59,8 @@ class SnapshotSender:
 
         `known` lists the permitted nodes, and `find(index, hash)` looks up a snapshot.
 
-        `on_sent` receives the size of each chunk sent. `guard` is `Storage.halt_on_read_error`.
+        `on_sent` receives the size of each chunk sent. `guard` is
+        `Storage.discard_unreadable_snapshot`.
         """
         self._cluster_id = cluster_id
         self._known = known
@@ -79,7 +80,7 @@ class SnapshotSender:
             writer.close()
             async with asyncio.timeout(STALLED_S):
                 await writer.wait_closed()
-        except (OSError, StoreFailed):
+        except OSError:
             pass  # the asker has gone, or takes nothing any more; or the file cannot be read
         finally:
             writer.transport.abort()
@@ -93,7 +94,7 @@ class SnapshotSender:
             writer.write(ANSWER.encode(Refusal(description)))
             return
         writer.write(ANSWER.encode(SnapshotSize(found.size)))
-        with await asyncio.to_thread(found.path.open, "rb") as file:
+        with await asyncio.to_thread(self._open, found) as file:
             offset = request.offset
             while data := await asyncio.to_thread(self._read_chunk, found, file, offset):
                 offset += len(data)
@@ -103,8 +104,13 @@ class SnapshotSender:
                 self._on_sent(len(data))
                 await self._sleep(len(data) / self._bytes_s)
 
+    def _open(self, snapshot: SnapshotFile) -> IO[bytes]:
+        """Open the snapshot's file, and have it discarded if that fails."""
+        with self._guard():
+            return snapshot.open()
+
     def _read_chunk(self, snapshot: SnapshotFile, file: IO[bytes], offset: int) -> bytes:
-        """Read the snapshot's chunk at `offset`, and halt the store if the read fails."""
+        """Read the snapshot's chunk at `offset`, and have the file discarded if that fails."""
         with self._guard():
             return snapshot.read(file, offset)
 

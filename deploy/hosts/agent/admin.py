@@ -60,6 +60,7 @@ def main() -> None:
     for action, text in (
         ("has-data", "show whether a node or etcd member has data"),
         ("new-disk", "archive the data of a stopped node or etcd member"),
+        ("repair-checksums", "verify a stopped node's data, and rewrite its page checksums"),
         ("put-data", "give an empty, stopped server the tar archive on standard input"),
     ):
         add_action(action, help=text).add_argument("name")
@@ -96,6 +97,8 @@ def _dispatch(arguments: argparse.Namespace) -> object:
             systemctl("disable --now --no-reload", units)
         case "new-disk":
             _archive_data(manifest, arguments.name)
+        case "repair-checksums":
+            return _repair_checksums(manifest, arguments.name)
         case "put-data":
             _put_data(manifest, arguments.name)
         case _:
@@ -168,6 +171,28 @@ def _archive_data(manifest: Manifest, name: str) -> None:
         run("sync", data.parent)
 
 
+def _switch_to_owner(folder: Path) -> None:
+    """Continues as the service user, who controls `folder`: root must not follow its links."""
+    os.setgroups([])
+    os.setgid(folder.stat().st_gid)
+    os.setuid(folder.stat().st_uid)
+
+
+def _repair_checksums(manifest: Manifest, name: str) -> str:
+    """Repairs a stopped node's page checksums, and returns where the original data is kept."""
+    from node.storage import StoreRefused, repair  # no other action needs the storage engine
+
+    data = _stopped_data_directory(manifest, name)
+    if manifest.kinds[name] != "node" or not data.exists():
+        raise AgentError(f"{name} has no ledger in {data}")
+    _switch_to_owner(data.parent)
+    os.umask(0o077)
+    try:
+        return str(repair.repair_page_checksums(data.parent))
+    except StoreRefused as problem:
+        raise AgentError(str(problem)) from problem
+
+
 def _put_data(manifest: Manifest, name: str) -> None:
     """Installs an uploaded data directory for a stopped node that has no data.
 
@@ -178,10 +203,7 @@ def _put_data(manifest: Manifest, name: str) -> None:
         raise AgentError(f"{name} already has data in {data}")
     data.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     shutil.chown(data.parent, USER, USER)
-    # The service user controls this directory, so root must not follow its links.
-    os.setgroups([])
-    os.setgid(data.parent.stat().st_gid)
-    os.setuid(data.parent.stat().st_uid)
+    _switch_to_owner(data.parent)
     with tempfile.TemporaryDirectory(prefix=".incoming-", dir=data.parent) as work:
         if subprocess.run(["tar", "--extract", "--gzip"], cwd=work, check=False).returncode:
             raise AgentError(f"the data of {name} could not be unpacked")

@@ -52,7 +52,7 @@ def test_audit_worker_sees_the_requested_index_while_payments_continue(tmp_path,
     report = future.result(WAIT_S)
     assert (report.chain_hash, report.records, report.problem) == (entries[4].hash, 10, "")
     assert (report.incremental, store.audit_progress) == (incremental, "")
-    assert not store._rounds.flush_holds
+    assert not store._rounds.views
 
 
 def test_damage_found_by_the_audit_worker_halts_the_store(stopped):
@@ -118,14 +118,3 @@ def test_a_full_audit_reports_rising_progress(tmp_path):
         audit_everything(view, Progress(reported.append))
     assert reported == sorted(reported)
     assert {percent // 25 for percent in reported} == {0, 1, 2, 3}
-
-
-def test_audit_checkpoints_the_wal_that_accumulated_while_it_ran(tmp_path, monkeypatch):
-    """After an audit, the write-ahead log that grew meanwhile is written to the database."""
-    monkeypatch.setattr(audit_job, "WAL_BYTES_KEPT", 0)
-    monkeypatch.setattr(audit_job, "MIN_FREE_BYTES", 0)
-    store, listener, _ = opened(tmp_path)
-    settle(store, listener, log(3, commands=50))
-    before = (tmp_path / DATABASE).stat().st_size
-    store.audit(0).result(WAIT_S)
-    assert (tmp_path / DATABASE).stat().st_size > before

@@ -25,6 +25,7 @@ from node.storage import (
     snapshot,
 )
 from node.storage.audit_checkpoint import CheckpointDamaged
+from node.storage.errors import SnapshotUnreadable
 from node.storage.pages import PAGE_BYTES
 from node.storage.restore import LedgerImage
 from tests.node.storage.parts import (
@@ -136,13 +137,15 @@ class Replica:
         return entries[: FLUSHED - PRUNED]
 
     def send_snapshot(self):
+        """Send the offered snapshot, or a new one if it is damaged."""
+        with suppress(SnapshotUnreadable), self.store.discard_unreadable_snapshot():
+            return self.send(self.offered)
+        return self.send(self.store.make_snapshot().result(WAIT_S))
+
+    def send(self, made):
         sent = self.folder / "sent"
-        with (
-            self.offered.path.open("rb") as file,
-            sent.open("wb") as out,
-            self.store.halt_on_read_error(),
-        ):
-            while data := self.offered.read(file, out.tell()):
+        with made.open() as file, sent.open("wb") as out:
+            while data := made.read(file, out.tell()):
                 out.write(data)
         return restored(sent)
 

@@ -66,7 +66,9 @@ def test_snapshot_contains_only_the_ledger_at_its_index(tmp_path: Path) -> None:
 def test_snapshot_is_consistent_despite_concurrent_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.storage.snapshot._ROWS", 70)  # piece by piece, the last one not full
+    monkeypatch.setattr(
+        "node.storage.snapshot_copy.CHUNK_ROWS", 70
+    )  # piece by piece, the last one not full
     store, listener, _ = opened(tmp_path, flush_rows=20)
     store.bind_cluster("tokyo")
     entries = log(60, commands=20)
@@ -279,7 +281,8 @@ def test_snapshot_file_is_synced_and_truncated_in_small_chunks(tmp_path, monkeyp
         fsync=lambda file: sizes.append(os.fstat(file.fileno()).st_size),
     )
     monkeypatch.setattr(snapshot, "os", recorder)
-    monkeypatch.setattr(snapshot, "_ROWS", 1)
+    monkeypatch.setattr("node.storage.snapshot_copy.os", recorder)
+    monkeypatch.setattr("node.storage.snapshot_copy.CHUNK_ROWS", 1)
     monkeypatch.setattr(snapshot, "_FREE_BYTES", 4096)
     made, file = store.open_snapshot().result(20)
     assert len(syncs) >= 4

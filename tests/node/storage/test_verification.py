@@ -11,6 +11,7 @@ import pytest
 from node.storage import DAMAGED, StoreFailed, recovery, scrub, snapshot_check
 from node.storage.errors import StoreDamaged
 from node.storage.pages import PAGE_BYTES, PageReader
+from node.storage.snapshot import freeze
 from node.storage.wal import WriteAheadLog, frame_counts
 from tests.node.storage.parts import (
     DATABASE,
@@ -143,10 +144,10 @@ def test_page_scan_repeats_and_halts_the_store_on_later_damage(tmp_path, monkeyp
 
 
 def test_page_scan_rechecks_ledger_pages_that_a_reader_keeps_in_the_wal(tmp_path, monkeypatch):
-    """The background check also covers data that a long read keeps in the write-ahead log."""
+    """The background check also covers data that another program keeps in the write-ahead log."""
     monkeypatch.setattr(scrub, "PAGE_SCAN_PAUSE_S", 0.0)
     store, listener, entries = settled_and_flushed(tmp_path, 4)
-    older, _ = store.open_view().result(WAIT_S)
+    older = freeze(tmp_path / DATABASE, None)
     settle(store, listener, log(2, after=entries[-1]), first_number=5)
     store.audit(0).result(WAIT_S)
     scanner, pauses = store._scanners[1], []

@@ -1,0 +1,90 @@
+"""Repairs a disk on which only the page checksums are wrong.
+
+A program without the checksum VFS, such as the `sqlite3` shell, leaves such a disk when it
+checkpoints the write-ahead log. Its pages are right, but nothing is trusted before it has passed
+every other check: the high-water record, the hash chain, the rows, the index and the tallies.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from contextlib import closing
+from pathlib import Path
+from typing import Final
+
+from coordinator.runtime.atomic_files import sync_folder
+from node.storage import errors, migration, recovery, schema
+from node.storage.database import DATABASE, HIGH_WATER, Database
+from node.storage.errors import StoreCorrupt, StoreDamaged, StoreRefused, as_store_refused
+from node.storage.faults import DiskFaults
+from node.storage.hard_state import CLOSED, HighWater
+
+_UNFINISHED: Final = "disk.repairing"
+
+
+def repair_page_checksums(folder: Path) -> Path:
+    """Replace a stopped node's disk with a verified copy, and return where the original is kept.
+
+    The copy is the same replica, with the same disk id and promises.
+    Raises `StoreRefused`, and leaves the disk as it is; `StoreCorrupt` if it has other damage.
+    """
+    disk, copy = folder / recovery.DISK, folder / _UNFINISHED
+    if not disk.exists():
+        raise StoreRefused(disk, "there is no data to repair")
+    lock = recovery.Lock(folder)
+    try:
+        try:
+            _write_copy(disk, copy)
+        except StoreCorrupt as problem:
+            raise StoreCorrupt(
+                disk, f"not repaired, because more than page checksums is wrong: {problem.problem}"
+            ) from problem
+        with as_store_refused(disk, "cannot be replaced"):
+            return _swap(disk, copy)
+    finally:
+        shutil.rmtree(copy, ignore_errors=True)
+        lock.release()
+
+
+def _write_copy(disk: Path, copy: Path) -> None:
+    """Create the folder `copy` with a verified database and the disk's high-water record."""
+    source = disk / DATABASE
+    with as_store_refused(source, "cannot be copied"):
+        for name in (DATABASE, HIGH_WATER):
+            if not (disk / name).exists():
+                raise StoreDamaged(f"{name} is missing")
+        schema.check_header(source, schema.APPLICATION_ID)
+        shutil.rmtree(copy, ignore_errors=True)
+        size = sum(file.stat().st_size for file in disk.glob(f"{DATABASE}*"))
+        errors.check_room(disk, size, "a copy of the database")
+        copy.mkdir()
+        shutil.copymode(disk, copy)
+        migration.write_verified_copy(source, copy / DATABASE)
+        for file in (disk / HIGH_WATER, *disk.glob("*.json")):
+            with Path(shutil.copy(file, copy)).open("rb") as written:
+                os.fsync(written)
+        with closing(HighWater(copy / HIGH_WATER, DiskFaults(None))) as high_water:
+            high_water.record_checksums(CLOSED)
+        database = Database(copy)
+        try:
+            recovery.verify(database, 1)
+            # Unlike the row scan, this also finds an index entry that belongs to no row.
+            schema.check_pages(database.connection, with_index=True)
+        finally:
+            database.close(tidy=False)
+        sync_folder(copy)
+
+
+def _swap(disk: Path, copy: Path) -> Path:
+    """Archive `disk`, put `copy` in its place, and return the archive."""
+    kept = recovery.next_archive(disk.parent)
+    try:
+        disk.rename(kept)
+        copy.rename(disk)
+    except BaseException:
+        if not disk.exists():
+            kept.rename(disk)  # without a disk, the node would start as an empty replica
+        raise
+    sync_folder(disk.parent)
+    return kept

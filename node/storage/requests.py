@@ -1,0 +1,85 @@
+"""The requests that a store queues for its writer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from concurrent.futures import Future
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from node.replication.interface import Install, Write
+from node.replication.log import Entry
+from node.storage.errors import StoreClosed, StoreFailed
+from node.storage.views import ViewKind
+
+
+class Apply(msgspec.Struct, frozen=True):
+    """Store request: apply the next committed entries to the ledger."""
+
+    entries: tuple[Entry, ...]
+
+
+class Bind(msgspec.Struct, frozen=True):
+    """Store request: persist the id of the cluster that this disk belongs to."""
+
+    cluster_id: str
+
+
+class Prune(msgspec.Struct, frozen=True):
+    """Store request: delete the log up to `index` when idle."""
+
+    index: int
+
+
+class InstallFile(msgspec.Struct, frozen=True):
+    """Store request: install the snapshot in `file`."""
+
+    install: Install
+    file: Path
+
+
+class ReadAt(msgspec.Struct, frozen=True):
+    """Store request: call `read` while the ledger on disk is at exactly `index` (0 for now).
+
+    `read` must eventually resolve `done`, and must not raise. For a `BRIEF` view the ledger on
+    disk may be older: `WriteScheduler.held_changes` then has the rest.
+    """
+
+    index: int
+    read: Callable[[], None]
+    done: Future[Any]
+    kind: ViewKind = ViewKind.LONG
+
+
+class Fail(msgspec.Struct, frozen=True):
+    """Store request: stop with an error because a reader found corruption."""
+
+    reason: str
+
+
+class Stop(msgspec.Struct, frozen=True):
+    """Store request: finish the earlier requests, then shut down."""
+
+
+Request = Write | Apply | Bind | Prune | InstallFile | ReadAt | Fail | Stop
+
+
+def fail_pending_reads(requests: Iterable[Request], problem: StoreFailed | StoreClosed) -> None:
+    """Fails the futures of the reads among `requests`."""
+    for request in requests:
+        if isinstance(request, ReadAt):
+            refuse_read(request, problem)
+
+
+def start_read(read: ReadAt) -> None:
+    """Start a read, unless its caller has cancelled it."""
+    if read.done.set_running_or_notify_cancel():
+        read.read()
+
+
+def refuse_read(read: ReadAt, problem: Exception) -> None:
+    """Fail a read, unless its caller has cancelled it."""
+    if read.done.set_running_or_notify_cancel():
+        read.done.set_exception(problem)
