@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from node.acquirers.messages import (
     KEEP_ALIVE,
+    MESSAGE_TYPE,
     SIGN_OFF,
     Connection,
     InvalidMessage,
@@ -32,13 +33,16 @@ TRIAL_ECHOES: Final = 5
 LINGER_S: Final = 30.0
 """How long the former connection stays open beyond the acquirer's timeout, for late responses."""
 
+USELESS_CONNECTIONS_MAX: Final = 2
+"""After this many connections in a row that answered only the sign-on, the next address is used."""
+
 _FIRST_TRIAL_SERIAL: Final = 800_000_250_000  # apart from the link's own, also in its last 6 digits
 
 
 class AddressChooser:
     """Opens one link's connections. Event loop only.
 
-    After a connection that had signed on, it starts again with the first address. After any other
+    After a connection that had worked, it starts again with the first address. After a failed
     attempt, it takes the next one. `connect` opens a connection to the `address` of its argument.
     """
 
@@ -57,12 +61,15 @@ class AddressChooser:
         self._log = log
         self._clock_ms = clock_ms
         self._next = 0
+        self._useless_connections = 0
         self._serials = count(_FIRST_TRIAL_SERIAL)
 
     async def connect(self) -> Connection:
         """Open a connection to the address whose turn it is. Raises `OSError`."""
         if self._latest is not None:  # after a sign-off, it may still be reading
             self._latest.stop_returning()
+            if self.in_use:
+                self._skip_useless_address(has_answered=self._latest.has_answered)
         addresses, self.in_use = self.settings.all_addresses, ""
         address, self._next = addresses[self._next], (self._next + 1) % len(addresses)
         connection = await self._open(address)
@@ -70,6 +77,13 @@ class AddressChooser:
             return connection
         self._latest = _MovableConnection(self, address, connection)
         return self._latest
+
+    def _skip_useless_address(self, *, has_answered: bool) -> None:
+        """Pass over the address in use if it keeps answering nothing but the sign-on."""
+        self._useless_connections = 0 if has_answered else self._useless_connections + 1
+        if self._useless_connections >= USELESS_CONNECTIONS_MAX:
+            addresses = self.settings.all_addresses
+            self._next = (addresses.index(self.in_use) + 1) % len(addresses)
 
     async def _open(self, address: str) -> Connection:
         """Open a connection to one address. Raises `OSError`."""
@@ -126,6 +140,8 @@ class _MovableConnection:
     """
 
     def __init__(self, chooser: AddressChooser, address: str, connection: Connection) -> None:
+        self.has_answered = False
+        """Whether anything but a sign-off or a refused echo has followed the sign-on."""
         self._chooser = chooser
         self._address = address
         self._current = connection
@@ -146,11 +162,15 @@ class _MovableConnection:
         if self._inbox is not None:
             if isinstance(received := await self._inbox.get(), Exception):
                 raise received
-            return received
-        response = await self._current.receive()
+            response = received
+        else:
+            response = await self._current.receive()
         if response.rrn == self._sign_on_rrn and response.code == APPROVED and self._open:
             self._sign_on_rrn = None
             self._on_signed_on()
+        elif response is not SIGN_OFF:
+            is_network = response.request_type == MESSAGE_TYPE[Kind.ECHO]
+            self.has_answered |= response.code == APPROVED or not is_network
         return response
 
     def _on_signed_on(self) -> None:

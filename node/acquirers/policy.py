@@ -145,8 +145,12 @@ def judge_reply(item: OutboxItem, code: str, codes: Codes, *, is_reversed: bool)
 
     `is_reversed` says that the acquirer has accepted an earlier reversal of the same payment.
     """
-    if code == APPROVED or code in codes.duplicate:
+    if code == APPROVED:
         return Reply.ACCEPTED
+    if code in codes.duplicate:
+        # A later version may be the duplicate of a copy that was rejected or found nothing.
+        is_applied = item.version == 0 or (is_reversed and is_own_reversal(item))
+        return Reply.ACCEPTED if is_applied else Reply.REJECTED
     if code in codes.repeat:
         return Reply.REPEAT
     if is_own_reversal(item) and code in codes.nothing_to_reverse:

@@ -9,6 +9,8 @@ from dataclasses import dataclass
 from itertools import count
 from typing import Final
 
+from msgspec.structs import replace
+
 from node.acquirers import policy
 from node.acquirers.link import REMEMBERED_REQUESTS, Link
 from node.acquirers.policy import Reply
@@ -211,6 +213,7 @@ class Sender:
 
         A deposed leader can do this too.
         """
+        reversal = replace(reversal, version=1)  # the acquirer may have seen an earlier one
         delivery = Delivery.of("", reversal, keeps_item=False)
         try:
             for attempts in count(1):

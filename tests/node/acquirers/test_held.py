@@ -9,6 +9,7 @@ from node.acquirers import forwarder
 from node.acquirers.messages import Kind, Response
 from node.acquirers.sender import SENDS_MAX
 from node.engine import Unsupported
+from node.host_profile import Codes
 from node.ledger.commands import Service, Type
 from node.ledger.services import AUTHORISATION_LIFE_MS
 from tests.node.acquirers.front_harness import Centre, in_virtual_time, link_status
@@ -104,6 +105,34 @@ async def test_Q8_decision_on_an_earlier_rejection_has_no_effect():
     await sleep(1)
     assert not await decide(node, Type.DISMISS, first)
     assert [(each.rrn, each.code) for each in await list_held(node)] == [(first.rrn, "05")]
+
+
+@pytest.mark.parametrize(("first_code", "held"), [(None, []), ("05", ["94"])])
+@in_virtual_time
+async def test_Q8_duplicate_of_a_rejected_message_is_no_acceptance(first_code, held):
+    centre = Centre(codes=Codes(duplicate=("94",)))
+    node = await centre.start_node()
+    centre.cards.script = answer(REFUND=first_code)
+    await follow(centre, node, Type.REFUND)
+    await sleep(1)
+    centre.cards.script = answer(REFUND="94")
+    for message in await list_held(node):
+        assert await decide(node, Type.RESEND, message)
+    await sleep(5)
+    assert [each.code for each in await list_held(node)] == held
+    assert centre.is_drained() == (not held)
+
+
+@pytest.mark.parametrize(("first_code", "held"), [("00", []), ("25", ["94"])])
+@in_virtual_time
+async def test_Q6_duplicate_of_a_reversal_that_found_nothing_is_no_acceptance(first_code, held):
+    centre = Centre(codes=Codes(duplicate=("94",)))
+    node, replies = await centre.start_node(), iter([("00", 3), (first_code, 0.1)])
+    centre.cards.script = lambda request: next(replies, ("94", 0.1))
+    declined(await node.submit(centre.sale()), "68")
+    await sleep(5)
+    assert [each.code for each in await list_held(node)] == held
+    assert centre.is_drained() == (not held)
 
 
 @in_virtual_time

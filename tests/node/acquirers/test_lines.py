@@ -63,6 +63,38 @@ async def test_Q11_return_to_the_preferred_address_drops_no_payment():
     assert (await pay(centre, front), link_status(front).address) == ("00", BACKUP)
 
 
+@pytest.mark.parametrize("fault", ["closes", "is_silent"])
+@in_virtual_time
+async def test_Q11_link_leaves_an_address_that_answers_only_the_sign_on(fault):
+    async def connect():
+        connection = await ScriptedAcquirer.connect(centre.cards)
+        send = connection.send
+        connection.send = lambda request: request.kind is Kind.SIGN_ON and send(request)
+        if fault == "closes":
+            asyncio.get_running_loop().call_later(0.1, connection.close)
+        return connection
+
+    centre = Centre(backup_addresses=(BACKUP,))
+    centre.hosts[BACKUP], centre.cards.connect = ScriptedAcquirer(), connect
+    del centre.settings[1:]
+    front = await centre.start_node()
+    await asyncio.sleep(4 * RETURN_S)
+    assert (await pay(centre, front), link_status(front).address) == ("00", BACKUP)
+
+
+@in_virtual_time
+async def test_Q11_link_stays_at_an_address_that_closes_after_each_payment():
+    centre = Centre(backup_addresses=(BACKUP,))
+    centre.hosts[BACKUP] = backup = ScriptedAcquirer()
+    del centre.settings[1:]
+    front = await centre.start_node()
+    for _ in range(5):
+        assert await pay(centre, front) == "00"
+        centre.cards.disconnect()
+        await asyncio.sleep(1.5)
+    assert backup.connections == []
+
+
 @in_virtual_time
 async def test_Q11_outage_of_every_address_is_not_logged_at_each_attempt():
     centre, backup, front = await start_on_backup("answers_echoes")
