@@ -22,8 +22,10 @@ from loadtest.simulator.loop import VirtualLoop
 from loadtest.simulator.plan import AcquirerProfile, AcquirerSetup
 from node.acquirers import forwarder, tasks
 from node.acquirers.messages import (
+    KEEP_ALIVE,
     MESSAGE_TYPE,
     ONLINE_KINDS,
+    SIGN_OFF,
     InvalidMessage,
     Kind,
     Request,
@@ -155,6 +157,11 @@ class SimAcquirer:
         profile, is_online = self.profile, request.kind in ONLINE_KINDS
         if self.is_down:
             return
+        self._send_own_messages(connection, request)
+        if request.kind is Kind.ECHO and self._has_link_fault(
+            profile.skipped_echoes, "skips", request
+        ):
+            return
         if request.kind in (Kind.SIGN_ON, Kind.ECHO):
             self._send(connection, self.books.handle(request, self._sim.wall_ms()))
             return
@@ -174,6 +181,18 @@ class SimAcquirer:
         for _ in range(1 + is_duplicated):
             late = max(profile.late, profile.late_payments if is_online else 0.0)
             self._hold(partial(self._process, connection, request), late, "delays", request)
+
+    def _send_own_messages(self, connection: SimConnection, request: Request) -> None:
+        """Sometimes send a keep-alive or a sign-off. It still answers what it has received."""
+        profile = self.profile
+        if self._has_link_fault(profile.keep_alives, "sends a keep-alive after", request):
+            self._send(connection, KEEP_ALIVE)
+        if self._has_link_fault(profile.sign_offs, "signs off after", request):
+            self._send(connection, SIGN_OFF)
+
+    def _has_link_fault(self, probability: float, fault: str, request: Request) -> bool:
+        """Draw as `_has_fault` does, but leave the random numbers alone if the fault is off."""
+        return probability > 0 and self._has_fault(probability, fault, request)
 
     def _process(self, connection: SimConnection, request: Request) -> None:
         """Enter a request in the books, and queue its response with its faults."""

@@ -116,6 +116,9 @@ def _random_acquirer(rng: random.Random, route: Acquirer) -> AcquirerSetup:
         invalid=share / 2,
         defers=share,
         rejects=2 * share,
+        skipped_echoes=3 * share,
+        keep_alives=share,
+        sign_offs=share / 4,
     )
     return AcquirerSetup(settings, profile, decline_rate=rng.choice((0.0, 0.1)))
 

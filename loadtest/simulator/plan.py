@@ -60,7 +60,8 @@ class AcquirerProfile:
 
     A late message is held for up to `late_ms` more. `late_payments` applies to authorisations and
     sales only, so that their reversals overtake them. `defers` and `rejects` apply to the other
-    messages, and a `cutover` above 0 to all. Sign-ons and echoes are not affected.
+    messages, and a `cutover` above 0 to all. None of these affects sign-ons and echoes.
+    `skipped_echoes` applies to echoes, and `keep_alives` and `sign_offs` follow any request.
     """
 
     min_ms: float = 5.0
@@ -76,6 +77,9 @@ class AcquirerProfile:
     cutover: float = 0.0
     defers: float = 0.0
     rejects: float = 0.0
+    skipped_echoes: float = 0.0
+    keep_alives: float = 0.0
+    sign_offs: float = 0.0
 
     def without_faults(self) -> AcquirerProfile:
         """Return a profile with the same latency and no faults."""

@@ -116,6 +116,16 @@ def test_Q6_checker_finds_a_charge_after_its_reversal_if_a_forgetful_acquirer_is
     assert Kind.DECLINED_BUT_CHARGED in violation.words
 
 
+def test_skipped_echoes_keep_alives_and_sign_offs_cost_no_payment() -> None:
+    plan = plan_with()
+    profile = AcquirerProfile(skipped_echoes=0.5, keep_alives=0.2, sign_offs=0.1)
+    acquirer = AcquirerSetup(plan.setup.acquirers[0].settings, profile)
+    counts = run_healthy(replace(plan, setup=replace(plan.setup, acquirers=(acquirer,))))
+    assert counts[EventKind.ACQUIRER_FAULT]
+    assert counts[EventKind.APPROVAL_RECEIVED]
+    assert not counts[EventKind.GIVEN_UP]
+
+
 def test_Q5_failover_gives_up_no_payment_if_the_acquirer_detects_duplicates() -> None:
     counts = run_healthy(plan_with(KILLED_AFTER_SENDING, repeats=True))
     assert counts[EventKind.REPEATED_AFTER_FAILOVER]
