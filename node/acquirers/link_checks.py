@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import deque
 from typing import Final
 
-from node.acquirers.failover_policy import ASK_MS, OwnLink, PeerLink
+from node.acquirers.failover_policy import ASK_MS, GRACE_MS, OwnLink, PeerLink
 from node.acquirers.link import RECONNECT_S, Link
 from node.acquirers.messages import Kind
 from node.acquirers.tasks import Tasks
@@ -14,6 +15,10 @@ from node.ledger.services import APPROVED
 
 ECHO_MS: Final = 1_000.0
 """The least interval between these echoes, and the time in which one must be answered."""
+
+FLAP_RESETS: Final = 3
+STABLE_MS: Final = 5_000.0
+"""A link that has lost `FLAP_RESETS` connections in a row is down until one lasts this long."""
 
 
 class LinkCheck:
@@ -26,6 +31,7 @@ class LinkCheck:
         self._is_up = False
         self._since = self._now_ms()  # of the last change of `_is_up`
         self._failed_at = self._confirmed_at = self._echo_at = -math.inf
+        self._resets: deque[float] = deque(maxlen=FLAP_RESETS)  # since the last stable connection
 
     def _now_ms(self) -> float:
         """Return the event loop's monotonic time in milliseconds."""
@@ -39,12 +45,18 @@ class LinkCheck:
         """
         now, link = self._now_ms(), self._link
         is_up = not (link.problem or link.is_suspect)
+        if self._is_up and now - self._since >= STABLE_MS:
+            self._resets.clear()
+        if self._is_up and link.problem:
+            self._resets.append(now)
         if is_up != self._is_up:
             # The rest of the grace period is long enough for one more of the link's own probes.
             self._is_up, self._since = is_up, now - (ASK_MS if link.is_suspect else 0.0)
         is_down = link.problem or (link.is_suspect and link.settings.repeats)
         attempt_ms = 1000 * (link.setup_limit_s + RECONNECT_S[-1])
         reconnect_ms = len(link.settings.all_addresses) * attempt_ms + ECHO_MS
+        if len(self._resets) == FLAP_RESETS:
+            return OwnLink(max(now - self._resets[0], GRACE_MS), reconnect_ms)
         return OwnLink(now - self._since if is_down else 0.0, reconnect_ms)
 
     def report(self) -> PeerLink | None:
