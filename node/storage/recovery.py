@@ -29,6 +29,10 @@ from node.storage.schema import FORMAT_VERSION, Meta
 DISK: Final = "disk"
 IMPORTED: Final = "imported-"
 """The prefix of a disk whose ledger was moved to PostgreSQL."""
+REPAIRING: Final = "disk.repairing"
+"""The copy that a repair is making."""
+UNREPAIRED: Final = "disk.unrepaired"
+"""The original disk, while a repair puts the copy in its place."""
 _ASIDE: Final = re.compile(r"aside-(\d+)")
 WARNING_FILE: Final = "README.txt"
 _WARNING: Final = """\
@@ -80,6 +84,7 @@ def make_disk(folder: Path) -> Path:
 
     Raises `StoreRefused` when it cannot be made, `StoreFull` when the disk is full.
     """
+    clean_up_repair(folder)
     disk = folder / DISK
     if disk.exists():
         return disk
@@ -106,6 +111,7 @@ def set_aside(folder: Path) -> Path:
     """
     lock = Lock(folder)
     try:
+        clean_up_repair(folder)
         disk = folder / DISK
         if not disk.exists():
             raise StoreRefused(disk, "there is no data to move aside")
@@ -115,6 +121,20 @@ def set_aside(folder: Path) -> Path:
         return kept
     finally:
         lock.release()
+
+
+def clean_up_repair(folder: Path) -> None:
+    """Finish or undo an interrupted repair in a locked data directory. Raises `StoreRefused`.
+
+    Between the repair's renames there is no disk, and the node would start as an empty replica.
+    """
+    disk, copy, original = folder / DISK, folder / REPAIRING, folder / UNREPAIRED
+    with as_store_refused(folder, "cannot clean up after an interrupted repair"):
+        if original.exists():
+            is_replaced = disk.exists() or not copy.exists()
+            original.rename(next_archive(folder) if is_replaced else disk)
+            sync_folder(folder)
+    shutil.rmtree(copy, ignore_errors=True)
 
 
 def next_archive(folder: Path) -> Path:

@@ -9,9 +9,8 @@ from __future__ import annotations
 
 import os
 import shutil
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
-from typing import Final
 
 from coordinator.runtime.atomic_files import sync_folder
 from node.storage import errors, migration, recovery, schema
@@ -20,8 +19,6 @@ from node.storage.errors import StoreCorrupt, StoreDamaged, StoreRefused, as_sto
 from node.storage.faults import DiskFaults
 from node.storage.hard_state import CLOSED, HighWater
 
-_UNFINISHED: Final = "disk.repairing"
-
 
 def repair_page_checksums(folder: Path) -> Path:
     """Replace a stopped node's disk with a verified copy, and return where the original is kept.
@@ -29,11 +26,12 @@ def repair_page_checksums(folder: Path) -> Path:
     The copy is the same replica, with the same disk id and promises.
     Raises `StoreRefused`, and leaves the disk as it is; `StoreCorrupt` if it has other damage.
     """
-    disk, copy = folder / recovery.DISK, folder / _UNFINISHED
-    if not disk.exists():
+    disk, copy = folder / recovery.DISK, folder / recovery.REPAIRING
+    if not (disk.exists() or (folder / recovery.UNREPAIRED).exists()):
         raise StoreRefused(disk, "there is no data to repair")
     lock = recovery.Lock(folder)
     try:
+        recovery.clean_up_repair(folder)
         try:
             _write_copy(disk, copy)
         except StoreCorrupt as problem:
@@ -43,7 +41,8 @@ def repair_page_checksums(folder: Path) -> Path:
         with as_store_refused(disk, "cannot be replaced"):
             return _swap(disk, copy)
     finally:
-        shutil.rmtree(copy, ignore_errors=True)
+        with suppress(StoreRefused):  # the next start tries again
+            recovery.clean_up_repair(folder)
         lock.release()
 
 
@@ -55,7 +54,6 @@ def _write_copy(disk: Path, copy: Path) -> None:
             if not (disk / name).exists():
                 raise StoreDamaged(f"{name} is missing")
         schema.check_header(source, schema.APPLICATION_ID)
-        shutil.rmtree(copy, ignore_errors=True)
         size = sum(file.stat().st_size for file in disk.glob(f"{DATABASE}*"))
         errors.check_room(disk, size, "a copy of the database")
         copy.mkdir()
@@ -77,14 +75,13 @@ def _write_copy(disk: Path, copy: Path) -> None:
 
 
 def _swap(disk: Path, copy: Path) -> Path:
-    """Archive `disk`, put `copy` in its place, and return the archive."""
-    kept = recovery.next_archive(disk.parent)
-    try:
-        disk.rename(kept)
-        copy.rename(disk)
-    except BaseException:
-        if not disk.exists():
-            kept.rename(disk)  # without a disk, the node would start as an empty replica
-        raise
+    """Archive `disk`, put `copy` in its place, and return the archive.
+
+    `recovery.clean_up_repair` handles an interruption after any step.
+    """
+    original, kept = disk.with_name(recovery.UNREPAIRED), recovery.next_archive(disk.parent)
     sync_folder(disk.parent)
+    for source, target in ((disk, original), (copy, disk), (original, kept)):
+        source.rename(target)
+        sync_folder(disk.parent)
     return kept

@@ -5,17 +5,18 @@ from __future__ import annotations
 import random
 import shutil
 from contextlib import closing, suppress
+from pathlib import Path
 
 import apsw
 import pytest
 
 from kessai_wire.control_pb2 import NodeStatus
 from node.embedded.status import add_damage
-from node.storage import StoreCorrupt, StoreFull, StoreRefused, errors
+from node.storage import StoreCorrupt, StoreFull, StoreRefused, errors, set_aside
 from node.storage.pages import PLAIN_VFS
 from node.storage.recovery import WARNING_FILE
 from node.storage.repair import repair_page_checksums
-from tests.node.storage.parts import DATABASE, WAIT_S, flip, opened, reopened
+from tests.node.storage.parts import DATABASE, WAIT_S, crash_image, flip, opened, reopened
 
 
 def run_in_shell(folder, statement="SELECT count(*) FROM log"):
@@ -96,3 +97,29 @@ def test_repair_refuses_a_disk_that_is_in_use_or_full(crashed, monkeypatch):
     monkeypatch.setattr(errors, "free_bytes", lambda folder: 0)
     with pytest.raises(StoreFull):
         repair_page_checksums(crashed)
+
+
+@pytest.mark.parametrize("remedy", ["start", "repair", "new disk"])
+def test_repair_that_is_killed_at_any_rename_keeps_the_replica(
+    crashed, tmp_path, monkeypatch, remedy
+):
+    disk_id = reopened(shutil.copytree(crashed, tmp_path / "untouched")).meta.disk_id
+    images, rename = [], Path.rename
+
+    def record_crash(path, target):
+        images.append(crash_image(crashed, tmp_path / f"killed-{len(images)}"))
+        return rename(path, target)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "rename", record_crash)
+        repair_page_checksums(crashed)
+    assert len(images) >= 2
+    for folder in images:
+        if remedy == "repair":
+            repair_page_checksums(folder)
+        elif remedy == "new disk":
+            set_aside(folder)
+        recovered = reopened(folder)
+        expected = (False, 0) if remedy == "new disk" else (True, 12)
+        assert (recovered.meta.disk_id == disk_id, recovered.end.index) == expected
+    assert not list(tmp_path.glob("killed-*/disk.*"))
