@@ -76,22 +76,31 @@ async def export(
         ended = True
         lines.close()
 
-    while True:
-        with _store_errors(), store.bulk_read():
-            chunk = await loop.run_in_executor(None, lambda: list(islice(lines, EXPORT_LINES)))
-        if not chunk:
-            return
-        # While they are open, the write-ahead log grows with all that is settled.
-        ending = loop.call_later(patience_s, close_stalled_export)
-        try:
-            with store.bulk_read():
-                yield chunk
-        finally:
-            ending.cancel()
-        if ended:
-            raise AuditUnavailable(
-                f"the export timed out after {patience_s:g} s without a read: start it again"
-            )
+    reading: asyncio.Future[list[str]] | None = None
+    try:
+        while True:
+            with _store_errors(), store.bulk_read():
+                reading = loop.run_in_executor(None, lambda: list(islice(lines, EXPORT_LINES)))
+                chunk = await asyncio.shield(reading)
+            if not chunk:
+                return
+            # While they are open, the write-ahead log grows with all that is settled.
+            ending = loop.call_later(patience_s, close_stalled_export)
+            try:
+                with store.bulk_read():
+                    yield chunk
+            finally:
+                ending.cancel()
+            if ended:
+                raise AuditUnavailable(
+                    f"the export timed out after {patience_s:g} s without a read: start it again"
+                )
+    finally:
+        # Not left to the garbage collector: open lines hold up every flush, audit and snapshot.
+        if reading is None or reading.done():
+            lines.close()
+        else:
+            reading.add_done_callback(lambda _: lines.close())
 
 
 async def export_since(store: Storage, after_index: int) -> AsyncIterator[list[str]]:

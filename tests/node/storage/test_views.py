@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import random
 import threading
@@ -9,6 +10,7 @@ from contextlib import closing
 
 import pytest
 
+from node import audit
 from node.ledger.commands import decode_batch
 from node.ledger.tables import MemoryStorage, Table
 from node.replication.interface import Write
@@ -119,6 +121,30 @@ def test_rows_stay_in_memory_until_the_view_closes(tmp_path, monkeypatch, kind):
 def test_export_that_is_dropped_unread_does_not_hold_rows(tmp_path):
     busy = Busy(tmp_path)
     busy.store.export(0).result(WAIT_S).close()
+    busy.pay(2)
+    until(lambda: busy.flushed == 6)
+
+
+def test_export_that_is_cancelled_during_a_read_does_not_hold_rows(tmp_path, monkeypatch):
+    busy = Busy(tmp_path)
+    started, released = threading.Event(), threading.Event()
+
+    def paused(lines, count):
+        started.set()
+        released.wait(WAIT_S)
+        return [next(lines)]
+
+    async def cancel_export():
+        reading = asyncio.ensure_future(anext(audit.export(busy.store, 0)))
+        await asyncio.to_thread(started.wait, WAIT_S)
+        reading.cancel()
+        await asyncio.wait([reading])
+        released.set()
+        # The cancelled task still refers to the export, so garbage collection cannot close it.
+        await asyncio.to_thread(until, lambda: not busy.store._rounds.views)
+
+    monkeypatch.setattr(audit, "islice", paused)
+    asyncio.run(cancel_export())
     busy.pay(2)
     until(lambda: busy.flushed == 6)
 
