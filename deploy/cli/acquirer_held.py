@@ -205,7 +205,7 @@ def _sum_up(messages: Sequence[HeldMessage]) -> str:
     """Count messages, their yen and the later messages that wait for them."""
     text = f"{count_of(len(messages), 'message')}, {sum(m.amount_minor for m in messages):,} yen"
     waiting = sum(each.waiting for each in messages)
-    return text + (f", and {count_of(waiting, 'later message')} behind them" if waiting else "")
+    return text + (f", not counting {count_of(waiting, 'later message')}" if waiting else "")
 
 
 def _tabulate(messages: Sequence[HeldMessage]) -> list[str]:

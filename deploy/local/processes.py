@@ -530,10 +530,17 @@ class ProcessCluster(LiveCluster):
         if leader_of(self.statuses()) is None:
             self._report("waiting for a leader")
             try:
-                self._await("a leader", (), wait_s, lambda: leader_of(self.statuses()) is not None)
+                self._await("a leader", (), wait_s, self._has_leader)
             except ProgramFailed:
-                require_undamaged(self, self.topology.terminal_endpoints)
+                require_undamaged(self, self._nodes)
                 raise
+
+    def _has_leader(self) -> bool:
+        """Whether a leader serves. Raises `ClusterError` if every node has damaged data."""
+        statuses = self.statuses()
+        if all(each and each.damaged for each in statuses.values()):
+            require_undamaged(self, self._nodes)
+        return leader_of(statuses) is not None
 
     def _environment(self) -> dict[str, str]:
         """The environment of the cluster's processes."""
