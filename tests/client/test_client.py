@@ -404,7 +404,7 @@ async def test_a_refund_in_doubt_is_not_rejected_while_its_sale_is_pending(conne
 
 async def test_refund_in_doubt_stays_unknown_until_its_capture_is_resolved(connect, fake_api):
     """A refused retry of a refund is not final while the capture that it refunds is pending."""
-    client = connect()
+    client = connect(retry=PATIENT.with_hedging(False))  # a hedge would use up a scripted failure
     key = (await client.authorise(500, CARD)).key
     lost, wrong_state = ConnectionResetError(), refusal("INVALID_ARGUMENT", "WRONG_STATE")
     refuse(fake_api, lost, refusal("PERMISSION_DENIED"))

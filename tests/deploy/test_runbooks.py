@@ -5,6 +5,7 @@ import json
 import re
 import shlex
 import shutil
+import sqlite3
 import sys
 from contextlib import closing, suppress
 
@@ -209,6 +210,17 @@ def test_runbook_replaces_a_damaged_disk(book, cluster):
     await_healthy(cluster)
     book.run(2)
     assert (data / "aside-1" / "settlement.db").exists()
+
+
+@covers("disk-lost", 3)
+def test_runbook_repairs_checksums_after_a_select_on_a_crashed_disk(book, cluster):
+    replica = await_healthy(cluster).statuses["a1"].replica
+    cluster.kill(["a1"])
+    with closing(sqlite3.connect(cluster.root / "data/a1/disk/settlement.db")) as shell:
+        shell.execute("SELECT count(*) FROM log").fetchall()
+    assert "--repair-checksums" in book.inline("kessai up", status=1)
+    book.run(3)
+    assert await_healthy(cluster).statuses["a1"].replica == replica
 
 
 @covers("disk-full", 1, 2, 3)

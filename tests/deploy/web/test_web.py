@@ -58,7 +58,7 @@ def snapshot_without(*down: str) -> ConsoleSnapshot:
         if who not in down
     )
     etcd = {name: name not in down for name in ("e1", "e2", "e3")}
-    written = EtcdRecords(None, 0, None, (), reports)
+    written = EtcdRecords(None, 1, None, (), reports)  # revision 0 would mean an empty etcd
     return ConsoleSnapshot(
         ClusterStatus(find("renewed-3node"), statuses, written, etcd, at_ms=NOW_MS)
     )

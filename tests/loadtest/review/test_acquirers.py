@@ -124,7 +124,7 @@ def test_review_without_acquirers_mentions_none(tmp_path):
     assert review(tmp_path, "--no-acquirers").exit_code == 0
     for name in (RESULTS, "review.json", "review.html"):
         text = (tmp_path / name).read_text().replace(str(tmp_path), "")
-        assert "acquirer" not in re.sub(r'"acquirers": ?\[\]', "", text)  # a topology's empty list
+        assert "acquirer" not in re.sub(r'"\w*acquirers?": ?\[\]', "", text)  # a topology's keys
 
 
 def test_review_results_in_file_format_3_can_be_read():
