@@ -94,7 +94,7 @@ def test_N2_reference_numbers_are_unique_if_promoted_site_crashes_before_serving
 @pytest.mark.soak
 def test_N2_reference_numbers_repeat_if_the_failover_offset_is_disabled(cluster, monkeypatch):
     """Control: without the gap that a forced failover adds, payment reference numbers repeat."""
-    monkeypatch.setattr("node.embedded.wiring.failover_offset", lambda *_: 0)
+    monkeypatch.setattr("node.embedded.wiring.reference_offset", lambda *_: 0)
     cluster.degrade()
     for _ in range(cluster.setup.limits.batches_under_way):  # more than the padding (N3) hides
         cluster.serve()

@@ -81,6 +81,18 @@ class Scenario:
         self.cluster.sleep(seconds)
         assert self.p50_ms(3) <= 2 * self.steady_ms
 
+    def assert_serving_within(self, seconds: float, *, is_masked: bool) -> None:
+        """Assert that latency recovers, or else that another node leads and serves payments.
+
+        A slow node cannot be masked while it is the last follower, which is not evicted (S7).
+        """
+        if is_masked:
+            self.assert_masked_within(seconds)
+            return
+        self.cluster.sleep(seconds)
+        assert self.leader.node != self.first
+        assert self.p50_ms(3) < 1_000
+
 
 @contextmanager
 def running(
@@ -129,7 +141,7 @@ def running(
 def test_H3_leader_with_slow_disk_is_replaced_within_3_s(topology, rate, fsync_ms, delay_ms):
     with running(topology, rate, delay_ms=delay_ms) as run:
         run.slow_disk(run.first, fsync_ms)
-        run.assert_masked_within(3)
+        run.assert_serving_within(3, is_masked=topology != TWO_PER_SITE)
         assert run.leader_changes == 1
         assert run.slow_causes() == {run.first: "disk"}
         assert ("slow-node", run.first) in [(a.kind, a.about) for a in alarms(run.cluster.view())]
@@ -148,7 +160,7 @@ def test_H3_cpu_starved_leader_is_replaced_and_latency_recovers():
 def test_H3_leader_with_bad_link_is_replaced_and_latency_recovers(topology, kind, magnitude):
     with running(topology) as run:
         run.inject(kind, [run.first], magnitude)
-        run.assert_masked_within(8)
+        run.assert_serving_within(8, is_masked=topology != TWO_PER_SITE)
         assert run.leader_changes == 1
         assert any("its links delay" in each for each in run.events("handover"))
 
@@ -219,7 +231,7 @@ def test_H3_leadership_does_not_return_to_a_slow_node(how):
         run.cluster.sleep(3)
         second = run.leader.node
         run.cluster.handover(second) if how == "handover" else run.cluster.kill([second])
-        run.assert_masked_within(3)
+        run.assert_serving_within(3, is_masked=how == "handover")
         assert run.leader.node not in (run.first, second)
         assert run.leader_changes == 2
 
