@@ -83,6 +83,7 @@ class LinkFailover:
         """Start watching the links, if there are any."""
         if self._checks:
             self._is_running = True
+            self._tasks.start(self._ask_peers())
             self._tasks.start(self._run())
 
     def stop(self) -> None:
@@ -121,6 +122,23 @@ class LinkFailover:
         """Return the state of this node's links."""
         return {name: check.observe() for name, check in self._checks.items()}
 
+    def _needs_reports(self, own: Mapping[str, OwnLink]) -> bool:
+        """Whether a leader with these links may have to hand over."""
+        return bool(self._health.successors) or any(link.down_ms >= ASK_MS for link in own.values())
+
+    async def _ask_peers(self) -> None:
+        """Ask the peers about their links while this node leads and may have to hand over.
+
+        This has a task of its own, so that the reports stay fresh during the wait for payments in
+        flight. That wait is longest exactly when the leader is slow.
+        """
+        while True:
+            await asyncio.sleep(POLL_S)
+            leader = self._driver.replica.role
+            if isinstance(leader, Leader) and self._needs_reports(self._observe_links()):
+                for peer in leader.peers:
+                    self._send(peer, LinkQuery(int(self._now_ms())))
+
     async def _run(self) -> None:
         """Time the links, and move leadership whenever this node leads and should not."""
         while True:
@@ -143,12 +161,8 @@ class LinkFailover:
         self._retry_at, self._retry_ms = -math.inf, RETRY_MS[0]
 
     async def _lead(self, leader: Leader, own: Mapping[str, OwnLink]) -> None:
-        """Ask the peers about their links if necessary, and act on their earlier reports."""
-        move = None
-        if self._health.successors or any(link.down_ms >= ASK_MS for link in own.values()):
-            for peer in leader.peers:
-                self._send(peer, LinkQuery(int(self._now_ms())))
-            move = choose_move(own, self._list_candidates(leader))
+        """Act on the peers' reports about their links."""
+        move = choose_move(own, self._list_candidates(leader)) if self._needs_reports(own) else None
         self._is_leaving = move is not None
         is_cut_off = move is not None and not move.target.is_local
         if move is not None and is_cut_off and not self._front.is_site_cut_off:

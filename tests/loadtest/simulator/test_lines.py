@@ -122,6 +122,15 @@ def test_H3_slow_leader_first_waits_for_the_payments_that_cannot_be_repeated():
     assert not any(counts["orphans_given_up"] for counts in run.links.values())
 
 
+def test_H3_slow_leader_hands_over_although_its_payments_outlast_the_wait():
+    acquirer = AcquirerSetup(
+        msgspec.structs.replace(CARDS, timeout_ms=5_000),
+        AcquirerProfile(min_ms=3_000, max_ms=3_000),
+    )
+    setup = replace(ONE_SITE, terminals=40, rate=25.0, acquirers=(acquirer,))
+    assert len(Run(setup, [SLOW_DISK], 3_600).leaders) == 1
+
+
 def test_H3_slow_leader_stays_if_no_peer_has_its_link():
     faults = [replace(cut(REFUSED, Target.FOLLOWER), pick=pick) for pick in (0, 1)]
     run = Run(replace(ONE_SITE, rate=15.0), [*faults, SLOW_DISK], 4_500)
