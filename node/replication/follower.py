@@ -303,6 +303,8 @@ class Follower(msgspec.Struct):
         """
         if epoch == self.leader_epoch == self.state.promised:
             self.handover_epoch = epoch
+            if self.campaigning:
+                return  # the leader repeats its request
             identity = self.state.identity
             here = identity.peers.get(self.leader) == identity.site
             fit = self.state.is_member() and not self.state.is_disk_hung(now)  # T10

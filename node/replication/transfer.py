@@ -34,6 +34,7 @@ class Transfer(msgspec.Struct):
     site: str
     started_at: float
     requested_at: float | None = None
+    repeated_at: float = 0.0
     slow_reason: str = ""
 
     @property
@@ -50,14 +51,19 @@ class Transfer(msgspec.Struct):
         """Tell the next leader to take over once the whole log is committed and on that node.
 
         A slow leader asks at once, because draining may need its own disk or link. The target
-        obtains any committed entry that it lacks as in every takeover (T5).
+        obtains any committed entry that it lacks as in every takeover (T5). The request is repeated
+        like a heartbeat, because a lossy link is one of the reasons to hand over.
         """
+        if self.requested_at is not None:
+            if now - self.repeated_at >= self.state.timings.heartbeat_ms:
+                self._request(now)
+            return
         is_drained = self.state.commit == self.state.log.last_index == self.target.match
-        if self.requested_at is not None or not (is_drained or self.slow_reason):
+        if not (is_drained or self.slow_reason):
             return
         self.requested_at = now
         # Safe before the transaction, because the target also waits for the change in etcd.
-        self.state.send(self.target.node, Handover(self.epoch))
+        self._request(now)
         description = f"transferring leadership to {self.target.node}"
         if self.slow_reason:
             description += f" because {self.state.me.node} is slow: {self.slow_reason}"
@@ -68,6 +74,11 @@ class Transfer(msgspec.Struct):
                 ChangeConfiguration(self.number, self.epoch, self.revision, switched, switches=True)
             )
         self.state.emit_event(self.kind, description, to=self.target.node)
+
+    def _request(self, now: float) -> None:
+        """Ask the target to campaign."""
+        self.repeated_at = now
+        self.state.send(self.target.node, Handover(self.epoch))
 
     def has_timed_out(self, now: float) -> bool:
         """Whether the current phase of the leadership transfer has timed out."""

@@ -445,6 +445,7 @@ def test_H1_target_of_a_leadership_handover_campaigns_at_once() -> None:
     (campaign,) = solo.receive(A2, Handover(7)).etcd_requests
     assert isinstance(campaign, Campaign)
     assert campaign.suspected == 7
+    assert not solo.receive(A2, Handover(7)).etcd_requests  # the leader repeats its request
 
 
 def test_H1_handover_is_ignored_for_another_epoch_or_by_a_non_member() -> None:

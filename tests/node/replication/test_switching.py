@@ -420,3 +420,11 @@ def test_S6_leader_reports_no_quorum_if_commits_would_reach_fewer_disks_than_cop
     assert solo.leader.missing_quorum(solo.now) == (
         "no write quorum: in sync a {a1 a2}, b {b1 b2}, answering a1, copies_min 2"
     )
+
+
+def test_H1_request_to_take_over_is_repeated_with_every_heartbeat() -> None:
+    solo = in_two_sites()
+    solo.feed(SwitchRequested("b"))
+    heartbeat_ms = solo.replica.state.timings.heartbeat_ms
+    assert not sent(solo.tick(heartbeat_ms / 2), Handover, "b1")
+    assert sent(solo.tick(heartbeat_ms), Handover, "b1") == [Handover(10)]
