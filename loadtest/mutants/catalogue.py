@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from loadtest.mutants import acquirers, durability, membership, quorums, settlement
+from loadtest.mutants import acquirers, durability, liveness, membership, quorums, settlement
 from loadtest.mutants.mutant import Mutant
 
 MUTANTS: Final = tuple(
     each
-    for module in (durability, quorums, membership, settlement, acquirers)
+    for module in (durability, quorums, membership, liveness, settlement, acquirers)
     for each in vars(module).values()
     if isinstance(each, Mutant)
 )

@@ -1,7 +1,4 @@
-"""Mutants that stop a sufficient set of processes from serving (L1, L2).
-
-They are not in the catalogue, so `kessai mutants` does not search seeds for them.
-"""
+"""Mutants that stop a sufficient set of processes from serving (L1, L2)."""
 
 from __future__ import annotations
 

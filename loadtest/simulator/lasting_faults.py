@@ -29,6 +29,9 @@ INVARIANT: Final = "L1 lasting faults"
 _SITE_FAILOVER_MS: Final = 40_000.0
 """The extra time for a set that needs a site failover (L2)."""
 
+_STILL_COMMITS_MS: Final = 5_000.0
+"""A cluster that commits nothing for this long has stopped, and is not merely slow (L3)."""
+
 _POLL_MS: Final = 100.0
 _HEALTHY_LINK: Final = LinkProfile()
 
@@ -67,6 +70,7 @@ class Exemption(StrEnum):
     OTHERS_CHANGED = "other replicas were admitted or evicted"
     FAULTY_LEADER = "faulty leader evicted healthy members"
     FAULTY_SITE = "failover to a faulty site that answers probes"
+    LOSSY_MEMBER = "commits wait for a member that loses messages"
 
 
 def read_cluster_state(world: World) -> sufficiency.ClusterState | None:
@@ -152,6 +156,8 @@ class LastingFaults:
             self._break_others(healthy)
         kind = self._describe_round()
         missing = self._wait_for_payments(needs_failover)
+        if missing and self._exemption is None and self._commits_wait_for_lossy_member():
+            self._exemption = Exemption.LOSSY_MEMBER
         if missing and self._exemption is None:
             raise Violation(INVARIANT, f"{missing}, with {' '.join(sorted(healthy))} healthy")
         self.rounds[kind] += not missing
@@ -271,6 +277,25 @@ class LastingFaults:
             if world.timeline.now - began >= limit_ms:
                 return f"{missing} in {limit_ms / 1000:.0f} s"
             world.run(world.timeline.now + _POLL_MS)
+
+    def _commits_wait_for_lossy_member(self) -> bool:
+        """Whether the cluster still commits, but only with a member whose links lose messages."""
+        world, cluster = self._world, read_cluster_state(self._world)
+        assert cluster is not None
+        lossy = {
+            source
+            for (source, target), profile in world.network.special.items()
+            if source not in self._healthy and target in self._healthy and profile.loss
+        }
+        is_needed = world.leader() in lossy or any(
+            site.members & lossy and 2 * len(site.members - lossy) <= site.set_size
+            for site in cluster.sites.values()
+        )
+        if not is_needed:
+            return False
+        committed = world.invariants.highest
+        world.run(world.timeline.now + _STILL_COMMITS_MS)
+        return world.invariants.highest > committed
 
     def _on_observation(self, observed: Observation) -> None:
         """When a new configuration makes the healthy set insufficient, decide who is to blame."""

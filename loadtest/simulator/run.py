@@ -10,6 +10,7 @@ A run depends only on its seed, not on the number of worker processes.
 
 from __future__ import annotations
 
+import gc
 import signal
 import time
 import traceback
@@ -41,6 +42,8 @@ _POLL_MS: Final = 250.0
 
 SIMULATOR_ERROR: Final = "fault in the simulator"
 """The invariant name reported when the simulator itself raises an exception."""
+
+_ALLOCATIONS_PER_COLLECTION: Final = 50_000
 
 _RUNS_PER_WORKER: Final = 8
 """Seeds submitted to the pool at a time, per worker."""
@@ -277,9 +280,14 @@ def run_many(
 
 def worker_pool(jobs: int) -> ProcessPoolExecutor:
     """Create a pool of spawned workers that leave SIGINT to the parent."""
-    return ProcessPoolExecutor(jobs, get_context("spawn"), _ignore_sigint)
+    return ProcessPoolExecutor(jobs, get_context("spawn"), _prepare_worker)
 
 
-def _ignore_sigint() -> None:
-    """Make this worker process ignore Ctrl-C, which its parent handles."""
+def _prepare_worker() -> None:
+    """Make this worker process ignore Ctrl-C, which its parent handles, and collect less often.
+
+    A run allocates millions of short-lived objects, and would spend a sixth of its time on that.
+    """
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    gc.freeze()
+    gc.set_threshold(_ALLOCATIONS_PER_COLLECTION)

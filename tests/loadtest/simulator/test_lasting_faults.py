@@ -63,7 +63,15 @@ def run_round(monkeypatch):
     `choose(leader, followers)` returns the healthy set, and the lasting fault of other nodes.
     """
 
-    def run(sites, choose, *faults, mode=Mode.MANUAL, is_slow=False, is_broken_first=False):
+    def run(
+        sites,
+        choose,
+        *faults,
+        mode=Mode.MANUAL,
+        is_slow=False,
+        is_broken_first=False,
+        magnitude=0.0,
+    ):
         chosen = {}
 
         def choose_set(self, cluster):
@@ -73,7 +81,8 @@ def run_round(monkeypatch):
 
         def break_others(self, healthy):
             for name, kind in chosen["faults"].items():
-                FaultInjector(self._world).inject(Fault(At(0), kind, Target.CUED), (name,))
+                fault = Fault(At(0), kind, Target.CUED, magnitude=magnitude)
+                FaultInjector(self._world).inject(fault, (name,))
 
         monkeypatch.setattr(LastingFaults, "_choose_set", choose_set)
         monkeypatch.setattr(LastingFaults, "_break_others", break_others)
@@ -138,3 +147,18 @@ def test_T11_leader_that_gets_no_response_to_an_eviction_is_replaced(run_round):
 def test_L3_run_without_a_sufficient_set_is_counted_as_exempt(run_round):
     result = run_round(THREE, lambda leader, rest: ([], {}))
     assert (result.exemption, result.rounds.total()) == (Exemption.NO_SUFFICIENT_SET, 0)
+
+
+@soak
+@pytest.mark.parametrize(("sites", "is_exempt"), [(TWO_AND_TWO, True), (THREE, False)])
+def test_L3_lossy_member_is_an_excuse_only_if_commits_need_it(
+    run_round, monkeypatch, sites, is_exempt
+):
+    def choose(leader, followers):
+        others = {node for nodes in sites.values() for node in nodes} - {followers[0]}
+        return others, {followers[0]: FaultKind.LOSSY}
+
+    monkeypatch.setattr(LastingFaults, "_wait_for_payments", lambda *_: "no payment was settled")
+    result = run_round(sites, choose, magnitude=0.6)
+    assert (result.exemption == Exemption.LOSSY_MEMBER) == is_exempt
+    assert (result.violation is None) == is_exempt
