@@ -307,8 +307,8 @@ class Leader(msgspec.Struct):
             if change.is_expired_unsent(now):
                 self.state.emit_event("set-change", f"abandoned before it was sent: {change.why}")
                 self.change = None
-            else:
-                self.advance_commit(now)
+            self.advance_commit(now)  # without the change, the present quorum may suffice
+            if self.change is not None:
                 change.resend(now)
             return
         if self.move is not None and self.move.site:

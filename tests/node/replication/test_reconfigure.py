@@ -198,6 +198,18 @@ def test_S4_unsent_membership_change_is_abandoned_after_a_timeout() -> None:
     assert "abandoned" in [o for o in solo.outputs if o.events][-1].events[-1].detail
 
 
+def test_S4_abandoning_a_membership_change_commits_what_waited_for_its_quorum() -> None:
+    """No further Ack may come, as when the leader is the only member."""
+    solo = eviction_waiting_for_a2()
+    solo.leader.propose(9, b"x", solo.now)
+    solo.persist()
+    solo.acked(A3)
+    assert solo.state.commit < solo.state.log.last_index
+    for _ in until(lambda: solo.leader.change is None):
+        solo.tick(50)
+    assert solo.state.commit == solo.state.log.last_index
+
+
 def test_S4_leader_adopts_a_membership_change_on_etcds_reply_not_on_a_watch_event() -> None:
     """A new membership takes effect when etcd confirms the write, not when a watch shows it."""
     # A leader after this one may have made the very same change, without what was placed here.
