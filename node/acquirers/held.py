@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
+from functools import partial
 from typing import Final
 
 import msgspec
 
 from coordinator.records import PROBE_KEY
+from node.command_queue import Answer
 from node.engine import Engine, StorageDown, Unsupported
 from node.ledger.commands import AcquirerResult, Receipt, Type, result_command
 from node.ledger.services import APPROVED
@@ -109,11 +111,17 @@ class HeldMessages:
         """RESEND or DISMISS a message, and return whether that version of it was still held."""
         result = AcquirerResult(rrn, "", reason=reason)
         answer = self._engine.submit(result_command(kind, payment_key, result, version, operator))
-        answer.add_done_callback(lambda _: self._on_change(payment_key))
+        answer.add_done_callback(partial(self._on_decided, payment_key))
         receipt = await asyncio.shield(answer)  # the sender must learn of it without its caller too
         if not isinstance(receipt, Receipt):
             raise Unsupported(receipt.message)
         return receipt.response_code == APPROVED
+
+    def _on_decided(self, payment_key: str, answer: asyncio.Future[Answer]) -> None:
+        """Report a possible change, also after an error, which the caller may not wait for."""
+        if not answer.cancelled():
+            answer.exception()  # or asyncio logs that it was never retrieved
+        self._on_change(payment_key)
 
 
 def _list_held(outbox: Outbox) -> list[HeldMessage]:
