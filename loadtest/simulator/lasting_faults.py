@@ -7,7 +7,7 @@ A later round starts from the in-sync sets that the previous one left, which are
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Set
 from dataclasses import replace
 from enum import StrEnum
 from typing import Final
@@ -70,7 +70,8 @@ class Exemption(StrEnum):
     OTHERS_CHANGED = "other replicas were admitted or evicted"
     FAULTY_LEADER = "faulty leader evicted healthy members"
     FAULTY_SITE = "failover to a faulty site that answers probes"
-    LOSSY_MEMBER = "commits wait for a member that loses messages"
+    SLOW_EVICTED = "slow members were evicted, and their site could still take over"
+    SLOW_MEMBER = "commits go on, but wait for a slow or lossy member"
 
 
 def read_cluster_state(world: World) -> sufficiency.ClusterState | None:
@@ -156,8 +157,8 @@ class LastingFaults:
             self._break_others(healthy)
         kind = self._describe_round()
         missing = self._wait_for_payments(needs_failover)
-        if missing and self._exemption is None and self._commits_wait_for_lossy_member():
-            self._exemption = Exemption.LOSSY_MEMBER
+        if missing and self._exemption is None and self._commits_wait_for_slow_member():
+            self._exemption = Exemption.SLOW_MEMBER
         if missing and self._exemption is None:
             raise Violation(INVARIANT, f"{missing}, with {' '.join(sorted(healthy))} healthy")
         self.rounds[kind] += not missing
@@ -278,17 +279,20 @@ class LastingFaults:
                 return f"{missing} in {limit_ms / 1000:.0f} s"
             world.run(world.timeline.now + _POLL_MS)
 
-    def _commits_wait_for_lossy_member(self) -> bool:
-        """Whether the cluster still commits, but only with a member whose links lose messages."""
+    def _commits_wait_for_slow_member(self) -> bool:
+        """Whether the cluster still commits, but only with a slow member outside the set."""
         world, cluster = self._world, read_cluster_state(self._world)
         assert cluster is not None
-        lossy = {
+        slow = {name for name, node in world.nodes.items() if node.disk.slow_ms}
+        slow |= {name for name in world.nodes if world.starved[name] > 0}
+        slow |= {
             source
             for (source, target), profile in world.network.special.items()
-            if source not in self._healthy and target in self._healthy and profile.loss
+            if target in self._healthy and profile != _HEALTHY_LINK
         }
-        is_needed = world.leader() in lossy or any(
-            site.members & lossy and 2 * len(site.members - lossy) <= site.set_size
+        slow -= self._healthy
+        is_needed = world.leader() in slow or any(
+            site.members & slow and 2 * len(site.members - slow) <= site.set_size
             for site in cluster.sites.values()
         )
         if not is_needed:
@@ -331,8 +335,18 @@ class LastingFaults:
         if author in world.nodes:
             if self._healthy_members <= cluster.members:
                 return Exemption.OTHERS_CHANGED
+            if self._were_evicted_as_slow(cluster, self._healthy_members - cluster.members):
+                return Exemption.SLOW_EVICTED
             is_faulty = author not in self._healthy and self._is_faulty(author)
             return Exemption.FAULTY_LEADER if is_faulty else None
         running = {name for name, node in world.nodes.items() if node.up}
         can_elect = cluster.sites[cluster.active_site].can_elect(running)
         return Exemption.FAULTY_SITE if can_elect else None
+
+    def _were_evicted_as_slow(self, cluster: sufficiency.ClusterState, evicted: Set[str]) -> bool:
+        """Whether these former members have slow disks, and left sites that can still take over."""
+        return all(self._world.nodes[name].disk.slow_ms for name in evicted) and all(
+            sufficiency.can_replace_leader(cluster, name)
+            for name, site in cluster.sites.items()
+            if site.nodes & evicted
+        )

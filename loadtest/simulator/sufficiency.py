@@ -55,6 +55,12 @@ def needs_site_failover(cluster: ClusterState, healthy: Set[str]) -> bool:
     return not cluster.sites[cluster.active_site].can_elect(healthy)
 
 
+def can_replace_leader(cluster: ClusterState, site: str) -> bool:
+    """Whether a site's in-sync set is large enough to take over if only the leader fails."""
+    size = cluster.sites[site].set_size
+    return size > 1 if site == cluster.active_site else _majority(size) >= cluster.copies_min
+
+
 def is_sufficient(cluster: ClusterState, healthy: Set[str]) -> bool:
     """Whether these nodes and coordinators must serve, given a healthy majority of etcd."""
     copies = sum(_majority(len(site.nodes & healthy)) for site in cluster.sites.values())

@@ -16,7 +16,13 @@ from loadtest.simulator.injector import FaultInjector
 from loadtest.simulator.lasting_faults import Exemption, LastingFaults
 from loadtest.simulator.plan import At, Fault, FaultKind, Plan, Setup, Target, Trigger
 from loadtest.simulator.run import run_plan
-from loadtest.simulator.sufficiency import ClusterState, SiteState, is_sufficient, minimal_sets
+from loadtest.simulator.sufficiency import (
+    ClusterState,
+    SiteState,
+    can_replace_leader,
+    is_sufficient,
+    minimal_sets,
+)
 
 THREE = {"a": ("a1", "a2", "a3")}
 TWO_AND_TWO = {"a": ("a1", "a2"), "b": ("b1", "b2")}
@@ -160,5 +166,16 @@ def test_L3_lossy_member_is_an_excuse_only_if_commits_need_it(
 
     monkeypatch.setattr(LastingFaults, "_wait_for_payments", lambda *_: "no payment was settled")
     result = run_round(sites, choose, magnitude=0.6)
-    assert (result.exemption == Exemption.LOSSY_MEMBER) == is_exempt
+    assert (result.exemption == Exemption.SLOW_MEMBER) == is_exempt
     assert (result.violation is None) == is_exempt
+
+
+@pytest.mark.parametrize(
+    ("members", "copies_min", "expected"),
+    [("a1 a2 b1 b2", 2, "a b"), ("a1 b1", 2, ""), ("a1 b1", 1, "b")],
+)
+def test_L3_site_must_be_able_to_replace_the_leader_after_a_slow_eviction(
+    members, copies_min, expected
+):
+    cluster = state(TWO_AND_TWO, members, copies_min)
+    assert [site for site in "ab" if can_replace_leader(cluster, site)] == expected.split()
