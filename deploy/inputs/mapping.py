@@ -1,0 +1,184 @@
+"""The rules of `--map`, with which a user says what a table means (docs/input.md#mapping-a-table).
+
+A rule is `KEY=VALUE` on the command line, and the same dotted key in a TOML file.
+`applied_mapping` applies the rules to a table.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import unicodedata
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from deploy.inputs import files
+from deploy.inputs.toml_text import DottedThousands
+from deploy.inputs.values import InputError, did_you_mean, parse_choice, parse_integer, quote
+
+_EXAMPLES: Final = {
+    "column": "column.amount=HEADING",
+    "value": "value.service.iD=e-money",
+    "unit": "unit.rate=req/min",
+    "keep": "keep.HEADING=approved",
+    "skip": "skip.HEADING=declined",
+    "sheet": "sheet=NAME",
+    "ignore": "ignore.column=HEADING",
+}
+_PARTS: Final = ("column", "sheet", "line", "format")
+
+
+@dataclass(slots=True)
+class TableMapping:
+    """All rules for one table. Readers do not change it.
+
+    `columns`, `values`, `units` and `ignored_formats` go by the reader's name for a column, and
+    `keep`, `skip` and `ignored_columns` by its heading. `values` is keyed by `normalise`d text.
+    """
+
+    columns: dict[str, str] = field(default_factory=dict)
+    values: dict[str, dict[str, str]] = field(default_factory=dict)
+    units: dict[str, str] = field(default_factory=dict)
+    keep: dict[str, list[str]] = field(default_factory=dict)
+    skip: dict[str, list[str]] = field(default_factory=dict)
+    sheets: list[str] = field(default_factory=list)
+    """The sheets to read as one table, in order."""
+    ignored_columns: list[str] = field(default_factory=list)
+    ignored_sheets: list[str] = field(default_factory=list)
+    ignored_lines: set[int] = field(default_factory=set)
+    ignored_formats: set[str] = field(default_factory=set)
+    """The columns whose stored numbers are read without the text of their number format."""
+
+    def __bool__(self) -> bool:
+        """Whether there is any rule."""
+        return self != TableMapping()
+
+
+NO_MAPPING: Final = TableMapping()
+
+
+def read_mapping(arguments: Iterable[str], base: Path = Path()) -> TableMapping:
+    """Combine rules and TOML files of rules, whose paths start at `base`. Raises `InputError`."""
+    mapping = TableMapping()
+    for argument in arguments:
+        key, equals, value = _split_rule(argument)
+        if equals and not os.path.isfile(base / argument):
+            with files.naming(quote(argument)):
+                _add_rule(mapping, key, value)
+        elif argument.lower().endswith(".toml") or os.path.exists(base / argument):
+            _add_file(mapping, base / Path(os.path.expanduser(argument)))
+        else:
+            raise InputError(
+                f"{quote(argument)} is neither a file nor a rule such as {_EXAMPLES['column']}"
+            )
+    return mapping
+
+
+def format_rule(key: str, value: object) -> str:
+    """Format a rule for a message, ready to paste into a shell: `--map 'sheet=May 1'`.
+
+    Text that `quote` would escape, shorten or mask is shown in that form.
+    """
+    rule = f"{key}={value}"
+    if quote(rule) != repr(rule) or not rule.replace("\u3000", " ").isprintable():
+        return f"--map {quote(rule)}"
+    return f"--map {shlex.quote(rule)}"
+
+
+def normalise(text: str) -> str:
+    """Return the form in which rules and cells are compared: without case, width or spacing."""
+    return "".join(unicodedata.normalize("NFKC", text).casefold().split())
+
+
+def _split_rule(rule: str) -> tuple[str, str, str]:
+    """Split a rule at its first equals sign, which may be full-width."""
+    return (rule if "=" in rule else rule.replace("＝", "=", 1)).partition("=")
+
+
+def _add_file(mapping: TableMapping, path: Path) -> None:
+    """Add the rules of a TOML file."""
+    table = files.read_toml(path)
+    with files.naming(path):
+        rules = list(_flatten(table, ()))
+        if not rules:
+            raise InputError("has no rules")
+        for key, value in rules:
+            with files.naming(quote(key)):
+                _add_rule(mapping, key, value)
+
+
+def _flatten(raw: object, path: tuple[str, ...]) -> Iterator[tuple[str, str]]:
+    """Yield the dotted key and text of each value in a TOML table."""
+    key = ".".join(path)
+    if isinstance(raw, dict) and (raw or not path):
+        for name, each in raw.items():
+            yield from _flatten(each, (*path, name))
+        return
+    items = raw if isinstance(raw, list) else [raw]
+    if not items or raw == {}:
+        raise InputError(f"{quote(key)}: is empty; remove it, or give it a value")
+    for item in items:
+        is_factor = path[0] == "unit" and isinstance(item, float)
+        if isinstance(item, DottedThousands) or not (isinstance(item, str | int) or is_factor):
+            raise InputError(f'{quote(key)}: expected text in quotes, such as "abc"')
+        yield key, str(item)
+
+
+def _add_rule(mapping: TableMapping, key: str, value: str) -> None:
+    """Add one rule. Raises `InputError` if it is malformed or contradicts an earlier one."""
+    first, _, subject = key.strip().partition(".")
+    kind, subject, value = normalise(first), subject.strip(), value.strip()
+    if kind not in _EXAMPLES:
+        hint = did_you_mean(first, _EXAMPLES) or f"; a rule starts with {', '.join(_EXAMPLES)}"
+        raise InputError(f"unknown key {quote(first)}{hint}")
+    may_be_empty = kind in ("value", "keep", "skip")
+    lacks_text = kind == "value" and "." not in subject
+    if bool(subject) == (kind == "sheet") or lacks_text or not (value or may_be_empty):
+        raise InputError(f"expected a rule such as {_EXAMPLES[kind]}")
+    match kind:
+        case "column":
+            _set_once(mapping.columns, _column_name(subject), value)
+        case "unit":
+            _set_once(mapping.units, _column_name(subject), value)
+        case "value":
+            column, _, text = subject.partition(".")
+            _set_once(mapping.values.setdefault(_column_name(column), {}), normalise(text), value)
+        case "keep":
+            _append_once(mapping.keep.setdefault(subject, []), value)
+        case "skip":
+            _append_once(mapping.skip.setdefault(subject, []), value)
+        case "sheet":
+            _append_once(mapping.sheets, value)
+        case _:
+            _add_ignored(mapping, parse_choice(subject, _PARTS), value)
+
+
+def _add_ignored(mapping: TableMapping, part: str, value: str) -> None:
+    """Add an `ignore` rule for one of `_PARTS`."""
+    if part == "line":
+        if (line := parse_integer(value)) < 1:
+            raise InputError("lines are counted from 1")
+        mapping.ignored_lines.add(line)
+    elif part == "format":
+        mapping.ignored_formats.add(_column_name(value))
+    else:
+        _append_once(mapping.ignored_columns if part == "column" else mapping.ignored_sheets, value)
+
+
+def _column_name(text: str) -> str:
+    """Normalise a reader's name for a column, such as `Response-Code`."""
+    return normalise(text).replace("-", "_")
+
+
+def _set_once(rules: dict[str, str], key: str, value: str) -> None:
+    """Store a rule's value, unless an earlier rule gave another."""
+    if rules.setdefault(key, value) != value:
+        raise InputError(f"contradicts an earlier rule, which says {quote(rules[key])}")
+
+
+def _append_once(items: list[str], value: str) -> None:
+    """Append a value, unless it is already listed."""
+    if value not in items:
+        items.append(value)
