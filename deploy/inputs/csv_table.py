@@ -18,11 +18,13 @@ from deploy.inputs.files import OLE_SIGNATURE, ZIP_SIGNATURE
 from deploy.inputs.header import Column as Column
 from deploy.inputs.header import Header, HeaderFinder, fold
 from deploy.inputs.records import BrokenCell, MergedCell, Record, csv_sources
-from deploy.inputs.summary import Lines, TableSummary
+from deploy.inputs.summary import Lines, TableSummary, UnreadPart
 from deploy.inputs.values import InputError, quote, to_ascii
 
 TOTAL: Final = "total"
 """The reason for skipping a total row."""
+TRAILER: Final = "trailer"
+"""The reason for skipping a record without a label that closes the file, such as `8,6,18300`."""
 
 _T = TypeVar("_T")
 _SUFFIXES: Final = (".csv", ".tsv", ".txt", ".xlsx", ".xlsm", ".xls")
@@ -41,6 +43,8 @@ class Row:
     """A data row that starts at `line`, counted from 1. `cells` is keyed by `Column.name`.
 
     `values` has all cells by position, and `labels` the positions of words such as `Total`.
+    `skipped` is `TOTAL` or `TRAILER` for such a row from `CsvTable.rows_and_totals`. Its numbers
+    need not be under their headings, so look for them in `values`.
     """
 
     path: Path
@@ -48,6 +52,7 @@ class Row:
     cells: Mapping[str, str]
     values: Sequence[str] = ()
     labels: Sequence[int] = ()
+    skipped: str = ""
 
     def __getitem__(self, column: str) -> str:
         """The cell's text; empty if the file lacks the column."""
@@ -82,7 +87,8 @@ class CsvTable:
     """A CSV file or worksheet that can be iterated any number of times, in bounded memory.
 
     `found` maps the names of the columns that the file has to their positions, and `units` to the
-    unit in or below their heading. The constructor and iteration raise `InputError`.
+    unit in or below their heading. `unread` is complete after an iteration. The constructor and
+    iteration raise `InputError`.
     """
 
     def __init__(self, path: Path, columns: Sequence[Column]) -> None:
@@ -98,6 +104,7 @@ class CsvTable:
         self._most = max(at + 1 for at, heading in enumerate(self.headings) if heading)
         self._least = max((self.found[e.name] + 1 for e in self._columns if e.required), default=0)
         self._shapes: dict[int | None, _Shape] = {}
+        self.unread: list[UnreadPart] = []
         self._rows = 0
         self._skipped: defaultdict[str, Lines] = defaultdict(Lines)
         self._warnings: defaultdict[str, Lines] = defaultdict(Lines)
@@ -110,6 +117,10 @@ class CsvTable:
 
     def __iter__(self) -> Iterator[Row]:
         """Yield the validated data rows, and count the rows that are skipped."""
+        return (row for row in self.rows_and_totals() if not row.skipped)
+
+    def rows_and_totals(self) -> Iterator[Row]:
+        """Iterate, and also yield each total row and trailer in its place, with `skipped` set."""
         self._rows = 0
         self._skipped.clear()
         self._warnings.clear()
@@ -120,6 +131,8 @@ class CsvTable:
                 labels = totals.find_labels(record.cells)
                 if reason := self._reason_to_skip(record, labels):
                     self._skipped[reason].add(record.line)
+                    if reason in (TOTAL, TRAILER):
+                        yield self._row(record, labels, reason)
                     continue
                 self._check_record(record)
                 self._rows += 1
@@ -167,7 +180,11 @@ class CsvTable:
             ignored_columns=self.ignored,
             rows=self._rows,
             skipped=dict(self._skipped),
-            warnings=[f"{lines}: {warning}" for warning, lines in self._warnings.items()],
+            warnings=[
+                *(f"{lines}: {warning}" for warning, lines in self._warnings.items()),
+                *map(str, self.unread),
+            ],
+            unread=list(self.unread),
         )
 
     def _column_positions(self) -> dict[str, int]:
@@ -214,11 +231,11 @@ class CsvTable:
             if not self._reason_to_skip(record, labels):
                 yield self._row(record, labels)
 
-    def _row(self, record: Record, labels: Sequence[int]) -> Row:
+    def _row(self, record: Record, labels: Sequence[int], skipped: str = "") -> Row:
         """Builds a `Row` whose cells are keyed by column name."""
         cells = record.cells
         named = {name: cells[at] for name, at in self.found.items() if at < len(cells)}
-        return Row(self.path, record.line, named, cells, labels)
+        return Row(self.path, record.line, named, cells, labels, skipped)
 
     def _reason_to_skip(self, record: Record, labels: list[int]) -> str:
         """Returns why a record is not a data row, such as "comment"; empty if it is one."""

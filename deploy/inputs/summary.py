@@ -28,9 +28,27 @@ class Lines:
         return f"line{'s' * (self.count > 1)} {', '.join(map(str, self.first))}{more}"
 
 
+@dataclass(frozen=True, slots=True)
+class UnreadPart:
+    """A part of a file that holds information and was not read, such as another sheet.
+
+    With `may_hold_rows`, the part may have rows of the table, so the rows read may be incomplete.
+    """
+
+    place: str
+    reason: str
+    may_hold_rows: bool = False
+
+    def __str__(self) -> str:
+        return f"{self.place}: {self.reason}"
+
+
 @dataclass(kw_only=True)
 class TableSummary:
-    """`columns` has the heading that each column was read from. `skipped` is keyed by reason."""
+    """`columns` has the heading that each column was read from. `skipped` is keyed by reason.
+
+    `warnings` also has the text of each part in `unread`.
+    """
 
     format: str
     columns: dict[str, str]
@@ -38,6 +56,7 @@ class TableSummary:
     rows: int
     skipped: dict[str, Lines]
     warnings: list[str]
+    unread: list[UnreadPart] = field(default_factory=list)
 
     def describe(self) -> list[str]:
         """The summary as lines of text, without the warnings."""

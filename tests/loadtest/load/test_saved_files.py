@@ -283,6 +283,7 @@ def test_validate_command_prints_a_summary_of_the_traffic_file(write):
             "above the header": {"count": 1, "first": [1]},
             "total": {"count": 1, "first": [6]},
         },
+        "unread": [],
         "start": "09:00:00",
         "end": "09:01:00",
         "span_s": 60,
