@@ -14,11 +14,14 @@ from typing import Final, NamedTuple, TypeVar
 
 from coordinator.runtime.installation import install_advice
 from deploy.inputs import totals
+from deploy.inputs.applied_mapping import AppliedMapping, adapt_columns
 from deploy.inputs.files import OLE_SIGNATURE, ZIP_SIGNATURE
 from deploy.inputs.header import Column as Column
 from deploy.inputs.header import Header, HeaderFinder, fold
+from deploy.inputs.mapping import NO_MAPPING, TableMapping, format_rule
 from deploy.inputs.records import BrokenCell, MergedCell, Record, csv_sources
 from deploy.inputs.summary import Lines, TableSummary, UnreadPart
+from deploy.inputs.unread_columns import UnreadColumns
 from deploy.inputs.values import InputError, quote, to_ascii
 
 TOTAL: Final = "total"
@@ -91,16 +94,24 @@ class CsvTable:
     iteration raise `InputError`.
     """
 
-    def __init__(self, path: Path, columns: Sequence[Column]) -> None:
-        self.path = path
+    def __init__(
+        self, path: Path, columns: Sequence[Column], mapping: TableMapping = NO_MAPPING
+    ) -> None:
+        self.path, self.mapping = path, mapping
+        self.on_filtered: Callable[[Row], None] = lambda row: None
+        """Called with each row that a filter leaves out, as the file's totals may include it."""
         with _reading(path):
-            self._header = _find_header(path, HeaderFinder(columns))
+            self._known = columns = adapt_columns(columns, mapping)
+            self._header = _find_header(path, HeaderFinder(columns, mapping))
             self._source, self.headings = self._header.source, self._header.record.cells
             self.separator = self._source.separator
             self.found = self._column_positions()
             self._columns = [each for each in columns if each.name in self.found]
             self.units = {name: each[0].unit for name, each in self._header.matches.items()}
+            self._rules = AppliedMapping(mapping, columns, self.headings, self.found)
             self._units_line = self._read_units()
+            self.units.update(self._rules.units)
+        self._unread_columns = self._watch_unread_columns()
         self._most = max(at + 1 for at, heading in enumerate(self.headings) if heading)
         self._least = max((self.found[e.name] + 1 for e in self._columns if e.required), default=0)
         self._shapes: dict[int | None, _Shape] = {}
@@ -111,8 +122,8 @@ class CsvTable:
 
     @property
     def ignored(self) -> list[str]:
-        """The file's headings that are not used for any known column."""
-        used = set(self.found.values())
+        """The file's headings that are not used for any known column, and that no rule names."""
+        used = {*self.found.values(), *self._rules.ignored, *self._rules.filtered}
         return [each for at, each in enumerate(self.headings) if each and at not in used]
 
     def __iter__(self) -> Iterator[Row]:
@@ -124,6 +135,7 @@ class CsvTable:
         self._rows = 0
         self._skipped.clear()
         self._warnings.clear()
+        self._unread_columns = self._watch_unread_columns()
         for line in range(1, self._header.record.line):
             self._skipped["above the header"].add(line)
         with _reading(self.path):
@@ -135,8 +147,16 @@ class CsvTable:
                         yield self._row(record, labels, reason)
                     continue
                 self._check_record(record)
+                row = self._row(record, labels)
+                if reason := self._rules.reason_to_filter(record):
+                    self._skipped[reason].add(record.line)
+                    self.on_filtered(row)
+                    continue
                 self._rows += 1
-                yield self._row(record, labels)
+                self._unread_columns.add(row.line, row.values, row.cells)
+                yield row
+            self._rules.check_filters(self._rows, self._skipped.keys())
+            self._unread_columns.check()
 
     def scan(self) -> Iterator[Row]:
         """Yield the data rows without validating them or disturbing an iteration in progress."""
@@ -146,6 +166,7 @@ class CsvTable:
     def skip(self, row: Row, reason: str) -> None:
         """Count a row as skipped instead of read, because the caller found that it is not data."""
         self._rows -= 1
+        self._unread_columns.discard(row.line)
         self._skipped[reason].add(row.line)
 
     def count_skipped(self, reason: str) -> int:
@@ -183,9 +204,16 @@ class CsvTable:
             warnings=[
                 *(f"{lines}: {warning}" for warning, lines in self._warnings.items()),
                 *map(str, self.unread),
+                *self._rules.describe_unmatched(),
             ],
             unread=list(self.unread),
         )
+
+    def _watch_unread_columns(self) -> UnreadColumns:
+        """Start the check of the columns that are neither read nor settled by a rule."""
+        used = {*self.found.values(), *self._rules.settled}
+        unread = {at: each for at, each in enumerate(self.headings) if each and at not in used}
+        return UnreadColumns(unread, [each.name for each in self._known], self._rules.filtered)
 
     def _column_positions(self) -> dict[str, int]:
         """Maps each matched column to its position. Raises if two headings name the same column."""
@@ -194,7 +222,8 @@ class CsvTable:
                 first, second = self.headings[best.position], self.headings[others[0].position]
                 raise InputError(
                     f"line {self._header.record.line}: {first!r} and {second!r} "
-                    f"both name the column {name!r}; rename or remove one"
+                    f"both name the column {name!r}; choose one, as in "
+                    + format_rule(f"column.{name}", f"{first}#2" if first == second else first)
                 )
         return {name: each[0].position for name, each in self._header.matches.items()}
 
@@ -228,14 +257,14 @@ class CsvTable:
         """Yields the data rows, without validating them."""
         for record in self._records_after_header():
             labels = totals.find_labels(record.cells)
-            if not self._reason_to_skip(record, labels):
+            if not (self._reason_to_skip(record, labels) or self._rules.reason_to_filter(record)):
                 yield self._row(record, labels)
 
     def _row(self, record: Record, labels: Sequence[int], skipped: str = "") -> Row:
         """Builds a `Row` whose cells are keyed by column name."""
         cells = record.cells
         named = {name: cells[at] for name, at in self.found.items() if at < len(cells)}
-        return Row(self.path, record.line, named, cells, labels, skipped)
+        return Row(self.path, record.line, self._rules.translate(named), cells, labels, skipped)
 
     def _reason_to_skip(self, record: Record, labels: list[int]) -> str:
         """Returns why a record is not a data row, such as "comment"; empty if it is one."""
@@ -243,6 +272,8 @@ class CsvTable:
         filled = [each for each in cells if each and not isinstance(each, MergedCell)]
         if not filled:
             return "empty"
+        if record.line in self.mapping.ignored_lines:
+            return "ignored by --map"
         if record.line == self._units_line:
             return "units"
         if all(cells[at : at + 1] == [self.headings[at]] for at in self.found.values()):

@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from deploy.inputs.mapping import NO_MAPPING, TableMapping, format_rule, normalise
 from deploy.inputs.records import Record, Source
 from deploy.inputs.values import InputError, quote
 
@@ -18,10 +19,10 @@ _SHOWN_HEADINGS: Final = 12
 
 
 class HeaderError(InputError):
-    """No row has the required columns. `found` is the end of the message: the closest row."""
+    """No row has the required columns. `found` is the part that shows the closest row."""
 
-    def __init__(self, message: str, found: str) -> None:
-        super().__init__(message + found)
+    def __init__(self, message: str, found: str, advice: str = "") -> None:
+        super().__init__(message + found + advice)
         self.found = found
 
 
@@ -66,8 +67,8 @@ class Header:
 class HeaderFinder:
     """Searches the first rows of a file for the given columns."""
 
-    def __init__(self, columns: Sequence[Column]) -> None:
-        self._columns = columns
+    def __init__(self, columns: Sequence[Column], mapping: TableMapping = NO_MAPPING) -> None:
+        self._columns, self._mapping = columns, mapping
         self._spellings: dict[str, tuple[Column, int]] = {}
         for column in columns:
             ranked = [(0, each) for each in (column.name, *column.aliases)]
@@ -96,7 +97,21 @@ class HeaderFinder:
             if 0 < len(heading) <= _MAX_HEADING_CHARS:
                 for column, rank, unit in self._readings(fold(heading)):
                     matches.setdefault(column.name, []).append(Match(rank, position, unit))
+        if self._mapping.columns or self._mapping.ignored_columns:
+            matches = self._apply_rules(headings, matches)
         return {name: sorted(each, key=lambda m: m.rank) for name, each in matches.items()}
+
+    def _apply_rules(
+        self, headings: list[str], matches: dict[str, list[Match]]
+    ) -> dict[str, list[Match]]:
+        """Return the matches as the `column` and `ignore.column` rules correct them."""
+        named = {name: locate_heading(e, headings) for name, e in self._mapping.columns.items()}
+        ignored = [locate_heading(each, headings) for each in self._mapping.ignored_columns]
+        taken = {at for positions in (*named.values(), *ignored) for at in positions}
+        kept = {name: [m for m in e if m.position not in taken] for name, e in matches.items()}
+        for name, positions in named.items():
+            kept[name] = [Match(0, at, unit_in_heading(headings[at])) for at in positions]
+        return {name: each for name, each in kept.items() if each}
 
     def _readings(self, heading: str) -> Iterator[tuple[Column, int, str]]:
         """Looks up a heading's text, and yields the matching (column, priority, unit), if any."""
@@ -109,7 +124,8 @@ class HeaderFinder:
 
     def _missing_required_columns(self, header: Header) -> list[Column]:
         """Lists the required columns that a candidate header row lacks."""
-        return [each for each in self._columns if each.required and each.name not in header.matches]
+        needed = (e for e in self._columns if e.required or e.name in self._mapping.columns)
+        return [each for each in needed if each.name not in header.matches]
 
     def _not_found(self, rows: list[Header]) -> HeaderError:
         """The error for a missing header, based on the row that resembles one most."""
@@ -128,7 +144,35 @@ class HeaderFinder:
         found = ""
         if closest and any(closest.record.cells):
             found = f"; line {closest.record.line} has {list_headings(closest.record.cells)}"
-        return HeaderError(f"has no header row with the columns: {wanted}", found)
+        for name, heading in self._mapping.columns.items():
+            if any(each.name == name for each in missing):
+                rule = format_rule(f"column.{name}", heading)
+                return HeaderError(f"{rule}: no column is headed {quote(heading)}", found)
+        advice = ""
+        if found and missing:
+            advice = f"; name a column with {format_rule(f'column.{missing[0].name}', 'HEADING')}"
+        return HeaderError(f"has no header row with the columns: {wanted}", found, advice)
+
+
+def locate_heading(wanted: str, headings: Sequence[str]) -> list[int]:
+    """Return the positions of the heading that a rule names. `NAME#2` is the second such heading.
+
+    An exact match wins, so that a rule can tell `金額` from `金額(税込)`.
+    """
+    for form in (normalise, fold):
+        if key := form(wanted):
+            short = ((at, e) for at, e in enumerate(headings) if len(e) <= _MAX_HEADING_CHARS)
+            if positions := [at for at, each in short if each and form(each) == key]:
+                return positions
+    if numbered := re.fullmatch(r"([^#]+)#([1-9]\d{0,3})", wanted):
+        return locate_heading(numbered[1], headings)[int(numbered[2]) - 1 :][:1]
+    return []
+
+
+def unit_in_heading(heading: str) -> str:
+    """Return the normalised text in brackets at the end of a heading; empty if there is none."""
+    parts = _WITH_UNIT.fullmatch(fold(heading))
+    return parts[2] if parts else ""
 
 
 def list_headings(headings: Sequence[str]) -> str:

@@ -1,0 +1,207 @@
+"""Applies the rules of a `TableMapping` to the header and rows of one table."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from decimal import Decimal
+from typing import Final
+
+from deploy.inputs.header import Column, fold, list_headings, locate_heading, unit_in_heading
+from deploy.inputs.mapping import TableMapping, format_rule, normalise
+from deploy.inputs.records import BrokenCell, Record
+from deploy.inputs.values import InputError, clean, did_you_mean, parse_number, quote
+from deploy.inputs.vocabulary import AMOUNT, YEN_PER_UNIT
+
+_AMOUNT_PARTS: Final = re.compile(r"(\D*?)(\d{1,3}(?:,\d{3}){1,5}|\d{1,18})(\.\d{1,9})?(\D*)")
+_SHOWN_UNITS: Final = 6
+
+
+@dataclass(slots=True)
+class _Filter:
+    """A `keep` or `skip` rule. `unmatched` has the values that no row has had, by normal form."""
+
+    key: str
+    position: int
+    keeps: bool
+    values: frozenset[str]
+    reason: str
+    unmatched: dict[str, str] = field(default_factory=dict)
+
+
+def adapt_columns(columns: Sequence[Column], mapping: TableMapping) -> list[Column]:
+    """Return a reader's columns with the units that rules add.
+
+    Raises `InputError` if a rule names a column or unit that the reader does not have.
+    """
+    known = {each.name: each for each in columns}
+    for kind, names in (
+        ("column", mapping.columns),
+        ("value", mapping.values),
+        ("unit", mapping.units),
+        ("ignore.format", mapping.ignored_formats),
+    ):
+        for name in names:
+            if name not in known:
+                raise InputError(
+                    f"--map {kind}: {quote(name)} is not a column of this kind of file"
+                    f"{did_you_mean(name, known)}; it has {', '.join(known)}"
+                )
+    for name, unit in mapping.units.items():
+        column = known[name]
+        if name == AMOUNT.name and (factor := _yen_per_unit(unit)):
+            same = [each for each, yen in YEN_PER_UNIT.items() if yen == factor]
+            known[name] = replace(column, units=(*column.units, *same))
+        elif fold(unit) not in column.units:
+            raise InputError(f"{format_rule(f'unit.{name}', unit)}: {_describe_units(column)}")
+    return list(known.values())
+
+
+class AppliedMapping:
+    """The rules for a table whose header is known. The constructor raises `InputError`.
+
+    `units` has the units that rules give, and `settled` the positions of the columns that a `keep`
+    or `ignore.column` rule accounts for.
+    """
+
+    def __init__(
+        self,
+        mapping: TableMapping,
+        columns: Sequence[Column],
+        headings: Sequence[str],
+        found: Mapping[str, int],
+    ) -> None:
+        self._mapping, self._headings, self._found = mapping, headings, found
+        self._check_columns({each.name: each for each in columns})
+        self.units = {name: fold(unit) for name, unit in mapping.units.items()}
+        self._factor = Decimal(1)
+        if AMOUNT.name in mapping.units:
+            self._factor = _yen_per_unit(mapping.units[AMOUNT.name]) or self._factor
+            self.units[AMOUNT.name] = "円"  # `translate` converts the cells
+        self._filters = [
+            self._build_filter(kind, heading, values)
+            for kind, rules in (("keep", mapping.keep), ("skip", mapping.skip))
+            for heading, values in rules.items()
+        ]
+        self.ignored = {
+            at for each in mapping.ignored_columns for at in self._locate("ignore.column", each)
+        }
+        self.filtered = {each.position for each in self._filters}
+        self.settled = self.ignored | {each.position for each in self._filters if each.keeps}
+        for name, at in found.items():
+            if at in self.ignored:
+                raise InputError(f"--map: {quote(headings[at])} is both ignored and read as {name}")
+
+    def translate(self, cells: dict[str, str]) -> dict[str, str]:
+        """Replace a row's values as the rules say, and convert its amount to yen, in place."""
+        for name, replacements in self._mapping.values.items():
+            if (text := replacements.get(normalise(cells.get(name, "")))) is not None:
+                cells[name] = text
+        if self._factor != 1 and (text := cells.get(AMOUNT.name)):
+            cells[AMOUNT.name] = type(text)(_convert_to_yen(text, self._factor))
+        return cells
+
+    def reason_to_filter(self, record: Record) -> str:
+        """Return why a filter leaves a row out; empty if none does. Raises `InputError`."""
+        reason = ""
+        for rule in self._filters:
+            cell = record.cells[rule.position] if rule.position < len(record.cells) else ""
+            if isinstance(cell, BrokenCell):
+                raise InputError(f"line {record.line}: {rule.key}: the cell holds {cell}")
+            text = normalise(cell)
+            rule.unmatched.pop(text, None)
+            if (text in rule.values) != rule.keeps:
+                reason = reason or rule.reason
+        return reason
+
+    def check_filters(self, rows: int, reasons: Collection[str]) -> None:
+        """Raise `InputError` if no `rows` were read, and a filter is among the `reasons`."""
+        for rule in self._filters:
+            if not rows and rule.reason in reasons:
+                raise InputError(f"--map {rule.key} leaves no rows")
+
+    def describe_unmatched(self) -> Iterator[str]:
+        """Describe each value of a filter that no row has had, which may be misspelt."""
+        for rule in self._filters:
+            for value in rule.unmatched.values():
+                yield f"{format_rule(rule.key, value)} matches no row"
+
+    def _check_columns(self, known: Mapping[str, Column]) -> None:
+        """Raise `InputError` if a rule's column is absent, or a named one has an unknown unit."""
+        mapping = self._mapping
+        for name in (*mapping.values, *mapping.units, *sorted(mapping.ignored_formats)):
+            if name not in self._found:
+                raise InputError(
+                    f"--map has a rule for {name}, but no such column is read; name it with "
+                    f"{format_rule(f'column.{name}', 'HEADING')}"
+                )
+        for name in mapping.columns.keys() - mapping.units.keys():
+            heading = self._headings[self._found[name]]
+            unit = unit_in_heading(heading)
+            if unit and known[name].units and unit not in known[name].units:
+                raise InputError(
+                    f"{quote(heading)} may have a unit; give the unit with "
+                    f"{format_rule(f'unit.{name}', 'UNIT')}: {_describe_units(known[name])}"
+                )
+
+    def _build_filter(self, kind: str, heading: str, values: Sequence[str]) -> _Filter:
+        """Build the filter for a heading, or for a reader's name for a column."""
+        key = f"{kind}.{heading}"
+        if heading in self._found and not locate_heading(heading, self._headings):
+            position = self._found[heading]
+        else:
+            position, *others = self._locate(kind, heading)
+            if others:
+                raise InputError(
+                    f"--map {kind}: several columns are headed {quote(heading)}; "
+                    f"choose one, as in {quote(f'{heading}#2')}"
+                )
+        spellings = {normalise(each): each for each in values}
+        reason = f"filtered by {quote(self._headings[position])}"
+        return _Filter(key, position, kind == "keep", frozenset(spellings), reason, spellings)
+
+    def _locate(self, kind: str, heading: str) -> list[int]:
+        """Return the positions of a rule's heading. Raises `InputError` if there is none."""
+        if positions := locate_heading(heading, self._headings):
+            return positions
+        raise InputError(
+            f"--map {kind}: no column is headed {quote(heading)}"
+            f"{did_you_mean(heading, self._headings)}; found {list_headings(self._headings)}"
+        )
+
+
+def _yen_per_unit(unit: str) -> Decimal | None:
+    """Return the yen in a unit of amounts, which is a name or a number; None if it is neither."""
+    with suppress(InputError):
+        if 1e-6 <= (number := parse_number(unit)) <= 1e9:
+            return Decimal(str(number))
+    return YEN_PER_UNIT.get(fold(unit))
+
+
+def _convert_to_yen(text: str, factor: Decimal) -> str:
+    """Multiply the number in an amount cell. Other text is left for its parser to accept or refuse.
+
+    A cell that names another unit, such as `500円` in a column of thousands, is not changed.
+    """
+    parts = _AMOUNT_PARTS.fullmatch(clean(text))
+    if parts is None or parts[1].endswith("."):
+        return text
+    before, whole, fraction, after = parts.groups("")
+    if unit := fold(after.removesuffix(")")):
+        if YEN_PER_UNIT.get(unit) != factor:
+            return text
+        after = ")" if after.endswith(")") else ""
+    yen = Decimal(whole.replace(",", "") + fraction) * factor
+    return f"{before}{yen.normalize():f}{after}"
+
+
+def _describe_units(column: Column) -> str:
+    """Say which units a rule may give to a column."""
+    if column.name == AMOUNT.name:
+        return f"expected one of {', '.join(YEN_PER_UNIT)}, or the yen in one unit, such as 1000"
+    if not column.units:
+        return f"{column.name} has no unit"
+    units = list(column.units)
+    return f"expected a unit such as {', '.join(units[:: max(1, len(units) // _SHOWN_UNITS)])}"
