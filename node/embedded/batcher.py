@@ -31,7 +31,7 @@ class Batcher(CommandQueue):
         self,
         *,
         admit: AdmitAt,
-        propose: Callable[[int, bytes], None],
+        propose: Callable[[int, bytes, bool], None],
         may_propose: Callable[[], bool],
         confirm_leadership: Callable[[], asyncio.Future[None]],
         leader_endpoint: Callable[[], str],
@@ -46,9 +46,10 @@ class Batcher(CommandQueue):
         """Create a batcher for one replica.
 
         `admit` reads the ledger on the loop, because a change of threads costs more than the read.
-        `propose(ticket, payload)` hands a batch to the replica. `may_propose` is false during a
-        leadership transfer (H1, H2). `confirm_leadership` resolves once this node is known to have
-        led after the call (R1). `log_format` (E6) and `reference_offset` (N2) are the cluster's.
+        `propose(ticket, payload, more)` hands a batch to the replica; with `more`, another follows
+        at once. `may_propose` is false during a leadership transfer (H1, H2). `confirm_leadership`
+        resolves once this node is known to have led after the call (R1). `log_format` (E6) and
+        `reference_offset` (N2) are the cluster's.
         """
         super().__init__(
             limits,
@@ -68,6 +69,7 @@ class Batcher(CommandQueue):
         self._proposing: dict[int, Batch] = {}
         self._placed: dict[int, Batch] = {}
         self._tickets = 0
+        self._padding_due = 0
 
     def _may_change(self, pending: Pending, answer: Refusal) -> bool:
         """Whether a rejected command might become valid after another in flight on its payment.
@@ -111,6 +113,9 @@ class Batcher(CommandQueue):
         batch.payload = encode_batch(
             stamp_ms, commands, self._log_format(), self._reference_offset()
         )
+        padding, self._padding_due = self._padding_due, 0
+        self._batches_in_flight += padding
+        self._admitted.extend(Batch([], batch.started_at) for _ in range(padding))
         self._admitted.append(batch)
         self.propose_admitted()
 
@@ -133,18 +138,15 @@ class Batcher(CommandQueue):
         self._confirm_leadership().add_done_callback(on_leader_check_done)
 
     def pad_log(self) -> None:
-        """Queue empty log entries, so that new payments do not reuse an old leader's log indexes.
+        """Put empty log entries before the next batch, to skip an old leader's log indexes (N3).
 
-        See rule N3 in docs/protocol.md.
-
-        Call it before the epoch's first command, and then `propose_admitted`. The entries count as
-        batches in flight, which keeps this leader's own uncommitted entries within the same bound.
-        The predecessor may have the default limit while this node still has a lower one.
+        Call it before the epoch's first command. The entries travel with that command's batch, so
+        they cost no round trip of their own. They count as batches in flight, which keeps this
+        leader's own uncommitted entries within the same bound. The predecessor may have the default
+        limit while this node still has a lower one.
         """
         window = max(self._max_batches, Limits().batches_under_way)
-        for _ in range(window - 1):  # EpochStart has taken the first index
-            self._batches_in_flight += 1
-            self._admitted.append(Batch([], self._loop.time()))
+        self._padding_due = window - 1  # EpochStart has taken the first index
 
     def propose_admitted(self) -> None:
         """Pass the validated batches to the replica to append to the log, while it accepts them.
@@ -157,7 +159,7 @@ class Batcher(CommandQueue):
             self._proposing[self._tickets] = batch
             if batch.pending:
                 self._on_batch(len(batch.pending))
-            self._propose(self._tickets, batch.payload)
+            self._propose(self._tickets, batch.payload, bool(self._admitted))
         if self._waiting:
             self._schedule_batching()
 
@@ -198,7 +200,7 @@ class Batcher(CommandQueue):
         self._waiting.clear()
         for batch in unplaced:
             self._fail(batch, lambda: NotProposed(endpoint))
-        self._batches_in_flight = 0
+        self._batches_in_flight = self._padding_due = 0
 
     def _not_proposed_factory(self) -> Callable[[], EngineError]:
         """Return a function that builds a `NotProposed` error with the leader's address."""

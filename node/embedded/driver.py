@@ -207,14 +207,13 @@ class Driver:
             traceback.print_exception(problem, file=sys.stderr)
         return self.replica.fail(f"{type(problem).__name__} at {type(input).__name__}: {problem}")
 
-    def propose(self, ticket: int, payload: bytes) -> None:
+    def propose(self, ticket: int, payload: bytes, more: bool = False) -> None:
         """Ask the replica to append a batch of commands to the replicated log.
 
-        The response carries `ticket` and an index or a refusal.
+        The response carries `ticket` and an index or a refusal. With `more`, the batch is
+        replicated together with the next one.
         """
-        if self._inbox and isinstance(previous := self._inbox[-1], Proposed):
-            self._inbox[-1] = Proposed(previous.ticket, previous.payload, more=True)
-        self.process(Proposed(ticket, payload))
+        self.process(Proposed(ticket, payload, more=more))
 
     # -- from the store's thread ----------------------------------------------------------------
 

@@ -40,7 +40,7 @@ class BatcherHarness:
         self.proofs: list[asyncio.Future[None]] = []
         self.batcher = Batcher(
             admit=self._admit,
-            propose=lambda ticket, payload: self.proposed.append((ticket, payload)),
+            propose=lambda ticket, payload, more: self.proposed.append((ticket, payload)),
             may_propose=lambda: self.accepting,
             confirm_leadership=self._prove,
             leader_endpoint=lambda: "127.0.0.1:7102",
@@ -382,5 +382,6 @@ async def test_N3_log_padding_covers_at_least_the_default_pipeline_depth(window,
     """A new leader writes enough empty entries to cover its predecessor's batches in flight."""
     harness = BatcherHarness(batches_under_way=window)
     harness.batcher.pad_log()
-    harness.batcher.propose_admitted()
-    assert [payload for _, payload in harness.proposed] == [b""] * entries
+    harness.batcher.submit(sale(1))
+    await harness.turn()
+    assert [bool(payload) for _, payload in harness.proposed] == [False] * entries + [True]
