@@ -5,12 +5,14 @@ so few requests wait for a slow etcd. Coordinators have no leader: any that sees
 the guarded transaction, and only one succeeds.
 
 Normally only the leader is probed often. When it is unavailable or slow, all nodes are,
-and rounds become more frequent.
+and rounds become more frequent. If only the leader's process has died, that waits for `agree_ms`:
+no vote can be due so soon, and the election needs etcd and the nodes meanwhile.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Mapping
 from typing import Final
 
@@ -30,7 +32,7 @@ from coordinator.monitor.failover_policy import (
 from coordinator.monitor.probe import Probe, ProbeChannel
 from coordinator.monitor.settings import CoordinatorSettings, MonitoredNode
 from coordinator.monitor.site_health import ProbeResult, ReportTracker, SiteHealth
-from coordinator.records import Keys, ReportRecord
+from coordinator.records import Keys, Reach, ReportRecord
 from coordinator.runtime.clocks import AwakeClock, EventStamp, wait_for_event
 from coordinator.runtime.settings import path_addresses
 from coordinator.runtime.structured_log import NO_FACTS
@@ -91,7 +93,10 @@ class Monitor:
         self._reports = ReportTracker(self._switching.fresh_ms)
         self._etcd_down_since_ms: float | None = None
         self._configuration: Configuration | None = None
-        self._fault_suspected = asyncio.Event()
+        self._leader_missing = asyncio.Event()  # the active site's nodes are probed often
+        self._fault_suspected = asyncio.Event()  # so are all others, and rounds are frequent
+        self._lost_leader = ""
+        self._election_until_ms = -math.inf
         self._urgent = asyncio.Event()
         self._summary = "monitoring started"
         self._proposal = ""
@@ -126,21 +131,41 @@ class Monitor:
             while True:
                 begun_ms, sent_ms = _now_ms(), self._awake.now_ms()
                 serves = self._health.is_node_serving(node.node)
-                alarm = (
-                    loop.call_later(probe.late_s, self._set_fast_probing, True) if serves else None
-                )
+                is_vital = serves or self._is_electing(node)
+                alarm = loop.call_later(probe.late_s, self._suspect_fault) if is_vital else None
                 result = await probe.check(all_paths=self._is_in_doubt(node))
                 if alarm is not None:
                     alarm.cancel()
                 self._health.record_probe(node.node, result, sent_ms, self._awake.now_ms())
+                if result.reach is Reach.SILENT:
+                    self._on_silence(node, was_serving=serves)
                 self._update_probe_rate()
                 await _sleep_until(
                     begun_ms + max(self._probe_interval_ms(result), 2000 * probe.recent_latency_s)
                 )
                 if not self._health.is_node_serving(node.node):
-                    await _sleep_until(begun_ms + FOLLOWER_PROBE_MS, self._fault_suspected)
+                    is_active = node.site == self._health.active_site
+                    wake = self._leader_missing if is_active else self._fault_suspected
+                    await _sleep_until(begun_ms + FOLLOWER_PROBE_MS, wake)
         finally:
             await probe.close()
+
+    def _on_silence(self, node: MonitoredNode, *, was_serving: bool) -> None:
+        """Allow time for an election if the leader refuses at once; not if a follower fails too."""
+        has_followers = sum(each.site == node.site for each in self._settings.nodes) > 1
+        if was_serving and has_followers and not self._fault_suspected.is_set():
+            self._lost_leader = node.node
+            self._election_until_ms = _now_ms() + self._switching.agree_ms
+        elif self._is_electing(node):
+            self._suspect_fault()
+
+    def _is_electing(self, node: MonitoredNode) -> bool:
+        """Whether `node` is one of those that are given time to elect a new leader."""
+        return (
+            _now_ms() < self._election_until_ms
+            and node.site == self._health.active_site
+            and node.node != self._lost_leader
+        )
 
     def _is_in_doubt(self, node: MonitoredNode) -> bool:
         """Whether `node` is in the active data centre and an outage is suspected there.
@@ -162,18 +187,25 @@ class Monitor:
 
     def _update_probe_rate(self) -> None:
         """Adjust how often nodes are probed and etcd is health-checked."""
-        self._set_fast_probing(
-            not self._health.is_site_serving or self._etcd_down_since_ms is not None
-        )
+        is_missing = not self._health.is_site_serving
+        if self._etcd_down_since_ms is not None or (
+            is_missing and _now_ms() >= self._election_until_ms
+        ):
+            self._suspect_fault()
+        elif is_missing:
+            self._leader_missing.set()
+        else:
+            self._election_until_ms = -math.inf
+            self._leader_missing.clear()
+            self._fault_suspected.clear()
         self._etcd.set_health_checks(self._fault_suspected.is_set())
         self._check_outage()
 
-    def _set_fast_probing(self, enabled: bool) -> None:
-        """Turn frequent probing on or off."""
-        if enabled:
-            self._fault_suspected.set()
-        else:
-            self._fault_suspected.clear()
+    def _suspect_fault(self) -> None:
+        """Probe every node often, without waiting any longer for an election."""
+        self._election_until_ms = -math.inf
+        self._leader_missing.set()
+        self._fault_suspected.set()
 
     def _check_outage(self) -> None:
         """Publish a health report at once if this coordinator has a new vote for failover."""

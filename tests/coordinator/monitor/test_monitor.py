@@ -17,10 +17,12 @@ from coordinator.event_log import read_events
 from coordinator.keyvalue import Delete, Put
 from coordinator.monitor.__main__ import main
 from coordinator.monitor.settings import CoordinatorSettings, Mode, MonitoredNode
+from coordinator.monitor.site_health import SiteHealth
 from coordinator.records import EventRecord, Keys, ReportRecord
 from coordinator.runtime.settings import dump
 from loadtest.simulator.events import EventKind
 from loadtest.simulator.plan import CLUSTER
+from node.replication.follower import Follower
 from tests.coordinator.conftest import SessionHarness
 from tests.loadtest.simulator.two_sites import A, B, TwoSiteSimulation
 from tests.ports import free_port
@@ -70,6 +72,29 @@ def test_losing_a_site_and_its_coordinator_causes_exactly_one_failover(
     assert {each.site for each in simulation.events("unserved")} == {"b", "w"}
     served = [each.why for each in simulation.events("served")]
     assert served == ["site b is available again from this location"] * 2
+
+
+@pytest.mark.parametrize(("killed", "probes_standby"), [(["a1"], False), (["a1", "a2"], True)])
+def test_coordinators_leave_an_election_alone_unless_a_follower_fails_too(
+    simulation, monkeypatch, killed, probes_standby
+):
+    probed, record = [], SiteHealth.record_probe
+
+    def note(health, node, result, sent_ms, now_ms):
+        """Record a probe, and list it if it was sent during the outage."""
+        if not health.is_site_serving:
+            probed.append(node)
+        record(health, node, result, sent_ms, now_ms)
+
+    simulation.advance(1_500)  # past a routine probe of the followers
+    monkeypatch.setattr(SiteHealth, "record_probe", note)
+    monkeypatch.setattr(Follower, "_campaign", lambda *_: None)
+    simulation.crash_nodes(killed)
+    simulation.advance(390)
+    assert "a3" in probed
+    assert bool(set(probed) & set(B)) is probes_standby
+    simulation.advance(700)
+    assert set(B) <= set(probed), "an election that takes too long is watched closely"
 
 
 def test_a_failover_event_names_the_old_leader_and_the_cause(simulation):
