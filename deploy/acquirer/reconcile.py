@@ -1,92 +1,96 @@
-"""Joins an acquirer's daily file with a ledger export in a temporary database, and compares."""
+"""Joins an acquirer's daily file with a ledger export in a temporary database, and compares.
+
+`reconcile_file` and `reconcile_ledger` read the two sides. `reconcile_rules` decides each payment,
+`reconcile_totals` checks the file against itself, and `reconcile_accounts` proves that nothing was
+left out.
+"""
 
 from __future__ import annotations
 
 import itertools
+import json
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
-from dataclasses import dataclass
-from operator import itemgetter
+from dataclasses import replace
+from operator import gt, itemgetter
 from pathlib import Path
 from typing import Any, Final
 
 import apsw
 import msgspec
 
-from deploy.acquirer.reconcile_file import DailyFile, read_as_number
+from deploy.acquirer.reconcile_accounts import Accounts, Tally, Unlisted
+from deploy.acquirer.reconcile_file import DailyFile, OtherRow
+from deploy.acquirer.reconcile_ledger import LedgerSide
+from deploy.acquirer.reconcile_references import ReferenceRestorer
 from deploy.acquirer.reconcile_rules import (
-    APPROVED,
-    PAYMENT_TYPES,
-    UNDOING_TYPES,
-    Category,
-    FileRow,
-    Finding,
-    LedgerRow,
+    FileTraits,
     compare_payment,
     compare_unknown_number,
     report_unclear_row,
 )
+from deploy.acquirer.reconcile_times import CLOCK_TOLERANCE_MS
+from deploy.acquirer.reconcile_totals import StatedTotal, check_totals
+from deploy.acquirer.reconcile_types import Category, FileRow, Finding, LedgerRow
+from deploy.acquirer.reconcile_types import Period as Period
+from deploy.inputs.mapping import NO_MAPPING, TableMapping
 from deploy.inputs.summary import TableSummary
-from deploy.inputs.values import INT64_MAX, InputError, parse_choice
-from kessai_wire.keys import business_date_of
-from kessai_wire.values import State, Type
+from deploy.inputs.values import InputError, parse_choice, quote
+from deploy.topology.acquirers import SERVICES, Acquirer
+from node.acquirers.policy import Router
+from node.host_profile import DEFAULT_CODES, Codes
 
+_FILE_ROW: Final = ", ".join(FileRow._fields)
+_LEDGER_ROW: Final = ", ".join(LedgerRow._fields)
 # `payment` is the RRN of the authorisation or sale. `number` is what a spreadsheet makes of `rrn`.
-# A file row's `low` and `high` are set while its RRN is such a number (reconcile_file.Reference).
-_SCHEMA: Final = """
+# A file row's `low` and `high` are set while its RRN is such a number (see `Reference`).
+# `other` has the file's rows that are not compared. `written` is an amount with its sign.
+# A ledger row that `is_due` has its payment compared even if the file does not name it.
+_SCHEMA: Final = f"""
 PRAGMA journal_mode = OFF;
 PRAGMA temp_store = FILE;
 PRAGMA cache_size = -16000;
-CREATE TABLE file (line INTEGER PRIMARY KEY, rrn, type, amount, code, merchant, terminal, day,
-    at_ms, payment, low, high, payment_low, payment_high, is_unclear DEFAULT 0);
-CREATE TABLE ledger (rrn, type, amount, code, merchant, terminal, day, key, at_ms, acquirer,
-    payment, original_key, number, held_code, is_expired);
+CREATE TABLE file (line INTEGER PRIMARY KEY, {", ".join(FileRow._fields[1:])},
+    is_negative, payment, low, high, payment_low, payment_high, is_unclear DEFAULT 0);
+CREATE TABLE other (line INTEGER PRIMARY KEY, type, written, merchant, terminal, business_date,
+    code);
+CREATE VIEW summed AS SELECT * FROM other UNION ALL
+    SELECT line, type, iif(is_negative, -amount, amount), merchant, terminal, business_date, code
+    FROM file;
+CREATE TABLE total (line INTEGER PRIMARY KEY, document);
+CREATE TABLE ledger ({_LEDGER_ROW}, is_due, acquirer, payment, original_key, number);
 CREATE TABLE finding (category, document);
+CREATE INDEX finding_by_category ON finding (category);
 """
 _INDEX_LEDGER: Final = """
 CREATE INDEX ledger_by_key ON ledger (key) WHERE payment = rrn;
+UPDATE ledger SET acquirer = coalesce((SELECT o.acquirer FROM ledger AS o
+    WHERE o.key = ledger.original_key AND o.payment = o.rrn), acquirer)
+    WHERE payment IS NULL AND is_unsent;
 UPDATE ledger SET payment = coalesce((SELECT o.rrn FROM ledger AS o
     WHERE o.key = ledger.original_key AND o.payment = o.rrn), rrn) WHERE payment IS NULL;
 CREATE INDEX ledger_by_payment ON ledger (payment);
 CREATE INDEX ledger_by_rrn ON ledger (rrn) WHERE payment != rrn;
 CREATE INDEX ledger_by_number ON ledger (number) WHERE number IS NOT NULL;
 """
-_IS_COVERED: Final = """(at_ms >= :since AND at_ms < :until
-    AND (:days = '[]' OR day IN (SELECT value FROM json_each(:days))))"""
+_PADDING: Final = ", 0" * (len(LedgerRow._fields) - len(FileRow._fields))
 _ROWS_BY_PAYMENT: Final = f"""
-SELECT payment, 0 AS side, line AS position, payment_low IS NULL AS is_exact,
-    line, rrn, type, amount, code, merchant, terminal, day, at_ms, '', 0
+SELECT payment, 0 AS side, line AS position, payment_low IS NULL AS is_exact, {_FILE_ROW}{_PADDING}
 FROM file WHERE NOT is_unclear
 UNION ALL
-SELECT payment, 1, at_ms, 1,
-    rrn, type, amount, code, merchant, terminal, day, key, {_IS_COVERED}, held_code, is_expired
-FROM ledger WHERE acquirer = :acquirer AND payment IN (
-    SELECT payment FROM file
-    UNION ALL SELECT payment FROM ledger
-    WHERE acquirer = :acquirer AND ({_IS_COVERED} OR held_code != ''))
+SELECT payment, 1, at_ms, 1, {_LEDGER_ROW}
+FROM ledger WHERE acquirer = ?1 AND payment IN (
+    SELECT payment FROM file WHERE NOT is_unclear
+    UNION ALL SELECT payment FROM ledger WHERE acquirer = ?1 AND is_due)
 ORDER BY payment, side, position
 """
-# A declined record does not keep its amount, so its terminal must match instead.
-_HAS_AMOUNT: Final = "iif(code IN ('', '00'), amount = ?, terminal = ?)"
-_FILE_ROW: Final = "line, rrn, type, amount, code, merchant, terminal, day, at_ms"
-_TYPE_NAMES: Final = {int(each): each.name for each in Type}
+_FILE_CELLS: Final = slice(4, 4 + len(FileRow._fields))
 _DATES_MAX: Final = 1000
-
-
-@dataclass(frozen=True, slots=True)
-class Period:
-    """The ledger records that a file should have: those of these business dates and this time.
-
-    Dates are YYYYMMDD, and none means all. Times are Unix milliseconds.
-    """
-
-    business_dates: tuple[int, ...] = ()
-    since_ms: int | None = None
-    until_ms: int | None = None
+_TIMES_SAMPLED: Final = 10_000
 
 
 class Total(msgspec.Struct):
-    """A number of listed payments, and what each side charges for them."""
+    """A number of findings, and what each side charges for them."""
 
     count: int = 0
     acquirer_minor: int = 0
@@ -94,7 +98,10 @@ class Total(msgspec.Struct):
 
 
 class Summary(msgspec.Struct, frozen=True):
-    """The result of a comparison, without its findings. `agrees` ignores `NOT_DELIVERED`."""
+    """The result of a comparison, without its findings. `agrees` means that none is a difference.
+
+    `checked_totals` counts the file's total rows and trailers, whether or not they are right.
+    """
 
     agrees: bool
     acquirer: str
@@ -105,39 +112,19 @@ class Summary(msgspec.Struct, frozen=True):
     totals: dict[Category, Total]
     warnings: list[str]
     input: TableSummary
-
-
-class _ExportLine(msgspec.Struct, gc=False):
-    """The fields that a comparison needs from a line of an export (node/storage/export.py)."""
-
-    kind: str
-    node: str = ""
-    index: int = 0
-    acquirer: str = ""
-    key: str = ""
-    rrn: str = ""
-    type: int = 0
-    amount_minor: int = 0
-    response_code: str = ""
-    merchant: str = ""
-    terminal: str = ""
-    original_key: str = ""
-    original_rrn: str = ""
-    settled_at_ms: int = 0
-    stamp_ms: int | None = None
-    state: int = 0
-    held_code: str = ""
+    accounts: Accounts
+    checked_totals: int
 
 
 @contextmanager
-def open_reconciliation(path: Path) -> Iterator[Reconciliation]:
+def open_reconciliation(path: Path, mapping: TableMapping = NO_MAPPING) -> Iterator[Reconciliation]:
     """Read a daily file. Raises `InputError`, or `OSError` if the temporary database fails.
 
     SQLite unlinks a database without a name as soon as it has opened it, so no exit leaves it.
     """
     try:
         with closing(apsw.Connection("")) as database:
-            yield Reconciliation(database, path)
+            yield Reconciliation(database, path, mapping)
     except (apsw.FullError, apsw.IOError, apsw.CantOpenError) as problem:
         advice = "set TMPDIR to a folder with free space"
         raise OSError(f"the temporary database failed ({problem}): {advice}") from problem
@@ -146,64 +133,80 @@ def open_reconciliation(path: Path) -> Iterator[Reconciliation]:
 class Reconciliation:
     """One comparison of a file with the ledger. Memory use does not depend on their sizes."""
 
-    def __init__(self, database: apsw.Connection, path: Path) -> None:
+    def __init__(self, database: apsw.Connection, path: Path, mapping: TableMapping) -> None:
         self._database, self._path = database, path
-        self._meta = _ExportLine("meta")
+        self._accounts = Accounts()
+        self._totals = {category: Total() for category in Category}
         database.execute(_SCHEMA).fetchall()
-        daily = DailyFile(path)
-        rows = (
-            (*row, payment.text, *(own.span or (None, None)), *(payment.span or (None, None)))
-            for row, own, payment in daily
-        )
+        self._daily = DailyFile(path, mapping)
         with database:
-            database.executemany(f"INSERT INTO file VALUES ({'?, ' * 14}0)", rows)
-        self._input = daily.table.summary()
+            insert = f"INSERT INTO file VALUES ({'?, ' * (len(FileRow._fields) + 6)}0)"
+            database.executemany(insert, self._read_file())
+        self._input = self._daily.table.summary()
+        self._accounts.read.file_rows += self._input.rows  # the reader's own count
         self._warnings = list(self._input.warnings)
-        if not self._input.rows:
-            raise InputError(f"{path}: has no transactions, so there is nothing to compare")
+        self._require_messages()
+        for part in self._input.unread:
+            if part.may_hold_rows:
+                self._store(Finding(Category.UNREAD_PART, detail=str(part)))
         if "response_code" not in self._input.columns:
             self._warnings.append(
                 "there is no response_code column: every row counts as approved"
-                + daily.describe_ignored_columns()
+                + self._daily.describe_ignored_columns("response_code")
             )
 
     def compare(
-        self, export: Iterable[str], period: Period, acquirer: str, configured: Collection[str]
+        self,
+        export: Iterable[str],
+        period: Period,
+        acquirer: str,
+        configured: Collection[Acquirer | str],
+        *,
+        compares_merchants: bool = True,
     ) -> Summary:
-        """Compare the file with a complete ledger export. Raises `InputError`.
+        """Compare the file with a complete ledger export. Raises `InputError` or `UnbalancedError`.
 
         Without dates or a start, `period` gets the file's dates. An empty `acquirer` is inferred.
+        One that is `configured` by name alone has the standard codes, and takes all card services.
         """
         period = self._complete_period(period)
+        settings = [Acquirer(e, "", SERVICES) if isinstance(e, str) else e for e in configured]
+        ledger = LedgerSide(period, Router(settings))
         with self._database:
-            insert = f"INSERT INTO ledger VALUES ({'?, ' * 14}?)"
-            self._database.executemany(insert, self._convert_export(export))
+            insert = f"INSERT INTO ledger VALUES ({'?, ' * (len(LedgerRow._fields) + 4)}?)"
+            self._database.executemany(insert, ledger.convert(export))
             self._database.execute(_INDEX_LEDGER)
-            self._restore_references()
+            if restored := ReferenceRestorer(self._query).restore():
+                self._warnings.append(
+                    "a spreadsheet has turned RRNs into numbers; "
+                    f"rows matched despite it: {restored:,}"
+                )
             known = self._count_known_rows()
-            acquirer = self._choose_acquirer(acquirer, configured, known)
-            payments, totals = self._store_findings(acquirer, period)
-        agrees = not any(t.count for c, t in totals.items() if c is not Category.NOT_DELIVERED)
-        if not known:
-            message = (
-                "the ledger knows none of its RRNs; it is the file of another cluster, "
-                "unless a restore or a forced failover has discarded all of these payments"
+            acquirer = self._choose_acquirer(acquirer, [each.name for each in settings], known)
+            codes = next((each.codes for each in settings if each.name == acquirer), DEFAULT_CODES)
+            self._mark_conditional_approvals(codes)
+            for finding in check_totals(self._query, self._input):
+                self._store(finding)
+            traits = FileTraits(
+                codes, compares_merchants, self._is_chronological(), self._has_live_times()
             )
-            if agrees:
-                raise InputError(f"{self._path}: {message}")
-            self._warnings.append(f"the file may be the wrong one: {message}")
-        elif agrees and not self._has_covered_records(acquirer, period):
-            raise InputError(
-                f"{self._path}: the ledger has no record of {acquirer} in the file's period, so "
-                "nothing could be found missing: check --date, --since, --until and business_date"
-            )
-        if totals[Category.ONLY_LEDGER].count:
-            self._warn_of_period(acquirer, period)
-        if totals[Category.DUPLICATE].count:
-            self._warn_of_copied_rows()
-        node, index = self._meta.node, self._meta.index
+            payments = self._store_payments(acquirer, traits)
+        self._count_other_records(acquirer, ledger)
+        self._accounts.check_balance()
+        self._check_coverage(acquirer, ledger, is_known=bool(known))
+        self._warn_of_causes(acquirer, period)
         return Summary(
-            agrees, acquirer, period, node, index, payments, totals, self._warnings, self._input
+            not self._list_differences(),
+            acquirer,
+            period,
+            ledger.node,
+            ledger.index,
+            payments,
+            self._totals,
+            self._warnings,
+            self._input,
+            self._accounts,
+            self._ask("SELECT count(*) FROM total"),
         )
 
     def read_findings(self, category: Category) -> Iterator[Finding]:
@@ -216,106 +219,74 @@ class Reconciliation:
         """Run a query with positional values, and return its rows."""
         return self._database.execute(query, values)
 
+    def _ask(self, query: str, *values: Any) -> int:
+        """Run a query for one number. NULL becomes 0."""
+        return int(self._database.execute(query, values).get or 0)
+
+    def _store(self, finding: Finding) -> None:
+        """Keep a finding, and add it to the total of its category."""
+        total = self._totals[finding.category]
+        total.count += 1
+        total.acquirer_minor += finding.acquirer_minor
+        total.ledger_minor += finding.ledger_minor
+        document = msgspec.json.encode(finding)
+        self._query("INSERT INTO finding VALUES (?, ?)", finding.category.value, document)
+
+    def _list_differences(self) -> set[Category]:
+        """Return the categories that prevent agreement so far."""
+        return {each for each, total in self._totals.items() if total.count and each.is_difference}
+
+    def _read_file(self) -> Iterator[tuple[Any, ...]]:
+        """Yield a `file` row for each message, and store the file's other rows."""
+        read, no_span = self._accounts.read, (None, None)
+        for row, own, payment, is_negative in self._daily.read(self._store_other_row):
+            read.file_minor += row.amount
+            spans = (*(own.span or no_span), *(payment.span or no_span))
+            yield (*row, is_negative, payment.text, *spans)
+
+    def _store_other_row(self, row: OtherRow | StatedTotal) -> None:
+        """Keep a row of the file that is not compared, and count it unless it is a total."""
+        if isinstance(row, StatedTotal):
+            self._query("INSERT INTO total VALUES (?, ?)", row.line, msgspec.json.encode(row))
+            return
+        *cells, finding = row
+        self._query("INSERT INTO other VALUES (?, ?, ?, ?, ?, ?, ?)", *cells)
+        accounts, amount = self._accounts, abs(row.amount)
+        if finding is None:
+            accounts.read.add_row(amount)
+            accounts.categories[Unlisted.FILTERED].add_row(amount)
+        else:
+            accounts.read.file_minor += amount
+            accounts.categories[finding.category].add_row(amount)
+            self._store(finding)
+
+    def _require_messages(self) -> None:
+        """Raise `InputError` if the file has no row that can be compared."""
+        if self._ask("SELECT EXISTS (SELECT 1 FROM file)"):
+            return
+        if first := next(self.read_findings(Category.UNREADABLE_ROW), None):
+            raise InputError(f"{self._path}: has no transaction that can be read: {first.detail}")
+        others = ", only fees, payouts or chargebacks" if self._input.rows else ""
+        raise InputError(
+            f"{self._path}: has no transactions{others}, so there is nothing to compare"
+        )
+
     def _complete_period(self, period: Period) -> Period:
         """Give a period that has neither dates nor a start the business dates of the file."""
         if period.business_dates or period.since_ms is not None:
             return period
         if "business_date" not in self._input.columns:
             raise InputError(f"{self._path}: has no business_date column; pass --date or --since")
-        query = "SELECT DISTINCT day FROM file ORDER BY day LIMIT ?"
+        query = "SELECT DISTINCT business_date FROM file ORDER BY 1 LIMIT ?"
         days = tuple(day for (day,) in self._query(query, _DATES_MAX + 1))
         if len(days) > _DATES_MAX:
             raise InputError(f"{self._path}: has over {_DATES_MAX:,} business dates; pass --since")
-        return Period(days, None, period.until_ms)
-
-    def _convert_export(self, export: Iterable[str]) -> Iterator[tuple[Any, ...]]:
-        """Yield a `ledger` row for each payment and message that involves an acquirer."""
-        for line in map(msgspec.json.Decoder(_ExportLine).decode, export):
-            if line.kind == "meta":
-                self._meta = line
-            if not line.acquirer or line.kind not in ("record", "outbox"):
-                continue
-            kind, code = _TYPE_NAMES[line.type], line.response_code
-            if kind in PAYMENT_TYPES:
-                payment: str | None = line.rrn
-            elif line.kind == "outbox" or (code == APPROVED and line.amount_minor):
-                payment = line.original_rrn or None
-            else:
-                continue  # a follow-up that changed nothing is not sent
-            yield (
-                *(line.rrn, kind, line.amount_minor, code, line.merchant, line.terminal),
-                *(business_date_of(line.key), line.key, line.stamp_ms or line.settled_at_ms),
-                *(line.acquirer, payment, line.original_key, read_as_number(line.rrn)),
-                *(line.held_code, line.state == State.EXPIRED),
-            )
-
-    def _restore_references(self) -> None:
-        """Replace the numbers that a spreadsheet made of RRNs, where the ledger leaves no doubt."""
-        restored = 0
-        query = f"""SELECT {_FILE_ROW}, payment, low, high, payment_low, payment_high FROM file
-            WHERE low IS NOT NULL OR payment_low IS NOT NULL"""
-        for *cells, payment, low, high, payment_low, payment_high in self._query(query):
-            row = FileRow(*cells)
-            found = self._find_messages(row, low, high)
-            if len(found) == 1:
-                row = row._replace(rrn=found[0][0])
-            if payment_low is None:
-                payments = [payment]
-            else:
-                payments = self._find_payments(row, found, payment_low, payment_high)
-            if len(payments) == 1:
-                restored += 1
-                update = "UPDATE file SET rrn = ?, payment = ?, payment_low = NULL WHERE line = ?"
-                self._query(update, row.rrn, payments[0], row.line)
-            elif any(self._find_by_number(payment_low, payment_high, "payment = rrn")):
-                self._query("UPDATE file SET is_unclear = 1 WHERE line = ?", row.line)
-        if restored:
-            self._warnings.append(
-                f"a spreadsheet has turned RRNs into numbers; rows matched despite it: {restored:,}"
-            )
-
-    def _find_by_number(
-        self, low: float, high: float, condition: str, *values: Any
-    ) -> list[tuple[str, str]]:
-        """Return the RRN and payment of up to two ledger rows whose RRN reads as such a number."""
-        query = f"""SELECT DISTINCT rrn, payment FROM ledger INDEXED BY ledger_by_number
-            WHERE number BETWEEN ? AND ? AND {condition} LIMIT 2"""
-        return list(self._query(query, low, high, *values))
-
-    def _find_messages(
-        self, row: FileRow, low: float | None, high: float | None
-    ) -> list[tuple[str, str]]:
-        """Return the RRN and payment of the ledger rows that a file row may stand for."""
-        if low is None or high is None:
-            query = """SELECT DISTINCT rrn, payment FROM ledger
-                WHERE rrn = ? AND payment != rrn AND type = ?"""
-            return list(self._query(query, row.rrn, row.type))
-        condition = f"type = ? AND ? IN (0, day) AND {_HAS_AMOUNT}"
-        values = (row.type, row.business_date, row.amount, row.terminal)
-        found = self._find_by_number(low, high, condition, *values)
-        if len(found) > 1:
-            condition += " AND terminal = ?"
-            return self._find_by_number(low, high, condition, *values, row.terminal) or found
-        return found
-
-    def _find_payments(
-        self, row: FileRow, messages: Sequence[tuple[str, str]], low: float, high: float
-    ) -> list[str]:
-        """Return the payments that a row may belong to, given the ledger rows that it may be."""
-        numbers = ((payment, read_as_number(payment)) for _, payment in messages)
-        payments = [
-            each for each, number in numbers if number is not None and low <= number <= high
-        ]
-        if payments or row.type in PAYMENT_TYPES:
-            return payments
-        condition = f"payment = rrn AND ? IN ('', terminal) AND (NOT ? OR {_HAS_AMOUNT})"
-        values = (row.terminal, row.type in UNDOING_TYPES, row.amount, row.terminal)
-        return [payment for _, payment in self._find_by_number(low, high, condition, *values)]
+        return replace(period, business_dates=days)
 
     def _count_known_rows(self) -> dict[str, int]:
         """Count the file's rows whose payment the ledger has, by that payment's acquirer."""
         query = """SELECT acquirer, count(DISTINCT line) FROM file JOIN ledger USING (payment)
-            WHERE payment_low IS NULL GROUP BY acquirer ORDER BY acquirer"""
+            WHERE payment_low IS NULL AND acquirer != '' GROUP BY acquirer ORDER BY acquirer"""
         return dict(self._query(query))
 
     def _choose_acquirer(
@@ -323,7 +294,7 @@ class Reconciliation:
     ) -> str:
         """Return the acquirer whose file this is. Raises `InputError` if that is in doubt."""
         in_ledger = (name for (name,) in self._query("SELECT DISTINCT acquirer FROM ledger"))
-        names = sorted({*configured, *in_ledger})
+        names = sorted({*configured, *in_ledger} - {""})
         if not names:
             raise InputError("this cluster has no acquirers, and its ledger has no payment of one")
         owners = ", ".join(f"{name} ({rows:,})" for name, rows in known.items())
@@ -342,46 +313,121 @@ class Reconciliation:
             self._warnings.append(f"the ledger has these rows under several acquirers: {owners}")
         return name
 
-    def _store_findings(self, acquirer: str, period: Period) -> tuple[int, dict[Category, Total]]:
-        """Compare every payment and store the findings. Return the payments and the totals."""
-        payments, totals = 0, {category: Total() for category in Category}
-        for finding in self._compare_payments(acquirer, period):
-            payments += 1
-            if finding is not None:
-                total = totals[finding.category]
-                total.count += 1
-                total.acquirer_minor += finding.acquirer_minor
-                total.ledger_minor += finding.ledger_minor
-                document = msgspec.json.encode(finding)
-                self._query("INSERT INTO finding VALUES (?, ?)", finding.category.value, document)
-        return payments, totals
+    def _mark_conditional_approvals(self, codes: Codes) -> None:
+        """Count them as approvals: the ledger has declined them, but the acquirer has charged."""
+        update = """UPDATE file SET code = '00', is_conditional = 1
+            WHERE type IN ('AUTHORISE', 'SALE') AND code IN (SELECT value FROM json_each(?))"""
+        self._query(update, json.dumps(codes.conditional))
 
-    def _compare_payments(self, acquirer: str, period: Period) -> Iterator[Finding | None]:
-        """Yield the result for each payment that the file has or should have."""
-        rows: Iterator[Any] = self._database.execute(_ROWS_BY_PAYMENT, _bind(acquirer, period))
+    def _is_chronological(self) -> bool:
+        """Whether no row of the file has an earlier time than the row above it."""
+        query = "SELECT processed_ms FROM file WHERE processed_ms IS NOT NULL ORDER BY line"
+        return not sum(itertools.starmap(gt, itertools.pairwise(self._query(query))))
+
+    def _has_live_times(self) -> bool:
+        """Whether at least half of the first approved payments have the ledger's time."""
+        query = """SELECT 2 * sum(lag <= ?) >= count(*) FROM (
+            SELECT abs(f.processed_ms - l.at_ms) AS lag FROM file AS f CROSS JOIN ledger AS l
+            ON l.payment = f.payment AND l.rrn = f.rrn AND l.type = f.type AND l.code = '00'
+            WHERE f.type IN ('AUTHORISE', 'SALE') AND f.processed_ms IS NOT NULL LIMIT ?)"""
+        return bool(self._ask(query, CLOCK_TOLERANCE_MS, _TIMES_SAMPLED))
+
+    def _store_payments(self, acquirer: str, traits: FileTraits) -> int:
+        """Compare and count every payment, and store the findings. Return how many there are."""
+        payments = 0
+        for finding, file, ledger in self._compare_payments(acquirer, traits):
+            payments += 1
+            self._accounts.add_payment(finding.category if finding else None, file, ledger)
+            if finding is not None:
+                self._store(finding)
+        return payments
+
+    def _compare_payments(
+        self, acquirer: str, traits: FileTraits
+    ) -> Iterator[tuple[Finding | None, Sequence[FileRow], Sequence[LedgerRow]]]:
+        """Yield the result for each payment that the file has or should have, with its rows."""
+        rows = self._query(_ROWS_BY_PAYMENT, acquirer)
         for payment, group in itertools.groupby(rows, itemgetter(0)):
             both = list(group)
-            file = [FileRow(*row[4:-2]) for row in both if not row[1]]
+            file = [FileRow(*row[_FILE_CELLS]) for row in both if not row[1]]
             ledger = [LedgerRow(*row[4:]) for row in both if row[1]]
             if any(row[3] for row in both):
-                yield compare_payment(payment, file, ledger)
+                yield compare_payment(payment, file, ledger, traits), file, ledger
             else:
-                yield from compare_unknown_number(payment, file)
-        for payment, *cells in self._query(
-            f"SELECT payment, {_FILE_ROW} FROM file WHERE is_unclear"
-        ):
-            yield report_unclear_row(payment, FileRow(*cells))
+                for finding, part in compare_unknown_number(payment, file, traits):
+                    yield finding, part, ()
+        query = f"SELECT payment, {_FILE_ROW} FROM file WHERE is_unclear"
+        for payment, *cells in self._query(query):
+            row = FileRow(*cells)
+            yield report_unclear_row(payment, row), [row], ()
 
-    def _has_covered_records(self, acquirer: str, period: Period) -> bool:
-        """Whether the period includes any of the acquirer's ledger rows."""
-        query = f"SELECT EXISTS (SELECT 1 FROM ledger WHERE acquirer = :acquirer AND {_IS_COVERED})"
-        return bool(self._database.execute(query, _bind(acquirer, period)).get)
+    def _count_other_records(self, acquirer: str, ledger: LedgerSide) -> None:
+        """Count the card records of the period that cannot be in this file."""
+        tallies = self._accounts.categories
+        self._accounts.read.add(ledger.read)
+        tallies[Unlisted.OTHER_MERCHANT].add(ledger.other_merchants)
+        query = """SELECT acquirer, count(*), sum(amount) FROM ledger
+            WHERE is_covered AND code != '' AND acquirer != ? GROUP BY acquirer"""
+        others = [(name, Tally(0, 0, *sums)) for name, *sums in self._query(query, acquirer)]
+        categories = {acquirer: Unlisted.DECLINED, "": Unlisted.NO_ACQUIRER}
+        for name, tally in (*others, *ledger.without_effect.items()):
+            tallies[categories.get(name, Unlisted.OTHER_ACQUIRER)].add(tally)
+
+    def _check_coverage(self, acquirer: str, ledger: LedgerSide, *, is_known: bool) -> None:
+        """Point out a comparison that could find nothing missing.
+
+        Raises `InputError` unless it has found a certain difference anyway.
+        """
+        has_differences = bool(self._list_differences() - {Category.UNCLEAR_TIME})
+        query = """SELECT EXISTS (SELECT 1 FROM ledger
+            WHERE acquirer = ? AND is_covered AND NOT is_dismissed)"""
+        if ledger.unknown_merchants:
+            names = ", ".join(map(quote, sorted(ledger.unknown_merchants)))
+            raise InputError(f"--merchant: the ledger has no card payment of {names} on any day")
+        if not is_known:
+            message = (
+                "the ledger knows none of its RRNs; it is the file of another cluster, "
+                "unless a restore or a forced failover has discarded all of these payments"
+            )
+            warning = f"the file may be the wrong one: {message}"
+        elif not self._ask(query, acquirer):
+            message = warning = (
+                f"the ledger has no record of {acquirer} in the file's period, so nothing could "
+                "be found missing: check --date, --since, --until, --merchant and business_date"
+            )
+        else:
+            return
+        if not has_differences:
+            raise InputError(f"{self._path}: {message}")
+        self._warnings.append(warning)
+
+    def _warn_of_causes(self, acquirer: str, period: Period) -> None:
+        """Point out what may explain the findings, and what this file alone cannot show."""
+        differences = self._list_differences()
+        if Category.ONLY_LEDGER in differences:
+            self._warn_of_period(acquirer, period)
+        if Category.DUPLICATE in differences:
+            self._warn_of_copied_rows()
+        if Category.MERCHANT_DIFFERS in differences:
+            self._warnings.append(
+                "if the acquirer has its own numbers for merchants, pass --no-compare-merchants"
+            )
+        if Category.UNCLEAR_TIME in differences and "processed_at" not in self._input.columns:
+            self._warnings.append(
+                "there is no processed_at column, so the order of the rows is unknown"
+                + self._daily.describe_ignored_columns("processed_at")
+            )
+        if rows := self._accounts.categories[Unlisted.OUTSIDE_PERIOD].file_rows:
+            self._warnings.append(
+                f"rows that match ledger records outside the period: {rows:,}. If the file of "
+                "that period has them too, they took effect twice: reconcile both files together"
+            )
 
     def _warn_of_copied_rows(self) -> None:
         """Point out duplicates that may be copies of a row, and not second charges."""
         query = """SELECT sum(copies) FROM (SELECT count(*) - 1 AS copies FROM file
-            WHERE code = '00' GROUP BY rrn, payment, type, amount, terminal, at_ms)"""
-        if copies := self._database.execute(query).get:
+            WHERE code = '00' GROUP BY rrn, payment, type, amount, terminal, processed_ms)"""
+        if copies := self._ask(query):
             self._warnings.append(
                 f"rows that are identical to an earlier row: {copies:,}. If you have joined files "
                 "that overlap, these are not duplicate charges"
@@ -389,10 +435,10 @@ class Reconciliation:
 
     def _warn_of_period(self, acquirer: str, period: Period) -> None:
         """Point out where the period, and not a loss, may explain what the file lacks."""
-        query = f"""SELECT count(*) FROM ledger WHERE acquirer = :acquirer AND code = '00'
-            AND {_IS_COVERED} AND at_ms > (SELECT max(at_ms) FROM file)
+        query = """SELECT count(*) FROM ledger WHERE acquirer = ? AND code = '00'
+            AND is_covered AND at_ms > (SELECT max(processed_ms + resolution_ms - 1) FROM file)
             AND rrn NOT IN (SELECT rrn FROM file)"""
-        if later := self._database.execute(query, _bind(acquirer, period)).get:
+        if later := self._ask(query, acquirer):
             self._warnings.append(
                 f"ledger records newer than the file's last row: {later:,}. If the file was "
                 "written before the day had ended, pass that time as --until"
@@ -402,13 +448,11 @@ class Reconciliation:
                 "the file is expected to have all of several business dates. If it has only "
                 "late rows of one, name the others with --date"
             )
-
-
-def _bind(acquirer: str, period: Period) -> dict[str, Any]:
-    """Return the values of the named parameters in `_IS_COVERED`, and the acquirer."""
-    return {
-        "acquirer": acquirer,
-        "days": str(list(period.business_dates)),
-        "since": period.since_ms or 0,
-        "until": INT64_MAX if period.until_ms is None else period.until_ms,
-    }
+        query = """SELECT count(DISTINCT merchant) FROM ledger WHERE acquirer = ? AND is_covered
+            AND code = '00' AND merchant NOT IN (
+                SELECT merchant FROM ledger WHERE payment IN (SELECT payment FROM file))"""
+        if merchants := self._ask(query, acquirer):
+            self._warnings.append(
+                f"merchants without any row in the file: {merchants:,}. If the file covers only "
+                "some merchants, name them with --merchant"
+            )

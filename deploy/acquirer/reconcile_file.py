@@ -2,23 +2,35 @@
 
 from __future__ import annotations
 
-import math
 import re
 import unicodedata
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from datetime import datetime
-from decimal import Decimal
+from dataclasses import replace
 from functools import lru_cache
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from deploy.acquirer.reconcile_rules import APPROVED, PAYMENT_TYPES, FileRow
-from deploy.inputs import values
+from deploy.acquirer.reconcile_references import Reference
+from deploy.acquirer.reconcile_references import parse_reference as parse_reference
+from deploy.acquirer.reconcile_references import read_as_number as read_as_number
+from deploy.acquirer.reconcile_times import parse_time
+from deploy.acquirer.reconcile_totals import StatedTotal, read_total
+from deploy.acquirer.reconcile_types import (
+    APPROVED,
+    CREDIT_TYPES,
+    PAYMENT_TYPES,
+    Category,
+    FileRow,
+    Finding,
+)
+from deploy.inputs import values, vocabulary
 from deploy.inputs.csv_table import Column, CsvTable, Row
+from deploy.inputs.header import list_headings
+from deploy.inputs.mapping import NO_MAPPING, TableMapping, format_rule
 from deploy.inputs.values import InputError, quote
-from kessai_wire.values import JST
-from node.host_profile import DEFAULT_CODES
+
+_UTC_UNITS: Final = ("utc", "gmt", "z")
 
 COLUMNS: Final = (
     Column(
@@ -34,116 +46,180 @@ COLUMNS: Final = (
             *("元RRN", "元参照番号", "元取引参照番号", "元照会番号"),
         ),
     ),
-    Column("type", ("transaction type", "取引区分", "取引種別", "種別", "区分"), required=True),
-    Column("amount", ("amount_minor", "金額", "取引金額"), required=True, numeric=True),
+    replace(vocabulary.TYPE, required=True),
+    vocabulary.AMOUNT,
     Column("response_code", ("resp code", "応答コード", "レスポンスコード", "結果コード")),
-    Column("merchant", ("merchant_id", "加盟店", "加盟店番号", "加盟店ID"), free_text=True),
-    Column("terminal", ("terminal_id", "端末", "端末番号", "端末ID"), free_text=True),
+    vocabulary.MERCHANT,
+    vocabulary.TERMINAL,
     Column("business_date", ("営業日",), fallbacks=("取引日", "売上日")),
-    Column("processed_at", ("処理日時",), fallbacks=("取引日時",)),
+    Column(
+        "processed_at",
+        ("処理日時",),
+        fallbacks=tuple(
+            each
+            for each in ("processed_at_utc", *vocabulary.DATE_TIME_HEADINGS, "処理日")
+            if each not in ("processed_at", "処理日時")
+        ),
+        units=(*_UTC_UNITS, "日本時間"),
+    ),
+    Column("processed_time", fallbacks=vocabulary.TIME_HEADINGS),
 )
 
-_TYPE_NAMES: Final = {
-    "AUTHORISE": ("authorize", "authorisation", "authorization", "オーソリ", "与信"),
-    "SALE": ("purchase", "売上"),
-    "CAPTURE": ("売上確定", "承認後売上"),
-    "REFUND": ("返品", "返金"),
-    "VOID": ("取消", "売上取消"),
-    "REVERSAL": ("障害取消", "自動取消"),
+_OTHER_TYPES: Final = {
+    Category.FEE_OR_PAYOUT: re.compile(
+        r"(?!.*\b(with|incl\w*|less|net)\b)(.* )?(fees?|commission|payout)|.*手数料|振込|入金"
+    ),
+    Category.CHARGEBACK: re.compile(
+        r"(charge ?back|dispute|representment)s?( .*)?|チャージバック.*"
+    ),
 }
-_TYPES: Final = {alias: name for name, aliases in _TYPE_NAMES.items() for alias in aliases}
-_CREDIT_TYPES: Final = frozenset({"REFUND", "VOID", "REVERSAL"})
-_RRN_DIGITS: Final = 12
-_SHOWN_HEADINGS: Final = 12
-_HEXADECIMAL: Final = re.compile(r"[0-9A-F]{1,12}")
-_READS_AS_NUMBER: Final = re.compile(r"\d+(E\d+)?", re.ASCII)
-_INTEGER: Final = re.compile(r"(\d{1,308}|\d{1,3}(?:,\d{3}){1,100})(?:\.0+)?", re.ASCII)
-_SCIENTIFIC: Final = re.compile(r"\d(?:[.,]\d{1,20})?E\+\d{1,3}", re.ASCII)
+_AMOUNT_DIGITS: Final = 12
+_RESULT_WORDS: Final = frozenset({"OK", "NG"})
 
 
-class Reference(NamedTuple):
-    """An RRN cell. If a spreadsheet made it a number, `span` has the values that it may stand for.
+class Message(NamedTuple):
+    """A row that is compared, with its own RRN and that of its payment."""
 
-    `text` is then that number, and otherwise the RRN.
+    row: FileRow
+    own: Reference
+    payment: Reference
+    is_negative: bool
+
+
+class OtherRow(NamedTuple):
+    """A row that is not compared, but that the file's totals may include.
+
+    `type` is a message type or a `Category`, and `amount` has its sign. A row that a rule of
+    `--map` leaves out has no `finding`.
     """
 
-    text: str
-    span: tuple[float, float] | None = None
-
-
-def parse_reference(cell: str) -> Reference:
-    """Parse an RRN, or the number that a spreadsheet has made of one. Raises `InputError`."""
-    text = values.clean(cell).upper().removeprefix("'")
-    if integer := _INTEGER.fullmatch(text):
-        digits = integer[1].replace(",", "")
-        # Twelve digits that end in zero may also be an expanded RRN such as 000000012E10.
-        if len(digits) == _RRN_DIGITS and (digits[0] == "0" or digits[-1] != "0"):
-            return Reference(digits)
-        number = float(digits)
-        shown = str(int(digits)) if len(digits) <= _RRN_DIGITS else f"{number:.8E}"
-        return Reference(shown, (number, number))
-    if _SCIENTIFIC.fullmatch(text):
-        rounded = Decimal(text.replace(",", "."))
-        margin = Decimal(5).scaleb(int(rounded.as_tuple().exponent) - 1)
-        return Reference(f"{rounded:E}", (float(rounded - margin), float(rounded + margin)))
-    if _HEXADECIMAL.fullmatch(text):
-        return Reference(text.zfill(_RRN_DIGITS))
-    raise InputError(f"expected 12 hexadecimal digits, such as 00000004A001, not {quote(cell)}")
-
-
-def read_as_number(rrn: str) -> float | None:
-    """Return the number that a spreadsheet makes of an RRN, or None if it stays text."""
-    return float(rrn) if _READS_AS_NUMBER.fullmatch(rrn) and math.isfinite(float(rrn)) else None
+    line: int
+    type: str
+    amount: int
+    merchant: str
+    terminal: str
+    business_date: int
+    code: str
+    finding: Finding | None
 
 
 class DailyFile:
     """The rows of a daily file, streamed. The constructor and iteration raise `InputError`."""
 
-    def __init__(self, path: Path) -> None:
-        self.table = CsvTable(path, COLUMNS)
+    def __init__(self, path: Path, mapping: TableMapping = NO_MAPPING) -> None:
+        self.table = CsvTable(path, COLUMNS, mapping)
+        # 取引日 is a calendar date, which a time of day can go with. 営業日 is not.
+        is_dated = "processed_at" not in self.table.found and self.table.is_fallback(
+            "business_date"
+        )
+        self._date_column = "business_date" if is_dated else "processed_at"
+        unit, heading = self.table.units.get("processed_at"), self.table.heading("processed_at")
+        self._is_utc = unit in _UTC_UNITS or heading.endswith("utc")
 
-    def __iter__(self) -> Iterator[tuple[FileRow, Reference, Reference]]:
-        """Yield each row with its own RRN and that of its payment."""
-        for row in self.table:
-            kind = row.parse("type", _parse_type)
-            own = payment = row.parse("rrn", parse_reference)
-            if kind not in PAYMENT_TYPES:
-                if "original_rrn" not in self.table.found:
-                    cause = f"a {kind} must name its payment, but there is no original_rrn column"
-                    raise row.error(cause + self.describe_ignored_columns())
-                if not row["original_rrn"]:
-                    raise row.error(f"original_rrn: a {kind} must name its payment")
-                payment = row.parse("original_rrn", parse_reference)
-            yield self._convert(row, own.text, kind), own, payment
+    def __iter__(self) -> Iterator[Message]:
+        """Yield only the messages. Raise for a row that cannot be read, and warn of the others."""
+        return self.read(self._report)
 
-    def describe_ignored_columns(self) -> str:
+    def _report(self, row: OtherRow | StatedTotal) -> None:
+        """Point out a row that is not a message to a caller that takes only messages."""
+        if isinstance(row, OtherRow) and row.finding:
+            if row.type == Category.UNREADABLE_ROW:
+                raise InputError(f"{self.table.path}: {row.finding.detail}")
+            self.table.warn(row.line, f"is no message, and will be listed as {row.type}")
+
+    def read(self, store: Callable[[OtherRow | StatedTotal], None]) -> Iterator[Message]:
+        """Yield each message, and pass every other row and total to `store`."""
+        self.table.on_filtered = lambda row: store(
+            _read_other_row(row, _find_type(row["type"]) or Category.UNREADABLE_ROW, "")
+        )
+        for row in self.table.rows_and_totals():
+            if row.skipped:
+                if total := read_total(row, self.table):
+                    store(total)
+                continue
+            kind = _find_type(row["type"])
+            if isinstance(kind, str) and not isinstance(kind, Category):
+                self._require_original_column(row, kind)
+            try:
+                converted = self._convert(row, kind)
+            except InputError as problem:
+                reason = str(problem).removeprefix(str(row.error("")))
+                converted = _read_other_row(row, Category.UNREADABLE_ROW, reason)
+            if isinstance(converted, Message):
+                yield converted
+            else:
+                store(converted)
+
+    def describe_ignored_columns(self, missing: str) -> str:
         """Return a suffix for a message about a missing column, with the unrecognised headings."""
-        headings = ", ".join(map(quote, self.table.ignored[:_SHOWN_HEADINGS]))
-        more = ", ..." if len(self.table.ignored) > _SHOWN_HEADINGS else ""
-        return f". If it is one of {headings}{more}, rename it" if headings else ""
+        headings = list_headings(self.table.ignored)
+        rule = format_rule(f"column.{missing}", "HEADING")
+        return f". If it is one of {headings}, name it with {rule}" if headings else ""
 
-    def _convert(self, row: Row, rrn: str, kind: str) -> FileRow:
-        """Parse the cells of a row other than its RRNs and its type."""
+    def _require_original_column(self, row: Row, kind: str) -> None:
+        """Raise `InputError` for a follow-up in a file that cannot name its payment."""
+        if kind not in PAYMENT_TYPES and "original_rrn" not in self.table.found:
+            cause = f"a {kind} must name its payment, but there is no original_rrn column"
+            raise row.error(cause + self.describe_ignored_columns("original_rrn"))
+
+    def _convert(self, row: Row, kind: str | None) -> Message | OtherRow:
+        """Parse a row whose type is a message type or a `Category`. Raises `InputError`."""
+        if kind is None:
+            expected = ", ".join((*vocabulary.TYPE_WORDS, "FEE", "PAYOUT", "CHARGEBACK"))
+            raise row.error(f"type: expected one of {expected}, not {quote(row['type'])}")
         amount, found = row.parse("amount", _parse_yen), self.table.found
-        if amount < 0 and kind not in _CREDIT_TYPES:
+        if isinstance(kind, Category):
+            return _read_other_row(row, kind, f"{quote(row['type'])} {amount:,}")
+        own = payment = row.parse("rrn", parse_reference)
+        if kind not in PAYMENT_TYPES:
+            if not row["original_rrn"]:
+                raise row.error(f"original_rrn: a {kind} must name its payment")
+            payment = row.parse("original_rrn", parse_reference)
+        if amount < 0 and kind not in CREDIT_TYPES:
             raise row.error(f"amount: a {kind} cannot be negative; write a refund as a REFUND")
-        processed_ms = _parse_time_ms(row["processed_at"])
-        if processed_ms is None and row["processed_at"]:
-            self.table.warn(row.line, "processed_at is not a date and time, and is ignored")
-        code = row.parse("response_code", _parse_code) if "response_code" in found else APPROVED
-        if kind in PAYMENT_TYPES and code in DEFAULT_CODES.conditional:
-            code = APPROVED  # the ledger has declined it, but the acquirer has charged it
-        return FileRow(
+        message = FileRow(
             row.line,
-            rrn,
+            own.text,
             kind,
             abs(amount),
-            code,
+            row.parse("response_code", _parse_code) if "response_code" in found else APPROVED,
             row["merchant"].removeprefix("'"),
             row["terminal"].removeprefix("'"),
             row.parse("business_date", parse_business_date) if "business_date" in found else 0,
-            processed_ms,
+            *(self._read_time(row) or (None, 1)),
         )
+        return Message(message, own, payment, amount < 0)
+
+    def _read_time(self, row: Row) -> tuple[int, int] | None:
+        """Return a row's time and its resolution, from one cell or from a date and a time."""
+        if (clock := row["processed_time"]) and (day := row[self._date_column]):
+            clock = clock.zfill(6) if re.fullmatch(r"\d{5}", clock) else clock  # saved as a number
+            if time := parse_time(f"{day} {clock}", is_utc=self._is_utc):
+                return time
+        if not (text := row["processed_at"]):
+            return None
+        if not (time := parse_time(text, is_utc=self._is_utc)):
+            self.table.warn(row.line, "processed_at is not a date and time, and is ignored")
+        return time
+
+
+def _read_other_row(row: Row, kind: str, detail: str) -> OtherRow:
+    """Take the cells that can be read from a row that is not compared. With `detail`, list it."""
+    reference, amount, day, code = Reference(""), 0, 0, APPROVED
+    with suppress(InputError):
+        code = _parse_code(row["response_code"])
+    with suppress(InputError):
+        reference = parse_reference(row["original_rrn"] or row["rrn"])
+    with suppress(InputError):
+        amount = _parse_yen(row["amount"])
+    with suppress(InputError):
+        day = parse_business_date(row["business_date"])
+    origin = row["merchant"].removeprefix("'"), row["terminal"].removeprefix("'"), day
+    finding = None
+    if detail:
+        rrn, is_exact, text = reference.text, reference.span is None, f"line {row.line}: {detail}"
+        finding = Finding(Category(kind), rrn, is_exact, amount, 0, *origin, "", row.line, text)
+    return OtherRow(row.line, str(kind), amount, *origin, code, finding)
 
 
 @lru_cache(maxsize=256)
@@ -155,18 +231,19 @@ def parse_business_date(text: str) -> int:
 
 
 @lru_cache(maxsize=256)
-def _parse_type(text: str) -> str:
-    """Parse a transaction type, in English or Japanese."""
-    name = unicodedata.normalize("NFKC", text).casefold()
-    return _TYPES.get(name) or values.parse_choice(text, _TYPE_NAMES)
+def _find_type(text: str) -> str | None:
+    """Return a message type, the `Category` of a row that is no message, or None."""
+    words = re.sub(r"[-_\s]+", " ", unicodedata.normalize("NFKC", text).casefold())
+    others = (category for category, pattern in _OTHER_TYPES.items() if pattern.fullmatch(words))
+    return vocabulary.find_type(text) or next(others, None)
 
 
 def _parse_yen(text: str) -> int:
     """Parse an amount, which must be small enough for the sum of a whole file to fit in 64 bits."""
-    is_plain = text.isascii() and text.isdigit() and len(text) <= _RRN_DIGITS
+    is_plain = text.isascii() and text.isdigit() and len(text) <= _AMOUNT_DIGITS
     amount = int(text) if is_plain else values.parse_signed_amount(text)
-    if abs(amount) >= 10**_RRN_DIGITS:
-        raise InputError(f"expected at most {_RRN_DIGITS} digits, not {quote(text)}")
+    if abs(amount) >= 10**_AMOUNT_DIGITS:
+        raise InputError(f"expected at most {_AMOUNT_DIGITS} digits, not {quote(text)}")
     return amount
 
 
@@ -174,15 +251,7 @@ def _parse_yen(text: str) -> int:
 def _parse_code(text: str) -> str:
     """Parse a response code, restoring a leading zero that a spreadsheet has dropped."""
     code = re.sub(r"^'|\.0+$", "", values.clean(text).upper())
-    if not re.fullmatch(r"[0-9A-Z]{1,3}", code) or code.isalpha():
+    is_word = code in _RESULT_WORDS or (code.isalpha() and len(code) != len(APPROVED))
+    if is_word or not re.fullmatch(r"[0-9A-Z]{1,3}", code):
         raise InputError(f"expected a response code, such as 00 or 51, not {quote(text)}")
     return code.lstrip("0").zfill(2)
-
-
-def _parse_time_ms(text: str) -> int | None:
-    """Parse a date and time into Unix milliseconds; None if the text is not one."""
-    for parse in (datetime.fromisoformat, values.parse_datetime):  # the first is much faster
-        with suppress(ValueError, OverflowError):
-            moment = parse(text)
-            return round(1000 * moment.replace(tzinfo=moment.tzinfo or JST).timestamp())
-    return None

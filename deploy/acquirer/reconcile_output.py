@@ -10,8 +10,10 @@ from typing import IO, Final
 
 import msgspec
 
-from deploy.acquirer.reconcile import Period, Summary
-from deploy.acquirer.reconcile_rules import Category, Finding
+from deploy.acquirer.reconcile import Summary
+from deploy.acquirer.reconcile_accounts import Accounts, Tally, Unlisted
+from deploy.acquirer.reconcile_types import Category, Finding, Period
+from deploy.inputs.header import list_headings
 from deploy.inputs.spreadsheet import as_text
 from deploy.inputs.summary import count_of
 from kessai_wire.values import JST
@@ -23,46 +25,107 @@ _TITLES: Final = {
     Category.CHARGED_WITHOUT_SALE: "Charged without a sale",
     Category.ONLY_ACQUIRER: "Follow-ups that only the acquirer has",
     Category.ONLY_LEDGER: "Only in the ledger",
+    Category.NEVER_SENT: "Approved without the acquirer, and never sent to it",
     Category.AMOUNT_DIFFERS: "Amounts differ",
+    Category.MERCHANT_DIFFERS: "Booked for another merchant",
     Category.DUPLICATE: "Duplicates",
     Category.UNCLEAR_RRN: "RRNs that a spreadsheet made ambiguous (use the original file)",
+    Category.UNCLEAR_TIME: "Undecided without exact times (use the original file)",
     Category.HELD: "Rejected by the acquirer (see `kessai acquirer held`)",
+    Category.DISMISSED: "Rejected and dismissed (see `kessai acquirer held --history`)",
+    Category.CHARGEBACK: "Chargebacks",
+    Category.UNREADABLE_ROW: "Rows that could not be read",
+    Category.UNREAD_PART: "Parts of the file that may hold more rows",
+    Category.TOTAL_DIFFERS: "Totals that the file's rows do not add up to (it may be incomplete)",
     Category.NOT_DELIVERED: "Not yet delivered or decided (not differences)",
+    Category.FEE_OR_PAYOUT: "Fees and payouts (not differences)",
 }
+_PROBLEMS: Final = {
+    Category.CHARGEBACK: "chargeback",
+    Category.UNREADABLE_ROW: "unreadable row",
+    Category.UNREAD_PART: "unread part",
+    Category.TOTAL_DIFFERS: "wrong total",
+}
+_ACCOUNT_HEADINGS: Final = ("Accounted for", "file rows", "yen", "ledger records", "yen")
 
 ReadFindings = Callable[[Category], Iterator[Finding]]
 
 
 def format_text(summary: Summary, read_findings: ReadFindings) -> Iterator[str]:
-    """Yield the lines of a report for people, with the first findings of each category."""
-    yield f"File:     {summary.input.describe()[0]}"
-    yield f"Acquirer: {summary.acquirer}"
-    yield f"Period:   {_describe_period(summary.period)}"
-    yield f"Ledger:   {summary.ledger_node} at index {summary.ledger_index:,}"
+    """Yield the lines of a report for people: the conclusion, the first findings, and the proof."""
+    yield _describe_result(summary)
     for category, total in summary.totals.items():
         if not total.count:
             continue
         yield ""
-        yield (
-            f"{_TITLES[category]}: {count_of(total.count, 'payment')}, "
-            f"{total.acquirer_minor:,} yen at the acquirer, {total.ledger_minor:,} in the ledger"
-        )
+        amounts = {
+            "payment": (
+                f", {total.acquirer_minor:,} yen at the acquirer, "
+                f"{total.ledger_minor:,} in the ledger"
+            ),
+            "row": f", {total.acquirer_minor:,} yen",
+        }
+        count = count_of(total.count, category.noun)
+        yield f"{_TITLES[category]}: {count}{amounts.get(category.noun, '')}"
         for each in islice(read_findings(category), SHOWN_PER_CATEGORY):
             rrn = each.rrn if each.is_rrn_exact else f"{each.rrn} (as a number)"
             terminal = each.terminal if each.terminal.isprintable() else repr(each.terminal)
             yield "  " + "  ".join(filter(None, (rrn, terminal, each.detail)))
         if total.count > SHOWN_PER_CATEGORY:
             yield f"  ... and {total.count - SHOWN_PER_CATEGORY:,} more; --csv or --json lists all"
-    waiting = summary.totals[Category.NOT_DELIVERED].count
-    different = sum(total.count for total in summary.totals.values()) - waiting
-    payments = count_of(summary.payments, "payment")
-    result = (
-        f"No differences in {payments}"
-        if summary.agrees
-        else f"Differences in {different:,} of {payments}"
-    )
     yield ""
-    yield result + (f"; {waiting:,} not yet delivered or decided." if waiting else ".")
+    yield from _format_accounts(summary.accounts)
+    yield ""
+    yield from _describe_inputs(summary)
+
+
+def _describe_result(summary: Summary) -> str:
+    """State in one line whether the two sides agree."""
+    counts = {category: total.count for category, total in summary.totals.items()}
+    different = sum(n for c, n in counts.items() if c.is_difference and c.noun == "payment")
+    payments = count_of(summary.payments, "payment")
+    problems = ", ".join(count_of(counts[c], noun) for c, noun in _PROBLEMS.items() if counts[c])
+    if summary.agrees:
+        parts = [f"No differences in {payments}"]
+    elif different:
+        parts = [f"Differences in {different:,} of {payments}", problems]
+    else:
+        parts = [f"Differences: the file has {problems}", f"{payments} compared"]
+    if undecided := counts[Category.UNCLEAR_RRN] + counts[Category.UNCLEAR_TIME]:
+        parts[0] += f", of which {undecided:,} cannot be decided from this file"
+    if waiting := counts[Category.NOT_DELIVERED]:
+        parts.append(f"{waiting:,} not yet delivered or decided")
+    return "; ".join(filter(None, parts)) + "."
+
+
+def _format_accounts(accounts: Accounts) -> Iterator[str]:
+    """Yield a table of where the rows and records went, and of what was read."""
+    tallies = [
+        (name, tally)
+        for name, tally in accounts.categories.items()
+        if tally != Tally() or name == Unlisted.MATCHED
+    ]
+    rows: list[tuple[str, ...]] = [_ACCOUNT_HEADINGS]
+    for name, tally in (*tallies, ("total, as read", accounts.read)):
+        rows.append((f"  {name}", *(f"{each:,}" for each in msgspec.structs.astuple(tally))))
+    first, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
+    for name, *cells in rows:
+        yield "  ".join((name.ljust(first), *map(str.rjust, cells, widths)))
+
+
+def _describe_inputs(summary: Summary) -> Iterator[str]:
+    """Yield the lines that say what was compared, and what was not."""
+    rows, columns, *others = summary.input.describe()
+    yield f"File:     {rows}"
+    yield from (f"          {each}" for each in (columns, *others))
+    if summary.input.ignored_columns:
+        yield f"          ignored columns: {list_headings(summary.input.ignored_columns)}"
+    if summary.checked_totals:
+        right = summary.checked_totals - summary.totals[Category.TOTAL_DIFFERS].count
+        yield f"          its own totals: {right:,} of {summary.checked_totals:,} add up"
+    yield f"Acquirer: {summary.acquirer}"
+    yield f"Period:   {_describe_period(summary.period)}"
+    yield f"Ledger:   {summary.ledger_node} at index {summary.ledger_index:,}"
 
 
 def format_json(summary: Summary, read_findings: ReadFindings) -> Iterator[str]:
@@ -99,4 +162,6 @@ def _describe_period(period: Period) -> str:
             parts.append(
                 f"{word} {datetime.fromtimestamp(at_ms / 1000, JST):%Y-%m-%d %H:%M:%S} JST"
             )
+    if period.merchants:
+        parts.append(f"only {list_headings(period.merchants)}")
     return ", ".join(parts)

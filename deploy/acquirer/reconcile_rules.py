@@ -1,137 +1,108 @@
-"""Compares what an acquirer's file and the ledger say about one payment. No I/O."""
+"""Compares what an acquirer's file and the ledger say about one payment. No I/O.
+
+Agreement needs proof. If the result depends on something that the file does not show, such as the
+order of two rows, the payment is listed.
+"""
 
 from __future__ import annotations
 
-import enum
 from collections import Counter
-from collections.abc import Sequence
-from typing import Final, NamedTuple
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final
 
-import msgspec
+from deploy.acquirer.reconcile_times import (
+    CLOCK_TOLERANCE_MS,
+    DELAY_MAX_MS,
+    Order,
+    compare_times,
+    compare_with_approval,
+)
+from deploy.acquirer.reconcile_types import (
+    APPROVED,
+    PAYMENT_TYPES,
+    UNDOING_TYPES,
+    Category,
+    FileRow,
+    Finding,
+    LedgerRow,
+)
+from deploy.inputs.values import clean, quote
+from node.host_profile import DEFAULT_CODES, Codes
+from node.ledger.services import NOT_OFFERED
 
-APPROVED: Final = "00"
-PAYMENT_TYPES: Final = frozenset({"AUTHORISE", "SALE"})
-UNDOING_TYPES: Final = frozenset({"VOID", "REVERSAL"})
 _DETAILED_ROWS: Final = 6
 
-
-class Category(enum.StrEnum):
-    """Why a payment is listed. All but `NOT_DELIVERED` are differences."""
-
-    CHARGED_WITHOUT_SALE = "charged_without_sale"
-    ONLY_ACQUIRER = "only_acquirer"
-    ONLY_LEDGER = "only_ledger"
-    AMOUNT_DIFFERS = "amount_differs"
-    DUPLICATE = "duplicate"
-    UNCLEAR_RRN = "unclear_rrn"
-    HELD = "held"
-    NOT_DELIVERED = "not_delivered"
-
-
-class FileRow(NamedTuple):
-    """A row of the acquirer's file. `business_date` is 0 if the file has no such column."""
-
-    line: int
-    rrn: str
-    type: str
-    amount: int
-    code: str
-    merchant: str
-    terminal: str
-    business_date: int
-    processed_ms: int | None
-
-
-class LedgerRow(NamedTuple):
-    """A ledger record, or with an empty `code` a message that the acquirer has not accepted.
-
-    `is_covered` says that it belongs to the period of the file. `held_code` is the code of a
-    message's rejection. `is_expired` marks an authorisation whose hold Kessai may have released.
-    """
-
-    rrn: str
-    type: str
-    amount: int
-    code: str
-    merchant: str
-    terminal: str
-    business_date: int
-    key: str
-    is_covered: bool
-    held_code: str = ""
-    is_expired: bool = False
-
-
-class Finding(msgspec.Struct, frozen=True, gc=False):
-    """A listed payment. The amounts are what each side's rows charge the customer in all.
-
-    `rrn` is the payment's. Unless `is_rrn_exact`, it is the number that a spreadsheet made of it.
-    `line` is the payment's first line in the file, or 0.
-    """
-
-    category: Category
-    rrn: str
-    is_rrn_exact: bool
-    acquirer_minor: int
-    ledger_minor: int
-    merchant: str
-    terminal: str
-    business_date: int
-    key: str
-    line: int
-    detail: str
-
-
 _Rows = Sequence[FileRow] | Sequence[LedgerRow]
+_Verdict = tuple[Category, str]
+"""A category, and a remark for people if the rows do not explain it."""
+
+
+@dataclass(frozen=True, slots=True)
+class FileTraits:
+    """What is known of a whole file and its acquirer.
+
+    `has_live_times` says that most payments have the same time in the file as in the ledger, so
+    its times are not those of a later batch.
+    """
+
+    codes: Codes = DEFAULT_CODES
+    compares_merchants: bool = True
+    is_chronological: bool = False
+    has_live_times: bool = False
 
 
 def compare_payment(
-    rrn: str, file: Sequence[FileRow], ledger: Sequence[LedgerRow], *, is_rrn_exact: bool = True
+    rrn: str,
+    file: Sequence[FileRow],
+    ledger: Sequence[LedgerRow],
+    traits: FileTraits,
+    *,
+    is_rrn_exact: bool = True,
 ) -> Finding | None:
     """Return the finding for one payment, or None if both sides agree.
 
     `ledger` has all of the payment's rows, also those of other days.
     """
-    booked = [row for row in file if row.code == APPROVED]
-    standing = _find_standing_rows(booked)
-    in_file = {(row.rrn, row.type) for row in booked}
-    waiting = {(row.rrn, row.type) for row in ledger if not row.code} - in_file
-    expected = [
-        row
-        for row in ledger
-        if row.code == APPROVED
-        and (row.is_covered or (row.rrn, row.type) in in_file)
-        and (row.rrn, row.type) not in waiting
-    ]
-    category = _classify(booked, standing, ledger, expected)
-    if category is None and any(not row.code for row in ledger):
-        is_held = any(row.held_code for row in ledger)
-        category = Category.HELD if is_held else Category.NOT_DELIVERED
-    if category is None:
+    payment = _Payment(rrn, file, ledger, traits)
+    if (verdict := payment.classify()) is None:
         return None
-    charged = sum_charges(standing or booked)
-    return _build_finding(category, rrn, is_rrn_exact, file, ledger, charged, sum_charges(expected))
+    charges = payment.standing or payment.booked
+    if verdict[0] is Category.UNCLEAR_TIME:  # what is charged in the worse case
+        charges = [row for row in charges if row.type not in UNDOING_TYPES]
+    amounts = sum_charges(charges), sum_charges(payment.expected)
+    return _build_finding(verdict, rrn, is_rrn_exact, file, ledger, amounts)
 
 
-def compare_unknown_number(number: str, file: Sequence[FileRow]) -> list[Finding | None]:
+def compare_unknown_number(
+    number: str, file: Sequence[FileRow], traits: FileTraits
+) -> Iterator[tuple[Finding | None, Sequence[FileRow]]]:
     """Compare the rows whose payment is a spreadsheet's number that no RRN in the ledger gives.
 
-    Several payments may share the number. Their follow-ups then cannot be told apart.
+    Yields each result with its rows. If several payments share the number, their follow-ups cannot
+    be told apart.
     """
     booked = [row for row in file if row.code == APPROVED]
     payments = sum(row.type in PAYMENT_TYPES for row in booked)
     if payments <= 1:
-        return [compare_payment(number, file, [], is_rrn_exact=False)]
-    if payments == len(booked):
-        return [compare_payment(number, [row], [], is_rrn_exact=False) for row in booked]
-    return [report_unclear_row(number, row) for row in booked]
+        yield compare_payment(number, file, [], traits, is_rrn_exact=False), file
+        return
+    for row in file:
+        if payments == len(booked):
+            yield compare_payment(number, [row], [], traits, is_rrn_exact=False), [row]
+        else:
+            yield report_unclear_row(number, row), [row]
 
 
 def report_unclear_row(rrn: str, row: FileRow) -> Finding | None:
-    """Return the finding for a row whose RRN has several readings, unless it moved no money."""
-    if row.code != APPROVED:
+    """Return the finding for a row whose RRN has several readings, unless it moved no money.
+
+    A declined follow-up is listed too, because the ledger may count on it.
+    """
+    if row.code != APPROVED and row.type in PAYMENT_TYPES:
         return None
-    return _build_finding(Category.UNCLEAR_RRN, rrn, False, [row], [], sum_charges([row]), 0)
+    amounts = sum_charges([row] if row.code == APPROVED else []), 0
+    return _build_finding((Category.UNCLEAR_RRN, ""), rrn, False, [row], [], amounts)
 
 
 def sum_charges(rows: _Rows) -> int:
@@ -146,67 +117,194 @@ def sum_charges(rows: _Rows) -> int:
     return charged - sums["REFUND"]
 
 
-def _find_standing_rows(booked: Sequence[FileRow]) -> list[FileRow]:
-    """Return the rows that no void or reversal undoes. Only a known later time escapes one."""
-    times = [row.processed_ms for row in booked if row.type in UNDOING_TYPES]
-    if not times:
-        return list(booked)
-    if None in times:
-        return []
-    undone_ms = max(filter(None, times), default=0)
-    return [row for row in booked if (row.processed_ms or 0) > undone_ms]
+class _Payment:
+    """Both sides of one payment.
 
+    `booked` are the file's rows that took effect, and `standing` those of them that no void or
+    reversal is known to undo. `expected` are the ledger's records that this file must have.
+    """
 
-def _classify(
-    booked: Sequence[FileRow],
-    standing: Sequence[FileRow],
-    ledger: Sequence[LedgerRow],
-    expected: Sequence[LedgerRow],
-) -> Category | None:
-    """Return the difference between the two sides of a payment, or None."""
-    approved = {row.type for row in ledger if row.code == APPROVED}
-    is_undone = not approved.isdisjoint(UNDOING_TYPES) or any(row.is_expired for row in ledger)
-    amounts = {(row.rrn, row.type): row.amount for row in ledger if row.code in ("", APPROVED)}
-    if any(amounts.get((row.rrn, row.type), row.amount) != row.amount for row in booked):
-        return Category.AMOUNT_DIFFERS
-    if booked and not standing:
-        return _classify_undone(booked, is_sold=bool(approved) and not is_undone)
-    if not approved or (is_undone and len(standing) < len(booked)):
-        return _classify_unsold(standing, ledger)
-    if _has_duplicates(standing):
-        return Category.DUPLICATE
-    # By type and not by RRN: a terminal may have repeated a lost follow-up under a new RRN.
-    theirs, ours = _sum_by_type(standing), _sum_by_type(expected)
-    if theirs == ours:
+    def __init__(
+        self, rrn: str, file: Sequence[FileRow], ledger: Sequence[LedgerRow], traits: FileTraits
+    ) -> None:
+        self._rrn, self._file, self._ledger, self._traits = rrn, file, ledger, traits
+        self.booked = [row for row in file if row.code == APPROVED]
+        self._undoing = [row for row in self.booked if row.type in UNDOING_TYPES]
+        self._approved = [row for row in ledger if row.code == APPROVED]
+        self._queued = [row for row in ledger if not row.code and not row.is_dismissed]
+        self.standing, self._is_order_known = self._find_standing_rows()
+        in_file = {(row.rrn, row.type) for row in self.booked}
+        waiting = {(row.rrn, row.type) for row in self._queued} - in_file
+        in_file.update((row.rrn, row.type) for row in file if self._is_refusal(row))
+        self.expected = [
+            row
+            for row in self._approved
+            if (row.is_covered or (row.rrn, row.type) in in_file)
+            and (row.rrn, row.type) not in waiting
+        ]
+
+    def classify(self) -> _Verdict | None:
+        """Return the first reason to list the payment, or None."""
+        if category := self._compare_money():
+            is_unsent = any(row.is_unsent for row in self.expected)
+            if category is Category.ONLY_LEDGER and is_unsent:
+                return Category.NEVER_SENT, ""
+            return category, ""
+        return (
+            self._check_order()
+            or self._check_merchants()
+            or self._check_charge_time()
+            or self._check_messages()
+        )
+
+    def _is_refusal(self, row: FileRow) -> bool:
+        """Whether a row says that its message had no effect, and does not merely answer a copy."""
+        codes = self._traits.codes
+        if row.code == APPROVED or row.code in codes.duplicate:
+            return False
+        return row.type not in PAYMENT_TYPES or row.code not in (*codes.uncertain, *codes.repeat)
+
+    def _find_standing_rows(self) -> tuple[list[FileRow], bool]:
+        """Return the rows that follow every void and reversal, and whether that is known of all."""
+        if not self._undoing:
+            return self.booked, True
+        standing, is_known = [], True
+        is_chronological = self._traits.is_chronological
+        copies = Counter((row.rrn, row.type) for row in self.booked)
+        for row in self.booked:
+            if row.type in UNDOING_TYPES:
+                continue
+            orders = {
+                compare_times(row, each, is_chronological=is_chronological)
+                for each in self._undoing
+            }
+            if orders == {Order.AFTER}:
+                standing.append(row)
+            elif Order.BEFORE not in orders:
+                is_known &= copies[row.rrn, row.type] == 1 and self._was_answered_first(row)
+        return standing, is_known
+
+    def _was_answered_first(self, row: FileRow) -> bool:
+        """Whether Kessai had the acquirer's response to a row before it sent what undoes it.
+
+        Only its own reversal of an unanswered payment can overtake that payment.
+        """
+        if row.type not in PAYMENT_TYPES:
+            return True
+        if self._approved:  # in another period's file, the row may be a second charge
+            return any(each.is_covered and each.type == row.type for each in self._approved)
+        if self._ledger:
+            return row.is_conditional and any(each.code == NOT_OFFERED for each in self._ledger)
+        return any(each.rrn != self._rrn for each in self._undoing)
+
+    def _compare_money(self) -> Category | None:
+        """Return the difference between what the two sides have charged, or None."""
+        amounts = {
+            (row.rrn, row.type): row.amount for row in self._ledger if row.code in ("", APPROVED)
+        }
+        if any(amounts.get((row.rrn, row.type), row.amount) != row.amount for row in self.booked):
+            return Category.AMOUNT_DIFFERS
+        is_undone = any(row.type in UNDOING_TYPES or row.is_expired for row in self._approved)
+        if self._undoing and not self.standing:
+            is_sold = self._approved and not is_undone
+            return Category.ONLY_ACQUIRER if is_sold else self._compare_undone()
+        if not self._approved or (is_undone and self._undoing):
+            return self._compare_unsold()
+        if len({(row.rrn, row.type) for row in self.standing}) < len(self.standing):
+            return Category.DUPLICATE
+        return _compare_sums(self.standing, self.expected)
+
+    def _compare_undone(self) -> Category | None:
+        """Compare a payment that the file voids or reverses, and that is no sale in the ledger."""
+        distinct = {
+            (row.rrn, row.type): row for row in self.booked if row.type not in UNDOING_TYPES
+        }
+        charges = list(distinct.values())
+        if not charges and not self._ledger:
+            return Category.ONLY_ACQUIRER
+        returned = max(row.amount for row in self._undoing)
+        if returned < sum_charges(charges):
+            return Category.AMOUNT_DIFFERS
+        if self._approved:
+            undone = [row for row in self.expected if row.type not in UNDOING_TYPES]
+            return _compare_sums(charges, undone)
+        # A reversal has the amount that was asked for, and a partial approval has less.
+        is_too_much = charges and returned > max(row.amount for row in charges)
+        is_partial = any(row.is_conditional for row in charges)
+        return Category.AMOUNT_DIFFERS if is_too_much and not is_partial else None
+
+    def _compare_unsold(self) -> Category | None:
+        """Compare a payment for which the ledger has no sale."""
+        standing, unanswered = self.standing, {row.type for row in self._queued}
+        if not standing or not unanswered.isdisjoint(UNDOING_TYPES):
+            return None
+        if unanswered:  # it is pending
+            is_repeated = len({(row.rrn, row.type) for row in standing}) < len(standing)
+            return Category.DUPLICATE if is_repeated else None
+        is_charged = sum_charges(standing) > 0
+        return Category.CHARGED_WITHOUT_SALE if is_charged else Category.ONLY_ACQUIRER
+
+    def _check_order(self) -> _Verdict | None:
+        """List a charge that may have followed its reversal, unless another reversal is queued."""
+        if self._is_order_known or any(row.type in UNDOING_TYPES for row in self._queued):
+            return None
+        return Category.UNCLEAR_TIME, "the charge stands if it came after its reversal"
+
+    def _check_merchants(self) -> _Verdict | None:
+        """List a payment that the acquirer has booked for another merchant."""
+        if not self._traits.compares_merchants or not self._ledger:
+            return None
+        ours = self._ledger[0].merchant
+        for row in self.booked:
+            if row.merchant in ("", ours):
+                continue
+            if _merchant_key(row.merchant) not in {_merchant_key(e.merchant) for e in self._ledger}:
+                remark = f"booked for {quote(row.merchant)}, not {quote(ours)}"
+                return Category.MERCHANT_DIFFERS, remark
         return None
-    if theirs > ours:
-        return Category.ONLY_ACQUIRER
-    return Category.ONLY_LEDGER if theirs < ours else Category.AMOUNT_DIFFERS
 
-
-def _classify_undone(booked: Sequence[FileRow], *, is_sold: bool) -> Category | None:
-    """Classify a payment that the file voids or reverses. `is_sold`: it stands in the ledger."""
-    if is_sold:
-        return Category.ONLY_ACQUIRER
-    distinct = {(row.rrn, row.type): row for row in booked if row.type not in UNDOING_TYPES}
-    returned = max(row.amount for row in booked if row.type in UNDOING_TYPES)
-    return Category.AMOUNT_DIFFERS if returned < sum_charges(list(distinct.values())) else None
-
-
-def _classify_unsold(standing: Sequence[FileRow], ledger: Sequence[LedgerRow]) -> Category | None:
-    """Classify a payment for which the ledger has no sale."""
-    unanswered = {row.type for row in ledger if not row.code}
-    if not standing or not unanswered.isdisjoint(UNDOING_TYPES):
+    def _check_charge_time(self) -> _Verdict | None:
+        """List a charge that is not the one which the ledger approved, because it came later."""
+        record = next((row for row in self._approved if row.type in PAYMENT_TYPES), None)
+        if record is None or (record.is_covered and not self._traits.has_live_times):
+            return None
+        tolerance_ms = DELAY_MAX_MS if record.is_covered else CLOCK_TOLERANCE_MS
+        for row in self.standing:
+            if row.type not in PAYMENT_TYPES:
+                continue
+            order = compare_with_approval(row, record.at_ms, tolerance_ms)
+            if order is Order.AFTER:
+                late_s = ((row.processed_ms or 0) - record.at_ms) // 1000
+                remark = f"charged {late_s:,} s after its approval, so an earlier file may have it"
+                return Category.DUPLICATE, remark
+            if order is Order.UNKNOWN and not record.is_covered:
+                return Category.UNCLEAR_TIME, "a second charge, if another file has it too"
         return None
-    if unanswered:  # it is pending
-        return Category.DUPLICATE if _has_duplicates(standing) else None
-    is_charged = sum_charges(standing) > 0
-    return Category.CHARGED_WITHOUT_SALE if is_charged else Category.ONLY_ACQUIRER
+
+    def _check_messages(self) -> _Verdict | None:
+        """List a payment with a message that the acquirer has not accepted."""
+        if any(row.held_code for row in self._queued):
+            return Category.HELD, ""
+        if any(row.is_dismissed and row.is_covered for row in self._ledger):
+            return Category.DISMISSED, ""
+        if self._queued:
+            return Category.NOT_DELIVERED, ""
+        # The ledger has no record of Kessai's own reversal.
+        codes = self._traits.codes
+        results = {e.code for e in self._file if e.type in UNDOING_TYPES and e.rrn == self._rrn}
+        if results and results.isdisjoint((APPROVED, *codes.nothing_to_reverse, *codes.duplicate)):
+            return Category.ONLY_LEDGER, "the reversal was rejected, so an earlier charge may stand"
+        return None
 
 
-def _has_duplicates(rows: Sequence[FileRow]) -> bool:
-    """Whether one message took effect more than once."""
-    return len({(row.rrn, row.type) for row in rows}) < len(rows)
+def _compare_sums(theirs: _Rows, ours: _Rows) -> Category | None:
+    """Compare by type and not by RRN: a terminal may repeat a lost follow-up under a new RRN."""
+    their_sums, our_sums = _sum_by_type(theirs), _sum_by_type(ours)
+    if their_sums.items() == our_sums.items() or their_sums == our_sums:  # the first is faster
+        return None
+    if their_sums > our_sums:
+        return Category.ONLY_ACQUIRER
+    return Category.ONLY_LEDGER if their_sums < our_sums else Category.AMOUNT_DIFFERS
 
 
 def _sum_by_type(rows: _Rows) -> Counter[str]:
@@ -217,16 +315,23 @@ def _sum_by_type(rows: _Rows) -> Counter[str]:
     return sums
 
 
+def _merchant_key(merchant: str) -> str:
+    """Return a merchant's id without what a spreadsheet changes in a number."""
+    text = clean(merchant)
+    digits = text.removesuffix(".0").replace(",", "")
+    return digits.lstrip("0") if digits.isdigit() else text
+
+
 def _build_finding(
-    category: Category,
+    verdict: _Verdict,
     rrn: str,
     is_rrn_exact: bool,
     file: Sequence[FileRow],
     ledger: Sequence[LedgerRow],
-    acquirer_minor: int,
-    ledger_minor: int,
+    amounts: tuple[int, int],
 ) -> Finding:
-    """Describe a listed payment, with the rows that each side has."""
+    """Describe a listed payment, with the rows that each side has and what they charge."""
+    category, remark = verdict
     first = ledger[0] if ledger else file[0]
     queued = {(row.rrn, row.type) for row in ledger if not row.code}
     ours = [row for row in ledger if not row.code or (row.rrn, row.type) not in queued]
@@ -236,18 +341,18 @@ def _build_finding(
     }
     if category is Category.UNCLEAR_RRN:
         del sides["ledger"]
+    parts = [f"{side}: {_join_rows(rows)}" for side, rows in sides.items()]
     return Finding(
         category,
         rrn,
         is_rrn_exact,
-        acquirer_minor,
-        ledger_minor,
+        *amounts,
         first.merchant,
         first.terminal,
         first.business_date,
         ledger[0].key if ledger else "",
         file[0].line if file else 0,
-        "; ".join(f"{side}: {_join_rows(rows)}" for side, rows in sides.items()),
+        "; ".join([*parts, remark] if remark else parts),
     )
 
 
@@ -256,7 +361,7 @@ def _describe_row(row: FileRow | LedgerRow) -> str:
     if row.code:
         result = "" if row.code == APPROVED else f" declined with {row.code}"
     elif isinstance(row, LedgerRow) and row.held_code:
-        result = f" held after code {row.held_code}"
+        result = f" {'dismissed' if row.is_dismissed else 'held'} after code {row.held_code}"
     else:
         result = " pending" if row.type in PAYMENT_TYPES else " queued"
     amount = f" {row.amount:,}" if row.amount or not result else ""  # the ledger's declines have 0

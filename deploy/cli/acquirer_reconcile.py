@@ -15,13 +15,16 @@ from coordinator.runtime.installation import docs_epilog
 from coordinator.tls.connections import CertificateError
 from deploy.acquirer import reconcile_output
 from deploy.acquirer.reconcile import Period, open_reconciliation
+from deploy.acquirer.reconcile_accounts import UnbalancedError
 from deploy.acquirer.reconcile_file import parse_business_date
 from deploy.cli import params
 from deploy.cli.errors import CannotRunError, Interrupted
 from deploy.cli.json_output import json_option
+from deploy.cli.map_option import map_option
 from deploy.cli.options import topology_option
 from deploy.clusters import ClusterError
-from deploy.inputs.values import InputError, parse_datetime
+from deploy.inputs.mapping import TableMapping
+from deploy.inputs.values import InputError, clean, parse_datetime
 from deploy.operations.ledger_export import export_current_ledger
 from deploy.signals import interrupt_on_signals
 from deploy.topology import Topology
@@ -55,6 +58,21 @@ from deploy.topology import Topology
     help="The file's cut-off time (JST). Later ledger records are not expected in it.",
 )
 @click.option(
+    "--merchant",
+    "merchants",
+    type=params.TEXT,
+    multiple=True,
+    metavar="ID",
+    help="For a file that covers only some merchants: one of them. Repeatable.",
+)
+@click.option(
+    "--compare-merchants/--no-compare-merchants",
+    "compares_merchants",
+    default=True,
+    help="Whether the file's merchant column has the ledger's ids. Default: it does.",
+)
+@map_option
+@click.option(
     "--csv",
     "csv_path",
     type=click.Path(path_type=Path, dir_okay=False),
@@ -68,26 +86,31 @@ def reconcile(
     dates: Sequence[int],
     since: datetime | None,
     until: datetime | None,
+    merchants: Sequence[str],
+    compares_merchants: bool,
+    mapping: TableMapping,
     csv_path: Path | None,
     as_json: bool,
 ) -> None:
     """Compare an acquirer's daily FILE with the ledger.
 
-    Lists charges without a sale, what only one side has, different amounts and duplicates.
-    FILE is CSV or .xlsx. The command changes nothing.
+    Accounts for every row of FILE and every card record of its period, and lists what differs
+    or cannot be decided. FILE is CSV or .xlsx. The command changes nothing.
 
     Exit status 0: they agree; 1: differences; 2: bad input, or no current ledger; 130: interrupted.
     """
     if since and until and since >= until:
         raise click.UsageError("--since must be before --until")
     since_ms, until_ms = (round(1000 * t.timestamp()) if t else None for t in (since, until))
-    period = Period(tuple(sorted(set(dates))), since_ms, until_ms)
-    with _exit_without_result(), open_reconciliation(file) as reconciliation:
-        if csv_path and csv_path.exists() and file.exists() and csv_path.samefile(file):
+    ids = tuple(sorted(set(map(clean, merchants))))
+    period = Period(tuple(sorted(set(dates))), since_ms, until_ms, ids)
+    with _exit_without_result(), open_reconciliation(file, mapping) as reconciliation:
+        if csv_path and _is_same_file(csv_path, file):
             raise InputError(f"--csv would overwrite the acquirer's file {file}")
         with closing(export_current_ledger(topology.control_endpoints)) as export:
-            names = [each.name for each in topology.acquirers]
-            summary = reconciliation.compare(export, period, acquirer, names)
+            summary = reconciliation.compare(
+                export, period, acquirer, topology.acquirers, compares_merchants=compares_merchants
+            )
         if csv_path:
             with _open_output(csv_path) as output:
                 reconcile_output.write_csv(output, reconciliation.read_findings)
@@ -99,13 +122,20 @@ def reconcile(
     sys.exit(0 if summary.agrees else 1)
 
 
+def _is_same_file(output: Path, table: Path) -> bool:
+    """Whether a path leads to a table's file. The table's name may end in `#SHEET`."""
+    names = (table.name[:at] for at, each in enumerate(f"{table.name}#") if at and each == "#")
+    files = (table.with_name(name) for name in names)
+    return output.exists() and any(each.exists() and each.samefile(output) for each in files)
+
+
 @contextmanager
 def _exit_without_result() -> Iterator[None]:
     """Give failures and interrupts an exit status that cannot be mistaken for differences."""
     try:
         with interrupt_on_signals():
             yield
-    except (CertificateError, ClusterError, InputError, OSError) as problem:
+    except (CertificateError, ClusterError, InputError, OSError, UnbalancedError) as problem:
         raise CannotRunError(str(problem)) from problem
     except KeyboardInterrupt:
         raise Interrupted("Interrupted; there is no result.") from None

@@ -56,8 +56,11 @@ class Router:
         """Return the name of the acquirer that decides a command, or "" if the ledger does."""
         if command.type not in ACQUIRED_TYPES:
             return ""
-        service, names = command.service, self._names
-        return names.get((service, command.brand.upper())) or names.get((service, ""), "")
+        return self.route(command.service, command.brand)
+
+    def route(self, service: int, brand: str) -> str:
+        """Return the name of the acquirer that takes the payments of a service and brand, or ""."""
+        return self._names.get((service, brand.upper())) or self._names.get((service, ""), "")
 
 
 def list_routes(route: Route) -> tuple[str, ...]:

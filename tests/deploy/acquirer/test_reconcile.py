@@ -9,84 +9,14 @@ import re
 from contextlib import suppress
 
 import pytest
-from click.testing import CliRunner
 
-from deploy.acquirer.reconcile_file import parse_business_date, parse_reference, read_as_number
-from deploy.cli import acquirer_reconcile
+from deploy.acquirer.reconcile_file import parse_business_date
+from deploy.acquirer.reconcile_references import parse_reference, read_as_number
 from deploy.inputs.values import InputError
-from deploy.operations.ledger_export import verify_export
-from deploy.topology import find
 from node.ledger.commands import Service, Type
 from node.ledger.services import AUTHORISATION_LIFE_MS
-from tests.deploy.acquirer.trading_day import HEADER, TradingDay, format_csv
+from tests.deploy.acquirer.trading_day import HEADER, TradingDay, format_csv, save_as_excel, trade
 from tests.node.ledger.acquired_days import change, outbox_items
-
-TOPOLOGY = find("renewed-acquirers")
-
-
-@pytest.fixture
-def day():
-    """A day with one sale on which both sides agree."""
-    day = TradingDay()
-    day.pay(amount=777)
-    return day
-
-
-@pytest.fixture
-def run(tmp_path, monkeypatch):
-    """Return a function that runs the command on a day's ledger, and on its file or on `text`."""
-    monkeypatch.setattr("deploy.cli.options._local_topology", lambda: TOPOLOGY)
-    monkeypatch.setattr("deploy.cli.options.with_certificates", lambda topology, _: topology)
-
-    def run(day, *options, text=None, export=None):
-        lines = day.export() if export is None else export
-        monkeypatch.setattr(
-            acquirer_reconcile, "export_current_ledger", lambda _: verify_export(lines, 0)
-        )
-        text = format_csv(day.rows()) if text is None else text
-        path = tmp_path / "daily.csv"
-        path.write_bytes(text if isinstance(text, bytes) else text.encode())
-        command = acquirer_reconcile.reconcile
-        return CliRunner().invoke(command, [str(path), *options], catch_exceptions=False)
-
-    return run
-
-
-@pytest.fixture
-def listed(run):
-    """Return a function that gives each finding's category, RRN and amounts."""
-
-    def listed(day, *options, **inputs):
-        result = run(day, "--json", *options, **inputs)
-        assert result.exit_code in (0, 1), result.output
-        document = json.loads(result.stdout)
-        found = [
-            (each["category"], each["rrn"], each["acquirer_minor"], each["ledger_minor"])
-            for each in document["findings"]
-        ]
-        agrees = all(each[0] == "not_delivered" for each in found)
-        assert (document["agrees"], result.exit_code) == (agrees, 0 if agrees else 1)
-        return found
-
-    return listed
-
-
-def trade(day, rng, payments):
-    """Make payments of every kind, and deliver all their messages."""
-    for _ in range(payments):
-        amount, terminal = rng.randrange(100, 50_000), f"T{rng.randrange(5)}"
-        kind = rng.choice(["sale", "capture", "refund", "void", "reversal", "timeout", "unsent"])
-        first = Type.AUTHORISE if kind == "capture" else Type.SALE
-        item = day.queue(first, amount, terminal=terminal)
-        if kind in ("timeout", "unsent"):
-            if kind == "timeout":
-                day.send(item)
-            day.deliver(day.give_up(item))
-            continue
-        day.deliver(item)
-        if kind != "sale":
-            part = amount // 2 if kind in ("capture", "refund") else amount
-            day.pay(Type[kind.upper()], part, of=item, terminal=terminal)
 
 
 def test_day_with_every_kind_of_payment_agrees(day, run):
@@ -287,19 +217,14 @@ def test_japanese_excel_export_gives_the_same_result(day, listed):
             f"{'▲' * (kind == 'REFUND')}\\{int(yen):,}",
             int(code),
             "2026年11月23日",
+            re.sub(r"\D", "", at.removesuffix("+09:00"))[:17],
         ]
-        for rrn, original, kind, yen, code, *_ in day.rows()
+        for rrn, original, kind, yen, code, *_, at in day.rows()
     ]
-    header = "売上明細\r\n\r\n参照番号,元参照番号,取引区分,金額（円）,応答コード,営業日"
-    text = format_csv([*rows, ["合計", "", "", "\\1,234", "", ""]], header).encode("cp932")
+    gross = sum(int(row[3]) for row in day.rows())
+    header = "売上明細\r\n\r\n参照番号,元参照番号,取引区分,金額（円）,応答コード,営業日,処理日時"
+    text = format_csv([*rows, ["合計", "", "", f"\\{gross:,}", "", "", ""]], header).encode("cp932")
     assert listed(day, text=text) == listed(day) != []
-
-
-def save_as_excel(rrn):
-    """Return what Excel writes to a CSV file for a cell that it has read as an RRN."""
-    if (number := read_as_number(rrn)) is None:
-        return rrn
-    return f"{number:.2E}" if "E" in rrn else f"{number:.0f}"
 
 
 def mangle(rows):
@@ -337,6 +262,7 @@ def test_reversal_does_not_hide_a_second_lost_payment_with_the_same_number(day, 
     ]
     text = format_csv(day.rows() + rows)
     assert [each[0] for each in listed(day, text=text)] == ["unclear_rrn"] * 3
+    rows[1][-1], rows[2][-1] = "2026-11-23 10:00:01", "2026-11-23 10:00:06"
     text = format_csv(day.rows() + rows[1:])
     assert listed(day, text=text) == []
 

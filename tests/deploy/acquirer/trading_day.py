@@ -13,6 +13,7 @@ from datetime import datetime
 from msgspec.structs import astuple, replace
 
 from deploy.acquirer.books import Books
+from deploy.acquirer.reconcile_references import read_as_number
 from kessai_wire.values import JST
 from node.acquirers import policy
 from node.ledger.commands import AcquirerResult, Service, Type, idempotency_key, result_command
@@ -93,3 +94,30 @@ class TradingDay:
 def format_csv(rows, header=HEADER):
     csv.writer(text := io.StringIO()).writerows(rows)
     return f"{header}\r\n{text.getvalue()}"
+
+
+def trade(day, rng, payments, *, delay_ms=0):
+    """Make payments of every kind, and deliver all their messages, `delay_ms` apart."""
+    for _ in range(payments):
+        amount, terminal = rng.randrange(100, 50_000), f"T{rng.randrange(5)}"
+        kind = rng.choice(["sale", "capture", "refund", "void", "reversal", "timeout", "unsent"])
+        first = Type.AUTHORISE if kind == "capture" else Type.SALE
+        day.ledger.now_ms += delay_ms
+        item = day.queue(first, amount, terminal=terminal)
+        if kind in ("timeout", "unsent"):
+            if kind == "timeout":
+                day.send(item)
+            day.ledger.now_ms += delay_ms
+            day.deliver(day.give_up(item))
+            continue
+        day.deliver(item)
+        if kind != "sale":
+            part = amount // 2 if kind in ("capture", "refund") else amount
+            day.pay(Type[kind.upper()], part, of=item, terminal=terminal)
+
+
+def save_as_excel(rrn):
+    """Return what Excel writes to a CSV file for a cell that it has read as an RRN."""
+    if (number := read_as_number(rrn)) is None:
+        return rrn
+    return f"{number:.2E}" if "E" in rrn else f"{number:.0f}"

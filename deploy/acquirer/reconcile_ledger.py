@@ -1,0 +1,130 @@
+"""Selects the ledger's side of a reconciliation from an export (node/storage/export.py)."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from datetime import datetime
+from typing import Final
+
+import msgspec
+
+from deploy.acquirer.reconcile_accounts import Tally
+from deploy.acquirer.reconcile_references import read_as_number
+from deploy.acquirer.reconcile_types import (
+    APPROVED,
+    MESSAGE_TYPES,
+    PAYMENT_TYPES,
+    LedgerRow,
+    Period,
+)
+from kessai_wire.keys import business_date_of
+from kessai_wire.services import ACQUIRED_SERVICES
+from kessai_wire.values import JST, State, Type
+from node.acquirers.policy import Router
+
+_TYPE_NAMES: Final = {int(Type[name]): name for name in MESSAGE_TYPES}
+_KINDS: Final = frozenset({"record", "outbox", "decision"})
+
+
+class _ExportLine(msgspec.Struct, gc=False):
+    """The fields that a comparison needs from a line of an export."""
+
+    kind: str
+    node: str = ""
+    index: int = 0
+    acquirer: str = ""
+    key: str = ""
+    rrn: str = ""
+    service: int = 0
+    brand: str = ""
+    type: int = 0
+    amount_minor: int = 0
+    response_code: str = ""
+    merchant: str = ""
+    terminal: str = ""
+    original_key: str = ""
+    original_rrn: str = ""
+    settled_at_ms: int = 0
+    stamp_ms: int | None = None
+    state: int = 0
+    held_code: str = ""
+    action: str = ""
+    decided_at_ms: int = 0
+
+
+class LedgerSide:
+    """The card records and messages of an export. The attributes are complete after `convert`.
+
+    `read` counts every card record of the period. Those that cannot be in the file are not
+    converted: `other_merchants` counts them, and `without_effect` by acquirer.
+    """
+
+    def __init__(self, period: Period, router: Router) -> None:
+        self._period, self._router = period, router
+        self._merchants = frozenset(period.merchants)
+        self.node, self.index = "", 0
+        self.read, self.other_merchants = Tally(), Tally()
+        self.without_effect: defaultdict[str, Tally] = defaultdict(Tally)
+        self.unknown_merchants = set(period.merchants)
+
+    def convert(self, export: Iterable[str]) -> Iterator[tuple[object, ...]]:
+        """Yield each `LedgerRow`, followed by the other columns of the table `ledger`."""
+        for line in map(msgspec.json.Decoder(_ExportLine).decode, export):
+            if line.kind == "meta":
+                self.node, self.index = line.node, line.index
+            is_card = line.acquirer or line.service in ACQUIRED_SERVICES
+            if line.kind not in _KINDS or not is_card or line.type not in _TYPE_NAMES:
+                continue
+            if line.kind == "decision" and line.action != "dismiss":
+                continue
+            row = self._convert_line(line)
+            is_record, is_payment = line.kind == "record", row.type in PAYMENT_TYPES
+            acquirer = line.acquirer or self._router.route(line.service, line.brand)
+            # A follow-up that changed nothing is not sent.
+            has_effect = row.code == APPROVED and (is_payment or row.amount)
+            if is_record and not has_effect and not (is_payment and line.acquirer):
+                if row.is_covered:
+                    self.without_effect[acquirer].add_record(row.amount)
+                continue
+            is_held = row.held_code and not row.is_dismissed
+            is_due = row.is_covered or bool(is_held and self._has_merchant(line.merchant))
+            payment = line.rrn if is_payment else line.original_rrn or None
+            yield (*row, is_due, acquirer, payment, line.original_key, read_as_number(line.rrn))
+
+    def _convert_line(self, line: _ExportLine) -> LedgerRow:
+        """Convert a record or message, and count a record of the period.
+
+        A dismissed message belongs to every period from its own to that of its dismissal.
+        """
+        day, at_ms = business_date_of(line.key), line.stamp_ms or line.settled_at_ms
+        last_day, last_ms = day, max(at_ms, line.decided_at_ms)
+        if is_dismissed := line.kind == "decision":
+            last_day = max(day, int(f"{datetime.fromtimestamp(last_ms / 1000, JST):%Y%m%d}"))
+        is_in_period = self._period.overlaps(day, last_day, at_ms, last_ms)
+        has_merchant = self._has_merchant(line.merchant)
+        self.unknown_merchants.discard(line.merchant)
+        if is_in_period and line.kind == "record":
+            self.read.add_record(line.amount_minor)
+            if not has_merchant:
+                self.other_merchants.add_record(line.amount_minor)
+        return LedgerRow(
+            line.rrn,
+            _TYPE_NAMES[line.type],
+            line.amount_minor,
+            line.response_code,
+            line.merchant,
+            line.terminal,
+            day,
+            line.key,
+            is_in_period and has_merchant,
+            line.held_code,
+            line.state == State.EXPIRED,
+            at_ms,
+            not line.acquirer,
+            is_dismissed,
+        )
+
+    def _has_merchant(self, merchant: str) -> bool:
+        """Whether the file should have this merchant's records."""
+        return not self._merchants or merchant in self._merchants

@@ -1,0 +1,105 @@
+"""Reads the times of a daily file with their resolution, and says what they prove. No I/O."""
+
+from __future__ import annotations
+
+import enum
+import re
+from contextlib import suppress
+from datetime import UTC, datetime, time, tzinfo
+from typing import Final
+
+from deploy.acquirer.reconcile_types import FileRow
+from deploy.inputs import values
+from kessai_wire.values import JST
+
+CLOCK_TOLERANCE_MS: Final = 60_000
+"""How far an acquirer's clock may be ahead of the ledger's."""
+DELAY_MAX_MS: Final = 600_000
+"""How far apart the two sides' times of one payment can be, as during a failover."""
+
+_SECOND_MS: Final = 1000
+_DAY_MS: Final = 86_400_000
+_ISO: Final = re.compile(r"\d{4}-\d\d-\d\d[ T]\d\d:\d\d:\d\d(\.\d+)?(Z|[+-]\d\d:\d\d)?", re.ASCII)
+_COMPACT: Final = re.compile(r"(\d{8})(\d{4}|\d{6})((?<=\d{14})\d{1,6})?", re.ASCII)
+_UNIX: Final = re.compile(r"1\d{9}(\d{3})?", re.ASCII)
+_ZONE: Final = re.compile(r"(z|utc|jst|[+-]\d\d(:?\d\d)?)$")
+
+
+class Order(enum.Enum):
+    """When something happened, relative to something else."""
+
+    BEFORE = enum.auto()
+    AFTER = enum.auto()
+    UNKNOWN = enum.auto()
+
+
+def parse_time(text: str, *, is_utc: bool = False) -> tuple[int, int] | None:
+    """Return the start of a time in Unix milliseconds and its resolution, or None if it is none.
+
+    A time without a zone is in JST, unless `is_utc`.
+    """
+    zone: tzinfo = UTC if is_utc else JST
+    with suppress(ValueError, OverflowError):
+        if found := _ISO.fullmatch(text):  # much faster than the general case
+            moment = datetime.fromisoformat(text)
+            moment = moment.replace(tzinfo=moment.tzinfo or zone)
+            return round(1000 * moment.timestamp()), _resolution_ms(found[1] or "")
+        text = values.clean(text).removeprefix("'")
+        if found := _UNIX.fullmatch(text):
+            return (int(text), 1) if found[1] else (_SECOND_MS * int(text), _SECOND_MS)
+        if found := _COMPACT.fullmatch(text):
+            text = f"{found[1]} {found[2]}" + (f".{found[3]}" if found[3] else "")
+        day, rest = values.split_date(text)
+        if day is None:
+            return None
+        if not rest:
+            return round(1000 * datetime.combine(day, time(), zone).timestamp()), _DAY_MS
+        clock = values.parse_clock(rest, dated=True)
+        if is_utc and not _ZONE.search(rest):
+            clock = clock._replace(zone=UTC)
+        fraction = re.search(r"[.,]\d+", rest)
+        resolution_ms = _SECOND_MS * clock.resolution_s or _resolution_ms(
+            fraction[0] if fraction else ""
+        )
+        return round(1000 * clock.on(day).timestamp()), resolution_ms
+    return None
+
+
+def _resolution_ms(fraction: str) -> int:
+    """Return the resolution of seconds that end in a fraction such as `.25`, or in none."""
+    return (_SECOND_MS, _SECOND_MS, 100, 10, 1)[min(len(fraction), 4)]
+
+
+def compare_times(row: FileRow, other: FileRow, *, is_chronological: bool) -> Order:
+    """Return when `row` was processed, relative to `other`.
+
+    In a chronological file, the lines decide between rows of the same millisecond.
+    """
+    if row.processed_ms is None or other.processed_ms is None:
+        return Order.UNKNOWN
+    if row.processed_ms + _width_ms(row) <= other.processed_ms:
+        return Order.BEFORE
+    if other.processed_ms + _width_ms(other) <= row.processed_ms:
+        return Order.AFTER
+    if is_chronological and row.resolution_ms == other.resolution_ms == 1:
+        return Order.BEFORE if row.line < other.line else Order.AFTER
+    return Order.UNKNOWN
+
+
+def _width_ms(row: FileRow) -> int:
+    """Return how long a row's time lasts. Programs leave out a fraction that is zero."""
+    return row.resolution_ms if row.resolution_ms > _SECOND_MS else 1
+
+
+def compare_with_approval(row: FileRow, approved_ms: int, tolerance_ms: int) -> Order:
+    """Return whether a charge led to the ledger's approval, or came more than a tolerance later.
+
+    A time long before the approval proves nothing: it may be a date, or in another time zone.
+    """
+    if row.processed_ms is None:
+        return Order.UNKNOWN
+    lag_ms = row.processed_ms - approved_ms
+    if lag_ms > tolerance_ms:
+        return Order.AFTER
+    is_close = lag_ms >= -DELAY_MAX_MS and row.resolution_ms <= CLOCK_TOLERANCE_MS
+    return Order.BEFORE if is_close else Order.UNKNOWN

@@ -1,0 +1,205 @@
+"""Checks a daily file's total rows and trailers against its rows (docs/acquirers.md).
+
+A file does not say what it has added up. A total is right if one group of rows explains all of its
+numbers, as counts or as gross or net sums.
+"""
+
+from __future__ import annotations
+
+import itertools
+import re
+import unicodedata
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from operator import itemgetter
+from typing import Final
+
+import msgspec
+
+from deploy.acquirer.reconcile_references import Query
+from deploy.acquirer.reconcile_types import (
+    CREDIT_TYPES,
+    MESSAGE_TYPES,
+    UNDOING_TYPES,
+    Category,
+    Finding,
+)
+from deploy.inputs.csv_table import TRAILER, CsvTable, Row
+from deploy.inputs.summary import TableSummary, count_of
+from deploy.inputs.values import INT64_MAX, InputError, parse_date, parse_signed_amount
+
+_OTHER_TYPES: Final = frozenset(
+    {Category.FEE_OR_PAYOUT, Category.CHARGEBACK, Category.UNREADABLE_ROW}
+)
+_DEDUCTED_TYPES: Final = CREDIT_TYPES | {Category.FEE_OR_PAYOUT, Category.CHARGEBACK}
+_WHOLE_SELECTIONS: Final[list[frozenset[str]]] = [
+    messages | others
+    for messages in (MESSAGE_TYPES, MESSAGE_TYPES - {"AUTHORISE"})
+    for others in (_OTHER_TYPES, _OTHER_TYPES - {Category.FEE_OR_PAYOUT}, frozenset[str]())
+]
+_SELECTIONS: Final[list[frozenset[str]]] = [
+    *_WHOLE_SELECTIONS,
+    *(frozenset({each}) for each in sorted(MESSAGE_TYPES | _OTHER_TYPES)),
+    *(MESSAGE_TYPES - CREDIT_TYPES, frozenset({"SALE", "CAPTURE"})),
+    *(CREDIT_TYPES, UNDOING_TYPES, CREDIT_TYPES - {"REVERSAL"}),
+]
+"""The types that a total may add up. One without a qualifier, such as `Total`, leaves none out."""
+
+_MEASURES: Final = 8
+"""Per selection: a count and the gross, net and written sum, of all rows and of approved ones."""
+_EARLIER_TOTALS: Final = 300
+_PLAIN_NUMBERS: Final = 2
+_SHOWN_NUMBERS: Final = 8
+_NUMBER_COLUMNS: Final = ("amount", "rrn", "original_rrn", "type", "response_code")
+_GROUP_COLUMNS: Final = ("merchant", "terminal", "business_date")
+_SUMS: Final = "type, code = '00', count(*), sum(abs(written)), sum(written)"
+_PLAIN_LABEL: Final = re.compile(
+    r"(総?合|小|総)?計(金?額|件数)?|(grand|sub)?totals?|sum|件数|count"
+)
+_NOT_A_SUM: Final = re.compile(r"平均|最大|average|avg|max")
+_COUNT: Final = re.compile(r"(\d[\d,]*) *(?:件|rows?|records?|items?|transactions?)")
+_COUNT_HEADING: Final = re.compile(r".*件数|(.*[ _])?count|no\.?")
+_NUMBER_IN_LABEL: Final = re.compile(r"(?:[: ]|計)[¥\\]?(\d[\d,]*) *円?\)?$")
+
+_Sums = list[int]
+
+
+class StatedTotal(msgspec.Struct, frozen=True):
+    """A total row or trailer. `group` has the cells that may name whose rows it adds up."""
+
+    line: int
+    numbers: list[int]
+    is_qualified: bool
+    group: list[str]
+
+
+def read_total(row: Row, table: CsvTable) -> StatedTotal | None:
+    """Return the counts and sums that a total row or trailer states, or None if it has none."""
+    cells = [unicodedata.normalize("NFKC", each).casefold() for each in row.values]
+    if any(_NOT_A_SUM.search(cells[at]) for at in row.labels):
+        return None
+    numbers, has_qualifier = [], False
+    positions = _find_number_positions(row, table)
+    for at, cell in enumerate(cells):
+        found = _COUNT.findall(cell) + (_NUMBER_IN_LABEL.findall(cell) if at in row.labels else [])
+        numbers += [number for each in found if (number := _parse_number(each))]
+        if (number := _parse_number(cell)) is None:
+            word = re.sub(r"[\W\d_円]", "", _COUNT.sub("", cell))
+            is_record_type = row.skipped == TRAILER and at == 0
+            has_qualifier |= bool(word) and not is_record_type and not _PLAIN_LABEL.fullmatch(word)
+        elif at in positions and (row.values[at] == row["amount"] or not _is_date(cell)):
+            numbers.append(number)
+    if not numbers:
+        return None
+    group = [row[name].removeprefix("'") for name in _GROUP_COLUMNS]
+    with suppress(InputError):
+        group[-1] = f"{parse_date(group[-1]):%Y%m%d}"
+    return StatedTotal(row.line, numbers, has_qualifier or len(numbers) > _PLAIN_NUMBERS, group)
+
+
+def _find_number_positions(row: Row, table: CsvTable) -> set[int]:
+    """Return the positions at which a number in a total row is a count or a sum of amounts.
+
+    If the amount is under its heading, other columns may have an id or a sum of their own.
+    """
+    positions = set(range(row.skipped == TRAILER, len(row.values)))
+    if _parse_number(row["amount"]) is None or len(row.values) <= max(table.found.values()):
+        return positions
+    headings = (unicodedata.normalize("NFKC", each).casefold() for each in table.headings)
+    counts = {at for at, each in enumerate(headings) if _COUNT_HEADING.fullmatch(each)}
+    own = {at for name, at in table.found.items() if name in _NUMBER_COLUMNS}
+    return positions & (counts | own)
+
+
+def _parse_number(text: str) -> int | None:
+    """Return a cell's whole number without its sign, or None."""
+    with suppress(InputError):
+        return abs(parse_signed_amount(text))
+    return None
+
+
+def _is_date(text: str) -> bool:
+    """Whether a number in a trailer is the date or time at which the file was written."""
+    with suppress(InputError):
+        return bool(re.fullmatch(r"20\d{6}(\d{4}|\d{6})?", text) and parse_date(text[:8]))
+    return False
+
+
+def check_totals(query: Query, table: TableSummary) -> Iterator[Finding]:
+    """Yield a finding for each total that no group of rows explains.
+
+    The groups are the whole file, the rows since an earlier total or header, those up to the next
+    total, and those of the merchant, terminal or business date that the total names.
+    """
+    if not (lines := [line for (line,) in query("SELECT line FROM total ORDER BY line")]):
+        return
+    repeated = table.skipped.get("repeated header")
+    starts = {0, *(repeated.first if repeated else ())}
+    whole = _add_up(query(f"SELECT {_SUMS} FROM summed GROUP BY 1, 2"))
+    above = _add_up(())
+    at_headers: list[_Sums] = []
+    at_totals: deque[_Sums] = deque(maxlen=_EARLIER_TOTALS)
+    unexplained: dict[int, StatedTotal] = {}
+    for line, end in itertools.pairwise([*sorted({*starts, *lines}), INT64_MAX]):
+        select = f"SELECT {_SUMS} FROM summed WHERE line > ? AND line < ? GROUP BY 1, 2"
+        below = _add_up(query(select, line, end))
+        for (document,) in list(query("SELECT document FROM total WHERE line = ?", line)):
+            total = msgspec.json.decode(document, type=StatedTotal)
+            earlier = itertools.chain(reversed(at_totals), at_headers)
+            since = ([now - then for now, then in zip(above, e, strict=True)] for e in earlier)
+            if not any(_explains(each, total) for each in itertools.chain((whole, below), since)):
+                unexplained[line] = total
+        (at_headers if line in starts else at_totals).append(above)
+        above = [sum(each) for each in zip(above, below, strict=True)]
+    for at, column in enumerate(_GROUP_COLUMNS):
+        for line in _find_group_totals(query, column, at, list(unexplained.values())):
+            del unexplained[line]
+    yield from (_describe_wrong_total(total, whole) for total in unexplained.values())
+
+
+def _find_group_totals(
+    query: Query, column: str, at: int, totals: Sequence[StatedTotal]
+) -> Iterator[int]:
+    """Yield the lines of the totals that add up the rows with the same value in a column."""
+    by_value: dict[str, list[StatedTotal]] = {}
+    for total in totals:
+        if total.group[at]:
+            by_value.setdefault(total.group[at], []).append(total)
+    if not by_value:
+        return
+    rows = query(f"SELECT {column}, {_SUMS} FROM summed GROUP BY 1, 2, 3 ORDER BY 1")
+    for value, group in itertools.groupby(rows, itemgetter(0)):
+        if named := by_value.get(str(value)):
+            sums = _add_up(each[1:] for each in group)
+            yield from (total.line for total in named if _explains(sums, total))
+
+
+def _add_up(rows: Iterable[tuple[str, bool, int, int, int]]) -> _Sums:
+    """Return the `_MEASURES` of each selection, given the `_SUMS` of some rows."""
+    sums = [0] * (_MEASURES * len(_SELECTIONS))
+    for kind, is_approved, count, gross, written in rows:
+        measures = (count, gross, -gross if kind in _DEDUCTED_TYPES else gross, written)
+        for number, selection in enumerate(_SELECTIONS):
+            if kind in selection:
+                values = (*measures, *measures) if is_approved else measures
+                for at, value in enumerate(values, _MEASURES * number):
+                    sums[at] += value
+    return sums
+
+
+def _explains(sums: _Sums, total: StatedTotal) -> bool:
+    """Whether a group of rows has every number of a total among its counts and sums."""
+    end = _MEASURES * len(_SELECTIONS if total.is_qualified else _WHOLE_SELECTIONS)
+    return {0, *map(abs, sums[:end])}.issuperset(total.numbers)
+
+
+def _describe_wrong_total(total: StatedTotal, whole: _Sums) -> Finding:
+    """Build the finding for a total, with what the whole file has."""
+    count, gross, net = whole[:3]
+    stated = " and ".join(f"{each:,}" for each in total.numbers[:_SHOWN_NUMBERS])
+    detail = (
+        f"line {total.line} states {stated}; the file has {count_of(count, 'row')}, "
+        f"of {gross:,} yen gross and {net:,} net"
+    )
+    return Finding(Category.TOTAL_DIFFERS, line=total.line, detail=detail)

@@ -1,0 +1,143 @@
+"""The rows that a reconciliation compares, and the parts of its result."""
+
+from __future__ import annotations
+
+import enum
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+import msgspec
+
+APPROVED: Final = "00"
+PAYMENT_TYPES: Final = frozenset({"AUTHORISE", "SALE"})
+UNDOING_TYPES: Final = frozenset({"VOID", "REVERSAL"})
+CREDIT_TYPES: Final = UNDOING_TYPES | {"REFUND"}
+MESSAGE_TYPES: Final = PAYMENT_TYPES | CREDIT_TYPES | {"CAPTURE"}
+
+
+class Category(enum.StrEnum):
+    """Why a payment, or a part of the file, is listed."""
+
+    CHARGED_WITHOUT_SALE = "charged_without_sale"
+    ONLY_ACQUIRER = "only_acquirer"
+    ONLY_LEDGER = "only_ledger"
+    NEVER_SENT = "never_sent"
+    AMOUNT_DIFFERS = "amount_differs"
+    MERCHANT_DIFFERS = "merchant_differs"
+    DUPLICATE = "duplicate"
+    UNCLEAR_RRN = "unclear_rrn"
+    UNCLEAR_TIME = "unclear_time"
+    HELD = "held"
+    DISMISSED = "dismissed"
+    CHARGEBACK = "chargeback"
+    UNREADABLE_ROW = "unreadable_row"
+    UNREAD_PART = "unread_part"
+    TOTAL_DIFFERS = "total_differs"
+    NOT_DELIVERED = "not_delivered"
+    FEE_OR_PAYOUT = "fee_or_payout"
+
+    @property
+    def is_difference(self) -> bool:
+        """Whether a finding of this category prevents agreement."""
+        return self not in (Category.NOT_DELIVERED, Category.FEE_OR_PAYOUT)
+
+    @property
+    def noun(self) -> str:
+        """What one finding of this category stands for."""
+        return _NOUNS.get(self, "payment")
+
+
+_NOUNS: Final = {
+    Category.CHARGEBACK: "row",
+    Category.UNREADABLE_ROW: "row",
+    Category.UNREAD_PART: "part",
+    Category.TOTAL_DIFFERS: "total",
+    Category.FEE_OR_PAYOUT: "row",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Period:
+    """The ledger records that a file should have: those of these business dates and this time.
+
+    Dates are YYYYMMDD, and none means all. Times are Unix milliseconds. With `merchants`, the file
+    has only their records.
+    """
+
+    business_dates: tuple[int, ...] = ()
+    since_ms: int | None = None
+    until_ms: int | None = None
+    merchants: tuple[str, ...] = ()
+
+    def overlaps(self, first_date: int, last_date: int, first_ms: int, last_ms: int) -> bool:
+        """Whether the period has a part of this range of business dates, and of this time."""
+        dates = self.business_dates
+        return (
+            (self.since_ms is None or last_ms >= self.since_ms)
+            and (self.until_ms is None or first_ms < self.until_ms)
+            and (not dates or any(first_date <= each <= last_date for each in dates))
+        )
+
+
+class FileRow(NamedTuple):
+    """A message in the acquirer's file. `business_date` is 0 if the file has no such column.
+
+    It was processed in the `resolution_ms` that start at `processed_ms`. An `is_conditional`
+    approval has the `code` 00, because it has charged the customer.
+    """
+
+    line: int
+    rrn: str
+    type: str
+    amount: int
+    code: str
+    merchant: str
+    terminal: str
+    business_date: int
+    processed_ms: int | None
+    resolution_ms: int = 1
+    is_conditional: bool = False
+
+
+class LedgerRow(NamedTuple):
+    """A ledger record, or with an empty `code` a message that the acquirer has not accepted.
+
+    `is_covered` says that it belongs to the period of the file. `held_code` is the code of a
+    message's rejection. `is_expired` marks an authorisation whose hold Kessai may have released.
+    `is_unsent` marks a record that the ledger approved without an acquirer.
+    """
+
+    rrn: str
+    type: str
+    amount: int
+    code: str
+    merchant: str
+    terminal: str
+    business_date: int
+    key: str
+    is_covered: bool
+    held_code: str = ""
+    is_expired: bool = False
+    at_ms: int = 0
+    is_unsent: bool = False
+    is_dismissed: bool = False
+
+
+class Finding(msgspec.Struct, frozen=True, gc=False):
+    """A listed payment or part of the file. The amounts are what each side's rows charge in all.
+
+    `rrn` is the payment's. Unless `is_rrn_exact`, it is the number that a spreadsheet made of it.
+    `line` is the payment's first line in the file, or 0.
+    """
+
+    category: Category
+    rrn: str = ""
+    is_rrn_exact: bool = True
+    acquirer_minor: int = 0
+    ledger_minor: int = 0
+    merchant: str = ""
+    terminal: str = ""
+    business_date: int = 0
+    key: str = ""
+    line: int = 0
+    detail: str = ""

@@ -1,0 +1,67 @@
+"""Runs `kessai acquirer reconcile` without a cluster, on the ledger of a `TradingDay`."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from click.testing import CliRunner
+
+from deploy.cli import acquirer_reconcile
+from deploy.operations.ledger_export import verify_export
+from deploy.topology import find
+from tests.deploy.acquirer.trading_day import TradingDay, format_csv
+
+TOPOLOGY = find("renewed-acquirers")
+
+
+@pytest.fixture
+def day():
+    """A day with one sale on which both sides agree."""
+    day = TradingDay()
+    day.pay(amount=777)
+    return day
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch):
+    """Return a function that runs the command on a day's ledger, and on its file or on `text`."""
+    monkeypatch.setattr("deploy.cli.options.with_certificates", lambda topology, _: topology)
+
+    def run(day, *options, text=None, export=None, name="daily.csv", topology=TOPOLOGY):
+        monkeypatch.setattr("deploy.cli.options._local_topology", lambda: topology)
+        lines = day.export() if export is None else export
+        monkeypatch.setattr(
+            acquirer_reconcile, "export_current_ledger", lambda _: verify_export(lines, 0)
+        )
+        text = format_csv(day.rows()) if text is None else text
+        path = tmp_path / name
+        (tmp_path / name.partition("#")[0]).write_bytes(
+            text if isinstance(text, bytes) else text.encode()
+        )
+        command = acquirer_reconcile.reconcile
+        return CliRunner().invoke(command, [str(path), *options], catch_exceptions=False)
+
+    return run
+
+
+@pytest.fixture
+def listed(run):
+    """Return a function that gives each finding's category, RRN and amounts."""
+
+    def listed(day, *options, **inputs):
+        result = run(day, "--json", *options, **inputs)
+        assert result.exit_code in (0, 1), result.output
+        document = json.loads(result.stdout)
+        found = [
+            (each["category"], each["rrn"], each["acquirer_minor"], each["ledger_minor"])
+            for each in document["findings"]
+        ]
+        agrees = all(each[0] in ("not_delivered", "fee_or_payout") for each in found)
+        assert (document["agrees"], result.exit_code) == (agrees, 0 if agrees else 1)
+        accounts = document["accounts"]
+        for key, read in accounts["read"].items():
+            assert sum(each[key] for each in accounts["categories"].values()) == read
+        return found
+
+    return listed
