@@ -3,42 +3,34 @@
 from __future__ import annotations
 
 import re
-import stat
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from importlib.util import find_spec
+from functools import cached_property
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, TypeVar
 
-from coordinator.runtime.installation import install_advice
 from deploy.inputs import totals
 from deploy.inputs.applied_mapping import AppliedMapping, adapt_columns
-from deploy.inputs.files import OLE_SIGNATURE, ZIP_SIGNATURE
 from deploy.inputs.header import Column as Column
-from deploy.inputs.header import Header, HeaderFinder, fold
+from deploy.inputs.header import HeaderFinder, fold
 from deploy.inputs.mapping import NO_MAPPING, TableMapping, format_rule
-from deploy.inputs.records import BrokenCell, MergedCell, Record, csv_sources
+from deploy.inputs.records import ABOVE_HEADER, BrokenCell, FormattedCell, MergedCell, Record
+from deploy.inputs.row_kinds import COMMENT, RowKinds
+from deploy.inputs.row_kinds import TOTAL as TOTAL
+from deploy.inputs.row_kinds import TRAILER as TRAILER
+from deploy.inputs.sources import is_table as is_table
+from deploy.inputs.sources import open_table, sample_pattern
+from deploy.inputs.split_numbers import SplitNumbers
 from deploy.inputs.summary import Lines, TableSummary, UnreadPart
+from deploy.inputs.units import StatedUnits
 from deploy.inputs.unread_columns import UnreadColumns
-from deploy.inputs.values import InputError, quote, to_ascii
-
-TOTAL: Final = "total"
-"""The reason for skipping a total row."""
-TRAILER: Final = "trailer"
-"""The reason for skipping a record without a label that closes the file, such as `8,6,18300`."""
+from deploy.inputs.values import InputError, parse_signed_amount, quote
 
 _T = TypeVar("_T")
-_SUFFIXES: Final = (".csv", ".tsv", ".txt", ".xlsx", ".xlsm", ".xls")
-_GZIP_SIGNATURE: Final = b"\x1f\x8b"
-_SHEET: Final = re.compile(r"(.+\.xls[xm])#(.+)", re.I)
-_GROUPED_NUMBER: Final = re.compile(r"(?:^|,)[-(¥￥\\▲△ ]*[1-9]\d{0,2},\d{3}(?!\d)")
-_FIRST_GROUP: Final = re.compile(r"[-+(¥￥\\▲△ ]*(?:JPY ?)?[1-9]\d{0,2}")
-_LATER_GROUP: Final = re.compile(r"\d{3}(?:\.\d+)? ?[円)]?")
-_NUMBER: Final = re.compile(r"[-+¥￥]?\d[\d,.]*円?")
+_SPECIAL_CELLS: Final = frozenset({BrokenCell, MergedCell})
 _DITTO_MARKS: Final = frozenset({"〃", "々", "同上"})
-_COMMENT: Final = re.compile(r"[#＃※]|```|以\s*上$")
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +48,7 @@ class Row:
     values: Sequence[str] = ()
     labels: Sequence[int] = ()
     skipped: str = ""
+    origin: str = ""
 
     def __getitem__(self, column: str) -> str:
         """The cell's text; empty if the file lacks the column."""
@@ -66,32 +59,23 @@ class Row:
         try:
             return parser(self[column])
         except ValueError as problem:
-            raise self.error(f"{column}: {problem}") from problem
+            cell, hint = self[column], ""
+            if isinstance(cell, FormattedCell) and cell.literal:
+                rule = format_rule("ignore.format", column)
+                hint = f"; its number format adds {quote(cell.literal)}, which {rule} leaves out"
+            raise self.error(f"{column}: {problem}{hint}") from problem
 
     def error(self, reason: str) -> InputError:
         """An error that names this row."""
-        return InputError(f"{self.path}: line {self.line}: {reason}")
-
-
-class _Shape(NamedTuple):
-    """What all rows show about the numbers in one column that an unquoted comma may have split."""
-
-    narrowest: int
-    """The number of cells in the shortest row."""
-    group_is_usual: bool
-    """Whether the next column has three digits in a row that cannot have been split."""
-    has_whole_row: bool
-    """Whether one of the shortest rows does not look split."""
-    next_has_numbers: bool
-    """Whether the next column has a number in such a row, or one that another column refers to."""
+        return InputError(f"{self.path}: line {self.line}{self.origin}: {reason}")
 
 
 class CsvTable:
     """A CSV file or worksheet that can be iterated any number of times, in bounded memory.
 
     `found` maps the names of the columns that the file has to their positions, and `units` to the
-    unit in or below their heading. `unread` is complete after an iteration. The constructor and
-    iteration raise `InputError`.
+    unit that the file or a rule gives them. `unread` has the sheets that are not read. The
+    constructor and iteration raise `InputError`.
     """
 
     def __init__(
@@ -102,7 +86,8 @@ class CsvTable:
         """Called with each row that a filter leaves out, as the file's totals may include it."""
         with _reading(path):
             self._known = columns = adapt_columns(columns, mapping)
-            self._header = _find_header(path, HeaderFinder(columns, mapping))
+            finder = HeaderFinder(columns, mapping)
+            self._header, self.unread = open_table(path, finder, mapping)
             self._source, self.headings = self._header.source, self._header.record.cells
             self.separator = self._source.separator
             self.found = self._column_positions()
@@ -111,11 +96,13 @@ class CsvTable:
             self._rules = AppliedMapping(mapping, columns, self.headings, self.found)
             self._units_line = self._read_units()
             self.units.update(self._rules.units)
+            headings = {name: self.headings[at] for name, at in self.found.items()}
+            self._stated = StatedUnits(self._columns, headings, self.units, mapping)
+            self._notes = self._read_titles(finder.key_positions(self._header))
+            self._stated.read_first_row(self._find_first_cells())
         self._unread_columns = self._watch_unread_columns()
         self._most = max(at + 1 for at, heading in enumerate(self.headings) if heading)
         self._least = max((self.found[e.name] + 1 for e in self._columns if e.required), default=0)
-        self._shapes: dict[int | None, _Shape] = {}
-        self.unread: list[UnreadPart] = []
         self._rows = 0
         self._skipped: defaultdict[str, Lines] = defaultdict(Lines)
         self._warnings: defaultdict[str, Lines] = defaultdict(Lines)
@@ -136,22 +123,32 @@ class CsvTable:
         self._skipped.clear()
         self._warnings.clear()
         self._unread_columns = self._watch_unread_columns()
-        for line in range(1, self._header.record.line):
-            self._skipped["above the header"].add(line)
+        for line in range(1, self._header.rows[0].line):
+            self._skipped[ABOVE_HEADER].add(line)
+        for line, note in self._notes:
+            self.warn(line, note)
+        splits = SplitNumbers(
+            self.headings, self._positions(), lambda: (e.values for e in self.scan()), self.warn
+        )
         with _reading(self.path):
-            for record in self._records_after_header():
-                labels = totals.find_labels(record.cells)
-                if reason := self._reason_to_skip(record, labels):
+            for record, labels, reason, doubt in self._classify(self._is_final_sum):
+                if reason:
                     self._skipped[reason].add(record.line)
                     if reason in (TOTAL, TRAILER):
                         yield self._row(record, labels, reason)
+                    elif reason in (COMMENT, ABOVE_HEADER):
+                        self._stated.read_note(record._replace(skipped=""))
                     continue
                 self._check_record(record)
+                if self.separator == ",":
+                    splits.check(record)
                 row = self._row(record, labels)
                 if reason := self._rules.reason_to_filter(record):
                     self._skipped[reason].add(record.line)
                     self.on_filtered(row)
                     continue
+                if doubt:
+                    raise InputError(f"line {record.line}{record.origin}: {doubt}")
                 self._rows += 1
                 self._unread_columns.add(row.line, row.values, row.cells)
                 yield row
@@ -161,7 +158,9 @@ class CsvTable:
     def scan(self) -> Iterator[Row]:
         """Yield the data rows without validating them or disturbing an iteration in progress."""
         with _reading(self.path):
-            yield from self._unchecked_rows()
+            for record, labels, reason, _ in self._classify(self._is_final_sum):
+                if not (reason or self._rules.reason_to_filter(record)):
+                    yield self._row(record, labels)
 
     def skip(self, row: Row, reason: str) -> None:
         """Count a row as skipped instead of read, because the caller found that it is not data."""
@@ -203,7 +202,7 @@ class CsvTable:
             skipped=dict(self._skipped),
             warnings=[
                 *(f"{lines}: {warning}" for warning, lines in self._warnings.items()),
-                *map(str, self.unread),
+                *(str(each) for each in self.unread if each.reason != UnreadPart.IGNORED),
                 *self._rules.describe_unmatched(),
             ],
             unread=list(self.unread),
@@ -247,58 +246,89 @@ class CsvTable:
                 break
         return 0
 
-    def _records_after_header(self) -> Iterator[Record]:
-        """Returns an iterator over the file's records below the header row."""
+    def _read_titles(self, keys: Sequence[int]) -> list[tuple[int, str]]:
+        """Apply the units in the lines above the headings, and return a note of each with its line.
+
+        Raises `InputError` if such a line may be a data row.
+        """
+        notes, first_line = [], self._header.rows[0].line
+        pattern = sample_pattern(self._header, keys)
+        for record in self._source.head():
+            if record.line >= self._header.record.line:
+                break
+            if record.line < first_line and record.line not in self.mapping.ignored_lines:
+                is_total = bool(totals.find_labels(record.cells))
+                if len(keys) > 1 and not is_total and pattern.matches(record.cells):
+                    raise InputError(
+                        f"line {record.line}: looks like a data row, but is above the header; move "
+                        f"it below, or leave it out with {format_rule('ignore.line', record.line)}"
+                    )
+            # A unit in an upper heading may already be part of a column's name.
+            cells = [e for e in record.cells if record.line < first_line or e not in self.headings]
+            title = Record(record.line, cells, skipped=ABOVE_HEADER)
+            notes += [(record.line, each) for each in self._stated.read_note(title)]
+        return notes
+
+    def _find_first_cells(self) -> Mapping[str, str]:
+        """Return the cells of the first row that has a number other than 0, by column."""
+        numbers = [each.name for each in self._columns if each.numeric]
+        for record in self._source.head():
+            if record.line > max(self._header.record.line, self._units_line):
+                cells = {k: record.cells[at] for k, at in self.found.items() if record.cells[at:]}
+                if any(cells.get(name, "") not in ("", "0") for name in numbers):
+                    return cells
+        return {}
+
+    def _positions(self) -> list[tuple[Column, int]]:
+        """List the columns that are read, with their positions."""
+        return [(each, self.found[each.name]) for each in self._columns]
+
+    def _classify(
+        self, is_final_sum: Callable[[Record], bool]
+    ) -> Iterator[tuple[Record, list[int], str, str]]:
+        """Yield each record below the header with its labels, any reason to skip, and any doubt."""
+        positions, ignored = self._positions(), self.mapping.ignored_lines
+        kinds = RowKinds(self._header, positions, ignored, self._units_line, is_final_sum)
         records = self._source.records(self._header.record.line)
         next(records, None)
-        return records
-
-    def _unchecked_rows(self) -> Iterator[Row]:
-        """Yields the data rows, without validating them."""
-        for record in self._records_after_header():
+        for record in records:
+            doubt = "" if self.separator else self._stated.resolve(record.cells, positions)
             labels = totals.find_labels(record.cells)
-            if not (self._reason_to_skip(record, labels) or self._rules.reason_to_filter(record)):
-                yield self._row(record, labels)
+            yield record, labels, kinds.find_reason_to_skip(record, labels), doubt
+
+    def _is_final_sum(self, record: Record) -> bool:
+        """Whether a record is the last, and holds only numbers, with the sum of the rows above."""
+        try:
+            numbers = [parse_signed_amount(e.removesuffix("件")) for e in record.cells if e]
+        except InputError:
+            return False
+        line, total = self._last_line_and_sum
+        return record.line == line and total in numbers
+
+    @cached_property
+    def _last_line_and_sum(self) -> tuple[int, int | None]:
+        """The last row's line, and the sum of the rows before it if there are several."""
+        at = next(at for column, at in self._positions() if column.numeric)
+        line = rows = total = latest = 0
+        for record, _, reason, _ in self._classify(lambda record: False):
+            if not reason:
+                line, rows, total, latest = record.line, rows + 1, total + latest, 0
+                with suppress(InputError):
+                    latest = parse_signed_amount("".join(record.cells[at : at + 1]))
+        return line, total if rows > 2 else None
 
     def _row(self, record: Record, labels: Sequence[int], skipped: str = "") -> Row:
         """Builds a `Row` whose cells are keyed by column name."""
         cells = record.cells
         named = {name: cells[at] for name, at in self.found.items() if at < len(cells)}
-        return Row(self.path, record.line, self._rules.translate(named), cells, labels, skipped)
-
-    def _reason_to_skip(self, record: Record, labels: list[int]) -> str:
-        """Returns why a record is not a data row, such as "comment"; empty if it is one."""
-        cells = record.cells
-        filled = [each for each in cells if each and not isinstance(each, MergedCell)]
-        if not filled:
-            return "empty"
-        if record.line in self.mapping.ignored_lines:
-            return "ignored by --map"
-        if record.line == self._units_line:
-            return "units"
-        if all(cells[at : at + 1] == [self.headings[at]] for at in self.found.values()):
-            return "repeated header"
-        if len(filled) == 1 and not isinstance(filled[0], BrokenCell) and _COMMENT.match(filled[0]):
-            return "comment"
-        return TOTAL if labels and self._cannot_be_data(cells, labels) else ""
-
-    def _cannot_be_data(self, cells: list[str], labels: list[int]) -> bool:
-        """Whether a row is not a valid record: it has "Total" as a value, or a value is missing."""
-        for column in self._columns:
-            at = self.found[column.name]
-            if at in labels and not column.free_text:
-                return True
-            if column.expected and not any(cells[at : at + 1]):
-                return True
-            if column.numeric and at >= len(cells):
-                return True
-        return False
+        named = self._rules.translate(named)
+        return Row(self.path, record.line, named, cells, labels, skipped, record.origin)
 
     def _check_record(self, record: Record) -> None:
-        """Warns of or rejects suspicious cells, such as ditto marks and lost characters."""
-        line, cells, warning = record
-        if warning:
-            self.warn(line, warning)
+        """Warn of or refuse suspicious cells, such as ditto marks and lost characters."""
+        line, cells = record.line, record.cells
+        if record.warning:
+            self.warn(line, record.warning)
         if "\ufffd" in "".join(cells):
             self.warn(line, "U+FFFD stands for text that an earlier conversion has lost")
         if not _DITTO_MARKS.isdisjoint(cells):
@@ -308,154 +338,37 @@ class CsvTable:
         if not self.separator:
             self._check_worksheet_cells(record)
         elif len(cells) < self._least or any(cells[self._most :]):
-            hint = f"; put quotes around a value that contains {self.separator!r}"
-            raise InputError(
-                f"line {line}: expected {self._most} cells, not {len(cells)}"
-                + (hint if len(cells) > self._most else "")
-            )
-        elif self.separator == ",":
-            self._check_split_numbers(record)
+            hint = f"put quotes around a value that contains {self.separator!r}"
+            if len(cells) <= self._most:
+                hint = f"if it is not data, leave it out with {format_rule('ignore.line', line)}"
+            raise InputError(f"line {line}: expected {self._most} cells, not {len(cells)}; {hint}")
+        for at in self._unnamed:
+            if at < len(cells) and cells[at]:
+                self.warn(line, f"column {at + 1} has no heading, and is ignored")
+
+    @cached_property
+    def _unnamed(self) -> list[int]:
+        """The positions of the columns without a heading, up to the last that has one."""
+        used = {*self.found.values(), *self._rules.ignored, *self._rules.filtered}
+        return [at for at in range(self._most) if not self.headings[at] and at not in used]
 
     def _check_worksheet_cells(self, record: Record) -> None:
-        """Raises `InputError` if an Excel row has an error value or a number in a merged cell.
+        """Raise `InputError` if a worksheet's row has an error value or a merged number.
 
-        Warns of cells that have no heading.
+        Warns of cells to the right of the headings.
         """
-        if any(record.cells[self._most :]):
+        cells = record.cells
+        if len(cells) > self._most:
             self.warn(record.line, "a cell without a heading is ignored")
-        named = self._row(record, ()).cells
-        for column in self._columns:
-            cell, where = named.get(column.name), f"line {record.line}: {column.name}"
+        if _SPECIAL_CELLS.isdisjoint(map(type, cells)):
+            return
+        for column, at in self._positions():
+            cell = cells[at] if at < len(cells) else ""
+            where = f"line {record.line}{record.origin}: {column.name}"
             if isinstance(cell, BrokenCell):
                 raise InputError(f"{where}: the cell holds {cell}")
             if isinstance(cell, MergedCell) and column.numeric:
                 raise InputError(f"{where}: a merged number may count once or twice; unmerge it")
-
-    def _check_split_numbers(self, record: Record) -> None:
-        """Raise `InputError` if a number like `12,800` seems to be split across two CSV cells.
-
-        Other rows may show that it really is two cells.
-        """
-        line, cells, _ = record
-        is_wide = len(cells) > len(self.headings)
-        problem = f"expected {self._most} cells, not {len(cells)}; " if is_wide else ""
-        for at in (self.found[each.name] for each in self._columns if each.numeric):
-            if not _looks_split(cells, at):
-                continue
-            shape = self._shape(at)
-            advice = "give every row as many cells as the header"
-            if len(cells) > shape.narrowest:
-                is_doubtful = is_wide or not shape.group_is_usual
-            elif shape.has_whole_row:
-                is_doubtful = not (shape.group_is_usual or shape.next_has_numbers)
-                advice = "separate the cells with tabs"
-            else:
-                is_doubtful = is_wide
-            if is_doubtful:
-                raise InputError(
-                    f"line {line}: {problem}{quote(','.join(cells[at : at + 2]))} may be one "
-                    f"number or two cells; put quotes around a number with a comma, or {advice}"
-                )
-            if not shape.group_is_usual:
-                self.warn(line, "read as two cells what may be one number with an unquoted comma")
-        has_group = is_wide and _GROUPED_NUMBER.search(to_ascii(",".join(cells)))
-        if has_group and len(cells) > self._shape(None).narrowest:
-            raise InputError(f"line {line}: {problem}put quotes around a value that contains ','")
-
-    def _shape(self, at: int | None) -> _Shape:
-        """Scans all rows for their widths and for how often column `at` looks like a split number.
-
-        This helps to detect a number like 12,800 that was split at its comma.
-        """
-        if at not in self._shapes:
-            usual, whole, widths = set(), set(), set()
-            ids = [self.found[each.name] for each in self._columns if each.free_text]
-            groups: set[str] = set()  # these two hold only texts of three digits
-            references: set[str] = set()
-            has_numbers = False
-            for row in self._unchecked_rows():
-                cells = row.values
-                widths.add(len(cells))
-                if at is None:
-                    continue
-                is_split, following = _looks_split(cells, at), "".join(cells[at + 1 : at + 2])
-                if not is_split:
-                    whole.add(len(cells))
-                    has_numbers = has_numbers or bool(_NUMBER.fullmatch(to_ascii(following)))
-                elif len(following) == 3:
-                    groups.add(following)
-                if _has_later_group(cells, at):
-                    usual.add(len(cells) if is_split else 0)
-                others = (cells[each] for each in ids if each != at + 1 and each < len(cells))
-                references.update(each for each in others if len(each) == 3 and each.isdigit())
-            least = min(widths)
-            is_usual = 0 in usual or (least in usual and len(widths) > 1)
-            has_numbers = has_numbers or not groups.isdisjoint(references)
-            self._shapes[at] = _Shape(least, is_usual, least in whole, has_numbers)
-        return self._shapes[at]
-
-
-def is_table(path: Path) -> bool:
-    """Whether a file is CSV or a workbook rather than TOML, by its name or its first bytes."""
-    with suppress(OSError, InputError):
-        if _signature(_split_sheet(path)[0]) in (ZIP_SIGNATURE, OLE_SIGNATURE):
-            return True
-    return path.suffix.lower() in _SUFFIXES
-
-
-def _find_header(path: Path, finder: HeaderFinder) -> Header:
-    """Finds the header row of a CSV file or an Excel workbook. Raises `InputError`."""
-    file, sheet = _split_sheet(path)
-    signature = _signature(file)
-    if signature == OLE_SIGNATURE:
-        raise InputError(
-            "is an Excel workbook in the old .xls format or with a password; "
-            "save it as CSV, or as .xlsx without a password"
-        )
-    if signature.startswith(_GZIP_SIGNATURE):
-        raise InputError("is compressed with gzip; decompress it first")
-    if signature != ZIP_SIGNATURE:
-        return finder.find(csv_sources(file))[0]
-    if not (find_spec("openpyxl") and find_spec("defusedxml")):
-        raise InputError(
-            "is an Excel workbook; save it as CSV, or install openpyxl and defusedxml: "
-            f"{install_advice('xlsx')}"
-        )
-    from deploy.inputs.workbook import read_sheets
-
-    sheets = read_sheets(file, sheet)
-    headers = finder.find(sheets)
-    if len(headers) > 1:
-        names = [each.name for each in sheets if any(h.source is each for h in headers)]
-        raise InputError(
-            f"the sheets {', '.join(map(quote, names))} all have such a table; "
-            f"choose one, as in '{file.name}#{names[0]}'"
-        )
-    return headers[0]
-
-
-def _split_sheet(path: Path) -> tuple[Path, str]:
-    """Splits a path such as `sales.xlsx#December` into the file path and the sheet name."""
-    found = _SHEET.fullmatch(path.name)
-    return (path.with_name(found[1]), found[2]) if found and not path.exists() else (path, "")
-
-
-def _signature(path: Path) -> bytes:
-    """Read the first bytes of a regular file, to tell an Excel workbook from CSV text."""
-    if not stat.S_ISREG(path.stat().st_mode):
-        raise InputError("is not a regular file")
-    with path.open("rb") as file:
-        return file.read(len(ZIP_SIGNATURE))
-
-
-def _looks_split(cells: Sequence[str], at: int) -> bool:
-    """Whether two adjacent cells look like one number split at a thousands comma."""
-    return _has_later_group(cells, at) and bool(_FIRST_GROUP.fullmatch(to_ascii(cells[at])))
-
-
-def _has_later_group(cells: Sequence[str], at: int) -> bool:
-    """Whether the next CSV cell looks like the digits after a thousands comma in a number."""
-    return at + 1 < len(cells) and bool(_LATER_GROUP.fullmatch(to_ascii(cells[at + 1])))
 
 
 @contextmanager

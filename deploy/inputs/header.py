@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+import itertools
 import re
 import unicodedata
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from deploy.inputs.cell_kinds import kind_of
 from deploy.inputs.mapping import NO_MAPPING, TableMapping, format_rule, normalise
-from deploy.inputs.records import Record, Source
+from deploy.inputs.records import MergedCell, Record, Source
 from deploy.inputs.values import InputError, quote
 
 _DECORATION: Final = re.compile(r"[(\[](?:円|¥|jpy|yen|税込|jst|必須|任意)[)\]]|[-_*#\s\ufeff]")
 _WITH_UNIT: Final = re.compile(r"(.+?)[(\[【](.+)[)\]】]")
 _MAX_HEADING_CHARS: Final = 200
 _SHOWN_HEADINGS: Final = 12
+_MAX_HEADER_ROWS: Final = 3
 
 
 class HeaderError(InputError):
@@ -57,11 +60,15 @@ class Match:
 
 @dataclass(frozen=True, slots=True)
 class Header:
-    """A row of `source`, with the headings that match each column, best first."""
+    """The headings of `source`, and those that match each column, best first.
+
+    `rows` has the one or more rows that they come from. `record` is at the line of the last.
+    """
 
     source: Source
     record: Record
     matches: dict[str, list[Match]]
+    rows: tuple[Record, ...]
 
 
 class HeaderFinder:
@@ -77,7 +84,7 @@ class HeaderFinder:
 
     def find(self, sources: Sequence[Source]) -> list[Header]:
         """Find the header row in each sheet or CSV dialect, best first. Raises `InputError`."""
-        rows = [Header(s, each, self._match(each.cells)) for s in sources for each in s.head()]
+        rows = [each for source in sources for each in self._list_candidates(source)]
         complete = [
             each for each in rows if each.matches and not self._missing_required_columns(each)
         ]
@@ -86,9 +93,73 @@ class HeaderFinder:
         expected = {each.name for each in self._columns if each.expected}
         complete = [each for each in complete if expected <= each.matches.keys()] or complete
         first: dict[Source, Header] = {}
-        for header in sorted(complete, key=lambda each: (each.record.line, -len(each.matches))):
+        for header in sorted(
+            complete, key=lambda each: (each.rows[0].line, -len(each.rows), -len(each.matches))
+        ):
             first.setdefault(header.source, header)
         return list(first.values())
+
+    def key_positions(self, header: Header) -> list[int]:
+        """List the positions of the columns that every data row fills."""
+        keys = (each.name for each in self._columns if each.required or each.expected)
+        return [header.matches[name][0].position for name in keys if name in header.matches]
+
+    def _list_candidates(self, source: Source) -> Iterator[Header]:
+        """Yield each of the first rows as a header, alone and with headings in the rows below."""
+        alone = {e.line: Header(source, e, self._match(e.cells), (e,)) for e in source.head()}
+        for header in alone.values():
+            yield header
+            stacked: Header | None = header
+            while stacked and len(stacked.rows) < _MAX_HEADER_ROWS:
+                last = stacked.rows[-1]
+                breaks = sum(each.count("\n") for each in last.cells) if source.separator else 0
+                lower = alone.get(last.line + breaks + 1)
+                if stacked := lower and self._stack(stacked, lower):
+                    yield stacked
+
+    def _stack(self, upper: Header, lower: Header) -> Header | None:
+        """Join two rows into one header; None if the upper is a title, or the lower is data."""
+        above, below = upper.record.cells, lower.record.cells
+        own = ["" if isinstance(each, MergedCell) else each for each in below]
+        if not (any(above) and any(own)):
+            return None
+        if not (upper.matches or lower.matches or min(len(above), len(below)) > 1):
+            return None
+        if any(kind_of(each) not in ("", "text") for each in own if each):
+            return None
+        headings, group, names_a_column = [], "", False
+        for top, bottom in itertools.zip_longest(above, own, fillvalue=""):
+            # A group's heading is in its first column only.
+            group = (top or group) if bottom else ""
+            known = next((e for e in (group + bottom, bottom) if bottom and self._is_known(e)), "")
+            headings.append(known or self._qualify(group, bottom) or top)
+            # Under its own heading, a word such as `(円)` is left to be read as a row of units.
+            names_a_column |= bool(known) or (not top and self._is_known(headings[-1]))
+        record = Record(lower.record.line, headings)
+        header = Header(upper.source, record, self._match(headings), (*upper.rows, lower.record))
+        if self._missing_required_columns(upper) or not upper.matches:
+            is_header = len(header.matches) > len(lower.matches) or not header.matches
+        else:
+            is_beside = not any(own[at : at + 1] > [""] for at in self.key_positions(upper))
+            keeps_all = upper.matches.keys() <= header.matches.keys()
+            is_header = names_a_column or (keeps_all and (is_beside or own != below))
+            is_header = is_header and (sum(map(bool, own)) > 1 or names_a_column or own != below)
+        return header if is_header else None
+
+    def _qualify(self, group: str, heading: str) -> str:
+        """Name a column whose lower heading is unknown, as in `金額(税込)` under a known group."""
+        if heading and self._is_known(group):
+            return f"{group}({heading.strip('()（）[]')})"
+        return heading
+
+    def _is_known(self, heading: str) -> bool:
+        """Whether a heading names a column, by itself or through a rule."""
+        if not 0 < len(heading) <= _MAX_HEADING_CHARS:
+            return False
+        named = self._mapping.columns.values()
+        return any(self._readings(fold(heading))) or any(
+            locate_heading(each, [heading]) for each in named
+        )
 
     def _match(self, headings: list[str]) -> dict[str, list[Match]]:
         """Returns, for each expected column, the matching cells of a header row, best first."""

@@ -17,15 +17,24 @@ MAX_LINE_CHARS: Final = 1024 * 1024
 MAX_COLUMNS: Final = 16_384
 """As many as a worksheet has."""
 
+ABOVE_HEADER: Final = "above the header"
+REPEATED_HEADER: Final = "repeated header"
+
 _SEPARATORS: Final = {",": "commas", "\t": "tabs", ";": "semicolons", "|": "bars"}
 
 
 class Record(NamedTuple):
-    """The cells that start at `line`, counted from 1. `warning` is a doubt about them."""
+    """The cells that start at `line`, counted from 1. `warning` is a doubt about them.
+
+    `origin` follows the line in a message, if the file numbers it differently. `skipped` is the
+    reason if the record is known not to be data.
+    """
 
     line: int
     cells: list[str]
     warning: str = ""
+    origin: str = ""
+    skipped: str = ""
 
 
 class MergedCell(str):
@@ -36,11 +45,32 @@ class BrokenCell(str):
     """A cell without a value. Its text is the reason."""
 
 
+class FormattedCell(str):
+    """A cell's text with the zeros and words that its number format adds to the `stored` value.
+
+    `literal` has those words. `conversion` is what Excel has made of the typed text, if anything.
+    """
+
+    DATE: Final = "a date or time"
+
+    stored = literal = conversion = ""
+
+    @classmethod
+    def of(cls, shown: str, stored: str, literal: str = "", conversion: str = "") -> FormattedCell:
+        """Build a cell."""
+        cell = cls(shown)
+        cell.stored, cell.literal, cell.conversion = stored, literal, conversion
+        return cell
+
+
 class Source(Protocol):
     """One way to read a file as a table: a separator, or a sheet."""
 
     separator: str
-    description: str
+
+    @property
+    def description(self) -> str:
+        """The encoding and separator, or the sheet."""
 
     def head(self) -> Iterator[Record]:
         """Yields the table's first records, among which the header row is searched for."""
@@ -95,7 +125,8 @@ class CsvSource:
                 "a quoted cell contains what looks like another row, which is not read as one; "
                 'if " is a ditto mark, replace it with the value'
             )
-        return Record(line, [_unwrap(each.strip()) for each in cells], warning)
+        cells = list(map(str.strip, cells))
+        return Record(line, [_unwrap(e) if e[:1] == "=" else e for e in cells], warning)
 
     def _holds_row(self, cell: str, width: int) -> bool:
         """Whether a multi-line CSV cell looks like it swallowed the next row (unclosed quote)."""

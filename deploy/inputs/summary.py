@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Final
+from typing import ClassVar, Final
 
 from deploy.inputs.values import quote
 
@@ -35,6 +35,8 @@ class UnreadPart:
     With `may_hold_rows`, the part may have rows of the table, so the rows read may be incomplete.
     """
 
+    IGNORED: ClassVar[str] = "ignored by --map"
+
     place: str
     reason: str
     may_hold_rows: bool = False
@@ -47,7 +49,7 @@ class UnreadPart:
 class TableSummary:
     """`columns` has the heading that each column was read from. `skipped` is keyed by reason.
 
-    `warnings` also has the text of each part in `unread`.
+    `warnings` also has the text of each part in `unread` that no rule ignores.
     """
 
     format: str
@@ -70,6 +72,11 @@ class TableSummary:
             f"{count_of(self.rows, 'row')} read, {skipped:,} skipped"
             + (f" ({reasons})" if reasons else ""),
             f"{self.format}; columns: {', '.join(columns)}",
+            *(
+                [f"not read: {', '.join(each.place for each in self.unread)}"]
+                if self.unread
+                else []
+            ),
         ]
 
 

@@ -14,6 +14,7 @@ from contextlib import suppress
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
+from functools import cache
 from typing import Final, Literal, NamedTuple, TypeVar
 
 from kessai_wire.values import JST
@@ -101,7 +102,7 @@ class Clock(NamedTuple):
 
 def to_ascii(text: str) -> str:
     """Replace full-width characters, special spaces and dashes with their ASCII equivalents."""
-    return text.translate(_ASCII)
+    return str(text) if text.isascii() else text.translate(_ASCII)
 
 
 def clean(text: str) -> str:
@@ -182,6 +183,8 @@ def parse_amount(text: str) -> int:
 
 def parse_signed_amount(text: str) -> int:
     """Parse an amount, including Excel's forms `500.00`, `-¥500`, `▲500` and `(500)`."""
+    if text.isascii() and text.isdigit() and len(text) < len(str(INT64_MAX)):
+        return int(text)
     text = re.sub(r"\.00?(?=\)?$)", "", clean(text))
     if negative := re.fullmatch(r"[-▲△](.+)|\((.+)\)", text):
         return -abs(parse_amount(negative[1] or negative[2]))
@@ -367,7 +370,13 @@ def _decimal(digits: str) -> Decimal:
 def _match(pattern: str, text: str) -> re.Match[str] | None:
     """Matches a pattern against a whole normalised, lower-case input value; None if overlong."""
     text = clean(text).lower()
-    return re.fullmatch(pattern, text, re.ASCII) if len(text) <= _LONGEST else None
+    return _compile(pattern).fullmatch(text) if len(text) <= _LONGEST else None
+
+
+@cache
+def _compile(pattern: str) -> re.Pattern[str]:
+    """Compile one of this module's patterns. The cache of `re` is slow when flags are given."""
+    return re.compile(pattern, re.ASCII)
 
 
 def _fold(name: str) -> str:

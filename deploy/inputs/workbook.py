@@ -1,263 +1,372 @@
-"""Streams the sheets of an Excel workbook as records of text. Needs the `xlsx` extra."""
+"""Streams the sheets of an Excel workbook as records of text."""
 
 from __future__ import annotations
 
 import itertools
 import re
-import warnings
-import zipfile
-from collections import defaultdict
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from collections.abc import Iterable, Iterator
 from datetime import date, datetime, time, timedelta
-from decimal import Decimal
+from functools import lru_cache
 from pathlib import Path
-from typing import IO, Any, Final
-from xml.parsers import expat
+from typing import Final, NamedTuple
+from xml.etree.ElementTree import Element
 
-import openpyxl
-from openpyxl.utils.cell import coordinate_to_tuple, range_boundaries
-from openpyxl.utils.datetime import from_excel
-from openpyxl.utils.escape import unescape
-
+from deploy.inputs import xlsx_archive
+from deploy.inputs.number_formats import BUILT_IN, MAX_FORMAT_CHARS, NumberFormat
 from deploy.inputs.records import (
     HEADER_WITHIN_LINES,
     MAX_COLUMNS,
+    MAX_LINE_CHARS,
     BrokenCell,
     MergedCell,
     Record,
 )
 from deploy.inputs.values import InputError, quote
+from deploy.inputs.xlsx_archive import USE_CSV, Archive, SharedTexts, local_name, open_archive
 
 MAX_ROWS: Final = 1_048_576
 MAX_SHEETS: Final = 256
+MAX_CELLS: Final = 32_000_000
+"""The limit for a workbook. An empty cell counts if it has a style, or is left of a value."""
+MAX_MERGES: Final = 500_000
+MAX_STYLES: Final = 100_000
+MAX_FORMATS: Final = 5000
 
-_MIB: Final = 1024 * 1024
-_PART_LIMITS: Final = (
-    (r"xl/worksheets/[^/]+", 512 * _MIB),  # streamed
-    (r"xl/sharedStrings\.xml", 64 * _MIB),  # kept as a list
-    (r"xl/(media/.*|pivotCache/pivotCacheRecords.*|calcChain\.xml)", 512 * _MIB),  # not read
-    (r".*", 16 * _MIB),  # parsed into a tree
+_MAX_HEAD_SIZE: Final = 4_000_000
+"""The cells and characters in the first rows of all sheets, which stay in memory."""
+_MAX_RECENT_CELLS: Final = 30_000
+_MAX_RECENT_CHARS: Final = 64
+_TRUE: Final = ("1", "true")
+_DIGITS: Final = "0123456789"
+_PREFIX: Final = re.compile(rb"<([\w.-]+:|)(?:worksheet|sst)\b")
+_MERGE: Final = re.compile(
+    rb"""mergeCell\s[^<>]{0,200}?ref\s*=\s*["']([A-Z]{1,3})(\d{1,7}):[A-Z]{1,3}(\d{1,7})"""
 )
-_MAX_TOTAL_BYTES: Final = 1024 * _MIB
-_JAPANESE_FORMATS: Final = {
-    **dict.fromkeys([*range(27, 32), *range(34, 37), *range(50, 59)], "yyyy-mm-dd"),
-    32: "h:mm",
-    33: "h:mm:ss",
-}
-"""Built-in date and time formats of Japanese Excel, by id. openpyxl takes them for numbers."""
-_EXACT_DIGITS: Final = 15
-_UNIT_FORMAT: Final = re.compile(r"[#0,.]*[#0] ?(時間?|分|ミリ秒|ms|min|h|[千百万]+円|\w*/\w+)")
-"""A unit that changes a number's meaning. In `#,##0,"千円"`, only the display is scaled."""
+_ROW_NUMBER: Final = re.compile(rb"""[^<>]*?\sr=["'](\d{1,20})""")
 _NO_RESULT: Final = BrokenCell("a formula without a saved result; open and save the file in Excel")
 
-# openpyxl warns of the formatting that it would lose if it saved the workbook.
-warnings.filterwarnings("ignore", module=r"openpyxl\.")
+
+class _Merge(NamedTuple):
+    """A merged range of several rows. `column` is the position of its first column."""
+
+    first: int
+    last: int
+    column: int
+
+
+class _Workbook:
+    """What the sheets share: their list, the styles, the first day and the state of formulas."""
+
+    def __init__(self, archive: Archive) -> None:
+        main = {kind: part for _, kind, part in archive.relations("")}["officeDocument"]
+        if main.endswith(".bin"):
+            raise InputError("is a binary Excel workbook (.xlsb); save it as CSV or .xlsx")
+        related = {key: (kind, part) for key, kind, part in archive.relations(main)}
+        parts = {kind: part for kind, part in related.values() if part in archive}
+        self.texts_part = parts.get("sharedStrings", "")
+        self.epoch, self.is_uncalculated = date(1899, 12, 30), False
+        self.sheets: list[tuple[str, str, bool]] = []
+        """The name and part of each worksheet, and whether it is hidden."""
+        for each in archive.elements(main, depth=1):
+            self._read_setting(each, related)
+        self.formats = self._read_formats(archive, parts["styles"]) if "styles" in parts else {}
+        self._cells = self._merges = 0
+        self._check_sizes(archive)
+
+    def find_merges(self, archive: Archive, name: str, part: str) -> list[_Merge]:
+        """Search a sheet's bytes for merged ranges, which follow its rows, and check its size.
+
+        This is far quicker than parsing, so a sheet that is too large is refused at once.
+        """
+        merges: list[_Merge] = []
+        rows, prefix = 0, None
+        for chunk in archive.tags(part):
+            prefix = _find_prefix(chunk) if prefix is None else prefix
+            rows += _count_tags(chunk, prefix + b"row")
+            self._cells += _count_tags(chunk, prefix + b"c")
+            last_row = _ROW_NUMBER.match(chunk, chunk.rfind(prefix + b"row ") + 1)
+            if rows > MAX_ROWS or (rows and last_row and int(last_row[1]) > MAX_ROWS):
+                raise _too_many(name, MAX_ROWS, "rows")
+            if self._cells > MAX_CELLS:
+                raise _too_many(name, MAX_CELLS, "cells")
+            for column, first, last in _MERGE.findall(chunk):
+                if int(last) > int(first):
+                    merges.append(_Merge(int(first), int(last), _position(column.decode())))
+            if self._merges + len(merges) > MAX_MERGES:
+                raise _too_many(name, MAX_MERGES, "merged ranges")
+        self._merges += len(merges)
+        return sorted(merges)
+
+    def _read_setting(self, element: Element, related: dict[str, tuple[str, str]]) -> None:
+        """Read one of the top elements of the workbook's main part."""
+        match local_name(element.tag):
+            case "workbookPr" if element.get("date1904") in _TRUE:
+                self.epoch = date(1904, 1, 1)
+            case "calcPr":
+                is_manual = element.get("calcMode") == "manual"
+                self.is_uncalculated = element.get("fullCalcOnLoad") in _TRUE or (
+                    is_manual and element.get("calcOnSave", "1") not in _TRUE
+                )
+            case "sheets":
+                for sheet in element:
+                    named = {local_name(key): value for key, value in sheet.items()}
+                    kind, part = related[named["id"]]
+                    if kind == "worksheet":
+                        is_hidden = named.get("state", "visible") != "visible"
+                        self.sheets.append((named["name"], part, is_hidden))
+
+    def _read_formats(self, archive: Archive, part: str) -> dict[str, NumberFormat]:
+        """Return the number format of each style, by the style's number. Nothing else is read."""
+        codes = dict(BUILT_IN)
+        ids: list[int] = []
+        for parent, each in archive.children(part, depth=2):
+            if local_name(parent.tag) == "numFmts":
+                codes[int(each.attrib["numFmtId"])] = each.get("formatCode", "")[:MAX_FORMAT_CHARS]
+            elif local_name(parent.tag) == "cellXfs":
+                ids.append(int(each.get("numFmtId", 0)))
+        used = {codes.get(each, "") for each in ids}
+        if len(ids) > MAX_STYLES or len(used) > MAX_FORMATS:
+            raise InputError(
+                f"has more than {MAX_STYLES:,} styles or {MAX_FORMATS:,} number formats; {USE_CSV}"
+            )
+        formats = {code: NumberFormat(code, self.epoch) for code in used}
+        return {str(number): formats[codes.get(each, "")] for number, each in enumerate(ids)}
+
+    def _check_sizes(self, archive: Archive) -> None:
+        """Raise `InputError` if the sheets or shared texts are too many or too large."""
+        if len(self.sheets) > MAX_SHEETS:
+            raise InputError(f"has more than {MAX_SHEETS} sheets")
+        if sum(archive.size(part) for _, part, _ in self.sheets) > xlsx_archive.MAX_SHEET_BYTES:
+            raise InputError(
+                f"its sheets have more than {xlsx_archive.MAX_SHEET_BYTES:,} bytes when "
+                f"decompressed; {USE_CSV}"
+            )
+        if not self.texts_part:
+            return
+        archive.check_size(self.texts_part, xlsx_archive.MAX_TEXT_BYTES)
+        count, prefix = 0, None
+        for chunk in archive.tags(self.texts_part):
+            prefix = _find_prefix(chunk) if prefix is None else prefix
+            if (count := count + _count_tags(chunk, prefix + b"si")) > xlsx_archive.MAX_TEXTS:
+                raise InputError(
+                    f"has more than {xlsx_archive.MAX_TEXTS:,} shared texts; {USE_CSV}"
+                )
 
 
 class Sheet:
-    """A worksheet, as a `records.Source`. Each pass opens the workbook again."""
+    """A worksheet, as a `records.Source`. Each pass opens the workbook again.
+
+    `sample` has its first rows that are not empty, however far down they are.
+    """
 
     separator = ""
 
-    def __init__(self, path: Path, worksheet: Any) -> None:
-        self._path = path
-        self.name: str = worksheet.title
+    def __init__(self, path: Path, book: _Workbook, archive: Archive, number: int) -> None:
+        self._path, self._book = path, book
+        self.name, self._part, self.is_hidden = book.sheets[number]
         self.description = f"sheet {quote(self.name)}"
-        self._head = list(itertools.islice(_records(worksheet), HEADER_WITHIN_LINES))
-        self._layout: _Layout | None = None
+        self._merges = book.find_merges(archive, self.name, self._part)
+        self.sample: list[Record] = []
 
     def head(self) -> Iterator[Record]:
         """Return the worksheet's first rows, among which the header row is searched for."""
-        return iter(self._head)
+        return (each for each in self.sample if each.line <= HEADER_WITHIN_LINES)
 
     def records(self, start: int) -> Iterator[Record]:
-        """The rows from `start` on, including hidden ones, with merged cells filled downwards."""
-        with _open_workbook(self._path) as workbook:
-            worksheet = workbook[self.name]
-            if self._layout is None:
-                with worksheet._get_source() as xml:  # openpyxl has no public access to it
-                    self._layout = _Layout(xml)
-            for record in self._layout.apply(_records(worksheet)):
+        """Yield the rows from `start` to the last value, with merged cells filled downwards."""
+        with open_archive(self._path) as archive:
+            line = start
+            for record in self.read(archive, SharedTexts(archive, self._book.texts_part)):
                 if record.line >= start:
+                    yield from (Record(each, []) for each in range(line, record.line))
                     yield record
+                    line = record.line + 1
+
+    def read(self, archive: Archive, texts: SharedTexts) -> Iterator[Record]:
+        """Yield the rows that are not empty, including hidden ones."""
+        records = self._parse_rows(archive, _CellReader(self._book, texts))
+        return _fill_merged(records, self._merges) if self._merges else records
+
+    def _parse_rows(self, archive: Archive, reader: _CellReader) -> Iterator[Record]:
+        """Yield the rows that have a value, and check the limits that need parsing."""
+        line = width = 0
+        for row in archive.elements(self._part, 2, xlsx_archive.MAX_SHEET_BYTES):
+            if not row.tag.endswith("}row") and row.tag != "row":
+                continue
+            previous, line = line, int(float(row.get("r", line + 1)))
+            if line > MAX_ROWS:
+                raise _too_many(self.name, MAX_ROWS, "rows")
+            if line <= previous:
+                raise InputError(f"is damaged: {self.description} has row {line} after {previous}")
+            if cells := reader.read_row(row, line):
+                if (width := width + len(cells)) > MAX_CELLS:
+                    raise _too_many(self.name, MAX_CELLS, "cells")
+                yield Record(line, cells, reader.warning)
 
 
-def read_sheets(path: Path, name: str = "") -> list[Sheet]:
-    """The visible worksheets, or the one with this `name`. Raises `InputError` or `OSError`."""
-    with _open_workbook(path) as workbook:
-        every = workbook.worksheets
-        if len(every) > MAX_SHEETS:
-            raise InputError(f"has more than {MAX_SHEETS} sheets")
-        chosen = [e for e in every if (e.title == name if name else e.sheet_state == "visible")]
-        if name and not chosen:
-            names = ", ".join(quote(each.title) for each in every)
-            raise InputError(f"has no sheet {quote(name)}; its sheets are {names}")
-        return [Sheet(path, each) for each in chosen]
+class _CellReader:
+    """Converts the cells of one sheet to text that the value parsers read unambiguously."""
 
+    def __init__(self, book: _Workbook, texts: SharedTexts) -> None:
+        self._book, self._texts = book, texts
+        self._shared_chars = 0
+        self.warning = ""
+        """A doubt about the latest row."""
+        self._general = NumberFormat("", book.epoch)
+        self._recent: dict[tuple[str | None, ...], str] = {}
+        """The texts of recent short cells, by their stored value, type and style."""
 
-@contextmanager
-def _open_workbook(path: Path) -> Iterator[Any]:
-    """Opens an Excel file read-only for the block, after checking its decompressed size."""
-    with path.open("rb") as file:
-        try:
-            _check_archive(file)
-            book = openpyxl.load_workbook(file, read_only=True, data_only=True, keep_links=False)
-            with closing(book):
-                yield book
-        except InputError:
-            raise
-        except Exception as problem:  # openpyxl lets the errors of zipfile, zlib and XML through
+    def read_row(self, row: Element, line: int) -> list[str]:
+        """Return a row's cells, up to its last value."""
+        self.warning = "a hidden row is read like any other" if row.get("hidden") in _TRUE else ""
+        cells: list[str] = []
+        at, chars_before, recent = -1, self._shared_chars, self._recent
+        for cell in row:
+            reference = cell.get("r")
+            at = _position(reference.rstrip(_DIGITS)) if reference else at + 1
+            if at >= MAX_COLUMNS:
+                raise InputError(f"line {line}: has more than {MAX_COLUMNS:,} columns")
+            if not len(cell):
+                continue
+            first = cell[0]
+            if first.tag[-1] == "v":  # a formula would come before the value
+                key = first.text, cell.get("t"), cell.get("s")
+                if (text := recent.get(key)) is None:
+                    text = self._read_cell(cell)
+                    if len(text) + len(key[0] or "") <= _MAX_RECENT_CHARS and len(cell) == 1:
+                        recent[key] = text
+            else:
+                text = self._read_cell(cell)
+            if text:
+                if at < len(cells):
+                    raise InputError(f"is damaged: the cells of row {line} are out of order")
+                if at > len(cells):
+                    cells += [""] * (at - len(cells))
+                cells.append(text)
+                if self._shared_chars - chars_before > MAX_LINE_CHARS:
+                    raise InputError(f"line {line}: is longer than {MAX_LINE_CHARS:,} characters")
+        if len(recent) > _MAX_RECENT_CELLS:
+            recent.clear()
+        if self._shared_chars > xlsx_archive.MAX_SHEET_BYTES:
             raise InputError(
-                f"is damaged, or is not an .xlsx workbook ({type(problem).__name__}); "
-                "save it as CSV or .xlsx"
-            ) from problem
+                f"has more than {xlsx_archive.MAX_SHEET_BYTES:,} characters; {USE_CSV}"
+            )
+        return cells
+
+    def _read_cell(self, cell: Element) -> str:
+        """Return a cell's text, or the saved result of its formula."""
+        form = self._book.formats.get(cell.get("s", "0"), self._general)
+        raw, kind, has_formula = "", cell.get("t"), False
+        for child in cell:
+            ending = child.tag[-1]
+            if ending == "v":
+                raw = child.text or ""
+            elif ending == "s":  # <is>, an inline text
+                raw, kind = xlsx_archive.read_text(child), "inlineStr"
+            elif ending == "f":
+                has_formula = True
+        if not has_formula:
+            return self._convert(raw, kind, form) if raw else ""
+        if self._book.is_uncalculated:  # libraries store 0 or nothing, and leave the rest to Excel
+            if raw.strip() in ("", "0", "0.0"):
+                return _NO_RESULT
+            self.warning = "a formula's result may be out of date; open and save the file in Excel"
+        if not raw:
+            return "" if kind in ("str", "inlineStr") else _NO_RESULT
+        return self._convert(raw, kind, form)
+
+    def _convert(self, raw: str, kind: str | None, form: NumberFormat) -> str:
+        """Convert a stored value of one of the cell types of the file format."""
+        match kind:
+            case None | "n":
+                return form.show_number(raw)
+            case "s":
+                text = self._texts.get(int(raw))
+                self._shared_chars += len(text)
+                return form.show_text(text)
+            case "inlineStr":
+                return form.show_text(raw)
+            case "e":
+                return BrokenCell(f"the error {raw}")
+            case "b":
+                return str(raw in _TRUE)
+            case "d":
+                return self._convert_iso_date(raw, form)
+        return form.show_text(xlsx_archive.unescape(raw))
+
+    def _convert_iso_date(self, raw: str, form: NumberFormat) -> str:
+        """Convert a date or time that is stored as text, as in Strict Open XML."""
+        start = datetime.combine(self._book.epoch, time())
+        try:
+            moment = datetime.fromisoformat(raw if "-" in raw[:5] else f"{start.date()}T{raw}")
+        except ValueError:
+            return raw
+        if moment.utcoffset():
+            return raw
+        # Libraries add a Z to the time that the sheet shows, whatever its zone.
+        days = repr((moment.replace(tzinfo=None) - start) / timedelta(days=1))
+        shown = form.show_number(days)
+        return shown if getattr(shown, "conversion", "") else raw
 
 
-def _check_archive(file: IO[bytes]) -> None:
-    """Rejects an archive that is no workbook, or whose parts decompress to more than the limit.
-
-    `zipfile` never returns more than the size that a part declares.
-    """
-    with zipfile.ZipFile(file) as archive:
-        parts = archive.infolist()
-    if not any(part.filename == "[Content_Types].xml" for part in parts):
-        raise InputError("is a ZIP archive, but not an .xlsx workbook; extract the CSV file first")
-    advice = "bytes when decompressed; save the sheet as CSV, which has no size limit"
-    for part in parts:
-        limit = next(n for name, n in _PART_LIMITS if re.fullmatch(name, part.filename, re.S))
-        if part.file_size > limit:
-            raise InputError(f"its part {quote(part.filename)} has more than {limit:,} {advice}")
-    if sum(part.file_size for part in parts) > _MAX_TOTAL_BYTES:
-        raise InputError(f"has more than {_MAX_TOTAL_BYTES:,} {advice}")
+def read_sheets(path: Path) -> list[Sheet]:
+    """Return every worksheet, with its first rows. Raises `InputError` or `OSError`."""
+    with open_archive(path) as archive:
+        book = _Workbook(archive)
+        sheets = [Sheet(path, book, archive, number) for number in range(len(book.sheets))]
+        texts, size = SharedTexts(archive, book.texts_part), 0
+        for sheet in sheets:
+            for record in itertools.islice(sheet.read(archive, texts), HEADER_WITHIN_LINES):
+                sheet.sample.append(record)
+                if (
+                    size := size + len(record.cells) + sum(map(len, record.cells))
+                ) > _MAX_HEAD_SIZE:
+                    raise _too_many(sheet.name, _MAX_HEAD_SIZE, "cells and characters at the top")
+        return sheets
 
 
-class _Layout:
-    """What openpyxl's read-only mode omits: hidden rows, merged cells and unsaved results."""
-
-    def __init__(self, xml: IO[bytes]) -> None:
-        self._hidden: set[int] = set()
-        self._merged: defaultdict[int, list[tuple[int, int]]] = defaultdict(list)
-        """The column index and last row of each merged range, by its first row."""
-        self._unsaved: defaultdict[int, list[int]] = defaultdict(list)
-        self._row = self._column = 0
-        self._cell: dict[str, str] = {}
-        self._awaits_result = self._in_value = False
-        parser = expat.ParserCreate(namespace_separator=" ")
-        parser.StartElementHandler = self._start
-        parser.EndElementHandler = self._end
-        parser.CharacterDataHandler = self._text
-        parser.StartDoctypeDeclHandler = self._refuse_doctype
-        parser.ParseFile(xml)
-
-    def apply(self, records: Iterator[Record]) -> Iterator[Record]:
-        """Yield Excel rows with merged cells filled, and hidden rows and empty formulas marked."""
-        filling: dict[int, tuple[int, str]] = {}
-        for line, cells, _ in records:
-            filling = {at: each for at, each in filling.items() if each[0] >= line}
-            added = {at: text for at, (_, text) in filling.items()}
-            added.update(dict.fromkeys(self._unsaved.get(line, ()), _NO_RESULT))
-            for at, text in added.items():
-                cells += [""] * (at + 1 - len(cells))
-                cells[at] = text
-            for at, last in self._merged.get(line, ()):
-                if at < len(cells) and (text := cells[at]):
-                    filling[at] = last, text if isinstance(text, BrokenCell) else MergedCell(text)
-            is_hidden = line in self._hidden
-            yield Record(line, cells, "a hidden row is read like any other" if is_hidden else "")
-
-    def _start(self, tag: str, attributes: dict[str, str]) -> None:
-        """Handles an opening XML tag of the worksheet."""
-        match tag.rpartition("/main ")[2]:
-            case "row":
-                self._row, self._column = int(float(attributes.get("r", self._row + 1))), 0
-                if attributes.get("hidden") in ("1", "true"):
-                    self._hidden.add(self._row)
-            case "c":
-                self._cell, self._column = attributes, self._column + 1
-                if self._column > MAX_COLUMNS:
-                    raise InputError(f"line {self._row}: has more than {MAX_COLUMNS:,} columns")
-            case "f":
-                self._awaits_result = self._cell.get("t") not in ("str", "inlineStr")
-            case "v":
-                self._in_value = True
-            case "mergeCell":
-                column, first, _, last = range_boundaries(attributes["ref"])
-                if last > first:
-                    self._merged[first].append((column - 1, last))
-
-    def _text(self, _: str) -> None:
-        """XML text callback: marks the current Excel formula cell as having a computed value."""
-        self._awaits_result &= not self._in_value
-
-    def _end(self, tag: str) -> None:
-        """Handles a closing XML tag, and notes a formula without a saved result."""
-        self._in_value = False
-        if self._awaits_result and tag.endswith(" c"):
-            column = coordinate_to_tuple(self._cell["r"])[1] if "r" in self._cell else self._column
-            self._unsaved[self._row].append(column - 1)
-            self._awaits_result = False
-
-    def _refuse_doctype(self, *_: object) -> None:
-        """Raises `InputError` because the worksheet's XML declares a document type."""
-        raise InputError("is not an .xlsx workbook: a sheet declares a document type")
+def _fill_merged(records: Iterable[Record], merges: list[_Merge]) -> Iterator[Record]:
+    """Repeat the value of each merged range in its later rows. `merges` is sorted."""
+    filling: dict[int, tuple[int, str]] = {}
+    waiting, filled = merges[::-1], 0
+    for record in records:
+        line, cells = record.line, record.cells
+        filling = {at: each for at, each in filling.items() if each[0] >= line}
+        for at, (_, text) in filling.items():
+            filled += 1 + max(0, at - len(cells))
+            cells += [""] * (at + 1 - len(cells))
+            cells[at] = text
+        if filled > MAX_CELLS:
+            raise InputError(f"has more than {MAX_CELLS:,} merged cells; {USE_CSV}")
+        while waiting and waiting[-1].first <= line:
+            first, last, at = waiting.pop()
+            if first == line and at < len(cells) and (text := cells[at]):
+                filling[at] = last, text if isinstance(text, BrokenCell) else MergedCell(text)
+        yield record
 
 
-def _records(worksheet: Any) -> Iterator[Record]:
-    """Yields a worksheet's rows as text records, up to the row limit."""
-    worksheet.reset_dimensions()  # some programs declare too few rows
-    for line, row in enumerate(worksheet.iter_rows(), 1):
-        if line > MAX_ROWS:
-            raise InputError(f"has more than {MAX_ROWS:,} rows")
-        yield Record(line, [_text(each) for each in row])
+@lru_cache(maxsize=MAX_COLUMNS)
+def _position(letters: str) -> int:
+    """Convert a column's letters to its position, from 0. Raises `ValueError`."""
+    if not re.fullmatch("[A-Za-z]{1,7}", letters):
+        raise ValueError(letters)
+    number = 0
+    for each in letters.upper():
+        number = 26 * number + ord(each) - ord("A") + 1
+    return number - 1
 
 
-def _text(cell: Any) -> str:
-    """Converts a worksheet cell's whole value to text that the value parsers read unambiguously."""
-    value = cell.value
-    if value is None:
-        return ""
-    if cell.data_type == "e":
-        return BrokenCell(f"the error {value}")
-    if isinstance(value, str | bool):
-        return str(unescape(str(value))).strip()
-    form = cell.number_format
-    if isinstance(value, int | float):
-        if cell.style_array.numFmtId not in _JAPANESE_FORMATS:
-            return _number_text(value, form)
-        form = _JAPANESE_FORMATS[cell.style_array.numFmtId]
-        value = from_excel(value, cell.parent.parent.epoch)
-    return _time_text(value, re.sub(r'"[^"]*"|\[\$[^]]*]', "", form).lower())
+def _find_prefix(chunk: bytes) -> bytes:
+    """Return how the tags of a part start: `<`, or with a namespace prefix, such as `<x:`."""
+    found = _PREFIX.search(chunk)
+    return b"<" + (found[1] if found else b"")
 
 
-def _number_text(value: float, form: str) -> str:
-    """Formats a numeric cell as text, keeping the zero padding of its format."""
-    if abs(value) >= 10**_EXACT_DIGITS:  # the id parsers refuse this spelling as rounded
-        return f"{value:.5E}"
-    text = f"{Decimal(f'{value:.{_EXACT_DIGITS}g}'):f}"
-    mask = re.sub(r'[\\"]|_.', "", form)
-    padded = re.fullmatch(r"([A-Za-z]+-?)?(0(?:[-0:]*0)?)", mask)  # 000-0000 or T000
-    if padded and text.isdigit():
-        digits = list(text.zfill(mask.count("0")))
-        tail = [digits.pop() if each == "0" else each for each in reversed(padded[2])]
-        return "".join([padded[1] or "", *digits, *reversed(tail)])
-    unit = _UNIT_FORMAT.fullmatch(mask.partition(";")[0])
-    return text + unit[1] if unit and '"' in form else text
+def _count_tags(chunk: bytes, start: bytes) -> int:
+    """Count the opening tags of one name."""
+    return sum(chunk.count(start + ending) for ending in (b" ", b">", b"/"))
 
 
-def _time_text(value: date | time | timedelta, form: str) -> str:
-    """Formats a date, time or duration cell as text."""
-    day = ""
-    if isinstance(value, time):
-        value = datetime.combine(date.min, value) - datetime.min
-    elif isinstance(value, datetime) and value.year in (1900, 1904):  # a time from 24:00 on
-        value -= datetime(1899, 12, 31) if value.year == 1900 else datetime(1904, 1, 1)
-    elif isinstance(value, datetime):
-        day, value = f"{value.date()} ", value - datetime.combine(value, time())
-    if not isinstance(value, timedelta):
-        return value.isoformat()
-    if day and not value and "h" not in form:
-        return day.strip()
-    minutes, ms = divmod(round(value.total_seconds() * 1000), 60_000)
-    seconds = f":{ms / 1000:06.3f}".removesuffix(".000") if ms or "s" in form else ""
-    return f"{day}{minutes // 60:02}:{minutes % 60:02}{seconds}"
+def _too_many(sheet: str, limit: int, what: str) -> InputError:
+    """Build the error for a limit that a workbook exceeds in this sheet."""
+    return InputError(f"has more than {limit:,} {what} (sheet {quote(sheet)}); {USE_CSV}")

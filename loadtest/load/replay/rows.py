@@ -93,7 +93,7 @@ class ReplayFile:
 
     def __iter__(self) -> Iterator[Transaction]:
         """Yield the file's transactions, skipping total rows. Raises `InputError`."""
-        rows, is_empty = iter(self.table), True
+        rows, last_line = iter(self.table), 0
         for row in rows:
             try:
                 if row.labels and self._is_total(row):
@@ -102,10 +102,11 @@ class ReplayFile:
                 transaction = self._parse(row)
             except InputError as problem:
                 raise InputError(f"{problem}{self._count_errors(row, rows)}") from problem
-            is_empty = False
+            last_line = row.line
             yield transaction
-        if is_empty:
+        if not last_line:
             raise InputError(f"{self.path}: has no rows below its header")
+        self._subtotals.check_last(last_line)
         self.times.finish()
 
     def _is_total(self, row: Row) -> bool:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from deploy.inputs import totals
-from deploy.inputs.csv_table import TOTAL, CsvTable, Row
+from deploy.inputs.csv_table import TOTAL, TRAILER, CsvTable, Row
+from deploy.inputs.mapping import format_rule
 from deploy.inputs.values import quote
 
 _LEVELS: Final = 8
@@ -36,6 +37,8 @@ class SubtotalFinder:
         """The rows since the latest total with each ending of a label, for nested totals."""
         self._group, self._totals_above = _Sum(), 0
         self._last_s: float | None = None
+        self._equals_all = False
+        """Whether the latest transaction's amount is the sum of several above it."""
         self._data_columns: set[int] = set()
         """The columns in which a label was part of a transaction, such as a name."""
 
@@ -44,9 +47,20 @@ class SubtotalFinder:
         # The table skips the totals that have no time by itself.
         if (count := self._table.count_skipped(TOTAL)) != self._totals_above:
             self._group, self._totals_above = _Sum(), count
+        self._equals_all = self._all.rows > 1 and self._all.equals(written)
         for each in (self._all, self._group, *self._since.values()):
             each.add(written, net)
         self._last_s = at_s
+
+    def check_last(self, line: int) -> None:
+        """Warn if the last transaction, which is at `line`, may be a total without a label."""
+        has_total = self._table.count_skipped(TOTAL) or self._table.count_skipped(TRAILER)
+        if self._equals_all and not has_total:
+            self._table.warn(
+                line,
+                "read as a transaction, although its amount is the sum of all rows above; if it "
+                f"is a total or trailer, leave it out with {format_rule('ignore.line', line)}",
+            )
 
     def is_total(self, row: Row, at_s: float, amount: int) -> bool:
         """Whether a spreadsheet row is a subtotal, not a payment. Raises `InputError` if unsure."""

@@ -2,21 +2,25 @@
 
 import gzip
 import random
+import re
 import zipfile
 from datetime import date, datetime, time, timedelta
 
 import openpyxl
 import pytest
 
-from deploy.inputs import csv_table, workbook
+from deploy.inputs import workbook, xlsx_archive
 from deploy.inputs.csv_table import Column, CsvTable
+from deploy.inputs.number_formats import NumberFormat
+from deploy.inputs.records import BrokenCell
 from deploy.inputs.values import InputError
 
 COLUMNS = (
-    Column("name", required=True, free_text=True),
+    Column("name", required=True),
     Column("amount", required=True, numeric=True),
 )
 HEADER = ["name", "amount"]
+BOOK, RELATIONS = "xl/workbook.xml", "xl/_rels/workbook.xml.rels"
 SHEET = "xl/worksheets/sheet1.xml"
 
 
@@ -28,9 +32,32 @@ def save(tmp_path):
             book.active.append(row)
         edit(book.active)
         book.save(tmp_path / "t.xlsx")
-        return tmp_path / "t.xlsx"
+        return share_texts(tmp_path / "t.xlsx")
 
     return save
+
+
+def share_texts(path):
+    """Move the texts that openpyxl writes inline to a part of their own, as Excel does."""
+    with zipfile.ZipFile(path) as archive:
+        parts = {name: archive.read(name).decode() for name in archive.namelist()}
+    texts = []
+
+    def share(found):
+        texts.append(f"<si>{found[1]}</si>")
+        return f't="s"><v>{len(texts) - 1}</v>'
+
+    parts[SHEET] = re.sub(r't="inlineStr"><is>(.*?)</is>', share, parts[SHEET])
+    if texts:
+        parts["xl/sharedStrings.xml"] = f"<sst>{''.join(texts)}</sst>"
+        relation = '<Relationship Id="t" Type="/sharedStrings" Target="sharedStrings.xml"/>'
+        parts[RELATIONS] = parts[RELATIONS].replace(
+            "<Relationship ", f"{relation}<Relationship ", 1
+        )
+    with zipfile.ZipFile(path, "w", zipfile.ZIP_DEFLATED) as archive:
+        for name, text in parts.items():
+            archive.writestr(name, text)
+    return path
 
 
 def read(path):
@@ -58,17 +85,36 @@ def patch(path, old, new, part=SHEET):
         (time(9, 0, 1, 250_000), "mm:ss.0", "09:00:01.250"),
         (timedelta(hours=25), "[h]:mm", "25:00"),
         (1.0, "h:mm", "24:00"),
-        (12800, '"¥"#,##0', "12800"),
+        (12800, '"¥"#,##0', "¥12800"),
         (0.1 + 0.2, "General", "0.3"),
         (123, "000000", "000123"),
         (300000001, "00\\-0000\\-0000", "03-0000-0001"),
         (7, '"T"000', "T007"),
         (1234, "\\T\\-000", "T-1234"),
         (5, '0"分"', "5分"),
-        (1.5, '0.0\\ "min"', "1.5min"),
+        (1.5, '0.0\\ "min"', "1.5 min"),
         (120, '0"件/分"', "120件/分"),
         (12, '#,##0"千円"', "12千円"),
-        (12000, '#,##0,"千円"', "12000"),
+        (12000, '#,##0,"千円"', "12000円"),
+        (1, '"M42-"00', "M42-01"),
+        (1, '0000"-A"', "0001-A"),
+        (1, "000000_ ;[Red]\\-000000\\ ", "000001"),
+        (11, "#0000", "0011"),
+        (7, '"No."General', "No.7"),
+        ("07", '"T"@', "T07"),
+        (1234567, "[<=999]000;000\\-0000", "123-4567"),
+        (12, "[<=999]000;000\\-0000", "012"),
+        (2, '[=1]"売上";[=2]"返品";General', "返品"),
+        (100005, '00":"00":"00', "10:00:05"),
+        (0.25, "0%", "25%"),
+        (100, "[$$-409]#,##0.00", "$100"),
+        (-500, '#,##0;[Red]"▲"#,##0', "-500"),
+        (0, '_ * #,##0_ ;_ * \\-#,##0_ ;_ * "-"??_ ;_ @_ ', "0"),
+        (datetime(2026, 12, 25, 9), 'yyyy-mm-dd"T"hh:mm:ss"Z"', "2026-12-25 09:00:00 Z"),
+        (time(9, 0), 'h:mm" UTC"', "09:00 UTC"),
+        (time(9, 0), 'h"時"mm"分"', "09:00"),
+        (time(13, 0), "[$-409]h:mm\\ AM/PM;@", "13:00"),
+        (date(2026, 12, 25), "yyyy/m/d\\(aaa\\)", "2026-12-25"),
         (4970000000001, "General", "4970000000001"),
         (10**16, "General", "1.00000E+16"),
     ],
@@ -88,7 +134,17 @@ def test_excel_formula_cell_is_read_from_its_saved_result(save):
     path = save(["a", "=2*3"])
     with pytest.raises(InputError, match=r"line 2: amount: .*formula without a saved result"):
         read(path)
-    assert read(patch(path, b"<f>2*3</f><v />", b"<f>2*3</f><v>6</v>")) == [("a", "6")]
+    table = CsvTable(patch(path, b"<f>2*3</f><v />", b"<f>2*3</f><v>6</v>"), COLUMNS)
+    assert [row["amount"] for row in table] == ["6"]
+    assert "may be out of date" in table.summary().warnings[0]
+
+
+def test_formula_result_of_zero_is_refused_if_the_workbook_asks_for_recalculation(save):
+    path = patch(save(["a", "=2*3"]), b"<v />", b"<v>0</v>")
+    with pytest.raises(InputError, match=r"line 2: amount: .*formula without a saved result"):
+        read(path)
+    table = CsvTable(patch(path, b'fullCalcOnLoad="1"', b"", BOOK), COLUMNS)
+    assert ([row["amount"] for row in table], table.summary().warnings) == (["0"], [])
 
 
 def test_excel_error_cell_is_refused_only_in_a_column_that_is_read(save):
@@ -98,8 +154,8 @@ def test_excel_error_cell_is_refused_only_in_a_column_that_is_read(save):
 
 
 def test_merged_excel_cell_applies_to_each_of_its_rows(save):
-    path = save(["a", 1], [None, 2], [None, 3], edit=lambda sheet: sheet.merge_cells("A2:A3"))
-    assert read(path) == [("a", "1"), ("a", "2"), ("", "3")]
+    path = save(["a", 1], [None, 2], [None, 4], edit=lambda sheet: sheet.merge_cells("A2:A3"))
+    assert read(path) == [("a", "1"), ("a", "2"), ("", "4")]
 
 
 def test_merged_cell_in_an_amount_column_is_refused(save):
@@ -114,7 +170,7 @@ def test_hidden_worksheet_row_is_read_with_a_warning(save):
     assert table.summary().warnings == ["line 3: a hidden row is read like any other"]
 
 
-def test_worksheet_must_be_named_if_several_visible_ones_have_the_expected_columns(save):
+def test_worksheet_must_be_named_if_several_have_the_expected_columns(save):
     def add_sheets(sheet, state):
         sheet.parent.create_sheet("Cover", 0).append(["Sales"])
         other = sheet.parent.create_sheet("12月")
@@ -122,7 +178,8 @@ def test_worksheet_must_be_named_if_several_visible_ones_have_the_expected_colum
         other.append(["b", 2])
         other.sheet_state = state
 
-    assert read(save(["a", 1], edit=lambda sheet: add_sheets(sheet, "hidden"))) == [("a", "1")]
+    with pytest.raises(InputError, match=r"'Sheet', '12月' \(hidden\)"):
+        read(save(["a", 1], edit=lambda sheet: add_sheets(sheet, "hidden")))
     path = save(["a", 1], edit=lambda sheet: add_sheets(sheet, "visible"))
     with pytest.raises(InputError, match=r"'Sheet', '12月' .* 't.xlsx#Sheet'"):
         read(path)
@@ -152,10 +209,94 @@ def test_workbook_with_an_xml_entity_declaration_is_refused(save):
         read(patch(save(["a", 1]), b"<worksheet", b'<!DOCTYPE w [<!ENTITY e "e">]><worksheet'))
 
 
-def test_reading_a_workbook_without_openpyxl_gives_the_install_command(save, monkeypatch):
-    monkeypatch.setattr(csv_table, "find_spec", lambda name: None)
-    with pytest.raises(InputError, match=r"save it as CSV.*pip install .*openpyxl"):
-        read(save(["a", 1]))
+@pytest.mark.parametrize(
+    ("module", "limit", "message"),
+    [
+        (workbook, "MAX_ROWS", "more than 2 rows"),
+        (workbook, "MAX_CELLS", "more than 2 cells"),
+        (workbook, "MAX_MERGES", "more than 2 merged ranges"),
+        (xlsx_archive, "MAX_SHEET_BYTES", "more than 2 bytes when decompressed"),
+        (xlsx_archive, "MAX_TEXT_BYTES", "more than 2 bytes when decompressed"),
+        (xlsx_archive, "MAX_TEXTS", "more than 2 shared texts"),
+        (xlsx_archive, "MAX_PARTS", "more than 2 parts"),
+    ],
+)
+def test_workbook_past_a_limit_is_refused_before_any_row_is_read(
+    save, monkeypatch, module, limit, message
+):
+    path = save(["a", 1], ["b", 2], edit=lambda s: [s.merge_cells(f"{e}2:{e}3") for e in "CDE"])
+    monkeypatch.setattr(module, limit, 2)
+    with pytest.raises(InputError, match=message):
+        CsvTable(path, COLUMNS)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "message"),
+    [
+        (b'<c r="B2"', b'<c r="XFE2"', "more than 16,384 columns"),
+        (b'<c r="B2"', b"<a>" * 2**21 + b'<c r="B2"', "a row or text of more than"),
+        (b'<c r="B2"', b'<c r="A2"', "out of order"),
+        (b'<row r="2"', b'<row r="1"', "has row 1 after 1"),
+        (b't="s"><v>2<', b't="s"><v>-1<', "is damaged"),
+        (b"<v>1</v></c></row></sheetData>", b"<v>nan</v></c></row></sheetData>", "#NUM!"),
+    ],
+    ids=range(6),
+)
+def test_malformed_worksheet_is_refused(save, old, new, message):
+    with pytest.raises(InputError, match=message):
+        read(patch(save(["a", 1]), old, new))
+
+
+@pytest.mark.parametrize(
+    ("pattern", "new"),
+    [
+        (
+            r"schemas.openxmlformats.org/(spreadsheetml|officeDocument)/2006/",
+            r"purl.oclc.org/ooxml/\1/",
+        ),
+        (r"<fill><patternFill ?/></fill>", "<fill/>"),
+        (r'<family val="2"', '<family val="34" unknown="1"'),
+        (r' r="[A-Z]*\d+"', ""),
+        (r'<dimension ref="[^"]*"', '<dimension ref="A1:XFD1048576"'),
+        (r"<t>a</t>", "<r><t>_x0061_</t></r><rPh><t>エー</t></rPh>"),
+        (r'<c r="A2" t="s"><v>2</v>', '<c r="A2" t="inlineStr"><is><t>a</t></is>'),
+    ],
+    ids=["strict", "fill", "font", "references", "dimension", "phonetic", "inline"],
+)
+def test_workbook_of_another_program_is_read(save, pattern, new):
+    path = save(["a", 1], ["b", 2])
+    with zipfile.ZipFile(path) as archive:
+        parts = {name: archive.read(name).decode() for name in archive.namelist()}
+    assert any(re.search(pattern, each) for each in parts.values())
+    with zipfile.ZipFile(path, "w") as archive:
+        for name, text in parts.items():
+            archive.writestr(name, re.sub(pattern, new, text))
+    assert read(path) == [("a", "1"), ("b", "2")]
+
+
+@pytest.mark.parametrize(("iso_dates", "year"), [(True, 1899), (False, 1904)])
+def test_dates_are_read_from_iso_text_and_from_the_1904_system(save, iso_dates, year):
+    def edit(sheet):
+        sheet.parent.iso_dates = iso_dates
+        sheet.parent.epoch = datetime(1904, 1, 1) if year == 1904 else datetime(1899, 12, 30)
+
+    path = save([datetime(2026, 12, 25, 9, 5, 7), 1], [time(9, 30), 2], edit=edit)
+    assert read(path) == [("2026-12-25 09:05:07", "1"), ("09:30:00", "2")]
+
+
+def test_rows_are_whole_across_the_chunks_in_which_a_sheet_is_parsed(save):
+    rows = [(f"店{number}", str(number)) for number in range(1, 1500)]
+    assert read(save(*((name, int(amount)) for name, amount in rows))) == rows
+
+
+def test_random_number_format_never_changes_or_drops_the_stored_value():
+    draw = random.Random(1)
+    tokens = [*'0#?,.;%@-/ ¥hmsE"[]_*\\', '"円"', "[Red]", "[>5]", "[$$-409]", "E+", "General"]
+    for _ in range(3000):
+        code = "".join(draw.choices(tokens, k=draw.randrange(8)))
+        stored = draw.choice(["0", "7", "-12", "1234.5", "46381.25"])
+        cell = NumberFormat(code, date(1899, 12, 30)).show_number(stored)
+        assert isinstance(cell, BrokenCell) or getattr(cell, "stored", cell) == stored, code
 
 
 def test_xls_file_is_refused_with_advice(tmp_path):

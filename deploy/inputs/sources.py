@@ -1,0 +1,200 @@
+"""Opens a file as a table: finds its header, chooses its sheets, and accounts for the others."""
+
+from __future__ import annotations
+
+import re
+import stat
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+from deploy.inputs.cell_kinds import RowPattern
+from deploy.inputs.files import OLE_SIGNATURE, ZIP_SIGNATURE
+from deploy.inputs.header import Header, HeaderError, HeaderFinder, fold
+from deploy.inputs.mapping import TableMapping, format_rule, normalise
+from deploy.inputs.records import ABOVE_HEADER, REPEATED_HEADER, Record, Source, csv_sources
+from deploy.inputs.summary import UnreadPart
+from deploy.inputs.values import InputError, quote
+from deploy.inputs.workbook import Sheet, read_sheets
+
+_SUFFIXES: Final = (".csv", ".tsv", ".txt", ".xlsx", ".xlsm", ".xls")
+_GZIP_SIGNATURE: Final = b"\x1f\x8b"
+_SHEET: Final = re.compile(r"(.+\.xls[xm])#(.+)", re.I)
+_SHOWN_SHEETS: Final = 4
+
+
+class _JoinedSheets:
+    """Several sheets as one `Source`. Line numbers continue from one sheet to the next.
+
+    `later` has each further sheet, with its header if it has one.
+    """
+
+    separator = ""
+
+    def __init__(self, first: Source, later: Sequence[tuple[Sheet, Header | None]]) -> None:
+        self._first, self._later = first, later
+        self._starts: dict[str, str] = {}
+
+    @property
+    def description(self) -> str:
+        """The sheets, each with its first line once it has been read."""
+        later = (f"{e.description}{self._starts.get(e.name, '')}" for e, _ in self._later)
+        return ", then ".join([self._first.description, *later])
+
+    def head(self) -> Iterator[Record]:
+        """Return the first sheet's first rows."""
+        return self._first.head()
+
+    def records(self, start: int) -> Iterator[Record]:
+        """Yield the first sheet's rows from `start` on, and then all rows of the others."""
+        line = 0
+        for record in self._first.records(start):
+            line = record.line
+            yield record
+        for sheet, header in self._later:
+            self._starts[sheet.name] = f" from line {line + 1}"
+            for record in sheet.records(1):
+                line, skipped = line + 1, ""
+                if header and record.line <= header.record.line:
+                    skipped = ABOVE_HEADER if record.line < header.rows[0].line else REPEATED_HEADER
+                origin = f" (row {record.line} of {sheet.description})"
+                yield Record(line, record.cells, record.warning, origin, skipped)
+
+
+def is_table(path: Path) -> bool:
+    """Whether a file is CSV or a workbook rather than TOML, by its name or its first bytes."""
+    with suppress(OSError, InputError):
+        if _signature(split_sheet(path)[0]) in (ZIP_SIGNATURE, OLE_SIGNATURE):
+            return True
+    return path.suffix.lower() in _SUFFIXES
+
+
+def split_sheet(path: Path) -> tuple[Path, str]:
+    """Split a path such as `sales.xlsx#December` into the file's path and the sheet's name."""
+    found = _SHEET.fullmatch(path.name)
+    return (path.with_name(found[1]), found[2]) if found and not path.exists() else (path, "")
+
+
+def open_table(
+    path: Path, finder: HeaderFinder, mapping: TableMapping
+) -> tuple[Header, list[UnreadPart]]:
+    """Find the header of a CSV file or workbook, and list the sheets that are not read.
+
+    Raises `InputError` or `OSError`.
+    """
+    file, sheet = split_sheet(path)
+    signature = _signature(file)
+    if signature == OLE_SIGNATURE:
+        raise InputError(
+            "is an Excel workbook in the old .xls format or with a password; "
+            "save it as CSV, or as .xlsx without a password"
+        )
+    if signature.startswith(_GZIP_SIGNATURE):
+        raise InputError("is compressed with gzip; decompress it first")
+    if signature != ZIP_SIGNATURE:
+        if mapping.sheets:
+            raise InputError(f"{format_rule('sheet', mapping.sheets[0])}: a CSV file has no sheets")
+        return finder.find(csv_sources(file))[0], []
+    sheets = read_sheets(file)
+    chosen = [_find_sheet(sheets, each) for each in ([sheet] if sheet else mapping.sheets)]
+    ignored = {normalise(each) for each in mapping.ignored_sheets}
+    others = [each for each in sheets if each.sample and each not in chosen]
+    if chosen:
+        header = _join(list(dict.fromkeys(chosen)), finder)
+    else:
+        candidates = [each for each in others if normalise(each.name) not in ignored]
+        header = _choose(candidates, finder, file)
+    pattern, unread = sample_pattern(header, finder.key_positions(header)), []
+    for each in others:
+        if normalise(each.name) in ignored:
+            unread.append(UnreadPart(each.description, UnreadPart.IGNORED))
+        elif chosen and _continues(each, pattern) and not _find_header(each, finder):
+            reason = "may continue the table, but is not read; add it or leave it out with --map"
+            unread.append(UnreadPart(each.description, reason, may_hold_rows=True))
+        elif each is not header.source:
+            unread.append(UnreadPart(each.description, "has data, which is not read"))
+    return header, unread
+
+
+def sample_pattern(header: Header, keys: Sequence[int]) -> RowPattern:
+    """Describe the first rows below a header."""
+    rows = (each.cells for each in header.source.head() if each.line > header.record.line)
+    return RowPattern(rows, keys)
+
+
+def _choose(sheets: Sequence[Sheet], finder: HeaderFinder, file: Path) -> Header:
+    """Return the header of the only sheet with rows of the table. Raises `InputError`."""
+    headers = finder.find(sheets)
+    found = [each for each in sheets if any(header.source is each for header in headers)]
+    used = [e for e in found if any(_has_rows(e, header) for header in headers)] or found[:1]
+    header = next(each for each in headers if each.source is used[0])
+    pattern = sample_pattern(header, finder.key_positions(header))
+    holding = [e for e in sheets if e in used or (e not in found and _continues(e, pattern))]
+    if len(holding) == 1 and not used[0].is_hidden:
+        return header
+    if len(holding) == 1:
+        raise InputError(
+            f"only the hidden {used[0].description} has such a table; "
+            f"read it with {format_rule('sheet', used[0].name)}"
+        )
+    holding.sort(key=lambda each: each is not used[0])
+    names = ", ".join(quote(e.name) + (" (hidden)" if e.is_hidden else "") for e in holding)
+    rules = " ".join(format_rule("sheet", each.name) for each in holding[:_SHOWN_SHEETS])
+    more = " ..." if len(holding) > _SHOWN_SHEETS else ""
+    raise InputError(
+        f"the sheets {names} all seem to have rows of the table; read them as one with "
+        f"{rules}{more}, leave one out with {format_rule('ignore.sheet', holding[-1].name)}, "
+        f"or choose one, as in {quote(f'{file.name}#{used[0].name}')}"
+    )
+
+
+def _find_header(sheet: Sheet, finder: HeaderFinder) -> Header | None:
+    """Return a sheet's header, if it has one."""
+    try:
+        return finder.find([sheet])[0]
+    except HeaderError:
+        return None
+
+
+def _continues(sheet: Sheet, pattern: RowPattern) -> bool:
+    """Whether one of a sheet's first rows looks like a row of the table."""
+    return any(pattern.matches(each.cells) for each in sheet.sample)
+
+
+def _has_rows(sheet: Sheet, header: Header) -> bool:
+    """Whether `header` is on this sheet, and has anything below it."""
+    return header.source is sheet and sheet.sample[-1].line > header.record.line
+
+
+def _join(sheets: Sequence[Sheet], finder: HeaderFinder) -> Header:
+    """Return the first sheet's header, with a source that continues on the other sheets."""
+    first = finder.find(sheets[:1])[0]
+    later: list[tuple[Sheet, Header | None]] = []
+    for sheet in sheets[1:]:
+        header = _find_header(sheet, finder)
+        if header and list(map(fold, header.record.cells)) != list(map(fold, first.record.cells)):
+            raise InputError(
+                f"{sheet.description} has other columns than {sheets[0].description}, or has them "
+                "in another order; they cannot be read as one table"
+            )
+        later.append((sheet, header))
+    return replace(first, source=_JoinedSheets(first.source, later)) if later else first
+
+
+def _find_sheet(sheets: Sequence[Sheet], name: str) -> Sheet:
+    """Return the sheet with a name, in any case or width. Raises `InputError`."""
+    for sheet in sorted(sheets, key=lambda each: each.name != name):
+        if normalise(sheet.name) == normalise(name):
+            return sheet
+    names = ", ".join(quote(each.name) for each in sheets)
+    raise InputError(f"has no sheet {quote(name)}; its sheets are {names}")
+
+
+def _signature(path: Path) -> bytes:
+    """Read the first bytes of a regular file, to tell an Excel workbook from CSV text."""
+    if not stat.S_ISREG(path.stat().st_mode):
+        raise InputError("is not a regular file")
+    with path.open("rb") as file:
+        return file.read(len(ZIP_SIGNATURE))

@@ -1,0 +1,227 @@
+"""Accounts for what a title, a note or a number format says about the values in a column.
+
+A unit that the column knows is applied. Any other is refused, with the rule that settles it.
+"""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
+
+from deploy.inputs.header import Column, fold
+from deploy.inputs.mapping import TableMapping, format_rule, normalise
+from deploy.inputs.records import FormattedCell, Record
+from deploy.inputs.values import InputError, quote
+from deploy.inputs.vocabulary import AMOUNT, YEN_PER_UNIT
+
+_MAX_NOTE_CHARS: Final = 2000
+_DECLARED: Final = re.compile(
+    r"(?:(?:単位|通貨)(?: *[:=は\t]| )|(?:\bunits?|\bcurrency) *[:=\t])[ :\t]*([^\t)\]】。]+)"
+)
+_DECLARED_ZONE: Final = re.compile(r"(?:time ?zone|タイムゾーン) *[:=は\t][ :\t]*([^\t)\]】。]+)")
+_LIST_SEPARATOR: Final = re.compile(r"[、,・;]|[^ :、,]+:")
+_NO_NUMBER_BEFORE: Final = r"(?<![\d千百万億])(?<!\d )"
+_ZONE: Final = re.compile(
+    rf"{_NO_NUMBER_BEFORE}(?<![a-z])((?:utc|gmt)(?: ?[-+][\d:]+)?|[pe][sd]t|ces?t)(?![a-z])"
+    "|(協定世界時)"
+)
+_JAPAN_TIME: Final = re.compile(r"jst.*|asia/tokyo.*|日本.*|(utc|gmt)? ?\+0?9(:?00)?")
+_MONEY: Final = re.compile(
+    rf"{_NO_NUMBER_BEFORE}([千百万億]+円|ドル|ユーロ|人民元|ウォン|(?<=[(\[【])(?:銭|[$€£]|'?000s?)"
+    r"(?=[)\]】])|(?<![a-z])(?:usd|eur|gbp|cny|krw|kjpy|dollars|euros|cents|thousands?|millions?)"
+    r"(?![a-z]))(?! ?\d|以上|以下|未満|超)"
+)
+_PERIODS: Final = {
+    "min": r"/ ?(?:分|min)|per min|毎分|分(?:間|あたり|当た?り|間あたり)|\b[rt]pm\b",
+    "h": r"/ ?(?:時|h(?:ou)?r?\b)|per hour|毎時|時間(?:あたり|当た?り)",
+    "day": r"/ ?day|件/日|per day|日(?:あたり|当た?り)",
+}
+_PERIOD: Final = re.compile("|".join(f"(?P<{name}>{e})" for name, e in _PERIODS.items()))
+_COUNTS: Final = frozenset({"件", "回", "件数", "req", "requests", "tx", "transactions"})
+_NEUTRAL: Final = _COUNTS | {"個", "点", "人", "台", "%", "税込み"}
+"""The units in a title that belong to other columns, or that change nothing."""
+_NAMES_A_RATE: Final = re.compile(r"/|per|[tr]ps|秒")
+_YEN_SIGN: Final = re.compile(r"^(?:[¥\\]|jpy|jp¥)")
+
+
+class StatedUnits:
+    """The units of one table's columns. `units` is the table's own, and is updated in place."""
+
+    def __init__(
+        self,
+        columns: Sequence[Column],
+        headings: Mapping[str, str],
+        units: dict[str, str],
+        mapping: TableMapping,
+    ) -> None:
+        self._columns, self._units, self._mapping = columns, units, mapping
+        self._number = next((each for each in columns if each.numeric), None)
+        heading = headings[self._number.name] if self._number else ""
+        self._is_settled = bool(_NAMES_A_RATE.search(fold(heading)))
+        self._from_format = False
+        self._accepted: set[str] = set()
+        """The texts in number formats that agree with the numeric column's unit."""
+
+    def read_note(self, record: Record) -> list[str]:
+        """Apply or check the units in a title or comment, and describe each change.
+
+        Raises `InputError` if a unit is unknown, or contradicts another.
+        """
+        if self._number is None or record.line in self._mapping.ignored_lines:
+            return []
+        text = "\t".join(filter(None, record.cells))[:_MAX_NOTE_CHARS]
+        text = unicodedata.normalize("NFKC", text).casefold()
+        changes = [self._apply_zone(record, each) for each in _find_zones(text)]
+        if self._number.name not in self._mapping.units:
+            for unit in _find_units(text, self._number):
+                changes.append(self._apply_unit(record, self._number, unit))
+        return [each for each in changes if each]
+
+    def read_first_row(self, cells: Mapping[str, str]) -> None:
+        """Take the unit from the first row's number format, if nothing else has given one.
+
+        No later note or format can change a unit.
+        """
+        column = self._number
+        if column and column.name not in self._mapping.ignored_formats and self._is_open(column):
+            cell = cells.get(column.name)
+            unit = _unit_in(cell.literal) if isinstance(cell, FormattedCell) else ""
+            if unit in column.units and _scale(column, unit) != 1:
+                self._units[column.name], self._from_format = unit, True
+        self._is_settled = True
+
+    def resolve(self, cells: list[str], positions: Sequence[tuple[Column, int]]) -> str:
+        """Replace formatted cells by what they mean. Return why one is uncertain, or ""."""
+        problem = ""
+        for column, at in positions:
+            cell = cells[at] if at < len(cells) else ""
+            if isinstance(cell, FormattedCell):
+                if column.name in self._mapping.ignored_formats:
+                    cells[at] = cell.stored
+                elif doubt := self._find_doubt(column, cell):
+                    problem = problem or f"{column.name}: {doubt}"
+                elif column.numeric:
+                    cells[at] = cell.stored
+            elif self._from_format and column.numeric and cell not in ("", "0"):
+                unit = self._units[column.name]
+                rule = format_rule(f"unit.{column.name}", unit)
+                problem = problem or (
+                    f"{column.name}: {quote(cell)} has no unit, but the first row's format has "
+                    f"{quote(unit)}; give one for all with {rule}"
+                )
+        return problem
+
+    def _find_doubt(self, column: Column, cell: FormattedCell) -> str:
+        """Explain why a formatted cell cannot be used in its column; empty if it can."""
+        if column.free_text and cell.conversion:
+            doubt = (
+                f"Excel has stored this as {cell.conversion} ({quote(str(cell))}), so what was "
+                "typed is lost; format the column as text and enter it again"
+            )
+        elif not column.numeric or (cell.literal in self._accepted and not cell.conversion):
+            return ""
+        elif cell.conversion == FormattedCell.DATE:
+            doubt = f"is formatted as {cell.conversion} ({quote(str(cell))}); change the format"
+        elif self._agrees(column, _unit_in(cell.literal)):
+            self._accepted.add(cell.literal)
+            return ""
+        else:
+            doubt = (
+                f"its number format shows {quote(str(cell))}, which may be in another unit; "
+                f"{_advise_on_unit(column, _unit_in(cell.literal))}"
+            )
+        rule = format_rule("ignore.format", column.name)
+        return f"{doubt}, or read the stored value {quote(cell.stored)} with {rule}"
+
+    def _agrees(self, column: Column, unit: str) -> bool:
+        """Whether a unit means the same as the one in which a numeric column is read."""
+        if unit in ("", "税込") or (unit in _COUNTS and _is_rate(column)):
+            return True
+        if column.name in self._mapping.units and not _is_rate(column):
+            given = fold(self._mapping.units[column.name])
+            return unit == given or YEN_PER_UNIT.get(unit, 0) == YEN_PER_UNIT.get(given)
+        current = self._units[column.name]
+        return unit in column.units and _scale(column, unit) == _scale(column, current)
+
+    def _is_open(self, column: Column) -> bool:
+        """Whether nothing has yet fixed the unit of the numeric column."""
+        return not (self._is_settled or self._units[column.name])
+
+    def _apply_unit(self, record: Record, column: Column, unit: str) -> str:
+        """Apply a note's unit to the numeric column, and describe any change."""
+        if unit in column.units and self._is_open(column):
+            self._units[column.name] = unit
+            return f"{column.name} is read in {quote(unit)}" if _scale(column, unit) != 1 else ""
+        if unit in _NEUTRAL or unit in self._units.values() or self._agrees(column, unit):
+            return ""
+        raise InputError(
+            f"line {record.line}: states the unit {quote(unit)}, which may apply to {column.name}; "
+            f"{_advise_on_unit(column, unit)}, or disregard the line with "
+            f"{format_rule('ignore.line', record.line)}"
+        )
+
+    def _apply_zone(self, record: Record, zone: str) -> str:
+        """Apply a title's time zone to the column of times, and describe the change."""
+        column = next(
+            (e for e in self._columns if "utc" in e.units and e.name in self._units), None
+        )
+        if column is None or column.name in self._mapping.units or self._units[column.name] == zone:
+            return ""
+        if zone == "utc" and record.skipped and not self._units[column.name]:
+            self._units[column.name] = zone
+            return f"{column.name} is read in UTC, unless it has an offset"
+        remedy = "add its offset to each time"
+        if zone == "utc":
+            remedy = f"apply it with {format_rule(f'unit.{column.name}', zone)}"
+        raise InputError(
+            f"line {record.line}: states the time zone {quote(zone)}; {remedy}, or disregard the "
+            f"line with {format_rule('ignore.line', record.line)}"
+        )
+
+
+def _find_zones(text: str) -> Iterator[str]:
+    """Yield the time zones other than Japan's that a note names, except after a time."""
+    named = _DECLARED_ZONE.findall(text) or [each[0] for each in _ZONE.finditer(text)]
+    for zone in map(str.strip, named):
+        if not _JAPAN_TIME.fullmatch(zone):
+            yield "utc" if zone in ("gmt", "協定世界時", "etc/utc") else zone
+
+
+def _find_units(text: str, column: Column) -> Iterator[str]:
+    """Yield the units that a note declares, or else those that it mentions without a number."""
+    declared = [e for found in _DECLARED.findall(text) for e in _LIST_SEPARATOR.split(found)]
+    for each in declared:
+        words = [each] if fold(each) in column.units else re.split(r"[ (]", each)
+        yield from filter(None, (fold(word).removesuffix("です") for word in words))
+    if not _is_rate(column):
+        yield from _MONEY.findall(text)
+    elif not declared:
+        for found in _PERIOD.finditer(text):
+            # In `5分間の件数`, the rate is counted in several periods.
+            count = re.search(r"\d*$", text[: found.start()]) if found[0][0] in "分時日" else None
+            yield f"件/{count[0] if count and count[0] != '1' else ''}{found.lastgroup}"
+    if _is_rate(column) and re.search("[千万]件", text):
+        yield "千件" if "千件" in text else "万件"
+
+
+def _unit_in(literal: str) -> str:
+    """Normalise the text of a number format, without a yen sign and brackets around a word."""
+    return re.sub(r"^\((.+)\)$", r"\1", _YEN_SIGN.sub("", normalise(literal)))
+
+
+def _is_rate(column: Column) -> bool:
+    """Whether a numeric column converts its units, as opposed to knowing several names for one."""
+    return isinstance(column.units, Mapping)
+
+
+def _scale(column: Column, unit: str) -> object:
+    """Return what a unit means in a column. It is 1 for the unit of a bare number."""
+    return column.units.get(unit, 1) if isinstance(column.units, Mapping) else 1
+
+
+def _advise_on_unit(column: Column, unit: str) -> str:
+    """Name the rule that gives a column its unit, with this unit if the rule accepts it."""
+    is_known = unit in column.units or (column.name == AMOUNT.name and unit in YEN_PER_UNIT)
+    return f"give the unit with {format_rule(f'unit.{column.name}', unit if is_known else 'UNIT')}"
