@@ -95,6 +95,8 @@ def _describe_result(summary: Summary) -> str:
         parts[0] += f", of which {undecided:,} cannot be decided from this file"
     if waiting := counts[Category.NOT_DELIVERED]:
         parts.append(f"{waiting:,} not yet delivered or decided")
+    if filtered := summary.accounts.categories[Unlisted.FILTERED].file_rows:
+        parts.append(f"{count_of(filtered, 'row')} left out by --map")
     return "; ".join(filter(None, parts)) + "."
 
 

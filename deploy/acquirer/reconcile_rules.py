@@ -222,6 +222,13 @@ class _Payment:
         charges = list(distinct.values())
         if not charges and not self._ledger:
             return Category.ONLY_ACQUIRER
+        copies = Counter((row.rrn, row.type) for row in self.booked)
+        for (rrn, kind), count in copies.items():
+            if kind not in UNDOING_TYPES and count > len(self._undoing):
+                return Category.DUPLICATE
+            # Kessai sends its own reversal, which has the payment's RRN, again on purpose.
+            if kind in UNDOING_TYPES and count > 1 and rrn != self._rrn:
+                return Category.DUPLICATE
         returned = max(row.amount for row in self._undoing)
         if returned < sum_charges(charges):
             return Category.AMOUNT_DIFFERS

@@ -91,6 +91,8 @@ def read_total(row: Row, table: CsvTable) -> StatedTotal | None:
         elif at in positions and (row.values[at] == row["amount"] or not _is_date(cell)):
             numbers.append(number)
     if not numbers:
+        if row.skipped != TRAILER:
+            table.warn(row.line, "a total row without a count or an amount cannot be checked")
         return None
     group = [row[name].removeprefix("'") for name in _GROUP_COLUMNS]
     with suppress(InputError):

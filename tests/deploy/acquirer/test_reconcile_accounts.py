@@ -318,6 +318,20 @@ def test_reversal_of_more_than_the_charge_is_a_difference(day, listed):
     assert categories(listed(day, text=format_csv(rows))) == ["amount_differs"]
 
 
+@pytest.mark.parametrize(
+    ("copied", "expected"),
+    [(1, ["duplicate"]), (2, ["duplicate"]), (3, ["duplicate"]), (4, [])],
+    ids=["voided sale", "void", "reversed sale", "own reversal"],
+)
+def test_copy_in_an_undone_payment_is_a_duplicate_unless_kessai_repeats_it(
+    day, listed, copied, expected
+):
+    day.pay(Type.VOID, of=day.pay())
+    time_out(day)
+    rows = day.rows()
+    assert categories(listed(day, text=format_csv([*rows, rows[copied]]))) == expected
+
+
 def test_csv_option_refuses_to_overwrite_a_workbook_whose_sheet_is_named(day, run, tmp_path):
     saved, path = save_workbook([HEADER.split(","), *day.rows()]), tmp_path / "daily.xlsx"
     result = run(day, "--csv", str(path), text=saved, name="daily.xlsx#Sheet")
