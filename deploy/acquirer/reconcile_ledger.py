@@ -18,6 +18,7 @@ from deploy.acquirer.reconcile_types import (
     LedgerRow,
     Period,
 )
+from deploy.inputs.values import INT64_MAX
 from kessai_wire.keys import business_date_of
 from kessai_wire.services import ACQUIRED_SERVICES
 from kessai_wire.values import JST, State, Type
@@ -87,8 +88,7 @@ class LedgerSide:
                 if row.is_covered:
                     self.without_effect[acquirer].add_record(row.amount)
                 continue
-            is_held = row.held_code and not row.is_dismissed
-            is_due = row.is_covered or bool(is_held and self._has_merchant(line.merchant))
+            is_due = row.is_covered or self._is_held_since_period(row)
             payment = line.rrn if is_payment else line.original_rrn or None
             yield (*row, is_due, acquirer, payment, line.original_key, read_as_number(line.rrn))
 
@@ -124,6 +124,12 @@ class LedgerSide:
             not line.acquirer,
             is_dismissed,
         )
+
+    def _is_held_since_period(self, row: LedgerRow) -> bool:
+        """Whether a message of this period or of an earlier one is still held."""
+        if not row.held_code or row.is_dismissed or not self._has_merchant(row.merchant):
+            return False
+        return self._period.overlaps(row.business_date, INT64_MAX, row.at_ms, INT64_MAX)
 
     def _has_merchant(self, merchant: str) -> bool:
         """Whether the file should have this merchant's records."""

@@ -100,6 +100,13 @@ def test_message_that_a_later_file_rejects_is_listed(day, listed, kind, is_accep
     assert categories(listed(day, "--date", str(day.date))) == expected
 
 
+def test_held_message_is_no_difference_in_the_file_of_an_earlier_day(day, listed):
+    text = format_csv(day.rows())
+    day.start_next_day()
+    day.ledger.apply(change(Type.HOLD, day.queue(Type.REFUND, of=day.pay())))
+    assert listed(day, text=text) == []
+
+
 def test_dismissal_is_listed_until_the_file_of_its_day(day, listed):
     refund = day.queue(Type.REFUND, of=day.pay())
     day.start_next_day()
