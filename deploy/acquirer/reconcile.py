@@ -209,6 +209,21 @@ class Reconciliation:
             self._ask("SELECT count(*) FROM total"),
         )
 
+    def check_file(self) -> tuple[TableSummary, list[tuple[str, bool, int, int]]]:
+        """Check the file alone. Raises `InputError` for an unreadable row or a wrong total.
+
+        Returns what was read, and the count and yen of each type, approved and not.
+        """
+        self._mark_conditional_approvals(DEFAULT_CODES)
+        unreadable = self.read_findings(Category.UNREADABLE_ROW)
+        if first := next(itertools.chain(unreadable, check_totals(self._query, self._input)), None):
+            raise InputError(f"{self._path}: {first.detail}")
+        query = """SELECT type, code = '00', count(*), sum(amount) FROM file GROUP BY 1, 2 UNION ALL
+            SELECT category, 1, count(*), sum(CAST(document AS TEXT) ->> 'acquirer_minor')
+            FROM finding WHERE category != ? GROUP BY 1"""
+        sums = list(self._query(query, Category.UNREAD_PART.value))
+        return replace(self._input, warnings=self._warnings), sums
+
     def read_findings(self, category: Category) -> Iterator[Finding]:
         """Yield the findings of one category, after `compare`."""
         query = "SELECT document FROM finding WHERE category = ? ORDER BY rowid"

@@ -16,8 +16,10 @@ from msgspec.structs import asdict
 from deploy.cli import params
 from deploy.cli.actions import confirm, dry_run_option, record_action, yes_option
 from deploy.cli.json_output import json_option, print_result
+from deploy.cli.map_option import map_option
 from deploy.cli.options import cli_errors, topology_option
 from deploy.clusters import ClusterError
+from deploy.inputs.mapping import TableMapping
 from deploy.merchants import registry, registry_file
 from deploy.merchants.leader import LeaderConnection
 from deploy.merchants.registry import Change, Registry
@@ -36,16 +38,21 @@ def merchants() -> None:
 @merchants.command()
 @topology_option
 @click.argument("file", type=click.Path(path_type=Path, exists=True, dir_okay=False))
+@map_option
 @dry_run_option
 @yes_option
 @json_option
-def apply(topology: Topology, file: Path, dry_run: bool, yes: bool, as_json: bool) -> None:
+def apply(
+    topology: Topology, file: Path, mapping: TableMapping, dry_run: bool, yes: bool, as_json: bool
+) -> None:
     """Replace the registry with FILE (CSV, .xlsx or TOML).
 
     The update is all or nothing. Payments continue meanwhile, and it survives a failover.
     """
     with _connect_to_leader(topology) as leader:
-        wanted = registry_file.read(file, lambda text: click.echo(f"Warning: {text}", err=True))
+        wanted = registry_file.read(
+            file, lambda text: click.echo(f"Warning: {text}", err=True), mapping
+        )
         head, current = _download_registry(leader)
         changes = registry.compare(current, wanted)
         parts = registry.split(current, wanted, head.revision, topology.limits.message_bytes)

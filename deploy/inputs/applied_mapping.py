@@ -32,7 +32,7 @@ class _Filter:
 
 
 def adapt_columns(columns: Sequence[Column], mapping: TableMapping) -> list[Column]:
-    """Return a reader's columns with the units that rules add.
+    """Return a reader's columns with the units that rules add. One with a default is optional.
 
     Raises `InputError` if a rule names a column or unit that the reader does not have.
     """
@@ -49,6 +49,9 @@ def adapt_columns(columns: Sequence[Column], mapping: TableMapping) -> list[Colu
                     f"--map {kind}: {quote(name)} is not a column of this kind of file"
                     f"{did_you_mean(name, known)}; it has {', '.join(known)}"
                 )
+    for name, replacements in mapping.values.items():
+        if "" in replacements:
+            known[name] = replace(known[name], required=False)
     for name, unit in mapping.units.items():
         column = known[name]
         if name == AMOUNT.name and (factor := _yen_per_unit(unit)):
@@ -76,6 +79,7 @@ class AppliedMapping:
         self._mapping, self._headings, self._found = mapping, headings, found
         self._check_columns({each.name: each for each in columns})
         self.units = {name: fold(unit) for name, unit in mapping.units.items()}
+        self._unseen_lines = set(mapping.ignored_lines)
         self._factor = Decimal(1)
         if AMOUNT.name in mapping.units:
             self._factor = _yen_per_unit(mapping.units[AMOUNT.name]) or self._factor
@@ -116,8 +120,18 @@ class AppliedMapping:
                 reason = reason or rule.reason
         return reason
 
-    def check_filters(self, rows: int, reasons: Collection[str]) -> None:
-        """Raise `InputError` if no `rows` were read, and a filter is among the `reasons`."""
+    def note_line(self, line: int) -> None:
+        """Note that a row starts at `line`, so that an `ignore.line` rule for it is valid."""
+        self._unseen_lines.discard(line)
+
+    def check_use(self, header_line: int, rows: int, reasons: Collection[str]) -> None:
+        """After the last row, raise `InputError` for a rule that found no line or left no `rows`.
+
+        `reasons` are those for which rows were skipped.
+        """
+        if unseen := [line for line in self._unseen_lines if line >= header_line]:
+            rule_text = format_rule("ignore.line", min(unseen))
+            raise InputError(f"{rule_text}: no row below the header starts at this line")
         for rule in self._filters:
             if not rows and rule.reason in reasons:
                 raise InputError(f"--map {rule.key} leaves no rows")
@@ -131,7 +145,8 @@ class AppliedMapping:
     def _check_columns(self, known: Mapping[str, Column]) -> None:
         """Raise `InputError` if a rule's column is absent, or a named one has an unknown unit."""
         mapping = self._mapping
-        for name in (*mapping.values, *mapping.units, *sorted(mapping.ignored_formats)):
+        translated = (name for name, each in mapping.values.items() if each.keys() != {""})
+        for name in (*translated, *mapping.units, *sorted(mapping.ignored_formats)):
             if name not in self._found:
                 raise InputError(
                     f"--map has a rule for {name}, but no such column is read; name it with "

@@ -152,7 +152,7 @@ class CsvTable:
                 self._rows += 1
                 self._unread_columns.add(row.line, row.values, row.cells)
                 yield row
-            self._rules.check_filters(self._rows, self._skipped.keys())
+            self._rules.check_use(self._header.record.line, self._rows, self._skipped.keys())
             self._unread_columns.check()
 
     def scan(self) -> Iterator[Row]:
@@ -212,7 +212,8 @@ class CsvTable:
         """Start the check of the columns that are neither read nor settled by a rule."""
         used = {*self.found.values(), *self._rules.settled}
         unread = {at: each for at, each in enumerate(self.headings) if each and at not in used}
-        return UnreadColumns(unread, [each.name for each in self._known], self._rules.filtered)
+        known = [each.name for each in self._known]
+        return UnreadColumns(unread, known, self.found, self._rules.filtered)
 
     def _column_positions(self) -> dict[str, int]:
         """Maps each matched column to its position. Raises if two headings name the same column."""
@@ -230,7 +231,7 @@ class CsvTable:
         """Parse the row under the header if it gives column units; return its line number or 0."""
         for record in self._source.head():
             if record.line > self._header.record.line and any(record.cells):
-                cells = self._row(record, ()).cells
+                cells = {k: record.cells[at] for k, at in self.found.items() if record.cells[at:]}
                 named = {name: fold(text.strip("()[]（）")) for name, text in cells.items()}
                 units = {name: unit for name, unit in named.items() if unit}
                 known = {each.name: each.units for each in self._columns}
@@ -292,6 +293,7 @@ class CsvTable:
         records = self._source.records(self._header.record.line)
         next(records, None)
         for record in records:
+            self._rules.note_line(record.line)
             doubt = "" if self.separator else self._stated.resolve(record.cells, positions)
             labels = totals.find_labels(record.cells)
             yield record, labels, kinds.find_reason_to_skip(record, labels), doubt

@@ -9,8 +9,8 @@ from __future__ import annotations
 import os
 import shlex
 import unicodedata
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
@@ -18,15 +18,17 @@ from deploy.inputs import files
 from deploy.inputs.toml_text import DottedThousands
 from deploy.inputs.values import InputError, did_you_mean, parse_choice, parse_integer, quote
 
-_EXAMPLES: Final = {
+RULES: Final = {
     "column": "column.amount=HEADING",
     "value": "value.service.iD=e-money",
+    "default": "default.service=e-money",
     "unit": "unit.rate=req/min",
     "keep": "keep.HEADING=approved",
     "skip": "skip.HEADING=declined",
     "sheet": "sheet=NAME",
     "ignore": "ignore.column=HEADING",
 }
+"""An example of each kind of rule, by its first key."""
 _PARTS: Final = ("column", "sheet", "line", "format")
 
 
@@ -35,7 +37,8 @@ class TableMapping:
     """All rules for one table. Readers do not change it.
 
     `columns`, `values`, `units` and `ignored_formats` go by the reader's name for a column, and
-    `keep`, `skip` and `ignored_columns` by its heading. `values` is keyed by `normalise`d text.
+    `keep`, `skip` and `ignored_columns` by its heading. `values` is keyed by `normalise`d text,
+    and its key `""` is a column's default.
     """
 
     columns: dict[str, str] = field(default_factory=dict)
@@ -55,6 +58,38 @@ class TableMapping:
         """Whether there is any rule."""
         return self != TableMapping()
 
+    def select_header_rules(self, names: Collection[str]) -> TableMapping:
+        """Return only the rules that help to find a header with the columns `names`."""
+        return replace(
+            self,
+            columns={name: each for name, each in self.columns.items() if name in names},
+            values={k: {"": e[""]} for k, e in self.values.items() if k in names and "" in e},
+            units={name: each for name, each in self.units.items() if name in names},
+            keep={},
+            skip={},
+            ignored_formats=set(),
+        )
+
+    def list_rules(self) -> list[str]:
+        """List the rules as `KEY=VALUE`."""
+        lists: dict[str, Iterable[object]] = {
+            **{f"column.{name}": [heading] for name, heading in self.columns.items()},
+            **{
+                f"value.{name}.{text}" if text else f"default.{name}": [value]
+                for name, replacements in self.values.items()
+                for text, value in replacements.items()
+            },
+            **{f"unit.{name}": [unit] for name, unit in self.units.items()},
+            **{f"keep.{heading}": values for heading, values in self.keep.items()},
+            **{f"skip.{heading}": values for heading, values in self.skip.items()},
+            "sheet": self.sheets,
+            "ignore.column": self.ignored_columns,
+            "ignore.sheet": self.ignored_sheets,
+            "ignore.line": sorted(self.ignored_lines),
+            "ignore.format": sorted(self.ignored_formats),
+        }
+        return [f"{key}={value}" for key, values in lists.items() for value in values]
+
 
 NO_MAPPING: Final = TableMapping()
 
@@ -71,8 +106,15 @@ def read_mapping(arguments: Iterable[str], base: Path = Path()) -> TableMapping:
             _add_file(mapping, base / Path(os.path.expanduser(argument)))
         else:
             raise InputError(
-                f"{quote(argument)} is neither a file nor a rule such as {_EXAMPLES['column']}"
+                f"{quote(argument)} is neither a file nor a rule such as {RULES['column']}"
             )
+    return mapping
+
+
+def read_mapping_file(path: Path) -> TableMapping:
+    """Read one TOML file of rules. Raises `InputError`."""
+    mapping = TableMapping()
+    _add_file(mapping, path)
     return mapping
 
 
@@ -85,6 +127,15 @@ def format_rule(key: str, value: object) -> str:
     if quote(rule) != repr(rule) or not rule.replace("\u3000", " ").isprintable():
         return f"--map {quote(rule)}"
     return f"--map {shlex.quote(rule)}"
+
+
+def advise_on_value(column: str, text: str) -> str:
+    """Name the rules for a cell that a reader does not know, for the end of its error message."""
+    key = f"value.{column}.{text}" if text else f"default.{column}"
+    return (
+        f"say what it means with {format_rule(key, column.upper())}, "
+        f"or leave such rows out with {format_rule(f'skip.{column}', text)}"
+    )
 
 
 def normalise(text: str) -> str:
@@ -130,13 +181,15 @@ def _add_rule(mapping: TableMapping, key: str, value: str) -> None:
     """Add one rule. Raises `InputError` if it is malformed or contradicts an earlier one."""
     first, _, subject = key.strip().partition(".")
     kind, subject, value = normalise(first), subject.strip(), value.strip()
-    if kind not in _EXAMPLES:
-        hint = did_you_mean(first, _EXAMPLES) or f"; a rule starts with {', '.join(_EXAMPLES)}"
-        raise InputError(f"unknown key {quote(first)}{hint}")
+    if kind not in RULES:
+        raise InputError(
+            f"unknown key {quote(first)}{did_you_mean(first, RULES)}; a rule starts with "
+            f"{', '.join(RULES)}, as in {RULES['column']}"
+        )
     may_be_empty = kind in ("value", "keep", "skip")
     lacks_text = kind == "value" and "." not in subject
     if bool(subject) == (kind == "sheet") or lacks_text or not (value or may_be_empty):
-        raise InputError(f"expected a rule such as {_EXAMPLES[kind]}")
+        raise InputError(f"expected a rule such as {RULES[kind]}")
     match kind:
         case "column":
             _set_once(mapping.columns, _column_name(subject), value)
@@ -145,6 +198,8 @@ def _add_rule(mapping: TableMapping, key: str, value: str) -> None:
         case "value":
             column, _, text = subject.partition(".")
             _set_once(mapping.values.setdefault(_column_name(column), {}), normalise(text), value)
+        case "default":
+            _set_once(mapping.values.setdefault(_column_name(subject), {}), "", value)
         case "keep":
             _append_once(mapping.keep.setdefault(subject, []), value)
         case "skip":

@@ -94,12 +94,13 @@ def open_table(
     if signature.startswith(_GZIP_SIGNATURE):
         raise InputError("is compressed with gzip; decompress it first")
     if signature != ZIP_SIGNATURE:
-        if mapping.sheets:
-            raise InputError(f"{format_rule('sheet', mapping.sheets[0])}: a CSV file has no sheets")
+        for key, names in (("sheet", mapping.sheets), ("ignore.sheet", mapping.ignored_sheets)):
+            if names:
+                raise InputError(f"{format_rule(key, names[0])}: a CSV file has no sheets")
         return finder.find(csv_sources(file))[0], []
     sheets = read_sheets(file)
     chosen = [_find_sheet(sheets, each) for each in ([sheet] if sheet else mapping.sheets)]
-    ignored = {normalise(each) for each in mapping.ignored_sheets}
+    ignored = {normalise(_find_sheet(sheets, each).name) for each in mapping.ignored_sheets}
     others = [each for each in sheets if each.sample and each not in chosen]
     if chosen:
         header = _join(list(dict.fromkeys(chosen)), finder)

@@ -9,6 +9,7 @@ import re
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from deploy.inputs import vocabulary as words
@@ -60,27 +61,45 @@ class _Unread:
     """An unread column. `kind` is what its heading suggests, and `counts` has its first values.
 
     `telling` is the first value that has a meaning under any heading, with its line and kind.
+    `varies` is whether it tells apart rows that have the same type.
     """
 
     position: int
     heading: str
     kind: _Kind | None
     counts: Counter[str] = field(default_factory=Counter)
+    first_by_type: dict[str, str] = field(default_factory=dict)
+    varies: bool = False
     doubtful_line: int = 0
     telling: tuple[int, str, _Kind] | None = None
+
+    def count(self, line: int, value: str, row_type: str) -> None:
+        """Note the value in a row of the given type, for a column with a `kind`."""
+        assert self.kind is not None
+        if value in self.counts or len(self.counts) < _MAX_VALUES:
+            self.counts[value] += 1
+        if row_type in self.first_by_type or len(self.first_by_type) < _MAX_VALUES:
+            self.varies |= self.first_by_type.setdefault(row_type, value) != value
+        if not self.doubtful_line and normalise(value) not in self.kind.harmless:
+            self.doubtful_line = line
 
 
 class UnreadColumns:
     """Watches the unread columns during one pass over a table.
 
-    `unread` has their headings by position, and `known` the names of all the reader's columns.
-    `filtered` has the positions from which a rule already removes rows.
+    `unread` has their headings by position. `known` has the names of all the reader's columns, and
+    `found` of those that the file has. `filtered` has the positions that a `skip` rule tests.
     """
 
     def __init__(
-        self, unread: Mapping[int, str], known: Collection[str], filtered: Collection[int]
+        self,
+        unread: Mapping[int, str],
+        known: Collection[str],
+        found: Collection[str],
+        filtered: Collection[int],
     ) -> None:
-        self._known, self._filtered = {"", *known}, filtered
+        self._found, self._filtered = found, filtered
+        self._concerns = {"", *known} - ({"service"} if "service" in found else set())
         self._columns = [_Unread(at, e, self._classify(e)) for at, e in unread.items()]
         self._pending: tuple[int, Sequence[str], Mapping[str, str]] | None = None
 
@@ -109,7 +128,7 @@ class UnreadColumns:
         """Return what a heading suggests that its column says, if this reader is concerned."""
         name = fold(heading[: 5 * _MAX_WORD_CHARS])
         for kind in _KINDS_BY_HEADING:
-            if kind.concerns in self._known and re.fullmatch(
+            if kind.concerns in self._concerns and re.fullmatch(
                 f"({kind.headings}){_ANY_SUFFIX}", name
             ):
                 return kind
@@ -122,30 +141,31 @@ class UnreadColumns:
         (line, values, cells), self._pending = self._pending, None
         if cells.get("response_code", "").strip("'0."):
             return  # a column that is read already says that this row failed
+        row_type, is_undoing = _describe_type(cells.get("type", ""))
+        agreeing = (_TYPE, _UNDONE) if is_undoing else ()
         for column in self._columns:
             value = values[column.position] if column.position < len(values) else ""
-            if column.kind and not _is_answered(column.kind, cells):
-                if value in column.counts or len(column.counts) < _MAX_VALUES:
-                    column.counts[value] += 1
-                if not column.doubtful_line and normalise(value) not in column.kind.harmless:
-                    column.doubtful_line = line
+            if column.kind and column.kind not in agreeing:
+                column.count(line, value, row_type if column.kind is _TYPE else "")
             if not column.telling and 0 < len(value) <= _MAX_WORD_CHARS and not value.isdigit():
                 kind = _KINDS_BY_VALUE.get(normalise(value))
-                if kind and kind.concerns in self._known and not _is_answered(kind, cells):
+                if kind and kind.concerns in self._concerns and kind not in agreeing:
                     column.telling = line, value, kind
 
     def _is_uniform(self, column: _Unread) -> bool:
-        """Whether a column has one value, which cannot be a reason to leave out every row."""
+        """Whether a column tells no rows apart, and its value is unlikely to reject them all."""
         may_be_code = column.kind is _TYPE or column.position in self._filtered
-        return len(column.counts) == 1 and (may_be_code or "" in column.counts)
+        return not column.varies and (may_be_code or "" in column.counts)
 
     def _build_error(self, column: _Unread, line: int, kind: _Kind, word: str | None) -> InputError:
         """Build the refusal for a column, or for one `word` in it."""
         heading, counts = column.heading, column.counts.most_common()
         shown = ", ".join(f"{quote(value)} in {n:,}" for value, n in counts[:_SHOWN_VALUES])
         shown += ", ..." if len(counts) > _SHOWN_VALUES else ""
-        harmless = [value for value, _ in counts if normalise(value) in kind.harmless]
-        if kind in (_TYPE, _SERVICE):
+        harmless = [
+            value for value, _ in counts if normalise(value) in (column.kind or kind).harmless
+        ]
+        if kind in (_TYPE, _SERVICE) and kind.concerns not in self._found:
             remedy = f"read it with {format_rule(f'column.{kind.concerns}', heading)}"
         elif word and not harmless:
             remedy = f"leave such rows out with {format_rule(f'skip.{heading}', word)}"
@@ -159,8 +179,7 @@ class UnreadColumns:
         )
 
 
-def _is_answered(kind: _Kind, cells: Mapping[str, str]) -> bool:
-    """Whether the cells that are read already say what a column of this kind would add."""
-    if kind is _UNDONE:
-        return words.find_type(cells.get("type", "")) in ("REFUND", "VOID", "REVERSAL")
-    return kind in (_TYPE, _SERVICE) and bool(cells.get(kind.concerns))
+@lru_cache(maxsize=256)
+def _describe_type(text: str) -> tuple[str, bool]:
+    """Return a type cell's normal form, and whether it is a refund, a void or the like."""
+    return words.find_type(text or "sale") or text, normalise(text) in words.OTHER_TYPE_WORDS

@@ -35,8 +35,8 @@ TYPE: Final = Column(
 SERVICE: Final = Column("service", ("サービス", "決済種別", "決済手段"))
 TERMINAL: Final = Column(
     "terminal",
-    ("terminal_id", "端末", "端末ID", "端末番号"),
-    fallbacks=("tid", "端末識別番号"),
+    ("terminal_id", "端末ID", "端末番号"),
+    fallbacks=("端末", "tid", "端末識別番号"),
     free_text=True,
 )
 MERCHANT: Final = Column(

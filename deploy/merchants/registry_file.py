@@ -6,7 +6,7 @@ import csv
 import re
 import unicodedata
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
 from typing import Any, Final, TextIO
@@ -15,10 +15,12 @@ import msgspec
 
 from deploy.inputs import files, schema, toml_text
 from deploy.inputs.csv_table import TOTAL, Column, CsvTable, Row
+from deploy.inputs.mapping import NO_MAPPING, TableMapping
 from deploy.inputs.spreadsheet import as_text
 from deploy.inputs.summary import TableSummary
 from deploy.inputs.totals import is_certain
 from deploy.inputs.values import InputError, did_you_mean, quote
+from deploy.inputs.vocabulary import MERCHANT, TERMINAL
 from deploy.merchants import fields
 from deploy.merchants.registry import Registry
 from node.ledger.registry import Channel, Contact, Merchant
@@ -27,17 +29,15 @@ CONTRACTS: Final = Column(
     "contracts", ("contract", "services", "契約", "契約サービス"), required=True
 )
 COLUMNS: Final = (
-    Column(
-        "merchant",
-        ("merchant_id", "加盟店ID", "加盟店番号", "加盟店コード"),
-        required=True,
-        free_text=True,
+    replace(
+        MERCHANT, required=True, aliases=(*MERCHANT.aliases, "加盟店コード"), fallbacks=("加盟店",)
     ),
     Column("name", ("merchant_name", "加盟店名"), free_text=True),
-    Column(
-        "terminals",
-        ("terminal", "terminal_id", "tid", "端末ID", "端末番号", "端末識別番号"),
-        free_text=True,
+    replace(
+        TERMINAL,
+        name="terminals",
+        aliases=(TERMINAL.name, *TERMINAL.aliases, "tid", "端末識別番号"),
+        fallbacks=("端末",),
     ),
     CONTRACTS,
     Column("email", ("emails", "mail", "メール", "メールアドレス")),
@@ -92,13 +92,17 @@ class _Draft:
     contacts: set[Contact] = field(default_factory=set)
 
 
-def read(path: Path, warn: Callable[[str], None] = lambda warning: None) -> Registry:
+def read(
+    path: Path,
+    warn: Callable[[str], None] = lambda warning: None,
+    mapping: TableMapping = NO_MAPPING,
+) -> Registry:
     """Read and validate a merchant file: CSV, a workbook or .toml. Raises `InputError`."""
-    return read_with_summary(path, warn)[0]
+    return read_with_summary(path, warn, mapping)[0]
 
 
 def read_with_summary(
-    path: Path, warn: Callable[[str], None]
+    path: Path, warn: Callable[[str], None], mapping: TableMapping = NO_MAPPING
 ) -> tuple[Registry, TableSummary | None]:
     """Read a merchant file, and return its registry and a summary of rows read and skipped.
 
@@ -107,7 +111,9 @@ def read_with_summary(
     drafts: dict[str, _Draft] = {}
     found = Registry()
     doubts: dict[str, list[str]] = {}
-    table = None if path.suffix.lower() == ".toml" else CsvTable(path, COLUMNS)
+    table = None if path.suffix.lower() == ".toml" else CsvTable(path, COLUMNS, mapping)
+    if mapping and not table:
+        raise InputError(f"{path}: mapping rules apply to a CSV file or a workbook, not to TOML")
     for where, cells in _table_rows(table, warn) if table else _toml_rows(path):
         with files.naming(f"{path}: {where}"):
             with files.naming("merchant" if table else "id"):

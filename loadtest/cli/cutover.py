@@ -6,6 +6,7 @@ import datetime
 import sys
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from deploy.cli import extras, params
 from deploy.cli.cutover import REHEARSED, Rehearsed, cutover_group
 from deploy.cli.errors import CannotRunError
 from deploy.cli.json_output import json_option
+from deploy.cli.map_option import select_rules
 from deploy.cli.terminal import plain_console
 from deploy.clusters.directory import directory
 from deploy.operations.cutover import Step
@@ -101,7 +103,10 @@ def rehearse(
     `kessai report latest` writes the report. Exit status as for `kessai drill run`.
     """
     drill, console = find_drill("cutover", to), plain_console(stderr=as_json)
-    drill = _with_renewal(drill, Renewal(merchants, windows, phase))
+    paths = {**files.paths, "merchants": Path(merchants) if merchants else None}
+    rules = {option: select_rules(files.map_rules, paths, option) for option in paths}
+    drill = _with_renewal(drill, Renewal(merchants, windows, phase, tuple(rules.pop("merchants"))))
+    files = replace(files, map_rules=tuple(f"{k}:{e}" for k in rules for e in rules[k]))
     mix, traffic = files.for_drill(rate, fault_at)
     drill = msgspec.structs.replace(
         drill, load=msgspec.structs.replace(drill.load, mix=mix or drill.load.mix)

@@ -197,6 +197,7 @@ def run(
             **(hosts.child_options if hosts else {}),
         }
         options = [f"--{key}={value}" for key, value in values.items() if value is not None]
+        options += [f"--map={each}" for each in files.map_rules]
         options += hosts.child_flags if hosts else []
         if watch:
             start_live_page()

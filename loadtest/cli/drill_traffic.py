@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 import click
 
 from deploy.cli.params import Duration
-from loadtest.cli.load_options import FILE_OPTIONS, print_understood, warn
+from loadtest.cli.load_options import FILE_OPTIONS, FileOptions, print_understood
 from loadtest.cli.params import option_group, refuse_options
 from loadtest.drills.drill import Drill, DrillError
 from loadtest.drills.file_traffic import FileTraffic
@@ -21,20 +21,21 @@ _WARM_UP_S: Final = 2.0
 
 
 @dataclass(frozen=True, slots=True)
-class TrafficFiles:
+class TrafficFiles(FileOptions):
     """The user's files. Reading one raises `InputError`."""
 
     mix: Path | None
     rate_table: Path | None
     replay: Path | None
     speed: float
+    map_rules: tuple[str, ...] = ()
 
     @property
     def child_options(self) -> dict[str, object]:
         """Return the traffic options to pass to the child processes of a drill batch."""
         if not (self.replay or self.rate_table):
             return {"mix": self.mix}
-        return {name.replace("_", "-"): value for name, value in asdict(self).items()}
+        return {**self.paths, "speed": self.speed}
 
     def for_drill(
         self, rate: float | None, fault_at_s: float | None
@@ -43,7 +44,7 @@ class TrafficFiles:
 
         By default, the first fault is at the file's peak.
         """
-        file, mix = self._read_timed_traffic(rate), read_mix(self.mix, warn) if self.mix else None
+        file, mix = self._read_timed_traffic(rate), self.read_mix()
         if file is None:
             return mix, None
         print_understood(file.path, file.summary)
@@ -68,16 +69,17 @@ class TrafficFiles:
             peak = file.peak_rate
             click.echo(f"peak of {file.path}: {peak:,g} requests/s", err=True)
         if self.replay:  # its warnings have been printed
-            return read_mix(self.replay, replay=True), peak
-        return read_mix(self.mix, warn) if self.mix else None, peak
+            return read_mix(self.replay, replay=True, mapping=self.read_mapping("replay")), peak
+        return self.read_mix(), peak
 
     def _read_timed_traffic(self, rate: float | None) -> TimedFile | None:
         """Read the replay file or rate table, if one was given, and reject conflicting options."""
         if self.replay:
             refuse_options({"mix", "rate", "rate_table"}, "cannot be used with --replay")
-            return TimedFile.of_replay(self.replay, self.speed)
+            return TimedFile.of_replay(self.replay, self.speed, mapping=self.read_mapping("replay"))
         if self.rate_table:
-            return TimedFile.of_rate_table(self.rate_table, self.speed, rate)
+            mapping = self.read_mapping("rate-table")
+            return TimedFile.of_rate_table(self.rate_table, self.speed, rate, mapping)
         refuse_options({"speed", "fault_at"}, "needs --replay or --rate-table")
         return None
 

@@ -13,7 +13,9 @@ import click
 import msgspec
 
 from deploy.cli.deprecated import alias_option
+from deploy.cli.map_option import map_rules_option, parse_rules, select_rules
 from deploy.cli.params import INTEGER, Choice, Duration, Integer, Number
+from deploy.inputs.mapping import TableMapping
 from loadtest.cli.params import ChoiceWithRemoved, option_group, refuse_options
 from loadtest.client.services import OFFERED, Service
 from loadtest.gate import ramp
@@ -75,8 +77,31 @@ class Traffic:
         return Workload(profile.name, profile.rate, profile.duration_s, profile.terminals, digest)
 
 
+class FileOptions:
+    """The base of an option group that includes `FILE_OPTIONS`."""
+
+    mix: Path | None
+    rate_table: Path | None
+    replay: Path | None
+    map_rules: tuple[str, ...]
+
+    @property
+    def paths(self) -> dict[str, Path | None]:
+        """Return the file of each option that can name a table."""
+        return {"replay": self.replay, "rate-table": self.rate_table, "mix": self.mix}
+
+    def read_mapping(self, option: str) -> TableMapping:
+        """Read the rules of `--map` for the file of an option in `paths`."""
+        return parse_rules(select_rules(self.map_rules, self.paths, option))
+
+    def read_mix(self) -> Mix | None:
+        """Read the file of `--mix`, if there is one. Raises `InputError`."""
+        mapping = self.read_mapping("mix")
+        return read_mix(self.mix, warn, mapping=mapping) if self.mix else None
+
+
 @dataclass(frozen=True, slots=True)
-class TrafficOptions:
+class TrafficOptions(FileOptions):
     """What to send, and when."""
 
     profile: str
@@ -90,6 +115,7 @@ class TrafficOptions:
     rate_table: Path | None
     replay: Path | None
     speed: float
+    map_rules: tuple[str, ...] = ()
 
     @property
     def exact_rate(self) -> bool:
@@ -105,13 +131,15 @@ class TrafficOptions:
         A replay is compiled to `script`. Raises `InputError`.
         """
         if not self.replay:
-            mix = read_mix(self.mix, warn) if self.mix else None
+            mix = self.read_mix()
             profile, summary = self._read_schedule()
             return Traffic(profile, mix, constant=self.pattern == "constant", summary=summary)
         scheduling = {"profile", "rate", "peak", "duration", "pattern", "rate_table"}
         refuse_options({"mix", *scheduling}, "cannot be used with --replay")
         click.echo(f"checking {self.replay}", err=True)
-        file = TimedFile.of_replay(self.replay, self.speed, script, self.terminals)
+        file = TimedFile.of_replay(
+            self.replay, self.speed, script, self.terminals, self.read_mapping("replay")
+        )
         print_understood(file.path, file.summary)
         return Traffic(file.profile, replay=file.replay, summary=file.summary)
 
@@ -124,9 +152,10 @@ class TrafficOptions:
 
     def _read_schedule(self) -> tuple[Profile, TrafficSummary | None]:
         """Build the load profile from the rate table or the named profile."""
+        mapping = self.read_mapping("rate-table")
         if self.rate_table:
             refuse_options({"profile"}, "cannot be used with --rate-table")
-            table = load_rate_table(self.rate_table, self.rate or self.peak)
+            table = load_rate_table(self.rate_table, self.rate or self.peak, mapping)
             usual, summary = table.profile, table.summary
             print_understood(self.rate_table, summary)
         else:
@@ -165,6 +194,7 @@ FILE_OPTIONS: Final = (
         default=1.0,
         help="Run a replay or rate table this many times faster.",
     ),
+    map_rules_option,
 )
 
 traffic_options: Final = option_group(

@@ -2,23 +2,29 @@
 
 from __future__ import annotations
 
+import re
 import sys
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
 import click
 
 from deploy import topology
+from deploy.acquirer import reconcile_file
+from deploy.acquirer.reconcile import open_reconciliation
 from deploy.cli import params
 from deploy.cli.json_output import json_option, print_result
+from deploy.cli.map_option import map_option
 from deploy.clusters import ClusterError
-from deploy.inputs.csv_table import CsvTable, is_table
+from deploy.inputs.csv_table import Column, CsvTable, is_table
 from deploy.inputs.files import naming, read_toml
 from deploy.inputs.header import HeaderError
+from deploy.inputs.mapping import NO_MAPPING, RULES, TableMapping, format_rule, read_mapping_file
 from deploy.inputs.summary import count_of
 from deploy.inputs.values import InputError
+from deploy.inputs.vocabulary import AMOUNT, SERVICE
 from deploy.local.open import choose
 from deploy.merchants import registry_file
 from deploy.merchants.notices import settings as notice_settings
@@ -32,8 +38,7 @@ from loadtest.drills import drill
 from loadtest.load.mix_file import read_mix
 from loadtest.load.rate_table import RATE, load_rate_table
 from loadtest.load.replay.compiler import compile_replay
-from loadtest.load.replay.rows import AMOUNT
-from loadtest.load.summary import report_warnings
+from loadtest.load.summary import Total, report_warnings
 from loadtest.load.times import TIME_COLUMNS
 from node.ledger.services import BEGINS
 
@@ -45,6 +50,7 @@ _IDENTIFYING_KEYS: Final = {
     "mix": {"payment"},
     "merchants": {"merchant"},
     "notices": {"smtp", "webhooks"},
+    "mapping": set(RULES),
 }
 _TABLE_COLUMNS: Final = {
     "replay": (AMOUNT, TIME_COLUMNS[0]),
@@ -73,19 +79,24 @@ class _Result:
 )
 @click.option(
     "--kind",
-    type=params.Choice(list({**_IDENTIFYING_KEYS, **_TABLE_COLUMNS})),
-    help="Default: detected from the keys.",
+    type=params.Choice([*{**_IDENTIFYING_KEYS, **_TABLE_COLUMNS}, "daily"]),
+    help="Default: detected from the keys or columns.",
 )
+@map_option
 @json_option
-def validate(files: tuple[Path, ...], kind: str | None, as_json: bool) -> None:
+def validate(
+    files: tuple[Path, ...], kind: str | None, mapping: TableMapping, as_json: bool
+) -> None:
     """Check topology, drill, window, merchant and other files without starting anything.
 
     It prints what it understood of each, such as the rows read and skipped, the time span, the
     peak and the totals. Exit status 0: all are valid; 1: at least one is not.
     """
+    if mapping and kind not in _TABLE_READERS and not any(map(is_table, files)):
+        raise click.UsageError("--map needs a CSV file or a workbook")
     results, lines = [], []
     for file in files:
-        result, described = _validate(file, kind)
+        result, described = _validate(file, kind, mapping)
         results.append(result)
         verdict = f"valid {result.kind} file" if result.valid else f"invalid: {result.message}"
         lines += [f"{file}: {verdict}", *(f"  {each}" for each in described)]
@@ -93,7 +104,7 @@ def validate(files: tuple[Path, ...], kind: str | None, as_json: bool) -> None:
     sys.exit(0 if all(each.valid for each in results) else 1)
 
 
-def _validate(file: Path, kind: str | None) -> tuple[_Result, list[str]]:
+def _validate(file: Path, kind: str | None, mapping: TableMapping) -> tuple[_Result, list[str]]:
     """Validate an input file, such as a topology or drill; return the result and summary lines."""
     result = _Result(str(file), kind)
 
@@ -103,8 +114,12 @@ def _validate(file: Path, kind: str | None) -> tuple[_Result, list[str]]:
         warn(text)
 
     try:
-        result.kind = kind or _detect_kind(file)
-        summary, lines = _READERS[result.kind](file, record_warning)
+        result.kind = kind or _detect_kind(file, mapping)
+        if result.kind in _TABLE_READERS:
+            rules = mapping if kind or is_table(file) else NO_MAPPING
+            summary, lines = _TABLE_READERS[result.kind](file, record_warning, rules)
+        else:
+            summary, lines = _READERS[result.kind](file, record_warning)
     except (ClusterError, drill.DrillError, InputError, topology.TopologyError) as problem:
         result.valid, result.message = False, str(problem).removeprefix(f"{file}: ")
         return result, []
@@ -112,10 +127,10 @@ def _validate(file: Path, kind: str | None) -> tuple[_Result, list[str]]:
     return result, lines
 
 
-def _detect_kind(file: Path) -> str:
+def _detect_kind(file: Path, mapping: TableMapping) -> str:
     """Detect the kind of an input file from its columns or TOML keys."""
     if is_table(file):
-        return _detect_table(file)
+        return _detect_table(file, mapping)
     table = read_toml(file, registry_file.MAX_TOML_BYTES)  # each reader applies its own limit
     if not table:
         raise InputError("is empty")
@@ -125,24 +140,53 @@ def _detect_kind(file: Path) -> str:
     raise InputError("not recognised as a topology, drill or window file; use --kind for details")
 
 
-def _detect_table(file: Path) -> str:
-    """Detect from a CSV file's header whether it is a replay, rate table or merchant file.
+def _detect_table(file: Path, mapping: TableMapping) -> str:
+    """Detect a table's kind from its header.
 
     Prefers the kind whose columns the file has, or else the first of which it has one.
     """
     for needed in (2, 1):
         for kind, columns in _TABLE_COLUMNS.items():
+            names = {each.name for each in columns[:needed]}
+            defaults = {name for name in names if "" in mapping.values.get(name, ())}
             try:
-                if len(CsvTable(file, columns[:needed]).found) == needed:
-                    return kind
+                found = defaults.union(_open_header(file, columns[:needed], mapping).found)
             except HeaderError as problem:
-                found = problem.found
+                closest = problem.found
+                continue
             except InputError:
-                return kind  # its reader reports the problem
+                found = names  # its reader reports the problem
+            if found == names:
+                return "daily" if kind == "replay" and _is_daily(file, mapping) else kind
     raise InputError(
-        "has no header row with an amount (replay), a rate (rate table) or contracts (merchants)"
-        f"{found}; --kind lists the accepted headings"
+        "has no header row with an amount (replay or daily file), a rate (rate table) or contracts "
+        f"(merchants){closest}; --kind lists the accepted headings, and "
+        f"{format_rule('column.amount', 'HEADING')} names another"
     )
+
+
+def _is_daily(file: Path, mapping: TableMapping) -> bool:
+    """Whether a table of amounts is an acquirer's daily file rather than a replay.
+
+    A replay may also have a reference number, so that column alone does not decide.
+    """
+    columns = [replace(each, required=each.name == "rrn") for each in reconcile_file.COLUMNS]
+    try:
+        table = _open_header(file, [*columns, SERVICE], mapping)
+        first = next(table.scan(), None)
+    except InputError:
+        return "rrn" in mapping.columns
+    if "service" in table.found or "rrn" not in table.found:
+        return False
+    if "rrn" in mapping.columns or {"original_rrn", "response_code"} & table.found.keys():
+        return True
+    looks_like_rrn = first is not None and bool(re.fullmatch("'?[0-9A-Fa-f]{12}", first["rrn"]))
+    return "type" in table.found and (looks_like_rrn or table.heading("rrn") == "rrn")
+
+
+def _open_header(file: Path, columns: Sequence[Column], mapping: TableMapping) -> CsvTable:
+    """Open a table for some of its reader's columns. Raises `InputError`."""
+    return CsvTable(file, columns, mapping.select_header_rules({each.name for each in columns}))
 
 
 def _read_topology(file: Path, warn: _Warn) -> _Understood:
@@ -163,9 +207,9 @@ def _read_assumptions(file: Path, _: _Warn) -> _Understood:
     return {"tables": tables}, [f"sets {', '.join(tables)}"] if tables else []
 
 
-def _read_mix(file: Path, warn: _Warn) -> _Understood:
+def _read_mix(file: Path, warn: _Warn, mapping: TableMapping) -> _Understood:
     """Validate a traffic mix, and summarise its shares."""
-    payments = read_mix(file, warn).payments
+    payments = read_mix(file, warn, mapping=mapping).payments
     weight = sum(each.weight for each in payments)
     shares = {
         f"{Service(each.service).name} {Type(each.type).name}": {
@@ -181,30 +225,52 @@ def _read_mix(file: Path, warn: _Warn) -> _Understood:
     ]
 
 
-def _read_replay(file: Path, warn: _Warn) -> _Understood:
+def _read_replay(file: Path, warn: _Warn, mapping: TableMapping) -> _Understood:
     """Validate a replay file, and summarise its traffic."""
-    summary = compile_replay(file, None).summary
+    summary = compile_replay(file, None, mapping=mapping).summary
     assert summary is not None
     report_warnings(file, summary, warn)
     return vars(summary), summary.describe()
 
 
-def _read_rate_table(file: Path, warn: _Warn) -> _Understood:
+def _read_rate_table(file: Path, warn: _Warn, mapping: TableMapping) -> _Understood:
     """Validate a rate table, and summarise its traffic."""
-    summary = load_rate_table(file).summary
+    summary = load_rate_table(file, mapping=mapping).summary
     report_warnings(file, summary, warn)
     return vars(summary), summary.describe()
 
 
-def _read_merchants(file: Path, warn: _Warn) -> _Understood:
+def _read_daily(file: Path, warn: _Warn, mapping: TableMapping) -> _Understood:
+    """Validate an acquirer's daily file without a ledger, and add up its rows by type."""
+    try:
+        with open_reconciliation(file, mapping) as reconciliation:
+            summary, sums = reconciliation.check_file()
+    except OSError as problem:
+        raise InputError(str(problem)) from problem
+    totals = {
+        kind if is_approved else f"{kind} not approved": Total(count, amount)
+        for kind, is_approved, count, amount in sums
+    }
+    report_warnings(file, summary, warn)
+    lines = [f"{label}: {e.count:,} for {e.amount_minor:,}" for label, e in totals.items()]
+    return {**vars(summary), "totals": totals}, summary.describe() + lines
+
+
+def _read_merchants(file: Path, warn: _Warn, mapping: TableMapping) -> _Understood:
     """Validate a merchant file, and count its merchants, terminals and contacts."""
-    registry, summary = registry_file.read_with_summary(file, warn)
+    registry, summary = registry_file.read_with_summary(file, warn, mapping)
     counts, lines = _counts(
         merchant=len(registry.merchants),
         terminal=len(registry.terminals),
         contact=sum(len(each.contacts) for each in registry.merchants.values()),
     )
     return ({**vars(summary), **counts}, summary.describe() + lines) if summary else (counts, lines)
+
+
+def _read_mapping(file: Path, _: _Warn) -> _Understood:
+    """Validate a file of mapping rules, and list them as they would be typed."""
+    rules = read_mapping_file(file).list_rules()
+    return {"rules": rules}, rules
 
 
 def _read_notices(file: Path, warn: _Warn) -> _Understood:
@@ -246,11 +312,15 @@ def _counts(**counts: int) -> _Understood:
 _READERS: Final[Mapping[str, Callable[[Path, _Warn], _Understood]]] = {
     "assumptions": _read_assumptions,
     "drill": _read_drill,
-    "merchants": _read_merchants,
-    "mix": _read_mix,
+    "mapping": _read_mapping,
     "notices": _read_notices,
-    "rate-table": _read_rate_table,
-    "replay": _read_replay,
     "topology": _read_topology,
     "windows": _read_windows,
+}
+_TABLE_READERS: Final[Mapping[str, Callable[[Path, _Warn, TableMapping], _Understood]]] = {
+    "daily": _read_daily,
+    "merchants": _read_merchants,
+    "mix": _read_mix,
+    "rate-table": _read_rate_table,
+    "replay": _read_replay,
 }

@@ -19,6 +19,7 @@ import msgspec
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import NETWORK, Ability
 from deploy.inputs import files, schema
+from deploy.inputs.mapping import read_mapping
 from deploy.inputs.values import InputError, did_you_mean, parse_choice
 from deploy.local.open import Kind
 from deploy.local.postgres.cluster import NetnsPatroniCluster
@@ -251,12 +252,18 @@ def load(path: Path, topology: str = "") -> Drill:
 
 
 def _include_mix(table: object, folder: Path) -> None:
-    """Replace the file name or the table in `load.mix` with the traffic mix that it holds."""
+    """Replace the file name or the table in `load.mix` with the traffic mix that it holds.
+
+    `load.map` has the mapping rules for that file, and is removed.
+    """
     if isinstance(table, dict) and isinstance(table.get("mix"), dict):
         table["mix"] = msgspec.to_builtins(parse_mix(table["mix"], "load.mix"))
     elif isinstance(table, dict) and "mix" in table:
         name = schema.convert(table["mix"], str, "load.mix")
-        table["mix"] = msgspec.to_builtins(read_mix(files.resolve(name, folder)))
+        rules = schema.convert(table.pop("map", []), list[str], "load.map")
+        with files.naming("load.map"):
+            mapping = read_mapping(rules, folder)
+        table["mix"] = msgspec.to_builtins(read_mix(files.resolve(name, folder), mapping=mapping))
 
 
 def from_plain(raw: dict[str, Any]) -> Drill:

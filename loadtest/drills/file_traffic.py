@@ -76,7 +76,7 @@ class FileTrafficSender:
         if file.replay:
             scratch = stack.enter_context(tempfile.TemporaryDirectory(prefix="kessai-drill-"))
             script = Path(scratch, "replay.sqlite")
-            file = TimedFile.of_replay(file.path, file.speed, script)
+            file = TimedFile.of_replay(file.path, file.speed, script, mapping=file.mapping)
         self._history = Path(plan.history).with_name("history-traffic.ndjson")
         self._plan = replace(
             plan,

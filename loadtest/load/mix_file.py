@@ -13,6 +13,7 @@ import msgspec
 
 from deploy.inputs import files, schema
 from deploy.inputs.csv_table import is_table
+from deploy.inputs.mapping import NO_MAPPING, TableMapping
 from deploy.inputs.values import InputError, parse_amount
 from loadtest.client.request import Call, Type
 from loadtest.client.services import Service
@@ -59,17 +60,23 @@ class _MixFile(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def read_mix(
-    path: Path, warn: Callable[[str], None] = lambda text: None, *, replay: bool = False
+    path: Path,
+    warn: Callable[[str], None] = lambda text: None,
+    *,
+    replay: bool = False,
+    mapping: TableMapping = NO_MAPPING,
 ) -> Mix:
     """Read the shares of each payment type from a mix file, or derive them from transactions.
 
     A table, or any file with `replay`, is read as a replay file. Raises `InputError`.
     """
     if replay or is_table(path):
-        file = ReplayFile(path)
+        file = ReplayFile(path, mapping)
         mix = _fit(file)
         report_warnings(path, file.table.summary(), warn)
         return mix
+    if mapping:
+        raise InputError(f"{path}: mapping rules apply to a CSV file or a workbook, not to TOML")
     written = files.load(path, _MixFile)
     with files.naming(path):
         return _to_mix(written)

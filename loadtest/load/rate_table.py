@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from deploy.inputs.csv_table import TOTAL, Column, CsvTable, Row
+from deploy.inputs.mapping import NO_MAPPING, TableMapping
 from deploy.inputs.values import InputError, clean, parse_number
 from loadtest.load.schedule import MAX_RATE, MAX_TERMINALS, Profile
 from loadtest.load.summary import TrafficSummary
@@ -56,12 +57,14 @@ def read_rate_table(path: Path, peak_rate: float | None = None) -> Profile:
     return load_rate_table(path, peak_rate).profile
 
 
-def load_rate_table(path: Path, peak_rate: float | None = None) -> RateTable:
+def load_rate_table(
+    path: Path, peak_rate: float | None = None, mapping: TableMapping = NO_MAPPING
+) -> RateTable:
     """Read a table of rates, each lasting until the next row. Raises `InputError`.
 
     `peak_rate` scales the rates so that the highest one equals it.
     """
-    table = CsvTable(path, (*TIME_COLUMNS, RATE))
+    table = CsvTable(path, (*TIME_COLUMNS, RATE), mapping)
     reader = TimeReader(table, intervals=True)
     times, rates, end_s = _read_steps(table, reader)
     peak, duration_s = max(rates), end_s - times[0]

@@ -12,7 +12,9 @@ from typing import Final, NamedTuple
 from deploy.inputs import values
 from deploy.inputs.csv_table import Column, CsvTable, Row
 from deploy.inputs.header import list_headings
+from deploy.inputs.mapping import format_rule
 from deploy.inputs.values import InputError, quote
+from deploy.inputs.vocabulary import DATE_HEADINGS, DATE_TIME_HEADINGS, TIME_HEADINGS
 from kessai_wire.values import JST
 from loadtest.evidence.replay_rows import TimeKind
 from loadtest.load.time_checks import BareNumbers, IgnoredDates, MidnightCheck
@@ -32,13 +34,24 @@ _CLOCK_UNITS: Final = (
     "日本時間",
     "utc",
 )
+_USUAL_TIMES: Final = (
+    "timestamp",
+    "datetime",
+    "at",
+    "offset",
+    "seconds",
+    "日時",
+    "取引日時",
+    "時刻",
+    "取引時刻",
+)
+_USUAL_DATES: Final = ("日付", "取引日")
 _TIME: Final = Column(
     "time",
-    ("timestamp", "datetime", "at", "offset", "seconds", "日時", "取引日時", "時刻", "取引時刻"),
+    _USUAL_TIMES,
     fallbacks=(
-        *("売上日時", "決済日時", "利用日時", "処理日時", "売上時刻", "決済時刻", "利用時刻"),
-        *("処理時刻", "transaction_time", "date/time", "elapsed", "経過秒", "経過時間"),
-        *("start_time", "開始時刻", "時間帯", "取引時間", "時間"),
+        *(each for each in (*DATE_TIME_HEADINGS, *TIME_HEADINGS) if each not in _USUAL_TIMES),
+        *("elapsed", "経過秒", "経過時間", "start_time", "開始時刻", "時間帯", "取引時間", "時間"),
     ),
     units=(*_ELAPSED_UNITS, *_CLOCK_UNITS),
     expected=True,
@@ -46,12 +59,7 @@ _TIME: Final = Column(
 TIME_COLUMNS: Final = (
     _TIME,
     Column(
-        "date",
-        ("日付", "取引日"),
-        fallbacks=(
-            *("取引年月日", "取引日付", "売上日", "売上年月日", "売上日付", "決済日", "利用日"),
-            *("年月日", "transaction_date", "営業日", "business_date"),
-        ),
+        "date", _USUAL_DATES, fallbacks=tuple(e for e in DATE_HEADINGS if e not in _USUAL_DATES)
     ),
 )
 
@@ -96,7 +104,8 @@ class TimeReader:
         if not {"time", "date"} & table.found.keys():
             raise InputError(
                 f"{table.path}: has no time column; expected one of time, "
-                f"{', '.join(_TIME.aliases)}, but found {list_headings(table.headings)}"
+                f"{', '.join(_TIME.aliases)}, but found {list_headings(table.headings)}; "
+                f"name it with {format_rule('column.time', 'HEADING')}"
             )
         self.resolution_s = 60.0
         self.length_s: float | None = None
@@ -217,7 +226,8 @@ class TimeReader:
         if self._clock_only:  # Excel turns 000005 into 5, and an unformatted 12:00 into 0.5
             raise InputError(
                 f"{_EXAMPLE}, not {quote(text)}{values.serial_date_hint(text)}; "
-                "for seconds from the start, name the column 'seconds'"
+                "for seconds from the start, name the column 'seconds', "
+                f"or use {format_rule('unit.time', 's')}"
             )
         is_bare = not text[-1].isalpha()
         try:

@@ -10,6 +10,7 @@ import msgspec
 
 from coordinator.runtime.installation import install_advice
 from deploy.clusters import ClusterError
+from deploy.inputs.mapping import read_mapping
 from deploy.inputs.values import InputError
 from deploy.local.processes import ProcessCluster
 from deploy.merchants import EXAMPLE, registry_file
@@ -25,15 +26,18 @@ class Renewal(Step, frozen=True, tag="renewal"):
 
     The default files are the shipped example. A window's stops begin `phase_s` apart. With
     `begins_as`, the last window holds a cutover and its rollback. Notices go to a local receiver.
+    `map` has the mapping rules or files for `merchants`.
     """
 
     merchants: str = ""
     windows: str = ""
     phase_s: Annotated[float, msgspec.Meta(ge=2, le=600)] = 10.0
+    map: tuple[str, ...] = ()
 
     def read_files(self) -> tuple[Registry, list[Window]]:
         """Read the merchant registry and the sorted service windows. Raises `InputError`."""
-        registry = registry_file.read(Path(self.merchants or EXAMPLE / "merchants.csv"))
+        path = Path(self.merchants or EXAMPLE / "merchants.csv")
+        registry = registry_file.read(path, mapping=read_mapping(self.map))
         try:
             schedule = service_windows.read(Path(self.windows or EXAMPLE / "windows.toml"), 1)
         except ClusterError as problem:

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 import apsw
 
 from deploy.inputs.files import naming
+from deploy.inputs.mapping import NO_MAPPING, TableMapping
 from deploy.inputs.values import InputError, quote
 from loadtest.client.request import PAYS, STAN_MAX, Type
 from loadtest.client.services import Service
@@ -110,13 +111,17 @@ class _Original(NamedTuple):
 
 
 def compile_replay(
-    path: Path, script: Path | None, speed: float = 1.0, terminals: int | None = None
+    path: Path,
+    script: Path | None,
+    speed: float = 1.0,
+    terminals: int | None = None,
+    mapping: TableMapping = NO_MAPPING,
 ) -> Replay:
     """Compile a transaction file into a replay script for at most `terminals` terminals.
 
     If `script` is None, only check the file. Raises `InputError`.
     """
-    file = ReplayFile(path)
+    file = ReplayFile(path, mapping)
     usual = MAX_TERMINALS if "terminal" in file.table.found else _DEFAULT_TERMINALS
     try:
         with closing(apsw.Connection(str(script or ""))) as database:

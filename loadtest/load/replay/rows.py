@@ -14,7 +14,11 @@ from typing import Final, NamedTuple
 
 from deploy.inputs import values
 from deploy.inputs.csv_table import TOTAL, Column, CsvTable, Row
+from deploy.inputs.header import locate_heading
+from deploy.inputs.mapping import NO_MAPPING, TableMapping, advise_on_value, format_rule, normalise
 from deploy.inputs.values import InputError
+from deploy.inputs.vocabulary import AMOUNT as AMOUNT  # the released location
+from deploy.inputs.vocabulary import OTHER_SERVICE_WORDS, SERVICE, TERMINAL, TYPE, find_type
 from loadtest.client.request import TYPE_NAMES, Type
 from loadtest.client.services import Service
 from loadtest.load.replay.totals import SubtotalFinder
@@ -25,20 +29,12 @@ from node.ledger.validation import holds_card_number
 
 MAX_AMOUNT: Final = 99_999_999
 
-AMOUNT: Final = Column(
-    "amount",
-    ("amount_minor", "金額", "取引金額", "売上金額"),
-    required=True,
-    fallbacks=("決済金額", "支払金額", "利用金額", "税込金額", "transaction_amount"),
-    units=("円", "¥", "\\", "jpy", "yen", "税込み", "税込・円", "円・税込", "単位:円"),
-    numeric=True,
-)
 _COLUMNS: Final = (
     *TIME_COLUMNS,
     AMOUNT,
-    Column("service", ("サービス", "決済種別", "決済手段")),
-    Column("type", ("transaction_type", "種別", "取引種別", "取引区分")),
-    Column("terminal", ("terminal_id", "端末", "端末ID", "端末番号"), free_text=True),
+    SERVICE,
+    TYPE,
+    TERMINAL,
     Column("id", ("transaction_id", "取引ID", "取引番号"), free_text=True),
     Column("original", ("original_id", "元取引ID", "元取引番号"), free_text=True),
 )
@@ -47,13 +43,6 @@ _MAY_HOLD_CARDS: Final = re.compile(
 )
 _WORDS_WITH_PAN: Final = re.compile(r"compan[yi]|japan|timespan|panel|expan[ds]|participant", re.I)
 _CREDITS: Final = frozenset({Type.REFUND, Type.VOID, Type.CANCEL, Type.REVERSAL})
-_SYNONYMS: Final = {
-    **dict.fromkeys(["authorize", "authorization"], "authorise"),
-    **dict.fromkeys(["取消し", "取り消し"], "取消"),
-    "返金": "refund",
-    "売上げ": "売上",
-    "売り上げ": "売上",
-}
 _TRANSIT_CARDS: Final = re.compile(r"交通系(ic(カード)?|電子マネー)?|transit[-_]?ic", re.I)
 _SHOWN_VALUES: Final = 8
 _MAX_COUNTED_ERRORS: Final = 10_000
@@ -76,19 +65,22 @@ class Transaction(NamedTuple):
 class ReplayFile:
     """Streams a file's transactions, once. The constructor and iteration raise `InputError`."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, mapping: TableMapping = NO_MAPPING) -> None:
         self.path = path
-        self.table = CsvTable(path, _COLUMNS)
+        self.table = CsvTable(path, _COLUMNS, mapping)
         self.times = TimeReader(self.table)
         self.ignored = self.table.ignored
         self._subtotals = SubtotalFinder(self.table)
+        self.table.on_filtered = self._add_filtered
         found = self.table.found
         # Ids are exempt, as one in ten long numbers passes the Luhn check.
         screened: tuple[str, ...] = ("amount", "service", "type")
         self._screened = {found[each]: each for each in screened if each in found}
-        for at, heading in enumerate(self.table.headings):
+        headings = self.table.headings
+        exempt = {at for each in mapping.ignored_columns for at in locate_heading(each, headings)}
+        for at, heading in enumerate(headings):
             name = _WORDS_WITH_PAN.sub(" ", unicodedata.normalize("NFKC", heading))
-            if at not in found.values() and _MAY_HOLD_CARDS.search(name):
+            if at not in found.values() and at not in exempt and _MAY_HOLD_CARDS.search(name):
                 self._screened[at] = heading
 
     def __iter__(self) -> Iterator[Transaction]:
@@ -101,7 +93,12 @@ class ReplayFile:
                     continue
                 transaction = self._parse(row)
             except InputError as problem:
-                raise InputError(f"{problem}{self._count_errors(row, rows)}") from problem
+                advice = "".join(
+                    f"; {advise_on_value(column, text)}"
+                    for column, text in _unknown_values(row)
+                    if str(problem).startswith(str(row.error(f"{column}: expected")))
+                )
+                raise InputError(f"{problem}{advice}{self._count_errors(row, rows)}") from problem
             last_line = row.line
             yield transaction
         if not last_line:
@@ -116,10 +113,19 @@ class ReplayFile:
             return bool(re.fullmatch(r"[\d,]* ?件?", values.clean(row["time"] or row["date"])))
         return self._subtotals.is_total(row, at_s, row.parse("amount", values.parse_signed_amount))
 
+    def _add_filtered(self, row: Row) -> None:
+        """Add a row that a filter leaves out to the sums, if it can be a transaction."""
+        if not row.labels and (at_s := self.times.peek(row)) is not None:
+            with suppress(InputError):
+                amount = values.parse_signed_amount(row["amount"])
+                is_credit = find_type(row["type"]) in {each.name for each in _CREDITS}
+                net = -abs(amount) if is_credit else amount
+                self._subtotals.add(at_s, amount, net, is_filtered=True)
+
     def _parse(self, row: Row) -> Transaction:
         """Parse a replay file's row as a transaction. Raises `InputError`."""
         self._reject_card_numbers(row)
-        named = "service" in self.table.found
+        named = "service" in self.table.found or "service" in row.cells
         service = row.parse("service", parse_payment_service) if named else Service.CREDIT
         written = amount = row.parse("amount", values.parse_signed_amount)
         kind = row.parse("type", lambda text: parse_type(text, service, negative=amount < 0))
@@ -139,7 +145,10 @@ class ReplayFile:
         for at, name in self._screened.items():
             text = row.values[at] if at < len(row.values) else ""
             if holds_card_number(text) and not _UUID_OR_HASH.fullmatch(text):
-                unused = "" if name in row.cells else ", or delete this column, which is not used"
+                unused = ""
+                if name not in row.cells:
+                    rule = format_rule("ignore.column", name)
+                    unused = f", or delete this column, which is not used, or pass {rule}"
                 raise row.error(
                     f"{name}: holds a card number, or another long number that passes the Luhn "
                     f"check; remove it{unused}"
@@ -156,7 +165,7 @@ class ReplayFile:
                         self._parse(row)
                 except InputError:
                     count += 1
-                    unknown.update(_unknown_values(row))
+                    unknown.update(f"{k} {values.quote(v)}" for k, v in _unknown_values(row))
                 if count == _MAX_COUNTED_ERRORS:
                     break
             else:
@@ -168,15 +177,15 @@ class ReplayFile:
         return f". {'' if is_complete else 'At least '}{count:,} rows have errors{details}"
 
 
-def _unknown_values(row: Row) -> Iterator[str]:
-    """Describe a replay row's payment service or transaction type if it is not recognised."""
+def _unknown_values(row: Row) -> Iterator[tuple[str, str]]:
+    """Yield the column and text of a row's service or type if it is not recognised."""
     column = "service"
     try:
         service = parse_payment_service(row.cells.get(column, "credit"))
         column = "type"
         parse_type(row[column], service)
     except InputError:
-        yield f"{column} {values.quote(row[column])}"
+        yield column, row[column]
 
 
 @lru_cache(maxsize=256)
@@ -190,11 +199,13 @@ def parse_type(text: str, service: Service, *, negative: bool = False) -> Type:
     if not text:
         defaults = (Type.REFUND, Type.CANCEL) if negative else (Type.SALE, Type.REDEEM)
         return next(each for each in defaults if each in allowed)
-    name = _SYNONYMS.get(text.lower(), text)
+    # Every Japanese word for a void also names a cancellation, where the service has no void.
+    shared = find_type(text)
+    name = TYPE_NAMES[Type[shared]][0 if text.isascii() else 1] if shared else text.lower()
     for kind in allowed:
-        if name.lower() in TYPE_NAMES[kind]:
+        if name in TYPE_NAMES[kind]:
             return kind
-    return values.parse_enum(name, allowed)
+    return values.parse_enum(text, allowed)
 
 
 @lru_cache(maxsize=256)
@@ -202,7 +213,12 @@ def parse_payment_service(text: str) -> Service:
     """Parse the service of a payment. A transit card pays with e-money."""
     if _TRANSIT_CARDS.fullmatch("".join(unicodedata.normalize("NFKC", text).split())):
         return Service.E_MONEY
-    return Service[values.parse_service(text).name]
+    try:
+        return Service[values.parse_service(text).name]
+    except InputError as problem:
+        if normalise(text) in OTHER_SERVICE_WORDS:  # not a misspelling, so suggest nothing
+            raise InputError(str(problem).partition(" (did you mean")[0]) from problem
+        raise
 
 
 def _parse_id(text: str) -> str:

@@ -16,15 +16,22 @@ class _Sum:
     """The rows since some point: their amounts as written, and net of refunds."""
 
     def __init__(self) -> None:
-        self.rows = self.written = self.net = 0
+        self.rows = self.written = self.net = self.filtered_written = self.filtered_net = 0
 
-    def add(self, written: int, net: int) -> None:
+    def add(self, written: int, net: int, is_filtered: bool) -> None:
         """Add a transaction's amount to the running sums, both gross and net of refunds."""
-        self.rows, self.written, self.net = self.rows + 1, self.written + written, self.net + net
+        self.rows += 1
+        if is_filtered:
+            self.filtered_written += written
+            self.filtered_net += net
+        else:
+            self.written += written
+            self.net += net
 
     def equals(self, amount: int) -> bool:
         """Whether `amount` equals the running total, gross or net of refunds; False if empty."""
-        return self.rows > 0 and amount in (self.written, self.net)
+        with_filtered = self.written + self.filtered_written, self.net + self.filtered_net
+        return self.rows > 0 and amount in (self.written, self.net, *with_filtered)
 
 
 class SubtotalFinder:
@@ -42,14 +49,18 @@ class SubtotalFinder:
         self._data_columns: set[int] = set()
         """The columns in which a label was part of a transaction, such as a name."""
 
-    def add(self, at_s: float, written: int, net: int) -> None:
-        """Add a transaction's amount to the running sums that identify subtotal rows."""
+    def add(self, at_s: float, written: int, net: int, *, is_filtered: bool = False) -> None:
+        """Add a transaction's amount to the running sums that identify subtotal rows.
+
+        A total may or may not include the rows that a filter leaves out.
+        """
         # The table skips the totals that have no time by itself.
         if (count := self._table.count_skipped(TOTAL)) != self._totals_above:
             self._group, self._totals_above = _Sum(), count
-        self._equals_all = self._all.rows > 1 and self._all.equals(written)
+        if not is_filtered:
+            self._equals_all = self._all.rows > 1 and self._all.equals(written)
         for each in (self._all, self._group, *self._since.values()):
-            each.add(written, net)
+            each.add(written, net, is_filtered)
         self._last_s = at_s
 
     def check_last(self, line: int) -> None:

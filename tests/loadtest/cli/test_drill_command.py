@@ -326,6 +326,28 @@ def test_drill_batch_passes_its_traffic_options_to_each_drill(
     assert (fake_runner.load.rate, fake_runner.exact) == (20, False)
 
 
+def test_drills_and_capacity_apply_mapping_rules_to_each_table(fake_runner, child, tmp_path):
+    rates, sales, own = tmp_path / "rates.csv", tmp_path / "sales.csv", tmp_path / "own.toml"
+    rates.write_text("time,count\n10:00,600\n10:01,1200")
+    sales.write_text("time,paid\n0,500\n9,500")
+    rules = ["rate-table:column.rate=count", "rate-table:unit.rate=/min", "mix:column.amount=paid"]
+    options = [f"--rate-table={rates}", f"--mix={sales}", *(f"--map={each}" for each in rules)]
+    kessai("run", "demo", "leader-crash", *options)
+    assert kessai("run", *child.call_args.args[0]).exit_code == 0
+    assert fake_runner.traffic.file.peak_rate == 20
+    assert [each.amount for each in fake_runner.load.mix.payments] == [500]
+
+    options = [f"--replay={sales}", "--map=column.amount=paid", f"--out={tmp_path}/c.html"]
+    CliRunner().invoke(main, ["capacity", *options])
+    assert fake_runner.load.rate == 1
+
+    own.write_text(
+        'title = "t"\nload = { mix = "sales.csv", map = "column.amount=paid" }\n'
+        'steps = [{ do = "steady", for_s = 5 }]'
+    )
+    assert load(own).load.mix == fake_runner.load.mix
+
+
 @pytest.mark.parametrize(
     ("options", "peak", "mixed"), [((TABLE,), 120, False), ((REPLAY, "--speed=10"), 5, True)]
 )

@@ -265,7 +265,7 @@ def test_scaled_rate_table_gets_enough_terminals_for_its_new_peak(write, peak, r
 def test_every_command_that_reads_a_transaction_file_lists_its_ignored_columns(
     cli_harness, write, command
 ):
-    path = write("time,amount,支払方法\n0,5,電子マネー")
+    path = write("time,amount,支払方法\n0,5,一括")
     done = CliRunner().invoke(main, [*command.format(cli_harness.topology).split(), str(path)])
     assert "in.csv: ignored columns: '支払方法'" in done.stderr
 

@@ -1,0 +1,191 @@
+"""`--map` in the commands that read tables, and the vocabulary that their readers share."""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from deploy.inputs.vocabulary import AMOUNT, TYPE_WORDS
+from kessai import main
+
+EXPORT = """\
+会計日時,レジ,支払,処理,お支払額,結果
+2026/12/26 10:00:00,1,クレジット,1,1200,承認
+2026/12/26 10:00:05,2,iD,1,540,承認
+2026/12/26 10:00:09,1,クレジット,1,98000,否認
+2026/12/26 10:00:20,2,デビット,1,3000,承認
+2026/12/26 10:00:30,1,クレジット,2,200,承認
+"""
+RULES = """\
+column = { time = "会計日時", service = "支払", type = "処理", amount = "お支払額" }
+value.service = { iD = "e-money", "デビット" = "j-debit" }
+value.type = { 1 = "sale", 2 = "refund" }
+ignore.column = "レジ"
+keep."結果" = "承認"
+"""
+DAILY = "rrn,type,amount,response_code\n00000004A001,sale,500,00\n"
+RATES = "時刻,件数\n10:00,600\n10:01,1200\n"
+RATE_RULES = ("column.rate=件数", "unit.rate=件/分")
+
+
+@pytest.fixture(autouse=True)
+def files(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name, text in {"pos.csv": EXPORT, "pos.toml": RULES, "rates.csv": RATES}.items():
+        (tmp_path / name).write_text(text, encoding="utf-8")
+
+
+@pytest.fixture
+def validate(tmp_path):
+    def validate(text, *rules):
+        (tmp_path / "in.csv").write_text(text, encoding="utf-8")
+        done = kessai("validate", "in.csv", "--json", *(f"--map={each}" for each in rules))
+        return json.loads(done.stdout)[0]
+
+    return validate
+
+
+def kessai(*arguments):
+    return CliRunner().invoke(main, arguments)
+
+
+def totals(result):
+    assert result["valid"], result["message"]
+    return {kind: tuple(each.values()) for kind, each in result["summary"]["totals"].items()}
+
+
+def test_raw_export_is_read_with_a_saved_mapping(validate):
+    result = validate(EXPORT, "pos.toml")
+    assert totals(result) == {
+        "CREDIT SALE": (1, 1200),
+        "CREDIT REFUND": (1, 200),
+        "E_MONEY SALE": (1, 540),
+        "J_DEBIT SALE": (1, 3000),
+    }
+    assert result["summary"]["skipped"] == {"filtered by '結果'": {"count": 1, "first": [4]}}
+    assert result["warnings"] == []
+
+
+def test_unknown_service_names_its_rule_and_guesses_nothing(validate):
+    message = validate("time,amount,service\n0,5,QUICPay")["message"]
+    assert "--map value.service.QUICPay=SERVICE" in message
+    assert "did you mean" not in message
+
+
+@pytest.mark.parametrize("total", [300, 700])
+def test_total_row_may_include_filtered_rows_or_not(validate, total):
+    rows = "10:00:00,A,100,ok\n10:00:01,A,400,ng\n10:00:02,A,200,ok\n"
+    text = f"time,terminal,amount,result\n{rows}10:00:02,Total,{total},\n"
+    assert totals(validate(text, "skip.result=ng")) == {"CREDIT SALE": (2, 300)}
+
+
+def test_ignored_column_is_not_screened_for_card_numbers(validate):
+    text = "time,amount,memo\n0,5,4111111111111111"
+    assert "ignore.column=memo" in validate(text)["message"]
+    assert validate(text, "ignore.column=memo")["valid"]
+
+
+def test_rate_table_takes_its_column_and_unit_from_rules(validate):
+    result = validate(RATES, *RATE_RULES)
+    assert (result["kind"], result["summary"]["peak_per_s"]) == ("rate-table", 20)
+
+
+def test_merchant_export_needs_a_rule_for_its_closed_shops(validate):
+    text = "店番,端末ID,状態\nM1,T1,稼働中\nM2,T2,解約\n"
+    rules = ("column.merchant=店番", "default.contracts=credit")
+    assert "keep.状態=稼働中" in validate(text, *rules)["message"]
+    result = validate(text, *rules, "keep.状態=稼働中")
+    assert (result["kind"], result["summary"]["merchants"]) == ("merchants", 1)
+
+
+@pytest.mark.parametrize(
+    ("header", "cells", "rules", "kind"),
+    [
+        ("rrn,type", "00000004A001,sale", [], "daily"),
+        ("参照番号,区分", "00000004A001,売上", [], "daily"),
+        ("ref,type", "00000004A001,sale", ["column.rrn=ref"], "daily"),
+        ("reference,type", "order-1,sale", [], "replay"),
+        ("rrn,service", "00000004A001,credit", [], "replay"),
+    ],
+)
+def test_validate_tells_a_daily_file_from_a_replay(validate, header, cells, rules, kind):
+    result = validate(f"取引日時,金額,{header}\n2026-12-26 10:00:01,500,{cells}", *rules)
+    assert result["kind"] == kind
+    assert list(totals(result).values()) == [(1, 500)]
+
+
+def test_validate_adds_up_a_daily_file_by_type(validate):
+    result = validate(f"{DAILY}00000004A002,sale,70,51\n,fee,9,\n")
+    assert totals(result) == {
+        "SALE": (1, 500),
+        "SALE not approved": (1, 70),
+        "fee_or_payout": (1, 9),
+    }
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        (DAILY.splitlines()[0], "no transactions"),
+        (f"{DAILY}00000004A002,sale,x,00", "line 3: amount"),
+        (f"{DAILY}合計,,900,", "line 3 states 900"),
+    ],
+)
+def test_daily_file_without_rows_or_with_a_wrong_row_or_total_is_invalid(validate, text, message):
+    result = validate(text)
+    assert (result["kind"], result["valid"]) == ("daily", False)
+    assert message in result["message"]
+
+
+@pytest.mark.parametrize(
+    ("heading", "word", "name"),
+    [
+        (heading, word, name)
+        for heading, (name, word) in zip(
+            (*AMOUNT.aliases, *AMOUNT.fallbacks, "金額（単位：円）"),
+            [(name, word) for name in ("SALE", "REFUND", "VOID") for word in TYPE_WORDS[name]],
+            strict=False,
+        )
+    ],
+)
+def test_replays_and_daily_files_accept_the_same_words(validate, heading, word, name):
+    replay = validate(f"time,区分,{heading}\n0,{word},500")
+    daily = validate(f"rrn,original_rrn,区分,{heading}\n00000004A002,00000004A001,{word},500")
+    assert totals(replay) == {f"CREDIT {name}": (1, 500)}
+    assert totals(daily) == {name: (1, 500)}
+
+
+def test_validate_lists_the_rules_of_a_mapping_file():
+    (result,) = json.loads(kessai("validate", "pos.toml", "--json").stdout)
+    assert result["kind"] == "mapping"
+    assert "keep.結果=承認" in result["summary"]["rules"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("validate pos.toml --map sheet=a", "needs a CSV file"),
+        ("drill run demo --map sheet=a", "needs a CSV file"),
+        ("drill run demo --replay pos.csv --map mix:pos.toml", "in --mix"),
+        ("drill run demo --mix pos.csv --rate-table rates.csv --map pos.toml", "'mix:pos.toml'"),
+        ("cutover rehearse --merchants m.csv --replay pos.csv --map x=y", "'merchants:x=y'"),
+        ("acquirer reconcile pos.csv --map colum.rrn=a", "did you mean 'column'"),
+        ("merchants apply pos.csv --map colum.name=a", "did you mean 'column'"),
+    ],
+)
+def test_rules_without_one_table_or_with_a_wrong_key_are_a_usage_error(arguments, message):
+    done = kessai(*arguments.split())
+    assert done.exit_code != 0
+    assert message in done.stderr
+
+
+def test_example_in_the_manual_prints_what_the_manual_shows(tmp_path):
+    page = (Path(__file__).parents[3] / "docs/input.md").read_text(encoding="utf-8")
+    section = page.partition("## Mapping a table")[2]
+    export, rules, output, refusal = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)[:4]
+    (tmp_path / "pos.csv").write_text(export, encoding="utf-8")
+    for text, expected in ((rules, output), (re.sub(r"\[keep]\n.*", "", rules), refusal)):
+        (tmp_path / "pos.toml").write_text(text, encoding="utf-8")
+        assert kessai("validate", "pos.csv", "--map", "pos.toml").output == expected
