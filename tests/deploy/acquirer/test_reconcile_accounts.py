@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import io
 import json
 import random
 from datetime import datetime
 
+import openpyxl
 import pytest
 from msgspec.structs import replace
 
@@ -337,6 +339,25 @@ def test_copy_in_an_undone_payment_is_a_duplicate_unless_kessai_repeats_it(
     time_out(day)
     rows = day.rows()
     assert categories(listed(day, text=format_csv([*rows, rows[copied]]))) == expected
+
+
+@pytest.mark.parametrize(("trailer", "is_right"), [("8,3,7600", True), ("8,4,7600", False)])
+def test_trailer_must_match_the_rows(refunded, listed, trailer, is_right):
+    text = format_csv([["2", *row] for row in refunded.rows()], f"レコード区分,{HEADER}")
+    found = listed(refunded, text=f"{text}{trailer}\r\n9\r\n")
+    assert categories(found) == ([] if is_right else ["total_differs"])
+
+
+def test_rows_on_another_sheet_are_never_agreement(day, run):
+    with day.lost():
+        day.pay()
+    first, second = day.rows()
+    workbook = openpyxl.load_workbook(io.BytesIO(save_workbook([HEADER.split(","), first])))
+    workbook.create_sheet("Continued").append(second)
+    workbook.save(saved := io.BytesIO())
+    result = run(day, text=saved.getvalue(), name="daily.xlsx")
+    assert result.exit_code in (1, 2)
+    assert "Continued" in result.output
 
 
 def test_csv_option_refuses_to_overwrite_a_workbook_whose_sheet_is_named(day, run, tmp_path):

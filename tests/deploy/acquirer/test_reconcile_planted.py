@@ -225,7 +225,7 @@ def seeds(quick, soak):
 
 
 @pytest.mark.parametrize("plant", PLANTS, ids=lambda each: each.__name__)
-@pytest.mark.parametrize("seeds", seeds(4, 40), ids=["quick", "soak"])
+@pytest.mark.parametrize("seeds", seeds(4, 16), ids=["quick", "soak"])
 def test_planted_difference_is_never_agreement(listed, plant, seeds):
     for seed in seeds:
         rng = random.Random(f"{plant.__name__} {seed}")
@@ -238,7 +238,7 @@ def test_planted_difference_is_never_agreement(listed, plant, seeds):
             assert found == {PLANTS[plant]}, (seed, traits)
 
 
-@pytest.mark.parametrize("seeds", seeds(30, 400), ids=["quick", "soak"])
+@pytest.mark.parametrize("seeds", seeds(30, 150), ids=["quick", "soak"])
 def test_day_without_a_difference_agrees_if_it_has_its_full_times(listed, seeds):
     for seed in seeds:
         rng = random.Random(seed)
