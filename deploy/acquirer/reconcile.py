@@ -20,7 +20,7 @@ import apsw
 import msgspec
 
 from deploy.acquirer.reconcile_accounts import Accounts, Tally, Unlisted
-from deploy.acquirer.reconcile_file import DailyFile, OtherRow
+from deploy.acquirer.reconcile_file import UNREAD_WARNINGS, DailyFile, OtherRow
 from deploy.acquirer.reconcile_ledger import LedgerSide
 from deploy.acquirer.reconcile_references import ReferenceRestorer
 from deploy.acquirer.reconcile_rules import (
@@ -146,9 +146,9 @@ class Reconciliation:
         self._accounts.read.file_rows += self._input.rows  # the reader's own count
         self._warnings = list(self._input.warnings)
         self._require_messages()
-        for part in self._input.unread:
-            if part.may_hold_rows:
-                self._store(Finding(Category.UNREAD_PART, detail=str(part)))
+        sheets = [str(each) for each in self._input.unread if each.may_hold_rows]
+        for part in (*sheets, *(e for e in self._warnings if e.endswith(UNREAD_WARNINGS))):
+            self._store(Finding(Category.UNREAD_PART, detail=part))
         if "response_code" not in self._input.columns:
             self._warnings.append(
                 "there is no response_code column: every row counts as approved"

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 import re
 import unicodedata
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -15,7 +16,7 @@ from deploy.acquirer.reconcile_references import Reference
 from deploy.acquirer.reconcile_references import parse_reference as parse_reference
 from deploy.acquirer.reconcile_references import read_as_number as read_as_number
 from deploy.acquirer.reconcile_times import parse_time
-from deploy.acquirer.reconcile_totals import StatedTotal, read_total
+from deploy.acquirer.reconcile_totals import UNREADABLE_SUM, StatedTotal, read_total
 from deploy.acquirer.reconcile_types import (
     APPROVED,
     CREDIT_TYPES,
@@ -28,6 +29,7 @@ from deploy.inputs import values, vocabulary
 from deploy.inputs.csv_table import Column, CsvTable, Row
 from deploy.inputs.header import list_headings
 from deploy.inputs.mapping import NO_MAPPING, TableMapping, format_rule
+from deploy.inputs.records import ABOVE_HEADER, ROW_IN_CELL, FormattedCell
 from deploy.inputs.values import InputError, quote
 
 _UTC_UNITS: Final = ("utc", "gmt", "z")
@@ -38,6 +40,7 @@ COLUMNS: Final = (
         ("retrieval reference number", "参照番号", "取引参照番号", "照会番号"),
         required=True,
         fallbacks=("reference", "reference number"),
+        identifies=True,
     ),
     Column(
         "original_rrn",
@@ -45,6 +48,7 @@ COLUMNS: Final = (
             *("original reference", "original reference number"),
             *("元RRN", "元参照番号", "元取引参照番号", "元照会番号"),
         ),
+        identifies=True,
     ),
     replace(vocabulary.TYPE, required=True),
     vocabulary.AMOUNT,
@@ -67,13 +71,21 @@ COLUMNS: Final = (
 
 _OTHER_TYPES: Final = {
     Category.FEE_OR_PAYOUT: re.compile(
-        r"(?!.*\b(with|incl\w*|less|net)\b)(.* )?(fees?|commission|payout)|.*手数料|振込|入金"
+        r"(?!.*\b(with(out)?|(in|ex)cl\w*|less|net|and|plus|minus|no|after|before)\b)"
+        r"([\w.']+ )*(fees?|commission|payout)|[\w ]*手数料|振込|入金"
     ),
     Category.CHARGEBACK: re.compile(
         r"(charge ?back|dispute|representment)s?( .*)?|チャージバック.*"
     ),
 }
 _AMOUNT_DIGITS: Final = 12
+_REFERENCE: Final = re.compile(r"'?(?=.*\d)(?!20\d{10})[0-9A-F]{12}")
+_SKIPPED_MESSAGE: Final = (
+    "has an RRN, but is no row of the table; correct it, or pass --map ignore.line=NUMBER"
+)
+UNREAD_WARNINGS: Final = (ROW_IN_CELL, UNREADABLE_SUM, _SKIPPED_MESSAGE)
+"""The warnings about lines that could hide a difference."""
+_MINUTE_MS: Final = 60_000
 _RESULT_WORDS: Final = frozenset({"OK", "NG"})
 
 
@@ -115,6 +127,8 @@ class DailyFile:
         self._date_column = "business_date" if is_dated else "processed_at"
         unit, heading = self.table.units.get("processed_at"), self.table.heading("processed_at")
         self._is_utc = unit in _UTC_UNITS or heading.endswith("utc")
+        self._first_signs: dict[str, tuple[bool, int]] = {}
+        """By type, whether the first approved row is negative, and its line."""
 
     def __iter__(self) -> Iterator[Message]:
         """Yield only the messages. Raise for a row that cannot be read, and warn of the others."""
@@ -132,9 +146,11 @@ class DailyFile:
         self.table.on_filtered = lambda row: store(
             _read_other_row(row, _find_type(row["type"]) or Category.UNREADABLE_ROW, "")
         )
-        for row in self.table.rows_and_totals():
+        for row in itertools.chain(self.table.rows_and_totals(), self.table.titles()):
             if row.skipped:
-                if total := read_total(row, self.table):
+                if _may_be_message(row):
+                    self.table.warn(row.line, _SKIPPED_MESSAGE)
+                elif total := read_total(row, self.table):
                     store(total)
                 continue
             kind = _find_type(row["type"])
@@ -188,19 +204,51 @@ class DailyFile:
             row.parse("business_date", parse_business_date) if "business_date" in found else 0,
             *(self._read_time(row) or (None, 1)),
         )
+        if amount and kind in CREDIT_TYPES and message.code == APPROVED:
+            self._require_same_sign(row, kind, is_negative=amount < 0)
         return Message(message, own, payment, amount < 0)
+
+    def _require_same_sign(self, row: Row, kind: str, *, is_negative: bool) -> None:
+        """Raise `InputError` if an earlier row of this type has the other sign."""
+        was_negative, line = self._first_signs.setdefault(kind, (is_negative, row.line))
+        if was_negative != is_negative:
+            raise row.error(
+                f"amount: the {kind} in line {line} has the other sign, so one of the two may "
+                "move money the other way"
+            )
+
+    @cached_property
+    def _has_compact_seconds(self) -> bool:
+        """Whether the times of day are HHMMSS, of which a spreadsheet drops the leading zeros."""
+        return any(re.fullmatch(r"\d{5,6}", each["processed_time"]) for each in self.table.scan())
 
     def _read_time(self, row: Row) -> tuple[int, int] | None:
         """Return a row's time and its resolution, from one cell or from a date and a time."""
         if (clock := row["processed_time"]) and (day := row[self._date_column]):
-            clock = clock.zfill(6) if re.fullmatch(r"\d{5}", clock) else clock  # saved as a number
-            if time := parse_time(f"{day} {clock}", is_utc=self._is_utc):
+            if re.fullmatch(r"\d{1,5}", clock) and self._has_compact_seconds:
+                clock = clock.zfill(6)
+            if time := self._parse_time(f"{day} {clock}", clock):
                 return time
         if not (text := row["processed_at"]):
             return None
-        if not (time := parse_time(text, is_utc=self._is_utc)):
+        if not (time := self._parse_time(text, text)):
             self.table.warn(row.line, "processed_at is not a date and time, and is ignored")
         return time
+
+    def _parse_time(self, text: str, cell: str) -> tuple[int, int] | None:
+        """Parse a time that ends in `cell`. A workbook stores seconds that its format hides."""
+        time = parse_time(text, is_utc=self._is_utc)
+        if time and time[1] == _MINUTE_MS and isinstance(cell, FormattedCell) and cell.conversion:
+            return time[0], _MINUTE_MS // 60
+        return time
+
+
+def _may_be_message(row: Row) -> bool:
+    """Whether a title or total has an RRN. Twelve digits alone may be a sum, a time or an id."""
+    is_title = row.skipped == ABOVE_HEADER
+    has_type = is_title and any(map(vocabulary.find_type, row.values))
+    references = filter(_REFERENCE.fullmatch, row.values if is_title else [row["rrn"]])
+    return any(has_type or not each[1:].isdigit() for each in references)
 
 
 def _read_other_row(row: Row, kind: str, detail: str) -> OtherRow:

@@ -233,6 +233,10 @@ class _Payment:
         if returned < sum_charges(charges):
             return Category.AMOUNT_DIFFERS
         if self._approved:
+            # The file may give a void another RRN, under which its amount was not compared.
+            is_recorded = any(row.type in UNDOING_TYPES for row in self._approved)
+            if is_recorded and returned not in {row.amount for row in self._approved}:
+                return Category.AMOUNT_DIFFERS
             undone = [row for row in self.expected if row.type not in UNDOING_TYPES]
             return _compare_sums(charges, undone)
         # A reversal has the amount that was asked for, and a partial approval has less.

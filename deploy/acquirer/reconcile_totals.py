@@ -25,9 +25,12 @@ from deploy.acquirer.reconcile_types import (
     Category,
     Finding,
 )
-from deploy.inputs.csv_table import TRAILER, CsvTable, Row
+from deploy.inputs.csv_table import TOTAL, TRAILER, CsvTable, Row
+from deploy.inputs.records import ABOVE_HEADER
 from deploy.inputs.summary import TableSummary, count_of
 from deploy.inputs.values import INT64_MAX, InputError, parse_date, parse_signed_amount
+
+UNREADABLE_SUM: Final = "the amount of this total cannot be read, so the total is not checked"
 
 _OTHER_TYPES: Final = frozenset(
     {Category.FEE_OR_PAYOUT, Category.CHARGEBACK, Category.UNREADABLE_ROW}
@@ -55,7 +58,7 @@ _NUMBER_COLUMNS: Final = ("amount", "rrn", "original_rrn", "type", "response_cod
 _GROUP_COLUMNS: Final = ("merchant", "terminal", "business_date")
 _SUMS: Final = "type, code = '00', count(*), sum(abs(written)), sum(written)"
 _PLAIN_LABEL: Final = re.compile(
-    r"(総?合|小|総)?計(金?額|件数)?|(grand|sub)?totals?|sum|件数|count"
+    r"(総?合|小|総)?計(金?額|件数)?|(grand|sub)?totals?(amount|count|records|rows)?|sum|総?件数|count"
 )
 _NOT_A_SUM: Final = re.compile(r"平均|最大|average|avg|max")
 _COUNT: Final = re.compile(r"(\d[\d,]*) *(?:件|rows?|records?|items?|transactions?)")
@@ -79,6 +82,9 @@ def read_total(row: Row, table: CsvTable) -> StatedTotal | None:
     cells = [unicodedata.normalize("NFKC", each).casefold() for each in row.values]
     if any(_NOT_A_SUM.search(cells[at]) for at in row.labels):
         return None
+    is_title = row.skipped == ABOVE_HEADER
+    if is_title and not row.labels:
+        return None
     numbers, has_qualifier = [], False
     positions = _find_number_positions(row, table)
     for at, cell in enumerate(cells):
@@ -87,12 +93,17 @@ def read_total(row: Row, table: CsvTable) -> StatedTotal | None:
         if (number := _parse_number(cell)) is None:
             word = re.sub(r"[\W\d_円]", "", _COUNT.sub("", cell))
             is_record_type = row.skipped == TRAILER and at == 0
+            is_sum = row.skipped == TOTAL and row.values[at] == row["amount"]
+            if is_sum and not found and at not in row.labels and re.search(r"\d", cell):
+                table.warn(row.line, UNREADABLE_SUM)
             has_qualifier |= bool(word) and not is_record_type and not _PLAIN_LABEL.fullmatch(word)
         elif at in positions and (row.values[at] == row["amount"] or not _is_date(cell)):
             numbers.append(number)
     if not numbers:
-        if row.skipped != TRAILER:
+        if row.skipped == TOTAL:
             table.warn(row.line, "a total row without a count or an amount cannot be checked")
+        return None
+    if is_title and has_qualifier:  # it may be the total of anything, such as a year's fees
         return None
     group = [row[name].removeprefix("'") for name in _GROUP_COLUMNS]
     with suppress(InputError):
@@ -117,7 +128,7 @@ def _find_number_positions(row: Row, table: CsvTable) -> set[int]:
 def _parse_number(text: str) -> int | None:
     """Return a cell's whole number without its sign, or None."""
     with suppress(InputError):
-        return abs(parse_signed_amount(text))
+        return abs(parse_signed_amount(re.sub(r"(?<=[\d円])(\.?-|也)$", "", text)))
     return None
 
 

@@ -107,6 +107,11 @@ class AppliedMapping:
             cells[AMOUNT.name] = type(text)(_convert_to_yen(text, self._factor))
         return cells
 
+    def is_translated(self, cells: Sequence[str], at: int) -> bool:
+        """Whether a `value` rule says what the cell at a position means."""
+        rules = self._mapping.values.items()
+        return any(self._found.get(name) == at and normalise(cells[at]) in e for name, e in rules)
+
     def reason_to_filter(self, record: Record) -> str:
         """Return why a filter leaves a row out; empty if none does. Raises `InputError`."""
         reason = ""

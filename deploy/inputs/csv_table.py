@@ -162,6 +162,12 @@ class CsvTable:
                 if not (reason or self._rules.reason_to_filter(record)):
                     yield self._row(record, labels)
 
+    def titles(self) -> Iterator[Row]:
+        """Yield the lines above the header that no rule ignores. They have `values` only."""
+        for line, cells, *_ in self._source.head():
+            if line < self._header.rows[0].line and line not in self.mapping.ignored_lines:
+                yield Row(self.path, line, {}, cells, totals.find_labels(cells), ABOVE_HEADER)
+
     def skip(self, row: Row, reason: str) -> None:
         """Count a row as skipped instead of read, because the caller found that it is not data."""
         self._rows -= 1
@@ -295,7 +301,8 @@ class CsvTable:
         for record in records:
             self._rules.note_line(record.line)
             doubt = "" if self.separator else self._stated.resolve(record.cells, positions)
-            labels = totals.find_labels(record.cells)
+            if labels := totals.find_labels(record.cells):
+                labels = [at for at in labels if not self._rules.is_translated(record.cells, at)]
             yield record, labels, kinds.find_reason_to_skip(record, labels), doubt
 
     def _is_final_sum(self, record: Record) -> bool:

@@ -36,7 +36,8 @@ class Column:
     `fallbacks` are less certain headings, in order of preference, and so is a heading followed by
     one of `units` in brackets. They count only if the file has no better one. A row with an
     `expected` column is preferred as the header. A `numeric` column may have thousands separators.
-    A `free_text` column may hold a word such as `Total` in a data row.
+    A `free_text` column may hold a word such as `Total` in a data row. A sheet that has a numeric
+    column beside one that `identifies` a transaction may hold rows, whatever else it lacks.
     """
 
     name: str
@@ -47,6 +48,7 @@ class Column:
     expected: bool = False
     numeric: bool = False
     free_text: bool = False
+    identifies: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +105,15 @@ class HeaderFinder:
         """List the positions of the columns that every data row fills."""
         keys = (each.name for each in self._columns if each.required or each.expected)
         return [header.matches[name][0].position for name in keys if name in header.matches]
+
+    def has_partial_table(self, source: Source) -> bool:
+        """Whether a source has rows below the headings of an identifying and a numeric column."""
+        for record in list(source.head())[:-1]:
+            matches = self._match(record.cells)
+            found = [each for each in self._columns if each.name in matches]
+            if any(each.identifies for each in found) and any(each.numeric for each in found):
+                return True
+        return False
 
     def _list_candidates(self, source: Source) -> Iterator[Header]:
         """Yield each of the first rows as a header, alone and with headings in the rows below."""

@@ -19,6 +19,10 @@ MAX_COLUMNS: Final = 16_384
 
 ABOVE_HEADER: Final = "above the header"
 REPEATED_HEADER: Final = "repeated header"
+ROW_IN_CELL: Final = (
+    "a quoted cell contains what looks like another row, which is not read as one; "
+    'if " is a ditto mark, replace it with the value'
+)
 
 _SEPARATORS: Final = {",": "commas", "\t": "tabs", ";": "semicolons", "|": "bars"}
 
@@ -121,10 +125,7 @@ class CsvSource:
             raise InputError(f"line {line}: has more than {MAX_COLUMNS:,} columns")
         warning = ""
         if spans_lines and any(self._holds_row(each, len(cells)) for each in cells):
-            warning = (
-                "a quoted cell contains what looks like another row, which is not read as one; "
-                'if " is a ditto mark, replace it with the value'
-            )
+            warning = ROW_IN_CELL
         cells = list(map(str.strip, cells))
         return Record(line, [_unwrap(e) if e[:1] == "=" else e for e in cells], warning)
 

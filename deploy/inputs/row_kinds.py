@@ -19,6 +19,8 @@ COMMENT: Final = "comment"
 
 _COMMENT: Final = re.compile(r"[#＃※]|```|以\s*上$|[(（]?\s*単位\s*[:：]")
 _COUNT: Final = re.compile(r"([\d,]+ ?(件|rows?))?")
+_CHECKOUT: Final = "会計"
+"""A register's word for a sale, which ends like the label of a total."""
 _RECORD_TYPE: Final = re.compile(
     r"(レコード|ﾚｺｰﾄﾞ|データ|行)(区分|種別|タイプ)|(record|rec|row)type"
 )
@@ -57,6 +59,8 @@ class RowKinds:
         unread = set(range(len(self._headings))) - {at for _, at in positions}
         named = (at for at in sorted(unread) if _RECORD_TYPE.fullmatch(fold(self._headings[at])))
         self._type_at = next(named, None)
+        self._first_type = ""
+        """The first row's record type. If that is `T`, it stands for a transaction."""
         self._previous: str | None = None
         """The first cell of the latest data row."""
         self._is_constant = 0 in unread
@@ -94,7 +98,8 @@ class RowKinds:
         lacking = []
         for column, at in self._positions:
             text = cells[at] if at < len(cells) else ""
-            if (at in labels and not column.free_text) or (column.expected and not text):
+            is_label = at in labels and not (column.free_text or text.endswith(_CHECKOUT))
+            if is_label or (column.expected and not text):
                 return True
             if column.numeric and at >= len(cells):
                 return True
@@ -112,7 +117,8 @@ class RowKinds:
         cells = record.cells
         if self._type_at is not None and self._type_at < len(cells):
             code = normalise(cells[self._type_at])
-            if _TRAILER_WORDS.fullmatch(code):
+            self._first_type = self._first_type or code
+            if _TRAILER_WORDS.fullmatch(code) and code != self._first_type:
                 return TRAILER
         for at in self._keys:
             if at >= len(cells) or not cells[at]:

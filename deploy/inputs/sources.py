@@ -114,6 +114,10 @@ def open_table(
         elif chosen and _continues(each, pattern) and not _find_header(each, finder):
             reason = "may continue the table, but is not read; add it or leave it out with --map"
             unread.append(UnreadPart(each.description, reason, may_hold_rows=True))
+        elif finder.has_partial_table(each) and not _find_header(each, finder):
+            rule = format_rule("ignore.sheet", each.name)
+            reason = f"has transactions under other headings; move them, or pass {rule}"
+            unread.append(UnreadPart(each.description, reason, may_hold_rows=True))
         elif each is not header.source:
             unread.append(UnreadPart(each.description, "has data, which is not read"))
     return header, unread

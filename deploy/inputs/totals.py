@@ -13,7 +13,8 @@ _CERTAIN: Final = re.compile(
     r"|(.* )?(sub|grand)[- ]?totals?"
 )
 _POSSIBLE: Final = re.compile(
-    r".*(?<!時)計|(.* )?totals?( .*)?|sum|平均値?|最大値?|件数|average|avg|max(imum)?|count"
+    r".*(?<!時)計|(.* )?totals?( .*)?|sum|平均値?|最大値?|(合計|総)?件数"
+    r"|average|avg|max(imum)?|count"
 )
 _DECORATION: Final = re.compile(r"^[\W_]+|[\W_]+$")
 _COUNT: Final = re.compile(r"[(: ] *[\d,]+ *(件|rows?)?\)?$")

@@ -14,33 +14,42 @@ from deploy.inputs.header import Column, fold
 from deploy.inputs.mapping import TableMapping, format_rule, normalise
 from deploy.inputs.records import FormattedCell, Record
 from deploy.inputs.values import InputError, quote
-from deploy.inputs.vocabulary import AMOUNT, YEN_PER_UNIT
+from deploy.inputs.vocabulary import AMOUNT, YEN_PER_UNIT, YEN_WORDS
 
 _MAX_NOTE_CHARS: Final = 2000
 _DECLARED: Final = re.compile(
     r"(?:(?:単位|通貨)(?: *[:=は\t]| )|(?:\bunits?|\bcurrency) *[:=\t])[ :\t]*([^\t)\]】。]+)"
 )
+_GROUPING: Final = re.compile(r"(?:集計|出力|管理|締め?)単位|(?:business|org\w*) units?")
+"""These say what a row covers, which matters only to a rate without a unit."""
 _DECLARED_ZONE: Final = re.compile(r"(?:time ?zone|タイムゾーン) *[:=は\t][ :\t]*([^\t)\]】。]+)")
 _LIST_SEPARATOR: Final = re.compile(r"[、,・;]|[^ :、,]+:")
 _NO_NUMBER_BEFORE: Final = r"(?<![\d千百万億])(?<!\d )"
 _ZONE: Final = re.compile(
-    rf"{_NO_NUMBER_BEFORE}(?<![a-z])((?:utc|gmt)(?: ?[-+][\d:]+)?|[pe][sd]t|ces?t)(?![a-z])"
+    rf"{_NO_NUMBER_BEFORE}(?<![a-z])((?:utc|gmt)(?: ?[-+][\d:]+)?|[pe][sd]t|ces?t)(?![a-z]|\. ?\d)"
     "|(協定世界時)"
 )
-_JAPAN_TIME: Final = re.compile(r"jst.*|asia/tokyo.*|日本.*|(utc|gmt)? ?\+0?9(:?00)?")
+_JAPAN_TIME: Final = re.compile(r"(jst|asia/tokyo|tokyo|japan|日本).*|\(?(utc|gmt)? ?\+0?9(:?00)?")
 _MONEY: Final = re.compile(
-    rf"{_NO_NUMBER_BEFORE}([千百万億]+円|ドル|ユーロ|人民元|ウォン|(?<=[(\[【])(?:銭|[$€£]|'?000s?)"
-    r"(?=[)\]】])|(?<![a-z])(?:usd|eur|gbp|cny|krw|kjpy|dollars|euros|cents|thousands?|millions?)"
-    r"(?![a-z]))(?! ?\d|以上|以下|未満|超)"
+    rf"{_NO_NUMBER_BEFORE}([千百万億]+円|1[0,]+円(?=単位)|(?<![ァ-ー])(?:ドル|ユーロ|ウォン)|人民元"
+    r"|(?<=[(\[【])(?:銭|[$€£]|'?000s?)(?=[)\]】])|(?<=\bin )[$€£]|(?<![a-z])"
+    r"(?:usd|eur|gbp|cny|krw|aud|cad|chf|hkd|sgd|twd|thb|kjpy|dollars|euros|cents|[x×] ?1,?000"
+    r"|(?:thousand|million)(?:s|(?! (?!yen|jpy|of)[a-z])))"
+    r"(?![a-z]))(?! ?\d|以上|以下|未満|超|[ァ-ヶ])"
 )
 _PERIODS: Final = {
-    "min": r"/ ?(?:分|min)|per min|毎分|分(?:間|あたり|当た?り|間あたり)|\b[rt]pm\b",
+    "min": r"/ ?(?:分|min)|per min|毎分|分(?:間?(?:あたり|当た?り)|間の?\w{0,6}数)|\b[rt]pm\b",
     "h": r"/ ?(?:時|h(?:ou)?r?\b)|per hour|毎時|時間(?:あたり|当た?り)",
     "day": r"/ ?day|件/日|per day|日(?:あたり|当た?り)",
 }
 _PERIOD: Final = re.compile("|".join(f"(?P<{name}>{e})" for name, e in _PERIODS.items()))
+_SPAN: Final = re.compile(r"\d*分間(?!隔)")
+"""A length of time, in which a rate may have been counted or only averaged."""
+_COUNTED: Final = re.compile(r"件|数|req|transactions|\b[rt]pm\b")
 _COUNTS: Final = frozenset({"件", "回", "件数", "req", "requests", "tx", "transactions"})
-_NEUTRAL: Final = _COUNTS | {"個", "点", "人", "台", "%", "税込み"}
+_NEUTRAL: Final = (
+    _COUNTS | {"個", "点", "人", "台", "%", "税込み", "税抜", "税抜き", "japanese"} | YEN_WORDS
+)
 """The units in a title that belong to other columns, or that change nothing."""
 _NAMES_A_RATE: Final = re.compile(r"/|per|[tr]ps|秒")
 _YEN_SIGN: Final = re.compile(r"^(?:[¥\\]|jpy|jp¥)")
@@ -75,7 +84,7 @@ class StatedUnits:
         text = unicodedata.normalize("NFKC", text).casefold()
         changes = [self._apply_zone(record, each) for each in _find_zones(text)]
         if self._number.name not in self._mapping.units:
-            for unit in _find_units(text, self._number):
+            for unit in _find_units(text, self._number, is_open=self._is_open(self._number)):
                 changes.append(self._apply_unit(record, self._number, unit))
         return [each for each in changes if each]
 
@@ -189,16 +198,26 @@ def _find_zones(text: str) -> Iterator[str]:
             yield "utc" if zone in ("gmt", "協定世界時", "etc/utc") else zone
 
 
-def _find_units(text: str, column: Column) -> Iterator[str]:
-    """Yield the units that a note declares, or else those that it mentions without a number."""
+def _find_units(text: str, column: Column, *, is_open: bool) -> Iterator[str]:
+    """Yield the units that a note declares, or else those that it mentions without a number.
+
+    Unless the column's unit `is_open`, a period in which nothing is counted only says what a row
+    covers, as in `peak per hour`.
+    """
+    if not (is_open and _is_rate(column)):
+        text = _GROUPING.sub("", text)
     declared = [e for found in _DECLARED.findall(text) for e in _LIST_SEPARATOR.split(found)]
     for each in declared:
-        words = [each] if fold(each) in column.units else re.split(r"[ (]", each)
+        words = [each] if fold(each) in column.units else re.split(r"[ (]|(?<=円)/", each)
         yield from filter(None, (fold(word).removesuffix("です") for word in words))
     if not _is_rate(column):
         yield from _MONEY.findall(text)
     elif not declared:
+        if is_open and not _PERIOD.search(text):
+            yield from _SPAN.findall(text)
         for found in _PERIOD.finditer(text):
+            if not (is_open or _COUNTED.search(text)):
+                break
             # In `5分間の件数`, the rate is counted in several periods.
             count = re.search(r"\d*$", text[: found.start()]) if found[0][0] in "分時日" else None
             yield f"件/{count[0] if count and count[0] != '1' else ''}{found.lastgroup}"

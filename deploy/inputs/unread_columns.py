@@ -36,7 +36,9 @@ class _Kind(NamedTuple):
 
 
 _RESULT: Final = _Kind("a result or status", words.RESULT_HEADINGS, words.SUCCESS_WORDS)
-_TYPE: Final = _Kind("a type", words.TYPE_HEADINGS, words.SALE_WORDS | {""}, "type")
+_TYPE: Final = _Kind(
+    "a type", words.TYPE_HEADINGS, words.SALE_WORDS | words.SALE_DETAIL_WORDS | {""}, "type"
+)
 _UNDONE: Final = _Kind("a cancellation or error", words.UNDONE_HEADINGS, words.NO_WORDS, "type")
 _SERVICE: Final = _Kind("a service", "", frozenset(), "service")
 _KINDS_BY_HEADING: Final = (
@@ -49,7 +51,14 @@ _KINDS_BY_HEADING: Final = (
     _RESULT,
     _TYPE,
 )
+_UNIT: Final = "a unit"
+_UNITS: Final = {
+    "amount": ("千円", "万円", "百万円"),
+    "rate": ("件/分", "件/時", "req/min", "req/h", "rpm", "tpm"),
+    "time": ("utc", "gmt"),
+}
 _KINDS_BY_VALUE: Final = {
+    **{e: _Kind(_UNIT, "", frozenset(), name) for name, units in _UNITS.items() for e in units},
     **dict.fromkeys(words.OTHER_SERVICE_WORDS, _SERVICE),
     **dict.fromkeys(words.OTHER_TYPE_WORDS, _TYPE),
     **dict.fromkeys(words.FAILURE_WORDS, _RESULT),
@@ -145,7 +154,8 @@ class UnreadColumns:
         agreeing = (_TYPE, _UNDONE) if is_undoing else ()
         for column in self._columns:
             value = values[column.position] if column.position < len(values) else ""
-            if column.kind and column.kind not in agreeing:
+            repeats_type = is_undoing and normalise(value) in words.OTHER_TYPE_WORDS
+            if column.kind and column.kind not in agreeing and not repeats_type:
                 column.count(line, value, row_type if column.kind is _TYPE else "")
             if not column.telling and 0 < len(value) <= _MAX_WORD_CHARS and not value.isdigit():
                 kind = _KINDS_BY_VALUE.get(normalise(value))
@@ -165,7 +175,10 @@ class UnreadColumns:
         harmless = [
             value for value, _ in counts if normalise(value) in (column.kind or kind).harmless
         ]
-        if kind in (_TYPE, _SERVICE) and kind.concerns not in self._found:
+        if kind.meaning == _UNIT:
+            rule = format_rule(f"unit.{kind.concerns}", "UNIT")
+            remedy = f"apply it with {rule} and ignore the column"
+        elif kind in (_TYPE, _SERVICE) and kind.concerns not in self._found:
             remedy = f"read it with {format_rule(f'column.{kind.concerns}', heading)}"
         elif word and not harmless:
             remedy = f"leave such rows out with {format_rule(f'skip.{heading}', word)}"

@@ -75,7 +75,7 @@ _TYPES: Final = {
 # Patterns for whole headings, without case, spaces, `-` and `_`.
 _CODE: Final = "(コード|区分|名|cd|code|flag|フラグ)?"
 RESULT_HEADINGS: Final = (
-    rf".*(結果|ステータス|状態|状況|成否|判定|status|result|outcome){_CODE}"
+    rf"(?!cv[vc]|avs|3d|本人認証).*(結果|ステータス|状態|状況|成否|判定|status|result|outcome){_CODE}"
     r"|(transaction|txn|tx|payment|order)state|(応答|レスポンス)(コード)?|resp(onse)?(code)?"
     r"|承認(区分|可否)"
 )
@@ -102,7 +102,8 @@ def _words(*lines: str) -> frozenset[str]:
 
 SUCCESS_WORDS: Final = _words(
     "0 00 000 0000 ok approved accepted authorised authorized success successful succeeded",
-    "complete completed done paid captured settled cleared posted processed active normal valid",
+    "complete completed done paid captured settled funded posted processed active normal valid",
+    "cleared live 契約済 契約済み",
     "承認 承認済 承認済み 成功 正常 正常終了 成立 完了 取引完了 決済完了 確定 売上 売上確定 有効",
     "済 済み 処理済 処理済み 精算済 精算済み 入金済 入金済み 稼働 稼働中 契約中 利用中 営業中 ○ 〇",
 )
@@ -113,6 +114,10 @@ FAILURE_WORDS: Final = _words(
     "無効 解約 解約済 解約済み 停止中 廃止 閉店 削除",
 )
 SALE_WORDS: Final = _words("sale payment 通常 販売", *TYPE_WORDS["SALE"])
+SALE_DETAIL_WORDS: Final = _words(
+    "chip contactless swipe swiped keyed manual ic 一括 一括払い 分割 分割払い リボ ボーナス"
+)
+"""How a card was read, or how a sale is paid off. These change no type."""
 OTHER_TYPE_WORDS: Final = _words(
     "refund refunded return void voided reversal reversed cancel cancelled canceled chargeback",
     "キャンセル 取消済 取消済み 返品済 返金済 返金済み チャージ チャージバック",
@@ -124,7 +129,7 @@ OTHER_SERVICE_WORDS: Final = _words(
 )
 """Ways to pay other than by a card of an international brand."""
 YES_WORDS: Final = _words("1 true yes y はい あり 有")
-NO_WORDS: Final = _words("0 00 000 false no n none null - いいえ なし 無 通常 正常") | {""}
+NO_WORDS: Final = _words("0 00 000 0000 false no n none null - いいえ なし 無 通常 正常") | {""}
 YEN_WORDS: Final = _words("jpy yen 392 円 日本円 ¥")
 
 

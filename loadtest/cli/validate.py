@@ -174,14 +174,29 @@ def _is_daily(file: Path, mapping: TableMapping) -> bool:
     try:
         table = _open_header(file, [*columns, SERVICE], mapping)
         first = next(table.scan(), None)
-    except InputError:
+    except HeaderError:
         return "rrn" in mapping.columns
+    except InputError:  # its reader reports the problem
+        required = [each for each in reconcile_file.COLUMNS if each.required]
+        return "rrn" in mapping.columns or (
+            _has_header(file, required, mapping)
+            and not _has_header(file, [replace(SERVICE, required=True)], mapping)
+        )
     if "service" in table.found or "rrn" not in table.found:
         return False
     if "rrn" in mapping.columns or {"original_rrn", "response_code"} & table.found.keys():
         return True
     looks_like_rrn = first is not None and bool(re.fullmatch("'?[0-9A-Fa-f]{12}", first["rrn"]))
     return "type" in table.found and (looks_like_rrn or table.heading("rrn") == "rrn")
+
+
+def _has_header(file: Path, columns: Sequence[Column], mapping: TableMapping) -> bool:
+    """Whether a table may have a header with these columns, even if it is refused."""
+    try:
+        _open_header(file, columns, mapping)
+    except InputError as problem:
+        return not isinstance(problem, HeaderError)
+    return True
 
 
 def _open_header(file: Path, columns: Sequence[Column], mapping: TableMapping) -> CsvTable:

@@ -1,6 +1,7 @@
 """Each sheet, row, unit and number format of a table is used, reported or refused."""
 
 import csv
+import pickle
 import random
 from datetime import date, datetime
 
@@ -359,3 +360,89 @@ def test_random_workbook_gives_all_its_yen_or_is_refused(book):
             with pytest.raises(InputError, match="--map"):
                 read(path)
     assert outcomes == {True, False}
+
+
+@pytest.mark.parametrize(
+    "title",
+    [
+        "集計単位：店舗",
+        "Business unit: Retail",
+        "通貨：日本円",
+        "Currency: JPY (Japanese yen)",
+        "Time zone: (GMT+09:00) Tokyo",
+        "Time zone: Japan Standard Time",
+        *("ドルチェ渋谷店", "ユーロスポーツ", "千円カット本店", "Thousand Oaks", "Est. 1990"),
+        *("（単位：円、税抜）", "単位：円/件", "金額は1円単位"),
+    ],
+)
+def test_title_that_resembles_a_foreign_unit_or_zone_needs_no_rule(text, title):
+    amounts, table = read(text(f"{title} / 時刻,金額 / 9:00,100"))
+    assert (amounts, table.summary().warnings) == (["100"], [])
+
+
+@pytest.mark.parametrize(
+    ("title", "heading", "unit"),
+    [
+        ("1分間隔で測定", "rate", ""),
+        ("5分間の平均", "TPS", ""),
+        ("Average TPS per hour", "TPS", ""),
+        ("毎時のピーク", "TPS", ""),
+        ("集計単位：1時間", "TPS", ""),
+        ("1分間の取引件数", "rate", "件/min"),
+        ("1分間の平均", "rate", None),
+        ("集計単位：1分", "rate", None),
+    ],
+)
+def test_period_in_a_title_is_a_unit_only_if_something_is_counted_in_it(text, title, heading, unit):
+    path = text(f"{title} / time,{heading} / 9:00,600")
+    if unit is None:
+        with pytest.raises(InputError, match=r"unit\.rate"):
+            read(path, columns=RATES)
+    else:
+        assert read(path, columns=RATES)[1].units["rate"] == unit
+
+
+@pytest.mark.parametrize("word", ["会計", "お会計", "Total sale"])
+def test_type_that_a_rule_maps_is_no_label_of_a_total(text, word):
+    path = text(f"時刻,種別,金額 / 9:00,{word},100 / 9:01,{word},100 / 9:02,売上,50 / ,合計,250")
+    mapping = read_mapping([f"value.type.{word}=sale"])
+    assert compile_replay(path, None, mapping=mapping).summary.rows == 3
+
+
+def test_unknown_type_that_ends_like_a_total_is_refused(text):
+    with pytest.raises(InputError, match=r"value\.type"):
+        compile_replay(text("時刻,種別,金額 / 9:00,売上,50 / 9:01,会計,100"), None)
+
+
+def test_record_type_of_the_first_row_is_no_trailer(text):
+    path = text("record_type,time,amount / T,9:00,100 / T,9:01,200")
+    assert read(path)[0] == ["100", "200"]
+
+
+@pytest.mark.parametrize(
+    "title", ["Amounts in $", "All in AUD", "Amounts x1,000", "金額は100円単位"]
+)
+def test_title_with_a_sign_or_a_factor_is_refused(text, title):
+    with pytest.raises(InputError, match=r"ignore\.line=1"):
+        read(text(f'"{title}" / 時刻,金額 / 9:00,100'))
+
+
+@pytest.mark.parametrize(
+    ("columns", "heading", "cell"),
+    [(SALES, "amount", "千円"), (SALES, "amount", "UTC"), (RATES, "rate", "req/min")],
+)
+def test_unit_or_zone_in_an_unread_column_is_refused(text, columns, heading, cell):
+    path = text(f"time,{heading},in / 9:00,600,{cell}")
+    with pytest.raises(InputError, match=r"--map unit\."):
+        read(path, columns=columns)
+    assert read(path, "ignore.column=in", columns=columns, column=heading)[0] == ["600"]
+
+
+def test_card_number_in_an_ignored_column_reaches_no_result_or_error(text):
+    card, mapping = "4111111111111111", read_mapping(["ignore.column=card"])
+    replay = compile_replay(text(f"time,amount,card / 9:00,5,{card}"), None, mapping=mapping)
+    assert card.encode() not in pickle.dumps(replay.summary)
+    for row in (f"9:00,{card}", f"{card},5", f"9:00,5,{card},x", f"9:00,x,{card}"):
+        with pytest.raises(InputError) as refusal:
+            compile_replay(text(f"time,amount,card / {row}"), None, mapping=mapping)
+        assert card not in str(refusal.value).replace(",", "")
