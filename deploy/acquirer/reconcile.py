@@ -31,7 +31,14 @@ from deploy.acquirer.reconcile_rules import (
 )
 from deploy.acquirer.reconcile_times import CLOCK_TOLERANCE_MS
 from deploy.acquirer.reconcile_totals import StatedTotal, check_totals
-from deploy.acquirer.reconcile_types import Category, FileRow, Finding, LedgerRow
+from deploy.acquirer.reconcile_types import (
+    APPROVED,
+    MESSAGE_TYPES,
+    Category,
+    FileRow,
+    Finding,
+    LedgerRow,
+)
 from deploy.acquirer.reconcile_types import Period as Period
 from deploy.inputs.mapping import NO_MAPPING, TableMapping
 from deploy.inputs.summary import TableSummary
@@ -185,6 +192,7 @@ class Reconciliation:
             acquirer = self._choose_acquirer(acquirer, [each.name for each in settings], known)
             codes = next((each.codes for each in settings if each.name == acquirer), DEFAULT_CODES)
             self._mark_conditional_approvals(codes)
+            self._warn_of_filtered_approvals(codes)
             for finding in check_totals(self._query, self._input):
                 self._store(finding)
             traits = FileTraits(
@@ -436,6 +444,19 @@ class Reconciliation:
             self._warnings.append(
                 f"rows that match ledger records outside the period: {rows:,}. If the file of "
                 "that period has them too, they took effect twice: reconcile both files together"
+            )
+
+    def _warn_of_filtered_approvals(self, codes: Codes) -> None:
+        """Point out the messages that a filter leaves out, and that may have moved money."""
+        query = """SELECT count(*), sum(abs(written)) FROM other
+            WHERE type IN (SELECT value FROM json_each(?))
+            AND code IN (SELECT value FROM json_each(?))"""
+        lists = json.dumps(sorted(MESSAGE_TYPES)), json.dumps([APPROVED, *codes.conditional])
+        ((rows, yen),) = self._query(query, *lists)
+        if rows:
+            self._warnings.append(
+                "transactions that --map leaves out, although no response code declines them: "
+                f"{rows:,}, of {yen:,} yen. They were not compared"
             )
 
     def _warn_of_copied_rows(self) -> None:

@@ -33,6 +33,9 @@ from deploy.inputs.records import ABOVE_HEADER, ROW_IN_CELL, FormattedCell
 from deploy.inputs.values import InputError, quote
 
 _UTC_UNITS: Final = ("utc", "gmt", "z")
+_CERTAIN_RRN: Final = r"'?(?=\d.*[A-F])[0-9A-F]{12}"
+_POSSIBLE_RRN: Final = r"'?(?=.*\d)(?!20\d{10})[0-9A-F]{12}"
+"""Twelve digits without a letter may also be a sum or another id."""
 
 COLUMNS: Final = (
     Column(
@@ -40,7 +43,7 @@ COLUMNS: Final = (
         ("retrieval reference number", "参照番号", "取引参照番号", "照会番号"),
         required=True,
         fallbacks=("reference", "reference number"),
-        identifies=True,
+        id_pattern=_CERTAIN_RRN,
     ),
     Column(
         "original_rrn",
@@ -48,7 +51,7 @@ COLUMNS: Final = (
             *("original reference", "original reference number"),
             *("元RRN", "元参照番号", "元取引参照番号", "元照会番号"),
         ),
-        identifies=True,
+        id_pattern=_CERTAIN_RRN,
     ),
     replace(vocabulary.TYPE, required=True),
     vocabulary.AMOUNT,
@@ -79,11 +82,11 @@ _OTHER_TYPES: Final = {
     ),
 }
 _AMOUNT_DIGITS: Final = 12
-_REFERENCE: Final = re.compile(r"'?(?=.*\d)(?!20\d{10})[0-9A-F]{12}")
 _SKIPPED_MESSAGE: Final = (
     "has an RRN, but is no row of the table; correct it, or pass --map ignore.line=NUMBER"
 )
-UNREAD_WARNINGS: Final = (ROW_IN_CELL, UNREADABLE_SUM, _SKIPPED_MESSAGE)
+_BESIDE_TABLE: Final = "has an RRN to the right of the table; move it, or give its column a heading"
+UNREAD_WARNINGS: Final = (ROW_IN_CELL, UNREADABLE_SUM, _SKIPPED_MESSAGE, _BESIDE_TABLE)
 """The warnings about lines that could hide a difference."""
 _MINUTE_MS: Final = 60_000
 _RESULT_WORDS: Final = frozenset({"OK", "NG"})
@@ -153,6 +156,9 @@ class DailyFile:
                 elif total := read_total(row, self.table):
                     store(total)
                 continue
+            beside = row.values[len(self.table.headings) :]
+            if beside and any(re.fullmatch(_CERTAIN_RRN, each) for each in beside):
+                self.table.warn(row.line, _BESIDE_TABLE)
             kind = _find_type(row["type"])
             if isinstance(kind, str) and not isinstance(kind, Category):
                 self._require_original_column(row, kind)
@@ -244,11 +250,11 @@ class DailyFile:
 
 
 def _may_be_message(row: Row) -> bool:
-    """Whether a title or total has an RRN. Twelve digits alone may be a sum, a time or an id."""
+    """Whether a title or total has an RRN."""
     is_title = row.skipped == ABOVE_HEADER
     has_type = is_title and any(map(vocabulary.find_type, row.values))
-    references = filter(_REFERENCE.fullmatch, row.values if is_title else [row["rrn"]])
-    return any(has_type or not each[1:].isdigit() for each in references)
+    pattern = _POSSIBLE_RRN if has_type else _CERTAIN_RRN
+    return any(re.fullmatch(pattern, each) for each in (row.values if is_title else [row["rrn"]]))
 
 
 def _read_other_row(row: Row, kind: str, detail: str) -> OtherRow:

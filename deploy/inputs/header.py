@@ -36,8 +36,8 @@ class Column:
     `fallbacks` are less certain headings, in order of preference, and so is a heading followed by
     one of `units` in brackets. They count only if the file has no better one. A row with an
     `expected` column is preferred as the header. A `numeric` column may have thousands separators.
-    A `free_text` column may hold a word such as `Total` in a data row. A sheet that has a numeric
-    column beside one that `identifies` a transaction may hold rows, whatever else it lacks.
+    A `free_text` column may hold a word such as `Total` in a data row. A column that identifies a
+    transaction has an `id_pattern`, for the values that can be nothing else.
     """
 
     name: str
@@ -48,7 +48,7 @@ class Column:
     expected: bool = False
     numeric: bool = False
     free_text: bool = False
-    identifies: bool = False
+    id_pattern: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,11 +107,15 @@ class HeaderFinder:
         return [header.matches[name][0].position for name in keys if name in header.matches]
 
     def has_partial_table(self, source: Source) -> bool:
-        """Whether a source has rows below the headings of an identifying and a numeric column."""
+        """Whether a source has a transaction's id, or rows below headings for ids and numbers."""
+        patterns = {each.id_pattern for each in self._columns} - {""}
+        cells = (cell for record in source.head() for cell in record.cells)
+        if any(re.fullmatch(pattern, cell) for cell in cells for pattern in patterns):
+            return True
         for record in list(source.head())[:-1]:
             matches = self._match(record.cells)
             found = [each for each in self._columns if each.name in matches]
-            if any(each.identifies for each in found) and any(each.numeric for each in found):
+            if any(each.id_pattern for each in found) and any(each.numeric for each in found):
                 return True
         return False
 

@@ -14,7 +14,7 @@ from kessai_wire.values import JST
 from loadtest.cli.validate import validate
 from node.ledger.commands import Type
 from tests.deploy.acquirer.test_reconcile_accounts import categories, other_row, time_out
-from tests.deploy.acquirer.test_reconcile_planted import AMOUNT, ORIGINAL, RRN, TIME
+from tests.deploy.acquirer.test_reconcile_planted import AMOUNT, CODE, ORIGINAL, RRN, TIME
 from tests.deploy.acquirer.trading_day import HEADER, TradingDay, format_csv
 
 HEADINGS = HEADER.split(",")
@@ -49,6 +49,7 @@ def test_unchosen_sheet_that_continues_the_table_is_an_unread_part(day, listed):
     [
         ([["参照番号", "金額", "理由"], ["00000000A001", 777, "不正利用"]], ["unread_part"]),
         ([["Refunds"], ["amount", "original_rrn"], [777, "00000000A001"]], ["unread_part"]),
+        ([["Ref", "Yen"], ["0000FFFF0000", 9000]], ["unread_part"]),
         ([["参照番号", "金額", "理由"]], []),
         ([["type", "amount"], ["SALE", 777]], []),
         ([["column", "meaning"], ["rrn", "reference"], ["amount", "yen"]], []),
@@ -186,3 +187,20 @@ def test_usual_column_of_a_processor_needs_no_rule(day, listed, heading, cells):
     day.pay(Type.REFUND, 300, of=day.pay())
     rows = [[*row, cell] for row, cell in zip(day.rows(), cells, strict=True)]
     assert listed(day, text=format_csv(rows, f"{HEADER},{heading}")) == []
+
+
+def test_reference_beside_the_table_is_an_unread_part(day, listed):
+    (row,) = day.rows()
+    for beside, expected in (("checked", []), ("0000FFFF0000", ["unread_part"])):
+        file = workbook([HEADINGS, [*row, "", beside, 9000]])
+        assert categories(listed(day, **file)) == expected
+
+
+@pytest.mark.parametrize(("code", "is_charged"), [("00", True), ("10", True), ("51", False)])
+def test_filtered_row_that_moved_money_gets_a_warning(day, run, code, is_charged):
+    with day.lost():
+        day.pay(amount=9000, terminal="T2")
+    rows = day.rows()
+    rows[-1][CODE] = code
+    result = run(day, "--map", "skip.terminal=T2", text=format_csv(rows))
+    assert ("9,000 yen" in result.stderr) == is_charged
