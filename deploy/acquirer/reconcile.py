@@ -32,12 +32,11 @@ from deploy.acquirer.reconcile_rules import (
 from deploy.acquirer.reconcile_times import CLOCK_TOLERANCE_MS
 from deploy.acquirer.reconcile_totals import StatedTotal, check_totals
 from deploy.acquirer.reconcile_types import (
-    APPROVED,
-    MESSAGE_TYPES,
     Category,
     FileRow,
     Finding,
     LedgerRow,
+    LeftOut,
 )
 from deploy.acquirer.reconcile_types import Period as Period
 from deploy.inputs.mapping import NO_MAPPING, TableMapping
@@ -121,6 +120,7 @@ class Summary(msgspec.Struct, frozen=True):
     input: TableSummary
     accounts: Accounts
     checked_totals: int
+    left_out: LeftOut = LeftOut()
 
 
 @contextmanager
@@ -192,7 +192,8 @@ class Reconciliation:
             acquirer = self._choose_acquirer(acquirer, [each.name for each in settings], known)
             codes = next((each.codes for each in settings if each.name == acquirer), DEFAULT_CODES)
             self._mark_conditional_approvals(codes)
-            self._warn_of_filtered_approvals(codes)
+            left_out = self._daily.count_left_out(codes.conditional)
+            self._warn_of_left_out(left_out)
             for finding in check_totals(self._query, self._input):
                 self._store(finding)
             traits = FileTraits(
@@ -215,6 +216,7 @@ class Reconciliation:
             self._input,
             self._accounts,
             self._ask("SELECT count(*) FROM total"),
+            left_out,
         )
 
     def check_file(self) -> tuple[TableSummary, list[tuple[str, bool, int, int]]]:
@@ -446,17 +448,13 @@ class Reconciliation:
                 "that period has them too, they took effect twice: reconcile both files together"
             )
 
-    def _warn_of_filtered_approvals(self, codes: Codes) -> None:
-        """Point out the messages that a filter leaves out, and that may have moved money."""
-        query = """SELECT count(*), sum(abs(written)) FROM other
-            WHERE type IN (SELECT value FROM json_each(?))
-            AND code IN (SELECT value FROM json_each(?))"""
-        lists = json.dumps(sorted(MESSAGE_TYPES)), json.dumps([APPROVED, *codes.conditional])
-        ((rows, yen),) = self._query(query, *lists)
-        if rows:
+    def _warn_of_left_out(self, left_out: LeftOut) -> None:
+        """Point out the rows that a rule leaves out, and that may have moved money."""
+        if left_out.approved_rows:
             self._warnings.append(
                 "transactions that --map leaves out, although no response code declines them: "
-                f"{rows:,}, of {yen:,} yen. They were not compared"
+                f"{left_out.approved_rows:,}, of {left_out.approved_minor:,} yen. "
+                "They were not compared"
             )
 
     def _warn_of_copied_rows(self) -> None:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import itertools
 import re
 import unicodedata
-from collections.abc import Callable, Iterator
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, lru_cache
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, NoReturn
 
 from deploy.acquirer.reconcile_references import Reference
 from deploy.acquirer.reconcile_references import parse_reference as parse_reference
@@ -24,18 +25,22 @@ from deploy.acquirer.reconcile_types import (
     Category,
     FileRow,
     Finding,
+    LeftOut,
 )
 from deploy.inputs import values, vocabulary
 from deploy.inputs.csv_table import Column, CsvTable, Row
 from deploy.inputs.header import list_headings
 from deploy.inputs.mapping import NO_MAPPING, TableMapping, format_rule
 from deploy.inputs.records import ABOVE_HEADER, ROW_IN_CELL, FormattedCell
-from deploy.inputs.values import InputError, quote
+from deploy.inputs.summary import IGNORED_BY_RULE
+from deploy.inputs.values import InputError, UnknownValueError, quote
 
 _UTC_UNITS: Final = ("utc", "gmt", "z")
 _CERTAIN_RRN: Final = r"'?(?=\d.*[A-F])[0-9A-F]{12}"
 _POSSIBLE_RRN: Final = r"'?(?=.*\d)(?!20\d{10})[0-9A-F]{12}"
 """Twelve digits without a letter may also be a sum or another id."""
+_WORD_SEPARATORS: Final = re.compile(r"""[\s,;|#※"=:()、]+""")
+_AMOUNT_WORD: Final = re.compile(r"(?!20\d{6})[-▲△¥\\]*\d{1,11}(\.\d+)?円?")
 
 COLUMNS: Final = (
     Column(
@@ -132,6 +137,9 @@ class DailyFile:
         self._is_utc = unit in _UTC_UNITS or heading.endswith("utc")
         self._first_signs: dict[str, tuple[bool, int]] = {}
         """By type, whether the first approved row is negative, and its line."""
+        self._left_out_rows: Counter[str] = Counter()
+        """The rows that rules leave out, by response code. "" is for those that move no money."""
+        self._left_out_yen: Counter[str] = Counter()
 
     def __iter__(self) -> Iterator[Message]:
         """Yield only the messages. Raise for a row that cannot be read, and warn of the others."""
@@ -146,9 +154,10 @@ class DailyFile:
 
     def read(self, store: Callable[[OtherRow | StatedTotal], None]) -> Iterator[Message]:
         """Yield each message, and pass every other row and total to `store`."""
-        self.table.on_filtered = lambda row: store(
-            _read_other_row(row, _find_type(row["type"]) or Category.UNREADABLE_ROW, "")
-        )
+        self._left_out_rows.clear()
+        self._left_out_yen.clear()
+        self.table.on_filtered = lambda row: store(self._leave_out(row))
+        self.table.on_note = self._check_note
         for row in itertools.chain(self.table.rows_and_totals(), self.table.titles()):
             if row.skipped:
                 if _may_be_message(row):
@@ -172,6 +181,31 @@ class DailyFile:
             else:
                 store(converted)
 
+    def count_left_out(self, conditional: Collection[str]) -> LeftOut:
+        """Count the rows that rules have left out, given the codes of conditional approvals."""
+        codes = {APPROVED, *conditional}
+        return LeftOut(
+            self._left_out_rows.total(),
+            sum(self._left_out_rows[each] for each in codes),
+            sum(self._left_out_yen[each] for each in codes),
+        )
+
+    def _leave_out(self, row: Row) -> OtherRow:
+        """Count a row that a rule leaves out. Unless its code is readable, it may be approved."""
+        other = _read_other_row(row, _find_type(row["type"]) or Category.UNREADABLE_ROW, "")
+        code = other.code if _may_move_money(row) else ""
+        self._left_out_rows[code] += 1
+        self._left_out_yen[code] += abs(other.amount)
+        return other
+
+    def _check_note(self, row: Row) -> None:
+        """Count an ignored line, or warn of a comment, if it may be a transaction."""
+        if row.skipped == IGNORED_BY_RULE:
+            if _may_move_money(row):
+                self._leave_out(row)
+        elif _may_be_message(row):
+            self.table.warn(row.line, _SKIPPED_MESSAGE)
+
     def describe_ignored_columns(self, missing: str) -> str:
         """Return a suffix for a message about a missing column, with the unrecognised headings."""
         headings = list_headings(self.table.ignored)
@@ -186,9 +220,7 @@ class DailyFile:
 
     def _convert(self, row: Row, kind: str | None) -> Message | OtherRow:
         """Parse a row whose type is a message type or a `Category`. Raises `InputError`."""
-        if kind is None:
-            expected = ", ".join((*vocabulary.TYPE_WORDS, "FEE", "PAYOUT", "CHARGEBACK"))
-            raise row.error(f"type: expected one of {expected}, not {quote(row['type'])}")
+        kind = kind or row.parse("type", _refuse_type)
         amount, found = row.parse("amount", _parse_yen), self.table.found
         if isinstance(kind, Category):
             return _read_other_row(row, kind, f"{quote(row['type'])} {amount:,}")
@@ -250,11 +282,34 @@ class DailyFile:
 
 
 def _may_be_message(row: Row) -> bool:
-    """Whether a title or total has an RRN."""
+    """Whether a title, comment or total has an RRN."""
+    is_comment = next(filter(None, row.values), "").startswith(("#", "＃", "※"))
+    if is_comment and _has_reference_and_amount(row):
+        return True
     is_title = row.skipped == ABOVE_HEADER
     has_type = is_title and any(map(vocabulary.find_type, row.values))
     pattern = _POSSIBLE_RRN if has_type else _CERTAIN_RRN
     return any(re.fullmatch(pattern, each) for each in (row.values if is_title else [row["rrn"]]))
+
+
+def _has_reference_and_amount(row: Row) -> bool:
+    """Whether a line has a word that may be an RRN, and one that may be an amount."""
+    words = _WORD_SEPARATORS.split(unicodedata.normalize("NFKC", " ".join(row.values)).upper())
+    has_reference = any(re.fullmatch(_POSSIBLE_RRN, each) for each in words)
+    return has_reference and any(map(_AMOUNT_WORD.fullmatch, words))
+
+
+def _may_move_money(row: Row) -> bool:
+    """Whether a row that is left out may be a message or a chargeback, whatever its code."""
+    if kind := _find_type(row["type"]):
+        return kind != Category.FEE_OR_PAYOUT
+    return _has_reference_and_amount(row)
+
+
+def _refuse_type(text: str) -> NoReturn:
+    """Raise the error for a type that `_find_type` does not know."""
+    expected = ", ".join((*vocabulary.TYPE_WORDS, "FEE", "PAYOUT", "CHARGEBACK"))
+    raise UnknownValueError(f"expected one of {expected}, not {quote(text)}", text)
 
 
 def _read_other_row(row: Row, kind: str, detail: str) -> OtherRow:
@@ -307,5 +362,9 @@ def _parse_code(text: str) -> str:
     code = re.sub(r"^'|\.0+$", "", values.clean(text).upper())
     is_word = code in _RESULT_WORDS or (code.isalpha() and len(code) != len(APPROVED))
     if is_word or not re.fullmatch(r"[0-9A-Z]{1,3}", code):
-        raise InputError(f"expected a response code, such as 00 or 51, not {quote(text)}")
+        message = f"expected a response code, such as 00 or 51, not {quote(text)}"
+        raise UnknownValueError(message, text)
+    if len(code) > len(APPROVED) and code.startswith("0") and code.strip("0"):
+        message = f"{quote(text)} may be an approval (00) or the code {code[1:]}"
+        raise UnknownValueError(message, text)
     return code.lstrip("0").zfill(2)

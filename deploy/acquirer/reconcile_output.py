@@ -60,7 +60,7 @@ def format_text(summary: Summary, read_findings: ReadFindings) -> Iterator[str]:
         yield ""
         amounts = {
             "payment": (
-                f", {total.acquirer_minor:,} yen at the acquirer, "
+                f", charged net of refunds: {total.acquirer_minor:,} yen at the acquirer, "
                 f"{total.ledger_minor:,} in the ledger"
             ),
             "row": f", {total.acquirer_minor:,} yen",
@@ -95,8 +95,11 @@ def _describe_result(summary: Summary) -> str:
         parts[0] += f", of which {undecided:,} cannot be decided from this file"
     if waiting := counts[Category.NOT_DELIVERED]:
         parts.append(f"{waiting:,} not yet delivered or decided")
-    if filtered := summary.accounts.categories[Unlisted.FILTERED].file_rows:
-        parts.append(f"{count_of(filtered, 'row')} left out by --map")
+    if (left_out := summary.left_out).rows:
+        parts.append(f"{count_of(left_out.rows, 'row')} left out by --map")
+    if left_out.approved_rows:
+        yen = f" ({left_out.approved_minor:,} yen)" if left_out.approved_minor else ""
+        parts[-1] += f" and not compared, of which {left_out.approved_rows:,} may be approved{yen}"
     return "; ".join(filter(None, parts)) + "."
 
 

@@ -26,9 +26,11 @@ from deploy.acquirer.reconcile_types import (
     Finding,
 )
 from deploy.inputs.csv_table import TOTAL, TRAILER, CsvTable, Row
+from deploy.inputs.mapping import format_rule
 from deploy.inputs.records import ABOVE_HEADER
 from deploy.inputs.summary import TableSummary, count_of
 from deploy.inputs.values import INT64_MAX, InputError, parse_date, parse_signed_amount
+from deploy.inputs.vocabulary import TYPE_WORDS
 
 UNREADABLE_SUM: Final = "the amount of this total cannot be read, so the total is not checked"
 
@@ -60,6 +62,13 @@ _SUMS: Final = "type, code = '00', count(*), sum(abs(written)), sum(written)"
 _PLAIN_LABEL: Final = re.compile(
     r"(総?合|小|総)?計(金?額|件数)?|(grand|sub)?totals?(amount|count|records|rows)?|sum|総?件数|count"
 )
+_SUBTOTAL: Final = re.compile(r"小 *計|sub[- ]?total")
+_TYPE_LABELS: Final = {
+    **{kind: "|".join((kind.lower(), *words)) for kind, words in TYPE_WORDS.items()},
+    "REFUND": "|".join(("refund|return|credits", *TYPE_WORDS["REFUND"])),
+    Category.FEE_OR_PAYOUT.value: "fee|commission|payout|手数料|振込",
+    Category.CHARGEBACK.value: "charge ?back|dispute|チャージバック",
+}
 _NOT_A_SUM: Final = re.compile(r"平均|最大|average|avg|max")
 _COUNT: Final = re.compile(r"(\d[\d,]*) *(?:件|rows?|records?|items?|transactions?)")
 _COUNT_HEADING: Final = re.compile(r".*件数|(.*[ _])?count|no\.?")
@@ -69,12 +78,17 @@ _Sums = list[int]
 
 
 class StatedTotal(msgspec.Struct, frozen=True):
-    """A total row or trailer. `group` has the cells that may name whose rows it adds up."""
+    """A total row or trailer. `group` has the cells that may name whose rows it adds up.
+
+    `types` has those that its label names. Only a subtotal may add up no rows at all.
+    """
 
     line: int
     numbers: list[int]
     is_qualified: bool
     group: list[str]
+    types: list[str] = []
+    is_subtotal: bool = False
 
 
 def read_total(row: Row, table: CsvTable) -> StatedTotal | None:
@@ -89,7 +103,7 @@ def read_total(row: Row, table: CsvTable) -> StatedTotal | None:
     positions = _find_number_positions(row, table)
     for at, cell in enumerate(cells):
         found = _COUNT.findall(cell) + (_NUMBER_IN_LABEL.findall(cell) if at in row.labels else [])
-        numbers += [number for each in found if (number := _parse_number(each))]
+        numbers += [number for each in found if (number := _parse_number(each)) is not None]
         if (number := _parse_number(cell)) is None:
             word = re.sub(r"[\W\d_円]", "", _COUNT.sub("", cell))
             is_record_type = row.skipped == TRAILER and at == 0
@@ -108,7 +122,11 @@ def read_total(row: Row, table: CsvTable) -> StatedTotal | None:
     group = [row[name].removeprefix("'") for name in _GROUP_COLUMNS]
     with suppress(InputError):
         group[-1] = f"{parse_date(group[-1]):%Y%m%d}"
-    return StatedTotal(row.line, numbers, has_qualifier or len(numbers) > _PLAIN_NUMBERS, group)
+    text = " ".join(cells)
+    types = [kind for kind, pattern in _TYPE_LABELS.items() if re.search(pattern, text)]
+    is_subtotal = bool(_SUBTOTAL.search(text) or (has_qualifier and row["terminal"]))
+    is_qualified = has_qualifier or len(numbers) > _PLAIN_NUMBERS
+    return StatedTotal(row.line, numbers, is_qualified, group, types, is_subtotal)
 
 
 def _find_number_positions(row: Row, table: CsvTable) -> set[int]:
@@ -161,7 +179,8 @@ def check_totals(query: Query, table: TableSummary) -> Iterator[Finding]:
             total = msgspec.json.decode(document, type=StatedTotal)
             earlier = itertools.chain(reversed(at_totals), at_headers)
             since = ([now - then for now, then in zip(above, e, strict=True)] for e in earlier)
-            if not any(_explains(each, total) for each in itertools.chain((whole, below), since)):
+            groups = itertools.chain((whole, below) if any(below) else (whole,), since)
+            if not any(_explains(each, total) for each in groups):
                 unexplained[line] = total
         (at_headers if line in starts else at_totals).append(above)
         above = [sum(each) for each in zip(above, below, strict=True)]
@@ -204,7 +223,21 @@ def _add_up(rows: Iterable[tuple[str, bool, int, int, int]]) -> _Sums:
 def _explains(sums: _Sums, total: StatedTotal) -> bool:
     """Whether a group of rows has every number of a total among its counts and sums."""
     end = _MEASURES * len(_SELECTIONS if total.is_qualified else _WHOLE_SELECTIONS)
-    return {0, *map(abs, sums[:end])}.issuperset(total.numbers)
+    if not {0, *map(abs, sums[:end])}.issuperset(total.numbers):
+        return False
+    return all(total.numbers) or _explains_zero(sums, total)
+
+
+def _explains_zero(sums: _Sums, total: StatedTotal) -> bool:
+    """Whether a total may state 0 for a group of rows. Some type always adds up to 0."""
+    if not any(sums):
+        return total.is_subtotal
+    amounts = {abs(each) for at, each in enumerate(sums) if each and at % (_MEASURES // 2)}
+    if total.is_qualified and not amounts.isdisjoint(total.numbers):
+        return True  # beside a right sum, the 0 is that of another type
+    selections = [frozenset({each}) for each in total.types] or _WHOLE_SELECTIONS
+    starts = (_MEASURES * _SELECTIONS.index(each) for each in selections)
+    return any(0 in sums[at : at + _MEASURES] for at in starts)
 
 
 def _describe_wrong_total(total: StatedTotal, whole: _Sums) -> Finding:
@@ -215,4 +248,7 @@ def _describe_wrong_total(total: StatedTotal, whole: _Sums) -> Finding:
         f"line {total.line} states {stated}; the file has {count_of(count, 'row')}, "
         f"of {gross:,} yen gross and {net:,} net"
     )
+    if not all(total.numbers):
+        rule = format_rule("ignore.line", total.line)
+        detail += f". If its 0 is no total of these rows, pass {rule}"
     return Finding(Category.TOTAL_DIFFERS, line=total.line, detail=detail)

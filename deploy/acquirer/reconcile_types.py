@@ -123,6 +123,14 @@ class LedgerRow(NamedTuple):
     is_dismissed: bool = False
 
 
+class LeftOut(msgspec.Struct, frozen=True):
+    """The rows that rules of `--map` leave out, and those of them that may have moved money."""
+
+    rows: int = 0
+    approved_rows: int = 0
+    approved_minor: int = 0
+
+
 class Finding(msgspec.Struct, frozen=True, gc=False):
     """A listed payment or part of the file. The amounts are what each side's rows charge in all.
 

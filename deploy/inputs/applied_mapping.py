@@ -9,13 +9,23 @@ from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from typing import Final
 
-from deploy.inputs.header import Column, fold, list_headings, locate_heading, unit_in_heading
-from deploy.inputs.mapping import TableMapping, format_rule, normalise
+from deploy.inputs.header import (
+    Column,
+    advise_on_unit,
+    describe_absent_heading,
+    fold,
+    list_headings,
+    locate_heading,
+    unit_in_heading,
+)
+from deploy.inputs.mapping import TableMapping, format_rule, normalise, normalise_item
 from deploy.inputs.records import BrokenCell, Record
+from deploy.inputs.summary import FILTERED_BY
 from deploy.inputs.values import InputError, clean, did_you_mean, parse_number, quote
 from deploy.inputs.vocabulary import AMOUNT, YEN_PER_UNIT
 
 _AMOUNT_PARTS: Final = re.compile(r"(\D*?)(\d{1,3}(?:,\d{3}){1,5}|\d{1,18})(\.\d{1,9})?(\D*)")
+_LIST_ITEM: Final = re.compile(r"[^,;|/，；｜／、､・･\n]+")
 _SHOWN_UNITS: Final = 6
 
 
@@ -79,6 +89,11 @@ class AppliedMapping:
         self._mapping, self._headings, self._found = mapping, headings, found
         self._check_columns({each.name: each for each in columns})
         self.units = {name: fold(unit) for name, unit in mapping.units.items()}
+        self._item_rules = {
+            each.name: {normalise_item(k): e for k, e in mapping.values[each.name].items() if k}
+            for each in columns
+            if each.is_list and each.name in mapping.values
+        }
         self._unseen_lines = set(mapping.ignored_lines)
         self._factor = Decimal(1)
         if AMOUNT.name in mapping.units:
@@ -103,6 +118,8 @@ class AppliedMapping:
         for name, replacements in self._mapping.values.items():
             if (text := replacements.get(normalise(cells.get(name, "")))) is not None:
                 cells[name] = text
+            elif name in self._item_rules and name in cells:
+                cells[name] = _translate_items(cells[name], self._item_rules[name])
         if self._factor != 1 and (text := cells.get(AMOUNT.name)):
             cells[AMOUNT.name] = type(text)(_convert_to_yen(text, self._factor))
         return cells
@@ -161,10 +178,10 @@ class AppliedMapping:
             heading = self._headings[self._found[name]]
             unit = unit_in_heading(heading)
             if unit and known[name].units and unit not in known[name].units:
-                raise InputError(
-                    f"{quote(heading)} may have a unit; give the unit with "
-                    f"{format_rule(f'unit.{name}', 'UNIT')}: {_describe_units(known[name])}"
-                )
+                advice = advise_on_unit(known[name], unit)
+                if unit not in known[name].rule_units:
+                    advice += f": {_describe_units(known[name])}"
+                raise InputError(f"{quote(heading)} may have a unit; {advice}")
 
     def _build_filter(self, kind: str, heading: str, values: Sequence[str]) -> _Filter:
         """Build the filter for a heading, or for a reader's name for a column."""
@@ -179,7 +196,7 @@ class AppliedMapping:
                     f"choose one, as in {quote(f'{heading}#2')}"
                 )
         spellings = {normalise(each): each for each in values}
-        reason = f"filtered by {quote(self._headings[position])}"
+        reason = f"{FILTERED_BY} {quote(self._headings[position])}"
         return _Filter(key, position, kind == "keep", frozenset(spellings), reason, spellings)
 
     def _locate(self, kind: str, heading: str) -> list[int]:
@@ -187,9 +204,23 @@ class AppliedMapping:
         if positions := locate_heading(heading, self._headings):
             return positions
         raise InputError(
-            f"--map {kind}: no column is headed {quote(heading)}"
-            f"{did_you_mean(heading, self._headings)}; found {list_headings(self._headings)}"
+            f"--map {kind}: {describe_absent_heading(heading, self._headings)}; "
+            f"found {list_headings(self._headings)}"
         )
+
+
+def _translate_items(text: str, replacements: Mapping[str, str]) -> str:
+    """Replace each item of a list that has a rule, or else each word of the item that has one."""
+
+    def translate_word(word: re.Match[str]) -> str:
+        """Return a word's replacement, or the word."""
+        return replacements.get(normalise_item(word[0]), word[0])
+
+    def translate_item(item: re.Match[str]) -> str:
+        """Return an item's replacement, or the item with its words replaced."""
+        return replacements.get(normalise_item(item[0]), re.sub(r"\S+", translate_word, item[0]))
+
+    return _LIST_ITEM.sub(translate_item, text)
 
 
 def _yen_per_unit(unit: str) -> Decimal | None:

@@ -14,8 +14,8 @@ from typing import Final, TypeVar
 from deploy.inputs import totals
 from deploy.inputs.applied_mapping import AppliedMapping, adapt_columns
 from deploy.inputs.header import Column as Column
-from deploy.inputs.header import HeaderFinder, fold
-from deploy.inputs.mapping import NO_MAPPING, TableMapping, format_rule
+from deploy.inputs.header import HeaderFinder, fold, locate_heading
+from deploy.inputs.mapping import NO_MAPPING, TableMapping, advise_on_value, format_rule
 from deploy.inputs.records import ABOVE_HEADER, BrokenCell, FormattedCell, MergedCell, Record
 from deploy.inputs.row_kinds import COMMENT, RowKinds
 from deploy.inputs.row_kinds import TOTAL as TOTAL
@@ -23,10 +23,10 @@ from deploy.inputs.row_kinds import TRAILER as TRAILER
 from deploy.inputs.sources import is_table as is_table
 from deploy.inputs.sources import open_table, sample_pattern
 from deploy.inputs.split_numbers import SplitNumbers
-from deploy.inputs.summary import Lines, TableSummary, UnreadPart
+from deploy.inputs.summary import IGNORED_BY_RULE, Lines, TableSummary, UnreadPart
 from deploy.inputs.units import StatedUnits
 from deploy.inputs.unread_columns import UnreadColumns
-from deploy.inputs.values import InputError, parse_signed_amount, quote
+from deploy.inputs.values import InputError, UnknownValueError, parse_signed_amount, quote
 
 _T = TypeVar("_T")
 _SPECIAL_CELLS: Final = frozenset({BrokenCell, MergedCell})
@@ -63,6 +63,8 @@ class Row:
             if isinstance(cell, FormattedCell) and cell.literal:
                 rule = format_rule("ignore.format", column)
                 hint = f"; its number format adds {quote(cell.literal)}, which {rule} leaves out"
+            elif isinstance(problem, UnknownValueError):
+                hint = f"; {advise_on_value(column, problem.text, self.values)}"
             raise self.error(f"{column}: {problem}{hint}") from problem
 
     def error(self, reason: str) -> InputError:
@@ -84,6 +86,8 @@ class CsvTable:
         self.path, self.mapping = path, mapping
         self.on_filtered: Callable[[Row], None] = lambda row: None
         """Called with each row that a filter leaves out, as the file's totals may include it."""
+        self.on_note: Callable[[Row], None] = lambda row: None
+        """Called with each comment, title of a later sheet, and line that a rule ignores."""
         with _reading(path):
             self._known = columns = adapt_columns(columns, mapping)
             finder = HeaderFinder(columns, mapping)
@@ -111,7 +115,7 @@ class CsvTable:
     def ignored(self) -> list[str]:
         """The file's headings that are not used for any known column, and that no rule names."""
         used = {*self.found.values(), *self._rules.ignored, *self._rules.filtered}
-        return [each for at, each in enumerate(self.headings) if each and at not in used]
+        return [self._label(at) for at, each in enumerate(self.headings) if each and at not in used]
 
     def __iter__(self) -> Iterator[Row]:
         """Yield the validated data rows, and count the rows that are skipped."""
@@ -125,6 +129,12 @@ class CsvTable:
         self._unread_columns = self._watch_unread_columns()
         for line in range(1, self._header.rows[0].line):
             self._skipped[ABOVE_HEADER].add(line)
+        for record in self._source.head():
+            if (
+                record.line < self._header.rows[0].line
+                and record.line in self.mapping.ignored_lines
+            ):
+                self.on_note(self._row(record, (), IGNORED_BY_RULE))
         for line, note in self._notes:
             self.warn(line, note)
         splits = SplitNumbers(
@@ -136,8 +146,9 @@ class CsvTable:
                     self._skipped[reason].add(record.line)
                     if reason in (TOTAL, TRAILER):
                         yield self._row(record, labels, reason)
-                    elif reason in (COMMENT, ABOVE_HEADER):
+                    elif reason in (COMMENT, ABOVE_HEADER, IGNORED_BY_RULE):
                         self._stated.read_note(record._replace(skipped=""))
+                        self.on_note(self._row(record, labels, reason))
                     continue
                 self._check_record(record)
                 if self.separator == ",":
@@ -202,7 +213,7 @@ class CsvTable:
         """Summarise the rows that the latest iteration over the table read and skipped."""
         return TableSummary(
             format=self._source.description,
-            columns={name: self.headings[at] for name, at in self.found.items()},
+            columns={name: self._label(at) for name, at in self.found.items()},
             ignored_columns=self.ignored,
             rows=self._rows,
             skipped=dict(self._skipped),
@@ -213,6 +224,21 @@ class CsvTable:
             ],
             unread=list(self.unread),
         )
+
+    def _label(self, at: int) -> str:
+        """Return a heading, numbered as in `金額#2` if a column that is read has it too."""
+        return self._numbered_headings.get(at, self.headings[at])
+
+    @cached_property
+    def _numbered_headings(self) -> dict[int, str]:
+        """The labels of the columns that share a heading, of which one is read, by position."""
+        groups = (locate_heading(self.headings[at], self.headings) for at in self.found.values())
+        return {
+            at: f"{self.headings[at]}#{number}"
+            for group in groups
+            if len(group) > 1
+            for number, at in enumerate(group, 1)
+        }
 
     def _watch_unread_columns(self) -> UnreadColumns:
         """Start the check of the columns that are neither read nor settled by a rule."""

@@ -12,7 +12,7 @@ from typing import Final
 from deploy.inputs.cell_kinds import kind_of
 from deploy.inputs.mapping import NO_MAPPING, TableMapping, format_rule, normalise
 from deploy.inputs.records import MergedCell, Record, Source
-from deploy.inputs.values import InputError, quote
+from deploy.inputs.values import InputError, did_you_mean, quote
 
 _DECORATION: Final = re.compile(r"[(\[](?:円|¥|jpy|yen|税込|jst|必須|任意)[)\]]|[-_*#\s\ufeff]")
 _WITH_UNIT: Final = re.compile(r"(.+?)[(\[【](.+)[)\]】]")
@@ -22,11 +22,16 @@ _MAX_HEADER_ROWS: Final = 3
 
 
 class HeaderError(InputError):
-    """No row has the required columns. `found` is the part that shows the closest row."""
+    """No row has the required columns. `found` is the part that shows the closest row.
 
-    def __init__(self, message: str, found: str, advice: str = "") -> None:
+    With `names_cause`, the message blames one rule or heading.
+    """
+
+    def __init__(
+        self, message: str, found: str, advice: str = "", *, names_cause: bool = False
+    ) -> None:
         super().__init__(message + found + advice)
-        self.found = found
+        self.found, self.names_cause = found, names_cause
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +42,8 @@ class Column:
     one of `units` in brackets. They count only if the file has no better one. A row with an
     `expected` column is preferred as the header. A `numeric` column may have thousands separators.
     A `free_text` column may hold a word such as `Total` in a data row. A column that identifies a
-    transaction has an `id_pattern`, for the values that can be nothing else.
+    transaction has an `id_pattern`, for the values that can be nothing else. `rule_units` are read
+    only after a `unit` rule. A cell of an `is_list` column may hold several items.
     """
 
     name: str
@@ -49,6 +55,8 @@ class Column:
     numeric: bool = False
     free_text: bool = False
     id_pattern: str = ""
+    rule_units: Collection[str] = ()
+    is_list: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -218,7 +226,8 @@ class HeaderFinder:
 
         def closeness(row: Header) -> tuple[int, int]:
             """Sort key for the likeliest header row: (recognised headings, non-empty cells)."""
-            return len(row.matches), sum(map(bool, row.record.cells))
+            filled = list(filter(None, row.record.cells))
+            return len(row.matches) if row.matches and not _is_data(filled) else 0, len(filled)
 
         closest = max(rows, key=closeness, default=None)
         missing = (
@@ -227,17 +236,53 @@ class HeaderFinder:
             else [e for e in self._columns if e.required]
         )
         wanted = "; ".join(" or ".join((e.name, *e.aliases)) for e in missing or self._columns)
-        found = ""
-        if closest and any(closest.record.cells):
-            found = f"; line {closest.record.line} has {list_headings(closest.record.cells)}"
+        found, headings = "", closest.record.cells if closest else []
+        if closest and any(headings):
+            found = f"; line {closest.record.line} has {list_headings(headings)}"
         for name, heading in self._mapping.columns.items():
             if any(each.name == name for each in missing):
                 rule = format_rule(f"column.{name}", heading)
-                return HeaderError(f"{rule}: no column is headed {quote(heading)}", found)
+                message = f"{rule}: {describe_absent_heading(heading, headings)}"
+                return HeaderError(message, found, names_cause=True)
+        for column, heading in itertools.product(missing, headings):
+            if message := self._describe_unknown_unit(column, heading):
+                return HeaderError(message, found, names_cause=True)
         advice = ""
         if found and missing:
             advice = f"; name a column with {format_rule(f'column.{missing[0].name}', 'HEADING')}"
         return HeaderError(f"has no header row with the columns: {wanted}", found, advice)
+
+    def _describe_unknown_unit(self, column: Column, heading: str) -> str:
+        """Name the rules for a heading that would name a column without its unit; else ""."""
+        parts = len(heading) <= _MAX_HEADING_CHARS and _WITH_UNIT.fullmatch(fold(heading))
+        if not (parts and column.units and self._spellings.get(parts[1], (None,))[0] == column):
+            return ""
+        if parts[2] in column.units:  # another rule has taken the heading
+            return ""
+        advice = advise_on_unit(column, parts[2])
+        if parts[2] not in column.rule_units:
+            advice += f" and the column with {format_rule(f'column.{column.name}', heading)}"
+        return f"{quote(heading)} may have a unit, which is not applied without a rule; {advice}"
+
+
+def _is_data(cells: Sequence[str]) -> bool:
+    """Whether a row has too many numbers and times to be a header, even if a cell is `iD`."""
+    values = sum(kind_of(each) != "text" for each in cells)
+    return values > 1 and 3 * values >= len(cells)
+
+
+def advise_on_unit(column: Column, unit: str) -> str:
+    """Name the rule that gives a column its unit, with this unit if the rule accepts it."""
+    is_known = unit in column.units or unit in column.rule_units
+    return f"give the unit with {format_rule(f'unit.{column.name}', unit if is_known else 'UNIT')}"
+
+
+def describe_absent_heading(wanted: str, headings: Sequence[str]) -> str:
+    """Say that a rule's heading is not in a header, and suggest the closest one."""
+    short = [each for each in headings if len(each) <= _MAX_HEADING_CHARS]
+    longer = next((each for each in short if fold(each).startswith(f"{fold(wanted)}(")), "")
+    hint = f" (did you mean {quote(longer)}?)" if longer else did_you_mean(wanted, short)
+    return f"no column is headed {quote(wanted)}{hint}"
 
 
 def locate_heading(wanted: str, headings: Sequence[str]) -> list[int]:

@@ -16,7 +16,7 @@ from typing import Final
 
 from deploy.inputs import files
 from deploy.inputs.toml_text import DottedThousands
-from deploy.inputs.values import InputError, did_you_mean, parse_choice, parse_integer, quote
+from deploy.inputs.values import InputError, clean, did_you_mean, parse_choice, parse_integer, quote
 
 RULES: Final = {
     "column": "column.amount=HEADING",
@@ -30,6 +30,8 @@ RULES: Final = {
 }
 """An example of each kind of rule, by its first key."""
 _PARTS: Final = ("column", "sheet", "line", "format")
+_FILTERED_COLUMNS: Final = ("service", "type")
+"""An unknown value in one of these may mark a row that is no payment."""
 
 
 @dataclass(slots=True)
@@ -53,6 +55,8 @@ class TableMapping:
     ignored_lines: set[int] = field(default_factory=set)
     ignored_formats: set[str] = field(default_factory=set)
     """The columns whose stored numbers are read without the text of their number format."""
+    spellings: dict[tuple[str, str], str] = field(default_factory=dict, compare=False)
+    """The text of each `value` rule as it was typed, by its two keys in `values`."""
 
     def __bool__(self) -> bool:
         """Whether there is any rule."""
@@ -75,7 +79,7 @@ class TableMapping:
         lists: dict[str, Iterable[object]] = {
             **{f"column.{name}": [heading] for name, heading in self.columns.items()},
             **{
-                f"value.{name}.{text}" if text else f"default.{name}": [value]
+                _value_key(name, self.spellings.get((name, text), text)): [value]
                 for name, replacements in self.values.items()
                 for text, value in replacements.items()
             },
@@ -129,18 +133,29 @@ def format_rule(key: str, value: object) -> str:
     return f"--map {shlex.quote(rule)}"
 
 
-def advise_on_value(column: str, text: str) -> str:
-    """Name the rules for a cell that a reader does not know, for the end of its error message."""
-    key = f"value.{column}.{text}" if text else f"default.{column}"
-    return (
-        f"say what it means with {format_rule(key, column.upper())}, "
-        f"or leave such rows out with {format_rule(f'skip.{column}', text)}"
-    )
+def advise_on_value(column: str, text: str, cells: Iterable[str]) -> str:
+    """Name the rules for a `text` that a reader does not know, in a row with these `cells`."""
+    if not any(normalise_item(text) in normalise_item(each) for each in cells):
+        return f"correct the --map rule that gives {column} this value"
+    advice = f"say what it means with {format_rule(_value_key(column, text), column.upper())}"
+    if column in _FILTERED_COLUMNS:
+        advice += f", or leave such rows out with {format_rule(f'skip.{column}', text)}"
+    return advice
 
 
 def normalise(text: str) -> str:
     """Return the form in which rules and cells are compared: without case, width or spacing."""
     return "".join(unicodedata.normalize("NFKC", text).casefold().split())
+
+
+def normalise_item(text: str) -> str:
+    """Return the form in which rules and list items are compared. All dashes are alike in it."""
+    return normalise(clean(text))
+
+
+def _value_key(column: str, text: str) -> str:
+    """Return the key of the rule that replaces a text in a column."""
+    return f"value.{column}.{text}" if text else f"default.{column}"
 
 
 def _split_rule(rule: str) -> tuple[str, str, str]:
@@ -197,7 +212,9 @@ def _add_rule(mapping: TableMapping, key: str, value: str) -> None:
             _set_once(mapping.units, _column_name(subject), value)
         case "value":
             column, _, text = subject.partition(".")
-            _set_once(mapping.values.setdefault(_column_name(column), {}), normalise(text), value)
+            name = _column_name(column)
+            _set_once(mapping.values.setdefault(name, {}), normalise(text), value)
+            mapping.spellings.setdefault((name, normalise(text)), text.strip())
         case "default":
             _set_once(mapping.values.setdefault(_column_name(subject), {}), "", value)
         case "keep":

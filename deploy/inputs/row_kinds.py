@@ -10,6 +10,7 @@ from deploy.inputs import totals
 from deploy.inputs.header import Column, Header, fold
 from deploy.inputs.mapping import normalise
 from deploy.inputs.records import REPEATED_HEADER, BrokenCell, MergedCell, Record
+from deploy.inputs.summary import IGNORED_BY_RULE
 
 TOTAL: Final = "total"
 """The reason for skipping a total row."""
@@ -49,7 +50,7 @@ class RowKinds:
         self._positions, self._is_final_sum = positions, is_final_sum
         self._known_lines = {
             units_line: "units",
-            **dict.fromkeys(ignored_lines, "ignored by --map"),
+            **dict.fromkeys(ignored_lines, IGNORED_BY_RULE),
         }
         self._headings = header.record.cells
         self._header_rows = [_without_merged(each.cells) for each in header.rows]

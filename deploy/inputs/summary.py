@@ -7,6 +7,10 @@ from typing import ClassVar, Final
 
 from deploy.inputs.values import quote
 
+FILTERED_BY: Final = "filtered by"
+"""The start of the reason for skipping a row that a `keep` or `skip` rule leaves out."""
+IGNORED_BY_RULE: Final = "ignored by --map"
+
 _EXAMPLES: Final = 5
 
 
@@ -35,7 +39,7 @@ class UnreadPart:
     With `may_hold_rows`, the part may have rows of the table, so the rows read may be incomplete.
     """
 
-    IGNORED: ClassVar[str] = "ignored by --map"
+    IGNORED: ClassVar[str] = IGNORED_BY_RULE
 
     place: str
     reason: str
@@ -77,6 +81,14 @@ class TableSummary:
                 if self.unread
                 else []
             ),
+        ]
+
+    def describe_left_out(self) -> list[str]:
+        """Describe the rows that each rule leaves out, for a command that prints no summary."""
+        return [
+            f"{count_of(lines.count, 'row')} left out ({reason}: {lines})"
+            for reason, lines in self.skipped.items()
+            if reason.startswith((FILTERED_BY, IGNORED_BY_RULE))
         ]
 
 

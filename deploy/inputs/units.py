@@ -10,11 +10,11 @@ import unicodedata
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from deploy.inputs.header import Column, fold
+from deploy.inputs.header import Column, advise_on_unit, fold
 from deploy.inputs.mapping import TableMapping, format_rule, normalise
 from deploy.inputs.records import FormattedCell, Record
 from deploy.inputs.values import InputError, quote
-from deploy.inputs.vocabulary import AMOUNT, YEN_PER_UNIT, YEN_WORDS
+from deploy.inputs.vocabulary import YEN_PER_UNIT, YEN_WORDS
 
 _MAX_NOTE_CHARS: Final = 2000
 _DECLARED: Final = re.compile(
@@ -139,7 +139,7 @@ class StatedUnits:
         else:
             doubt = (
                 f"its number format shows {quote(str(cell))}, which may be in another unit; "
-                f"{_advise_on_unit(column, _unit_in(cell.literal))}"
+                f"{advise_on_unit(column, _unit_in(cell.literal))}"
             )
         rule = format_rule("ignore.format", column.name)
         return f"{doubt}, or read the stored value {quote(cell.stored)} with {rule}"
@@ -167,7 +167,7 @@ class StatedUnits:
             return ""
         raise InputError(
             f"line {record.line}: states the unit {quote(unit)}, which may apply to {column.name}; "
-            f"{_advise_on_unit(column, unit)}, or disregard the line with "
+            f"{advise_on_unit(column, unit)}, or disregard the line with "
             f"{format_rule('ignore.line', record.line)}"
         )
 
@@ -238,9 +238,3 @@ def _is_rate(column: Column) -> bool:
 def _scale(column: Column, unit: str) -> object:
     """Return what a unit means in a column. It is 1 for the unit of a bare number."""
     return column.units.get(unit, 1) if isinstance(column.units, Mapping) else 1
-
-
-def _advise_on_unit(column: Column, unit: str) -> str:
-    """Name the rule that gives a column its unit, with this unit if the rule accepts it."""
-    is_known = unit in column.units or (column.name == AMOUNT.name and unit in YEN_PER_UNIT)
-    return f"give the unit with {format_rule(f'unit.{column.name}', unit if is_known else 'UNIT')}"

@@ -42,6 +42,7 @@ _TYPE: Final = _Kind(
 _UNDONE: Final = _Kind("a cancellation or error", words.UNDONE_HEADINGS, words.NO_WORDS, "type")
 _SERVICE: Final = _Kind("a service", "", frozenset(), "service")
 _KINDS_BY_HEADING: Final = (
+    _Kind("a chargeback or withheld payment", words.DISPUTED_HEADINGS, words.NO_WORDS, "rrn"),
     _Kind(
         "a result", words.VALID_HEADINGS, words.YES_WORDS | (words.SUCCESS_WORDS - words.NO_WORDS)
     ),
@@ -185,6 +186,8 @@ class UnreadColumns:
         else:
             kept = harmless[:_SHOWN_VALUES] or ["VALUE"]
             remedy = f"choose rows with {' '.join(format_rule(f'keep.{heading}', e) for e in kept)}"
+        if kind is _RESULT and "response_code" in self._concerns - set(self._found):
+            remedy = f"read it with {format_rule('column.response_code', heading)}, or {remedy}"
         return InputError(
             f"line {line}: the column {quote(heading)} is not read, but may give {kind.meaning} "
             f"({shown or quote(word)}); {remedy}, or disregard the column with "

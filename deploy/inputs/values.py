@@ -85,6 +85,14 @@ class InputError(ValueError):
     """Invalid user input. The message is complete and can be shown as it is."""
 
 
+class UnknownValueError(InputError):
+    """`text` is none of the expected words or codes. In a table, a `value` rule can explain it."""
+
+    def __init__(self, message: str, text: str = "") -> None:
+        super().__init__(message)
+        self.text = text
+
+
 class Clock(NamedTuple):
     """A time of day. `resolution_s` is 60 or 1, or 0 if it has a fraction of a second."""
 
@@ -133,8 +141,8 @@ def parse_choice(text: str, known: Iterable[str]) -> str:
     matches = [name for name in names if _fold(name) == _fold(text)]
     if len(matches) == 1:
         return matches[0]
-    raise InputError(
-        f"expected one of {', '.join(names)}, not {quote(text)}{did_you_mean(text, names)}"
+    raise UnknownValueError(
+        f"expected one of {', '.join(names)}, not {quote(text)}{did_you_mean(text, names)}", text
     )
 
 

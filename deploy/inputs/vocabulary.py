@@ -28,6 +28,7 @@ AMOUNT: Final = Column(
     fallbacks=("決済金額", "支払金額", "利用金額", "税込金額", "transaction_amount"),
     units=("円", "¥", "\\", "jpy", "yen", "税込み", "税込・円", "円・税込", "単位:円"),
     numeric=True,
+    rule_units=tuple(YEN_PER_UNIT),
 )
 TYPE: Final = Column(
     "type", ("transaction_type", "種別", "取引種別", "取引区分"), fallbacks=("区分", "txn_type")
@@ -85,8 +86,12 @@ TYPE_HEADINGS: Final = (
 )
 UNDONE_HEADINGS: Final = (
     rf"(取消し?|返品|返金|キャンセル|エラー|否認)(済み?|有無|日時?|理由)?{_CODE}"
-    r"|(is)?(void(ed)?|refund(ed)?|cancel(l?ed)?|reversed|declined?|failed|failure|error)"
-    r"(flag|at|date|reason|code)?"
+    r"|(is)?(void(ed)?|refund(ed)?|cancel(l?ed)?|reversed|declined?|failed|failure|error"
+    r"|reversal|returned|rejected)(flag|at|date|reason|code)?"
+)
+DISPUTED_HEADINGS: Final = (
+    r".*(charged?back|dispute|representment|clawback|チャージバック|異議|買い?戻).*"
+    rf"|(is|has)?(cb|fraud(ulent)?|(on)?hold|(with)?held|不正(利用)?|(支払|入金)?保留)(有無)?{_CODE}"
 )
 REMOVED_HEADINGS: Final = (
     rf"(削除|解約|無効|停止)(済み?|日時?)?{_CODE}|(is)?(deleted|disabled|terminated)(flag|at)?"

@@ -26,7 +26,7 @@ from deploy.merchants.registry import Registry
 from node.ledger.registry import Channel, Contact, Merchant
 
 CONTRACTS: Final = Column(
-    "contracts", ("contract", "services", "契約", "契約サービス"), required=True
+    "contracts", ("contract", "services", "契約", "契約サービス"), required=True, is_list=True
 )
 COLUMNS: Final = (
     replace(
@@ -38,6 +38,7 @@ COLUMNS: Final = (
         name="terminals",
         aliases=(TERMINAL.name, *TERMINAL.aliases, "tid", "端末識別番号"),
         fallbacks=("端末",),
+        is_list=True,
     ),
     CONTRACTS,
     Column("email", ("emails", "mail", "メール", "メールアドレス")),
@@ -98,7 +99,10 @@ def read(
     mapping: TableMapping = NO_MAPPING,
 ) -> Registry:
     """Read and validate a merchant file: CSV, a workbook or .toml. Raises `InputError`."""
-    return read_with_summary(path, warn, mapping)[0]
+    registry, summary = read_with_summary(path, warn, mapping)
+    for text in summary.describe_left_out() if summary else ():
+        warn(f"{path}: {text}")
+    return registry
 
 
 def read_with_summary(
@@ -219,9 +223,6 @@ def _add_terminals(terminals: dict[str, str], merchant: str, text: str) -> set[s
 
 def _table_rows(table: CsvTable, warn: Callable[[str], None]) -> _Rows:
     """Yield the merchant rows of a CSV file or workbook."""
-    absent = [each.name for each in COLUMNS if each.name not in table.found]
-    for heading in table.ignored:
-        warn(f"{table.path}: ignoring the column {quote(heading)}{did_you_mean(heading, absent)}")
 
     @cache
     def with_contracts() -> set[str]:
@@ -232,8 +233,14 @@ def _table_rows(table: CsvTable, warn: Callable[[str], None]) -> _Rows:
         # A merchant may be named `TOTAL`, but then one of its rows has contracts.
         if _has_total_label(table, row) and row["merchant"] not in with_contracts():
             table.skip(row, TOTAL)
-        else:
-            yield f"line {row.line}", {k: _unescape(k, text) for k, text in row.cells.items()}
+            continue
+        for column in ("contracts", "language"):  # a row's own error names the `value` rule
+            if not fields.is_placeholder(row[column]):
+                row.parse(column, _SINGLE_VALUED[column])
+        yield f"line {row.line}", {k: _unescape(k, text) for k, text in row.cells.items()}
+    absent = [each.name for each in COLUMNS if each.name not in table.found]
+    if ignored := [f"{quote(each)}{did_you_mean(each, absent)}" for each in table.ignored]:
+        warn(f"{table.path}: ignored columns: {', '.join(ignored)}")
 
 
 def _has_total_label(table: CsvTable, row: Row) -> bool:

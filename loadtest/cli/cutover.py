@@ -28,6 +28,7 @@ from loadtest.cli.drill_execution import run_and_print, runs_as_json
 from loadtest.cli.drill_exit import DrillCommand
 from loadtest.cli.drill_options import rate_option, seed_option
 from loadtest.cli.drill_traffic import TrafficFiles, fault_at_option, file_options
+from loadtest.cli.load_options import warn
 from loadtest.cli.real_acquirers import find_real_acquirers
 from loadtest.cli.verdict_status import EXIT_CODES
 from loadtest.client.batch import send_batch
@@ -143,7 +144,7 @@ def _with_renewal(drill: Drill, renewal: Renewal) -> Drill:
             raise
         click.echo(f"Warning: to rehearse the merchants' side too, {problem.message}", err=True)
         return drill
-    phases = sum(len(each.edges_ms()) for each in renewal.read_files()[1])
+    phases = sum(len(each.edges_ms()) for each in renewal.read_files(warn)[1])
     steady, *rest = drill.steps
     longest_s = 2 * drill.longest_s + phases * renewal.phase_s
     return msgspec.structs.replace(drill, steps=(steady, renewal, *rest), longest_s=longest_s)

@@ -56,7 +56,7 @@ class PagePath(click.ParamType[Path]):
 
 def find_drill(name: str, topology: str = "") -> Drill:
     """Load the drill that an argument names, and print its warnings. Raises `DrillError`."""
-    drill = find(name, topology)
+    drill = find(name, topology, warn)
     for warning in likely_mistakes(drill):
         warn(f"{name}: {warning}")
     return drill

@@ -14,6 +14,7 @@ import click
 from deploy import topology
 from deploy.acquirer import reconcile_file
 from deploy.acquirer.reconcile import open_reconciliation
+from deploy.acquirer.reconcile_types import Category
 from deploy.cli import params
 from deploy.cli.json_output import json_option, print_result
 from deploy.cli.map_option import map_option
@@ -56,6 +57,10 @@ _TABLE_COLUMNS: Final = {
     "replay": (AMOUNT, TIME_COLUMNS[0]),
     "rate-table": (RATE, TIME_COLUMNS[0]),
     "merchants": (registry_file.CONTRACTS, registry_file.COLUMNS[0]),
+}
+_OTHER_ROWS: Final[Mapping[str, str]] = {
+    Category.FEE_OR_PAYOUT: "fees and payouts, with the file's signs",
+    Category.CHARGEBACK: "chargebacks, with the file's signs",
 }
 
 _Warn = Callable[[str], None]
@@ -145,6 +150,7 @@ def _detect_table(file: Path, mapping: TableMapping) -> str:
 
     Prefers the kind whose columns the file has, or else the first of which it has one.
     """
+    cause = None
     for needed in (2, 1):
         for kind, columns in _TABLE_COLUMNS.items():
             names = {each.name for each in columns[:needed]}
@@ -153,12 +159,13 @@ def _detect_table(file: Path, mapping: TableMapping) -> str:
                 found = defaults.union(_open_header(file, columns[:needed], mapping).found)
             except HeaderError as problem:
                 closest = problem.found
+                cause = cause or (problem if problem.names_cause else None)
                 continue
             except InputError:
                 found = names  # its reader reports the problem
             if found == names:
                 return "daily" if kind == "replay" and _is_daily(file, mapping) else kind
-    raise InputError(
+    raise cause or InputError(
         "has no header row with an amount (replay or daily file), a rate (rate table) or contracts "
         f"(merchants){closest}; --kind lists the accepted headings, and "
         f"{format_rule('column.amount', 'HEADING')} names another"
@@ -267,7 +274,10 @@ def _read_daily(file: Path, warn: _Warn, mapping: TableMapping) -> _Understood:
         for kind, is_approved, count, amount in sums
     }
     report_warnings(file, summary, warn)
-    lines = [f"{label}: {e.count:,} for {e.amount_minor:,}" for label, e in totals.items()]
+    lines = [
+        f"{_OTHER_ROWS.get(label, label)}: {each.count:,} for {each.amount_minor:,}"
+        for label, each in totals.items()
+    ]
     return {**vars(summary), "totals": totals}, summary.describe() + lines
 
 
@@ -310,7 +320,7 @@ def _read_windows(file: Path, _: _Warn) -> _Understood:
 
 def _read_drill(file: Path, warn: _Warn) -> _Understood:
     """Validate a drill file, warn of likely mistakes, and count its steps."""
-    loaded = drill.load(file)
+    loaded = drill.load(file, warn=warn)
     choose(loaded.name, loaded.needs, loaded.on)
     for warning in drill.likely_mistakes(loaded):
         warn(f"{file}: {warning}")

@@ -10,7 +10,7 @@ thresholds = { longest_gap_ms = 1000, failed = 0 }
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any, Final
 
@@ -229,12 +229,15 @@ class Drill(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         )
 
 
-def load(path: Path, topology: str = "") -> Drill:
-    """Reads and validates a drill file; `topology` replaces its own. Raises `DrillError`."""
+def load(path: Path, topology: str = "", warn: Callable[[str], None] = lambda text: None) -> Drill:
+    """Reads and validates a drill file; `topology` replaces its own. Raises `DrillError`.
+
+    `warn` gets the warnings about the tables that the drill takes its mix and merchants from.
+    """
     try:
         raw = files.read_toml(path)
         with files.naming(path):
-            _include_mix(raw.get("load"), path.parent)
+            _include_mix(raw.get("load"), path.parent, warn)
             drill = from_plain(raw | {"name": path.stem})
             drill = msgspec.structs.replace(
                 drill,
@@ -243,6 +246,9 @@ def load(path: Path, topology: str = "") -> Drill:
                 overrides=_convert_overrides(drill.overrides),
             )
             _check_values(drill)
+            for step in drill.steps:
+                if isinstance(step, Renewal) and step.merchants:
+                    step.read_files(warn)
             _check_against_topology(drill)
             if drill.on is None and find_topology(drill.topology).rtt_ms:
                 drill = msgspec.structs.replace(drill, on=Kind.NETNS)
@@ -251,7 +257,7 @@ def load(path: Path, topology: str = "") -> Drill:
     return drill
 
 
-def _include_mix(table: object, folder: Path) -> None:
+def _include_mix(table: object, folder: Path, warn: Callable[[str], None]) -> None:
     """Replace the file name or the table in `load.mix` with the traffic mix that it holds.
 
     `load.map` has the mapping rules for that file, and is removed.
@@ -263,7 +269,9 @@ def _include_mix(table: object, folder: Path) -> None:
         rules = schema.convert(table.pop("map", []), list[str], "load.map")
         with files.naming("load.map"):
             mapping = read_mapping(rules, folder)
-        table["mix"] = msgspec.to_builtins(read_mix(files.resolve(name, folder), mapping=mapping))
+        table["mix"] = msgspec.to_builtins(
+            read_mix(files.resolve(name, folder), warn, mapping=mapping)
+        )
 
 
 def from_plain(raw: dict[str, Any]) -> Drill:
@@ -454,9 +462,9 @@ def _unsupported_reason(step: Step | Fault, topology: Topology) -> str:
     return ""
 
 
-def find(name: str, topology: str = "") -> Drill:
+def find(name: str, topology: str = "", warn: Callable[[str], None] = lambda text: None) -> Drill:
     """Load a drill by name or path, optionally for another topology. Raises `DrillError`."""
-    return load(path_of(name), topology)
+    return load(path_of(name), topology, warn)
 
 
 def path_of(name: str) -> Path:

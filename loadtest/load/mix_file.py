@@ -73,7 +73,10 @@ def read_mix(
     if replay or is_table(path):
         file = ReplayFile(path, mapping)
         mix = _fit(file)
-        report_warnings(path, file.table.summary(), warn)
+        summary = file.table.summary()
+        report_warnings(path, summary, warn)
+        for text in summary.describe_left_out():
+            warn(f"{path}: {text}")
         return mix
     if mapping:
         raise InputError(f"{path}: mapping rules apply to a CSV file or a workbook, not to TOML")

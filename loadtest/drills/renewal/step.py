@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Annotated
@@ -34,10 +35,12 @@ class Renewal(Step, frozen=True, tag="renewal"):
     phase_s: Annotated[float, msgspec.Meta(ge=2, le=600)] = 10.0
     map: tuple[str, ...] = ()
 
-    def read_files(self) -> tuple[Registry, list[Window]]:
+    def read_files(
+        self, warn: Callable[[str], None] = lambda text: None
+    ) -> tuple[Registry, list[Window]]:
         """Read the merchant registry and the sorted service windows. Raises `InputError`."""
         path = Path(self.merchants or EXAMPLE / "merchants.csv")
-        registry = registry_file.read(path, mapping=read_mapping(self.map))
+        registry = registry_file.read(path, warn, read_mapping(self.map))
         try:
             schedule = service_windows.read(Path(self.windows or EXAMPLE / "windows.toml"), 1)
         except ClusterError as problem:

@@ -15,8 +15,8 @@ from typing import Final, NamedTuple
 from deploy.inputs import values
 from deploy.inputs.csv_table import TOTAL, Column, CsvTable, Row
 from deploy.inputs.header import locate_heading
-from deploy.inputs.mapping import NO_MAPPING, TableMapping, advise_on_value, format_rule, normalise
-from deploy.inputs.values import InputError
+from deploy.inputs.mapping import NO_MAPPING, TableMapping, format_rule, normalise
+from deploy.inputs.values import InputError, UnknownValueError
 from deploy.inputs.vocabulary import AMOUNT as AMOUNT  # the released location
 from deploy.inputs.vocabulary import OTHER_SERVICE_WORDS, SERVICE, TERMINAL, TYPE, find_type
 from loadtest.client.request import TYPE_NAMES, Type
@@ -93,12 +93,7 @@ class ReplayFile:
                     continue
                 transaction = self._parse(row)
             except InputError as problem:
-                advice = "".join(
-                    f"; {advise_on_value(column, text)}"
-                    for column, text in _unknown_values(row)
-                    if str(problem).startswith(str(row.error(f"{column}: expected")))
-                )
-                raise InputError(f"{problem}{advice}{self._count_errors(row, rows)}") from problem
+                raise InputError(f"{problem}{self._count_errors(row, rows)}") from problem
             last_line = row.line
             yield transaction
         if not last_line:
@@ -217,7 +212,7 @@ def parse_payment_service(text: str) -> Service:
         return Service[values.parse_service(text).name]
     except InputError as problem:
         if normalise(text) in OTHER_SERVICE_WORDS:  # not a misspelling, so suggest nothing
-            raise InputError(str(problem).partition(" (did you mean")[0]) from problem
+            raise UnknownValueError(str(problem).partition(" (did you mean")[0], text) from problem
         raise
 
 

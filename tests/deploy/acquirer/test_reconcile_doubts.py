@@ -204,3 +204,100 @@ def test_filtered_row_that_moved_money_gets_a_warning(day, run, code, is_charged
     rows[-1][CODE] = code
     result = run(day, "--map", "skip.terminal=T2", text=format_csv(rows))
     assert ("9,000 yen" in result.stderr) == is_charged
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("# 0000FFFF0000 SALE 9000", ["unread_part"]),
+        ('"#000000120000,,SALE,9,000"', ["unread_part"]),
+        ("※0000ffff0000 ¥9000", ["unread_part"]),
+        ("# merchant 000000120000 on 20261124", []),
+        ("# 2 rows", []),
+    ],
+)
+def test_comment_with_a_reference_and_an_amount_is_an_unread_part(day, listed, line, expected):
+    table = format_csv(day.rows())
+    for text in (f"{table}{line}\n", f"{line}\n{table}"):
+        assert categories(listed(day, text=text)) == expected
+
+
+def test_whole_row_that_is_commented_out_is_listed(day, listed):
+    row = f"#{','.join(other_row('SALE', '9000'))}\n".replace("#,", "#0000FFFF0000,")
+    assert categories(listed(day, text=format_csv(day.rows()) + row)) == ["unreadable_row"]
+
+
+@pytest.mark.parametrize(
+    ("heading", "unset", "flag"),
+    [("chargeback", "N", "Y"), ("チャージバック", "0", "1"), ("Dispute Status", "", "complete")],
+)
+def test_chargeback_flag_that_is_set_needs_a_rule(day, run, heading, unset, flag):
+    def flagged(cell):
+        return format_csv([[*day.rows()[0], cell]], f"{HEADER},{heading}")
+
+    assert run(day, text=flagged(unset)).exit_code == 0
+    refused = run(day, text=flagged(flag))
+    assert (refused.exit_code, f"ignore.column={heading}" in refused.stderr) == (2, True)
+    assert run(day, "--map", f"ignore.column={heading}", text=flagged(flag)).exit_code == 0
+
+
+@pytest.mark.parametrize(
+    ("above", "below", "is_wrong"),
+    [
+        ("", "合計,,,0,,,,,,", True),
+        ("", "合計,1件,,0,,,,,,", True),
+        ("", "合計,0件,,777,,,,,,", True),
+        ("", "売上合計,,,0,,,,,,", True),
+        ("", "小計,,,0,,,,,,", True),
+        ("", "END,1,,0,0", True),
+        ("", "小計,,,777,,,,,,\n合計,,,0,,,,,,", True),
+        ("Total: 0\n", "", True),
+        ("", "返品合計,,,0,,,,,,", False),
+        ("", "END,1,,777,0", False),
+        ("", "小計,,,777,,,,,,\n小計,,,0,,,,,,", False),
+    ],
+)
+def test_total_of_zero_is_checked(day, listed, above, below, is_wrong):
+    found = listed(day, text=above + format_csv(day.rows()) + below)
+    assert categories(found) == (["total_differs"] if is_wrong else [])
+
+
+def test_total_of_zero_is_right_for_a_refunded_sale(listed):
+    day = TradingDay()
+    day.pay(Type.REFUND, 300, of=day.pay(amount=300))
+    assert listed(day, text=format_csv(day.rows()) + "合計,,,0,,,,,,") == []
+
+
+def test_three_digit_code_with_a_leading_zero_needs_a_rule(day, run, listed):
+    with day.lost():
+        day.pay()
+    rows = day.rows()
+    rows[0][CODE], rows[1][CODE] = "000", "001"
+    text, rule = format_csv(rows), "value.response_code.001"
+    assert categories(listed(day, text=text)) == ["unreadable_row"]
+    assert f"--map {rule}=" in run(day, text=text).stdout
+    assert categories(listed(day, "--map", f"{rule}=00", text=text)) == ["charged_without_sale"]
+    assert listed(day, "--map", f"{rule}=01", text=text) == []
+
+
+@pytest.mark.parametrize("rule", ["skip.terminal=T2", "ignore.line=3"])
+@pytest.mark.parametrize(
+    ("kind", "code", "is_charged"),
+    [("SALE", "00", True), ("06", "00", True), ("SALE", "10", True), ("SALE", "51", False)],
+)
+def test_conclusion_counts_approved_rows_that_a_rule_leaves_out(
+    day, run, rule, kind, code, is_charged
+):
+    with day.lost():
+        day.pay(amount=9000, terminal="T2")
+    rows = day.rows()
+    rows[-1][HEADINGS.index("type")], rows[-1][CODE] = kind, code
+    conclusion = run(day, "--map", rule, text=format_csv(rows)).stdout.splitlines()[0]
+    assert "1 row left out by --map" in conclusion
+    assert ("1 may be approved (9,000 yen)" in conclusion) == is_charged
+
+
+def test_heading_of_a_missing_refund_says_that_its_yen_are_net(day, run):
+    day.pay(Type.REFUND, 300, of=day.pay(amount=300))
+    output = run(day, text=format_csv(day.rows()[:-1])).stdout
+    assert "net of refunds: 300 yen at the acquirer, 0 in the ledger" in output

@@ -196,7 +196,7 @@ def test_filter_does_not_hide_a_row_whose_cells_have_shifted(open_table):
     [
         ("column.amout=fee", "did you mean 'amount'"),
         ("column.type=kind", "no column is headed 'kind'"),
-        ("column.amount=net(千円)", "unit.amount=UNIT"),
+        ("column.amount=net(千円)", "unit.amount=千円"),
         ("value.service.iD=e-money", "column.service=HEADING"),
         ("unit.amount=dollars", "千円"),
         ("unit.terminal=s", "has no unit"),

@@ -7,8 +7,11 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from deploy.inputs.mapping import read_mapping
 from deploy.inputs.vocabulary import AMOUNT, TYPE_WORDS
+from deploy.merchants import registry_file
 from kessai import main
+from loadtest.load.mix_file import read_mix
 
 EXPORT = """\
 会計日時,レジ,支払,処理,お支払額,結果
@@ -189,3 +192,88 @@ def test_example_in_the_manual_prints_what_the_manual_shows(tmp_path):
     for text, expected in ((rules, output), (re.sub(r"\[keep]\n.*", "", rules), refusal)):
         (tmp_path / "pos.toml").write_text(text, encoding="utf-8")
         assert kessai("validate", "pos.csv", "--map", "pos.toml").output == expected
+
+
+@pytest.mark.parametrize(
+    ("heading", "rules", "message"),
+    [
+        ("金額(千円)", [], "--map 'unit.amount=千円'"),
+        ("金額(百円)", [], "unit.amount=UNIT and the column with --map 'column.amount=金額(百円)'"),
+        ("お会計(百円)", ["column.amount=お会計"], "'お会計' (did you mean 'お会計(百円)'?)"),
+    ],
+)
+def test_heading_with_a_unit_is_named_as_the_cause(validate, heading, rules, message):
+    assert message in validate(f"time,{heading}\n0,5", *rules)["message"]
+
+
+def test_missing_header_quotes_the_headings_and_no_data_row():
+    assert "line 1 has '会計日時'" in kessai("validate", "pos.csv", "--kind", "replay").stdout
+
+
+@pytest.mark.parametrize(
+    ("text", "key", "value"),
+    [
+        (DAILY.replace("sale", "05"), "value.type.05", "sale"),
+        (DAILY.replace(",00\n", ",A\n"), "value.response_code.A", "00"),
+        ("merchant,contracts\nM1,credit;EM", "value.contracts.EM", "e-money"),
+        ("merchant,contracts,language\nM1,credit,J", "value.language.J", "ja"),
+        ("time,amount,type\n0,5,S", "value.type.S", "sale"),
+    ],
+)
+def test_unknown_value_names_the_rule_that_settles_it(validate, text, key, value):
+    assert f"--map {key}=" in validate(text)["message"]
+    assert validate(text, f"{key}={value}")["valid"]
+    assert "correct the --map rule" in validate(text, f"{key}=wrong")["message"]
+
+
+@pytest.mark.parametrize("cell", ["CR;EM", "cr、ＥＭ", "CR EM", "カード/電子マネー"])
+def test_value_rule_applies_to_each_item_of_a_list(tmp_path, cell):
+    (path := tmp_path / "shops.csv").write_text(f"merchant,contracts\nM1,{cell}", encoding="utf-8")
+    rules = [f"value.contracts.{each}" for each in ("CR=credit", "カード=credit", "EM=e-money")]
+    merchant = registry_file.read(path, mapping=read_mapping(rules)).merchants["M1"]
+    assert {each.name for each in merchant.contracts} == {"CREDIT", "E_MONEY"}
+
+
+def test_unread_result_of_a_daily_file_may_be_its_response_code(validate):
+    text = "rrn,type,amount,Result\n00000004A001,sale,500,A\n00000004A002,sale,500,R"
+    assert "--map column.response_code=Result" in validate(text)["message"]
+
+
+def test_fees_are_labelled_as_signed(validate):
+    validate(f"{DAILY},fee,-9,\n")
+    assert (
+        "fees and payouts, with the file's signs: 1 for -9" in kessai("validate", "in.csv").stdout
+    )
+
+
+def test_saved_rules_are_listed_as_they_were_written():
+    assert "value.service.iD=e-money" in kessai("validate", "pos.toml").stdout
+
+
+def test_merchant_file_lists_its_ignored_columns_once(validate):
+    result = validate("merchant,contracts,x,y\nM1,credit,1,2")
+    assert result["warnings"] == ["ignored columns: 'x', 'y'"]
+
+
+def test_summary_numbers_the_columns_that_share_a_heading(validate):
+    summary = validate("time,金額,金額\n0,1,2", "column.amount=金額#2")["summary"]
+    assert (summary["columns"]["amount"], summary["ignored_columns"]) == ("金額#2", ["金額#1"])
+
+
+def test_readers_without_a_summary_warn_of_the_rows_left_out(tmp_path):
+    path = tmp_path / "shops.csv"
+    path.write_text("merchant,contracts\nM1,credit\nM2,credit\nM3,credit")
+    warnings = []
+    registry_file.read(path, warnings.append, read_mapping(["skip.merchant=M2", "ignore.line=4"]))
+    read_mix(Path("pos.csv"), warnings.append, mapping=read_mapping(["pos.toml"]))
+    assert [each.partition(": ")[2] for each in warnings] == [
+        "1 row left out (filtered by 'merchant': line 3)",
+        "1 row left out (ignored by --map: line 4)",
+        "1 row left out (filtered by '結果': line 4)",
+    ]
+
+
+def test_drill_warns_of_the_rows_left_out_of_its_mix():
+    steps = '[[steps]]\ndo = "wait"\nfor_s = 1\n'
+    Path("mine.toml").write_text(f'title = "t"\n[load]\nmix = "pos.csv"\nmap = "pos.toml"\n{steps}')
+    assert "1 row left out (filtered by '結果'" in kessai("validate", "mine.toml").stderr
