@@ -34,6 +34,10 @@ payment takes several log entries. Many short runs meet more combinations than a
 
 _LINE_SHARE: Final = 0.3
 
+_OVERTAKING_EVERY: Final = 20
+"""One in so many runs has acquirers that often approve a payment after both of its reversals (Q6).
+It has no scheduled faults, because every failover repeats the reversals and so hides that case."""
+
 _SILENCE_SHARE: Final = 0.2
 _SILENCE_MS: Final = 3_000.0
 """In this share of runs, an acquirer is silent for the end of the safety phase. That is long enough
@@ -89,6 +93,9 @@ def generate_acquirer_plan(seed: int) -> Plan:
         silent_from = At(max(FIRST_MS, setup.safety_ms - _SILENCE_MS))
         faults.append(Fault(silent_from, FaultKind.ACQUIRER_SILENT, Target.ACQUIRER, magnitude=1.0))
     faults += _line_faults(random.Random(f"lines/{seed}"), end_ms)
+    if seed % _OVERTAKING_EVERY == _OVERTAKING_EVERY - 1:
+        setup = replace(setup, acquirers=tuple(map(_with_overtaking_reversals, acquirers)))
+        faults = []
     return replace(plan, setup=setup, faults=tuple(in_order(faults)))
 
 
@@ -121,6 +128,14 @@ def _random_acquirer(rng: random.Random, route: Acquirer) -> AcquirerSetup:
         sign_offs=share / 4,
     )
     return AcquirerSetup(settings, profile, decline_rate=rng.choice((0.0, 0.1)))
+
+
+def _with_overtaking_reversals(acquirer: AcquirerSetup) -> AcquirerSetup:
+    """Return an acquirer that forgets early reversals, and delays many payments beyond them."""
+    settings = msgspec.structs.replace(acquirer.settings, repeats=False, remembers_reversals=False)
+    late_ms = 2.0 * (settings.timeout_ms + settings.reverse_again_ms)
+    profile = replace(acquirer.profile, late_ms=late_ms, late_payments=0.3)
+    return replace(acquirer, settings=settings, profile=profile)
 
 
 def _leader_faults(rng: random.Random, timings: Timings, end_ms: float) -> Iterator[Fault]:
