@@ -131,6 +131,8 @@ class _Payment:
         self.booked = [row for row in file if row.code == APPROVED]
         self._undoing = [row for row in self.booked if row.type in UNDOING_TYPES]
         self._approved = [row for row in ledger if row.code == APPROVED]
+        if all(row.type == "REVERSAL" and row.is_unsent for row in self._approved):
+            self._approved = []  # it came before its payment, which was then never executed (C7)
         self._queued = [row for row in ledger if not row.code and not row.is_dismissed]
         self.standing, self._is_order_known = self._find_standing_rows()
         in_file = {(row.rrn, row.type) for row in self.booked}

@@ -80,6 +80,15 @@ def test_sale_and_refund_that_were_never_sent_are_listed_for_their_acquirer_only
     assert listed(day) == [("never_sent", sale.rrn, 0, 70_000)]
 
 
+@pytest.mark.parametrize("sale_arrives", [False, True])
+def test_reversal_that_came_before_its_sale_is_no_difference(day, listed, sale_arrives):
+    sale = day.ledger.command(Service.CREDIT, Type.SALE, 777)
+    assert day.ledger.do(Service.CREDIT, Type.REVERSAL, 777, of=sale.key).response_code == "00"
+    if sale_arrives:
+        day.ledger.apply(sale)
+    assert listed(day) == []
+
+
 @pytest.mark.parametrize("kind", ["REFUND", "CAPTURE", "REVERSAL"])
 @pytest.mark.parametrize("is_accepted_later", [False, True])
 def test_message_that_a_later_file_rejects_is_listed(day, listed, kind, is_accepted_later):
