@@ -61,6 +61,10 @@ class Publisher:
         self._lease = lease
         self._changed.set()
 
+    def republish(self) -> None:
+        """Write the node's record again, although it has not changed."""
+        self._changed.set()
+
     async def run(self) -> None:
         """Write the node's record to etcd whenever it or the lease changes, until cancelled."""
         while True:
@@ -133,7 +137,7 @@ class Session:
         self._watcher = Watcher(self._etcd, self._keys.prefix, self._on_watch_events, deadline_ms)
         self._publisher = Publisher(etcd, self._keys.node(me.node), me, self._lease.report_expired)
         self._recorder = EventRecorder(etcd, self._keys, me.node, me.site, clock_ms)
-        self._deadline_s = deadline_ms / 1000
+        self._deadline_s, self._lease_s = deadline_ms / 1000, lease_ms / 1000
         self._inbox: deque[Input] = deque()
         self._stepping = False
         self._timer: asyncio.TimerHandle | None = None
@@ -287,10 +291,14 @@ class Session:
             self.nodes = {}
             for pair in news.pairs:
                 self._update_node_record(pair.key, pair.value)
+            if self._node not in self.nodes:
+                self._check_record_later()
             self._step(transactions.state_from_listing(self._keys, news))
             return
         for change in news:
             self._update_node_record(change.key, change.value)
+            if change.value is None and change.key == self._keys.node(self._node):
+                self._check_record_later()
             clock = (
                 parse_author_and_time(self._keys, change.key, change.value)
                 if change.value
@@ -301,6 +309,19 @@ class Session:
             input = transactions.input_from_change(self._keys, change)
             if input is not None:
                 self._step(input)
+
+    def _check_record_later(self) -> None:
+        """Write this node's missing record again, unless a new lease brings it back first.
+
+        A delayed write can attach the record to an earlier lease, which deletes it when it expires.
+        """
+
+        def check() -> None:
+            """Republish the record if it is still missing."""
+            if self._node not in self.nodes:
+                self._publisher.republish()
+
+        self._loop.call_later(self._lease_s, check)
 
     def _update_node_record(self, key: str, value: bytes | None) -> None:
         """Cache the node record at an etcd key, or drop it if it was deleted or is invalid."""

@@ -23,7 +23,7 @@ from coordinator.election.messages import (
 from coordinator.election.session import Session
 from coordinator.etcd.client import EtcdClient
 from coordinator.event_log import read_events
-from coordinator.keyvalue import Get, KeyValue, UnsupportedVersion
+from coordinator.keyvalue import Delete, Get, KeyValue, UnsupportedVersion
 from coordinator.records import LeaderRecord, NodeRecord
 from coordinator.runtime.clocks import new_event_stamp
 from coordinator.site_switch import release_leader_key, seize_leader_key
@@ -159,6 +159,15 @@ async def test_node_record_is_republished_under_a_new_etcd_lease_after_lease_los
     assert again.epoch > won.epoch
     after = await until_async(lambda: pair_at(world, world.keys.node("a")))
     assert after.lease != before.lease
+
+
+async def test_node_record_that_disappears_under_a_valid_lease_is_republished(
+    world: SessionHarness,
+) -> None:
+    a, _ = await leader(world)
+    before = await a_lease(world, a)
+    await world.etcd_client.transact((), (Delete(before.key),))
+    assert (await a_lease(world, a)).mod_revision > before.mod_revision
 
 
 # --- Changes of the configuration -------------------------------------------------------------
