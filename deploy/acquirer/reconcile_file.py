@@ -93,6 +93,7 @@ _SKIPPED_MESSAGE: Final = (
 _BESIDE_TABLE: Final = "has an RRN to the right of the table; move it, or give its column a heading"
 UNREAD_WARNINGS: Final = (ROW_IN_CELL, UNREADABLE_SUM, _SKIPPED_MESSAGE, _BESIDE_TABLE)
 """The warnings about lines that could hide a difference."""
+_SECOND_MS: Final = 1000
 _MINUTE_MS: Final = 60_000
 _RESULT_WORDS: Final = frozenset({"OK", "NG"})
 
@@ -277,7 +278,7 @@ class DailyFile:
         """Parse a time that ends in `cell`. A workbook stores seconds that its format hides."""
         time = parse_time(text, is_utc=self._is_utc)
         if time and time[1] == _MINUTE_MS and isinstance(cell, FormattedCell) and cell.conversion:
-            return time[0], _MINUTE_MS // 60
+            return time[0], _SECOND_MS
         return time
 
 

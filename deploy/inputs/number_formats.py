@@ -1,6 +1,6 @@
 """Turns a worksheet's stored values into text, with everything that their formats add to them.
 
-Digits are never rounded away. `formatted_cells` decides what the additions mean in each column.
+Digits are never rounded away. `units` decides what the additions mean in each column.
 """
 
 from __future__ import annotations

@@ -239,6 +239,14 @@ def test_title_with_another_unit_is_refused_until_a_rule_settles_it(text, note):
             "店舗単位の売上",
         ),
         *("Created 2026-05-01 03:00 UTC", "Time zone: Asia/Tokyo", "UTC+9", "Business unit sales"),
+        "集計単位：店舗",
+        "Business unit: Retail",
+        "通貨：日本円",
+        "Currency: JPY (Japanese yen)",
+        "Time zone: (GMT+09:00) Tokyo",
+        "Time zone: Japan Standard Time",
+        *("ドルチェ渋谷店", "ユーロスポーツ", "千円カット本店", "Thousand Oaks", "Est. 1990"),
+        *("（単位：円、税抜）", "単位：円/件", "金額は1円単位"),
     ],
 )
 def test_title_that_changes_nothing_needs_no_rule(text, note):
@@ -360,24 +368,6 @@ def test_random_workbook_gives_all_its_yen_or_is_refused(book):
             with pytest.raises(InputError, match="--map"):
                 read(path)
     assert outcomes == {True, False}
-
-
-@pytest.mark.parametrize(
-    "title",
-    [
-        "集計単位：店舗",
-        "Business unit: Retail",
-        "通貨：日本円",
-        "Currency: JPY (Japanese yen)",
-        "Time zone: (GMT+09:00) Tokyo",
-        "Time zone: Japan Standard Time",
-        *("ドルチェ渋谷店", "ユーロスポーツ", "千円カット本店", "Thousand Oaks", "Est. 1990"),
-        *("（単位：円、税抜）", "単位：円/件", "金額は1円単位"),
-    ],
-)
-def test_title_that_resembles_a_foreign_unit_or_zone_needs_no_rule(text, title):
-    amounts, table = read(text(f"{title} / 時刻,金額 / 9:00,100"))
-    assert (amounts, table.summary().warnings) == (["100"], [])
 
 
 @pytest.mark.parametrize(
