@@ -14,7 +14,7 @@ import msgspec
 
 from node.engine import EngineError, Overloaded
 from node.group_commit import GroupCommit
-from node.ledger.admission import Refusal, RefusalKind
+from node.ledger.admission import Refusal, RefusalKind, final_answer
 from node.ledger.commands import Command, Receipt, Type
 from node.settings import Limits
 
@@ -45,7 +45,7 @@ class Pending:
 
     def resolve(self, answer: Answer) -> None:
         """Give this command's result to each waiting caller, marked as a replay for duplicates."""
-        first = True
+        answer, first = final_answer(self.command, answer), True
         for future in self.futures:
             if not future.done():
                 if first or not isinstance(answer, Receipt):

@@ -24,6 +24,7 @@ from kessai_wire.control_pb2 import (
 from node.ledger.admission import Refusal
 from node.ledger.apply import Interim
 from node.ledger.commands import Command, Receipt
+from node.ledger.horizon import Horizon
 from node.ledger.tables import Record, Table
 
 RECENT_BATCHES_KEPT: Final = 4096
@@ -111,10 +112,14 @@ class AuditUnavailable(EngineError):
 
 
 class InquiryResult(msgspec.Struct, frozen=True):
-    """The result of a linearizable lookup (R1); `record` is None for an unknown key."""
+    """The result of a linearizable lookup (R1); `record` is None for an unknown key.
+
+    `horizon` was read after the record. If it covers an unknown key, the payment may be archived.
+    """
 
     record: Record | None
     commit_index: int
+    horizon: Horizon = Horizon()
 
 
 def recent_batches_reply(
@@ -212,6 +217,13 @@ class Engine(Payments, Protocol):
 
     async def read_rows(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
         """Return the committed, possibly stale rows found for `keys`. Raises `StorageDown`."""
+        ...
+
+    async def read_range(self, table: Table, after: str, end: str, limit: int) -> dict[str, bytes]:
+        """Return the first `limit` committed, possibly stale rows with `after` < key < `end`.
+
+        Raises `StorageDown`.
+        """
         ...
 
     async def find_open_outboxes(self) -> list[str]:

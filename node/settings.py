@@ -53,7 +53,13 @@ class Timings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A node's limits on queues, batches, messages and log retention."""
 
-    OMIT_IF_DEFAULT: ClassVar = ("queue_delay_ms", "scrub_bytes_s", "held_rows", "stage_timing")
+    OMIT_IF_DEFAULT: ClassVar = (
+        "queue_delay_ms",
+        "scrub_bytes_s",
+        "held_rows",
+        "stage_timing",
+        "test_retention",
+    )
 
     waiting_commands: Positive = 16_384  # after a failover all terminals call at once
     batch_commands: Positive = 256
@@ -68,6 +74,7 @@ class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     scrub_bytes_s: Annotated[int, msgspec.Meta(ge=65_536)] = 8_388_608  # for the page scan
     stage_timing: bool = True  # see node/stages.py
     held_rows: Positive = 1_000_000  # changed rows that an audit or export may keep in memory
+    test_retention: bool = False  # allows fewer than 35 days, and a compressed calendar
 
 
 class Rebuild(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -51,6 +51,8 @@ MAY_CALL: Final[Mapping[str, frozenset[Role]]] = {
     CONTROL + "Held": OPERATOR,
     CONTROL + "DecideHeld": OPERATOR,
     CONTROL + "Backup": OPERATOR | {Role.BACKUP},
+    CONTROL + "Range": OPERATOR | {Role.BACKUP},
+    CONTROL + "Retain": OPERATOR | {Role.BACKUP},
     "/grpc.health.v1.Health/Check": frozenset(Role),
     "/grpc.health.v1.Health/Watch": frozenset(Role),
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": frozenset(Role),

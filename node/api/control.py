@@ -54,40 +54,40 @@ def build_handler(engine: Engine) -> grpc.GenericRpcHandler:
     return grpc.method_handlers_generic_handler(
         SERVICE,
         {
-            "Status": _unary_handler(pb.StatusRequest, status),
-            "Handover": _unary_handler(
+            "Status": unary_handler(pb.StatusRequest, status),
+            "Handover": unary_handler(
                 pb.HandoverRequest,
                 lambda request: require_embedded_engine().handover(
                     request.target[:MAX_NAME_LENGTH]
                 ),
             ),
-            "SwitchSite": _unary_handler(
+            "SwitchSite": unary_handler(
                 pb.SwitchSiteRequest,
                 lambda request: require_embedded_engine().switch_site(
                     request.site[:MAX_NAME_LENGTH]
                 ),
             ),
-            "FinishUpgrade": _unary_handler(
+            "FinishUpgrade": unary_handler(
                 pb.FinishUpgradeRequest, lambda request: engine.finish_upgrade(request.copies_min)
             ),
-            "Course": _unary_handler(
+            "Course": unary_handler(
                 pb.CourseRequest, lambda request: engine.recent_batches(request.after_index)
             ),
-            "Windows": _unary_handler(pb.WindowsRequest, lambda request: engine.read_windows()),
-            "OrderWindows": _unary_handler(
+            "Windows": unary_handler(pb.WindowsRequest, lambda request: engine.read_windows()),
+            "OrderWindows": unary_handler(
                 pb.OrderWindowsRequest, lambda request: engine.replace_windows(request.windows)
             ),
-            "Fence": _unary_handler(
+            "Fence": unary_handler(
                 pb.FenceRequest, lambda request: require_embedded_engine().fence(request.epoch)
             ),
-            "Registry": _unary_handler(pb.RowsRequest, partial(_read_rows, engine, Table.REGISTRY)),
-            "UpdateRegistry": _unary_handler(
+            "Registry": unary_handler(pb.RowsRequest, partial(_read_rows, engine, Table.REGISTRY)),
+            "UpdateRegistry": unary_handler(
                 pb.UpdateRegistryRequest, partial(_update_registry, engine)
             ),
-            "WindowHistory": _unary_handler(
+            "WindowHistory": unary_handler(
                 pb.RowsRequest, partial(_read_rows, engine, Table.HISTORY)
             ),
-            "Audit": _unary_handler(pb.AuditRequest, audit),
+            "Audit": unary_handler(pb.AuditRequest, audit),
             "Export": json_lines_handler(
                 pb.ExportRequest, lambda request: engine.export(request.at_index)
             ),
@@ -117,7 +117,7 @@ async def _update_registry(
     return pb.UpdateRegistryReply(refused=reason)
 
 
-def _unary_handler(
+def unary_handler(
     message: type[Request], serve: Callable[[Request], Awaitable[Message]]
 ) -> grpc.RpcMethodHandler[Any, Any]:
     """Wrap a coroutine function as a unary gRPC handler that maps engine errors to statuses."""

@@ -42,6 +42,9 @@ FIELDS_NAMED: Final = 32
 ELECTION_MS: Final = 100
 """Suggested retry delay while no leader is known."""
 
+ARCHIVED_RETRY_MS: Final = 2000
+"""Slows the clients that do not know that retrying an archived payment cannot help."""
+
 
 class Rejection(msgspec.Struct, frozen=True):
     """An error response with retry advice.
@@ -77,6 +80,7 @@ _REFUSAL_CODES: Final[dict[RefusalKind, grpc.StatusCode]] = {
     RefusalKind.SERVICE_RESTRICTED: grpc.StatusCode.FAILED_PRECONDITION,
     RefusalKind.NOT_CONTRACTED: grpc.StatusCode.FAILED_PRECONDITION,
     RefusalKind.WRONG_MERCHANT: grpc.StatusCode.FAILED_PRECONDITION,
+    RefusalKind.ARCHIVED: grpc.StatusCode.FAILED_PRECONDITION,
 }
 """Every other kind is bad input that only the ledger could see: INVALID_ARGUMENT, field named."""
 
@@ -123,11 +127,16 @@ def rejection_for_refusal(refusal: Refusal) -> Rejection:
     """The rejection for a request that the ledger refused without logging it."""
     code = _REFUSAL_CODES.get(refusal.kind, grpc.StatusCode.INVALID_ARGUMENT)
     fields = (FieldProblem(refusal.field, refusal.message),) if refusal.field else ()
+    # Clients that do not know the reason must take it for an unknown outcome, and keep the key.
+    in_doubt = refusal.in_doubt
     return Rejection(
-        code,
+        grpc.StatusCode.UNKNOWN if in_doubt else code,
         refusal.kind.name,
         refusal.message,
         response_code=refusal.response_code,
+        retry_same_key=in_doubt,
+        outcome_unknown=in_doubt,
+        retry_after_ms=ARCHIVED_RETRY_MS if in_doubt else 0,
         fields=fields,
         facts=refusal.facts,
     )

@@ -14,6 +14,7 @@ import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
+from coordinator.records import PROBE_KEY
 from coordinator.runtime.settings import path_addresses
 from kessai_wire import settlement_pb2 as pb
 from node.api import messages
@@ -32,7 +33,7 @@ from node.api.errors import (
 from node.api.forwarding import Relay, propagate_error, relay_requested, timing_requested
 from node.api.server import deserializer
 from node.engine import AcquirerWaits, EngineError, NotLeader, OutcomeUnknown, Payments
-from node.ledger.admission import Refusal
+from node.ledger.admission import Refusal, archived_refusal
 from node.ledger.commands import Command, Receipt
 from node.ledger.validation import FieldProblem, check_interim, check_key
 from node.loop_lag import LoopLag
@@ -229,8 +230,12 @@ class SettlementService:
         """Linearizable lookup by idempotency key (rule R1 in docs/protocol.md)."""
         if problems := check_key(request.idempotency_key):
             raise Refused(rejection_for_fields(problems))
-        current = await self._engine.inquire(request.idempotency_key)
-        return messages.inquire_reply(current, request.merchant_id)
+        key = request.idempotency_key
+        current = await self._engine.inquire(key)
+        reply = messages.inquire_reply(current, request.merchant_id)
+        if not reply.found and key != PROBE_KEY and current.horizon.covers(key):
+            raise Refused(rejection_for_refusal(archived_refusal(current.horizon.date, key)))
+        return reply
 
     async def list_nodes(self, request: pb.ListNodesRequest, context: Context) -> pb.ListNodesReply:
         """List the payment addresses of all configured nodes."""

@@ -22,7 +22,7 @@ from coordinator.runtime.settings import path_addresses
 from coordinator.tls.connections import Credentials
 from kessai_wire.control_pb2 import NodeStatus, RejectedPeer
 from node.acquirers.connection import connect_to_acquirer
-from node.api import control, held, sales
+from node.api import control, held, retention, sales
 from node.api.backup import BackupHandler
 from node.api.forwarding import Relay
 from node.embedded.cpu_pressure import CpuPacer
@@ -166,6 +166,7 @@ class Node:
         handlers = [
             control.build_handler(engine),
             held.build_handler(wiring.acquirers.held, self._tls),
+            retention.build_handler(engine, self._settings.limits.test_retention),
             sales.build_handler(SalesReader(self._store).open_day, READ_ERRORS, self._tls),
             self._backup.handler(),
         ]

@@ -185,8 +185,12 @@ class ReplicatedLedger:
             self._inquiries -= 1
         await self.confirm_leadership()
         commit_index = self._replica.state.applied
-        read = self._read if key == PROBE_KEY else self._read_for_client
-        return InquiryResult(await read(self._store.inquire, key), commit_index)
+        if key == PROBE_KEY:
+            return InquiryResult(await self._read(self._store.inquire, key), commit_index)
+        record, horizon = await self._read_for_client(
+            lambda: (self._store.inquire(key), self._store.horizon())
+        )
+        return InquiryResult(record, commit_index, horizon)
 
     def confirm_leadership(self) -> asyncio.Future[None]:
         """Return a future that resolves once a ledger read is linearizable (R1).
@@ -234,6 +238,10 @@ class ReplicatedLedger:
     async def read_rows(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
         """Return this replica's rows of a ledger table that exist among `keys`."""
         return await self._read_for_client(self._store.read_rows, table, keys)
+
+    async def read_range(self, table: Table, after: str, end: str, limit: int) -> dict[str, bytes]:
+        """Return this replica's first `limit` rows with keys between `after` and `end`."""
+        return await self._read_for_client(self._store.read_range, table, after, end, limit)
 
     async def find_open_outboxes(self) -> list[str]:
         """List the terminals with unanswered acquirer messages."""

@@ -41,7 +41,14 @@ from node.ledger.services import (
     NOT_PERMITTED,
     WORDINGS,
 )
-from node.ledger.tables import Decision, OutboxItem, Record, WorkingSet, find_pending
+from node.ledger.tables import (
+    Decision,
+    OutboxItem,
+    Record,
+    WorkingSet,
+    business_date_of,
+    find_pending,
+)
 
 OUTBOX_MAX: Final = 1000
 """The open messages of one terminal and acquirer beyond which only reversals are accepted."""
@@ -172,6 +179,8 @@ def _reverse_again(ledger: WorkingSet, reversal: OutboxItem) -> bool:
     outbox, record = ledger.outbox(key), ledger.records.get(key)
     if record and (record.receipt.rrn, record.receipt.outcome) == (reversal.rrn, Outcome.APPROVED):
         return False
+    if record is None and business_date_of(key) < ledger.horizon_date:
+        return False  # it may be an archived sale
     queued = next((item for item in outbox if item.rrn == reversal.rrn), None)
     if queued is None:
         # Its version must differ from that of any response to the first reversal.

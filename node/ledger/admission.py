@@ -9,15 +9,17 @@ from typing import Final
 import msgspec
 
 from node.ledger.commands import (
-    RESULT_TYPES,
+    WITHOUT_RECORD,
     CardWrite,
     Command,
     Dcc,
+    Outcome,
     Receipt,
     State,
     Type,
     newest_format,
 )
+from node.ledger.horizon import Horizon, archived_receipt, needs_archive, read_horizon
 from node.ledger.services import (
     BAD_INPUT,
     INVALID_AMOUNT,
@@ -25,6 +27,7 @@ from node.ledger.services import (
     KEY_REUSED,
     NAMES_ORIGINAL,
     NO_ACTION,
+    NO_RESPONSE,
     NOT_OFFERED,
     NOT_PERMITTED,
     ORIGINAL_NOT_FOUND,
@@ -48,8 +51,9 @@ from node.ledger.tables import (
 class RefusalKind(enum.StrEnum):
     """The reasons for rejecting a well-formed request without logging it.
 
-    KEY_REUSED is ALREADY_EXISTS, ORIGINAL_NOT_FOUND is NOT_FOUND, and the last four
-    are FAILED_PRECONDITION in gRPC; all others are bad input, INVALID_ARGUMENT.
+    KEY_REUSED is ALREADY_EXISTS, ORIGINAL_NOT_FOUND is NOT_FOUND, and the last five
+    are FAILED_PRECONDITION in gRPC; all others are bad input, INVALID_ARGUMENT. A refusal that is
+    `in_doubt` is UNKNOWN.
     """
 
     KEY_REUSED = "key_reused"
@@ -63,6 +67,7 @@ class RefusalKind(enum.StrEnum):
     SERVICE_RESTRICTED = "service_restricted"
     NOT_CONTRACTED = "not_contracted"
     WRONG_MERCHANT = "wrong_merchant"
+    ARCHIVED = "archived"
 
 
 MAY_CHANGE: Final = frozenset(
@@ -94,6 +99,7 @@ _REFUSAL_CODE: Final[dict[RefusalKind, str]] = {
     RefusalKind.SERVICE_RESTRICTED: NOT_OFFERED,
     RefusalKind.NOT_CONTRACTED: NOT_PERMITTED,
     RefusalKind.WRONG_MERCHANT: WRONG_TERMINAL,
+    RefusalKind.ARCHIVED: NOT_PERMITTED,
 }
 """Response codes for rejections; the default is `BAD_INPUT`."""
 
@@ -103,6 +109,7 @@ class Refusal(msgspec.Struct, frozen=True):
 
     `field` is named as in proto/settlement.proto. `facts` holds machine-readable details.
     `final` keeps the request out of the log even while other commands act on its original.
+    `in_doubt` means that the customer may have been charged all the same.
     """
 
     kind: RefusalKind
@@ -110,6 +117,7 @@ class Refusal(msgspec.Struct, frozen=True):
     message: str
     facts: tuple[tuple[str, str], ...] = ()
     final: bool = False
+    in_doubt: bool = False
 
     @property
     def may_change(self) -> bool:
@@ -119,7 +127,7 @@ class Refusal(msgspec.Struct, frozen=True):
     @property
     def response_code(self) -> str:
         """The ISO 8583 response code (field 39)."""
-        return _REFUSAL_CODE.get(self.kind, BAD_INPUT)
+        return NO_RESPONSE if self.in_doubt else _REFUSAL_CODE.get(self.kind, BAD_INPUT)
 
 
 KEY_REUSED_REFUSAL: Final = Refusal(
@@ -326,17 +334,45 @@ def wrong_state_refusal(original: Record) -> Refusal:
     )
 
 
+def archived_refusal(horizon_date: int, key: str, *, in_doubt: bool = True) -> Refusal:
+    """Build the refusal for a request that needs the record `key`, which may be archived (A2)."""
+    consequence = "it may have been settled" if in_doubt else "it cannot be changed"
+    return Refusal(
+        RefusalKind.ARCHIVED,
+        "",
+        f"{key} is not in the ledger, and business dates before {horizon_date} are archived: "
+        f"{consequence}. Ask the centre to look it up, and check the terminal's date",
+        facts=(("horizon", str(horizon_date)), ("key", key)),
+        in_doubt=in_doubt,
+    )
+
+
+def final_answer(command: Command, answer: Receipt | Refusal) -> Receipt | Refusal:
+    """Return the answer for a command's caller, which is a refusal if its receipt is ARCHIVED.
+
+    A follow-up with a recent key was certainly not executed. A reversal stays in doubt, because its
+    sender wants to know about the original.
+    """
+    if isinstance(answer, Refusal) or answer.outcome != _ARCHIVED:
+        return answer
+    date = answer.balance_minor or 0
+    if Horizon(date).covers(command.key):
+        return archived_refusal(date, command.key)
+    return archived_refusal(date, command.original_key, in_doubt=command.type == Type.REVERSAL)
+
+
 def admit(storage: LedgerStorage, commands: Sequence[Command]) -> list[Receipt | Refusal | None]:
     """Pre-check commands against the ledger: a replayed receipt, a refusal or None for each.
 
-    A `Receipt` is a replay, a `Refusal` is not logged, and None means that the command should be
-    proposed. Apply checks again and is final. Only apply checks funds, coupons, receipts, terminal
-    ownership, test tokens and expiry; it stores a decline.
+    A `Receipt` is a replay or ARCHIVED, a `Refusal` is not logged, and None means that the command
+    should be proposed. Apply checks again and is final. Only apply checks funds, coupons, receipts,
+    terminal ownership, test tokens and expiry; it stores a decline.
     """
     keys = {command.key for command in commands}
     keys.update(command.original_key for command in commands if command.original_key)
     records = storage.get(Table.RECORD, keys)
-    answers = [_admit(command, records) for command in commands]
+    horizon = read_horizon(storage)
+    answers = [_admit(command, records, horizon) for command in commands]
     if terminals := {command.terminal for command in commands if command.acquirer}:
         outboxes = read_outboxes(storage, terminals)
         for position, command in enumerate(commands):
@@ -370,11 +406,15 @@ def _replay_if_pending(command: Command, outbox: Outbox) -> Receipt | Refusal | 
     return item.pending_receipt(replayed=True) if is_retry else KEY_REUSED_REFUSAL
 
 
-def _admit(command: Command, records: dict[str, bytes]) -> Receipt | Refusal | None:
+def _admit(
+    command: Command, records: dict[str, bytes], horizon: Horizon
+) -> Receipt | Refusal | None:
     """Return a command's replayed receipt, its refusal, or None if it should be logged."""
     known = records.get(command.key)
     if known is not None:
         return replay_receipt(decode_record(known), command.fingerprint) or KEY_REUSED_REFUSAL
+    if needs_archive(horizon, command, command.original_key in records):
+        return archived_receipt(horizon, command)
     if command.type in _WITHOUT_SERVICE:
         return None
     if (command.service, command.type) not in PAIRS:
@@ -408,8 +448,9 @@ def _is_hidden_from_advice(command: Command, original: Record | None) -> bool:
     )
 
 
-_WITHOUT_SERVICE: Final = frozenset({Type.CLOSE, Type.ORDER, *RESULT_TYPES})
-ALWAYS: Final = frozenset({Type.REVERSAL, Type.ADVICE, Type.ORDER, Type.CLOSE, *RESULT_TYPES})
+_ARCHIVED: Final = int(Outcome.ARCHIVED)
+_WITHOUT_SERVICE: Final = frozenset({Type.CLOSE, Type.ORDER, *WITHOUT_RECORD})
+ALWAYS: Final = frozenset({Type.REVERSAL, Type.ADVICE, Type.ORDER, Type.CLOSE, *WITHOUT_RECORD})
 """Types accepted even for an unavailable service, so that open transactions can finish."""
 
 Answer = Receipt | Refusal | None

@@ -6,10 +6,11 @@ from typing import Final
 
 import msgspec
 
-from node.ledger import acquired, registry, windows
+from node.ledger import acquired, registry, retention, windows
 from node.ledger.admission import replay_receipt
 from node.ledger.commands import (
     RESULT_TYPES,
+    RETENTION_FORMAT,
     Command,
     Outcome,
     Receipt,
@@ -18,6 +19,7 @@ from node.ledger.commands import (
     Type,
     decode_batch,
 )
+from node.ledger.horizon import archived_receipt, needs_archive, read_horizon
 from node.ledger.rules import FOREIGN_TERMINAL, RULES, declined, key_reused_receipt, store_verdict
 from node.ledger.services import (
     AMOUNT_MAX_MINOR,
@@ -130,6 +132,7 @@ def _close_or_control_receipt(
     )
 
 
+_ARCHIVE: Final = int(Type.ARCHIVE)
 _CLOSE: Final = int(Type.CLOSE)
 _ORDER: Final = int(Type.ORDER)
 _DECLINED: Final = int(Outcome.DECLINED)
@@ -141,24 +144,35 @@ def apply_payload(storage: LedgerStorage, index: int, payload: bytes) -> tuple[R
     """Apply the log entry at `index`, and return one receipt per command, in order.
 
     All rows are read first (one `get` a table) and written last (one `put` a table). Commands see
-    what those before them in the batch did. Raises `PayloadError` for bytes this version cannot
-    read, before anything is written.
+    what those before them in the batch did, but ARCHIVE commands take effect last. Raises
+    `PayloadError` for bytes this version cannot read, before anything is written.
     """
     if not payload:
         return ()
     batch = decode_batch(payload)
     ledger = WorkingSet(storage, batch, index)
+    horizon = read_horizon(storage)
+    ledger.horizon_date = horizon.date
     # The reference number (ISO 8583 field 37) has 9 + 3 hexadecimal digits: see references.py.
     serial = f"{ledger.serial:09X}"
-    receipts = []
+    receipts: list[Receipt] = []
+    orders: list[tuple[int, Command]] = []
     for position, command in enumerate(batch.commands):
         ledger.rrn = f"{serial}{position:03X}"
         known = ledger.records.get(command.key)
-        if known is None:
-            receipts.append(_apply_new_command(ledger, command, position))
-        else:
+        if known is not None:
             receipts.append(_replay_or_decline(ledger, command, known))
+        elif command.type == _ARCHIVE and batch.log_format >= RETENTION_FORMAT:
+            orders.append((position, command))
+        elif horizon.date and needs_archive(
+            horizon, command, command.original_key in ledger.records
+        ):
+            receipts.append(archived_receipt(horizon, command))
+        else:
+            receipts.append(_apply_new_command(ledger, command, position))
     ledger.write(storage)
+    for position, command in orders:
+        receipts.insert(position, retention.apply_order(storage, command, index, batch.stamp_ms))
     return tuple(receipts)
 
 

@@ -10,26 +10,31 @@ from typing import Final, TypeVar
 import msgspec
 
 from node.ledger import registry
-from node.ledger.admission import charges_nothing
 from node.ledger.apply import apply_payload
 from node.ledger.commands import (
-    RESULT_TYPES,
+    WITHOUT_RECORD,
     Command,
     Outcome,
     Service,
     ServiceTotal,
-    State,
     Type,
     decode_batch,
 )
+from node.ledger.forward import (
+    AccountForward,
+    ClosingsForward,
+    PeriodForward,
+    add_totals,
+    decode_forward,
+)
+from node.ledger.horizon import decode_horizon, needs_archive, read_horizon
 from node.ledger.services import BEGINS, STORED_VALUE
+from node.ledger.sums import PROBLEMS_MAX, AuditSums, accumulate_record, check_record, net_minor
 from node.ledger.tables import (
     LedgerStorage,
     MemoryStorage,
     Record,
     Table,
-    account_key,
-    claim_key,
     closing_key,
     decode_account,
     decode_closing,
@@ -40,17 +45,10 @@ from node.ledger.tables import (
     decode_text,
     find_pending,
     read_outboxes,
-    terminal_of,
 )
 from node.ledger.windows import decode_revision, decode_windows
 
-PROBLEMS_MAX: Final = 100
-"""Limits the memory used to report on a badly corrupted ledger."""
-
-_UNDOES: Final = frozenset({Type.VOID, Type.CANCEL, Type.REVERSAL, Type.ADVICE})
-_UNDONE: Final = frozenset({State.VOIDED, State.REVERSED, State.NOT_DONE})
 _RESOLVING: Final = frozenset({Type.RESOLVE, Type.REVERSAL})
-ADDS: Final = frozenset({Type.TOP_UP, Type.EARN})
 
 UNSUMMED: Final[dict[Table, Callable[[bytes], object]]] = {
     Table.WINDOWS: decode_windows,
@@ -60,41 +58,11 @@ UNSUMMED: Final[dict[Table, Callable[[bytes], object]]] = {
     Table.OWNER: decode_text,
     Table.OUTBOX: decode_outbox,
     Table.DECISION: decode_decision,
+    Table.HORIZON: decode_horizon,
 }
 """Decoders of the tables that cannot be recomputed from the records."""
 
 Row = TypeVar("Row")
-_Place = tuple[str, int, int]
-
-
-class FollowUpSums(msgspec.Struct, array_like=True):
-    """The sums of the approved captures, refunds and cancellations of one transaction."""
-
-    captured_minor: int = 0
-    refunded_minor: int = 0
-    undone: int = 0
-    reversed: bool = False
-
-
-class AuditSums(msgspec.Struct):
-    """Totals and balances recomputed from the records, and the problems found.
-
-    `sums` is keyed by terminal, service and close number.
-    """
-
-    sums: dict[_Place, ServiceTotal] = msgspec.field(default_factory=dict)
-    acts: dict[str, FollowUpSums] = msgspec.field(default_factory=dict)
-    live_minor: dict[int, int] = msgspec.field(default_factory=dict)
-    balances: dict[str, int] = msgspec.field(default_factory=dict)
-    coupons: dict[str, str] = msgspec.field(default_factory=dict)
-    claims: dict[str, str] = msgspec.field(default_factory=dict)
-    closes: dict[str, tuple[ServiceTotal, ...]] = msgspec.field(default_factory=dict)
-    problems: list[str] = msgspec.field(default_factory=list)
-
-    def add_problem(self, problem: str) -> None:
-        """Record an inconsistency that the audit found, up to `PROBLEMS_MAX` of them."""
-        if len(self.problems) < PROBLEMS_MAX:
-            self.problems.append(problem)
 
 
 def verify(storage: LedgerStorage) -> list[str]:
@@ -105,22 +73,21 @@ def verify(storage: LedgerStorage) -> list[str]:
     closed or open total is the sum of its acts; captured - voided - refunded is what is still
     live, a service at a time; closes are numbered without gaps; balances are what records make
     them, never negative; a coupon is held by the one record that redeemed it, and a receipt by the
-    one that awarded its points.
+    one that awarded its points. The brought-forward rows stand in for deleted records.
     """
     books = AuditSums()
     for key, record in _scan_decoded_rows(storage, Table.RECORD, decode_record, books):
         accumulate_record(books, key, record)
     for key, record in _scan_decoded_rows(storage, Table.RECORD, decode_record, books):
         check_record(books, key, record)
-    for key, acts in books.acts.items():
-        if acts.captured_minor or acts.refunded_minor or acts.undone:
-            books.add_problem(f"{key}: acted on, but not in the ledger")
+    books.report_missing_originals()
+    closed = _add_forward_rows(storage, books)
     for table, decode in UNSUMMED.items():
         for _ in _scan_decoded_rows(storage, table, decode, books):
             pass
     for problem in registry.find_problems(storage.get):
         books.add_problem(problem)
-    _compare_totals(storage, books)
+    _compare_totals(storage, books, closed)
     _compare_balances(storage, books)
     _compare_claims(storage, books)
     return books.problems
@@ -147,95 +114,36 @@ def decode_rows(
             books.add_problem(f"{table} {key}: cannot be read: {problem}")
 
 
-def accumulate_record(books: AuditSums, key: str, record: Record) -> None:
-    """Add one ledger record to the audit's running sums."""
-    if record.receipt.key != key:
-        books.add_problem(f"{key}: holds the receipt of {record.receipt.key}")
-    if record.receipt.outcome != Outcome.APPROVED:
-        if record.close_number or record.captured_minor:
-            books.add_problem(f"{key}: not approved, but included in totals")
-        return
-    if record.type == Type.CLOSE:
-        books.closes[key] = tuple(total for total in record.receipt.totals if total.count)
-        return
-    if record.close_number:
-        terminal = terminal_of(record.original_key if record.type == Type.ADVICE else key)
-        _add_to_period_total(books, (terminal, record.service, record.close_number), record)
-    if record.type == Type.EARN:
-        if record.original_key and record.state == State.CAPTURED:
-            receipt = claim_key(record.merchant, record.original_key)
-            if books.claims.setdefault(receipt, key) != key:
-                books.add_problem(
-                    f"claim {receipt}: awarded by {books.claims[receipt]} and by {key}"
-                )
-    elif record.original_key:
-        acts = books.acts.setdefault(record.original_key, FollowUpSums())
-        acts.reversed |= record.type == Type.REVERSAL
-        if record.type == Type.CAPTURE:
-            acts.captured_minor += record.amount_minor
-        elif record.type == Type.REFUND:
-            acts.refunded_minor += record.amount_minor
-        elif record.amount_minor:  # else it had nothing to undo
-            acts.undone += 1
-
-
-def _add_to_period_total(books: AuditSums, place: _Place, record: Record) -> None:
-    """Add a record's amount to the total of its terminal, service and close number."""
-    total = books.sums.get(place, ServiceTotal(record.service))
-    refunds = record.type == Type.REFUND
-    voids = record.type in _UNDOES
-    amount = record.amount_minor
-    books.sums[place] = ServiceTotal(
-        record.service,
-        total.count + 1,
-        total.captured_minor + (0 if refunds or voids else amount),
-        total.voided_minor + (amount if voids else 0),
-        total.refunded_minor + (amount if refunds else 0),
-    )
-
-
-def check_record(books: AuditSums, key: str, record: Record) -> None:
-    """Audit a payment record against the sums of its captures, refunds and cancellations.
-
-    Those sums are then dropped from the audit.
-    """
-    acts = books.acts.pop(key, FollowUpSums())
-    if record.type not in BEGINS or record.receipt.outcome != Outcome.APPROVED:
-        if acts.captured_minor or acts.refunded_minor or acts.undone > (not record.type):
-            books.add_problem(f"{key}: acted on, though it never took effect")
-        return
-    authorised = record.type == Type.AUTHORISE
-    captured = acts.captured_minor if authorised else record.amount_minor
-    if record.captured_minor != captured or captured > record.amount_minor:
-        books.add_problem(f"{key}: {record.captured_minor} captured, its records sum to {captured}")
-    if record.refunded_minor != acts.refunded_minor or acts.refunded_minor > captured:
-        books.add_problem(
-            f"{key}: {record.refunded_minor} refunded, its records sum to {acts.refunded_minor}"
-        )
-    if acts.undone != (record.state in _UNDONE):
-        books.add_problem(f"{key}: {State(record.state).name}, but undone {acts.undone} times")
-    if acts.reversed and not charges_nothing(record):
-        books.add_problem(f"{key}: reversed, and yet {State(record.state).name}")
-    left = 0 if record.state in _UNDONE else record.captured_minor - record.refunded_minor
-    service = record.service
-    books.live_minor[service] = books.live_minor.get(service, 0) + left
-    if service in STORED_VALUE:
-        account = account_key(service, record.card_token)
-        sign = 1 if record.type in ADDS else -1
-        books.balances[account] = books.balances.get(account, 0) + sign * left
-    elif service == Service.COUPON and record.state == State.CAPTURED:
-        account = account_key(service, record.card_token)
-        if account in books.coupons:
-            books.add_problem(
-                f"coupon {account}: redeemed by {books.coupons[account]} and by {key}"
-            )
-        books.coupons[account] = key
-
-
-def _compare_totals(storage: LedgerStorage, books: AuditSums) -> None:
-    """Compare the stored closings and open totals with the sums of their records."""
-    net: dict[int, int] = {}
+def _add_forward_rows(storage: LedgerStorage, books: AuditSums) -> Counter[tuple[str, int]]:
+    """Add the sums of deleted records, and count the deleted closings by terminal and service."""
     closed: Counter[tuple[str, int]] = Counter()
+    for _, row in _scan_decoded_rows(storage, Table.FORWARD, decode_forward, books):
+        match row:
+            case PeriodForward(total=total):
+                retained = books.sums.get(row.period, ServiceTotal(total.service))
+                books.sums[row.period] = add_totals(retained, total)
+                live = books.live_minor.get(total.service, 0)
+                books.live_minor[total.service] = live + net_minor(total)
+            case ClosingsForward():
+                closed[row.terminal, row.total.service] += row.closings
+            case AccountForward(key, account):
+                books.balances[key] = books.balances.get(key, 0) + account.balance_minor
+                holder = account.used_by
+                if holder and books.coupons.setdefault(key, holder) != holder:
+                    books.add_problem(
+                        f"coupon {key}: redeemed by {holder} and by {books.coupons[key]}"
+                    )
+    return closed
+
+
+def _compare_totals(
+    storage: LedgerStorage, books: AuditSums, closed: Counter[tuple[str, int]]
+) -> None:
+    """Compare the stored closings and open totals with the sums of their records.
+
+    `closed` counts the deleted closings.
+    """
+    net: dict[int, int] = {}
     taken: dict[str, list[ServiceTotal]] = {key: [] for key in books.closes}
     for key, closing in _scan_decoded_rows(storage, Table.CLOSING, decode_closing, books):
         total = closing.total
@@ -278,11 +186,6 @@ def _report_if_totals_differ(
     """Add an audit problem if a stored total differs from the sum of its transactions."""
     if stored != found:
         books.add_problem(f"{name}: {stored}, its records sum to {found}")
-
-
-def net_minor(total: ServiceTotal) -> int:
-    """Return the captured amount minus the voided and refunded amounts."""
-    return total.captured_minor - total.voided_minor - total.refunded_minor
 
 
 def _compare_balances(storage: LedgerStorage, books: AuditSums) -> None:
@@ -335,6 +238,9 @@ def sum_totals(storage: LedgerStorage) -> dict[str, dict[str, int]]:
     sums = {service.name: dict.fromkeys(_SUMS, 0) for service in Service}
     for _, row in storage.scan(Table.CLOSING):
         add_total(sums, decode_closing(row).total, "closed_minor")
+    for _, row in storage.scan(Table.FORWARD):
+        if isinstance(deleted := decode_forward(row), ClosingsForward):
+            add_total(sums, deleted.total, "closed_minor")
     for _, row in storage.scan(Table.TOTAL):
         for line in decode_terminal_totals(row).values():
             add_total(sums, line.total(), "open_minor")
@@ -374,10 +280,11 @@ def compare_with_entries(
     problems: list[str] = []
     logged: set[str] = set()
     resolved: set[str] = set()
+    horizon = read_horizon(storage)
     for at, payload in entries:
         batch = decode_batch(payload).commands if payload else ()
         resolved.update(each.original_key for each in batch if each.type in _RESOLVING)
-        commands = [each for each in batch if each.type not in RESULT_TYPES]
+        commands = [each for each in batch if each.type not in WITHOUT_RECORD]
         rows = storage.get(Table.RECORD, {each.key for each in commands} - logged)
         for command in commands:
             if (key := command.key) in logged:
@@ -385,6 +292,10 @@ def compare_with_entries(
             record = decode_record(rows[key]) if key in rows else None
             if command.acquirer and _has_no_record_of_its_own(storage, command, record):
                 continue
+            if needs_archive(horizon, command, has_original=False) and (
+                record is None or (record.original_key and record.receipt.index > at)
+            ):
+                continue  # it was refused here, or its record has been deleted
             logged.add(key)
             if record is None or (
                 record.type  # else it was reversed before it came

@@ -9,6 +9,7 @@ from node.ledger.commands import (
     ACQUIRER_FORMAT,
     HELD_FORMAT,
     HELD_TYPES,
+    RETENTION_FORMAT,
     Command,
     Receipt,
     Service,
@@ -24,7 +25,7 @@ def with_log_format_check(log_format: Callable[[], int], admit: Admit) -> Admit:
     def admit_supported(commands: Sequence[Command]) -> list[Answer]:
         """Admit the commands, and refuse those that need a newer log format."""
         answers = admit(commands)
-        if (current := log_format()) >= HELD_FORMAT:
+        if (current := log_format()) >= RETENTION_FORMAT:
             return answers
         return [
             answer or _refuse_if_needs_newer_format(command, current)
@@ -42,6 +43,8 @@ def _refuse_if_needs_newer_format(command: Command, log_format: int) -> Refusal 
         needed = ACQUIRER_FORMAT
     elif command.type in HELD_TYPES:
         field, what, needed = "", "held messages need", HELD_FORMAT
+    elif command.type == Type.ARCHIVE:
+        field, what, needed = "", "retention needs", RETENTION_FORMAT
     elif command.type == Type.EARN and command.original_key:
         field, what, needed = "original_key", "points against a receipt need", 4
     elif is_update(command):

@@ -36,6 +36,7 @@ LOG_FORMATS: Final[dict[int, str]] = {
     5: "an offset for reference numbers, which a forced failover raises",
     6: "acquirers: pending payments, and the advices and reversals that await delivery",
     7: "rejected messages are held for an operator; a payment's time; expired holds are released",
+    8: "retention: the horizon, and the deletion of archived records",
 }
 """The formats of log entries, and what each one brought.
 
@@ -52,6 +53,9 @@ ACQUIRER_FORMAT: Final = 6
 HELD_FORMAT: Final = 7
 """The first log format that can hold a message which an acquirer has rejected."""
 
+RETENTION_FORMAT: Final = 8
+"""The first log format that can raise the horizon and delete records."""
+
 
 def newest_format() -> int:
     """Return the newest log format that this release reads and writes."""
@@ -62,7 +66,8 @@ class Outcome(enum.IntEnum):
     """The result of a logged command; 1 to 3 as in proto/settlement.proto.
 
     The others are never stored or sent to a terminal. PENDING: the payment awaits its acquirer's
-    decision. INTERNAL: the command was the server's own, and settled nothing.
+    decision. INTERNAL: the command was the server's own, and settled nothing. ARCHIVED: the command
+    was not executed, because only the archive can tell what became of its payment.
     """
 
     APPROVED = 1
@@ -70,6 +75,7 @@ class Outcome(enum.IntEnum):
     MISMATCH = 3
     PENDING = 4
     INTERNAL = 5
+    ARCHIVED = 6
 
 
 class AcquirerResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -155,7 +161,10 @@ HELD_TYPES: Final = frozenset(map(int, (Type.HOLD, Type.RESEND, Type.DISMISS, Ty
 """The commands that need `HELD_FORMAT`."""
 
 RESULT_TYPES: Final = HELD_TYPES | {int(Type.RESOLVE), int(Type.ACKNOWLEDGE)}
-"""The commands that change an outbox. They have no record of their own."""
+"""The commands that change an outbox."""
+
+WITHOUT_RECORD: Final = RESULT_TYPES | {int(Type.ARCHIVE)}
+"""The commands that have no record of their own."""
 
 _PENDING: Final = int(Outcome.PENDING)
 _encoder = msgspec.msgpack.Encoder()

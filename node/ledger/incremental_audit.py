@@ -2,6 +2,8 @@
 
 Every change to the ledger inserts a record, and that record names the rows it affects. The audit
 adds new records to running sums of its own, then compares the affected rows with those sums.
+
+A deletion inserts no record. The audit after one must start from nothing and read every row.
 """
 
 from __future__ import annotations
@@ -13,10 +15,17 @@ from typing import Generic, Protocol, TypeVar
 
 import msgspec
 
-from node.ledger import audit, registry, tables
-from node.ledger.audit import AuditSums, FollowUpSums
+from node.ledger import audit, forward, registry, tables
 from node.ledger.commands import Outcome, Service, ServiceTotal, State, Type
 from node.ledger.services import BEGINS, STORED_VALUE
+from node.ledger.sums import (
+    ADDS,
+    AuditSums,
+    FollowUpSums,
+    accumulate_record,
+    check_record,
+    net_minor,
+)
 from node.ledger.tables import LedgerStorage, Record, Table, account_key, claim_key, closing_key
 from node.ledger.windows import decode_windows
 
@@ -127,6 +136,7 @@ class IncrementalAudit:
         records = decode_inserted_rows(Table.RECORD, tables.decode_record)
         self._add_records(records)
         self._add_closings(decode_inserted_rows(Table.CLOSING, tables.decode_closing))
+        self._add_forward(decode_inserted_rows(Table.FORWARD, forward.decode_forward).values())
         for table, decode in audit.UNSUMMED.items():
             decode_inserted_rows(table, decode)
         self._has_control |= any(record.type == Type.ORDER for record in records.values())
@@ -180,8 +190,8 @@ class IncrementalAudit:
         books, alone = AuditSums(problems=self._report.problems), AuditSums()
         originals: set[str] = set()
         for key, record in records.items():
-            audit.accumulate_record(books, key, record)
-            audit.check_record(alone, key, record)
+            accumulate_record(books, key, record)
+            check_record(alone, key, record)
             if alone.problems:  # other records may explain its state: `check` decides
                 alone.problems.clear()
                 originals.add(key)
@@ -201,12 +211,40 @@ class IncrementalAudit:
                 acts.refunded_minor += new.refunded_minor
                 acts.undone += new.undone
                 acts.reversed |= new.reversed
-        added = {closing_key(*period): total for period, total in books.sums.items()}
-        with self._periods.edit(added) as periods, self._closes.edit(books.closes):
+        with self._closes.edit(books.closes):
+            self._add_to_periods(books.sums)
+
+    def _add_to_periods(self, totals: Mapping[forward.Period, ServiceTotal]) -> None:
+        """Add the sums of some records to their periods, and to the open totals."""
+        added = {closing_key(*period): total for period, total in totals.items()}
+        with self._periods.edit(added) as periods:
             for key, total in added.items():
                 before, amounts = periods[key] or [0] * 4, msgspec.structs.astuple(total)[1:]
                 periods[key] = [old + new for old, new in zip(before, amounts, strict=True)]
                 audit.add_total(self._sums.totals, total, "open_minor")
+
+    def _add_forward(self, rows: Iterable[forward.Forward]) -> None:
+        """Add what deleted records had contributed to the audit's sums."""
+        live = self._sums.live_minor
+        periods: dict[forward.Period, ServiceTotal] = {}
+        accounts: dict[str, tables.Account] = {}
+        for row in rows:
+            if isinstance(row, forward.AccountForward):
+                accounts[row.key] = row.account
+                continue
+            live[row.total.service] = live.get(row.total.service, 0) + net_minor(row.total)
+            if isinstance(row, forward.PeriodForward):
+                periods[row.period] = row.total
+            else:
+                audit.add_total(self._sums.totals, row.total, "closed_minor")
+        self._add_to_periods(periods)
+        with self._balances.edit(accounts) as balances:
+            for key, account in accounts.items():
+                balances[key] += account.balance_minor
+                service = Service(int(key.partition(":")[0]))
+                self._sums.totals[service.name]["balance_minor"] += account.balance_minor
+        with self._holders[Table.BALANCE].edit([k for k, v in accounts.items() if v.used_by]):
+            pass
 
     def _add_closings(self, closings: Mapping[str, tables.Closing]) -> None:
         """Add new daily closes to the audit's sums, moving their amounts from open to closed."""
@@ -220,8 +258,8 @@ class IncrementalAudit:
                 periods += closed, closing_key(closing.terminal, total.service, number + 1)
                 closes[closing.key].append(total)
                 totals = self._sums.totals[Service(total.service).name]
-                totals["open_minor"] -= audit.net_minor(total)
-                totals["closed_minor"] += audit.net_minor(total)
+                totals["open_minor"] -= net_minor(total)
+                totals["closed_minor"] += net_minor(total)
         with self._periods.edit(periods):
             pass
 
@@ -237,7 +275,7 @@ class IncrementalAudit:
             service, key = record.service, record.receipt.key
             live[service] = live.get(service, 0) + amount
             if service in STORED_VALUE:
-                signed = amount if record.type in audit.ADDS else -amount
+                signed = amount if record.type in ADDS else -amount
                 moved[account_key(service, record.card_token)] += signed
                 self._sums.totals[Service(service).name]["balance_minor"] += signed
                 if record.type == Type.EARN and record.original_key:
@@ -264,7 +302,7 @@ class IncrementalAudit:
                         self._report.add_problem(f"{key}: acted on, but not in the ledger")
                     continue
                 books = AuditSums(acts={key: acts}, problems=self._report.problems)
-                audit.check_record(books, key, record)
+                check_record(books, key, record)
                 if _is_approved_original(record):
                     before, live = original.live_minor, books.live_minor[record.service]
                     before = _initial_minor(record) if before is None else before
@@ -288,15 +326,22 @@ class IncrementalAudit:
         lines = self._read_decoded_rows(
             Table.TOTAL, {each[0] for each in parts.values()}, tables.decode_terminal_totals
         )
+        # Only the full audit counts the closings of a service that has deleted ones.
+        with_deleted = self._ledger.get(
+            Table.FORWARD, {forward.closings_key(t, s) for t, s, _ in parts.values()}
+        )
         for key, (terminal, service, number) in parts.items():
             line, stored = lines.get(terminal, {}).get(service), None
+            may_have_gaps = forward.closings_key(terminal, service) in with_deleted
             if key in closings:
                 stored = closings[key].total
             elif line is not None and line.close_number == number:
                 stored = line.total()
+            elif may_have_gaps and line is not None and number < line.close_number:
+                stored = ServiceTotal(service)
             if stored != (expected := ServiceTotal(service, *periods[key])):
                 self._report.add_problem(f"total {key}: {stored}, its records sum to {expected}")
-            if key in previous and previous[key] not in closings:
+            if key in previous and previous[key] not in closings and not may_have_gaps:
                 self._report.add_problem(f"closing {previous[key]}: missing")
 
     def _check_closes(self, closes: Mapping[str, list[ServiceTotal]]) -> None:
@@ -305,7 +350,7 @@ class IncrementalAudit:
         for key, record in self._read_decoded_rows(
             Table.RECORD, closes, tables.decode_record
         ).items():
-            audit.accumulate_record(books, key, record)
+            accumulate_record(books, key, record)
         for key, totals in closes.items():
             if tuple(sorted(totals, key=lambda total: total.service)) != books.closes.get(key):
                 self._report.add_problem(f"{key}: its closings differ from its receipt")
@@ -326,8 +371,17 @@ class IncrementalAudit:
         keys = {key for each in takers.values() for key in each}
         records = self._read_decoded_rows(Table.RECORD, keys, tables.decode_record)
         live = {key for key, record in records.items() if record.state == State.CAPTURED}
+        names = [forward.account_forward_key(key) for key in takers if table is Table.BALANCE]
+        deleted = {
+            row.key: {row.account.used_by}
+            for row in self._read_decoded_rows(
+                Table.FORWARD, names, forward.decode_forward
+            ).values()
+            if isinstance(row, forward.AccountForward)
+        }
         for key, candidates in takers.items():
-            holder, expected = stored.get(key, ""), sorted(candidates & live)
+            holder = stored.get(key, "")
+            expected = sorted(candidates & live | deleted.get(key, set()))
             if [holder] != (expected or [""]):
                 self._report.add_problem(
                     f"{table} {key}: held by {holder!r}, its records say {expected}"

@@ -195,6 +195,8 @@ def earn(ledger: WorkingSet, command: Command) -> Verdict:
     now = datetime.fromtimestamp(ledger.stamp_ms // 1000, JST)
     if purchased < int((now - RECEIPT_LIFE).strftime("%Y%m%d")):
         return declined(NOT_PERMITTED, f"points are given for {RECEIPT_LIFE.days} days")
+    if purchased < ledger.horizon_date:  # its claim may have been deleted
+        return declined(NOT_PERMITTED, "the receipt's business date is archived")
     if ledger.log_format >= 4 and (problem := check_receipt(ledger, command)):
         return declined(*problem)
     verdict = pay_in_one_step(ledger, command)

@@ -38,6 +38,9 @@ class Table(enum.StrEnum):
     Since log format 6, OUTBOX: for each terminal, the messages that an acquirer has yet to accept.
     Since log format 7, DECISION: one row for each time that an operator resent or dismissed one.
 
+    Since log format 8, HORIZON: one row, the date before which records may have been deleted.
+    FORWARD: the sums of the deleted records.
+
     Storage numbers the tables by position, so add new ones at the end.
     """
 
@@ -52,6 +55,12 @@ class Table(enum.StrEnum):
     HISTORY = "history"
     OUTBOX = "outbox"
     DECISION = "decision"
+    HORIZON = "horizon"
+    FORWARD = "forward"
+
+
+DELETED: Final = b""
+"""Putting this value deletes a row. No row is empty."""
 
 
 class LedgerStorage(Protocol):
@@ -62,7 +71,7 @@ class LedgerStorage(Protocol):
         ...
 
     def put(self, table: Table, rows: Sequence[tuple[str, bytes]]) -> None:
-        """Insert or replace rows. Keys in `rows` must be unique."""
+        """Insert, replace or, with the value `DELETED`, delete rows. The keys must be unique."""
         ...
 
     def scan(self, table: Table) -> Iterator[tuple[str, bytes]]:
@@ -228,7 +237,7 @@ decode_decision = msgspec.msgpack.Decoder(Decision).decode
 decode_text = msgspec.msgpack.Decoder(str).decode
 
 EMPTY_OUTBOX: Final = encode([])
-"""Rows are never deleted, so this is what remains once every message has its response."""
+"""An outbox is never deleted, so this is what remains once every message has its response."""
 
 
 def encode_record(record: Record) -> bytes:
@@ -279,8 +288,12 @@ class MemoryStorage:
         return {key: rows[key] for key in keys if key in rows}
 
     def put(self, table: Table, rows: Sequence[tuple[str, bytes]]) -> None:
-        """Insert or replace rows of a ledger table in memory."""
-        self._tables[table].update(rows)
+        """Insert, replace or delete rows of a ledger table in memory."""
+        stored = self._tables[table]
+        stored.update(rows)
+        for key, row in rows:
+            if row == DELETED:
+                del stored[key]
 
     def scan(self, table: Table) -> Iterator[tuple[str, bytes]]:
         """Iterate over all in-memory rows of a ledger table in key order."""
@@ -319,7 +332,8 @@ class WorkingSet:
     """Caches the ledger rows that one batch reads and changes, until `write`.
 
     Each command sees the changes of earlier ones. `stamp_ms`, `log_format`, `index` and `serial`
-    are the entry's; `rrn` is the current command's retrieval reference number.
+    are the entry's; `rrn` is the current command's retrieval reference number. `horizon_date`
+    is the horizon's date.
     """
 
     def __init__(self, storage: LedgerStorage, batch: Batch, index: int) -> None:
@@ -374,6 +388,7 @@ class WorkingSet:
         self.stamp_ms = batch.stamp_ms
         self.log_format = batch.log_format
         self.rrn = ""
+        self.horizon_date = 0
         self.storage = storage  # for control commands, whose tables are not cached here
 
     def _outboxes_needed(self, commands: Sequence[Command]) -> set[str]:

@@ -12,6 +12,7 @@ from node.ledger.admission import Answer, Refusal, admit
 from node.ledger.apply import apply_payload
 from node.ledger.commands import Batch, Command, Receipt, Type, encode_batch, newest_format
 from node.ledger.contracts import RegistryView
+from node.ledger.horizon import read_horizon
 from node.ledger.prechecks import build_admission
 from node.ledger.registry import keys_for
 from node.ledger.tables import LedgerStorage, Table, WorkingSet
@@ -40,6 +41,7 @@ class Work:
         footprint = Footprint(exclusive=bool(control))
         empty = TransactionRows(footprint)
         read_schedule(empty)
+        read_horizon(empty)
         empty.get(Table.REGISTRY, keys_for(control))
         WorkingSet(empty, Batch(newest_format(), 0, tuple(self.commands)), 0)
         self._dry_run_reads(empty, 0)

@@ -32,6 +32,7 @@ from node.ledger import apply, windows
 from node.ledger.admission import Refusal
 from node.ledger.commands import Command, Receipt, count_settled, newest_format
 from node.ledger.contracts import interim_refusal
+from node.ledger.horizon import read_horizon
 from node.ledger.tables import LedgerStorage, Table
 from node.postgres import schema, snapshot_worker
 from node.postgres.alarms import DAMAGED, Alarms
@@ -111,6 +112,10 @@ class PostgresLedger:
         seen = await self.committer.fetch(lambda rows, _: rows.get(table, storable))
         return seen.rows.get(table, storable)
 
+    async def read_range(self, table: Table, after: str, end: str, limit: int) -> dict[str, bytes]:
+        """Refuse, because this engine cannot delete rows."""
+        raise StorageDown("this engine has no retention")
+
     async def find_open_outboxes(self) -> list[str]:
         """List the terminals with unanswered acquirer messages."""
         return await self._find_keys(Table.OUTBOX)
@@ -131,8 +136,13 @@ class PostgresLedger:
     async def inquire(self, key: str) -> InquiryResult:
         """Look up an idempotency key in a committed transaction."""
         await self.committer.wait_for_key(key)  # what is in flight here must not be denied (C5)
-        seen = await self.committer.fetch(lambda rows, _: apply.inquire(rows, key))
-        return InquiryResult(self._decode(seen, lambda: apply.inquire(seen.rows, key)), seen.index)
+
+        def look_up(rows: LedgerStorage, stamp_ms: int, index: int = 0) -> InquiryResult:
+            """Read the key's record and the horizon from fetched rows."""
+            return InquiryResult(apply.inquire(rows, key), index, read_horizon(rows))
+
+        seen = await self.committer.fetch(look_up)
+        return self._decode(seen, lambda: look_up(seen.rows, seen.stamp_ms, seen.index))
 
     async def read_interim_totals(self, terminal: str, service: int) -> apply.Interim | Refusal:
         """Return a terminal's totals since its last daily close, unless maintenance blocks it."""

@@ -15,7 +15,7 @@ from coordinator.tls.connections import Credentials
 from kessai_wire.control_pb2 import NodeStatus
 from node.acquirers.connection import connect_to_acquirer
 from node.acquirers.front import AcquirerFront
-from node.api import control, held, sales
+from node.api import control, held, retention, sales
 from node.api.linked_peers import LinkedPeers
 from node.postgres.errors import DatabaseError
 from node.postgres.ledger import PostgresLedger
@@ -113,6 +113,7 @@ class PostgresNode:
         handlers = [
             control.build_handler(engine),
             held.build_handler(self._acquirers.held, self._tls),
+            retention.build_handler(engine, self._settings.limits.test_retention),
             sales.build_handler(read_day, (DatabaseError,), self._tls),
         ]
         for server in (

@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Generator, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, closing, contextmanager
 from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import TypeVar
 
@@ -18,6 +19,7 @@ from node.ledger.admission import Refusal
 from node.ledger.apply import Interim, inquire, read_interim_totals, read_terminal_owner
 from node.ledger.commands import Command, Receipt
 from node.ledger.contracts import interim_refusal
+from node.ledger.horizon import Horizon, read_horizon
 from node.ledger.tables import LedgerStorage, Record, Table, find_open_outboxes, list_decisions
 from node.ledger.windows import Windows, read_schedule
 from node.replication.interface import Install, Write
@@ -189,6 +191,16 @@ class Storage(ABC):
         """The ledger rows that exist among `keys`."""
         with self._open_rows() as rows:
             return rows.get(table, keys)
+
+    def read_range(self, table: Table, after: str, end: str, limit: int) -> dict[str, bytes]:
+        """The first `limit` ledger rows with `after` < key < `end`."""
+        with self._open_rows() as rows:
+            return dict(islice((row for row in rows.scan(table) if after < row[0] < end), limit))
+
+    def horizon(self) -> Horizon:
+        """The business date before which records may have been deleted."""
+        with self._open_rows() as rows:
+            return read_horizon(rows)
 
     def find_open_outboxes(self) -> list[str]:
         """List the terminals that have a pending payment or an undelivered message."""

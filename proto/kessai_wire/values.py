@@ -31,7 +31,8 @@ class Type(enum.IntEnum):
     """Transaction types; 1 to 12 as in proto/settlement.proto.
 
     CLOSE has its own RPC. The rest are internal commands of the server: ORDER is a control command,
-    and those after it record what has become of a message to an acquirer.
+    ARCHIVE deletes archived records, and the others record what has become of a message to an
+    acquirer.
     """
 
     AUTHORISE = 1
@@ -54,6 +55,7 @@ class Type(enum.IntEnum):
     RESEND = 34
     DISMISS = 35
     REVERSE_AGAIN = 36
+    ARCHIVE = 37
 
 
 class CardWrite(enum.IntEnum):

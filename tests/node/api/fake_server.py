@@ -14,7 +14,7 @@ from google.rpc import error_details_pb2, status_pb2
 
 from coordinator.tls.connections import dial
 from kessai_wire import settlement_pb2 as pb
-from node.api import control, held, messages, sales
+from node.api import control, held, messages, retention, sales
 from node.api.backup import BackupHandler
 from node.api.health import payment_health
 from node.api.server import build_server, listen
@@ -68,6 +68,7 @@ async def served(
     readers = (
         sales.build_handler(None, (), None),
         held.build_handler(None, None),
+        retention.build_handler(engine, allows_test_retention=False),
         BackupHandler(None, engine.status, None, 1).handler(),
     )
     server = build_server(

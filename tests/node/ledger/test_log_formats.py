@@ -18,6 +18,7 @@ from node.ledger.audit import verify
 from node.ledger.commands import (
     ACQUIRER_FORMAT,
     LOG_FORMATS,
+    RETENTION_FORMAT,
     Dcc,
     Service,
     Type,
@@ -29,6 +30,7 @@ from node.ledger.tables import MemoryStorage, Table
 from tests.node.ledger.acquired_days import acquired_day
 from tests.node.ledger.days import day
 from tests.node.ledger.harness import OFFER
+from tests.node.ledger.retained_days import retained_days
 
 
 def fixture_path(log_format):
@@ -74,6 +76,9 @@ def generate_log(log_format, seed):
         """Return an entry's reference offset. Acquirers' responses name RRNs without one."""
         return 0 if log_format >= ACQUIRER_FORMAT else failover_offset(position // 10, log_format)
 
+    if log_format >= RETENTION_FORMAT:  # its orders name rows by digest, so nothing may be varied
+        entries = retained_days(seed, 100)
+        return [encode_batch(ms, tuple(batch), log_format) for ms, batch in entries]
     generate = acquired_day if log_format >= ACQUIRER_FORMAT else day
     return [
         encode_batch(ms, tuple(map(vary, batch)), log_format, offset(n))
@@ -82,6 +87,6 @@ def generate_log(log_format, seed):
 
 
 if __name__ == "__main__":
-    logs = [generate_log(newest_format(), seed) for seed in range(25)]
+    logs = [generate_log(newest_format(), seed) for seed in range(12)]
     with lzma.open(fixture_path(newest_format()), "xb") as file:
         file.write(msgspec.msgpack.encode([(log, rows_of(replay(log))) for log in logs]))

@@ -1,0 +1,308 @@
+"""The ARCHIVE command, which raises the horizon and deletes archived rows (A1, A3, A4).
+
+The archiver names each row with the digest of the version that it stored, so a row that has changed
+since is not deleted. The rules here decide what stays, whatever the archiver asks for.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from typing import Annotated, Final
+
+import msgspec
+
+from node.ledger import forward, tables
+from node.ledger.commands import Command, Outcome, Receipt, ServiceTotal, State, Type, fingerprint
+from node.ledger.forward import AccountForward, ClosingsForward, Forward, Period, PeriodForward
+from node.ledger.horizon import DAYS_MAX, HORIZON_KEY, Calendar, Horizon, read_horizon
+from node.ledger.services import APPROVED, AUTHORISATION_LIFE_MS, KEEPS_ACCOUNT, NAMES_ORIGINAL
+from node.ledger.sums import AuditSums, accumulate_record, check_record, period_of
+from node.ledger.tables import DELETED, Account, Closing, LedgerStorage, Record, Table, closing_key
+
+Key = Annotated[str, msgspec.Meta(pattern=r"^[^\x00]*$")]  # PostgreSQL cannot look up a NUL
+
+
+class Group(msgspec.Struct, frozen=True, array_like=True):
+    """Rows that are deleted together or not at all, as a digest by key.
+
+    It is a payment with its approved follow-ups, a close with its closings, or any other record.
+    """
+
+    records: dict[Key, str]
+    closings: dict[Key, str] = {}
+
+
+class Order(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """What the archiver asks of the ledger.
+
+    With `days`, the ledger notes the current date, and raises its horizon towards `horizon` as far
+    as keeping that many dates allows. It then deletes those `groups` that may go.
+    """
+
+    days: Annotated[int, msgspec.Meta(ge=0, le=DAYS_MAX)] = 0
+    horizon: int = 0
+    calendar: Calendar = Calendar()
+    groups: tuple[Group, ...] = ()
+
+
+decode_order = msgspec.json.Decoder(Order).decode
+
+RECENT: Final = "changed since the horizon"
+CHANGED: Final = "not archived in this version"
+OPEN: Final = "not closed before the horizon"
+UNRESOLVED: Final = "an unexpired authorisation or an unresolved card write"
+IN_OUTBOX: Final = "awaited by an acquirer"
+LINKED: Final = "linked to a record that stays"
+
+
+def row_digest(row: bytes) -> str:
+    """Identify one version of a row."""
+    return hashlib.sha256(row).hexdigest()[:16]
+
+
+def order_command(order: Order) -> Command:
+    """Build the command that carries an order. It leaves no record, and can be repeated."""
+    memo = msgspec.json.encode(order).decode()
+    content = fingerprint(memo)
+    key = f"archive/{content.hex()}"
+    return Command(key, content, "", "", 0, "", int(Type.ARCHIVE), 0, "", 0, 0, memo=memo)
+
+
+def apply_order(storage: LedgerStorage, command: Command, index: int, stamp_ms: int) -> Receipt:
+    """Apply an ARCHIVE command. The receipt's `balance_minor` counts the records deleted.
+
+    An order that cannot be read changes nothing, and gets no response code.
+    """
+    horizon, order = read_horizon(storage), None
+    with suppress(msgspec.MsgspecError, ValueError, OverflowError):
+        asked = decode_order(command.memo)
+        if asked.days:
+            horizon = horizon.advance(asked.days, asked.horizon, asked.calendar, stamp_ms)
+        order = asked
+    removed = 0
+    if order is not None:
+        if order.days:
+            storage.put(Table.HORIZON, [(HORIZON_KEY, tables.encode(horizon))])
+        removal = Removal(storage, order.groups, horizon, stamp_ms)
+        removed = sum(len(group.records) for group in removal.run())
+    code, outcome = "" if order is None else APPROVED, int(Outcome.INTERNAL)
+    return Receipt(command.key, b"", outcome, code, "", "", 0, removed, stamp_ms, index, "")
+
+
+class Removal:
+    """Deletes those groups that may go, and brings their sums forward.
+
+    `rows` and `closing_rows` hold what was read. `kept` counts the records that stay, by reason.
+    """
+
+    def __init__(
+        self, storage: LedgerStorage, groups: Sequence[Group], horizon: Horizon, stamp_ms: int
+    ) -> None:
+        self._storage = storage
+        self._groups = groups
+        self._horizon = horizon
+        self._stamp_ms = stamp_ms
+        self.kept: Counter[str] = Counter()
+        self.rows = storage.get(Table.RECORD, {key for each in groups for key in each.records})
+        self._records = {key: tables.decode_record(row) for key, row in self.rows.items()}
+        originals = {each.original_key for each in self._records.values() if is_follow_up(each)}
+        self._present = {*self.rows, *storage.get(Table.RECORD, originals - self.rows.keys())}
+        periods = {period_of(each) for each in self._records.values() if each.close_number}
+        wanted = {closing_key(*each) for each in periods}.union(*(g.closings for g in groups))
+        self.closing_rows = storage.get(Table.CLOSING, wanted)
+        self._closings = {key: tables.decode_closing(row) for key, row in self.closing_rows.items()}
+        terminals = {tables.terminal_of(key) for key in (*self.rows, *originals)}
+        self._awaited = {
+            key
+            for outbox in tables.read_outboxes(storage, terminals).values()
+            for item in outbox
+            for key in (item.payment_key, item.command.key)
+        }
+        self._forward = self._read_forward_rows()
+        self._changes: dict[Table, dict[str, bytes]] = {table: {} for table in Table}
+        self._claims = tables.read_texts(
+            storage, Table.CLAIM, [key for key in map(_claim_of, self._records.values()) if key]
+        )
+
+    def _read_forward_rows(self) -> dict[str, Forward]:
+        """Read the rows of table FORWARD that deleting these records and closings can change."""
+        keys = set()
+        for closing in self._closings.values():
+            keys.add(forward.period_key(_period_closed_by(closing)))
+            keys.add(forward.closings_key(closing.terminal, closing.total.service))
+        for record in self._records.values():
+            if record.service in KEEPS_ACCOUNT:
+                account = tables.account_key(record.service, record.card_token)
+                keys.add(forward.account_forward_key(account))
+        found = self._storage.get(Table.FORWARD, keys)
+        return {key: forward.decode_forward(row) for key, row in found.items()}
+
+    def run(self) -> list[Group]:
+        """Delete the groups that may go, in order, and return them."""
+        removed = []
+        for group in self._groups:
+            if not self._is_archived(group):
+                self.kept[CHANGED] += len(group.records)
+                continue
+            records = [self._records[key] for key in group.records]
+            sums = _sum_up(records)
+            if reason := self._reason_to_keep(group, records, sums):
+                self.kept[reason] += len(records)
+            else:
+                self._remove(group, records, sums)
+                removed.append(group)
+        if count := len(self._changes[Table.RECORD]):
+            horizon = msgspec.structs.replace(self._horizon, removed=self._horizon.removed + count)
+            self._changes[Table.HORIZON][HORIZON_KEY] = tables.encode(horizon)
+        for table, rows in self._changes.items():
+            if rows:
+                self._storage.put(table, sorted(rows.items()))
+        return removed
+
+    def _reason_to_keep(self, group: Group, records: Sequence[Record], sums: AuditSums) -> str:
+        """Return why an archived group must stay, or "" if it may be deleted (A4)."""
+        for record in records:
+            if reason := self._reason_to_keep_record(record, group.records):
+                return reason
+        if sums.problems or not _has_every_cause(records):
+            return LINKED
+        return "" if self._has_finished_closings(sums, group.closings) else LINKED
+
+    def _is_archived(self, group: Group) -> bool:
+        """Whether all of a group's rows exist in the version that the archiver has stored (A3)."""
+        return (
+            self._present.issuperset(group.records)
+            and self._closings.keys() >= group.closings.keys()
+            and _match(group.records, self.rows)
+            and _match(group.closings, self.closing_rows)
+        )
+
+    def _reason_to_keep_record(self, record: Record, group: Collection[str]) -> str:
+        """Return why one record must stay even if the rest of its `group` goes, or else ""."""
+        receipt, original, horizon = record.receipt, record.original_key, self._horizon
+        if not horizon.covers(receipt.key) or receipt.settled_at_ms >= horizon.start_ms:
+            return RECENT
+        if original and not horizon.covers(original):
+            return LINKED
+        if is_follow_up(record) and original in self._present and original not in group:
+            return LINKED
+        if receipt.key in self._awaited:
+            return IN_OUTBOX
+        is_unexpired = self._stamp_ms - receipt.settled_at_ms < AUTHORISATION_LIFE_MS
+        if record.state == State.UNKNOWN or (record.state == State.AUTHORISED and is_unexpired):
+            return UNRESOLVED
+        if record.close_number:
+            closing = self._closings.get(closing_key(*period_of(record)))
+            if closing is None or closing.settled_at_ms >= horizon.start_ms:
+                return OPEN
+        return ""
+
+    def _has_finished_closings(self, sums: AuditSums, keys: Collection[str]) -> bool:
+        """Whether `keys` are the closings of the closes in `sums`, with no payment left."""
+        closings = [self._closings[key] for key in keys]
+        due = [(key, total) for key, totals in sums.closes.items() for total in totals]
+        return Counter(due) == Counter((each.key, each.total) for each in closings) and all(
+            self._deleted_in(_period_closed_by(each)) == each.total for each in closings
+        )
+
+    def _deleted_in(self, period: Period) -> ServiceTotal:
+        """Return the sum of a period's deleted records."""
+        row = self._forward.get(forward.period_key(period))
+        return row.total if isinstance(row, PeriodForward) else ServiceTotal(period[1])
+
+    def _remove(self, group: Group, records: Sequence[Record], sums: AuditSums) -> None:
+        """Delete a group's rows, and add what they contributed to the brought-forward rows."""
+        for period, total in sums.sums.items():
+            total = forward.add_totals(self._deleted_in(period), total)
+            self._put(forward.period_key(period), PeriodForward(period[0], period[2], total))
+        for account in sums.balances.keys() | sums.coupons.keys():
+            self._add_to_account(account, sums.balances.get(account, 0), sums.coupons.get(account))
+        for key in group.closings:
+            self._remove_closing(key)
+        for record in records:
+            key, claim = record.receipt.key, _claim_of(record)
+            self._present.remove(key)
+            self._changes[Table.RECORD][key] = DELETED
+            if self._claims.get(claim) in (key, ""):  # its receipt is too old to earn points again
+                self._changes[Table.CLAIM][claim] = DELETED
+
+    def _add_to_account(self, account: str, amount_minor: int, used_by: str | None) -> None:
+        """Bring forward a change of an account's balance, or the use of a coupon."""
+        key = forward.account_forward_key(account)
+        row = self._forward.get(key)
+        before = row.account if isinstance(row, AccountForward) else Account()
+        after = Account(before.balance_minor + amount_minor, used_by or before.used_by)
+        if after != before:
+            self._put(key, AccountForward(account, after))
+
+    def _remove_closing(self, key: str) -> None:
+        """Delete a closing, and move its period's sum to the row of its terminal and service."""
+        closing = self._closings.pop(key)
+        self._changes[Table.CLOSING][key] = DELETED
+        self._changes[Table.FORWARD][forward.period_key(_period_closed_by(closing))] = DELETED
+        name = forward.closings_key(closing.terminal, closing.total.service)
+        count, total = 1, closing.total
+        if isinstance(before := self._forward.get(name), ClosingsForward):
+            count, total = before.closings + 1, forward.add_totals(before.total, total)
+        self._put(name, ClosingsForward(closing.terminal, count, total))
+
+    def _put(self, key: str, row: Forward) -> None:
+        """Write a brought-forward row."""
+        self._forward[key] = row
+        self._changes[Table.FORWARD][key] = tables.encode(row)
+
+
+def _match(digests: Mapping[str, str], rows: Mapping[str, bytes]) -> bool:
+    """Whether the row of each key has the given digest."""
+    return all(row_digest(rows[key]) == digest for key, digest in digests.items())
+
+
+def _sum_up(records: Sequence[Record]) -> AuditSums:
+    """Audit some records as if they were the whole ledger, and return their sums.
+
+    There are problems unless each payment comes with all the follow-ups that moved its money.
+    """
+    sums = AuditSums()
+    for record in records:
+        accumulate_record(sums, record.receipt.key, record)
+    for record in records:
+        check_record(sums, record.receipt.key, record)
+    sums.report_missing_originals()
+    return sums
+
+
+def _has_every_cause(records: Sequence[Record]) -> bool:
+    """Whether each tombstone comes with its reversal, and each written card with its advice.
+
+    The sums cannot show that either is missing.
+    """
+    causes = {
+        (each.original_key, each.card_write)
+        for each in records
+        if each.card_write or (each.type == Type.REVERSAL and each.amount_minor)
+    }
+    return all(
+        (each.receipt.key, each.card_write) in causes
+        for each in records
+        if not each.type or (each.card_write and each.state == State.CAPTURED)
+    )
+
+
+def is_follow_up(record: Record) -> bool:
+    """Whether a record acts on another one. An EARN only names its receipt."""
+    return record.type in NAMES_ORIGINAL and bool(record.original_key)
+
+
+def _claim_of(record: Record) -> str:
+    """Return the key in table CLAIM of an EARN against a receipt, or "" for any other record."""
+    if record.type != Type.EARN or not record.original_key:
+        return ""
+    return tables.claim_key(record.merchant, record.original_key)
+
+
+def _period_closed_by(closing: Closing) -> Period:
+    """Return the terminal, service and close number of a closing."""
+    return closing.terminal, closing.total.service, closing.close_number

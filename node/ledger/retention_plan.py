@@ -1,0 +1,129 @@
+"""Finds the rows that a horizon allows to be deleted, for the archiver. No I/O of its own.
+
+The archiver copies the old rows with `copy_old_rows`, and `plan` then runs the ledger's own rules
+on that copy. What is archived is therefore exactly what the ledger will agree to delete.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Final, NamedTuple
+
+from node.ledger.commands import Outcome, Type
+from node.ledger.horizon import Horizon
+from node.ledger.retention import Group, Removal, is_follow_up, row_digest
+from node.ledger.tables import LedgerStorage, Table, decode_closing, decode_record, terminal_of
+
+ReadRange = Callable[[Table, str, str], Mapping[str, bytes]]
+"""Returns the first rows of a table whose keys lie strictly between two keys; none at the end."""
+
+LAST_KEY: Final = "\U0010ffff"
+
+ORDER_ROWS: Final = 100
+"""The rows that one log entry deletes, unless a single group has more."""
+
+GROUP_BYTES_MAX: Final = 40_000
+"""A larger group does not fit into a request."""
+
+TOO_LARGE: Final = "too many follow-ups to delete at once"
+
+_DIGEST_BYTES: Final = 24
+
+
+class Step(NamedTuple):
+    """The groups of one order, with the rows that must be archived before it is sent."""
+
+    groups: tuple[Group, ...]
+    records: dict[str, bytes]
+    closings: dict[str, bytes]
+
+
+def copy_old_rows(read: ReadRange, date: int, copy: LedgerStorage) -> None:
+    """Copy the records before a business date, and the rows that decide whether they may go.
+
+    The reads need not be consistent with each other, because the ledger checks everything again.
+    """
+    after = ""
+    while rows := read(Table.RECORD, after, LAST_KEY):
+        old = [row for row in rows.items() if Horizon(date).covers(row[0])]
+        copy.put(Table.RECORD, old)
+        after = max(rows)
+        if after.count(".") == 3 and not Horizon(date).covers(after):
+            after = f"{terminal_of(after)}.{LAST_KEY}"  # the terminal's later keys are newer still
+    for table, prefix in ((Table.CLOSING, ""), (Table.OUTBOX, ""), (Table.FORWARD, "period:")):
+        after = prefix
+        while rows := read(table, after, prefix + LAST_KEY):
+            copy.put(table, list(rows.items()))
+            after = max(rows)
+
+
+def plan(
+    copy: LedgerStorage, horizon: Horizon, stamp_ms: int, kept: Counter[str]
+) -> Iterator[Step]:
+    """Delete from `copy` what `horizon` allows, and yield it in the order of deletion.
+
+    `kept` counts the old records that stay, by reason. `copy` must allow writes during a scan.
+    """
+    for find_groups in (_payments, _declined_follow_ups, _closes):
+        for groups in _in_orders(find_groups(copy), kept):
+            removal = Removal(copy, groups, horizon, stamp_ms)
+            removed = tuple(removal.run())
+            kept.update(removal.kept)
+            if removed:
+                records = {key: removal.rows[key] for each in removed for key in each.records}
+                closings = {k: removal.closing_rows[k] for each in removed for k in each.closings}
+                yield Step(removed, records, closings)
+
+
+def _payments(copy: LedgerStorage) -> Iterator[Group]:
+    """Yield each payment with its approved follow-ups, then those whose payment is not here."""
+    follow_ups: dict[str, dict[str, str]] = defaultdict(dict)
+    for key, row in copy.scan(Table.RECORD):
+        record = decode_record(row)
+        if is_follow_up(record) and record.receipt.outcome == Outcome.APPROVED:
+            follow_ups[record.original_key][key] = row_digest(row)
+    for key, row in copy.scan(Table.RECORD):
+        record = decode_record(row)
+        if not is_follow_up(record) and record.type != Type.CLOSE:
+            yield Group({key: row_digest(row)} | follow_ups.pop(key, {}))
+    yield from map(Group, follow_ups.values())
+
+
+def _declined_follow_ups(copy: LedgerStorage) -> Iterator[Group]:
+    """Yield each declined follow-up alone, since a payment can have any number of them."""
+    for key, row in copy.scan(Table.RECORD):
+        record = decode_record(row)
+        if is_follow_up(record) and record.receipt.outcome != Outcome.APPROVED:
+            yield Group({key: row_digest(row)})
+
+
+def _closes(copy: LedgerStorage) -> Iterator[Group]:
+    """Yield each daily close with its closings."""
+    closes = {
+        key: Group({key: row_digest(row)})
+        for key, row in copy.scan(Table.RECORD)
+        if decode_record(row).type == Type.CLOSE
+    }
+    for key, row in copy.scan(Table.CLOSING):
+        if (group := closes.get(decode_closing(row).key)) is not None:
+            group.closings[key] = row_digest(row)
+    yield from closes.values()
+
+
+def _in_orders(groups: Iterable[Group], kept: Counter[str]) -> Iterator[list[Group]]:
+    """Collect groups into orders of about `ORDER_ROWS` rows, leaving out any that is too large."""
+    order: list[Group] = []
+    rows = 0
+    for group in groups:
+        keys = [*group.records, *group.closings]
+        if sum(len(key) + _DIGEST_BYTES for key in keys) > GROUP_BYTES_MAX:
+            kept[TOO_LARGE] += len(group.records)
+            continue
+        if order and rows + len(keys) > ORDER_ROWS:
+            yield order
+            order, rows = [], 0
+        order.append(group)
+        rows += len(keys)
+    if order:
+        yield order

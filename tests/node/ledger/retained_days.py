@@ -1,0 +1,64 @@
+"""Spreads the random trading days over many business dates, and archives the old ones."""
+
+import random
+import re
+from collections import Counter
+from itertools import islice
+
+from msgspec.structs import replace
+
+from node.ledger.apply import apply_payload
+from node.ledger.commands import encode_batch
+from node.ledger.horizon import Calendar, add_days, read_horizon
+from node.ledger.retention import Order, order_command
+from node.ledger.retention_plan import copy_old_rows, plan
+from node.ledger.tables import MemoryStorage, business_date_of
+from tests.node.ledger.acquired_days import acquired_day
+from tests.node.ledger.harness import DATE, START_MS
+
+DAY_MS = 86_400_000
+_STANS_PER_DATE = 5
+
+
+def plan_for(storage, horizon, stamp_ms):
+    """Return the archiver's steps for a ledger, and its count of the records that stay."""
+
+    def read(table, after, end):
+        return dict(islice((row for row in storage.scan(table) if after < row[0] < end), 7))
+
+    copy, kept = MemoryStorage(), Counter()
+    copy_old_rows(read, horizon.date, copy)
+    return list(plan(copy, horizon, stamp_ms, kept)), kept
+
+
+def _redate(command):
+    """Give a command the date that its STAN implies. Some terminals' clocks are days ahead."""
+
+    def with_date(found):
+        stan = int(found[1])
+        return f".{add_days(DATE, stan % 900 // _STANS_PER_DATE + 3 * (stan % 7 == 0))}.{found[1]}."
+
+    key, original, memo = (
+        re.sub(rf"\.{DATE}\.(\d{{6}})\.", with_date, text)
+        for text in (command.key, command.original_key, command.memo)
+    )
+    date = business_date_of(key) if command.business_date else 0
+    return replace(command, key=key, original_key=original, memo=memo, business_date=date)
+
+
+def retained_days(seed, length, choose_groups=None):
+    """Generate entries with a retention of one date. Each order is planned an entry earlier."""
+    rng, storage, batches, orders, count = random.Random(seed), MemoryStorage(), [], [], 0
+    for _, commands in acquired_day(seed, length):
+        count += sum(bool(each.business_date) for each in commands)
+        stamp_ms = START_MS + count * DAY_MS // (3 * _STANS_PER_DATE)
+        batch = [*map(_redate, commands), *map(order_command, orders)]
+        batches.append((stamp_ms, batch))
+        apply_payload(storage, len(batches), encode_batch(stamp_ms, tuple(batch)))
+        orders = [Order(1, Calendar().date_at(stamp_ms))] if rng.random() < 0.4 else []
+        if choose_groups is not None:
+            orders.append(Order(groups=choose_groups(rng, storage)))
+        elif rng.random() < 0.4:
+            steps, _ = plan_for(storage, read_horizon(storage), stamp_ms)
+            orders += [Order(groups=step.groups) for step in steps]
+    return batches
