@@ -59,6 +59,7 @@ class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         "held_rows",
         "stage_timing",
         "test_retention",
+        "log_keep_absent_s",
     )
 
     waiting_commands: Positive = 16_384  # after a failover all terminals call at once
@@ -75,6 +76,17 @@ class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     stage_timing: bool = True  # see node/stages.py
     held_rows: Positive = 1_000_000  # changed rows that an audit or export may keep in memory
     test_retention: bool = False  # allows fewer than 35 days, and a compressed calendar
+    log_keep_absent_s: Annotated[int, msgspec.Meta(ge=0)] | None = None
+
+    @property
+    def absence_covered_s(self) -> int:
+        """How long the log is retained for an absent replica.
+
+        The default is two hours, unless a lowered `log_keep_entries` asks for a short log.
+        """
+        if self.log_keep_absent_s is not None:
+            return self.log_keep_absent_s
+        return 7200 if self.log_keep_entries >= Limits().log_keep_entries else 0
 
 
 class Rebuild(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -96,6 +96,8 @@ class SimDisk:
         self.commits = 0
         self.commit_seconds = 0.0
         self.is_full = False
+        self.log_capacity_bytes: int | None = None
+        """The space that the node is told it has for its log. Only `fill` makes writes fail."""
         self.slow_ms = 0.0
         """How much longer each sync takes."""
         self._hanging = False

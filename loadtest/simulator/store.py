@@ -40,6 +40,7 @@ from node.storage.errors import StoreDamaged
 from node.storage.requests import InstallFile, Request, Stop, fail_pending_reads
 from node.storage.rounds import WriteScheduler
 from node.storage.snapshot import FrozenLedger
+from node.storage.space import Space
 
 _WAKE_S: Final = 0.0001
 """Maximum wake-up latency of the writer thread."""
@@ -110,6 +111,15 @@ class SimStore(Storage):
         self._started = True
         self._wake_writer()
         self.schedule_scan()
+
+    @property
+    def space(self) -> Space:
+        """The log's size and the room left for it; not measured on a disk without a capacity."""
+        disk = self.disk
+        if disk.log_capacity_bytes is None:
+            return Space()
+        log_bytes = sum(len(entry.payload) for entry in disk.entries[disk.meta.prune_index :])
+        return Space(0, log_bytes, max(0, disk.log_capacity_bytes - log_bytes))
 
     def schedule_scan(self) -> None:
         """Schedule a background integrity scan if the simulated disk is damaged."""

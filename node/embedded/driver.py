@@ -19,6 +19,7 @@ from pathlib import Path
 from coordinator.configuration import ReplicaId
 from coordinator.election.session import Session
 from coordinator.runtime.clocks import AwakeClock
+from node.embedded.log_pruner import LogPruner
 from node.ledger.commands import Receipt
 from node.replication import Replica
 from node.replication.follower import Follower
@@ -60,11 +61,6 @@ URGENT_MS = 20
 
 LATE = 1.2
 """Heartbeat intervals after which a follower's next heartbeat is overdue."""
-
-RETENTION_S_PER_ENTRY = 0.015
-"""Pruning is delayed by this time for each of `log_keep_entries`: five minutes by default. The log
-then covers an outage of that length, however many small batches the leader starts per second.
-"""
 
 APPLY_BYTES = 32_768
 """Committed payload that a follower collects at most, and that a leader applies on the loop."""
@@ -130,7 +126,7 @@ class Driver:
         self._unapplied: list[Entry] = []  # committed, but not passed to the store yet
         self._unapplied_bytes = 0
         self._apply_due = False
-        self._prunes: deque[tuple[float, int]] = deque()  # when to prune, and up to which index
+        self._pruner = LogPruner(replica.state, store, on_event)
         self._busy = False
         self._ticking: asyncio.TimerHandle | None = None
         self._heartbeat_ms = replica.state.timings.heartbeat_ms
@@ -278,8 +274,7 @@ class Driver:
         for load in out.load:
             self._load(load)
         if out.prune:
-            delay_s = RETENTION_S_PER_ENTRY * self.replica.state.timings.log_keep_entries
-            self._prunes.append((self._loop.time() + delay_s, out.prune))
+            self._pruner.release(out.prune, self._loop.time())
         for node in out.make_snapshot:
             self.snapshots.make(node)
         for node, offer in out.fetch_snapshot:
@@ -334,8 +329,7 @@ class Driver:
         self._apply_due = self._persisted < self._written and not self._apply_due
         if not self._apply_due:
             self._apply()
-        while self._prunes and self._prunes[0][0] <= self._loop.time():
-            self._store.prune(self._prunes.popleft()[1])
+        self._pruner.tick(self._loop.time())
         self.session.set_health_checks(self.replica.has_late_peer(self.now_ms()))
 
     def _tick_sooner_if_urgent(self) -> None:
@@ -368,14 +362,16 @@ class Snapshots:
         self._log = log
         self._loop = asyncio.get_running_loop()
         self._task: asyncio.Task[None] | None = None
+        self._waiting: set[str] = set()  # the peers for which a snapshot is being made
         self.progress_text = ""
-        """Download progress for status output; empty when there is none."""
+        """The progress of an incoming snapshot for status output; empty when there is none."""
 
     def make(self, node: str) -> None:
         """Start creating a snapshot for peer `node`; the replica later receives `SnapshotMade`."""
 
         def on_snapshot_done(future: Future[SnapshotFile]) -> None:
             """Pass the finished snapshot to the replica, or log why it failed."""
+            self._waiting.discard(node)
             problem = future.exception()
             if problem is not None:
                 self._log("snapshot", f"could not be created for {node}: {problem}")
@@ -391,7 +387,11 @@ class Snapshots:
             making = self._store.make_snapshot()
         except (StoreFailed, StoreClosed) as problem:
             self._log("snapshot", f"could not be created for {node}: {problem}")
-        else:
+            return
+        if making.done():
+            on_snapshot_done(making)  # at once, so that no prune passes a reused snapshot
+        elif node not in self._waiting:
+            self._waiting.add(node)
             making.add_done_callback(forward_to_loop)
 
     def fetch(self, node: str, offer: Offer) -> None:
@@ -420,16 +420,24 @@ class Snapshots:
 
     async def _fetch(self, node: str, offer: Offer) -> None:
         """Download and verify a snapshot, and report the result to the replica."""
+        subject = f"index {offer.index} from {node}"
+        first: tuple[float, int] | None = None  # a resumed download does not start at 0
 
         def progress(here: int, total: int) -> None:
             """Update the download progress shown in the node's status."""
-            self.progress_text = (
-                f"index {offer.index} from {node}: {here / 1e6:.1f} of {total / 1e6:.1f} MB"
-            )
+            nonlocal first
+            now_s = self._loop.time()
+            began_s, began_at = first = first or (now_s, here)
+            self.progress_text = f"{subject}: {here / 1e6:.1f} of {total / 1e6:.1f} MB"
+            if here > began_at:
+                left_s = (total - here) * (now_s - began_s) / (here - began_at)
+                left = f"{left_s:.0f} s" if left_s < 120 else f"{left_s / 60:.0f} min"
+                self.progress_text += f", about {left} left to download"
 
         try:
             part = self._download_path(offer)
             await self._fetch_file(node, offer, part, progress)
+            self.progress_text = f"{subject}: verifying"
             await asyncio.to_thread(self._store.check_snapshot, part, offer)
         except Exception as problem:  # report any error, or no later snapshot would be fetched
             self._feed(SnapshotMissed(offer, str(problem) or repr(problem)))

@@ -42,7 +42,7 @@ from node.replication.messages import Offer
 from node.replication.replica import Halted, Replica
 from node.serving import DISK_FULL, REBUILD, RESTART, NodeRuntime
 from node.settings import Peer, Settings
-from node.storage import DAMAGED, Recovered, Store
+from node.storage import DAMAGED, Recovered, Store, StoreClosed, StoreFailed
 from node.storage.sales import READ_ERRORS, SalesReader
 from node.transport.handshake import Hello, SnapshotRequest
 from node.transport.listener import Listener
@@ -51,6 +51,8 @@ from node.transport.snapshot_transfer import SnapshotSender, fetch
 
 _LIVENESS_INTERVALS_PER_RECORD = 5
 """Liveness intervals between updates of the node's record in etcd."""
+
+_SPACE_INTERVAL_S = 2.0
 
 
 class Node:
@@ -103,6 +105,7 @@ class Node:
         runtime.spawn(self._follow_moved_peers())
         runtime.spawn(self._peers.measure())
         runtime.spawn(self._traffic.run())
+        runtime.spawn(self._measure_space())
         runtime.spawn(self._rebuild_when_damaged())
         runtime.spawn(self._wiring.acquirers.run())
 
@@ -309,6 +312,13 @@ class Node:
                 await self._runtime.keep_alive_once()
             role = self._driver.replica.role
             self._publish(READY if not isinstance(role, Halted) else f"halted: {role.reason}")
+
+    async def _measure_space(self) -> None:
+        """Periodically measure the store's disk space, which bounds the retained log (M6)."""
+        while True:
+            with contextlib.suppress(StoreClosed, StoreFailed):
+                await asyncio.to_thread(self._store.measure_space)
+            await asyncio.sleep(_SPACE_INTERVAL_S)
 
     def _publish(self, health: str) -> None:
         """Update this node's log index and health in etcd."""

@@ -414,6 +414,7 @@ def core_timings(timings: node_settings.Timings, limits: Limits) -> Timings:
         append_bytes=limits.append_bytes,
         entries_in_memory=limits.entries_in_memory,
         log_keep_entries=limits.log_keep_entries,
+        log_keep_absent_ms=1000 * limits.absence_covered_s,
     )
 
 

@@ -34,6 +34,7 @@ The caller's contract:
 9. Reply to `load` with what is on disk; queued writes need not be included.
 10. Reply to `make_snapshot` with `SnapshotMade` on success, and to `fetch_snapshot` with
     `SnapshotFetched` after verification, or `SnapshotMissed`.
+11. `prune` may be delayed. When it runs, apply `State.limit_to_holds` unless space is short (M6).
 """
 
 from coordinator.configuration import Configuration, ReplicaId

@@ -124,6 +124,7 @@ def handle_append(state: State, leader: str, append: Append) -> None:
         state.append_entries(new)
     state.send_when_durable(leader, Ack(append.epoch, append.round, matched))
     state.advance_commit(min(append.commit_index, matched))
+    state.holds = append.holds
     state.prune(append.floor)
 
 

@@ -41,16 +41,6 @@ READ_ROUND_MS = 1.0
 HEARTBEAT_SHARE = 0.9
 """A heartbeat is due after this part of its interval: ticks come about once in an interval."""
 
-KEPT_FOR_SNAPSHOTS = 64
-"""Bounds the log retained for snapshot receivers, as a multiple of normal retention, so that a
-stuck receiver cannot fill the leader's disk.
-"""
-
-INSTALLING_MS = 3_600_000.0
-"""How long the log is retained for an unresponsive snapshot receiver. It sends no acknowledgements
-while installing, which can take minutes.
-"""
-
 
 class Read(msgspec.Struct, frozen=True):
     """A pending linearizable read (R1).
@@ -102,6 +92,7 @@ class Leader(msgspec.Struct):
             self.peers[node] = Progress(
                 self.state, node, self.epoch, entry.index, last_contact_at=now, advanced_at=now
             )
+        self._inherit_holds()
         self._begin_async_batches(now)
         self._replicate(now)
 
@@ -171,6 +162,7 @@ class Leader(msgspec.Struct):
         peer = self.peers.get(made.node)
         if peer is not None:
             peer.on_snapshot_made(Offer(self.epoch, made.index, made.entry_epoch, made.hash), now)
+            self._update_holds(now)
 
     def on_tick(self, now: float) -> None:
         """Run heartbeats, retransmission, membership changes, transfer timeouts and pruning."""
@@ -196,8 +188,8 @@ class Leader(msgspec.Struct):
         self.rounds.advance(self.round, self.state.timings.eviction_ms, now)
         self._advance_membership(now)
         self._advance_transfer(now)
-        floor = self._prune_floor()
-        self.state.prune(min([floor, *self._snapshot_prune_floors(floor, now)]))
+        self._update_holds(now)
+        self.state.prune(self._prune_floor())
 
     def _is_blocked(self, now: float) -> bool:
         """Whether this leader cannot commit, for a reason that a successor may not share (T11)."""
@@ -447,18 +439,20 @@ class Leader(msgspec.Struct):
         self.announced_floor = max(self.announced_floor, floor)
         return floor
 
-    def _snapshot_prune_floors(self, floor: int, now: float) -> Iterable[int]:
-        """Yield a limit on log pruning for each peer that is catching up from a snapshot.
-
-        Otherwise it could need new snapshots forever. The values compensate for the normal
-        retention, and keep the snapshot's last entry, which the next Append refers to (M1).
-        """
-        keep = self.state.timings.log_keep_entries
-        least = floor - KEPT_FOR_SNAPSHOTS * keep
+    def _inherit_holds(self) -> None:
+        """Note from where each peer will need the log, in case it does not answer (M6)."""
         for peer in self.peers.values():
-            waited_for = not peer.rolled_back and now - peer.last_contact_at <= INSTALLING_MS
-            if peer.retain_after is not None and waited_for:
-                yield max(max(peer.retain_after, peer.match) - 1 + keep, least)
+            if self.is_member(peer.node):
+                peer.needs_from = max(self.state.floor.index, self.state.pruned + 1)
+        for hold in self.state.holds:
+            if (held := self.peers.get(hold.node)) is not None:
+                held.needs_from, held.is_rebuilding = hold.index, hold.is_for_snapshot
+
+    def _update_holds(self, now: float) -> None:
+        """Decide which entries all replicas retain for the peers that are behind (M6)."""
+        given_up = self.configuration.given_up
+        holds = (p.log_hold(now) for p in self.peers.values() if p.replica not in given_up)
+        self.state.holds = tuple(filter(None, holds))
 
     def _replicate(self, now: float) -> None:
         """Send new entries to every peer that lacks them."""

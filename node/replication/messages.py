@@ -50,6 +50,17 @@ class Refuse(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=18):
     configuration_revision: Count
 
 
+class LogHold(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The leader's request to retain the log from `index` on, for a peer that is behind (M6).
+
+    `is_for_snapshot`: the peer has needed a snapshot, so its silence does not end the hold.
+    """
+
+    node: str
+    index: Count
+    is_for_snapshot: bool
+
+
 class Append(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=19):
     """The leader's replication message: entries after `prev_index`, or a heartbeat (M3).
 
@@ -66,6 +77,7 @@ class Append(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=19):
     commit_index: Count
     floor: Count = 0
     is_stalled: bool = False
+    holds: tuple[LogHold, ...] = ()
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=20):

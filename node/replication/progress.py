@@ -11,9 +11,15 @@ import msgspec
 from coordinator.configuration import ReplicaId
 from node.replication.interface import Load
 from node.replication.log import BEGINNING, Entry
-from node.replication.messages import Ack, Append, Mismatch, Offer
+from node.replication.messages import Ack, Append, LogHold, Mismatch, Offer
 from node.replication.punctuality import Punctuality
 from node.replication.state import State
+
+GAP_INTERVAL_MS = 120_000.0
+"""How often the gap of a peer that catches up from the log is compared with the previous one."""
+
+_ABSENT_MS = 10_000.0
+"""The gap of a peer that is silent for this long says nothing about its speed."""
 
 
 class Progress(msgspec.Struct):
@@ -24,7 +30,11 @@ class Progress(msgspec.Struct):
     - `last_acked`: the last entry that it acknowledged, to this or an earlier leader.
     - `rollback_check_round`: later rounds probe at `last_acked` to test for a rollback (D5).
     - `wants_snapshot`: its next entries are pruned, so it is sent only `offer` (M4).
-    - `retain_after`: the log after this index is retained until it catches up from the snapshot.
+    - `needs_from`: the entry from which it will continue, if known: its own last or a snapshot's.
+    - `is_rebuilding`: it has needed a snapshot, and has not caught up since.
+    - `snapshots`: how many different snapshots it was offered since it last caught up.
+    - `gap`: how many entries it lacked at `gap_at`, if it is catching up from the log.
+    - `is_falling_behind`: that gap was no smaller than the one before.
     - `caught_up`: it reached the commit index of at most one retransmission timeout ago (S6).
     - `retransmit_timeout_ms`: the adaptive retransmission timeout, which spares a busy peer.
     - `until`: the last index to send before `batch_at`; None if synchronous (X6).
@@ -53,7 +63,12 @@ class Progress(msgspec.Struct):
     offer: Offer | None = None
     offered_at: float = -1e18
     wants_snapshot: bool = False
-    retain_after: int | None = None
+    needs_from: int | None = None
+    is_rebuilding: bool = False
+    snapshots: int = 0
+    gap: int | None = None
+    gap_at: float = 0.0
+    is_falling_behind: bool = False
     goal: int = 0
     goal_at: float = -1e18
     caught_up: bool = False
@@ -75,6 +90,8 @@ class Progress(msgspec.Struct):
                 self.last_acked = self.state.log.at(ack.index)
             self.next = max(self.next, ack.index + 1)
             self._cancel_unneeded_snapshot(ack.index)
+            if not self.wants_snapshot:
+                self.needs_from = ack.index
             self.proven_round = round_now
             self.retransmit_timeout_ms = max(
                 2 * (now - self.advanced_at), 0.9 * self.retransmit_timeout_ms
@@ -112,6 +129,8 @@ class Progress(msgspec.Struct):
         # The log of a disk that is left behind (X4) may end, or be committed, beyond ours.
         self.next = min(max(mismatch.hint_index, self.match), self.state.log.last_index) + 1
         self._cancel_unneeded_snapshot(mismatch.hint_index)
+        if not self.wants_snapshot and (self.needs_from is None or self.next <= self.needs_from):
+            self.needs_from = self.next - 1  # only an Ack raises it: the hint may be too high
         self.in_flight.clear()
         # On a suspected rollback, send only heartbeats at `last_acked` until one gets a reply.
         self.probing = doubtful
@@ -148,7 +167,7 @@ class Progress(msgspec.Struct):
             counts = configuration is not None and sender in configuration.members
             self.last_acked = self.state.floor if counts else BEGINNING
             self.rolled_back = False
-            self.offer, self.wants_snapshot, self.retain_after = None, False, None
+            self.offer, self.wants_snapshot, self.snapshots = None, False, 0
             self.goal_at, self.caught_up = -1e18, False
             self.punctuality = Punctuality()
 
@@ -180,18 +199,43 @@ class Progress(msgspec.Struct):
             self.goal, self.goal_at = commit, now
         elif now - self.goal_at > self.state.timings.retransmit_ms:
             self.caught_up = False
-        if self.caught_up or (self.until is not None and self.match >= self.until):
-            self.retain_after = None
+        is_current = self.caught_up or (self.until is not None and self.match >= self.until)
+        if is_current:
+            self.is_rebuilding, self.snapshots = False, 0
+        if is_current or self.wants_snapshot or now - self.last_contact_at > _ABSENT_MS:
+            self.gap, self.is_falling_behind = None, False
+        elif self.gap is None or now - self.gap_at >= GAP_INTERVAL_MS:
+            self.is_falling_behind = self.gap is not None and commit - self.match >= self.gap
+            self.gap, self.gap_at = commit - self.match, now
+
+    def log_hold(self, now: float) -> LogHold | None:
+        """Return the part of the log to retain for this peer, if it is behind (M6).
+
+        A peer is silent while it installs a snapshot, for a time that grows with the ledger.
+        """
+        if self.needs_from is None or self.caught_up or self.rolled_back:
+            return None
+        timings = self.state.timings
+        patience_ms = max(timings.eviction_ms, timings.log_keep_absent_ms)
+        if self.is_rebuilding or now - self.last_contact_at <= patience_ms:
+            return LogHold(self.node, self.needs_from, self.is_rebuilding)
+        return None
 
     def on_snapshot_made(self, offer: Offer, now: float) -> None:
         """Tell the peer that a snapshot is ready to download, if it still needs one."""
         if self.wants_snapshot:
-            self.offer, self.offered_at, self.retain_after = offer, now, offer.index
+            if offer != self.offer:
+                self.snapshots += 1
+            self.offer, self.offered_at, self.needs_from = offer, now, offer.index
             self.state.send(self.node, offer)
 
     def request_snapshot_if_due(self, now: float) -> None:
-        """Request a snapshot periodically while the peer needs one, since a download can fail."""
-        if self.wants_snapshot and now - self.offered_at > self.state.timings.eviction_ms:
+        """Request a snapshot periodically while the peer needs one, since a download can fail.
+
+        None is made for a peer that has not replied since the last request.
+        """
+        is_due = now - self.offered_at > self.state.timings.eviction_ms
+        if self.wants_snapshot and is_due and self.last_contact_at >= self.offered_at:
             self.offered_at = now
             self.state.out.make_snapshot.append(self.node)
 
@@ -260,7 +304,8 @@ class Progress(msgspec.Struct):
         if not entries:
             if self.next <= self.state.log.base_index:  # else it has got further meanwhile
                 # The one that is made now will hold what is applied now, or more.
-                self.wants_snapshot, self.retain_after = True, self.state.applied
+                self.needs_from = self.state.applied
+                self.wants_snapshot = self.is_rebuilding = True
                 self.request_snapshot_if_due(now)
             return
         if self.probing:
@@ -301,5 +346,6 @@ class Progress(msgspec.Struct):
                 self.state.commit,
                 floor,
                 self.is_leader_stalled,
+                self.state.holds,
             ),
         )

@@ -14,7 +14,7 @@ import msgspec
 from coordinator.configuration import Configuration, ReplicaId
 from node.replication.interface import Event, Fenced, Install, Output, Send, Write
 from node.replication.log import BEGINNING, Entry, Log, is_chain
-from node.replication.messages import Ack, Message, Mismatch, Offer, Promise
+from node.replication.messages import Ack, LogHold, Message, Mismatch, Offer, Promise
 
 
 class ProtocolViolation(Exception):
@@ -35,6 +35,9 @@ LASTING_MS = 2000.0
 _STEPS = 8
 """Prune only when it frees at least 1/`_STEPS` of the retained entries."""
 
+_WITHHELD_MAX = 256
+"""Beyond this many withheld replies, as during an installation, one replaces the one before it."""
+
 
 class Timings(msgspec.Struct, frozen=True):
     """Timeouts and size limits of the replication core. They affect liveness, never safety.
@@ -52,6 +55,7 @@ class Timings(msgspec.Struct, frozen=True):
     entries_in_memory: int
     log_keep_entries: int
     max_appends_in_flight: int = 8
+    log_keep_absent_ms: int = 0
 
     @property
     def watchful_ms(self) -> float:
@@ -96,7 +100,8 @@ class State(msgspec.Struct):
     - `revision`: the highest configuration revision seen.
     - `writes_promised`: the promised epoch in the last write issued.
     - `floor`: the last entry that this process knows to be durable on all members (D5).
-    - `pruned`: the log on disk starts after this index.
+    - `pruned`: the log on disk may start as late as after this index.
+    - `holds`: what the current or last leader wants retained nevertheless (M6).
     - `fetching`, `missed`: the snapshot being downloaded, and consecutive failures (M4).
     - `disk_done_at`: when the disk last completed work or was idle (T10).
     """
@@ -120,6 +125,7 @@ class State(msgspec.Struct):
     last_change: str = ""
     last_set_change: str = ""
     pruned: int = 0
+    holds: tuple[LogHold, ...] = ()
     floor: Entry = BEGINNING
     fetching: Offer | None = None
     missed: int = 0
@@ -182,6 +188,10 @@ class State(msgspec.Struct):
 
         See rules D2 and D3 in docs/protocol.md.
         """
+        if len(self._withheld) >= _WITHHELD_MAX:
+            last = self._withheld[-1][1]
+            if isinstance(last, Send) and (last.node, type(last.message)) == (node, type(message)):
+                self._withheld.pop()
         self._hold_until_durable(Send(node, message))
 
     def respond_when_durable(self, fenced: Fenced) -> None:
@@ -337,3 +347,11 @@ class State(msgspec.Struct):
         if upto - self.pruned >= max(1, keep // _STEPS):
             self.pruned = upto
             self.out.prune = upto
+
+    def limit_to_holds(self, index: int, deleted: int) -> int:
+        """Lower a prune index so that the held entries stay (M6).
+
+        The log is already deleted up to `deleted`. A hold before that helps nobody, and is ignored.
+        """
+        limits = (max(0, hold.index - 1) for hold in self.holds)
+        return min([index, *(limit for limit in limits if limit >= deleted)])

@@ -42,6 +42,7 @@ from node.storage.export import export_lines
 from node.storage.requests import Apply, Bind, Fail, InstallFile, Prune, ReadAt, Request
 from node.storage.rounds import Listener, WriteScheduler
 from node.storage.snapshot import FrozenLedger, SnapshotFile
+from node.storage.space import Space
 from node.storage.views import ViewKind
 
 T = TypeVar("T")
@@ -140,6 +141,11 @@ class Storage(ABC):
     def prune_stamp_ms(self) -> int:
         """The timestamp of the newest non-empty log entry that has been pruned (C3)."""
         return self._rounds.disk.meta.prune_stamp_ms
+
+    @property
+    @abstractmethod
+    def space(self) -> Space:
+        """The disk space in use and left, as last measured. It never blocks."""
 
     @property
     def fsyncs(self) -> int:
@@ -277,13 +283,13 @@ class Storage(ABC):
     def make_snapshot(self) -> Future[SnapshotFile]:
         """Copies the ledger in the background for a peer to fetch (M4).
 
-        The last snapshot is reused while the log after it is retained, and replaced otherwise.
+        The last snapshot is reused while the log still has its last entry, and replaced otherwise.
         Concurrent callers share a future. It fails with `SnapshotFailed` (the store is unaffected),
         `StoreFailed` or `StoreClosed`.
         """
         self._check_open()
         if self._snapshot is None or (
-            self._snapshot.done() and self._snapshot_index < max(self.prune_index, self._unneeded)
+            self._snapshot.done() and self._snapshot_index <= max(self.prune_index, self._unneeded)
         ):
             self._snapshot = self._start_snapshot()
         return self._snapshot

@@ -19,7 +19,7 @@ from typing import Final
 
 import apsw
 
-from node.storage import errors, ledger_tables, log_table, snapshot_check
+from node.storage import errors, ledger_tables, log_table, snapshot_check, space
 from node.storage.errors import SnapshotDamaged, SnapshotFailed, StoreDamaged
 from node.storage.ledger_tables import ChangedKeys
 from node.storage.schema import TABLE_NUMBER, pack_meta, snapshot_tables
@@ -53,7 +53,6 @@ class SnapshotCopier:
         report_damage: Callable[[str], object],
     ) -> None:
         """`check_open` raises when the store is being closed."""
-        self._database = database
         self._folder = database.parent / FOLDER
         self._next_view = next_view
         self._check_open = check_open
@@ -84,7 +83,7 @@ class SnapshotCopier:
         try:
             with closing(view):
                 # Payments have priority: the last free space is reserved for the log.
-                size = self._database.stat().st_size
+                size = space.measure(view.connection, folder.parent).ledger_bytes
                 errors.check_room(folder.parent, size, "a copy of the ledger")
                 folder.mkdir(exist_ok=True)
                 file.write_bytes(b"")  # only what is there can be attached

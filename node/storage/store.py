@@ -36,6 +36,7 @@ from node.storage.scrub import (
 )
 from node.storage.snapshot import ReadView, SnapshotFile
 from node.storage.snapshot_copy import SnapshotCopier
+from node.storage.space import Space, measure
 from node.storage.unflushed_rows import merge
 from node.storage.views import FlushHold, ViewKind
 
@@ -70,6 +71,7 @@ class Store(Storage):
         rounds.views.on_release = partial(self._wake_ups.put, None)
         rounds.before_view = database.protect_rows
         self._scanners: list[Scanner] = []
+        self._space = Space()
         self._copies: set[Future[Any]] = set()
 
     @staticmethod
@@ -145,6 +147,17 @@ class Store(Storage):
     def has_checksums(self) -> bool:
         """Whether the pages have checksums. They lack them if the migration found no space."""
         return self._database.has_checksums
+
+    @property
+    def space(self) -> Space:
+        """The result of the last `measure_space`."""
+        return self._space
+
+    def measure_space(self) -> None:
+        """Update `space`. It reads the disk, so call it off the event loop."""
+        self._check_open()
+        with self._readers.borrow() as connection, read_transaction(connection):
+            self._space = measure(connection, self._file.parent)
 
     def start(self, listener: Listener) -> None:
         """Start the writer thread and the scanners. Earlier requests are processed first."""

@@ -74,8 +74,10 @@ class SnapshotSender:
     async def send(self, request: SnapshotRequest, writer: asyncio.StreamWriter) -> None:
         """Wait for earlier transfers, send the snapshot or a refusal, and close the connection."""
         try:
-            async with self._turn:
-                if not writer.is_closing():  # else it has tired of waiting
+            # The peer has given up by then, and its retries must not pile up.
+            async with asyncio.timeout(2 * STALLED_S) as waiting, self._turn:
+                waiting.reschedule(None)
+                if not writer.is_closing():
                     await self._send(request, writer)
             writer.close()
             async with asyncio.timeout(STALLED_S):

@@ -5,7 +5,7 @@ from contextlib import closing
 import pytest
 
 from loadtest.simulator.invariants import Violation
-from node.embedded.driver import RETENTION_S_PER_ENTRY
+from node.embedded.log_pruner import RETENTION_S_PER_ENTRY
 from node.replication.progress import Progress
 from node.settings import Limits
 from node.storage.errors import StoreDamaged

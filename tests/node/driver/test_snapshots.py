@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from concurrent.futures import Future
 from pathlib import Path
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
@@ -69,14 +69,20 @@ async def test_fetched_snapshot_is_verified_then_reported_then_installed() -> No
     words: list[str] = []
 
     async def fetch(node: str, offer: Offer, part: Path, progress: Progress) -> None:
-        progress(1_500_000, 6_000_000)
-        words.append(harness.maker.progress_text)
+        for now_s, here in (0, 1_500_000), (100, 2_000_000), (200, 5_500_000):  # it has resumed
+            with patch.object(asyncio.get_running_loop(), "time", return_value=now_s):
+                progress(here, 6_000_000)
+            words.append(harness.maker.progress_text.removeprefix("index 40 from a1: "))
 
     harness.fetch_file.side_effect = fetch
     harness.maker.fetch("a1", OFFER)
     assert await harness.next_input() == SnapshotFetched(OFFER)
     assert harness.fetch_file.call_args.args[:3] == ("a1", OFFER, PART)
-    assert words == ["index 40 from a1: 1.5 of 6.0 MB"]
+    assert words == [
+        "1.5 of 6.0 MB",
+        "2.0 of 6.0 MB, about 13 min left to download",
+        "5.5 of 6.0 MB, about 25 s left to download",
+    ]
     harness.store.check_snapshot.assert_called_once_with(PART, OFFER)
     install = Install(3, 7, 9, OFFER)
     harness.maker.install(install)

@@ -19,7 +19,18 @@ from node.replication.interface import (
     SnapshotMissed,
 )
 from node.replication.log import Entry
-from node.replication.messages import Ack, Append, Entries, Fence, Fetch, Mismatch, Offer, Promise
+from node.replication.messages import (
+    Ack,
+    Append,
+    Entries,
+    Fence,
+    Fetch,
+    LogHold,
+    Mismatch,
+    Offer,
+    Promise,
+)
+from node.replication.progress import GAP_INTERVAL_MS
 from tests.node.replication.solo import (
     A1,
     A2,
@@ -257,13 +268,14 @@ def test_M4_snapshot_made_for_a_peers_old_disk_is_not_offered_to_its_new_disk() 
 
 
 def commit_and_prune(solo: ReplicaHarness, count: int, *peers: ReplicaId) -> int:
-    """Commit and apply `count` entries; return the index that the next tick prunes to."""
+    """Commit and apply `count` entries; return how far the log may be deleted after a tick."""
     for ticket in range(count):
         solo.leader.propose(ticket, b"x", solo.now)
     solo.persist()
     solo.acked(A2, *peers)
     solo.feed(Applied(solo.state.log.last_index))
-    return solo.tick(10).prune
+    solo.tick(10)
+    return solo.state.limit_to_holds(solo.state.pruned, deleted=18)
 
 
 def test_M4_log_after_an_offered_snapshot_is_retained_until_the_peer_catches_up() -> None:
@@ -274,7 +286,7 @@ def test_M4_log_after_an_offered_snapshot_is_retained_until_the_peer_catches_up(
     solo = offering()
     assert commit_and_prune(solo, 20) == 21
     solo.receive(A3, Mismatch(10, solo.leader.round, 22))
-    assert commit_and_prune(solo, 10) == 0
+    assert commit_and_prune(solo, 10) == 21
     solo.acked(A3, index=30)
     assert commit_and_prune(solo, 10) == 29
     pruned = [commit_and_prune(solo, 1, A3) for _ in range(3)]
@@ -289,28 +301,74 @@ def test_M4_log_is_retained_for_a_peer_while_its_snapshot_is_being_created() -> 
     assert commit_and_prune(solo, 20) == 20
 
 
-def test_M4_log_retention_is_bounded_for_a_peer_that_never_installs_its_snapshot() -> None:
-    """The leader eventually prunes its log even if a peer never installs the offered snapshot.
-
-    The peer responds but has no space for the file. The leader's disk must not fill up.
-    """
-    solo, pruned = offering(), 0
-    for _ in range(30):
-        solo.receive(A3, Mismatch(10, solo.leader.round, 5))
-        pruned = max(pruned, commit_and_prune(solo, 10))
-    assert 22 < pruned < solo.state.log.last_index - 100
-
-
-def test_M4_log_retention_for_an_unresponsive_snapshot_receiver_ends_after_an_hour() -> None:
-    """The leader keeps log entries for a silent snapshot receiver for an hour, then prunes them.
-
-    A peer sends no acknowledgements while it installs, which can take minutes.
-    """
+def test_M6_log_is_held_for_a_snapshot_receiver_however_long_it_is_silent() -> None:
     solo = offering()
-    solo.now += 10 * 60_000
-    assert commit_and_prune(solo, 20) == 21
-    solo.now += 60 * 60_000
-    assert commit_and_prune(solo, 1) > 30
+    solo.now += 100 * 3_600_000
+    assert commit_and_prune(solo, 500) == 21
+    (heartbeat,) = sent(solo.tick(50), Append, "a2")
+    assert LogHold("a3", 22, is_for_snapshot=True) in heartbeat.holds
+
+
+def catching_up() -> ReplicaHarness:
+    """A leader whose peer a3 is not a member, and has the log up to index 21."""
+    solo = pruned_leader()
+    solo.state.timings = with_fields(solo.state.timings, log_keep_absent_ms=7_200_000)
+    solo.leader.configuration = solo.configuration.with_set("a", {A1, A2})
+    commit_and_prune(solo, 5)
+    solo.acked(A3, index=21)
+    return solo
+
+
+def test_M6_log_is_held_for_an_absent_peer_for_two_hours() -> None:
+    solo = catching_up()
+    solo.now += 119 * 60_000
+    assert commit_and_prune(solo, 20) == 20
+    solo.now += 2 * 60_000
+    assert commit_and_prune(solo, 1) == solo.state.pruned > 40
+
+
+def test_M6_hold_on_deleted_entries_neither_stops_pruning_nor_hides_another() -> None:
+    state = ReplicaHarness().state
+    state.holds = (LogHold("a2", 18, False), LogHold("a3", 30, False))
+    assert [state.limit_to_holds(50, deleted) for deleted in (17, 18, 29, 30)] == [17, 29, 29, 50]
+
+
+def test_second_snapshot_is_counted_until_the_peer_catches_up() -> None:
+    solo = offering()
+    peer = solo.leader.peers["a3"]
+    solo.feed(SnapshotMade("a3", 22, 10, b"h" * 32))
+    assert peer.snapshots == 1
+    commit_and_prune(solo, 10)
+    solo.feed(SnapshotMade("a3", 30, 10, b"i" * 32))
+    assert peer.snapshots == 2
+    for _ in range(3):
+        commit_and_prune(solo, 1, A3)
+    assert peer.snapshots == 0
+
+
+@pytest.mark.parametrize(("stored", "is_behind"), [(1, True), (3, False), (0, False)])
+def test_peer_is_falling_behind_if_it_responds_and_its_gap_does_not_shrink(
+    stored: int, is_behind: bool
+) -> None:
+    solo = catching_up()
+    commit_and_prune(solo, 50)
+    for step in range(1, 13):
+        solo.now += GAP_INTERVAL_MS / 4
+        if stored:
+            solo.acked(A3, index=21 + stored * step)
+        commit_and_prune(solo, 2)
+    assert solo.leader.peers["a3"].is_falling_behind == is_behind
+
+
+def test_M4_replies_do_not_pile_up_during_a_long_installation() -> None:
+    solo = ReplicaHarness()
+    offered(solo)
+    solo.feed(SnapshotFetched(OFFER))
+    for number in range(2000):
+        solo.receive(A2, with_fields(append(7), round=number))
+    replies = sent(solo.persist(), Mismatch)
+    assert len(replies) < 300
+    assert replies[-1].round == 1999
 
 
 def test_M4_slow_snapshot_installation_under_load_needs_no_second_snapshot() -> None:

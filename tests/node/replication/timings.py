@@ -10,4 +10,5 @@ from node.settings import Timings as NodeTimings
 
 def default_timings(**changes: int) -> Timings:
     """Return the replication timings of a node with default settings, with some changed."""
-    return replace(core_timings(NodeTimings(), Limits()), **changes)
+    limits = Limits(log_keep_entries=changes.get("log_keep_entries", Limits().log_keep_entries))
+    return replace(core_timings(NodeTimings(), limits), **changes)

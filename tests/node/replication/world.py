@@ -658,7 +658,9 @@ class SimulatedCluster:
         node.loads.extend(output.load)
         if output.prune:
             self._check_pruning(node, output.prune)
-            node.unsynced.append(Prune(output.prune))
+            assert node.replica is not None
+            index = node.replica.state.limit_to_holds(output.prune, node.disk.pruned)
+            node.unsynced.append(Prune(index))
         node.making.extend(output.make_snapshot)
         for source, offer in output.fetch_snapshot:
             node.fetch = source, offer

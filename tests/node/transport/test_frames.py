@@ -10,10 +10,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import Struct, defstruct
-from msgspec.structs import fields, replace
+from msgspec.structs import astuple, fields
 
 from node.replication.log import Count, Entry
-from node.replication.messages import Append, Fence, HealthReport, LinkMessage, PeerMessage
+from node.replication.messages import Append, Fence, HealthReport, LinkMessage, LogHold, PeerMessage
 from node.transport.frames import MESSAGES, PREFACE, WIRE_FORMAT, Codec, FrameError, FrameReader
 from node.transport.handshake import (
     ANSWER,
@@ -51,6 +51,10 @@ BY_TYPE: dict[Any, tuple[st.SearchStrategy[Any], Any]] = {
     tuple[tuple[str, Count, Count], ...]: (
         st.lists(st.tuples(st.text(max_size=31), counts, counts), max_size=3).map(tuple),
         (("cards", 300, 30),),
+    ),
+    tuple[LogHold, ...]: (
+        st.lists(st.builds(LogHold, st.text(max_size=9), counts, st.booleans())).map(tuple),
+        (LogHold("a3", 300, True),),
     ),
     tuple[Entry, ...]: (
         st.lists(entries, max_size=4).map(tuple),
@@ -95,16 +99,17 @@ def test_handshake_reply_is_compatible_with_earlier_releases_in_both_directions(
 
 def sample_without_stall_mark(kind: type) -> Any:
     """Return a sample Fence or Append of the releases whose messages end before `is_stalled`."""
-    known = [(each.name, each.type) for each in fields(kind) if each.name != "is_stalled"]
+    known = [(each.name, each.type) for each in fields(kind)]
+    del known[kind.__struct_fields__.index("is_stalled") :]
     tag = kind.__struct_config__.tag
     return sample_message(defstruct(kind.__name__, known, array_like=True, tag=tag))
 
 
 @pytest.mark.parametrize("kind", [Fence, Append])
-def test_stall_mark_is_compatible_with_earlier_releases_in_both_directions(kind: type) -> None:
+def test_added_fields_are_compatible_with_earlier_releases_in_both_directions(kind: type) -> None:
     old, new = sample_without_stall_mark(kind), sample_message(kind)
     assert Codec(type(old)).decode(MESSAGES.encode(new)[4:]) == old
-    assert MESSAGES.decode(MESSAGES.encode(old)[4:]) == replace(new, is_stalled=False)
+    assert MESSAGES.decode(MESSAGES.encode(old)[4:]) == kind(*astuple(old))
 
 
 def test_wire_format_2_encoding_is_unchanged() -> None:
