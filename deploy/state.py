@@ -2,6 +2,7 @@
 
 clusters/NAME   what `kessai up` started; NAME is the `cluster` of its topology
 runs/NAME       temporary clusters of drills, comparisons and benchmarks
+aged-ledgers/   the large ledgers that drills with --settled copy
 evidence/ load/ terminals/ tools/
 """
 
@@ -32,3 +33,4 @@ def state_folder(code: Path, environment: Mapping[str, str]) -> Path:
 
 
 STATE: Final = state_folder(PROJECT, os.environ)
+AGED_LEDGERS: Final = STATE / "aged-ledgers"

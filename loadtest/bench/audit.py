@@ -13,6 +13,7 @@ import msgspec
 
 from loadtest.bench import ledger
 from loadtest.bench.rounds import interleave
+from loadtest.runs import preload
 from node.ledger.commands import Command, Receipt, Type, encode_batch, newest_format
 from node.replication.interface import Write
 from node.replication.log import Entry, chain_hash
@@ -121,10 +122,10 @@ class _Replica:
 
     def _command(self, number: int) -> Command:
         """Build the next benchmark command: a sale, or a partial refund of a random old sale."""
-        command = ledger.sale(number)
+        command = preload.sale(number)
         if number % _REFUND_EVERY:
             return command
-        original = ledger.sale(self._random.randrange(self._history)).key
+        original = preload.sale(self._random.randrange(self._history)).key
         return msgspec.structs.replace(
             command, type=Type.REFUND, amount_minor=1, original_key=original
         )

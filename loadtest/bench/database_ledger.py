@@ -14,7 +14,7 @@ import msgspec
 
 from deploy.local.postgres.patroni import SUPERUSER
 from deploy.topology import Topology
-from loadtest.bench.ledger import log
+from loadtest.runs.preload import log
 from loadtest.stress.closed_loop import BenchError
 from node.ledger.apply import apply_payload
 from node.ledger.tables import MemoryStorage, Table

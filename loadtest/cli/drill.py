@@ -20,7 +20,14 @@ from loadtest.cli.drill_batch import drill_junit_option, run_batch, runnable_dri
 from loadtest.cli.drill_execution import localize_title, run_and_print, runs_as_json, with_load
 from loadtest.cli.drill_exit import DrillCommand
 from loadtest.cli.drill_hosts import HostDrills, HostOptions, host_options, stop
-from loadtest.cli.drill_options import PagePath, find_drill, rate_option, repeat_option, seed_option
+from loadtest.cli.drill_options import (
+    PagePath,
+    find_drill,
+    rate_option,
+    repeat_option,
+    seed_option,
+    settled_option,
+)
 from loadtest.cli.drill_random import random_
 from loadtest.cli.drill_reference import check, list_, new, show_, steps_
 from loadtest.cli.drill_traffic import TrafficFiles, adapt_drills, fault_at_option, file_options
@@ -28,6 +35,7 @@ from loadtest.cli.machine_check import require_free_machine
 from loadtest.cli.output import explain_option, print_summary
 from loadtest.cli.verdict_status import EXIT_CODES
 from loadtest.drills import record
+from loadtest.drills.aged import require_preloadable
 from loadtest.drills.drill import Drill, find
 from loadtest.drills.faults.process import Kill
 from loadtest.drills.file_traffic import FileTraffic
@@ -126,6 +134,7 @@ for _command in (list_, new, check, show_, steps_, random_, stop):
 @seed_option
 @file_options
 @fault_at_option
+@settled_option
 @click.option("--topology", "-t", default="", help="A topology file or name. Default: the drill's.")
 @click.option(
     "--on",
@@ -146,6 +155,7 @@ def run(
     seed: int,
     files: TrafficFiles,
     fault_at: float | None,
+    settled: int | None,
     topology: str,
     on: str | None,
     on_hosts: HostOptions,
@@ -180,6 +190,8 @@ def run(
         raise click.UsageError("Missing argument 'NAME' (or --all).")
     mix, traffic = files.for_drill(rate, fault_at)
     found = {each: with_load(find_drill(each, topology), mix=mix) for each in drills}
+    if settled is not None:
+        found = {name: msgspec.structs.replace(it, settled=settled) for name, it in found.items()}
     if traffic:
         found = adapt_drills(found, traffic, named)
     if hosts:
@@ -193,6 +205,7 @@ def run(
             "topology": topology,
             "on": on,
             "fault-at": fault_at,
+            "settled": settled,
             **files.child_options,
             **(hosts.child_options if hosts else {}),
         }
@@ -233,7 +246,9 @@ def _run_in_this_process(
     if watch:
         start_live_page()
     if not hosts:
-        enter(kind, wanted.needs, console.print, [find_topology(wanted.topology)])
+        topology = find_topology(wanted.topology)
+        require_preloadable(wanted, topology)
+        enter(kind, wanted.needs, console.print, [topology])
 
     def run_one(number: int) -> DrillResult:
         """Run one repetition of the drill with its own seed."""

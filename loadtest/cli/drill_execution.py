@@ -43,6 +43,7 @@ def runs_as_json(
         "drill": drill.name,
         "title": drill.title,
         "topology": drill.topology,
+        "settled": drill.settled,
         "ruling": ruling,
         "runs": [
             {

@@ -32,6 +32,13 @@ seed_option = click.option(
     show_default=True,
     help="Random seed; the same seed generates the same requests.",
 )
+settled_option = click.option(
+    "--settled",
+    type=params.Integer(min=0),
+    metavar="N",
+    help="Start with N payments in the ledger (10 million: 2.4 GB per node). "
+    "That ledger is built once, and kept until `kessai lab clean`.",
+)
 
 
 class PagePath(click.ParamType[Path]):

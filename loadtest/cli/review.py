@@ -30,6 +30,7 @@ from loadtest.availability.comparison import unused_overrides
 from loadtest.availability.measurements import SHIPPED, load_measurements, update_measurements
 from loadtest.cli.drill_execution import progress_display
 from loadtest.cli.drill_exit import DrillCommand
+from loadtest.cli.drill_options import settled_option
 from loadtest.cli.machine_check import ALLOW_BUSY, is_busy_allowed, require_free_machine
 from loadtest.cli.output import show_markdown
 from loadtest.compare.tables import machine
@@ -112,6 +113,7 @@ def parse_scenarios(text: str) -> tuple[str, ...]:
 @click.option(
     "--rate", type=params.Number(min=1), help=f"Requests per second. Default: {DEFAULT_RATE:g}."
 )
+@settled_option
 @click.option(
     "--attribution/--no-attribution",
     default=None,

@@ -38,6 +38,7 @@ from loadtest.drills.operators import BACK
 from loadtest.drills.overload import Overload  # noqa: F401 (registers the step)
 from loadtest.drills.prometheus import PrometheusSettings
 from loadtest.drills.recovery import AwaitRecovery  # noqa: F401 (registers the step)
+from loadtest.drills.redundancy import AwaitRedundancy
 from loadtest.drills.renewal.step import Renewal
 from loadtest.drills.steps import (
     Await,
@@ -189,6 +190,7 @@ class Drill(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     and `title_ja`. `begins_as`: the old topology from which a cutover starts. `on`: the kind of
     cluster, by default the first that supports all steps. `longest_s`: a timeout, after which the
     drill is healed and inconclusive. `prometheus`: the server for alert steps and abort queries.
+    `settled`: the number of payments that are in the ledger before the drill begins.
     """
 
     title: str
@@ -205,6 +207,7 @@ class Drill(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     longest_s: float = 300.0
     name: str = ""
     prometheus: PrometheusSettings | None = None
+    settled: Annotated[int, msgspec.Meta(ge=0)] = 0
 
     @property
     def needs(self) -> frozenset[Ability]:
@@ -431,7 +434,7 @@ def _needs_embedded_engine(step: Step | Fault, topology: Topology) -> str:
         return ""
     if lacking := step.needs - NetnsPatroniCluster.ABLE:
         return f"a PostgreSQL cluster does not support {', '.join(sorted(lacking))}"
-    if isinstance(step, AwaitPruned | SnapshotTaken):
+    if isinstance(step, AwaitPruned | AwaitRedundancy | SnapshotTaken):
         return "the PostgreSQL engine has no replication log"
     return ""
 

@@ -21,6 +21,7 @@ from deploy.local.open import choose, opened
 from deploy.topology import Topology, find
 from loadtest.client.request import JST, date_of
 from loadtest.drills import record
+from loadtest.drills.aged import extend_timeouts, require_preloadable
 from loadtest.drills.alert_steps import start_alert_watch
 from loadtest.drills.alert_watch import AlertWatch
 from loadtest.drills.drill import Drill
@@ -41,12 +42,14 @@ from loadtest.evidence.events import (
     EventLog,
     Injected,
     LeaderObserved,
+    Preloaded,
     RateChanged,
     ServicesProbed,
     Stopped,
 )
 from loadtest.load.generator import Generator
 from loadtest.load.plan import LoadPlan, Progress
+from loadtest.runs.aged_ledger import AgedLedger, prepare
 from loadtest.runs.collect import gather
 from loadtest.runs.machine import sampling_machine
 from loadtest.runs.progress import CurrentStep, ProgressReporter
@@ -190,8 +193,14 @@ class DrillRunner:
     _allow_data_loss = True
 
     def __init__(
-        self, drill: Drill, cluster: Cluster, run_options: RunOptions, reporter: ProgressReporter
+        self,
+        drill: Drill,
+        cluster: Cluster,
+        run_options: RunOptions,
+        reporter: ProgressReporter,
+        aged: AgedLedger | None = None,
     ) -> None:
+        self._aged = aged
         self._drill = drill
         self._cluster = cluster
         self._run_options = run_options
@@ -244,8 +253,12 @@ class DrillRunner:
         return self._evaluate_and_seal()
 
     def _set_up(self) -> None:
-        """Start the cluster."""
+        """Start the cluster, and preload its ledger if the drill asks for that."""
         self._cluster.start()
+        if aged := self._aged:
+            self._reporter.log("copying the ledger to the nodes")
+            aged.install()
+            self._log.add(Preloaded(aged.payments, aged.size_bytes))
 
     def _abort_guard(self) -> AbstractContextManager[None]:
         """Return a no-op context manager; a subclass overrides it to enforce safety limits."""
@@ -390,7 +403,8 @@ class DrillRunner:
 
     def _collect_evidence(self) -> None:
         """Resolve unknown outcomes and export the ledgers into the evidence folder."""
-        gather(self.folder, self._cluster, self._log, self._run_options.seed, self._start_index)
+        seed = self._run_options.seed
+        gather(self.folder, self._cluster, self._log, seed, self._start_index, self._aged)
 
     def _evaluate_and_seal(self) -> DrillResult:
         """Compute the drill's verdict, and seal its evidence with a manifest."""
@@ -416,11 +430,15 @@ def run_drill(
     reporter: ProgressReporter,
     **options: Any,
 ) -> DrillResult:
-    """Run a drill on a new, empty cluster below `root`.
+    """Run a drill on a new cluster below `root`.
 
     `options` are passed on when the cluster is opened. Raises `ClusterError`, `GeneratorFailed`.
     """
     kind = choose(drill.name, drill.needs, drill.on)
     drill = msgspec.structs.replace(drill, on=kind)
+    require_preloadable(drill, topology)
     with opened(kind, topology, root, needs=drill.needs, report=reporter.log, **options) as cluster:
-        return DrillRunner(drill, cluster, run_options, reporter).run()
+        aged = prepare(cluster, drill.settled, reporter.log) if drill.settled else None
+        if aged:
+            drill = extend_timeouts(drill, topology, aged.size_bytes)
+        return DrillRunner(drill, cluster, run_options, reporter, aged).run()

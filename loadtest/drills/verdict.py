@@ -17,6 +17,7 @@ from loadtest.client.services import OFFERED
 from loadtest.drills.acquirer_metrics import AcquirerMetrics
 from loadtest.drills.acquirer_rows import acquirer_rows
 from loadtest.drills.drill import Thresholds
+from loadtest.drills.ledger_rows import ledger_rows
 from loadtest.drills.request_rows import describe_responses, unanswered_rows
 from loadtest.drills.rows import Row as Row
 from loadtest.drills.rows import check_limit
@@ -36,6 +37,8 @@ from loadtest.evidence.events import (
     Observed,
     OperatorCommand,
     Overloaded,
+    Preloaded,
+    RedundancyRestored,
     Steady,
     Stopped,
     sentence,
@@ -62,6 +65,7 @@ class RunSummary:
     `disturbed_from_ms`, `disturbed_to_ms`: the first fault and the last steady state, if any.
     `healed_ms`: the first repair. `services`: the minimum number available at any probe.
     `steady_p50_ms`, `fault_p50_ms`: the medians that the threshold `p50_ratio` compares.
+    `settled`: the preloaded payments. `rebuilds`: the results of the `redundant` steps.
     """
 
     leader_before: str = ""
@@ -83,6 +87,8 @@ class RunSummary:
     overloads: tuple[OverloadResult, ...] = ()
     steady_p50_ms: float | None = None
     fault_p50_ms: float | None = None
+    settled: int = 0
+    rebuilds: tuple[RedundancyRestored, ...] = ()
 
     @property
     def disturbed(self) -> tuple[float, float]:
@@ -140,6 +146,8 @@ def summarise_events(events: Sequence[AnyEvent]) -> RunSummary:
         carried=capacities,
         observed=observed,
         overloads=overloads,
+        settled=sum(event.payments for event in events if isinstance(event, Preloaded)),
+        rebuilds=tuple(event for event in events if isinstance(event, RedundancyRestored)),
     )
 
 
@@ -248,6 +256,7 @@ def _rows(
         _finding_row("approvals lost", "失われた承認", found.get("lost_approval")),
         _finding_row("double effects", "二重計上", found.get("double_effect")),
         *unanswered_rows(thresholds, figures),
+        *ledger_rows(summary.settled, summary.rebuilds),
         *_capacity_rows(summary, evidence_format),
         *_overload_rows(thresholds, summary.overloads),
         Row("answered", "応答件数", describe_responses(figures)),

@@ -49,6 +49,26 @@ class LoadFitted(Event, frozen=True, tag="fitted"):
     added: str = ""
 
 
+class Preloaded(Event, frozen=True, tag="preloaded"):
+    """Event: every node was given a ledger of `payments` earlier payments."""
+
+    payments: int
+    ledger_bytes: int
+
+
+class RedundancyRestored(Event, frozen=True, tag="redundant"):
+    """Event: all nodes were in sync again, `took_ms` after the fault on `node`.
+
+    The other fields describe that node. Its size and memory are None if they could not be read.
+    """
+
+    node: str
+    took_ms: int
+    snapshots: int
+    ledger_bytes: int | None
+    peak_memory_mib: float | None
+
+
 class LeaderObserved(Event, frozen=True, tag="led"):
     """Event: the leader (empty if none) before the first step or after the last."""
 
@@ -177,6 +197,8 @@ class Stopped(Event, frozen=True, tag="stopped"):
 AnyEvent = (
     Noted
     | LoadFitted
+    | Preloaded
+    | RedundancyRestored
     | LeaderObserved
     | Steady
     | Injected
@@ -205,6 +227,10 @@ def sentence(event: AnyEvent) -> str:
             return f"load: {played:.0f} requests/s, reduced from {asked:.0f} ({reached})"
         case LoadFitted(played=rate, added=added):
             return f"load: {rate:.0f} requests/s" + (f", plus {added}" if added else "")
+        case Preloaded(payments, ledger_bytes):
+            return f"preloaded {payments:,} payments, {ledger_bytes / 1e6:,.0f} MB on each node"
+        case RedundancyRestored(node, took_ms):
+            return f"full redundancy {took_ms / 1000:,.1f} s after the fault on {node}"
         case LeaderObserved(leader, epoch):
             return f"{leader} leads, epoch {epoch}" if leader else f"no leader, epoch {epoch}"
         case Steady(rate):

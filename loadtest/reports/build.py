@@ -9,12 +9,13 @@ from dataclasses import replace
 from itertools import pairwise
 from typing import Final
 
-from deploy.bilingual import BilingualText
+from deploy.bilingual import BilingualText, same
 from deploy.clusters.interface import SITE
 from deploy.local.open import Kind
 from deploy.topology import Topology
 from loadtest.checkers import Verdict
 from loadtest.client.history import SETTLED, History, Result
+from loadtest.drills.drill import Drill
 from loadtest.drills.record import DrillEvidence
 from loadtest.drills.verdict import DrillVerdict, Row
 from loadtest.evidence import bundle
@@ -46,6 +47,7 @@ from loadtest.reports.model import (
 )
 from loadtest.reports.usage_plot import plot_usage
 from loadtest.reports.verdict_text import describe_verdict
+from loadtest.reports.words import filled
 
 TERMINATING_FAULTS: Final = frozenset({"kill", "stop", "lose-disk"})
 """Faults that terminate a node."""
@@ -164,7 +166,7 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
         usage = plot_usage(evidence.history, figures.began_ms, figures.stopped_ms)
     return DrillReport(
         name=evidence.manifest.name,
-        title=BilingualText(drill.title, drill.title_ja),
+        title=_title(drill),
         about=drill.about,
         ruling=verdict.ruling,
         sentence=describe_verdict(evidence, outcome),
@@ -193,7 +195,14 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
         latency_breakdown=name_rows(breakdown, evidence.folder),
         latency_plot=plot,
         usage_plot=usage,
+        settled=drill.settled,
     )
+
+
+def _title(drill: Drill) -> BilingualText:
+    """Return a drill's title, with the size of its preloaded ledger if it had one."""
+    suffix = filled("preloaded", drill.settled) if drill.settled else same("")
+    return BilingualText(drill.title + suffix.en, drill.title_ja + suffix.ja)
 
 
 def _shown_rows(verdict: DrillVerdict) -> Iterator[Row]:

@@ -134,10 +134,10 @@ def _same_timings(reports: Sequence[DrillReport]) -> bool:
 
 
 def _group_by_drill(reports: Iterable[DrillReport]) -> list[list[DrillReport]]:
-    """Group drill reports by drill name, in order of first appearance."""
-    found: dict[str, list[DrillReport]] = {}
+    """Group drill reports by drill name and preloaded payments, in order of first appearance."""
+    found: dict[tuple[str, int], list[DrillReport]] = {}
     for report in reports:
-        found.setdefault(report.name, []).append(report)
+        found.setdefault((report.name, report.settled), []).append(report)
     return list(found.values())
 
 

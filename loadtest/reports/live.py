@@ -174,7 +174,9 @@ class RecordingFinder:
             if not path.parent.name.endswith(f"-{newest.drill.name}"):
                 continue
             other = self._open_recording(path.parent)
-            if other and _is_old_system(other) != _is_old_system(newest) and not other.playing:
+            if other is None or other.playing or other.drill.settled != newest.drill.settled:
+                continue
+            if _is_old_system(other) != _is_old_system(newest):
                 found.append(other)
                 break
         self._open = {each.folder: each for each in found}

@@ -134,6 +134,7 @@ class DrillReport:
 
     `timeline` and `figures` are None if no load was measured. `system`: the topology's name. `on`:
     the kind of cluster. `seal`: the manifest's SHA-256. `altered`: files that do not match it.
+    `settled`: the payments with which the ledger was preloaded.
     """
 
     name: str
@@ -162,6 +163,7 @@ class DrillReport:
     latency_breakdown: LatencyBreakdown | None = None
     latency_plot: LatencyPlot | None = None
     usage_plot: UsagePlot | None = None
+    settled: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -110,6 +110,7 @@ class Run(msgspec.Struct, frozen=True):
     `failed_checks` the step checks that would fail a drill. `busy_share` is the largest share
     of the processors that other programs used before, during or after the run. Older results lack
     it, `date` and `version`. `limited_by` is what left the drill without a verdict, if a limit did.
+    `settled` is the number of preloaded payments.
     """
 
     name: str
@@ -128,6 +129,7 @@ class Run(msgspec.Struct, frozen=True):
     version: str = ""
     busy_share: float | None = None
     limited_by: Limit | None = None
+    settled: int = 0
 
     @property
     def was_busy(self) -> bool:

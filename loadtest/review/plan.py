@@ -41,7 +41,7 @@ class Plan(msgspec.Struct, frozen=True):
     with two sites. `crashes_only` leaves out the silent failures, the slow disk and the loss of
     the active site during a standby outage. `chosen_scenarios`, if set, takes the place of both
     that and `quick` in selecting scenarios. `acquirers` adds test acquirers to each topology that
-    has none.
+    has none. `settled` is the number of payments with which every ledger is preloaded.
     """
 
     topologies: dict[str, Topology] = {}
@@ -56,6 +56,7 @@ class Plan(msgspec.Struct, frozen=True):
     crashes_only: bool = False
     chosen_scenarios: tuple[str, ...] = ()
     acquirers: bool | msgspec.UnsetType = msgspec.UNSET
+    settled: int = 0
 
     def with_topologies(self, sources: Sequence[str], design: str | None) -> Plan:
         """Return a copy with topologies added from built-in names or files, and `design` chosen.
@@ -77,6 +78,8 @@ class Plan(msgspec.Struct, frozen=True):
             check(topology, Path(name))
             if topology.postgres and topology.postgres.dsn:
                 raise ReviewError(f"{name}: a review starts its own database; remove postgres.dsn")
+            if topology.postgres and plan.settled:
+                raise ReviewError(f"{name}: --settled needs the embedded engine")
             if topology.external_etcd:
                 raise ReviewError(f"{name}: a review starts its own etcd; use [[etcd]] members")
         return plan
@@ -88,6 +91,8 @@ class Plan(msgspec.Struct, frozen=True):
         words += ["--crashes-only"] * self.crashes_only + ["--acquirers"] * bool(self.acquirers)
         if self.chosen_scenarios:
             words += ["--scenario", ",".join(self.chosen_scenarios)]
+        if self.settled:
+            words += ["--settled", str(self.settled)]
         if self.nodes:
             words += ["--nodes", ",".join(map(str, self.nodes))]
         if self.rtt_ms is not None:
@@ -144,8 +149,9 @@ class Plan(msgspec.Struct, frozen=True):
         return (scenario.quick or not self.quick) and (scenario.basic or not self.crashes_only)
 
     def current(self, runs: Sequence[Run]) -> list[Run]:
-        """Return the `runs` that used the same topology and request rate as are now configured."""
+        """Return the `runs` that used the topology, rate and preloaded ledger now configured."""
         topologies = self.all_topologies()
+        runs = [run for run in runs if run.settled == self.settled]
         return [r for r in runs if (r.topology, r.rate) == (topologies.get(r.name), self.rate)]
 
     def missing(self, runs: Sequence[Run]) -> Iterator[Job]:

@@ -39,6 +39,7 @@ def run_on_cluster(store: ReviewStore, display: ProgressReporter, job: Job) -> D
     """Run a review job's drill on a temporary cluster, and store its records, log and report."""
     folder = store.folder
     drill = drill_of(job.batch, job.name, job.topology, store.plan.rate)
+    drill = replace(drill, settled=store.plan.settled)
     options = RunOptions(job.seed, folder.resolve() / EVIDENCE, store.plan.command(), fitted=True)
     with (folder / "review.log").open("a", encoding="utf-8", buffering=1) as log:
         reporter = dataclasses.replace(display, log=partial(print, job.name, file=log))
@@ -75,6 +76,7 @@ def run_missing(
             date=datetime.now().astimezone().date().isoformat(),
             version=importlib.metadata.version("kessai"),
             busy_share=max(busy_before, busy_after),
+            settled=store.plan.settled,
         )
         run = _complete_run(job, run, evidence)
         store.runs.append(run)

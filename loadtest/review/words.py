@@ -153,6 +153,8 @@ def provenance(review: Review) -> BilingualText:
     acquirers = (a for name in review.columns for a in review.systems[name].topology.acquirers)
     if latencies := sorted({each.simulation.latency_ms for each in acquirers}):
         parts.append(text("acquirer_latency", _format_range(latencies)))
+    if settled := max((run.settled for run in runs), default=0):
+        parts.append(text("preloaded", settled))
     return joined([*parts, text("requests_s", review.rate)])
 
 

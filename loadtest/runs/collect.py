@@ -29,6 +29,7 @@ from loadtest.evidence.events import EventLog, Stopped
 from loadtest.evidence.ledger import Audit
 from loadtest.evidence.scope import RunScope
 from loadtest.runs.acquirer_evidence import await_empty_outboxes, take_books
+from loadtest.runs.aged_ledger import AgedLedger
 from loadtest.runs.database_evidence import export_database
 from loadtest.runs.exports import LineFilter, export_ledgers
 from loadtest.runs.watch import DrillFailed
@@ -90,24 +91,33 @@ def attach(cluster: Cluster) -> int:
 
 
 def gather(
-    folder: Path, cluster: Cluster, log: EventLog, seed: int, start_index: int | None = None
+    folder: Path,
+    cluster: Cluster,
+    log: EventLog,
+    seed: int,
+    start_index: int | None = None,
+    aged: AgedLedger | None = None,
 ) -> None:
     """After the load, retry the unanswered requests, and save the ledgers and books to `folder`.
 
-    `start_index` is the result of `attach`, if used.
+    `start_index` is the result of `attach`, if used. `aged` is the ledger that was preloaded.
     """
     if retried := resolve(folder, cluster.topology, seed):
         log.note("retried after the load", f"{retried} requests with an unknown outcome")
     await_empty_outboxes(cluster, log, is_idle=start_index is None)
     try:
-        take_ledgers(folder, cluster, log, start_index)
+        take_ledgers(folder, cluster, log, start_index, aged)
     except DrillFailed as problem:
         log.add(Stopped(f"no ledgers: {problem}"))
     take_books(folder, cluster, log, is_idle=start_index is None)
 
 
 def take_ledgers(
-    folder: Path, cluster: Cluster, log: EventLog, start_index: int | None = None
+    folder: Path,
+    cluster: Cluster,
+    log: EventLog,
+    start_index: int | None = None,
+    aged: AgedLedger | None = None,
 ) -> None:
     """Save each reachable replica's ledger to `folder`, and audit the replicas that are in sync.
 
@@ -115,8 +125,11 @@ def take_ledgers(
     only the rows of the folder's histories are kept. Raises `DrillFailed` if the in-sync replicas
     do not converge.
     """
-    take = _export_database if cluster.topology.postgres else _export_replicas
-    encoded = msgspec.json.encode(take(folder, cluster, log, start_index))
+    if cluster.topology.postgres:
+        replicas = _export_database(folder, cluster, log, start_index)
+    else:
+        replicas = _export_replicas(folder, cluster, log, start_index, aged)
+    encoded = msgspec.json.encode(replicas)
     (folder / bundle.REPLICAS).write_bytes(msgspec.json.format(encoded, indent=2))
 
 
@@ -154,24 +167,27 @@ def _export_database(
 
 
 def _export_replicas(
-    folder: Path, cluster: Cluster, log: EventLog, start_index: int | None
+    folder: Path, cluster: Cluster, log: EventLog, start_index: int | None, aged: AgedLedger | None
 ) -> Replicas:
     """Export the ledgers of the embedded engine, and audit the in-sync replicas."""
     statuses, leader, end_index = _await_convergence(cluster, idle=start_index is None)
     counted = frozenset(leader.counted)
     found = {name: each for name, each in statuses.items() if each is not None}
     endpoints = cluster.topology.control_endpoints
-    select = _run_filter(folder, start_index, end_index)
-    errors = export_ledgers(folder, {name: endpoints[name] for name in found}, select)
+    # An audit needs a common index, which only in-sync replicas are sure to reach.
+    in_sync = {name: endpoints[name] for name, each in found.items() if each.replica in counted}
+    if aged:
+        audits, errors = aged.take(folder, found, in_sync)
+    else:
+        select = _run_filter(folder, start_index, end_index)
+        errors = export_ledgers(folder, {name: endpoints[name] for name in found}, select)
+        audited = audit_all(in_sync, log).replicas
+        audits = msgspec.convert(audited, tuple[Audit, ...], from_attributes=True)
     for name, error in errors.items():
         log.note(f"no ledger of {name}", error)
-    # An audit needs a common index, which only in-sync replicas are sure to reach.
-    audited = audit_all(
-        {name: endpoints[name] for name, each in found.items() if each.replica in counted}, log
-    )
     replicas = Replicas(
         states=msgspec.to_builtins(statuses),
-        audits=msgspec.convert(audited.replicas, tuple[Audit, ...], from_attributes=True),
+        audits=audits,
         counted=leader.counted,
         given_up=leader.given_up,
     )

@@ -43,7 +43,7 @@ def require_supported(drill: Drill, topology: Topology) -> None:
     if drill.begins_as or drill.changed(topology) != topology:
         needs.append("other cluster settings")
     local_only = KillPatroni | LimitCpu | Overload | PeakMemory | Renewal
-    if any(isinstance(step, local_only) for step in drill.steps):
+    if drill.settled or any(isinstance(step, local_only) for step in drill.steps):
         needs.append("a cluster of its own")
     if topology.postgres and drill.needs & {Ability.CLOCK, Ability.DISK_FAULTS}:
         needs.append("the embedded engine")

@@ -42,6 +42,7 @@ from loadtest.bench.rounds import (
 )
 from loadtest.bench.servers import REPLY, SERVICE
 from loadtest.cli.bench import bench
+from loadtest.runs import preload
 from loadtest.stress.closed_loop import SHED, BenchError, requests, run_streams, run_unary
 from loadtest.stress.cpu_limit import cpu_limit
 from loadtest.stress.open_loop import Arrival, OpenLoopClient
@@ -101,7 +102,7 @@ def test_benchmark_sales_use_terminal_ids_interleaved_with_the_preloaded_ones():
     assert len({each.key for each in sales}) == 8
     assert [each.terminal for each in sales[:4]] == [each.terminal for each in sales[4:]]
     for sale, number in zip(sales[:4], (0, 2500, 5000, 7500), strict=True):
-        assert ledger.sale(number).key < sale.key < ledger.sale(number + 1).key
+        assert preload.sale(number).key < sale.key < preload.sale(number + 1).key
 
 
 async def test_benchmark_stream_requests_are_approved_by_the_api_server():
@@ -354,7 +355,7 @@ def test_preloaded_ledger_equals_a_settled_one_and_keeps_each_disk_id(tmp_path: 
         own.append(recovered.meta.disk_id)
     ledger.fill([folder / "disk" for folder in folders], 1100)
     store, ear, _ = opened(tmp_path / "settled")
-    entries = list(ledger.log(1100))
+    entries = list(preload.log(1100))
     settle(store, ear, entries)
     settled = store.audit(0).result(WAIT_S)
     store.close()

@@ -10,13 +10,14 @@ import pytest
 from deploy.local import postmasters
 from deploy.state import PROJECT
 from deploy.topology import find as find_topology
-from loadtest.bench import database_ledger, ledger
+from loadtest.bench import database_ledger
 from loadtest.checkers import Verdict, divergence
 from loadtest.cli.drill_batch import runnable_drills
 from loadtest.compare.runner import ComparisonPlan
 from loadtest.drills.drill import FOLDER, Load, find
 from loadtest.drills.runner import RunOptions, run_drill
 from loadtest.evidence.ledger import Audit, Evidence, InsufficientEvidence, Ledger, Meta
+from loadtest.runs import preload
 from loadtest.runs.progress import ProgressReporter
 from node.ledger.apply import apply_payload
 from node.ledger.audit import digest
@@ -62,7 +63,7 @@ def test_preloaded_database_matches_a_ledger_built_by_applying_the_same_log(data
     database_ledger.fill(database, "tokyo", 300, print)
     assert sql(database, indexes) == before
     expected = MemoryStorage()
-    for entry in ledger.log(300):
+    for entry in preload.log(300):
         apply_payload(expected, entry.index, entry.payload)
     report = snapshot.audit(database)
     assert (report.problem, report.records, report.index) == ("", 300, entry.index)
