@@ -260,7 +260,8 @@ def account_key(service: int, card_token: str) -> str:
 
 def mask_key(table: Table, key: str) -> str:
     """Return a row's key for logs and alarms, hiding the card token in an account's key."""
-    return f"...{key[-4:]}" if table is Table.BALANCE else key
+    has_token = table is Table.BALANCE or (table is Table.FORWARD and key.startswith("account:"))
+    return f"...{key[-4:]}" if has_token else key
 
 
 def closing_key(terminal: str, service: int, close_number: int) -> str:

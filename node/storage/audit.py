@@ -85,11 +85,10 @@ def audit_everything(view: ReadView, progress: Progress) -> AuditReport:
 
     It can also raise `apsw.Error`.
     """
-    rows = ledger_tables.last_rowid(view.connection)
-    progress.total = _PASSES * rows + view.last.index - view.meta.prune_index
+    progress.total = _PASSES * view.meta.row_count + view.last.index - view.meta.prune_index
     report = audit_ledger(view, progress)
-    for after in range(0, rows, _INDEX_BATCH_ROWS):
-        ledger_tables.check_index(view.connection, after, after + _INDEX_BATCH_ROWS)
+    for after, last in ledger_tables.rowid_ranges(view.connection, _INDEX_BATCH_ROWS):
+        ledger_tables.check_index(view.connection, after, last)
         progress.advance(_INDEX_BATCH_ROWS)
     ledger_tables.check_tallies(view.connection, view.meta.tallies)
     check_pages(view.connection)

@@ -20,7 +20,6 @@ import msgspec
 from node.storage import errors, workers
 from node.storage.audit import AuditReport, Progress, audit_everything
 from node.storage.errors import AuditFailed, IndexPassed, StoreDamaged
-from node.storage.ledger_tables import last_rowid
 from node.storage.routine_audit import audit_changes
 from node.storage.schema import WAL_BYTES_KEPT, connect
 from node.storage.snapshot import ReadView
@@ -69,7 +68,7 @@ class AuditJob:
             # Otherwise a damaged frame would be reported as an inconsistent ledger.
             with suppress(apsw.BusyError, apsw.CantOpenError, OSError):
                 _check_wal(view)
-            if last_rowid(view.connection) > INLINE_ROWS:
+            if view.meta.row_count > INLINE_ROWS:
                 return self._run_worker(view)
             return AUDITS[self.kind](
                 view, Progress(lambda percent: self._abort_if_cancelled_or_full(view))

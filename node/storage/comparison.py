@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from node.ledger.commands import Command
+from node.ledger.horizon import read_horizon
 from node.ledger.tables import Record, Table, decode_outbox, decode_record
 from node.replication.log import Entry
 from node.storage import ledger_tables, log_table, snapshot
@@ -53,16 +54,23 @@ class LedgerFile:
         return {item.command.key: item.command for item in items if not item.original_rrn}
 
     def records_missing_from(self, other: LedgerFile) -> Iterator[Record]:
-        """Yield our records that another ledger lacks or holds with a different receipt."""
-        connection = self._view.connection
-        for after in range(0, ledger_tables.last_rowid(connection), _BATCH_ROWS):
-            rows = ledger_tables.read_range(connection, after, after + _BATCH_ROWS)
+        """Yield our records that another ledger lacks or holds with a different receipt.
+
+        A record from before the other ledger's horizon is archived there, and not missing.
+        """
+        connection, horizon = self._view.connection, read_horizon(other._view.rows)
+        for after, last in ledger_tables.rowid_ranges(connection, _BATCH_ROWS):
+            rows = ledger_tables.read_range(connection, after, last)
             ours = dict(row for table, row in rows if table is Table.RECORD)
             theirs = other._view.rows.get(Table.RECORD, ours)
             for key, value in ours.items():
                 if theirs.get(key) != value:
                     record = decode_record(value)
-                    if key not in theirs or decode_record(theirs[key]).receipt != record.receipt:
+                    receipt = record.receipt
+                    if key in theirs:
+                        if decode_record(theirs[key]).receipt != receipt:
+                            yield record
+                    elif not (horizon.covers(key) and receipt.settled_at_ms < horizon.start_ms):
                         yield record
 
 

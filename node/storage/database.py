@@ -20,7 +20,7 @@ from node.storage import log_table, pages, snapshot
 from node.storage.errors import StoreDamaged, as_store_refused
 from node.storage.faults import SYNC_DELAY, DiskFaults, FaultyVfs
 from node.storage.hard_state import CLOSED, DOUBTED, HighWater, Mark
-from node.storage.ledger_tables import ChangedKeys, Changes, WriteRows
+from node.storage.ledger_tables import Changes, Flushed, WriteRows, last_rowid
 from node.storage.rounds import MAX_DEFERRAL_FACTOR
 from node.storage.schema import APPLICATION_ID, check_header, connect, read_meta
 from node.storage.transaction_plan import TransactionPlan
@@ -65,8 +65,8 @@ class Database:
         self.views = OpenViews()
         self._drain: WalDrain | None = None
         self._drained_views = 0  # `views.opened` when the last drain began
-        self.flushed_keys: dict[object, ChangedKeys] = {}
-        """For each snapshot that is being made, the keys flushed since its last view."""
+        self.flushed: dict[object, Flushed] = {}
+        """For each snapshot that is being made, what was flushed since its last view."""
         self.download_crcs: dict[Path, int] = {}
         """The CRC that the downloaded snapshot had when it was verified."""
         with as_store_refused(self.file, "cannot be read"):
@@ -150,16 +150,18 @@ class Database:
     def flush(self, applied: int, changes: Changes) -> None:
         """Write the ledger's changed rows and the applied index in one transaction."""
         with self._transaction(4 + sum(map(len, changes.values())) // 4):
-            self.rows.write(changes)
+            deleted_rowids = self.rows.write(changes)
+            last = last_rowid(self.connection) if self.rows.load_horizon() else 0
             meta = msgspec.structs.replace(
-                self.meta, applied_index=applied, tallies=dict(self.rows.tallies)
+                self.meta, applied_index=applied, tallies=dict(self.rows.tallies), last_rowid=last
             )
             self.connection.execute(*meta.update()).fetchall()
         self.meta = meta
         self._note_ledger_frames()
-        for keys in self.flushed_keys.copy().values():
+        for flushed in self.flushed.copy().values():
+            flushed.deleted_rowids += deleted_rowids
             for table, rows in changes.items():
-                keys.setdefault(table, set()).update(rows)
+                flushed.keys.setdefault(table, set()).update(rows)
 
     def prune(self, to: int) -> None:
         """Delete the log up to and including entry `to`."""
@@ -176,11 +178,13 @@ class Database:
         crc = self.download_crcs.pop(file, None)
         check_file = (lambda: None) if crc is None else partial(snapshot.check_unchanged, file, crc)
         self.before_install()
+        self.rows.horizon_row = None  # readers will see the new rows before this thread continues
         started = time.perf_counter()
         self.connection.pragma("temp_store", "file")  # all keys are sorted, and need not fit
         self.meta = snapshot.replace(self.connection, install, file, self.meta, check_file)
         self.connection.pragma("temp_store", "memory")
         self.rows.forget(self.meta.tallies)
+        self.rows.load_horizon()
         self._note_ledger_frames()
         self._record_commit(started, file.stat().st_size // 4096)
         with contextlib.suppress(OSError):

@@ -14,7 +14,10 @@ One object a line; its `kind` says what it is. In this order:
   `booked_terminal` (in whose books), `closing` (the key of the closing that took it, or will; ""),
   `index`, `settled_at_ms`, `rrn`, `approval_code`, `balance_minor` (as answered), `reason`;
   `card_amount_minor`, `card_currency`, `card_rate`: the holder's side of a DCC payment (0, "", "");
-  `acquirer` ("": the ledger alone decided).
+  `acquirer` ("": the ledger alone decided). Only where they apply: `receipt_state` (as answered, if
+  it differs from `state`), `sent_at_ms` (of the request that the acquirer approved), and a close's
+  `totals` and `expected` (the terminal's own), which list the *sums* of each service: `service`,
+  `count`, `captured_minor`, `voided_minor`, `refunded_minor`.
 - `balance`, by key: `key` (`service:card_token`), `service`, `card_token`, `amount_minor`,
   `used_by` (a coupon's redeeming key).
 - `total`, by terminal, then service: `terminal`, `service`, `close_number` (of the next close),
@@ -26,6 +29,12 @@ One object a line; its `kind` says what it is. In this order:
   `held_code` (the code of its rejection; "": it is not held) and `held_at_ms`.
 - `decision`, by terminal, oldest first: an operator has resent or dismissed a held message. The
   fields of `outbox`, and `action` ("resend" or "dismiss"), `decided_at_ms`, `operator`, `reason`.
+- `horizon`, only with retention: `date` (earlier records may have been deleted; 0: none yet),
+  `start_ms` (when it began), `seen` (the dates noted since), `removed` (how many records).
+- `forward`, by key: what deleted records had contributed. `key`, and `of` with one of these:
+  "account": the fields of `balance`, with its key as `account`. "closings": `terminal`, `closings`
+  (how many were deleted) and their sums. "period": `terminal`, `close_number`, and the sums of the
+  deleted records of a closing that is still there.
 - `end`: `lines`, how many came before. Without it the export was cut short.
 
 Amounts are integers of minor units; hashes and fingerprints are hexadecimal; enumerations are the
@@ -41,7 +50,11 @@ from typing import Final
 import msgspec
 
 from node.ledger.commands import Type, decode_batch
+from node.ledger.forward import AccountForward, Forward, PeriodForward, decode_forward
+from node.ledger.horizon import decode_horizon
 from node.ledger.tables import (
+    Account,
+    Closing,
     LedgerStorage,
     OutboxItem,
     Record,
@@ -113,20 +126,11 @@ def _export_objects(frozen: FrozenLedger, node: str) -> Iterator[dict[str, objec
 
 
 def _ledger_objects(rows: LedgerStorage) -> Iterator[dict[str, object]]:
-    """Yield an export object for each record, balance, total, closing, message and decision."""
+    """Yield an export object for each row that the format has, in the format's order."""
     for _, value in rows.scan(Table.RECORD):
         yield record_fields(decode_record(value))
     for key, value in rows.scan(Table.BALANCE):
-        account = decode_account(value)
-        service, _, card_token = key.partition(":")
-        yield {
-            "kind": "balance",
-            "key": key,
-            "service": int(service),
-            "card_token": card_token,
-            "amount_minor": account.balance_minor,
-            "used_by": account.used_by,
-        }
+        yield {"kind": "balance", "key": key, **_account_fields(key, decode_account(value))}
     for terminal, value in rows.scan(Table.TOTAL):
         for _, line in sorted(decode_terminal_totals(value).items()):
             yield {
@@ -136,16 +140,7 @@ def _ledger_objects(rows: LedgerStorage) -> Iterator[dict[str, object]]:
                 **_pick_fields(line, _SUMS),
             }
     for key, value in rows.scan(Table.CLOSING):
-        closing = decode_closing(value)
-        yield {
-            "kind": "closing",
-            "key": key,
-            "terminal": closing.terminal,
-            "close_number": closing.close_number,
-            **_pick_fields(closing.total, _SUMS),
-            "close_key": closing.key,
-            "settled_at_ms": closing.settled_at_ms,
-        }
+        yield closing_fields(key, decode_closing(value))
     for _, value in rows.scan(Table.OUTBOX):
         for item in decode_outbox(value):
             yield {"kind": "outbox", **_message_fields(item)}
@@ -157,6 +152,45 @@ def _ledger_objects(rows: LedgerStorage) -> Iterator[dict[str, object]]:
             "action": Type(decision.type).name.lower(),
             **_pick_fields(decision, "decided_at_ms operator reason"),
         }
+    for _, value in rows.scan(Table.HORIZON):
+        horizon = decode_horizon(value)
+        yield {"kind": "horizon", **_pick_fields(horizon, "date start_ms seen removed")}
+    for key, value in rows.scan(Table.FORWARD):
+        yield {"kind": "forward", "key": key, **_forward_fields(decode_forward(value))}
+
+
+def _account_fields(key: str, account: Account) -> dict[str, object]:
+    """Return the export fields of the account or coupon with this key in table BALANCE."""
+    service, _, card_token = key.partition(":")
+    return {
+        "service": int(service),
+        "card_token": card_token,
+        "amount_minor": account.balance_minor,
+        "used_by": account.used_by,
+    }
+
+
+def _forward_fields(row: Forward) -> dict[str, object]:
+    """Return the export fields of a brought-forward row."""
+    if isinstance(row, AccountForward):
+        return {"of": "account", "account": row.key, **_account_fields(row.key, row.account)}
+    sums = _pick_fields(row.total, _SUMS)
+    if isinstance(row, PeriodForward):
+        return {"of": "period", **_pick_fields(row, "terminal close_number"), **sums}
+    return {"of": "closings", **_pick_fields(row, "terminal closings"), **sums}
+
+
+def closing_fields(key: str, closing: Closing) -> dict[str, object]:
+    """Convert the row `key` of table CLOSING to its export object."""
+    return {
+        "kind": "closing",
+        "key": key,
+        "terminal": closing.terminal,
+        "close_number": closing.close_number,
+        **_pick_fields(closing.total, _SUMS),
+        "close_key": closing.key,
+        "settled_at_ms": closing.settled_at_ms,
+    }
 
 
 def _message_fields(item: OutboxItem) -> dict[str, object]:
@@ -181,12 +215,12 @@ def _entry_object(entry: Entry) -> dict[str, object]:
 
 
 def record_fields(record: Record) -> dict[str, object]:
-    """Convert a ledger record to its export object."""
+    """Convert a ledger record to its export object, which has all that the record holds."""
     receipt = record.receipt
     # What an advice takes back is booked where the original was.
     booked = terminal_of(record.original_key if record.type == Type.ADVICE else receipt.key)
     closing = closing_key(booked, record.service, record.close_number)
-    return {
+    fields = {
         "kind": "record",
         "terminal": terminal_of(receipt.key),
         **_pick_fields(receipt, _RECEIPT),
@@ -197,6 +231,14 @@ def record_fields(record: Record) -> dict[str, object]:
         "card_currency": record.dcc.card_currency if record.dcc else "",
         "card_rate": record.dcc.rate if record.dcc else "",
     }
+    if receipt.state != record.state:
+        fields["receipt_state"] = receipt.state
+    if record.sent_at_ms:
+        fields["sent_at_ms"] = record.sent_at_ms
+    for name, totals in (("totals", receipt.totals), ("expected", receipt.expected)):
+        if totals:
+            fields[name] = [_pick_fields(total, _SUMS) for total in totals]
+    return fields
 
 
 def _pick_fields(of: msgspec.Struct, names: str) -> dict[str, object]:

@@ -6,25 +6,26 @@ statement. Reads therefore return many keys in one row, writes are batched, and 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from array import array
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Final
 
 import apsw
 import msgspec
 
-from node.ledger.tables import LedgerStorage, Table, mask_key
+from node.ledger.horizon import HORIZON_KEY
+from node.ledger.tables import DELETED, LedgerStorage, Table, mask_key
 from node.storage.errors import StoreDamaged
 from node.storage.schema import TABLE_NUMBER, Tally, row_crc
 
 Changes = dict[Table, dict[str, bytes]]
-"""Rows that are changed but not on disk yet, and that readers must see already."""
+"""Rows that are changed or `DELETED` but not on disk yet, and that readers must see already."""
 
-ChangedKeys = dict[Table, set[str]]
-
-_SELECT: Final = (
-    "SELECT json_group_array(json_array(key, hex(value), crc)) FROM ledger "
-    "WHERE tab = ? AND key IN (SELECT CAST(value AS TEXT) FROM carray(?))"
-)
+_BY_KEYS: Final = "FROM ledger WHERE tab = ? AND key IN (SELECT CAST(value AS TEXT) FROM carray(?))"
+_SELECT: Final = f"SELECT json_group_array(json_array(key, hex(value), crc)) {_BY_KEYS}"
+_ROWIDS: Final = f"SELECT json_group_array(rowid) {_BY_KEYS}"
+_DELETE: Final = "DELETE FROM ledger WHERE rowid IN (SELECT value FROM carray(?))"
+_NTH_ROWID: Final = "SELECT rowid FROM main.ledger WHERE rowid > ? ORDER BY rowid LIMIT 1 OFFSET ?"
 _RANGE: Final = (
     "SELECT json_group_array(json_array(key, hex(value), crc)) FROM "
     "(SELECT * FROM ledger WHERE tab = ? AND key > ? AND key < ? ORDER BY key LIMIT ?)"
@@ -50,6 +51,13 @@ _CACHED: Final = (Table.BALANCE, Table.TOTAL, Table.OWNER)
 _CACHE_ROWS: Final = 50_000
 
 _decode = msgspec.json.Decoder(list[tuple[str, str, int]]).decode
+
+
+class Flushed(msgspec.Struct):
+    """What some flushes have changed on disk."""
+
+    keys: dict[Table, set[str]] = {}
+    deleted_rowids: list[int] = []
 
 
 def fetch(
@@ -83,9 +91,36 @@ def _verify_row(table: Table, key: object, value: object, crc: object) -> tuple[
 
 
 def last_rowid(connection: apsw.Connection) -> int:
-    """The newest row's id. Rows are never deleted, so it is also the number of rows."""
+    """Return the newest row's id.
+
+    A row keeps its id, and a new row gets the one after this. Deletions therefore leave gaps, and
+    an id is used again only after all rows from there on were deleted.
+    """
     ((last,),) = connection.execute("SELECT max(rowid) FROM main.ledger")
     return last if isinstance(last, int) else 0
+
+
+def identify_rowid(connection: apsw.Connection, rowid: int) -> str:
+    """Return a string that stays the same for as long as all rows added from now on follow `rowid`.
+
+    It changes if that row is deleted, or if installing a snapshot renumbers the rows.
+    """
+    row = connection.execute("SELECT tab, key FROM ledger WHERE rowid = ?", (rowid,)).fetchall()
+    return f"{connection.pragma('schema_version')} {row}"
+
+
+def rowid_ranges(
+    connection: apsw.Connection, rows: int, after: int = 0
+) -> Iterator[tuple[int, int]]:
+    """Divide the rows after a rowid into ranges of `rows` rows, each as `after` and `last`."""
+    end = last_rowid(connection)
+    while after < end:
+        found = connection.execute(_NTH_ROWID, (after, rows - 1))
+        last = min([end, *(rowid for (rowid,) in found)])
+        if last <= after:
+            raise StoreDamaged("ledger: the rows are out of order")
+        yield after, last
+        after = last
 
 
 def read_range(
@@ -109,12 +144,20 @@ def read_prefix(
     """
     after, end = prefix, prefix + "\U0010ffff"
     while True:
-        ((answer,),) = connection.execute(_RANGE, (TABLE_NUMBER[table], after, end, _RANGE_ROWS))
-        rows = sorted(_decode(str(answer)))
-        for after, text, crc in rows:
-            yield _verify_row(table, after, bytes.fromhex(text), crc)
+        rows = _read_keys_between(connection, table, after, end, _RANGE_ROWS)
+        yield from rows
         if len(rows) < _RANGE_ROWS:
             return
+        after = rows[-1][0]
+
+
+def _read_keys_between(
+    connection: apsw.Connection, table: Table, after: str, end: str, limit: int
+) -> list[tuple[str, bytes]]:
+    """Return a table's first `limit` verified rows with `after` < key < `end`, in key order."""
+    ((answer,),) = connection.execute(_RANGE, (TABLE_NUMBER[table], after, end, limit))
+    rows = sorted(_decode(str(answer)))
+    return [_verify_row(table, key, bytes.fromhex(text), crc) for key, text, crc in rows]
 
 
 def check_rows(connection: apsw.Connection, after: int = 0, last: int = 2**63 - 1) -> None:
@@ -185,7 +228,9 @@ class PendingRows:
         changed = self.changes[table]
         newer = {key: value for key in keys if (value := changed.get(key)) is not None}
         found = self._below.get(table, [key for key in keys if key not in newer])
-        found.update(newer)
+        for key, value in newer.items():
+            if value != DELETED:
+                found[key] = value
         return found
 
     def put(self, table: Table, rows: Sequence[tuple[str, bytes]]) -> None:
@@ -195,7 +240,7 @@ class PendingRows:
     def scan(self, table: Table) -> Iterator[tuple[str, bytes]]:
         """Yield a table's rows in key order, merging unflushed changes with the rows on disk."""
         changed = self.changes[table].copy()
-        added = sorted(changed.items(), reverse=True)
+        added = sorted((row for row in changed.items() if row[1] != DELETED), reverse=True)
         for key, value in self._below.scan(table):
             while added and added[-1][0] < key:
                 yield added.pop()
@@ -204,10 +249,45 @@ class PendingRows:
         yield from reversed(added)
 
 
+class LiveRows(PendingRows):
+    """A reader's access to the rows that the writer is changing.
+
+    `horizon_row` returns the writer's newest horizon, or None if it must be read from the disk.
+    `changes` cannot tell: after a flush it is older than the deletions on the disk.
+    """
+
+    def __init__(
+        self, connection: apsw.Connection, changes: Changes, horizon_row: Callable[[], bytes | None]
+    ) -> None:
+        super().__init__(ReadRows(connection), changes)
+        self._connection = connection
+        self._horizon_row = horizon_row
+
+    def get(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
+        """Return the rows among `keys`, and the horizon without a statement."""
+        if table is Table.HORIZON and (row := self._horizon_row()) is not None:
+            return _select_horizon(row, keys)
+        return super().get(table, keys)
+
+    def read_range(self, table: Table, after: str, end: str, limit: int) -> dict[str, bytes]:
+        """Return the first `limit` rows with `after` < key < `end`, in key order."""
+        changed = {key: row for key, row in self.changes[table].copy().items() if after < key < end}
+        hidden = sum(row == DELETED for row in changed.values())
+        # Enough that `limit` rows remain, even if all the deleted ones are among them.
+        rows = dict(_read_keys_between(self._connection, table, after, end, limit + hidden))
+        return dict(sorted(row for row in (rows | changed).items() if row[1] != DELETED)[:limit])
+
+
+def _select_horizon(row: bytes, keys: Collection[str]) -> dict[str, bytes]:
+    """Return what reading `keys` finds in table HORIZON, whose only row is `row`."""
+    return {HORIZON_KEY: row} if row != DELETED and HORIZON_KEY in keys else {}
+
+
 class WriteRows(ReadRows):
     """The writer's access to the ledger rows in SQLite, with a cache of hot rows.
 
-    `tallies` covers all rows as of the last `write`.
+    `tallies` covers all rows as of the last `write`. So does `horizon_row`, which other threads may
+    read: it is `DELETED` if there is no such row, and None while that is unknown.
     """
 
     def __init__(self, connection: apsw.Connection, tallies: Mapping[str, Tally]) -> None:
@@ -217,12 +297,36 @@ class WriteRows(ReadRows):
     def forget(self, tallies: Mapping[str, Tally]) -> None:
         """Reset the row cache and the per-table counts and checksums after all rows changed."""
         self.tallies = dict(tallies)
+        self.horizon_row: bytes | None = None
         self._cache: dict[str, dict[str, tuple[bytes, int]]] = {table: {} for table in _CACHED}
         # The checksum that each row read since the last `write` has; None where there is no row.
         self._before: dict[Table, dict[str, int | None]] = {table: {} for table in Table}
 
+    def load_horizon(self) -> bytes:
+        """Return `horizon_row`, after reading it if necessary. Raises `StoreDamaged`."""
+        row = self.horizon_row
+        if row is None:
+            row = super().get(Table.HORIZON, [HORIZON_KEY]).get(HORIZON_KEY, DELETED)
+            self._keep_horizon(row)
+        return row
+
+    def _keep_horizon(self, row: bytes) -> None:
+        """Remember the horizon. With retention, have SQLite zero every page that it frees.
+
+        That includes the log's pages, which hold card tokens too. Without retention only what
+        costs no further write is zeroed.
+        """
+        self.horizon_row = row
+        self._connection.pragma("secure_delete", "fast" if row == DELETED else "on")
+
     def get(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
         """Return the ledger rows that exist among `keys`, from the cache where possible."""
+        if table is Table.HORIZON:
+            return _select_horizon(self.load_horizon(), keys)
+        return self._get_with_checksums(table, keys)
+
+    def _get_with_checksums(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
+        """Return the rows among `keys`, and note each key's checksum for the next `write`."""
         before = self._before[table]
         cache = self._cache.get(table, {})
         found: dict[str, bytes] = {}
@@ -242,33 +346,56 @@ class WriteRows(ReadRows):
                 cache.update(rows)
         return found
 
-    def write(self, changes: Changes) -> None:
-        """Writes changed rows into the open transaction."""
+    def write(self, changes: Changes) -> list[int]:
+        """Write changed rows into the open transaction, and return the rowids of deleted ones."""
+        if (horizon := changes.get(Table.HORIZON, {}).get(HORIZON_KEY)) is not None:
+            self._keep_horizon(horizon)
+        deleted_rowids: list[int] = []
         for table, changed in changes.items():
             if not changed:
                 continue
             before = self._before[table]
-            self.get(table, [key for key in changed if key not in before])
+            self._get_with_checksums(table, [key for key in changed if key not in before])
             number = TABLE_NUMBER[table]
             tally = self.tallies.get(table, Tally())
             rows, crc_sum = tally.rows, tally.crc_sum
             bindings: list[int | str | bytes] = []
+            deleted: list[str] = []
             cache = self._cache.get(table)
             # In order of key, so that the index is walked once from left to right.
             for key, value in sorted(changed.items()):
-                crc = row_crc(table, key, value)
                 old = before[key]
+                if value == DELETED:
+                    if old is not None:  # otherwise it never reached the disk
+                        deleted.append(key)
+                        rows -= 1
+                        crc_sum -= old
+                    continue
+                crc = row_crc(table, key, value)
                 rows += old is None
                 crc_sum += crc - (old or 0)
                 bindings += (number, key, value, crc)
                 if cache is not None:
                     cache[key] = (value, crc)
-            if cache is not None and len(cache) > _CACHE_ROWS:
+            if cache is not None and (deleted or len(cache) > _CACHE_ROWS):
                 cache.clear()
+            if deleted:
+                deleted_rowids += self._delete(table, deleted)
             for at in range(0, len(bindings), 4 * _CHUNK):
                 self._upsert(bindings[at : at + 4 * _CHUNK])
             self.tallies[table] = Tally(rows, crc_sum % 2**64)
         self._before = {table: {} for table in Table}
+        return deleted_rowids
+
+    def _delete(self, table: Table, keys: Sequence[str]) -> list[int]:
+        """Delete rows that exist, and return their rowids. Raises `StoreDamaged`."""
+        bindings = (TABLE_NUMBER[table], apsw.carray(tuple(key.encode() for key in keys)))
+        ((answer,),) = self._connection.execute(_ROWIDS, bindings)
+        rowids = msgspec.json.decode(str(answer), type=list[int])
+        if len(rowids) != len(keys):
+            raise StoreDamaged(f"ledger {table}: a row that was just read is missing")
+        self._connection.execute(_DELETE, (apsw.carray(array("q", rowids)),)).fetchall()
+        return rowids
 
     def _upsert(self, bindings: list[int | str | bytes]) -> None:
         """Insert or update up to `_CHUNK` rows with one statement.

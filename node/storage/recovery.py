@@ -224,12 +224,17 @@ def check_recent_rows(database: Database) -> None:
     """
     with as_store_refused(database.file, "SQLite cannot read it"):
         connection = database.connection
-        written = sum(tally.rows for tally in database.meta.tallies.values())
-        after = max(0, written - RECENT_ROWS)
+        written = last = database.meta.row_count
+        newest = ledger_tables.last_rowid(connection)
+        if has_gaps := bool(database.rows.load_horizon()):
+            last = database.meta.last_rowid or newest
+        after = max(0, last - RECENT_ROWS)
         found = after + sum(1 for _ in ledger_tables.read_range(connection, after))
-        if found != written:
+        if found < written or (found > written and not has_gaps):
             raise StoreDamaged(f"ledger: found {found} rows, but {written} were written")
-        ledger_tables.check_index(connection, after, written)
+        if newest != last:
+            raise StoreDamaged(f"ledger: the newest row is number {newest}, but {last} was written")
+        ledger_tables.check_index(connection, after, last)
 
 
 def verify(database: Database, entries_in_memory: int, *notes: str) -> Recovered:

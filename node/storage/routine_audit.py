@@ -1,8 +1,8 @@
 """The routine audit of one replica: reads what changed since the last one that passed.
 
-Ledger rows are never deleted and an update keeps its rowid, so the new rows are a range of rowids
-however much of the log was pruned. Replicas are compared by the tallies that every flush maintains.
-The write path therefore does no work for this audit.
+An update keeps a row's rowid, so the new rows are a range of rowids however much of the log was
+pruned. Replicas are compared by the tallies that every flush maintains. The write path therefore
+does no work for this audit. After a deletion, the audit starts from nothing and reads every row.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import apsw
 import msgspec
 
 from node.ledger.audit import compare_with_entries
+from node.ledger.horizon import read_horizon
 from node.ledger.incremental_audit import IncrementalAudit, ServiceSums
 from node.ledger.tables import Table
 from node.storage import ledger_tables, log_table
@@ -42,17 +43,22 @@ _CRC_SUM: Final = (
     "SELECT coalesce(sum(crc), 0) FROM ledger NOT INDEXED "
     f"WHERE rowid >= ? AND rowid < ? AND tab = {_RECORDS}"
 )
+_BLOCKS: Final = "SELECT DISTINCT rowid / ? FROM ledger NOT INDEXED WHERE rowid > ? AND rowid <= ?"
 _POSITION: Final = "position"
 
 
 class _Position(msgspec.Struct):
-    """Where the last audit ended, with the row counts and the records' checksum sum read so far."""
+    """Where the last audit ended, with the row counts and the records' checksum sum read so far.
+
+    `removed` is the horizon's count of deleted records.
+    """
 
     identity: str = ""
     index: int = 0
     rowid: int = 0
     rows: dict[str, int] = {}
     crc_sum: int = 0
+    removed: int = 0
     sums: ServiceSums = msgspec.field(default_factory=ServiceSums)
 
 
@@ -86,11 +92,13 @@ class _RoutineAudit:
         since, last_rowid = position.index, ledger_tables.last_rowid(self._connection)
         base = log_table.entry_at(self._connection, view.meta, max(since, view.meta.prune_index))
         entry_count = view.last.index - base.index
-        self._progress.total = last_rowid - position.rowid + entry_count
+        self._progress.total = view.meta.row_count - sum(position.rows.values()) + entry_count
         audit = IncrementalAudit(view.rows, self._checkpoint, position.sums)
         logged_after = last_rowid  # the records of the entries after `base` follow this rowid
-        for after in range(position.rowid, last_rowid, _BATCH_ROWS):
-            if audit.add(self._read(after, min(after + _BATCH_ROWS, last_rowid))) > base.index:
+        for after, last in ledger_tables.rowid_ranges(
+            self._connection, _BATCH_ROWS, position.rowid
+        ):
+            if audit.add(self._read(after, last)) > base.index:
                 logged_after = min(logged_after, after)
         for keys in audit.originals_to_recheck():
             found = self._connection.executemany(_ROWID, [(key,) for key in keys])
@@ -106,7 +114,7 @@ class _RoutineAudit:
         ]
         if not problems:
             position.index, position.rowid = view.last.index, last_rowid
-            position.identity = self._rowid_fingerprint(last_rowid)
+            position.identity = self._identify(last_rowid)
             self._checkpoint.put(_POSITION, {_POSITION: msgspec.json.encode(position)})
             self._checkpoint.commit()
         tallies = {table: tally for table, tally in view.meta.tallies.items() if tally.rows}
@@ -123,7 +131,7 @@ class _RoutineAudit:
 
     def _load_position(self) -> _Position:
         """Return where the previous audit stopped, or the beginning if its saved state is stale."""
-        position = _Position()
+        position, removed = _Position(), read_horizon(self._view.rows).removed
         with suppress(KeyError, msgspec.MsgspecError):
             stored = self._checkpoint.get(_POSITION, [_POSITION])[_POSITION]
             position = msgspec.json.decode(stored, type=_Position)
@@ -131,19 +139,15 @@ class _RoutineAudit:
             with closing(connect(Path(self._connection.filename), None, 64, readonly=True)) as live:
                 if position.index <= read_meta(live).applied_index:  # another audit overtook us
                     raise IndexPassed(self._view.last.index, position.index)
-        elif position.identity == self._rowid_fingerprint(position.rowid):
+        elif (position.identity, position.removed) == (self._identify(position.rowid), removed):
             return position
         self._checkpoint.clear()
-        return _Position()
+        return _Position(removed=removed)
 
-    def _rowid_fingerprint(self, rowid: int) -> str:
-        """Return a string that identifies this database and the row that now has `rowid`.
-
-        It changes when rows are renumbered, as by installing a snapshot.
-        """
-        version = self._connection.pragma("schema_version")
-        row = self._connection.execute("SELECT tab, key FROM ledger WHERE rowid = ?", (rowid,))
-        return f"{CHECKPOINT_FORMAT} {self._view.meta.disk_id} {version} {row.fetchall()}"
+    def _identify(self, rowid: int) -> str:
+        """Return a string that identifies this database and the row that now has `rowid`."""
+        row = ledger_tables.identify_rowid(self._connection, rowid)
+        return f"{CHECKPOINT_FORMAT} {self._view.meta.disk_id} {row}"
 
     def _read(self, after: int, last: int) -> dict[Table, list[tuple[str, bytes]]]:
         """Verify the ledger rows in a rowid range, count them, and return them grouped by table."""
@@ -153,8 +157,9 @@ class _RoutineAudit:
         ledger_tables.check_index(self._connection, after, last)
         for table, rows in inserted.items():
             self._position.rows[table] = self._position.rows.get(table, 0) + len(rows)
-        self._sum_blocks(range(after // _BLOCK_ROWS, last // _BLOCK_ROWS + 1))
-        self._progress.advance(last - after)
+        blocks = self._connection.execute(_BLOCKS, (_BLOCK_ROWS, after, last))
+        self._sum_blocks([block for (block,) in blocks])
+        self._progress.advance(sum(map(len, inserted.values())))
         return inserted
 
     def _sum_blocks(self, blocks: Collection[int]) -> None:

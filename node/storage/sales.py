@@ -18,9 +18,9 @@ from typing import Any, Final, NamedTuple
 import apsw
 import msgspec
 
-from node.ledger.tables import LedgerStorage, Table, terminal_of
+from node.ledger.tables import DELETED, LedgerStorage, Table, terminal_of
 from node.storage.errors import SnapshotFailed, StoreClosed, StoreFailed
-from node.storage.ledger_tables import last_rowid, read_prefix
+from node.storage.ledger_tables import identify_rowid, last_rowid, read_prefix, rowid_ranges
 from node.storage.schema import TABLE_NUMBER
 from node.storage.snapshot import ReadView
 from node.storage.store import Store
@@ -39,7 +39,7 @@ _AS_ARRAY: Final = "unhex(printf('DD%08X%s', count(*), group_concat(hex(value), 
 """Aggregates the selected records into one MessagePack array."""
 
 _ADDED: Final = f"""SELECT {_AS_ARRAY} FROM ledger NOT INDEXED
-WHERE rowid > :after AND rowid <= :after + :rows AND tab = :record"""
+WHERE rowid > :after AND rowid <= :last AND tab = :record"""
 
 # A day's next records in key order, by a skip scan over the terminals: CROSS JOIN fixes the order
 # of the loops. "/" is the character after ".".
@@ -111,7 +111,7 @@ class SalesReader:
         self._terminals: dict[str, set[str]] = defaultdict(set)
         self._scans: dict[int, _DayScan] = defaultdict(_DayScan)
         self._last_rowid = 0
-        self._schema_version = 0
+        self._last_row = ""
 
     @contextmanager
     def open_day(self, merchant: str, day: int) -> Iterator[MerchantDay]:
@@ -135,13 +135,13 @@ class SalesReader:
         for key, value in view.held.get(Table.RECORD, {}).items():
             if date in key and key.startswith((terminal := terminal_of(key)) + date):
                 held[terminal][key] = value
-                if _decode_record(value).merchant == merchant:
+                if value != DELETED and _decode_record(value).merchant == merchant:
                     terminals.add(terminal)
         for terminal in sorted(terminals):
             rows: Iterable[tuple[str, bytes]]
             rows = read_prefix(view.connection, Table.RECORD, terminal + date)
             if terminal in held:
-                rows = sorted((dict(rows) | held[terminal]).items())
+                rows = sorted(r for r in (dict(rows) | held[terminal]).items() if r[1] != DELETED)
             for row in rows:
                 view.check_cancelled()
                 yield row
@@ -149,22 +149,25 @@ class SalesReader:
     def _index_new_rows(self, connection: apsw.Connection, deadline: float) -> None:
         """Update the cache of each merchant's terminals from the rows added since the last call.
 
-        The scans start over if the rows were renumbered, or if that is less work.
+        The scans start over if rowids may have been used again, or if that is less work.
         Raises `ScanUnfinished` after `deadline`.
         """
         last = last_rowid(connection)
-        # Installing a snapshot renumbers the rows, and changes the schema by rebuilding the index.
-        version = connection.pragma("schema_version")
+        is_stale = identify_rowid(connection, self._last_rowid) != self._last_row
         rescan_rows = max([_CATCH_UP_ROWS, *(scan.records for scan in self._scans.values())])
-        if version != self._schema_version or last - self._last_rowid > rescan_rows:
+        if is_stale or last - self._last_rowid > rescan_rows:
             self._scans.clear()
         if not self._scans:
-            self._last_rowid, self._schema_version = last, version
-        while self._last_rowid < last:
-            self._remember_terminals(_query_batch(connection, _ADDED, after=self._last_rowid)[0])
-            self._last_rowid = min(last, self._last_rowid + _BATCH_ROWS)
+            self._advance_to(connection, last)
+        for after, end in rowid_ranges(connection, _BATCH_ROWS, self._last_rowid):
+            self._remember_terminals(_query_batch(connection, _ADDED, after=after, last=end)[0])
+            self._advance_to(connection, end)
             if self._last_rowid < last and time.monotonic() >= deadline:
                 raise ScanUnfinished
+
+    def _advance_to(self, connection: apsw.Connection, rowid: int) -> None:
+        """Note that the cache has seen the rows up to `rowid`."""
+        self._last_rowid, self._last_row = rowid, identify_rowid(connection, rowid)
 
     def _discover_terminals(self, connection: apsw.Connection, day: int, deadline: float) -> None:
         """Start or continue finding the merchants that used each terminal on `day`.

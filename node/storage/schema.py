@@ -79,7 +79,10 @@ class Tally(msgspec.Struct, frozen=True):
 
 
 class Meta(msgspec.Struct, frozen=True):
-    """A replica's stored ids, promise and indices, updated atomically with log and ledger (D1)."""
+    """A replica's stored ids, promise and indices, updated atomically with log and ledger (D1).
+
+    `last_rowid` is kept only with retention, where the tallies do not imply it. 0 means unknown.
+    """
 
     disk_id: str
     cluster_id: str = ""
@@ -91,6 +94,12 @@ class Meta(msgspec.Struct, frozen=True):
     prune_hash: str = GENESIS_HASH.hex()
     prune_stamp_ms: int = 0
     tallies: dict[str, Tally] = {}
+    last_rowid: int = 0
+
+    @property
+    def row_count(self) -> int:
+        """The number of rows in all ledger tables."""
+        return sum(tally.rows for tally in self.tallies.values())
 
     @property
     def base(self) -> Entry:

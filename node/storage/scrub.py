@@ -283,9 +283,9 @@ def _verify_log(connection: apsw.Connection, throttle: Throttle) -> None:
 
 def _verify_ledger_rows(connection: apsw.Connection, throttle: Throttle) -> None:
     """Verify each row's checksum and index entry."""
-    for first in range(0, ledger_tables.last_rowid(connection), _ROWS):
-        ledger_tables.check_rows(connection, first, first + _ROWS)
-        ledger_tables.check_index(connection, first, first + _ROWS)
+    for after, last in ledger_tables.rowid_ranges(connection, _ROWS):
+        ledger_tables.check_rows(connection, after, last)
+        ledger_tables.check_index(connection, after, last)
         throttle(0, SHARE)
 
 

@@ -345,4 +345,5 @@ def meta_after_install(install: Install, fetched: Meta, meta: Meta) -> Meta:
         configuration_revision=max(meta.configuration_revision, install.configuration_revision),
         applied_index=offer.index,
         tallies=fetched.tallies,
+        last_rowid=0,
     )

@@ -1,8 +1,8 @@
 """Copies the ledger to a verified snapshot file, for a peer (M4) or a backup.
 
 A view makes the writer hold changed rows in memory, so a large ledger is copied from a series of
-short views. Rows are never deleted and keep their rowid. Each view therefore first replaces the
-copied rows that have changed since the previous one, and the snapshot has the last view's index.
+short views. Rows keep their rowid. Each view therefore first deletes or replaces the copied rows
+that have changed since the previous one, and the snapshot has the last view's index.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import os
 import secrets
 import time
 import zlib
+from array import array
 from collections.abc import Callable
 from contextlib import closing
 from functools import partial
@@ -21,7 +22,7 @@ import apsw
 
 from node.storage import errors, ledger_tables, log_table, snapshot_check, space
 from node.storage.errors import SnapshotDamaged, SnapshotFailed, StoreDamaged
-from node.storage.ledger_tables import ChangedKeys
+from node.storage.ledger_tables import Flushed
 from node.storage.schema import TABLE_NUMBER, pack_meta, snapshot_tables
 from node.storage.snapshot import CHUNK_BYTES, FOLDER, ReadView, SnapshotFile
 
@@ -37,9 +38,10 @@ _REFRESH: Final = (
     f"REPLACE {_SELECT} INDEXED BY ledger_key "
     "WHERE tab = ? AND key IN (SELECT CAST(value AS TEXT) FROM carray(?)) AND rowid <= ?"
 )
+_DELETE: Final = "DELETE FROM copy.ledger WHERE rowid IN (SELECT value FROM carray(?))"
 
-NextView = Callable[[], tuple[ReadView, ChangedKeys]]
-"""Waits for a writable view, and returns it with the keys flushed since the previous call."""
+NextView = Callable[[], tuple[ReadView, Flushed]]
+"""Waits for a writable view, and returns it with what was flushed since the previous call."""
 
 
 class SnapshotCopier:
@@ -115,18 +117,19 @@ class SnapshotCopier:
     def _copy_slices(self, view: ReadView, file: Path) -> ReadView:
         """Copy all rows and the meta row to `file`, and return the last view, which is closed."""
         copied, version = 0, view.connection.pragma("schema_version")
-        changed: ChangedKeys = {}
+        changed = Flushed()
         while True:
             with closing(view):
                 connection = view.connection
                 if connection.pragma("schema_version") != version:
                     raise SnapshotFailed("the ledger was replaced while it was being copied")
                 connection.execute("ATTACH ? AS copy", (str(file),)).fetchall()
+                connection.pragma("secure_delete", "on", schema="copy")
                 if not copied:
                     connection.execute(snapshot_tables("copy")).fetchall()
                 _refresh_rows(connection, changed, copied)
                 copied = self._copy_new_rows(view, file, copied)
-                if is_complete := copied == ledger_tables.last_rowid(connection):
+                if is_complete := copied >= ledger_tables.last_rowid(connection):
                     stamp_ms = log_table.stamp_at(connection, view.meta, view.last.index)
                     meta = pack_meta(view.snapshot_meta(stamp_ms))
                     connection.execute("INSERT INTO copy.meta VALUES (1, ?, ?)", meta).fetchall()
@@ -137,13 +140,13 @@ class SnapshotCopier:
 
     def _copy_new_rows(self, view: ReadView, file: Path, after: int) -> int:
         """Copy the rows that follow rowid `after` for one slice, and return the last rowid."""
-        last, deadline = ledger_tables.last_rowid(view.connection), time.monotonic() + SLICE_S
+        deadline = time.monotonic() + SLICE_S
         with file.open("rb") as written:
-            while after < last:
+            for _, last in ledger_tables.rowid_ranges(view.connection, CHUNK_ROWS, after):
                 self._check_open()
-                view.connection.execute(_COPY, (after, after + CHUNK_ROWS)).fetchall()
+                view.connection.execute(_COPY, (after, last)).fetchall()
                 os.fdatasync(written)  # one large sync at the end would stall the log's syncs
-                after = min(last, after + CHUNK_ROWS)
+                after = last
                 if view.hold.cancellation or time.monotonic() >= deadline:
                     break
         return after
@@ -158,18 +161,20 @@ class SnapshotCopier:
                     ledger_tables.check_tallies(connection, view.meta.tallies)
                     log_table.stamp_at(connection, view.meta, view.last.index)
                     return
-                while True:
+                for _, last in ledger_tables.rowid_ranges(connection, CHUNK_ROWS, after):
                     self._check_open()
-                    ledger_tables.check_rows(connection, after, after + CHUNK_ROWS)
-                    ledger_tables.check_index(connection, after, after + CHUNK_ROWS)
-                    after += CHUNK_ROWS
-                    if after >= ledger_tables.last_rowid(connection) or time.monotonic() > deadline:
+                    ledger_tables.check_rows(connection, after, last)
+                    ledger_tables.check_index(connection, after, last)
+                    after = last
+                    if time.monotonic() > deadline:
                         break
 
 
-def _refresh_rows(connection: apsw.Connection, changed: ChangedKeys, last: int) -> None:
-    """Copy the `changed` rows again, of those up to rowid `last`."""
-    for table, keys in changed.items():
+def _refresh_rows(connection: apsw.Connection, changed: Flushed, last: int) -> None:
+    """Update the copy of the rows up to rowid `last`. A new row may have a deleted one's rowid."""
+    if changed.deleted_rowids:
+        connection.execute(_DELETE, (apsw.carray(array("q", changed.deleted_rowids)),)).fetchall()
+    for table, keys in changed.keys.items():
         encoded = [key.encode() for key in keys]
         for at in range(0, len(encoded), CHUNK_ROWS):
             some = apsw.carray(tuple(encoded[at : at + CHUNK_ROWS]))

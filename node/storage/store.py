@@ -12,6 +12,8 @@ from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import IO, Any, TypeVar
 
+from node.ledger.horizon import HORIZON_KEY
+from node.ledger.tables import Table
 from node.replication.log import Entry
 from node.replication.messages import Offer
 from node.storage import errors, migration, recovery, snapshot
@@ -20,7 +22,7 @@ from node.storage.audit_job import AuditJob
 from node.storage.database import CHECKPOINT_RETRY_S, Database, Readers
 from node.storage.errors import StoreFull
 from node.storage.interface import Storage
-from node.storage.ledger_tables import ChangedKeys, Changes, PendingRows, ReadRows
+from node.storage.ledger_tables import Changes, Flushed, LiveRows
 from node.storage.log_table import entry_at, last_index, read_verified
 from node.storage.recovery import Lock, Recovered
 from node.storage.requests import Fail, ReadAt, Request, Stop, fail_pending_reads
@@ -116,6 +118,8 @@ class Store(Storage):
                             scan_pages(database.connection, database.page_reader, superseded=logged)
                 elif recovery.lost_power(database):
                     recovery.check_recent_rows(database)
+                with errors.as_store_refused(database.file, "SQLite cannot read it"):
+                    database.rows.load_horizon()
                 snapshot.delete_leftovers(disk, recovered.meta.applied_index)
                 recovery.make_durable(database, recovered)
                 recovery.leave_warning(disk)
@@ -215,6 +219,11 @@ class Store(Storage):
             base = entry_at(connection, meta, after)
             rest = read_verified(connection, meta, after, committed, max_bytes)
         return committed, (Entry(base.index, base.epoch, b"", base.hash), *rest)
+
+    def read_range(self, table: Table, after: str, end: str, limit: int) -> dict[str, bytes]:
+        """Return the first `limit` ledger rows with `after` < key < `end`, using the index."""
+        with self._open_rows() as rows:
+            return rows.read_range(table, after, end, limit)
 
     def open_snapshot(self) -> Future[tuple[SnapshotFile, IO[bytes]]]:
         """Create an unlinked snapshot for a backup. Free it with `snapshot.release`."""
@@ -353,13 +362,18 @@ class Store(Storage):
     # -- readers ---------------------------------------------------------------------------------
 
     @contextmanager
-    def _open_rows(self) -> Iterator[PendingRows]:
+    def _open_rows(self) -> Iterator[LiveRows]:
         """Open the current ledger rows on a pooled connection, including unflushed changes."""
         self._check_open()
         with self._readers.borrow() as connection:
             # Taken before the connection reads: what is written in between is seen twice, not
             # missed. Not before it is borrowed: an installation waits for who holds changes.
-            yield PendingRows(ReadRows(connection), self._rounds.rows.changes)
+            yield LiveRows(connection, self._rounds.rows.changes, self._horizon_row)
+
+    def _horizon_row(self) -> bytes | None:
+        """Return the newest row of table HORIZON from memory, as `LiveRows` needs it."""
+        unflushed = self._rounds.rows.changes[Table.HORIZON].get(HORIZON_KEY)
+        return unflushed or self._database.rows.horizon_row
 
     def _freeze(self, kind: ViewKind = ViewKind.LONG, *, readonly: bool = True) -> ReadView:
         """Open a view of the log and the ledger on disk, and hold flushes until it is closed."""
@@ -379,19 +393,19 @@ class Store(Storage):
 
     def _copy_ledger(self, suffix: str, finish: Callable[[SnapshotFile], T]) -> Future[T]:
         """Make a snapshot file in the background, and return a future of `finish` for it."""
-        flushed, token = self._database.flushed_keys, object()
+        flushed, token = self._database.flushed, object()
 
-        def open_view() -> tuple[ReadView, ChangedKeys]:
-            """Open a view, and return it with the keys that were flushed since the last one."""
-            view, changed = self._freeze(readonly=False), flushed.get(token, {})
-            flushed[token] = {}
+        def open_view() -> tuple[ReadView, Flushed]:
+            """Open a view, and return it with what was flushed since the last one."""
+            view, changed = self._freeze(readonly=False), flushed.get(token, Flushed())
+            flushed[token] = Flushed()
             return view, changed
 
-        def next_view() -> tuple[ReadView, ChangedKeys]:
+        def next_view() -> tuple[ReadView, Flushed]:
             """Wait until the writer has opened another view."""
             return self._read_at(0, open_view, lambda opened: opened).result()
 
-        def copy(opened: tuple[ReadView, ChangedKeys]) -> T:
+        def copy(opened: tuple[ReadView, Flushed]) -> T:
             """Make the file, beginning with the first view."""
             report = self.on_snapshot_damaged
             copier = SnapshotCopier(self._file, next_view, self._check_open, report)

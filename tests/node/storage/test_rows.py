@@ -10,17 +10,20 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from node.ledger.tables import MemoryStorage, Table
+from node.ledger.tables import DELETED, MemoryStorage, Table
 from node.storage import ledger_tables
-from node.storage.ledger_tables import PendingRows, ReadRows, WriteRows
+from node.storage.ledger_tables import LiveRows, PendingRows, ReadRows, WriteRows
 from node.storage.schema import Tally, connect, create, row_crc
 
-KEYS = st.text("ab\0é決\U0001f4b4\"'\\", max_size=3)
-PUTS = st.dictionaries(KEYS, st.binary(max_size=4), max_size=5)
+KEYS = st.sampled_from("abc") | st.text("ab\0é決\U0001f4b4\"'\\", max_size=3)
+VALUES = st.just(DELETED) | st.binary(max_size=4)
+PUTS = st.dictionaries(KEYS, VALUES, max_size=5)
+TABLES = st.sampled_from([Table.RECORD, Table.BALANCE])  # the second is cached
 STEP = st.one_of(
-    st.tuples(st.just("put"), st.sampled_from(Table), PUTS),
-    st.tuples(st.just("get"), st.sampled_from(Table), st.lists(KEYS, max_size=5)),
-    st.tuples(st.just("scan"), st.sampled_from(Table), st.none()),
+    st.tuples(st.just("put"), TABLES, PUTS),
+    st.tuples(st.just("range"), TABLES, st.tuples(KEYS, KEYS, st.integers(1, 3))),
+    st.tuples(st.just("get"), TABLES, st.lists(KEYS, max_size=5)),
+    st.tuples(st.just("scan"), TABLES, st.none()),
     st.tuples(st.just("commit"), st.none(), st.none()),
 )
 
@@ -34,7 +37,7 @@ def connection(tmp_path: Path) -> Iterator[apsw.Connection]:
 
 
 @settings(max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture])
-@given(steps=st.lists(STEP, max_size=15))
+@given(steps=st.lists(STEP, min_size=8, max_size=20))
 def test_sqlite_tables_match_in_memory_tables_under_random_operations(
     connection: apsw.Connection, steps: list[tuple[str, Table, object]]
 ) -> None:
@@ -52,6 +55,10 @@ def test_sqlite_tables_match_in_memory_tables_under_random_operations(
                 assert (
                     PendingRows(ReadRows(connection), rows.changes).get(table, argument) == expected
                 )
+            case "range", (after, end, limit):
+                live = LiveRows(connection, rows.changes, lambda: None)
+                between = [row for row in memory.scan(table) if after < row[0] < end]
+                assert list(live.read_range(table, after, end, limit).items()) == between[:limit]
             case "scan", _:
                 assert list(rows.scan(table)) == list(memory.scan(table))
             case _:

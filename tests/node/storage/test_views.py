@@ -318,4 +318,4 @@ def test_generations_always_give_the_newest_value_of_a_row(seed):
             if not rows.sealed:
                 assert rows.changes == rows.open
                 rows = rows.compacted()
-        assert rows.get(Table.TOTAL, list("abcde")) == expected
+        assert rows.get(Table.TOTAL, list("abcde")) == {k: v for k, v in expected.items() if v}
