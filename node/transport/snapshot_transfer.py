@@ -8,6 +8,7 @@ serves one peer at a time, limits its rate and reads files off the event loop.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
@@ -99,6 +100,8 @@ class SnapshotSender:
         with await asyncio.to_thread(self._open, found) as file:
             offset = request.offset
             while data := await asyncio.to_thread(self._read_chunk, found, file, offset):
+                # At a low rate, the pause after a whole chunk would look like a stall.
+                data = data[: math.ceil(self._bytes_s)]
                 offset += len(data)
                 writer.write(len(data).to_bytes(4, "big") + data)
                 async with asyncio.timeout(STALLED_S):

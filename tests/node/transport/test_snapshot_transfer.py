@@ -8,6 +8,7 @@ import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace as with_fields
@@ -62,9 +63,12 @@ def kept(path: Path) -> bytes:
 
 @asynccontextmanager
 async def serving(
-    found: SnapshotFile, pauses: GatedSleep | None = None, sent: list[int] | None = None
+    found: SnapshotFile,
+    pauses: GatedSleep | None = None,
+    sent: list[int] | None = None,
+    bytes_s: int = 10**6,
 ) -> AsyncIterator[str]:
-    """Serve the snapshot `found` at 1,000 bytes a second, and yield the server's address."""
+    """Serve the snapshot `found` at `bytes_s`, and yield the server's address."""
 
     def find(index: int, chain_hash: bytes) -> SnapshotFile | None:
         """Return the served snapshot if the index and hash match it; otherwise None."""
@@ -76,7 +80,7 @@ async def serving(
 
     told = (sent if sent is not None else []).append
     sender = SnapshotSender(
-        lambda: "c1", {"b1", "b2"}, find, 1000, told, sleep=pauses or GatedSleep()
+        lambda: "c1", {"b1", "b2"}, find, bytes_s, told, sleep=pauses or GatedSleep()
     )
     us = Hello("kessai", "c1", "a1", "disk-a1", "a")
     listener = Listener(lambda: us, {}, unheard, unheard, sender.send, on_rejected_peer=unheard)
@@ -111,7 +115,15 @@ async def test_snapshot_is_transferred_intact_at_the_configured_rate(
         assert await fetched(address, part) == [min(n * CHUNK_BYTES, SIZE) for n in range(1, 7)]
     assert kept(part) == kept(ready.path)
     assert sum(sent) == SIZE
-    assert pauses.slept_s == pytest.approx(SIZE / 1000)  # never more than its bytes a second
+    assert pauses.slept_s == pytest.approx(SIZE / 10**6)  # never more than its bytes a second
+
+
+async def test_slow_transfer_sends_something_every_second(ready: SnapshotFile, part: Path) -> None:
+    sent: list[int] = []
+    async with serving(ready, sent=sent, bytes_s=100_000) as address:
+        await fetched(address, part)
+    assert max(sent) == 100_000
+    assert kept(part) == kept(ready.path)
 
 
 async def test_interrupted_snapshot_download_resumes_at_its_offset(
@@ -166,6 +178,24 @@ async def test_concurrent_snapshot_requests_are_both_served(
         await asyncio.gather(first, second)
     for node in ("b1", "b2"):
         assert kept(tmp_path / node) == kept(ready.path)
+
+
+async def test_request_that_waits_for_its_turn_is_dropped_but_a_long_transfer_is_not(
+    ready: SnapshotFile, part: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pauses = GatedSleep(passes=0)
+    sender = SnapshotSender(lambda: "c1", {"b1"}, lambda *_: ready, 1e6, Mock(), sleep=pauses)
+    first, second = (
+        Mock(drain=AsyncMock(), wait_closed=AsyncMock(), is_closing=lambda: False) for _ in range(2)
+    )
+    monkeypatch.setattr("node.transport.snapshot_transfer.STALLED_S", 0.01)
+    sending = asyncio.create_task(sender.send(REQUEST, first))
+    await pauses.held.wait()
+    await sender.send(REQUEST, second)
+    assert (second.write.called, second.transport.abort.called) == (False, True)
+    pauses.open.set()
+    await sending
+    assert sum(len(call.args[0]) for call in first.write.call_args_list) > SIZE
 
 
 async def test_snapshot_download_times_out_if_the_sender_stalls(
