@@ -173,6 +173,7 @@ class Metrics(Collector):
         yield from self._stage_time_metrics()
         status = self._status()
         yield from self._status_metrics(status)
+        yield from _size_metrics(status)
         yield from _certificate_metrics(status)
         yield from _acquirer_metrics(status.acquirers, self._response_times)
         yield GaugeMetricFamily(
@@ -276,6 +277,7 @@ class Metrics(Collector):
         ):
             yield GaugeMetricFamily(name, text, value=float(value))
         lag = {peer.node: peer.lag for peer in now.peers}
+        snapshots = {peer.node: peer.snapshots for peer in now.peers}
         connected = {peer.node: peer.connected for peer in now.peers}
         in_sync = {"active": len(now.in_sync), "standby": len(now.standby_in_sync)}
         for name, text, label, values in (
@@ -287,6 +289,7 @@ class Metrics(Collector):
                 {cause: now.slow_cause == cause for cause in CAUSES},
             ),
             ("kessai_peer_lag", "Replication lag in log entries", "peer", lag),
+            ("kessai_peer_snapshots", "Snapshots offered since it caught up", "peer", snapshots),
             ("kessai_peer_connected", "1 while the peer is connected", "peer", connected),
             ("kessai_in_sync_replicas", "In-sync replicas, by site", "site", in_sync),
             (
@@ -317,6 +320,15 @@ class DiskMetrics(Collector):
         yield GaugeMetricFamily(
             "kessai_rebuild_archives", "Damaged copies that automatic rebuilds have kept", len(kept)
         )
+
+
+def _size_metrics(status: NodeStatus) -> Iterable[Metric]:
+    """Yield the sizes of the ledger and the log, without samples while they are unknown."""
+    for name, text, value in (
+        ("kessai_ledger_bytes", "Size of the ledger and its index", status.ledger_bytes),
+        ("kessai_log_bytes", "Estimated size of the replicated log", status.log_bytes),
+    ):
+        yield GaugeMetricFamily(name, text, value if status.ledger_bytes else None)
 
 
 def _certificate_metrics(status: NodeStatus) -> Iterable[Metric]:

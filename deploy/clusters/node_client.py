@@ -36,6 +36,8 @@ class PeerStatus:
     late: bool = False
     evictions: int = 0
     held_out: bool = False
+    snapshots: int = 0
+    falling_behind: bool = False
 
     @property
     def replica(self) -> str:
@@ -139,6 +141,8 @@ class NodeStatus:
     links: tuple[LinkStatus, ...] = ()
     recent_replies: int = 0
     recent_relayed: int = 0
+    ledger_bytes: int = 0
+    log_bytes: int = 0
 
     @property
     def replica(self) -> str:

@@ -135,6 +135,23 @@ tests:
         eval_time: 5m
         exp_samples: *firing
 
+  - name: KessaiDiskFillingUp
+    interval: 4m
+    input_series:
+      # 360 bytes a day.
+      - {series: 'kessai_ledger_bytes{cluster="firing"}', values: 1000+1x110}
+      - {series: 'kessai_ledger_bytes{cluster="quiet-room"}', values: 1000+1x110}
+      - {series: 'kessai_ledger_bytes{cluster="quiet-shrinking"}', values: 1000-1x110}
+      - {series: 'kessai_ledger_bytes{cluster="quiet-new"}', values: _x80 1000+1x30}
+      - {series: 'kessai_disk_free_bytes{cluster="firing"}', values: 10440x110}
+      - {series: 'kessai_disk_free_bytes{cluster="quiet-room"}', values: 11160x110}
+      - {series: 'kessai_disk_free_bytes{cluster="quiet-shrinking"}', values: 10440x110}
+      - {series: 'kessai_disk_free_bytes{cluster="quiet-new"}', values: 10440x110}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiDiskFillingUp", alertstate="firing"})
+        eval_time: 7h10m
+        exp_samples: *firing
+
   - name: KessaiDiskAlmostFull
     interval: 1m
     input_series:

@@ -99,6 +99,16 @@ groups:
         annotations:
           summary: '{{ $labels.node }} has under 15% free disk space'
           runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/disk-sizing.md'
+      # From the ledger's growth, because free space also jumps with each snapshot. It needs six hours of samples.
+      - record: node:kessai_disk_full:days
+        expr: kessai_disk_free_bytes / (deriv(kessai_ledger_bytes[1d]) > 0) / 86400 and kessai_ledger_bytes offset 6h
+      - alert: KessaiDiskFillingUp
+        expr: node:kessai_disk_full:days < 30
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: 'The ledger will fill the disk of {{ $labels.node }} in {{ printf "%.0f" $value }} days'
+          runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/disk-sizing.md#alerts'
       - alert: KessaiDiskAlmostFull
         expr: kessai_disk_free_bytes / kessai_disk_size_bytes < 0.05
         for: 1m

@@ -64,6 +64,8 @@ ALARM_TYPES: Final = {
         "warning", "slow-node", "{} の応答が遅く、同期対象から除外", advisory=True
     ),
     "not-in-sync": AlarmType("warning", "node-lost", "{} は同期外"),
+    "snapshot-repeated": AlarmType("warning", "long-absence", "{} がスナップショットを再取得"),
+    "falling-behind": AlarmType("warning", "long-absence", "{} の遅れが縮まりません"),
     "no-redundancy": AlarmType(
         "warning", "two-nodes-lost", "次の故障で決済停止のおそれ", advisory=True
     ),
@@ -89,6 +91,9 @@ ALARM_TYPES: Final = {
     "disk-full": AlarmType("warning", "disk-full", "{} のディスクが満杯"),
     "ballast-missing": AlarmType("warning", "disk-full", "{} の予備領域なし", advisory=True),
     "disk-low": AlarmType("warning", "disk-full", "{} のディスクの空きが僅少", advisory=True),
+    "rebuild-space-low": AlarmType(
+        "warning", "disk-sizing", "{} は再構築に必要な空き容量が不足", advisory=True
+    ),
     "node-rejected": AlarmType(
         "warning", "wrong-place", "{} を名乗るプロセスを拒否中", advisory=True
     ),

@@ -16,6 +16,7 @@ from deploy.clusters.database import DatabaseStatus
 from deploy.clusters.node_client import NodeStatus
 from deploy.operations.acquirer_alarms import acquirer_alarms, urgent_acquirer_alarms
 from deploy.operations.alarm_types import Alarm
+from deploy.operations.catch_up_alarms import catch_up_alarms
 from deploy.operations.database_alarms import (
     INDEX_ALARM,
     database_alarms,
@@ -27,7 +28,7 @@ from deploy.operations.deployment_alarms import (
     refusal_alarms,
     topology_alarms,
 )
-from deploy.operations.disk_alarms import ballast_alarms, full_disk_alarms
+from deploy.operations.disk_alarms import ballast_alarms, full_disk_alarms, rebuild_space_alarms
 from deploy.operations.network_alarms import explain_silence, late_acquirer_alarms, network_alarms
 from deploy.operations.service_windows import local
 from node.ledger.commands import Service
@@ -76,6 +77,7 @@ def alarms(cluster: ClusterStatus) -> list[Alarm]:
         *late_acquirer_alarms(cluster),
         *acquirer_alarms(cluster),
         *host_alarms(cluster),
+        *rebuild_space_alarms(cluster),
         *ballast_alarms(cluster),
     ]
 
@@ -97,6 +99,7 @@ def _embedded_alarms(cluster: ClusterStatus) -> list[Alarm]:
         *_asynchronous_standby(cluster),
         *_failover_proposal_alarms(cluster),
         *_repeated_eviction_alarms(cluster),
+        *catch_up_alarms(cluster),
         *_nodes(cluster),
         *_slow_node_alarms(cluster),
         *_page_checksum_alarms(cluster),

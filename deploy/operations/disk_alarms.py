@@ -1,11 +1,15 @@
-"""The alarms of full disks and of missing ballast files."""
+"""The alarms of full disks, of too little space for a rebuild, and of missing ballast files."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Final
 
 from deploy.clusters.cluster_status import ClusterStatus, Statuses
 from deploy.operations.alarm_types import Alarm
+
+REBUILD_FACTOR: Final = 4
+"""A snapshot needs this many times the ledger: its file, and three times that to install it."""
 
 
 def full_nodes(statuses: Statuses) -> list[str]:
@@ -33,6 +37,21 @@ def full_disk_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     if text := describe_full_disks(cluster.statuses):
         names = ", ".join(full_nodes(cluster.statuses))
         yield Alarm("disk-full" if cluster.leader else "disk-full-outage", text, names)
+
+
+def rebuild_space_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
+    """Yield an alarm for each node that has too little free space to receive a snapshot."""
+    for name, status in cluster.statuses.items():
+        # An incoming snapshot already takes a part of the space that it needs.
+        if status is None or not status.disk_size_bytes or status.disk_full or status.snapshot:
+            continue
+        needed = REBUILD_FACTOR * status.ledger_bytes
+        if status.disk_free_bytes < needed:
+            text = (
+                f"{name} could not be rebuilt: a snapshot needs up to {needed / 1e9:.1f} GB, and "
+                f"{status.disk_free_bytes / 1e9:.1f} GB are free"
+            )
+            yield Alarm("rebuild-space-low", text, name)
 
 
 def ballast_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:

@@ -302,6 +302,8 @@ class Node:
         )
         status.page_checksums_off = not self._store.has_checksums
         status.disk_full = self._store.is_full
+        status.ledger_bytes = self._store.space.ledger_bytes
+        status.log_bytes = self._store.space.log_bytes
         if self._damage:
             add_damage(status, self._damage, self._rebuilder.state)
 

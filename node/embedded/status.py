@@ -36,6 +36,7 @@ def node_status(
     replica, state = driver.replica, driver.replica.state
     configuration, role = state.configuration, replica.role
     serial = state.log.last_index + reference_offset(configuration)
+    installing = f"index {state.log.base_index}: installing"
     status = NodeStatus(
         node=state.me.node,
         disk_id=state.me.disk,
@@ -57,7 +58,7 @@ def node_status(
         last_set_change=state.last_set_change,
         prune_index=store.prune_index,
         audit_progress=store.audit_progress,
-        snapshot=driver.snapshots.progress_text,
+        snapshot=installing if state.is_installing else driver.snapshots.progress_text,
         log_format_max=newest_format(),
         index_used=serial / SERIAL_LIMIT,
     )
@@ -85,6 +86,8 @@ def node_status(
                 late=peer.is_late,
                 evictions=peer.punctuality.count_recent_evictions(now),
                 held_out=role.is_held_out(peer, now),
+                snapshots=peer.snapshots,
+                falling_behind=peer.is_falling_behind,
             )
             for peer in role.peers.values()
         )

@@ -23,8 +23,8 @@ def on_offer(state: State, sender: ReplicaId, offer: Offer) -> None:
     The offer is ignored while another snapshot is downloading or installing.
     """
     busy = state.fetching is not None and state.fetching.epoch == state.promised
-    installing = state.durable_index < state.log.base_index
-    if offer.epoch == state.promised and not (busy or installing) and _needs_snapshot(state, offer):
+    busy = busy or state.is_installing
+    if offer.epoch == state.promised and not busy and _needs_snapshot(state, offer):
         state.fetching = offer
         _log_download_event(state, f"fetching index {offer.index} from {sender.node}")
         state.out.fetch_snapshot.append((sender.node, offer))

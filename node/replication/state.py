@@ -147,6 +147,11 @@ class State(msgspec.Struct):
         """
         return min(self.log.base_index, self.durable_index)
 
+    @property
+    def is_installing(self) -> bool:
+        """Whether a snapshot has replaced the log in memory, but not yet the one on disk (M4)."""
+        return self.durable_index < self.log.base_index
+
     def check_log(self) -> None:
         """Raise `ProtocolViolation` if the in-memory log's hash chain is broken."""
         log = self.log

@@ -28,7 +28,10 @@ STATUS = NodeStatus(
     last_index=41,
     serving=True,
     in_sync=("n1/d1", "n2/d2"),
-    peers=(PeerStatus(node="n2", connected=True, lag=1), PeerStatus(node="n3", lag=41)),
+    peers=(
+        PeerStatus(node="n2", connected=True, lag=1),
+        PeerStatus(node="n3", lag=41, snapshots=2),
+    ),
     settled=1234,
     mode="degraded",
     manoeuvre="set change, sent: b3 is silent",
@@ -81,6 +84,12 @@ def test_histograms_bucket_latencies_and_batch_sizes() -> None:
     assert read(metrics, "kessai_batch_commands_count") == 2
 
 
+def test_ledger_and_log_sizes_have_no_sample_until_they_are_known() -> None:
+    for status, sizes in (STATUS, [None] * 2), (altered(STATUS, ledger_bytes=9), [9, 0]):
+        metrics = Metrics(lambda known=status: known, lambda: (0, 0.0))
+        assert [read(metrics, f"kessai_{part}_bytes") for part in ("ledger", "log")] == sizes
+
+
 def test_gauges_reflect_the_node_status_at_scrape_time() -> None:
     node_status, fsyncs = STATUS, (10, 0.002)
     metrics = Metrics(lambda: node_status, lambda: fsyncs)
@@ -105,6 +114,7 @@ def test_gauges_reflect_the_node_status_at_scrape_time() -> None:
     assert read(metrics, "kessai_in_sync_replicas", site="active") == 2
     assert read(metrics, "kessai_in_sync_replicas", site="standby") == 1
     assert read(metrics, "kessai_peer_lag", peer="n3") == 41
+    assert read(metrics, "kessai_peer_snapshots", peer="n3") == 2
     assert read(metrics, "kessai_peer_connected", peer="n2") == 1
     node_status, fsyncs = (
         altered(STATUS, role="follower", serving=False, mode="", manoeuvre="", peers=()),

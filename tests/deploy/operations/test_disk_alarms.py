@@ -50,6 +50,22 @@ def test_restarting_nodes_are_no_reason_to_suggest_a_restore():
     assert "restore" not in "".join(each.sentence for each in alarms(status))
 
 
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ({}, [("rebuild-space-low", "a2")]),
+        ({"disk_free_bytes": 400 * 10**9}, []),
+        ({"ledger_bytes": 0}, []),
+        ({"disk_size_bytes": 0, "disk_free_bytes": 0}, []),
+        ({"snapshot": "index 7: installing"}, []),
+    ],
+)
+def test_node_needs_four_times_its_ledger_free_to_be_rebuilt(fields, expected):
+    sizes = {"ledger_bytes": 10**11, "disk_free_bytes": 399 * 10**9, "disk_size_bytes": 10**12}
+    status = with_node(cluster(), "a2", **sizes | fields)
+    assert (codes(status), faults(status)) == (expected, [])
+
+
 def test_missing_ballast_is_an_advisory_warning():
     status = with_node(cluster(), "a2", ballast_missing=True)
     assert (codes(status), faults(status)) == ([("ballast-missing", "a2")], [])

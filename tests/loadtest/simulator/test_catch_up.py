@@ -5,7 +5,9 @@ from contextlib import contextmanager
 import pytest
 from msgspec.structs import replace
 
+from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.node_client import is_in_sync, leader_of
+from deploy.operations.catch_up_alarms import catch_up_alarms
 from deploy.topology import find
 from loadtest.simulator import node as sim_node
 from loadtest.simulator.cluster import SimulatedCluster
@@ -26,6 +28,11 @@ def running(**limits):
 
 def events(cluster, name, text):
     return [event.detail for _, event in cluster.world.nodes[name].log if text in event.detail]
+
+
+def alarm_codes(cluster):
+    status = ClusterStatus(cluster.topology, cluster.statuses())
+    return [alarm.kind for alarm in catch_up_alarms(status)]
 
 
 def start_snapshot(cluster, name):
@@ -58,6 +65,7 @@ def test_M6_leader_change_during_an_installation_needs_no_second_snapshot():
     with running() as (cluster, leader, follower):
         start_snapshot(cluster, follower)
         assert cluster.wait(lambda: events(cluster, follower, "installing"), 5, 0.0002)
+        assert cluster.statuses()[follower].snapshot.endswith("installing")
         cluster.pause([follower])
         cluster.sleep(2)
         assert cluster.handover(leader).started
@@ -97,7 +105,9 @@ def test_M6_dead_receiver_takes_at_most_half_of_a_nearly_full_disk():
         assert sum(len(entry.payload) for entry in nodes[0].disk.entries) > capacity
         assert len(events(cluster, leader, f"no longer retained for {follower}")) == 1
         cluster.start([follower])
+        assert cluster.wait(lambda: "snapshot-repeated" in alarm_codes(cluster), 5, 0.002)
         assert snapshots_until_in_sync(cluster, follower) == 1
+        assert not alarm_codes(cluster)
 
 
 def test_M6_prunes_that_were_queued_before_a_snapshot_was_reused_respect_its_hold():
