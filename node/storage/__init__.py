@@ -8,6 +8,7 @@ them to an older disk, and `repair` recomputes them. `recovery` verifies the fil
 `wal_drain` checkpoints afterwards. `snapshot_copy` copies the ledger for another replica (M4),
 `snapshot` installs the copy, `faults` injects disk faults, and `audit_job` runs the full `audit` or
 the `routine_audit`. `restore` creates a new cluster's disks from a snapshot.
+`space` measures the ledger, the log and the free space.
 """
 
 from __future__ import annotations
