@@ -45,10 +45,9 @@ def supervise(command: Sequence[str], folder: str) -> int:
     signals = {signal.SIGHUP, signal.SIGINT, signal.SIGTERM}
     signal.pthread_sigmask(signal.SIG_BLOCK, signals)
     child = os.posix_spawnp(
-        "setpriv",
-        ["setpriv", "--pdeathsig", "TERM", "--", *command],
+        "setsid",  # a Python that was built for an old C library lacks the argument of this name
+        ["setsid", "setpriv", "--pdeathsig", "TERM", "--", *command],
         {**os.environ, "TMPDIR": folder},
-        setsid=True,
         setsigmask=(),
         setsigdef=signals,
     )
