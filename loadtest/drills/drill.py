@@ -109,8 +109,8 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     number of services on offer. `refused_percent`: refused requests; if `services` allows some
     services to stop, refusals for a stopped service are expected and not counted.
 
-    `p50_ratio`: the median latency from `p50_after_ms` after the first fault until its repair, as a
-    multiple of the median before it.
+    `steady_p50_ms`: the median latency before the first fault. `p50_ratio`: the median from
+    `p50_after_ms` after that fault until its repair, as a multiple of the steady one.
 
     For each `overload` step: `goodput_percent` is the minimum goodput relative to the peak, and
     `recovery_ms` and `leader_changes` are maximums.
@@ -119,6 +119,8 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `failover_declines` a maximum. `acquirer_p99_ms` limits each acquirer's latency.
     `healthy_p99_ratio`: the p99 of each acquirer without a fault, during faults against before.
     `approval_gap_ms`: any acquirer's longest time without an approval while the faults last.
+
+    `scale`: the time limits are meant for the default timings, and grow with a slower topology.
     """
 
     longest_gap_ms: float | None = None
@@ -140,6 +142,8 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     acquirer_p99_ms: float | None = None
     healthy_p99_ratio: Annotated[float, msgspec.Meta(gt=0)] | None = None
     approval_gap_ms: float | None = None
+    steady_p50_ms: float | None = None
+    scale: bool = False
 
     @property
     def about_acquirers(self) -> tuple[str, ...]:

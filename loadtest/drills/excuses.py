@@ -18,6 +18,7 @@ from loadtest.evidence.usage import REMEDIES
 _TIMED_BY_STEPS: Final = frozenset(
     {
         "from the repair to the next settlement",
+        "steady-state p50",
         "p50 during the fault",
         "goodput under overload",
         "recovery after overload",

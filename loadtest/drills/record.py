@@ -241,7 +241,7 @@ def evaluate_evidence(
         disturbed = (-math.inf, math.inf)  # without a fault, the longest wait is that of the run
     figures = measure(evidence.history, summary.steady_ms, disturbed)
     summary = replace(summary, resumed_ms=resumed(evidence.history, summary.healed_ms))
-    if thresholds.p50_ratio is not None:
+    if thresholds.p50_ratio is not None or thresholds.steady_p50_ms is not None:
         payments, after_ms = metrics.payments_of(evidence.history), thresholds.p50_after_ms
         summary = verdict.with_fault_medians(summary, payments, after_ms, figures.stopped_ms)
     findings = run_checkers(replace(evidence, before_format_3=evidence_format < 3))

@@ -31,6 +31,7 @@ from loadtest.drills.load_control import LoadControl
 from loadtest.drills.nemesis import Nemesis
 from loadtest.drills.operators import CutoverRehearsal, ScriptedOperator
 from loadtest.drills.query_guard import QueryGuard
+from loadtest.drills.scaling import scale_thresholds
 from loadtest.drills.steps import Steady, Step, StepContext, describe_step
 from loadtest.drills.survey import probe_services, sell_and_reverse, service_probes
 from loadtest.drills.targets import NoTarget
@@ -201,7 +202,7 @@ class DrillRunner:
         aged: AgedLedger | None = None,
     ) -> None:
         self._aged = aged
-        self._drill = drill
+        self._drill = scale_thresholds(drill, cluster.topology)
         self._cluster = cluster
         self._run_options = run_options
         self._reporter = reporter

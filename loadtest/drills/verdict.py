@@ -330,11 +330,12 @@ def with_fault_medians(
 
     The second median covers the time from `after_ms` after the first fault to the repair.
     """
-    if summary.steady_ms is None or summary.disturbed_from_ms is None:
+    if summary.steady_ms is None:
         return summary
-    from_ms = summary.disturbed_from_ms + _ON_THE_WAY_MS + after_ms
+    disturbed_ms = min(summary.disturbed[0], stopped_ms)
+    from_ms = disturbed_ms + _ON_THE_WAY_MS + after_ms
     to_ms = stopped_ms if summary.healed_ms is None else summary.healed_ms
-    steady = latency_between(payments, summary.steady_ms, summary.disturbed_from_ms)
+    steady = latency_between(payments, summary.steady_ms, disturbed_ms)
     during = latency_between(payments, from_ms, to_ms)
     return replace(
         summary,
@@ -344,8 +345,15 @@ def with_fault_medians(
 
 
 def _p50_rows(thresholds: Thresholds, summary: RunSummary) -> Iterator[Row]:
-    """Yield the verdict row that compares median latency during and before the fault."""
+    """Yield the rows for the median latency before and during the fault, if they have limits."""
     ratio, steady_ms, fault_ms = thresholds.p50_ratio, summary.steady_p50_ms, summary.fault_p50_ms
+    if thresholds.steady_p50_ms is not None:
+        yield Row(
+            "steady-state p50",
+            "定常時の応答時間 p50",
+            "no data" if steady_ms is None else f"{steady_ms:,.1f} ms",
+            *check_limit(steady_ms, thresholds.steady_p50_ms, " ms"),
+        )
     if ratio is None:
         return
     value, good = "no data", False

@@ -17,7 +17,7 @@ from loadtest.client.history import History, Intent, Result, ResultRecord
 from loadtest.evidence.attribution import AttributedRequest, Cause, attribute, split_response_time
 from loadtest.evidence.books import AcquirerBooks
 from loadtest.evidence.metrics import Figures
-from loadtest.evidence.usage import Limit
+from loadtest.evidence.usage import Limit, crowded_by
 
 FIRST_FORMAT: Final = 5
 """The first evidence format whose verdicts use these rules."""
@@ -31,6 +31,7 @@ BEHIND_MS: Final = 20.0
 UNANSWERED_MS: Final = 5_000.0
 """A request that got no response for this long, beyond the generator's lag, is never excused."""
 
+_SAMPLE_MS: Final = 1_000.0  # a sample of the machine covers the second before it
 _LEAST_MS: Final = 0.01  # a latency of 0 would read as "no data"
 _Record = TypeVar("_Record", Intent, ResultRecord)
 
@@ -111,11 +112,23 @@ class Interference:
         if self.is_limiting and best.payments:
             best = replace(best, p50_ms=0.0, p95_ms=0.0, p99_ms=0.0, longest_wait_ms=_LEAST_MS)
             best = replace(best, payments_per_s=math.inf)
+            if self._is_downtime_crowded(best):
+                best = replace(best, longest_gap_ms=0.0)
         return replace(
             best,
             # Moved starts would hide that the last payments were the ones that failed.
             downtime_ongoing=measure(self._without_undone(self.recorded)).downtime_ongoing,
         )
+
+    def _is_downtime_crowded(self, figures: Figures) -> bool:
+        """Whether the longest downtime is under `UNANSWERED_MS`, and met a crowded machine.
+
+        Moved starts may not shorten it: crowding slows a failover's commit as a slow disk would.
+        """
+        from_ms = figures.longest_gap_at_ms
+        to_ms = from_ms + figures.longest_gap_ms + _SAMPLE_MS
+        samples = (each for each in self.recorded.machine if from_ms < each.at_ms <= to_ms)
+        return figures.longest_gap_ms < UNANSWERED_MS and any(map(crowded_by, samples))
 
     def _without_undone(self, history: History) -> History:
         """Leave out what a run that was held back never sent, or had no time to get answered."""

@@ -18,6 +18,7 @@ from loadtest.drills.nemesis import Nemesis
 from loadtest.drills.operators import ScriptedOperator
 from loadtest.drills.record import evaluate_evidence
 from loadtest.drills.runner import run_steps
+from loadtest.drills.scaling import scale_thresholds
 from loadtest.drills.steps import StepContext
 from loadtest.drills.survey import service_probes, summarise_probes
 from loadtest.drills.verdict import DrillVerdict, summarise_events
@@ -58,7 +59,7 @@ def play_drill(drill: Drill, seed: int, keep: Path) -> tuple[DrillVerdict, Event
         offered = [len(each.offered) for each in log.events if isinstance(each, ServicesProbed)]
         summary = replace(summary, services=min(offered, default=None))
         evidence = final_checks.collect_evidence(cluster.world)
-        verdict = evaluate_evidence(drill.thresholds, summary, evidence)
+        verdict = evaluate_evidence(scale_thresholds(drill, topology).thresholds, summary, evidence)
         node_logs = [
             msgspec.structs.replace(entry, at_ms=entry.at_ms - UNIX_AT_ZERO_MS)
             for name in cluster.world.nodes

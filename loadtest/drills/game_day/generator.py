@@ -23,6 +23,7 @@ _BRIEF_SHARE: Final = 0.25
 _HANDOVER_SHARE: Final = 0.15
 _STEADY_S: Final = 3.0
 _EMBEDDED_FAILOVER_S: Final = 20.0
+_EMBEDDED_DOWNTIME_MS: Final = 10_000.0  # a round's failovers can follow each other without a gap
 _RECOVERY_S: Final = 120.0
 _LEADER_SEEN_S: Final = 60.0
 _RESTART_S: Final = 20.0
@@ -50,20 +51,23 @@ def generate(settings: GameDaySettings) -> Drill:
     """
     steps = _StepGenerator(settings).generate()
     failover_s = _failover_limit_s(settings.topology)
+    thresholds = Thresholds(longest_gap_ms=_EMBEDDED_DOWNTIME_MS, scale=True)
+    if settings.topology.postgres:
+        thresholds = Thresholds(longest_gap_ms=1000 * failover_s)
     faults = sum(isinstance(step, Fault) for step in steps)
     return Drill(
         title=f"Random game day, seed {settings.seed}",
         title_ja=f"ランダム障害訓練（シード {settings.seed}）",
         about="Rounds of overlapping faults that the topology should tolerate.",
         steps=steps,
-        thresholds=Thresholds(longest_gap_ms=1000 * failover_s),
+        thresholds=thresholds,
         # A cluster that hangs must fail a step, because this timeout is only inconclusive.
         longest_s=round(_sum_waits_s(steps) + faults * (failover_s + _RESTART_S) + 3 * _RECOVERY_S),
     )
 
 
 def _failover_limit_s(topology: Topology) -> float:
-    """Return the seconds of downtime allowed per failover, derived from the leader's lease time."""
+    """Return the seconds that the steps wait for a failover, derived from the lease time."""
     if topology.postgres:
         return 3.0 * topology.postgres.patroni.ttl_s
     return max(_EMBEDDED_FAILOVER_S, 4 * topology.timings.lease_ms / 1000)

@@ -13,17 +13,37 @@ from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import Limit
 from loadtest.reports.build import build
 from tests.loadtest.drills.test_overload_drills import COPED
-from tests.loadtest.sample_drill import DRILL, add_events, seal, write_sample_drill
-from tests.loadtest.timed_history import FULL_OF_OTHERS, QUIET
+from tests.loadtest.sample_drill import (
+    DRILL,
+    KILLED_MS,
+    SETTLED_MS,
+    add_events,
+    seal,
+    write_sample_drill,
+)
+from tests.loadtest.timed_history import FULL_OF_OTHERS, QUIET, SLOW_LINK
 
 STRICT = replace(DRILL.thresholds, longest_gap_ms=100.0)
 LATE = CheckFailed("throughput did not reach 300 requests/s", timed_out=True, at_ms=15_000.0)
 
 
+def change_histories(folder, change):
+    for path in folder.glob("history-*.ndjson"):
+        lines = list(history_file._lines(path))
+        path.unlink()
+        with Recorder(path) as history:
+            for line in lines:
+                history.write(change(line))
+
+
 @pytest.fixture
 def judge(tmp_path):
-    def judge(machine, *events, thresholds=DRILL.thresholds, evidence_format=5, until_s=22):
+    def judge(
+        machine, *events, thresholds=DRILL.thresholds, evidence_format=5, until_s=22, change=None
+    ):
         folder = write_sample_drill(tmp_path / "drill")
+        if change:
+            change_histories(folder, change)
         add_events(folder, *events)
         with Recorder(folder / "history-machine.ndjson") as history:
             for second in range(22):
@@ -45,6 +65,24 @@ def test_missed_downtime_is_inconclusive_on_a_crowded_machine_and_says_why(judge
     assert "other programs" in verdict.reason
     assert "downtime" in verdict.reason
     assert not any(row.good is False for row in verdict.rows)
+
+
+@pytest.mark.parametrize(
+    ("machine", "ruling"), [(QUIET, Ruling.FAIL), (FULL_OF_OTHERS, Ruling.INCONCLUSIVE)]
+)
+def test_crowded_machine_excuses_a_high_steady_state_median(judge, machine, ruling):
+    thresholds = replace(DRILL.thresholds, steady_p50_ms=0.001)
+    assert judge(machine, thresholds=thresholds).ruling is ruling
+
+
+@pytest.mark.parametrize(("until_s", "ruling"), [(22, Ruling.INCONCLUSIVE), (7, Ruling.FAIL)])
+def test_crowding_excuses_a_failover_with_a_slow_commit_only_if_it_met_it(judge, until_s, ruling):
+    def commit_slowly(line):
+        is_first_commit = KILLED_MS < getattr(line, "heard_ms", 0) <= SETTLED_MS + 100
+        return replace(line, stages=SLOW_LINK) if is_first_commit else line
+
+    verdict = judge(FULL_OF_OTHERS, thresholds=STRICT, until_s=until_s, change=commit_slowly)
+    assert verdict.ruling is ruling
 
 
 def test_report_of_an_excused_drill_has_the_reason(judge, tmp_path):
@@ -76,13 +114,12 @@ def test_crowding_before_the_last_steady_state_does_not_excuse_a_step(judge):
 def test_generator_that_was_late_before_the_first_steady_state_excuses_nothing(tmp_path):
     """Fitting the load to the machine overloads the generator on purpose."""
     folder = write_sample_drill(tmp_path / "drill")
-    for path in folder.glob("history-*.ndjson"):
-        lines = list(history_file._lines(path))
-        path.unlink()
-        with Recorder(path) as history:
-            for line in lines:
-                is_early = 0 <= getattr(line, "intended_ms", -1) < 2000
-                history.write(replace(line, intended_ms=-5000.0) if is_early else line)
+
+    def start_late(line):
+        is_early = 0 <= getattr(line, "intended_ms", -1) < 2000
+        return replace(line, intended_ms=-5000.0) if is_early else line
+
+    change_histories(folder, start_late)
     verdict = record.evaluate_folder(folder, replace(DRILL.thresholds, resumed_ms=1.0))
     assert verdict.ruling is Ruling.FAIL
 

@@ -1,4 +1,4 @@
-"""The threshold `p50_ratio` passes only if latency recovers while the fault lasts."""
+"""The thresholds for median latency: before a fault, and while it lasts."""
 
 from __future__ import annotations
 
@@ -27,6 +27,14 @@ def test_p50_ratio_threshold_fails_if_a_median_is_missing_or_the_ratio_is_too_hi
     """A drill fails if median latency during the fault is too far above normal, or unknown."""
     course = RunSummary(steady_p50_ms=steady_ms, fault_p50_ms=fault_ms)
     assert compute_verdict(Thresholds(p50_ratio=2), figures(), course, PASSED).ruling is ruling
+
+
+@pytest.mark.parametrize(
+    ("steady_ms", "ruling"), [(75, Ruling.PASS), (75.1, Ruling.FAIL), (None, Ruling.FAIL)]
+)
+def test_steady_p50_threshold_fails_if_the_median_is_missing_or_too_high(steady_ms, ruling):
+    course = RunSummary(steady_p50_ms=steady_ms)
+    assert compute_verdict(Thresholds(steady_p50_ms=75), figures(), course, PASSED).ruling is ruling
 
 
 @pytest.mark.soak

@@ -5,11 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
+from coordinator.monitor import failover_policy
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import NotAble
 from deploy.topology import find as topology
-from loadtest.drills.drill import find
+from loadtest.drills.drill import Overrides, find
 from loadtest.evidence.events import sentence
 from loadtest.evidence.ruling import Ruling
 from loadtest.simulator.cluster import SimulatedCluster
@@ -27,6 +29,7 @@ from node.storage.faults import DiskFault
         pytest.param("disk-lost", marks=pytest.mark.soak),
         pytest.param("site-switch", marks=pytest.mark.soak),
         "site-loss",
+        pytest.param("site-pause", marks=pytest.mark.soak),
         pytest.param("intersite-cut", marks=pytest.mark.soak),
         pytest.param("switch-down", marks=pytest.mark.soak),
         pytest.param("etcd-away", marks=pytest.mark.soak),
@@ -36,6 +39,23 @@ def test_catalogue_drill_passes_in_the_simulator(name: str, tmp_path: Path) -> N
     """Each built-in failure drill passes when it runs in the simulator."""
     verdict, log = play_drill(find(name), seed=1, keep=tmp_path)
     assert verdict.ruling is Ruling.PASS, "\n".join(map(sentence, log.events))
+
+
+@pytest.mark.soak
+def test_site_pause_fails_if_coordinators_ignore_the_standbys_heartbeats(tmp_path, monkeypatch):
+    monkeypatch.setattr(failover_policy, "site_silence_ms", lambda *_: 0)
+    verdict, _ = play_drill(find("site-pause"), seed=1, keep=tmp_path)
+    assert verdict.ruling is Ruling.FAIL
+    assert [row.label for row in verdict.rows if row.good is False] == ["downtime (RTO)"]
+
+
+@pytest.mark.soak
+def test_built_in_drill_passes_with_relaxed_timings(tmp_path):
+    relaxed = Overrides(timings={"suspicion_ms": 1500, "eviction_ms": 3000})
+    drill = replace(find("leader-pause"), overrides=relaxed)
+    verdict, _ = play_drill(drill, seed=1, keep=tmp_path)
+    assert verdict.figures.longest_gap_ms > drill.thresholds.longest_gap_ms
+    assert verdict.ruling is Ruling.PASS
 
 
 def test_simulated_cluster_rejects_invalid_and_unsupported_operations() -> None:

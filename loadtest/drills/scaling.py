@@ -1,0 +1,49 @@
+"""Adapts a drill's time limits to a topology that is slower by design (docs/drills.md)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import asdict, replace
+
+from deploy.topology import Topology
+from loadtest.drills.drill import Drill
+
+_FAILOVER_LIMITS: Final = ("longest_gap_ms", "longest_wait_ms", "resumed_ms", "approval_gap_ms")
+_NOT_WAITS: Final = ("mode", "fresh_ms", "slow_node_ms")
+
+# Each is about three times what a failover or a payment needs.
+_FAILOVER_ROUND_TRIPS: Final = 20
+_PAYMENT_ROUND_TRIPS: Final = 3
+_EVICTIONS_IN_A_PAIR: Final = 5
+
+
+def scale_thresholds(drill: Drill, topology: Topology) -> Drill:
+    """Return the drill with the limits that apply on `topology`, if its thresholds `scale`."""
+    thresholds = drill.thresholds
+    if not thresholds.scale:
+        return drill
+    factor = _slowdown(topology)
+    limits = {
+        key: float(round(factor * limit_ms + _FAILOVER_ROUND_TRIPS * topology.rtt_ms))
+        for key in _FAILOVER_LIMITS
+        if (limit_ms := getattr(thresholds, key)) is not None
+    }
+    if "longest_gap_ms" in limits and any(len(site.nodes) == 2 for site in topology.sites):
+        # One node of two is no majority, so it must first evict the other.
+        least_ms = _EVICTIONS_IN_A_PAIR * topology.timings.eviction_ms
+        limits["longest_gap_ms"] = max(limits["longest_gap_ms"], least_ms)
+    if thresholds.steady_p50_ms is not None:
+        limits["steady_p50_ms"] = thresholds.steady_p50_ms + _PAYMENT_ROUND_TRIPS * topology.rtt_ms
+    return replace(drill, thresholds=replace(thresholds, **limits))
+
+
+def _slowdown(topology: Topology) -> float:
+    """Return the largest ratio of one of the topology's timeouts to its default, or 1."""
+    ratios = [
+        value / getattr(type(table)(), key)
+        for table in (topology.timings, topology.switching)
+        for key, value in asdict(table).items()
+        if key not in _NOT_WAITS
+    ]
+    return float(max(1, *ratios))
