@@ -65,10 +65,17 @@ def test_command_that_cannot_start_prints_a_json_error_and_exits_with_2(
 
 @pytest.mark.parametrize("group", ["", *sorted(GROUPS)])
 def test_help_has_a_complete_one_line_summary_of_every_command(group):
-    text = kessai(*group.split(), "--help").output
+    text = kessai(*group.split(), "--help" if group else "--help-all").output
     for name, command in COMMANDS.get(group, main).commands.items():
         listed = re.search(rf"^  {name}  +[A-Z].*[^.]\.$", text, re.MULTILINE)
         assert bool(listed) != command.hidden, name
+
+
+def test_help_starts_with_a_dozen_commands_and_says_how_to_list_all():
+    commands, _, _ = kessai("--help").output.partition("Options:")
+    names = re.findall(r"^  ([a-z-]+)  +[A-Z]", commands, re.MULTILINE)
+    assert (names[0], len(names)) == ("demo", 12)
+    assert "--help-all" in commands
 
 
 def test_every_visible_option_has_help():

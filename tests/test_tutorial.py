@@ -2,6 +2,7 @@
 
 import re
 import shlex
+import subprocess
 from contextlib import closing
 
 import pytest
@@ -81,3 +82,11 @@ def test_tutorial_custom_drill_passes_and_fails_with_a_stricter_downtime_limit(c
     assert re.search(r"^PASS", passed, re.MULTILINE)
     assert re.search(r"^FAIL", failed, re.MULTILINE)
     assert re.search(r"downtime \(RTO\).*50 ms", failed)
+
+
+@pytest.mark.soak
+def test_demo_passes_in_at_most_25_lines():
+    output = subprocess.check_output(
+        [PROJECT / "kessai", "demo"], stderr=subprocess.STDOUT, text=True
+    )
+    assert len(output.splitlines()) <= 25, output

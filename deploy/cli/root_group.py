@@ -7,11 +7,14 @@ from collections import UserDict
 from collections.abc import Mapping, Sequence
 from importlib import import_module
 from itertools import takewhile
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import click
 
 from deploy.cli.language import language_option, tr
+
+_FIRST_TITLE: Final = ("Start here", "はじめに")
+_LISTS_ALL: Final = "kessai.lists_all"
 
 
 class Entry(NamedTuple):
@@ -35,19 +38,33 @@ class LazyCommands(UserDict[str, Any]):
 
 
 class RootGroup(click.Group):
-    """Lists commands without importing them. `sections` is keyed by English and Japanese title."""
+    """Lists commands without importing them. `sections` is keyed by English and Japanese title.
 
-    def __init__(self, sections: Mapping[tuple[str, str], Sequence[Entry]], **options: Any) -> None:
+    `--help` lists only the `first_commands`, and `help_all_option` lists every section.
+    """
+
+    def __init__(
+        self,
+        sections: Mapping[tuple[str, str], Sequence[Entry]],
+        first_commands: Sequence[str],
+        **options: Any,
+    ) -> None:
         super().__init__(**options)
         self._sections = sections
-        self.commands = LazyCommands(
-            {entry.name: entry.module for entries in sections.values() for entry in entries}
-        )
+        by_name = {entry.name: entry for entries in sections.values() for entry in entries}
+        self._first_section = {_FIRST_TITLE: [by_name[name] for name in first_commands]}
+        self.commands = LazyCommands({name: entry.module for name, entry in by_name.items()})
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Lists the commands before the options."""
+        self.format_commands(ctx, formatter)
+        click.Command.format_options(self, ctx, formatter)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Lists the commands in the help text by section, in the chosen language."""
         width = max(map(len, self.commands))
-        for title, entries in self._sections.items():
+        lists_all = ctx.meta.get(_LISTS_ALL)
+        for title, entries in (self._sections if lists_all else self._first_section).items():
             with formatter.section(tr(*title)):
                 formatter.write_dl(
                     [
@@ -56,6 +73,10 @@ class RootGroup(click.Group):
                         if entry.summary
                     ]
                 )
+        if not lists_all:
+            label = tr("To list all commands", "全コマンドの一覧")
+            formatter.write_paragraph()
+            formatter.write_text(f"{label}: {ctx.command_path} --help-all")
 
     def invoke(self, ctx: click.Context) -> Any:
         """Runs the command, and also prints a failure as JSON if `--json` was given."""
@@ -71,6 +92,24 @@ class RootGroup(click.Group):
             if as_json:
                 _print_json_error("aborted", 1)
             raise
+
+
+def _print_full_help(context: click.Context, _: click.Parameter, is_given: bool) -> None:
+    """Prints the help with every command, and exits."""
+    if is_given and not context.resilient_parsing:
+        context.meta[_LISTS_ALL] = True
+        click.echo(context.get_help())
+        context.exit()
+
+
+help_all_option: Final = click.option(
+    "--help-all",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_print_full_help,
+    help="List all commands and exit.",
+)
 
 
 def _print_json_error(message: str, exit_code: int) -> None:

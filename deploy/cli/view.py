@@ -17,6 +17,7 @@ from deploy.clusters.node_client import NodeStatus
 from deploy.operations.alarms import alarms
 from deploy.operations.deployment_alarms import describe_free, is_disk_low
 from deploy.operations.etcd_advisories import open_advisories
+from deploy.operations.network_alarms import is_stopped
 from deploy.operations.service_windows import local
 from node.ledger.windows import Window
 
@@ -43,6 +44,7 @@ _JAPANESE: Final = {
     "unavailable": "決済停止",
     "not in sync": "同期外",
     "unreachable": "応答なし",
+    "stopped": "停止中",
     "yes": "はい",
     "no": "いいえ",
     "never": "なし",
@@ -268,8 +270,9 @@ def table(cluster: ClusterStatus) -> Table:
     result.add_column(_translate_term("processed"), no_wrap=True, justify="right")
     for name, each in cluster.statuses.items():
         if each is None:
+            state = "stopped" if is_stopped(cluster, [name]) else "unreachable"
             result.add_row(
-                name, cluster.topology.site_of(name), Text(_translate_term("unreachable"), "red")
+                name, cluster.topology.site_of(name), Text(_translate_term(state), "red")
             )
             continue
         peer = peers.get(name)

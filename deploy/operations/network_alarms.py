@@ -51,19 +51,29 @@ def late_acquirer_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
             )
 
 
-def explain_silence(cluster: ClusterStatus, names: Collection[str]) -> str:
-    """Return what the other nodes know about nodes that do not respond, to append to an alarm."""
-    states = {
+def is_stopped(cluster: ClusterStatus, names: Collection[str]) -> bool:
+    """Whether the other nodes find the ports of these unresponsive nodes closed."""
+    return _link_states(cluster, names) & {"up", "silent", "refused", "rejected"} == {"refused"}
+
+
+def _link_states(cluster: ClusterStatus, names: Collection[str]) -> set[str]:
+    """Return the states of the responding nodes' links to the named ones."""
+    return {
         link.state
         for node in cluster.statuses.values()
         for link in (node.links if node else ())
         if link.peer in names
     }
+
+
+def explain_silence(cluster: ClusterStatus, names: Collection[str]) -> str:
+    """Return what the other nodes know about nodes that do not respond, to append to an alarm."""
+    states = _link_states(cluster, names)
     if "up" in states:
         return "; other nodes reached it within 5 s: it may only be busy, or cut off from this host"
     if "silent" in states:
         return "; it is hung: its connections are open, but it does not reply"
-    if states & {"refused", "rejected"} == {"refused"}:
+    if is_stopped(cluster, names):
         return "; it is not running: its port refuses connections"
     if states == {"unreachable"}:
         return "; Kessai cannot tell whether it is powered off or cut off from the network"

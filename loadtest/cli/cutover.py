@@ -29,6 +29,7 @@ from loadtest.cli.drill_exit import DrillCommand
 from loadtest.cli.drill_options import rate_option, seed_option
 from loadtest.cli.drill_traffic import TrafficFiles, fault_at_option, file_options
 from loadtest.cli.load_options import warn
+from loadtest.cli.output import verbose_option
 from loadtest.cli.real_acquirers import find_real_acquirers
 from loadtest.cli.verdict_status import EXIT_CODES
 from loadtest.client.batch import send_batch
@@ -83,6 +84,7 @@ cutover = cutover_group(_test_payments)
 @file_options
 @fault_at_option
 @json_option
+@verbose_option
 def rehearse(
     to: str,
     merchants: str,

@@ -32,7 +32,13 @@ from loadtest.cli.drill_random import random_
 from loadtest.cli.drill_reference import check, list_, new, show_, steps_
 from loadtest.cli.drill_traffic import TrafficFiles, adapt_drills, fault_at_option, file_options
 from loadtest.cli.machine_check import require_free_machine
-from loadtest.cli.output import explain_option, print_summary
+from loadtest.cli.output import (
+    explain_option,
+    is_explaining,
+    is_verbose,
+    print_summary,
+    verbose_option,
+)
 from loadtest.cli.verdict_status import EXIT_CODES
 from loadtest.drills import record
 from loadtest.drills.aged import require_preloadable
@@ -52,6 +58,7 @@ from loadtest.reports.compare import compare
 @rate_option
 @seed_option
 @json_option
+@verbose_option
 @explain_option
 def demo(rate: float | None, seed: int, as_json: bool) -> None:
     """Kill the leader of a temporary cluster under load.
@@ -90,6 +97,7 @@ def demo(rate: float | None, seed: int, as_json: bool) -> None:
 )
 @file_options
 @json_option
+@verbose_option
 def capacity(
     peak: float, topology: str, seed: int, out: Path, files: TrafficFiles, as_json: bool
 ) -> None:
@@ -143,6 +151,7 @@ for _command in (list_, new, check, show_, steps_, random_, stop):
 )
 @host_options
 @json_option
+@verbose_option
 @explain_option
 @watch_option
 @planted_drills
@@ -211,6 +220,8 @@ def run(
         }
         options = [f"--{key}={value}" for key, value in values.items() if value is not None]
         options += [f"--map={each}" for each in files.map_rules]
+        options += ["--verbose"] if is_verbose() else []
+        options += ["--explain"] if is_explaining() else []
         options += hosts.child_flags if hosts else []
         if watch:
             start_live_page()

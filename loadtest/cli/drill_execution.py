@@ -19,7 +19,7 @@ from deploy.cli.language import tr
 from deploy.state import STATE
 from deploy.topology import find as find_topology
 from loadtest.cli.drill_hosts import HostDrills
-from loadtest.cli.output import show
+from loadtest.cli.output import is_verbose, show
 from loadtest.drills.drill import Drill
 from loadtest.drills.file_traffic import FileTraffic
 from loadtest.drills.game_day.blind import withhold
@@ -93,7 +93,7 @@ def progress_display(console: Console) -> Iterator[ProgressReporter]:
         console.print(Text(message), soft_wrap=True)
 
     with console.status("") as status:
-        yield ProgressReporter(log, update, begin)
+        yield ProgressReporter(log, update, begin, log if is_verbose() else lambda message: None)
 
 
 def run_and_print(

@@ -31,6 +31,7 @@ from loadtest.cli.drill_execution import localize_title, run_and_print, runs_as_
 from loadtest.cli.drill_exit import DrillCommand
 from loadtest.cli.drill_hosts import HostDrills, HostOptions, host_options
 from loadtest.cli.drill_options import rate_option
+from loadtest.cli.output import verbose_option
 from loadtest.cli.params import refuse_options
 from loadtest.cli.verdict_status import EXIT_CODES
 from loadtest.drills.attached.preflight import require_supported
@@ -84,6 +85,7 @@ _REPAIR_MARGIN_S: Final = 45.0  # for the gaps, the service check and the repair
 )
 @host_options
 @json_option
+@verbose_option
 @watch_option
 def random_(
     seed: int | None,

@@ -87,6 +87,7 @@ def check(name: str) -> None:
     except (ClusterError, DrillError) as problem:
         raise click.ClickException(str(problem)) from problem
     print_json(found)
+    click.echo(f"{name} is valid. Run it with: kessai drill run {shlex.quote(name)}", err=True)
 
 
 @click.command("show")

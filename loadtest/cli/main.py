@@ -10,7 +10,7 @@ import click
 
 from coordinator.runtime.installation import build_version, doc_path
 from deploy.cli.language import language_option
-from deploy.cli.root_group import Entry, RootGroup
+from deploy.cli.root_group import Entry, RootGroup, help_all_option
 from deploy.environment import drop_grpc_variables
 from deploy.signals import interrupt_on_signals
 from deploy.state import IS_CHECKOUT, STATE
@@ -263,7 +263,7 @@ SECTIONS: Final = {
         Entry(
             "demo",
             "loadtest.cli.drill",
-            "Kill a leader under load (start here).",
+            "Kill a leader under load, and check every payment.",
             "負荷中のリーダー障害を実演します。",
         ),
         Entry(
@@ -350,6 +350,12 @@ SECTIONS: Final = {
     ),
 }
 
+FIRST_COMMANDS: Final = (
+    *("demo", "drill", "report"),
+    *("up", "status", "pay", "console", "load", "down"),
+    *("review", "compare", "validate"),
+)
+
 _EPILOG = f"""\b
 Conventions and exit codes: {doc_path("cli.md")}
 State directory: {STATE}
@@ -361,11 +367,13 @@ if IS_CHECKOUT:
 @click.group(
     cls=RootGroup,
     sections=SECTIONS,
+    first_commands=FIRST_COMMANDS,
     epilog=_EPILOG,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
 @click.version_option(build_version(), message="kessai %(version)s")
 @language_option
+@help_all_option
 @click.pass_context
 def main(context: click.Context) -> None:
     """Kessai: a high-availability payment settlement cluster with failure drills."""

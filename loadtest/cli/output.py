@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 import click
+from rich.cells import cell_len, set_cell_size
 from rich.console import Console
 from rich.markdown import Markdown
 from rich.table import Table
@@ -12,17 +13,20 @@ from rich.text import Text
 
 from deploy.cli.language import tr
 from deploy.cli.terminal import plain_console
+from deploy.state import IS_CHECKOUT
 from loadtest.checkers import Finding, Verdict
 from loadtest.drills.runner import DrillResult
 from loadtest.drills.verdict import DrillVerdict
 from loadtest.evidence.latency import FaultLatency
 from loadtest.evidence.metrics import Spread
 from loadtest.evidence.ruling import Ruling
+from loadtest.evidence.usage import OUTSIDE_SHARE
 from loadtest.gate.criteria import LIMIT_CHECK
 from loadtest.gate.result import LoadResult
 from loadtest.load.plan import Progress
 from loadtest.reports import latency_text
 from loadtest.reports.compare import seconds
+from loadtest.reports.verdict_text import describe_verdict
 from loadtest.reports.words import word
 
 _WIDTH = 140
@@ -30,6 +34,7 @@ _WIDTH = 140
 
 
 _EXPLAIN = "kessai.explain"
+_VERBOSE = "kessai.verbose"
 
 explain_option = click.option(
     "--explain",
@@ -38,6 +43,30 @@ explain_option = click.option(
     callback=lambda context, _, value: context.meta.update({_EXPLAIN: value}),
     help="Name the likely cause of latency even if the run passes.",
 )
+verbose_option = click.option(
+    "--verbose",
+    "-v",
+    is_flag=True,
+    expose_value=False,
+    callback=lambda context, _, value: context.meta.update({_VERBOSE: value}),
+    help="Print every event, figure and check.",
+)
+
+
+def is_explaining() -> bool:
+    """Whether the running command was given `--explain`."""
+    return _is_given(_EXPLAIN)
+
+
+def is_verbose() -> bool:
+    """Whether the running command was given `--verbose`."""
+    return _is_given(_VERBOSE)
+
+
+def _is_given(flag: str) -> bool:
+    """Whether the running command has stored this flag in its context."""
+    context = click.get_current_context(silent=True)
+    return bool(context and context.meta.get(flag))
 
 
 def show_markdown(lines: Sequence[str]) -> None:
@@ -48,6 +77,14 @@ def show_markdown(lines: Sequence[str]) -> None:
 
 
 _SHOWN = 5
+_MAIN_FIGURES = {
+    "downtime (RTO)",
+    "lost payments (RPO)",
+    "duplicate charges",
+    "max latency during faults",
+    "goodput under overload",
+    "charges without a sale",
+}
 COLOURS = {Ruling.PASS: "green", Ruling.FAIL: "red", Ruling.INCONCLUSIVE: "yellow"}
 _VERDICT_COLOURS = {Verdict.PASS: "green", Verdict.FAIL: "red", Verdict.UNKNOWN: "yellow"}
 _MARKS = {Ruling.PASS: "ok", Ruling.FAIL: "NO", Ruling.INCONCLUSIVE: "??"}
@@ -69,9 +106,7 @@ def explain(
     """Return where a run's time went, with a cause only on request or if it did not pass."""
     parts = []
     if breakdown := result.latency_breakdown:
-        context = click.get_current_context(silent=True)
-        asked = context is not None and context.meta.get(_EXPLAIN, False)
-        causes = asked or result.ruling is not Ruling.PASS
+        causes = is_explaining() or result.ruling is not Ruling.PASS
         parts.append(latency_text.as_text(breakdown, translate, causes=causes))
     if result.usage:
         usage = latency_text.describe_usage(result.usage)
@@ -94,8 +129,59 @@ def load_verdict_lines(result: LoadResult) -> list[str]:
 
 
 def show(console: Console, result: DrillResult) -> None:
-    """Print a drill's verdict, its reasons and the evidence directory."""
-    verdict, summary = result.verdict, result.verdict.course
+    """Print a drill's conclusion, its main figures and the next command, after any details."""
+    verdict = result.verdict
+    console.print()
+    if is_verbose():
+        _print_all_figures(console, verdict)
+    if (is_verbose() or is_explaining()) and (explanation := explain(verdict, tr)):
+        console.print(Text(explanation + "\n"), soft_wrap=True)
+    findings = [
+        each
+        for each in verdict.findings
+        if is_verbose() or each.notes or each.verdict is not Verdict.PASS
+    ]
+    for finding in findings:
+        _print_finding_with_problems(console, finding)
+    if findings:
+        console.print()
+    ruling, sentence = verdict.ruling, describe_verdict(verdict)
+    console.print(
+        Text(tr(ruling.upper(), _RULINGS_JA[ruling]), f"bold {COLOURS[ruling]}"),
+        Text(" " + tr(sentence.en, sentence.ja)),
+        soft_wrap=True,
+    )
+    if ruling is Ruling.FAIL and verdict.course.unplayed:
+        console.print(Text(f"not run as written: {verdict.course.unplayed}"), soft_wrap=True)
+    _print_main_figures(console, verdict)
+    console.print(Text(f"\n{tr('Evidence', '証跡')}: {result.folder}"), soft_wrap=True)
+    command = f"{'./' if IS_CHECKOUT else ''}kessai report latest"
+    console.print(
+        tr(
+            f"Next, for a report with every figure and check: {command}",
+            f"次に、すべての測定値と検査結果を報告書にします: {command}",
+        ),
+        soft_wrap=True,
+    )
+
+
+def _print_main_figures(console: Console, verdict: DrillVerdict) -> None:
+    """Print the figures behind a conclusion, any that missed its threshold, and a busy machine."""
+    rows = [row for row in verdict.rows if row.label in _MAIN_FIGURES or row.good is False]
+    labels = [tr(row.label, row.what_ja) for row in rows]
+    width = max(map(cell_len, labels), default=0)
+    for row, label in zip(rows, labels, strict=True):
+        text = f"  {set_cell_size(label, width)}  {row.value}"
+        if row.limit not in ("", row.value):
+            text += f" ({tr('threshold', 'しきい値')} {row.limit})"
+        console.print(Text(text, "red" if row.good is False else ""), soft_wrap=True)
+    if verdict.usage and (verdict.usage.others_share or 0.0) >= OUTSIDE_SHARE:
+        usage = latency_text.describe_usage(verdict.usage)
+        console.print(Text(f"  {tr(usage.en, usage.ja)}", "yellow"), soft_wrap=True)
+
+
+def _print_all_figures(console: Console, verdict: DrillVerdict) -> None:
+    """Print every figure with its threshold, and the latency around each fault."""
     table = Table(show_edge=False, pad_edge=False)
     table.add_column(tr("metric", "項目"), no_wrap=True)
     table.add_column("")
@@ -106,42 +192,21 @@ def show(console: Console, result: DrillResult) -> None:
             Text() if row.good is None else Text("ok", "green") if row.good else Text("FAIL", "red")
         )
         table.add_row(tr(row.label, row.what_ja), row.value, row.limit, mark)
-    console.print()
     if verdict.rows:
-        console.print(table)
+        console.print(table, "")
     if verdict.latencies:
-        console.print("", _latency_table(verdict.latencies), "")
-    if explanation := explain(verdict, tr):
-        console.print(Text(explanation + "\n"), soft_wrap=True)
-    for finding in verdict.findings:
-        print_finding(console, finding)
-        for note in finding.notes:
-            console.print(f"           {note}", style="dim", soft_wrap=True)
-        for problem in finding.problems[:_SHOWN]:
-            console.print(f"           {problem}", style="red", soft_wrap=True)
-        if len(finding.problems) > _SHOWN:
-            console.print(f"           and {len(finding.problems) - _SHOWN} more")
-    bad = [
-        f"{row.label}: {row.value} (threshold {row.limit})"
-        for row in verdict.rows
-        if row.good is False
-    ]
-    if bad and not summary.unplayed:
-        console.print(Text("thresholds missed:", "red"), "; ".join(bad), soft_wrap=True)
-    if summary.broken and verdict.ruling is Ruling.FAIL:
-        console.print(Text("step failed:", "red"), summary.broken, soft_wrap=True)
-    if summary.unplayed:
-        console.print(Text("not run as written:", "yellow"), summary.unplayed, soft_wrap=True)
-    elif verdict.reason:
-        console.print(Text("inconclusive:", "yellow"), Text(verdict.reason), soft_wrap=True)
-    colour = COLOURS[verdict.ruling]
-    console.print(
-        Text(f"\n{tr(verdict.ruling.upper(), _RULINGS_JA[verdict.ruling])}", f"bold {colour}"),
-        f" evidence: {result.folder}",
-        soft_wrap=True,
-    )
-    if verdict.ruling is not Ruling.PASS:
-        console.print("For an HTML report, run: kessai report latest")
+        console.print(_latency_table(verdict.latencies), "")
+
+
+def _print_finding_with_problems(console: Console, finding: Finding) -> None:
+    """Print a checker's result, its notes and its first few problems."""
+    print_finding(console, finding)
+    for note in finding.notes:
+        console.print(f"           {note}", style="dim", soft_wrap=True)
+    for problem in finding.problems[:_SHOWN]:
+        console.print(f"           {problem}", style="red", soft_wrap=True)
+    if len(finding.problems) > _SHOWN:
+        console.print(f"           and {len(finding.problems) - _SHOWN} more")
 
 
 def _latency_table(latencies: Sequence[FaultLatency]) -> Table:

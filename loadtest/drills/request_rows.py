@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import re
+
 from loadtest.drills.drill import Thresholds
 from loadtest.drills.rows import Row, check_limit
+from loadtest.evidence.interference import FIRST_FORMAT
 from loadtest.evidence.metrics import Figures
 
 
@@ -31,10 +34,13 @@ def unanswered_rows(thresholds: Thresholds, figures: Figures) -> list[Row]:
     ]
 
 
-def describe_responses(figures: Figures) -> str:
+def describe_responses(figures: Figures, evidence_format: int) -> str:
     """Format the number of responses by result, with retries and deliberate repeats."""
+    breakdown = figures.breakdown
+    if evidence_format < FIRST_FORMAT:  # sealed rows are compared word for word
+        breakdown = re.sub(r"mismatch\b", "mismatches", breakdown).replace("inquiry", "inquiries")
     return (
-        f"{figures.answered:,} of {figures.slots:,}: {figures.breakdown}; of these, "
+        f"{figures.answered:,} of {figures.slots:,}: {breakdown}; of these, "
         f"{figures.retried:,} were retried and {figures.repeats:,} were deliberate repeats"
     )
 

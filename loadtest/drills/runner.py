@@ -208,7 +208,7 @@ class DrillRunner:
         self._reporter = reporter
         self._started = datetime.datetime.now(JST)
         self.folder = run_options.evidence / f"{self._started:%Y%m%d-%H%M%S}-{drill.name}"
-        self._log = EventLog(self.folder / EVENTS, reporter.log)
+        self._log = EventLog(self.folder / EVENTS, reporter.log, say_detail=reporter.detail)
         self._load = LoadControl(
             cluster,
             drill.load.rate,
@@ -314,7 +314,7 @@ class DrillRunner:
             duration_s=drill.longest_s + _TO_HEAL_S,
             tempo=((0.0, self._load.first / drill.load.rate),),
         )
-        self._reporter.log(
+        (self._reporter.detail or self._reporter.log)(
             f"load: {plan.rate:.0f} requests/s from {plan.terminals} terminals, seed {plan.seed}"
         )
 

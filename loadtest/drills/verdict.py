@@ -259,7 +259,7 @@ def _rows(
         *ledger_rows(summary.settled, summary.rebuilds),
         *_capacity_rows(summary, evidence_format),
         *_overload_rows(thresholds, summary.overloads),
-        Row("answered", "応答件数", describe_responses(figures)),
+        Row("answered", "応答件数", describe_responses(figures, evidence_format)),
         *(_payment_rows(thresholds, figures) if strict else ()),
         *_fault_rows(summary.observed),
         require_data(

@@ -13,6 +13,7 @@ from typing import Final
 
 import msgspec
 
+from deploy.inputs.summary import count_of
 from kessai_client.line_file import append_line, open_for_append
 from loadtest.evidence.overload import OverloadResult
 from loadtest.evidence.usage import Limit
@@ -248,7 +249,7 @@ def sentence(event: AnyEvent) -> str:
         case DateEnded(following):
             return f"the business date ends, {following} begins"
         case Admitted(replica, lag):
-            return f"{replica} joined the in-sync set, {lag} entries behind"
+            return f"{replica} joined the in-sync set, {count_of(lag, 'entry', 'entries')} behind"
         case OperatorCommand(command):
             return f"operator command: {command}"
         case Overloaded(result):
@@ -268,18 +269,31 @@ def sentence(event: AnyEvent) -> str:
             return f"aborted: {why}"
 
 
+def _is_routine(event: AnyEvent) -> bool:
+    """Whether an event only confirms that a run goes as planned."""
+    match event:
+        case Steady() | Admitted() | Observed(took_effect=True):
+            return True
+    return isinstance(event, Noted) and event.what == ENDED
+
+
 class EventLog:
-    """Timestamps a drill's events, appends them to `file` and prints them through `say`."""
+    """Timestamps a drill's events, appends them to `file` and prints them through `say`.
+
+    Routine events go to `say_detail` instead, if it is given.
+    """
 
     def __init__(
         self,
         file: Path | None = None,
         say: Callable[[str], None] = lambda words: None,
         clock: Callable[[], float] | None = None,
+        say_detail: Callable[[str], None] | None = None,
     ) -> None:
         self._clock = clock or now_ms
         self._file = file
         self._log = say
+        self._log_detail = say_detail or say
         self.events: list[AnyEvent] = []
 
     def add(self, event: AnyEvent) -> None:
@@ -289,7 +303,8 @@ class EventLog:
         if self._file is not None:
             with open(open_for_append(self._file), "ab") as file:
                 append_line(file.fileno(), msgspec.json.encode(stamped))
-        self._log(f"-- {sentence(stamped)}")
+        log = self._log_detail if _is_routine(stamped) else self._log
+        log(f"-- {sentence(stamped)}")
 
     def note(self, what: str, detail: str = "") -> None:
         """Record an informational message."""

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
+from deploy.inputs.summary import count_of
 from loadtest.client.history import SETTLED, History, Result, ResultRecord
 from loadtest.evidence.downtime import downtime_horizon as downtime_horizon
 from loadtest.evidence.downtime import ends_in_outage as ends_in_outage
@@ -25,6 +26,7 @@ from loadtest.evidence.payments import is_new_payment as is_new_payment
 from loadtest.evidence.payments import is_payment as is_payment
 from loadtest.evidence.payments import payments_of as payments_of
 
+_SINGULARS: Final = {"end-of-day mismatches": "end-of-day mismatch", "inquiries": "inquiry"}
 _RESTRICTED: Final = "FAILED_PRECONDITION"
 
 
@@ -137,7 +139,9 @@ class Figures:
         """Format the request counts by outcome, such as "95 approved, 0 declined, 0 refused"."""
         always = ("approved", "declined", "refused")
         return ", ".join(
-            f"{count:,} {name}" for name, count in self.outcomes.items() if count or name in always
+            count_of(count, _SINGULARS.get(name, name), name)
+            for name, count in self.outcomes.items()
+            if count or name in always
         )
 
 

@@ -169,7 +169,7 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
         title=_title(drill),
         about=drill.about,
         ruling=verdict.ruling,
-        sentence=describe_verdict(evidence, outcome),
+        sentence=describe_verdict(verdict, is_sampled=bool(evidence.history.generator)),
         reason=verdict.reason or "; ".join(filter(None, (summary.broken, summary.unplayed))),
         outcome=outcome,
         gap_limit_ms=drill.thresholds.longest_gap_ms,

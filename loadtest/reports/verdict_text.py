@@ -1,4 +1,4 @@
-"""The sentence at the top of a drill's report."""
+"""The sentence that concludes a drill, in the terminal and at the top of its report."""
 
 from __future__ import annotations
 
@@ -6,17 +6,17 @@ from collections.abc import Sequence
 
 from deploy.bilingual import BilingualText
 from loadtest.checkers import Verdict
-from loadtest.drills.record import DrillEvidence
 from loadtest.drills.verdict import DrillVerdict
 from loadtest.evidence.events import CapacityMeasured
 from loadtest.evidence.ruling import Ruling
-from loadtest.reports.model import Outcome
 from loadtest.reports.words import describe_limit, filled
 
 
-def describe_verdict(evidence: DrillEvidence, outcome: Outcome) -> BilingualText:
-    """Summarise a drill's verdict and its reasons in one line, in English and Japanese."""
-    verdict = evidence.verdict
+def describe_verdict(verdict: DrillVerdict, *, is_sampled: bool = True) -> BilingualText:
+    """Summarise a drill's verdict and its reasons in one line, in English and Japanese.
+
+    `is_sampled` is false for old evidence, which has no samples of the load generator.
+    """
     ruling, summary = verdict.ruling, verdict.course
     if ruling is Ruling.INCONCLUSIVE:
         return filled("no_verdict", _inconclusive_reason(verdict))
@@ -32,8 +32,8 @@ def describe_verdict(evidence: DrillEvidence, outcome: Outcome) -> BilingualText
             f"基準を満たしません。{'、'.join([*broken, *ja])}。",
         )
     if summary.carried:
-        return _capacity_sentence(summary.carried, is_sampled=bool(evidence.history.generator))
-    gap = f"{(outcome.gap_ms or 0.0) / 1000.0:.2f}"
+        return _capacity_sentence(summary.carried, is_sampled=is_sampled)
+    gap = f"{verdict.figures.longest_gap_ms / 1000.0 if verdict.figures else 0.0:.2f}"
     return BilingualText(
         f"The longest downtime was {gap} s, with no lost payments, duplicate charges "
         "or unknown outcomes.",

@@ -13,6 +13,7 @@ from deploy.clusters import ClusterError
 from deploy.clusters.directory import directory
 from deploy.clusters.interface import Cluster
 from deploy.clusters.node_client import NodeStatus, leader_of
+from deploy.inputs.summary import count_of
 from deploy.operations.audit import ClusterAudit
 from deploy.operations.audit import audit as audit_cluster
 from deploy.topology import Endpoint, Topology
@@ -217,8 +218,8 @@ def _out_of_sync_reason(status: NodeStatus, leader: NodeStatus) -> str:
     """Describe why a replica is not in sync: it was discarded, or is catching up."""
     if status.replica in leader.given_up:
         return "discarded by a forced failover"
-    behind = leader.applied_index - status.applied_index
-    return f"catching up, {behind} entries behind" + (f"; {status.reason}" if status.reason else "")
+    behind = count_of(leader.applied_index - status.applied_index, "entry", "entries")
+    return f"catching up, {behind} behind" + (f"; {status.reason}" if status.reason else "")
 
 
 def _await_convergence(

@@ -19,8 +19,12 @@ class CurrentStep:
 
 @dataclass(frozen=True, slots=True)
 class ProgressReporter:
-    """Callbacks for a run's messages, per-second metrics and current step."""
+    """Callbacks for a run's messages, per-second metrics and current step.
+
+    `detail` gets the routine messages, which otherwise go to `log` too.
+    """
 
     log: Callable[[str], None]
     progress: Callable[[Progress], None] = lambda progress: None
     on_step: Callable[[CurrentStep], None] = lambda step: None
+    detail: Callable[[str], None] | None = None

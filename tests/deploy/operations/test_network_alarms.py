@@ -7,6 +7,7 @@ import msgspec
 import pytest
 
 from coordinator.records import NodeObservation, NodeRecord, Reach
+from deploy.cli import view
 from deploy.clusters.etcd_health import Health
 from deploy.clusters.link_status import AcquirerStatus, LinkStatus
 from deploy.operations.alarms import alarms, faults
@@ -176,6 +177,13 @@ def test_running_node_without_a_record_in_etcd_is_cut_off_from_it():
     assert raised_without() == []
     assert raised_without("a2") == [("cut-off-from-etcd", "a2")]
     assert raised_without("b1", "b2", "b3") == [("cut-off-from-etcd", "b")]
+
+
+@pytest.mark.parametrize(("state", "role"), [("refused", "stopped"), ("silent", "unreachable")])
+def test_status_table_calls_a_node_stopped_only_if_its_port_is_closed(state, role):
+    statuses = cluster() | {"a3": None}
+    status = linked({"state": state}, lambda *link: "a3" in link, statuses=statuses, topology=ONE)
+    assert str(list(view.table(status).columns[2].cells)[-1]) == role
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import io
 import json
 import re
@@ -20,6 +21,7 @@ from rich.console import Console
 
 from deploy.clusters import ClusterError
 from kessai import main
+from loadtest.checkers import Finding, Verdict
 from loadtest.cli import drill_batch, drill_execution
 from loadtest.cli.drill_execution import progress_display
 from loadtest.cli.output import show_markdown
@@ -29,9 +31,10 @@ from loadtest.drills.faults import FAULTS
 from loadtest.drills.faults.process import Kill
 from loadtest.drills.runner import DrillResult, RunOptions
 from loadtest.drills.steps import MeasureCapacity
-from loadtest.drills.verdict import DrillVerdict, Row
-from loadtest.evidence.events import CutoverStepDone
+from loadtest.drills.verdict import DrillVerdict, Row, RunSummary
+from loadtest.evidence.events import CutoverStepDone, EventLog
 from loadtest.evidence.ruling import Ruling
+from loadtest.evidence.usage import Usage
 from loadtest.load.generator import GeneratorFailed
 from loadtest.load.plan import Progress
 from loadtest.reports.markdown import escape_markdown, markdown
@@ -110,6 +113,70 @@ def test_drill_text_output_has_events_and_verdict_but_no_per_second_progress(
     assert "PASS" in done.output
     assert done.output.count("何") == done.output.count("合格") == 0
     assert "59/s" not in done.output
+
+
+@pytest.fixture
+def sample_run(drill_evidence, monkeypatch):
+    """Replay the sample drill's events. Return a function that replaces parts of its verdict."""
+    changes = {}
+
+    def run(drill, topology, root, options, reporter):
+        log = EventLog(say=reporter.log, say_detail=reporter.detail)
+        for event in record.read_events(drill_evidence):
+            log.add(event)
+        verdict = dataclasses.replace(record.read_verdict(drill_evidence), **changes)
+        return DrillResult(verdict, drill_evidence)
+
+    monkeypatch.setattr(drill_execution, "run_drill", run)
+    return changes.update
+
+
+def test_demo_ends_with_a_conclusion_its_figures_and_the_next_command(sample_run):
+    output = CliRunner().invoke(main, ["demo"]).output
+    assert len(output.splitlines()) <= 25 - 5  # the sample has no messages of a real cluster
+    progress, conclusion = output.split("\nPASS ")
+    assert "-- kill a1" in progress
+    assert re.match(r" The longest downtime was 1\.\d\d s", conclusion)
+    assert re.search(r"^  lost payments \(RPO\) +0$", conclusion, re.MULTILINE)
+    assert conclusion.endswith("kessai report latest\n")
+
+
+@pytest.mark.parametrize("words", ["in-sync set", "payment throughput", "Slowest", "stale_read"])
+def test_details_of_a_passing_drill_need_verbose(sample_run, words):
+    assert words not in kessai("run", "leader-crash").output
+    assert words in kessai("run", "leader-crash", "--verbose").output
+
+
+LOST = Finding("lost_approval", "Is it there?", Verdict.FAIL, 9, problems=("T1.7 is missing",))
+
+
+@pytest.mark.parametrize(
+    ("changes", "reason"),
+    [
+        ({"rows": (Row("refused", "", "9", "<= 1%", False),)}, "refused: 9 (threshold <= 1%)"),
+        ({"findings": (LOST,)}, "T1.7 is missing"),
+        ({"course": RunSummary(broken="a1 never rejoined")}, "a1 never rejoined"),
+        ({"course": RunSummary(broken="x", unplayed="no such node")}, "no such node"),
+        ({"ruling": Ruling.INCONCLUSIVE, "reason": "[other] programs"}, "[other] programs"),
+    ],
+)
+def test_drill_that_does_not_pass_says_why_without_verbose(sample_run, changes, reason):
+    sample_run({"ruling": Ruling.FAIL} | changes)
+    assert reason in kessai("run", "leader-crash").output
+
+
+def test_passing_drill_says_what_was_not_checked_and_that_the_machine_was_busy(sample_run):
+    finding = Finding("divergence", "Equal?", Verdict.PASS, 9, notes=("b1: not compared",))
+    sample_run(findings=(finding,), usage=Usage(0.1, 90.0, 2, 1.0, 0.7, None, {}))
+    output = kessai("run", "leader-crash").output
+    assert "b1: not compared" in output
+    assert "other programs: 70%" in output
+
+
+def test_drill_check_says_that_a_file_is_valid_outside_its_json():
+    done = kessai("check", "leader-crash")
+    assert json.loads(done.stdout)["name"] == "leader-crash"
+    assert "is valid" in done.stderr
 
 
 def test_drill_json_output_is_a_single_document_with_events_on_stderr(
@@ -224,7 +291,7 @@ def test_drill_output_prints_markup_in_user_text_literally(fake_runner, tmp_path
     file.write_text('title = "[/b] :smile:"\nmethod = [{ do = "kill", target = "leader" }]')
     fake_runner.row = "[/s] :cat:"
     fake_runner.folder = fake_runner.folder.rename(tmp_path / "訓練 [draft] :dog:")
-    output = kessai("run", str(file)).output
+    output = kessai("run", str(file), "--verbose").output
     for text in ("[/b] :smile:", fake_runner.row, str(fake_runner.folder)):
         assert text in output
 
@@ -324,6 +391,11 @@ def test_drill_batch_passes_its_traffic_options_to_each_drill(
         fault_at_s,
     )
     assert (fake_runner.load.rate, fake_runner.exact) == (20, False)
+
+
+def test_drill_batch_passes_verbose_to_each_drill(child):
+    kessai("run", "demo", "leader-crash", "--verbose")
+    assert "--verbose" in child.call_args.args[0]
 
 
 def test_drills_and_capacity_apply_mapping_rules_to_each_table(fake_runner, child, tmp_path):

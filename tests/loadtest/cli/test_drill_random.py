@@ -106,7 +106,7 @@ def test_blind_game_day_reveals_its_faults_only_at_the_end(runner, state, error,
     assert done.exit_code == status, done.output
     assert runner.faults
     for fault in runner.faults:
-        printed = runner.visible + done.output.partition("metric")[0]
+        printed = runner.visible + done.output.partition("PASS")[0]
         assert not re.search(rf"\b{fault.split()[0]}\b", printed)
         assert any(fault in message for message in runner.shown)
     assert runner.live == ()

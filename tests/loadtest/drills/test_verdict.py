@@ -22,6 +22,7 @@ from loadtest.client.history import (
 )
 from loadtest.client.request import Request, Type
 from loadtest.drills.drill import Thresholds
+from loadtest.drills.request_rows import describe_responses
 from loadtest.drills.verdict import DrillVerdict, RunSummary, compute_verdict, summarise_events
 from loadtest.evidence import bundle
 from loadtest.evidence.events import AnyEvent, CapacityMeasured, Healed, Injected, Steady
@@ -323,3 +324,11 @@ def test_a_sale_that_was_refused_but_charged_is_a_duplicate_charge(tmp_path):
     ]
     verdict = ruling(Thresholds(), findings=run_checkers(bundle.read(generated.write(tmp_path))))
     assert (verdict.ruling, bad_rows(verdict)) == (Ruling.FAIL, ["double effects"])
+
+
+@pytest.mark.parametrize(
+    ("evidence_format", "words"),
+    [(4, "1 end-of-day mismatches, 1 inquiries,"), (5, "1 end-of-day mismatch, 1 inquiry,")],
+)
+def test_single_response_is_singular_except_in_earlier_evidence(evidence_format, words):
+    assert words in describe_responses(replace(figures(), mismatched=1, read=1), evidence_format)
