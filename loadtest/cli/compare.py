@@ -179,7 +179,7 @@ def _take_lock() -> None:
 def _publish(comparison: Comparison, today: datetime.date) -> None:
     """Write the comparison's table into this checkout's documentation."""
     try:
-        TABLE.update(PAGE, lines(comparison, today))
+        TABLE.update(PAGE, lines(comparison, today, downtime=False))  # the review has the times
     except (OSError, ValueError) as problem:
         raise click.ClickException(str(problem)) from problem
     click.echo(f"Updated {PAGE}", err=True)

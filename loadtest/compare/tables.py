@@ -17,11 +17,12 @@ TABLE: Final = Markers(
     "<!-- before and after: made by `kessai compare --write` -->",
     "<!-- before and after: end -->",
 )
+_DOWNTIME: Final = "downtime (RTO)"
 _HEADS: Final = (
     "drill",
     "",
     "verdict",
-    "downtime (RTO)",
+    _DOWNTIME,
     "lost payments (RPO)",
     "duplicates",
     "unknown",
@@ -36,8 +37,8 @@ def sentence(comparison: Comparison) -> str:
     return f"**{comparison.renewal.sentence.en}**"
 
 
-def lines(comparison: Comparison, played: datetime.date) -> list[str]:
-    """Format the old and new topology's drill results as Markdown lines."""
+def lines(comparison: Comparison, played: datetime.date, *, downtime: bool = True) -> list[str]:
+    """Format the old and new topology's drill results as Markdown lines, with or without times."""
     renewal = comparison.renewal
     assert renewal is not None, "a comparison of before and after"
     unplayed = [escape_markdown(f"- {name}: not run: {why}") for name, why in renewal.unplayed]
@@ -47,13 +48,14 @@ def lines(comparison: Comparison, played: datetime.date) -> list[str]:
         *(f"- {escape_markdown(each.en)}" for each in renewal.worse),
         "",
     ]
+    rows = [row for line in comparison.lines for row in _before_and_after_rows(line)]
+    shown = [column for column, head in enumerate(_HEADS) if downtime or head != _DOWNTIME]
+    heads, *body = ([row[column] for column in shown] for row in (_HEADS, *rows))
     return [
         "",
         sentence(comparison),
         "",
-        *markdown(
-            _HEADS, [row for line in comparison.lines for row in _before_and_after_rows(line)]
-        ),
+        *markdown(heads, body),
         "",
         *unplayed,
         "",
