@@ -77,14 +77,16 @@ def show_markdown(lines: Sequence[str]) -> None:
 
 
 _SHOWN = 5
-_MAIN_FIGURES = {
+_MAIN_FIGURES = (
     "downtime (RTO)",
     "lost payments (RPO)",
     "duplicate charges",
     "max latency during faults",
     "goodput under overload",
     "charges without a sale",
-}
+    "preloaded ledger",
+    "time to full redundancy",
+)
 COLOURS = {Ruling.PASS: "green", Ruling.FAIL: "red", Ruling.INCONCLUSIVE: "yellow"}
 _VERDICT_COLOURS = {Verdict.PASS: "green", Verdict.FAIL: "red", Verdict.UNKNOWN: "yellow"}
 _MARKS = {Ruling.PASS: "ok", Ruling.FAIL: "NO", Ruling.INCONCLUSIVE: "??"}
@@ -167,7 +169,7 @@ def show(console: Console, result: DrillResult) -> None:
 
 def _print_main_figures(console: Console, verdict: DrillVerdict) -> None:
     """Print the figures behind a conclusion, any that missed its threshold, and a busy machine."""
-    rows = [row for row in verdict.rows if row.label in _MAIN_FIGURES or row.good is False]
+    rows = [row for row in verdict.rows if row.label.startswith(_MAIN_FIGURES) or row.good is False]
     labels = [tr(row.label, row.what_ja) for row in rows]
     width = max(map(cell_len, labels), default=0)
     for row, label in zip(rows, labels, strict=True):
