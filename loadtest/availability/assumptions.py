@@ -66,6 +66,16 @@ class _Disk(_AssumptionTable, frozen=True):
     share: Annotated[float, msgspec.Meta(ge=0, le=1)]
 
 
+class _Ledger(_AssumptionTable, frozen=True):
+    """The `[ledger]` assumptions: its size, and how fast and how often it is copied to a server."""
+
+    records: Annotated[float, msgspec.Meta(ge=0, le=1e15)]
+    days_online: Annotated[float, msgspec.Meta(ge=0, le=36_525)]
+    bytes_per_record: Annotated[float, msgspec.Meta(ge=1, le=1e6)]
+    rebuild_bytes_per_s: Annotated[float, msgspec.Meta(ge=1)]
+    rebuild_share: Annotated[float, msgspec.Meta(ge=0, le=1)]
+
+
 class _OldServers(_AssumptionTable, frozen=True):
     failure_ratio: Annotated[float, msgspec.Meta(ge=1, le=100)]
 
@@ -93,6 +103,7 @@ class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     backup: _Backup
     node: _Outage
     disk: _Disk
+    ledger: _Ledger
     old_servers: _OldServers
     etcd: _Outage
     switch: _Outage
@@ -119,15 +130,25 @@ class Assumptions(_File, frozen=True):
     def inputs(self) -> dict[str, Input]:
         """Return each assumed value by its dotted key, such as `node.per_year`.
 
-        A default is never labelled as measured.
+        A default is never labelled as measured. The `ledger` keys, with the derived
+        `ledger.rebuild_s`, are there only if the ledger's size is given.
         """
-        found = {}
+        found, rebuild_s = {}, self.rebuild_s
         for name in TABLES:
+            if name == "ledger" and not rebuild_s:
+                continue
             for key, value in msgspec.structs.asdict(getattr(self, name)).items():
                 if key != "measured":
                     source = self.sources.get(f"{name}.{key}", "")
                     found[f"{name}.{key}"] = Input(value, bool(source), source)
-        return found
+        return found | ({"ledger.rebuild_s": Input(rebuild_s)} if rebuild_s else {})
+
+    @property
+    def rebuild_s(self) -> float:
+        """The time to copy the ledger to one server; 0 if its size is not given."""
+        ledger = self.ledger
+        records = ledger.records or ledger.days_online * 86_400 * self.traffic.payments_per_s
+        return records * ledger.bytes_per_record / ledger.rebuild_bytes_per_s
 
     def for_topologies(self, *names: str) -> Assumptions:
         """Return the failure assumptions with some topologies' overrides applied.

@@ -155,11 +155,20 @@ def _yearly_rate(driver: str, values: Values) -> float:
     if driver == "planned_stop.per_year":  # a calendar: all of them start between the stops
         between = 1 - values[driver] * values["planned_stop.duration_s"] / YEAR_S
         return values[driver] / max(between, _NEGLIGIBLE)
-    return values[driver] if "per_year" in driver else YEAR_S / values[driver]
+    return values[driver] if "per_year" in driver else YEAR_S / _duration_s(driver, values)
+
+
+def _duration_s(key: str, values: Values) -> float:
+    """Return the mean duration `key`, plus the time to copy the ledger if that repair needs it."""
+    rebuilds = {
+        "node.duration_s": min(1.0, values.get("ledger.rebuild_share", 0.0)),
+        "disaster.duration_s": 1.0,
+    }
+    return values[key] + rebuilds.get(key, 0.0) * values.get("ledger.rebuild_s", 0.0)
 
 
 def _failure_odds(failure: Failure, values: Values) -> float:
     """Return failures per year times repair time in years: roughly the share of time down."""
     repair = "node" if failure.kind == "rack" else failure.kind
     per_year = failure.weight * _yearly_rate(f"{failure.kind}.per_year", values)
-    return per_year * values[f"{repair}.duration_s"] / YEAR_S
+    return per_year * _duration_s(f"{repair}.duration_s", values) / YEAR_S

@@ -13,6 +13,13 @@ _LABELS: Final = {
     "backup": ("backup lag", "バックアップの遅れ"),
     "node": ("server failure", "サーバ障害"),
     "disk": ("disk loss", "ディスク消失"),
+    "ledger": ("ledger", "元帳"),
+    "records": ("records", "記録件数"),
+    "days_online": ("days online", "オンライン保持日数"),
+    "bytes_per_record": ("bytes per record", "記録 1 件のバイト数"),
+    "rebuild_bytes_per_s": ("rebuild rate, bytes/s", "再構築速度（バイト/秒）"),
+    "rebuild_share": ("share of server failures with a rebuild", "再構築を要するサーバ障害の割合"),
+    "rebuild_s": ("time to rebuild a server", "サーバ 1 台の再構築時間"),
     "old_servers": ("old servers", "旧サーバ"),
     "failure_ratio": ("failure rate relative to the design's", "設計に対する障害率の比"),
     "etcd": ("etcd host failure", "etcd ホスト障害"),
@@ -79,7 +86,9 @@ def format_availability(share: float) -> str:
 
 def format_input(key: str, value: float) -> str:
     """Format an availability model input, with its unit if it is a duration."""
-    return format_duration(value) if key.endswith("_s") and "per_" not in key else f"{value:,g}"
+    if key.endswith("_s") and "per_" not in key:
+        return format_duration(value)
+    return f"{value:,.0f}" if value >= 1e6 else f"{value:,g}"
 
 
 def format_interval(per_year: float) -> str:

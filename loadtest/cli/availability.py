@@ -122,9 +122,12 @@ def _describe(found: Estimate, shared: Assumptions) -> Iterator[str]:
     if found.modelled_only:
         yield "  modelled only: Kessai cannot run this layout, so no drill has tested it"
     yield from _describe_losses(found)
-    for key, usual in shared.inputs().items():
-        if not labels.is_failover_time(key) and (own := found.inputs[key]).value != usual.value:
+    usual = {key: each.value for key, each in shared.inputs().items()}
+    for key, own in found.inputs.items():
+        if not labels.is_failover_time(key) and own.value != usual.get(key):
             yield f"  own assumption: {key} = {labels.format_input(key, own.value)}"
+    if rebuild := found.inputs.get("ledger.rebuild_s"):
+        yield f"  assumed: a server takes {format_duration(rebuild.value)} to copy the ledger"
     if found.planned_stop_s:
         yield f"  {format_duration(found.downtime_s - found.planned_stop_s)} without planned stops"
     if found.reduced_service_s:
