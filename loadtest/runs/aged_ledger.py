@@ -87,18 +87,19 @@ class AgedLedger:
 
     def _take_one(self, folder: Path, node: str) -> Audit | str:
         """Export and audit one node's ledger; return the audit, or why there is none."""
+        export = folder / f"ledger-{node}.ndjson"
         try:
             # The node writes its changed rows to disk before it begins an export.
             with Control(self.cluster.topology.control_endpoints[node]) as control:
                 index = msgspec.json.decode(next(control.export()), type=Meta).index
-            audit, lines = read_database(self._disk(node) / DATABASE, node, self.tally)
+            audit = export_and_audit(self._disk(node) / DATABASE, node, self.tally, export)
+            if audit.index >= index:
+                return audit
+            error = f"its database is at index {audit.index}, but it has applied {index}"
         except (ControlError, *_UNREADABLE) as problem:
-            return str(problem)
-        if audit.index < index:
-            return f"its database is at index {audit.index}, but it has applied {index}"
-        with (folder / f"ledger-{node}.ndjson").open("w", encoding="utf-8") as file:
-            file.writelines(f"{line}\n" for line in lines)
-        return audit
+            error = str(problem)
+        export.unlink(missing_ok=True)
+        return error
 
     def _disk(self, node: str) -> Path:
         """Return the directory of a node's database."""
@@ -154,10 +155,10 @@ def _build(file: Path, payments: int) -> None:
             shutil.rmtree(unfinished)
 
 
-def read_database(file: Path, node: str, expected: Tally) -> tuple[Audit, list[str]]:
-    """Audit and export a database without its preloaded rows, whose tally must be `expected`.
+def export_and_audit(file: Path, node: str, expected: Tally, export: Path) -> Audit:
+    """Export and audit a database without its preloaded rows, whose tally must be `expected`.
 
-    Raises `apsw.Error`, `StoreDamaged`, `SnapshotFailed`.
+    Raises `apsw.Error`, `OSError`, `StoreDamaged`, `SnapshotFailed`.
     """
     with closing(freeze(file, None)) as view:
         found, rows = _tally_preloaded(view.connection), MemoryStorage()
@@ -165,14 +166,16 @@ def read_database(file: Path, node: str, expected: Tally) -> tuple[Audit, list[s
             keys = [key for (key,) in view.connection.execute(_OTHER_KEYS, (TABLE_NUMBER[table],))]
             rows.put(table, list(ReadRows(view.connection).get(table, keys).items()))
         rest = FrozenLedger(view.meta, view.last, rows, view.entries, lambda: None)
-        report, lines = audit_ledger(rest), list(export_lines(rest, node))
+        report = audit_ledger(rest)
+        with export.open("w", encoding="utf-8") as lines:
+            lines.writelines(f"{line}\n" for line in export_lines(rest, node))
     problems = [report.problem] if report.problem else []
     if found != expected:
         problems.append(
             f"the preloaded rows have changed: {found.rows} rows with checksum sum "
             f"{found.crc_sum}, but {expected.rows} with {expected.crc_sum} were written"
         )
-    audit = Audit(
+    return Audit(
         node=node,
         index=report.index,
         chain_hash=report.chain_hash.hex(),
@@ -182,7 +185,6 @@ def read_database(file: Path, node: str, expected: Tally) -> tuple[Audit, list[s
         problem="; ".join(problems),
         rederived=False,
     )
-    return audit, lines
 
 
 def _tally_preloaded(connection: apsw.Connection) -> Tally:

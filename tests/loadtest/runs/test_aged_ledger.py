@@ -9,9 +9,9 @@ from click.testing import CliRunner
 
 from deploy.cli.lab import clean
 from deploy.clusters import ClusterError
-from loadtest.evidence.bundle import to_ledger
+from loadtest.evidence.bundle import read_ledger
 from loadtest.runs import aged_ledger, preload
-from loadtest.runs.aged_ledger import prepare, read_database
+from loadtest.runs.aged_ledger import export_and_audit, prepare
 from loadtest.stress.closed_loop import preloaded_terminal
 from node.ledger.tables import Table
 from node.storage import schema
@@ -74,8 +74,8 @@ def test_evidence_leaves_out_the_preloaded_terminals_and_no_others(cluster, monk
     expected = prepare(cluster, 1, print).tally
     monkeypatch.setattr(preload, "preloaded_terminal", terminals.__getitem__)
     preload.create(cluster.root / "node.db", 3)
-    audit, lines = read_database(cluster.root / "node.db", "a1", expected)
-    ledger = to_ledger(lines, (), "the export")
+    audit = export_and_audit(cluster.root / "node.db", "a1", expected, cluster.root / "export")
+    ledger = read_ledger(cluster.root / "export", ())
     assert (audit.problem, audit.records) == ("", 2)
     assert {each.terminal for each in (*ledger.records, *ledger.totals)} == set(terminals[1:])
 
@@ -93,7 +93,8 @@ def test_evidence_leaves_out_the_preloaded_terminals_and_no_others(cluster, monk
 def test_a_change_of_the_preloaded_rows_is_an_audit_problem(cluster, change):
     aged = prepare(cluster, 30, print)
     file = shutil.copyfile(aged.file, cluster.root / "node.db")
-    assert read_database(file, "a1", aged.tally)[0].problem == ""
+    export = cluster.root / "export"
+    assert export_and_audit(file, "a1", aged.tally, export).problem == ""
     with closing(schema.connect(file, None, 64)) as connection:
         connection.execute(change)
-    assert "preloaded rows" in read_database(file, "a1", aged.tally)[0].problem
+    assert "preloaded rows" in export_and_audit(file, "a1", aged.tally, export).problem
