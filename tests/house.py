@@ -36,6 +36,7 @@ IMPORTERS: Final[dict[str, tuple[str, ...]]] = {
         "deploy.acquirer.reconcile",
         "deploy.merchants.notices.outbox",
         "loadtest.load.replay",
+        "loadtest.runs.aged_ledger",
         "node.storage",
     ),
     "grpc._cython": ("node.api.rpc",),
